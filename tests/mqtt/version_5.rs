@@ -233,3 +233,36 @@ fn a_stopping_server_says_why() {
     node.server().signal("TERM").unwrap();
     assert_eq!(device.await_end(), Some(0x8b));
 }
+
+#[test]
+fn a_device_answers_through_a_service_import() {
+    let accounts = "accounts {
+        A { jetstream: enabled, users: [{ user: a, password: p }], exports: [{ service: time }] }
+        B { jetstream: enabled, users: [{ user: b, password: p }],
+            imports: [{ service: { account: A, subject: time } }] }
+    }";
+    let node = super::server(OURS[0], "", accounts);
+    let mut service = clean("s").login("a", "p").at(&node).subscribed("time", 0);
+    let mut asker = clean("d").login("b", "p").at(&node).subscribed("answer", 0);
+    asker.publish_with(0, "time", &property(RESPONSE_TOPIC, "answer"), "?");
+    let request = service.take().properties;
+    assert_eq!(request[0], RESPONSE_TOPIC);
+    service.publish(0, str::from_utf8(&request[3..]).expect("a topic"), "noon");
+    assert_eq!(asker.take().payload, "noon");
+}
+
+#[test]
+fn a_resumed_session_gets_the_rest_of_its_retained_messages() {
+    const RECEIVE_MAXIMUM: u8 = 0x21;
+    let node = plain(OURS[1]);
+    let mut publisher = clean("p").at(&node);
+    let topics = Vec::from_iter((0..10).map(|number| format!("r/{number}")));
+    (topics.iter()).for_each(|topic| publisher.publish(QOS_1 | RETAIN, topic, "x"));
+    let hello = Hello::persistent("d").v5(&[RECEIVE_MAXIMUM, 0, 2]);
+    hello.at(&node).subscribed("r/#", 1).peek();
+    let mut device = hello.at(&node);
+    assert_eq!(
+        Vec::from_iter(topics.iter().map(|_| device.take().topic)),
+        topics
+    );
+}

@@ -190,7 +190,10 @@ impl Keeper {
             agent.sessions.remove(&key);
         }
         if let Some(flow) = &mut session.flow {
-            flow.walks.clear();
+            // A client that resumes its session need not subscribe again.
+            let is_kept = session.kept.is_some();
+            (flow.walks).retain(|walk| is_kept && walk.subscribed.options.qos() > 0);
+            (flow.walks.iter_mut()).for_each(|walk| walk.is_inherited = true);
             (flow.unmarked_bytes, flow.awaits_drain) = (0, false);
         }
     }

@@ -451,8 +451,7 @@ impl Keeper {
                 walk.found.extend(lasts);
                 walk.found
                     .sort_unstable_by_key(|(sequence, _)| std::cmp::Reverse(*sequence));
-            } else {
-                flow.walks.pop_front();
+            } else if flow.walks.pop_front().is_some_and(|it| !it.is_inherited) {
                 self.tell(key, |handle| News::Walked { handle });
             }
             return Step::Done;

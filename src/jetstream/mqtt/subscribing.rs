@@ -79,12 +79,14 @@ impl Keeper {
                 filter: Filter::new(stored.iter().filter_map(|it| Pattern::new(it))),
                 at: Some(0),
                 found: Vec::new(),
+                is_inherited: false,
             };
-            self.sessions[key]
-                .flow
-                .get_or_insert_default()
-                .walks
-                .push_back(walk);
+            let walks = &mut self.sessions[key].flow.get_or_insert_default().walks;
+            if walks.front().is_some_and(|first| first.is_inherited) {
+                io.log.meter.count(walks.len());
+                walks.retain(|it| !it.is_inherited || it.pattern != walk.pattern);
+            }
+            walks.push_back(walk);
             self.wake(key);
         }
         Reason::SUCCESS

@@ -147,11 +147,14 @@ impl Delivery<'_> {
             let left = Value::Number(seconds.saturating_sub(self.age_seconds));
             properties::put(properties::MESSAGE_EXPIRY, left, into);
         }
+        // The response topic of another account leads nowhere here.
+        let is_imported = self.reply.starts_with(b"_R_.");
         if !self.headers.is_empty() && self.headers != super::envelope::OF_QOS_0 {
-            self.envelope.put_properties(self.headers, into);
+            self.envelope
+                .put_properties(self.headers, !is_imported, into);
         }
         let mut response = Vec::new();
-        if self.envelope.properties.is_none()
+        if (self.envelope.properties.is_none() || is_imported)
             && !self.reply.is_empty()
             && topic::to_topic(self.reply, &mut response)
         {

@@ -106,10 +106,18 @@ impl<'a> Envelope<'a> {
 
     /// Appends the forwarded properties of a message. One from NATS has its headers as user
     /// properties.
-    pub(super) fn put_properties(&self, block: &[u8], into: &mut Vec<u8>) {
+    pub(super) fn put_properties(
+        &self,
+        block: &[u8],
+        has_response_topic: bool,
+        into: &mut Vec<u8>,
+    ) {
         let sent = self.properties.and_then(|it| BASE64.decode(it).ok());
-        if let Some(sent) = sent.filter(|it| Properties::new(it, FORWARDED).is_ok()) {
-            return into.extend_from_slice(&sent);
+        if let Some(Ok(sent)) = sent.as_ref().map(|it| Properties::new(it, FORWARDED)) {
+            let kept = sent
+                .iter()
+                .filter(|it| has_response_topic || it.0 != properties::RESPONSE_TOPIC);
+            return kept.for_each(|(.., bytes)| into.extend_from_slice(bytes));
         }
         let mut has_type = false;
         let texts =

@@ -170,7 +170,13 @@ impl World {
         let mut all = self.devices[own.device].session.subscriptions.iter();
         let first =
             all.find(|it| it.connection == connection && matches(it.filter, &publish.topic));
-        let asked_at = first.map_or(u64::MAX, |it| it.said_at);
+        // The rest of what an earlier connection has asked for is as a repetition.
+        let Some(asked_at) = first
+            .map(|it| it.said_at)
+            .or((publish.qos == 0).then_some(u64::MAX))
+        else {
+            return Ok(());
+        };
         let mut fresh = Vec::new();
         for (later, message) in self.successors(number) {
             let is_stale = message.acked_at.is_some_and(|at| at < asked_at);
