@@ -148,7 +148,7 @@ fn a_closed_durable_keeps_its_position_on_the_next_leader() {
 /// The frozen server has got the publishes too, and reads them when it wakes.
 #[test]
 fn a_leader_that_was_frozen_stores_nothing_again() {
-    let (cluster, mut program) = Program::start();
+    let (mut cluster, mut program) = Program::start();
     program.goes_on();
     cluster[0].signal("STOP");
     program.publish();

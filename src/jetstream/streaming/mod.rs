@@ -285,8 +285,8 @@ impl Adapter {
 
     #[inline]
     pub fn next_want(&mut self) -> Option<Want> {
-        self.wants
-            .pop_front_if(|_| self.lease.lets_pass(self.time.now))
+        let passes = !self.wants.is_empty() && self.lease.lets_pass(self.time.now);
+        passes.then(|| self.wants.pop_front())?
     }
 
     /// When [`Adapter::run`] has something to do, if no event comes first.

@@ -207,8 +207,9 @@ impl Adapter {
 
     /// Refuses the publishes that have waited for a channel since before a time.
     pub(super) fn refuse_unsent(&mut self, number: u64, before: Now, error: &str) {
-        let is_old = |it: &mut Unsent| it.receipt.came_at < before;
-        while let Some(unsent) = self.channels.get_mut(number).unsent.pop_front_if(is_old) {
+        let all = &mut self.channels.get_mut(number).unsent;
+        let old = all.partition_point(|it| it.receipt.came_at < before);
+        for unsent in all.drain(..old).collect::<Vec<_>>() {
             self.publishes.bytes -= unsent.receipt.bytes;
             self.acknowledge(unsent.receipt.to, unsent.receipt.guid, error);
         }

@@ -156,7 +156,8 @@ impl Adapter {
         }
         let durable = io.log.durable();
         while !io.log.meter.has_reached(slice)
-            && let Some((_, effect)) = self.records.placed.pop_front_if(|(at, _)| *at <= durable)
+            && (self.records.placed.front()).is_some_and(|(at, _)| *at <= durable)
+            && let Some((_, effect)) = self.records.placed.pop_front()
         {
             io.log.meter.count(price::LOOK_UP);
             match effect {

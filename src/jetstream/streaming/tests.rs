@@ -280,11 +280,13 @@ impl World {
             .filter(|it| !it.ack_inbox.is_empty())
         {
             let is_kept = member.request.durable == "kept" && member.request.channel == "a";
-            let is_done = |_: &u64, _: &mut _| below(&mut self.rng, one_in) == 0;
-            for (sequence, (_, data)) in member.unacked.extract_if(.., is_done) {
-                self.handled.extend(is_kept.then_some(data));
-                acks.push((member.ack_inbox.clone(), Ack { sequence }));
-            }
+            member.unacked.retain(|&sequence, (_, data)| {
+                let is_done = below(&mut self.rng, one_in) == 0;
+                self.handled
+                    .extend((is_done && is_kept).then(|| data.clone()));
+                acks.extend(is_done.then(|| (member.ack_inbox.clone(), Ack { sequence })));
+                !is_done
+            });
         }
         acks.iter().for_each(|(to, ack)| self.send(to, "", ack));
     }

@@ -103,11 +103,14 @@ impl Windows {
     pub(super) fn remove(&mut self, id: u64) -> (Member, Vec<Sequence>) {
         self.change(id, |member| member.presence = Presence::Joining);
         let member = self.members.remove(&id).expect("it was just changed");
-        let own = self.sent.extract_if(.., |_, sent| sent.member == Some(id));
-        let own = own
+        let own = self.sent.iter().filter(|(_, sent)| sent.member == Some(id));
+        let own: Vec<_> = own
             .take(member.pending as usize)
-            .map(|(at, _)| at)
+            .map(|(at, _)| *at)
             .collect();
+        for sequence in &own {
+            self.sent.remove(sequence);
+        }
         (member, own)
     }
 

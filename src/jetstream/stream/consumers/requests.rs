@@ -272,7 +272,7 @@ impl Stream {
         let max = limits.into_iter().filter(|limit| *limit > 0).min();
         let default = Some(self.server.limits.default_max_consumers).filter(|max| *max > 0);
         // A channel has the limit `max_subs` instead.
-        let max = max.or(default.filter(|_| channel_of(&self.config).is_none()));
+        let max = max.or_else(|| default.filter(|_| channel_of(&self.config).is_none()));
         let max = max.and_then(|max| usize::try_from(max).ok());
         let is_full = |max| self.consumers.len() >= max && counted.clone().count() >= max;
         if max.is_some_and(is_full) {

@@ -105,7 +105,7 @@ impl<'a> Envelope<'a> {
     }
 
     /// Appends the forwarded properties of a message. One from NATS has its headers as user
-    /// properties.
+    /// properties. Without `has_response_topic`, that one is left out.
     pub(super) fn put_properties(
         &self,
         block: &[u8],
