@@ -173,7 +173,7 @@ impl World {
         // The rest of what an earlier connection has asked for is as a repetition.
         let Some(asked_at) = first
             .map(|it| it.said_at)
-            .or((publish.qos == 0).then_some(u64::MAX))
+            .or_else(|| (publish.qos == 0).then_some(u64::MAX))
         else {
             return Ok(());
         };
