@@ -2,7 +2,6 @@
 
 use super::client::EMPTY;
 use crate::support::cluster::{Cluster, eventually};
-
 use crate::support::streaming::*;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -31,9 +31,11 @@ impl Host {
             held.stream.take_from_origin(id, message, &room, time);
         } else if let Line::Streaming(line) = line {
             held.stream.take_for_adapter(line, message, time, clients);
-            // What it wants leaves after its next run, together.
-            self.scheduler.busy.add(key);
-            return;
+            if !line.takes_memory() {
+                // What it wants leaves after its next run, together.
+                self.scheduler.busy.add(key);
+                return;
+            }
         } else if matches!(line, Line::Agents | Line::AgentsOfDomain) {
             held.stream.take_for_keeper(message.payload, time);
         } else if matches!(line, Line::QueuedCopies | Line::RetainedCopies) {

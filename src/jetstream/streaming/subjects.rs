@@ -42,6 +42,11 @@ impl Line {
         Line::Presence,
     ];
 
+    /// Whether its messages add clients or subscriptions, which must be counted at once.
+    pub fn takes_memory(self) -> bool {
+        matches!(self, Line::Connects | Line::Subscribes)
+    }
+
     /// Whether streams send to it. Only clients may send to the others.
     pub fn is_for_streams(self) -> bool {
         matches!(self, Line::Answers | Line::Advisories | Line::Deliveries(_))

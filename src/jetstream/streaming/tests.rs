@@ -193,7 +193,13 @@ impl World {
             let window = member.request.max_in_flight.unsigned_abs() as usize;
             assert!(delivery.is_redelivered || held < window, "{to} has {held}");
             let sequence = delivery.sequence;
-            member.unacked.insert(sequence, (now, delivery.data));
+            // The late ack of another member may end a redelivery, so that does not count.
+            let at = if delivery.is_redelivered {
+                Now::ZERO
+            } else {
+                now
+            };
+            member.unacked.insert(sequence, (at, delivery.data));
             // Its earlier member has lost it.
             let own = member.request.clone();
             for other in self.members.values_mut().filter(|it| it.request != own) {
