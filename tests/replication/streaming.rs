@@ -160,3 +160,24 @@ fn a_leader_that_was_frozen_stores_nothing_again() {
     cluster.settled(CLIENTS, 3);
     assert_eq!(last(&cluster), before);
 }
+
+/// Its routes stay open, as after a power cut. Nothing must wait for them, or for an ack wait.
+#[test]
+fn the_pull_of_a_frozen_leader_gets_no_further_messages() {
+    let (mut cluster, mut program) = Program::start();
+    program.client.patience = PATIENCE;
+    let patient = program.client.subscribe(SubscriptionRequest {
+        ack_wait: 3600,
+        ..all_of("a")
+    });
+    program.client.patience = Duration::from_secs(2);
+    program.goes_on();
+    cluster[0].signal("STOP");
+    let mut missing = program.publish();
+    missing.extend(program.publish());
+    program.client.patience = PATIENCE;
+    while !missing.is_empty() {
+        missing.remove(&program.client.next(&patient).data);
+    }
+    cluster[0].signal("CONT");
+}

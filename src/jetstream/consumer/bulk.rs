@@ -1,8 +1,9 @@
 //! Acks for many messages at once. Only the adapter for NATS Streaming sends them. *Its hot path.*
 
 use super::output::Output;
-use super::{Consumer, DeliveryNumbers};
+use super::{Consumer, DeliveryNumbers, Side};
 use crate::store::Sequence;
+use crate::streaming::OWN_PREFIX;
 use trunkline_configuration::base::clock::Now;
 
 /// What such an ack says. Its body has [`BEGIN`], this byte, and the sequences in 8 bytes each.
@@ -12,7 +13,7 @@ pub enum Bulk {
     Done = b'+',
     /// Their client has left. No advisory tells of that.
     Again = b'-',
-    /// No client of the adapter has any pending message. It has no sequences.
+    /// The adapter has no pending message, and no pull. It has no sequences.
     AllAgain = b'*',
 }
 
@@ -60,9 +61,16 @@ impl Consumer {
                 }
             }
             Bulk::Again => sequences.for_each(|it| self.deliver_again(it, now, outputs)),
-            // These may still work on some of the messages.
-            Bulk::AllAgain if self.has_other_clients => {}
-            Bulk::AllAgain => self.pending.deliver_first_again(AGAIN_MAX),
+            Bulk::AllAgain => {
+                if let Side::Pull(requests) = &mut self.side {
+                    // A server that is lost seems to listen until its routes time out.
+                    requests.drop_if(|reply| reply.starts_with(OWN_PREFIX.as_bytes()));
+                }
+                // Those may still work on some of the messages.
+                if !self.has_other_clients {
+                    self.pending.deliver_first_again(AGAIN_MAX);
+                }
+            }
         }
     }
 }

@@ -482,14 +482,19 @@ impl Requests {
 
     /// Removes the requests whose clients no longer listen.
     pub(super) fn drop_unheard(&mut self, interest: &mut dyn Interest) {
+        self.drop_if(|reply| !interest.exists(reply));
+    }
+
+    /// Removes requests by their reply subjects, without a status.
+    pub(super) fn drop_if(&mut self, mut is_gone: impl FnMut(&[u8]) -> bool) {
         let lines = self.lines.iter().flat_map(|line| line.iter(&self.entries));
-        let unheard = lines.filter(|key| !interest.exists(&self.entries[*key].reply));
-        for key in unheard.collect::<Vec<u32>>() {
+        let gone = lines.filter(|key| is_gone(&self.entries[*key].reply));
+        for key in gone.collect::<Vec<u32>>() {
             self.remove(key);
         }
     }
 
-    /// The same up to the first request whose client listens.
+    /// Removes the requests before the first one whose client listens.
     pub(super) fn drop_until_heard(&mut self, interest: &mut dyn Interest) {
         while let Some(key) = self.lines.iter().find_map(Chain::first)
             && !interest.exists(&self.entries[key].reply)

@@ -161,10 +161,11 @@ impl Adapter {
     /// A pull and deliveries may have been lost with the leader of the channel.
     pub(super) fn resume_flow(&mut self, number: u64, info: &ConsumerInfo) {
         let group = self.groups.get_mut(number);
-        if info.num_waiting == 0 {
+        let has_lost = group.flow.line.is_some() && info.num_ack_pending > group.windows.len();
+        if has_lost || info.num_waiting == 0 {
             group.flow.pull = None;
         }
-        if group.flow.line.is_some() && info.num_ack_pending > group.windows.len() {
+        if has_lost {
             self.send_to_consumer(number, (0, 0), Bulk::AllAgain, &[]);
         }
     }
