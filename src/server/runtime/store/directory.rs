@@ -48,8 +48,18 @@ pub struct StoreDirectory {
     )]
     raising: std::sync::Mutex<()>,
     key: Option<Arc<StoreKey>>,
-    /// The lock ends when it is dropped.
-    format_file: File,
+    format_file: Arc<Locked>,
+}
+
+/// A file whose lock ends when it is dropped, also if a child process has a copy of it.
+#[derive(Debug)]
+struct Locked(File);
+
+impl Drop for Locked {
+    fn drop(&mut self) {
+        // If that fails, closing the file ends the lock.
+        drop(self.0.unlock());
+    }
 }
 
 /// A stream of which there is a directory.
@@ -124,7 +134,7 @@ impl StoreDirectory {
                  import FROM TO`. Otherwise use another directory"
             ));
         }
-        let mut file = OpenOptions::new()
+        let file = OpenOptions::new()
             .read(true)
             .write(true)
             .create(true)
@@ -139,14 +149,15 @@ impl StoreDirectory {
             }
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
-        let text = format::read(&mut file).map_err(failed)?;
+        let mut file = Locked(file);
+        let text = format::read(&mut file.0).map_err(failed)?;
         if format::is_unfinished(&text) {
             // While the format is unfinished, each start does this again.
             sync_ancestors(&path).map_err(failed)?;
         }
         let found = Format::parse(&text, &path)?;
         let unlocked = unlock(&path, found, keys)?;
-        let mut store = StoreDirectory::locked(&path, file, found).map_err(failed)?;
+        let mut store = StoreDirectory::locked(&path, Arc::new(file), found).map_err(failed)?;
         match member {
             Some(name) => store.claim(name)?,
             None if store.is_replicated => {
@@ -162,7 +173,7 @@ impl StoreDirectory {
         store.is_replicated = member.is_some();
         *store.has_layers.get_mut() |= keys.key.is_some();
         if text != store.format().text() {
-            store.format().write(&store.format_file).map_err(failed)?;
+            store.format().write(&store.format_file.0).map_err(failed)?;
         }
         if let Some(key) = &keys.key {
             let unlocked = unlocked
@@ -208,7 +219,7 @@ impl StoreDirectory {
     /// Gives the store the format of a single server.
     pub(super) fn end_replication(&mut self) -> io::Result<()> {
         self.is_replicated = false;
-        self.format().write(&self.format_file)
+        self.format().write(&self.format_file.0)
     }
 
     fn format(&self) -> Format {
@@ -242,7 +253,7 @@ impl StoreDirectory {
             let _alone = self.raising.lock();
             let mut format = self.format();
             change(&mut format);
-            format.write(&self.format_file)?;
+            format.write(&self.format_file.0)?;
             is_raised.store(true, Ordering::SeqCst);
         }
         Ok(())
@@ -253,7 +264,7 @@ impl StoreDirectory {
         self.key.as_deref()
     }
 
-    fn locked(path: &Path, format_file: File, format: Format) -> io::Result<StoreDirectory> {
+    fn locked(path: &Path, format_file: Arc<Locked>, format: Format) -> io::Result<StoreDirectory> {
         Ok(StoreDirectory {
             path: path.to_owned(),
             accounts: AccountDirectories::new(&entries(fs::read_dir(path)?)?),
@@ -268,7 +279,7 @@ impl StoreDirectory {
 
     /// An empty directory for streams that are then moved into this store.
     pub(super) fn annex(&self, path: &Path) -> io::Result<StoreDirectory> {
-        let annex = StoreDirectory::locked(path, self.format_file.try_clone()?, self.format())?;
+        let annex = StoreDirectory::locked(path, Arc::clone(&self.format_file), self.format())?;
         Ok(StoreDirectory {
             key: self.key.clone(),
             ..annex
@@ -303,7 +314,7 @@ impl StoreDirectory {
             .read(true)
             .write(will_write)
             .open(path.join(format::FILE));
-        let mut file = file.map_err(failed)?;
+        let file = file.map_err(failed)?;
         // NFS gives an exclusive lock only for a file that is open for writing.
         let lock = if will_write {
             File::try_lock
@@ -317,10 +328,11 @@ impl StoreDirectory {
             }
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
-        let found = Format::parse(&format::read(&mut file).map_err(failed)?, &path)?;
+        let mut file = Locked(file);
+        let found = Format::parse(&format::read(&mut file.0).map_err(failed)?, &path)?;
         let key = unlock(&path, found, keys)?.map(|unlocked| unlocked.key(keys));
         let key = key.transpose().map_err(failed)?.map(Arc::new);
-        let store = StoreDirectory::locked(&path, file, found).map_err(failed)?;
+        let store = StoreDirectory::locked(&path, Arc::new(file), found).map_err(failed)?;
         Ok(StoreDirectory { key, ..store })
     }
 
