@@ -62,7 +62,9 @@ fn a_block_a_flag_or_the_name_turns_streaming_and_jetstream_on() {
         started("trunkline -sc s", &[("s", "port: 1")]),
     ] {
         assert_eq!(streaming(&options), Streaming::default());
-        assert_eq!(options.jetstream, started("trunkline -js", &[]).jetstream);
+        let mut usual = started("trunkline -js", &[]).jetstream.expect("JetStream");
+        usual.store_dir = Some(directory(&options).to_owned());
+        assert_eq!(options.jetstream, Some(usual));
         assert!(options.accounts[0].jetstream.is_some());
     }
     let own = started("trunkline -js --max_subs 7", &[]);
