@@ -6,7 +6,7 @@ use crate::store::Sequence;
 use crate::streaming::OWN_PREFIX;
 use trunkline_configuration::base::clock::Now;
 
-/// What such an ack says. Its body has [`BEGIN`], this byte, and the sequences in 8 bytes each.
+/// What such an ack says. Its body has `$STAN`, this byte, and the sequences in 8 bytes each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Bulk {
