@@ -148,6 +148,7 @@ impl Keeper {
         session.is_new = known.is_none() || is_same && session.is_new && !claim.is_renewal;
         session.outbox_bytes_max = claim.outbox_bytes_max;
         let has_session = !session.is_new;
+        let walks = session.flow.as_ref().map_or(0, |flow| flow.walks.len());
         self.attach(key, (agent, handle));
         let mut subscriptions = Vec::new();
         let kept = self.sessions[key].kept.iter().filter(|_| !claim.is_renewal);
@@ -158,6 +159,7 @@ impl Keeper {
             handle,
             keeper: self.id,
             has_session,
+            walks: u32::try_from(walks).expect("they have a limit"),
             subscriptions: &subscriptions,
         };
         self.tell_agent(agent, &granted);

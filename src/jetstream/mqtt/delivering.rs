@@ -451,7 +451,8 @@ impl Keeper {
                 walk.found.extend(lasts);
                 walk.found
                     .sort_unstable_by_key(|(sequence, _)| std::cmp::Reverse(*sequence));
-            } else if flow.walks.pop_front().is_some_and(|it| !it.is_inherited) {
+            } else {
+                flow.walks.pop_front();
                 self.tell(key, |handle| News::Walked { handle });
             }
             return Step::Done;

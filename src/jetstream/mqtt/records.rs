@@ -252,8 +252,9 @@ record! {
 record! {
     /// What the keeper tells an agent.
     enum News {
-        /// `subscriptions` has one [`Subscription`] after the other.
-        Granted = 0 { handle: u64, keeper: u64, has_session: bool, subscriptions: &'a [u8] },
+        /// `subscriptions` has one [`Subscription`] after the other. So many `walks` of an earlier
+        /// connection go on, and each ends with [`News::Walked`].
+        Granted = 0 { handle: u64, keeper: u64, has_session: bool, walks: u32, subscriptions: &'a [u8] },
         /// The connection does not hold its session. With a reason code of MQTT 5.
         Dismissed = 1 { handle: u64, reason: u8 },
         /// The answer to the next `count` requests of the connection.

@@ -63,7 +63,7 @@ pub(super) struct Walk {
     pub(super) at: Option<u32>,
     /// The messages that are found and not sent, in reverse order.
     pub(super) found: Vec<(Sequence, SubjectId)>,
-    /// An earlier connection has asked for it, so the present one awaits no end.
+    /// An earlier connection has asked for it.
     pub(super) is_inherited: bool,
 }
 

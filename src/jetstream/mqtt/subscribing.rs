@@ -3,7 +3,7 @@
 //! Only those of QoS 1 and 2 get a queue. The members of a shared subscription have one together,
 //! which ends with the last of them.
 
-use super::records::{NEVER, Note, Subscription};
+use super::records::{NEVER, News, Note, Subscription};
 use super::session::{Subscribed, Walk, group_id};
 use super::{Io, Keeper, Key, RETAINED};
 use crate::store::Filter;
@@ -82,11 +82,16 @@ impl Keeper {
                 is_inherited: false,
             };
             let walks = &mut self.sessions[key].flow.get_or_insert_default().walks;
+            let before = walks.len();
             if walks.front().is_some_and(|first| first.is_inherited) {
                 io.log.meter.count(walks.len());
                 walks.retain(|it| !it.is_inherited || it.pattern != walk.pattern);
             }
+            let replaced = before - walks.len();
             walks.push_back(walk);
+            for _ in 0..replaced {
+                self.tell(key, |handle| News::Walked { handle });
+            }
             self.wake(key);
         }
         Reason::SUCCESS

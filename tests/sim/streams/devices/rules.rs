@@ -170,13 +170,9 @@ impl World {
         let mut all = self.devices[own.device].session.subscriptions.iter();
         let first =
             all.find(|it| it.connection == connection && matches(it.filter, &publish.topic));
-        // The rest of what an earlier connection has asked for is as a repetition.
-        let Some(asked_at) = first
-            .map(|it| it.said_at)
-            .or_else(|| (publish.qos == 0).then_some(u64::MAX))
-        else {
-            return Ok(());
-        };
+        // With a QoS, it may be the rest of what an earlier connection has asked for.
+        let otherwise = if publish.qos > 0 { 0 } else { u64::MAX };
+        let asked_at = first.map_or(otherwise, |it| it.said_at);
         let mut fresh = Vec::new();
         for (later, message) in self.successors(number) {
             let is_stale = message.acked_at.is_some_and(|at| at < asked_at);

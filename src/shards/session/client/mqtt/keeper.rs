@@ -331,6 +331,7 @@ impl Client {
             News::Granted {
                 keeper,
                 has_session,
+                walks,
                 subscriptions,
                 ..
             } => {
@@ -341,8 +342,14 @@ impl Client {
                 {
                     return Err(self.fail(Fault(Reason::UNAVAILABLE, SESSION_LOST), context));
                 }
-                if self.device().stage == Stage::Claiming {
+                let is_new = self.device().stage == Stage::Claiming;
+                if is_new {
                     self.accept_device(has_session, context);
+                }
+                // No live message overtakes the retained ones that are left.
+                self.device().walks += walks;
+                (0..walks).for_each(|_| self.hold_deliveries(context));
+                if is_new {
                     self.restore_filters(subscriptions, context);
                     self.go_on_if_held(context);
                 }

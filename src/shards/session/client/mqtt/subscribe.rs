@@ -334,7 +334,7 @@ impl Client {
     }
 
     /// Holds live messages back until [`Client::release_deliveries`].
-    fn hold_deliveries(&self, context: &mut Context<'_>) {
+    pub(super) fn hold_deliveries(&self, context: &mut Context<'_>) {
         let slot = self.user.endpoint.id.slot;
         context
             .router
