@@ -273,20 +273,14 @@ impl Pending {
     pub(super) fn deliver_again(&mut self, sequence: Sequence) {
         let slot = self.slot(sequence);
         if let Some(slot) = slot.filter(|slot| self.entries[*slot].place != Place::Delivery) {
-            self.leave(slot);
-            self.entries[slot].place = Place::Delivery;
-            self.again.push(&mut self.entries, slot);
-            self.again_len += 1;
+            self.await_delivery(slot);
         }
     }
 
     /// Lets the first `max` messages be delivered again, in stream order.
     pub(super) fn deliver_first_again(&mut self, max: usize) {
         for slot in self.order.iter(&self.entries).take(max).collect::<Vec<_>>() {
-            self.leave(slot);
-            self.entries[slot].place = Place::Delivery;
-            self.again.push(&mut self.entries, slot);
-            self.again_len += 1;
+            self.await_delivery(slot);
         }
     }
 
@@ -432,6 +426,14 @@ impl Pending {
                 self.wait_until(slot, until);
             }
         }
+    }
+
+    /// Moves a message behind those that are to be delivered again.
+    fn await_delivery(&mut self, slot: u32) {
+        self.leave(slot);
+        self.entries[slot].place = Place::Delivery;
+        self.again.push(&mut self.entries, slot);
+        self.again_len += 1;
     }
 
     fn wait_until(&mut self, slot: u32, until: i64) {
