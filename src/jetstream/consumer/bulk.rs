@@ -6,7 +6,7 @@ use crate::store::Sequence;
 use crate::streaming::OWN_PREFIX;
 use trunkline_configuration::base::clock::Now;
 
-/// What such an ack says. Its body has `$STAN`, this byte, and the sequences in 8 bytes each.
+/// The kind of a bulk ack. Its body has `$STAN`, this byte, and the sequences in 8 bytes each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Bulk {
@@ -66,7 +66,7 @@ impl Consumer {
                     // A server that is lost seems to listen until its routes time out.
                     requests.drop_if(|reply| reply.starts_with(OWN_PREFIX.as_bytes()));
                 }
-                // Those may still work on some of the messages.
+                // JetStream clients may still work on some of the messages.
                 if !self.has_other_clients {
                     self.pending.deliver_first_again(AGAIN_MAX);
                 }

@@ -1,5 +1,5 @@
-//! What a host does for mirrors, sources, backups, MQTT and NATS Streaming: their subscriptions and
-//! their messages. *Hot path* of such streams.
+//! The subscriptions and messages of a host for mirrors, sources, backups, MQTT and NATS Streaming.
+//! *Hot path* of such streams.
 
 use super::Home;
 use super::host::Host;
@@ -32,7 +32,7 @@ impl Host {
         } else if let Line::Streaming(line) = line {
             held.stream.take_for_adapter(line, message, time, clients);
             if !line.takes_memory() {
-                // What it wants leaves after its next run, together.
+                // The adapter's messages leave together, after its next run.
                 self.scheduler.busy.add(key);
                 return;
             }

@@ -1,4 +1,4 @@
-//! What a home does for NATS Streaming: it runs the founder, and shows the adapter to the monitor.
+//! Runs the founder of NATS Streaming in a home, and shows the adapter to the monitor.
 //! *Control path.*
 
 use super::interests::{InterestChange, InterestId};

@@ -227,7 +227,7 @@ record! {
 }
 
 record! {
-    /// What an agent asks. `Publish` to `Unsubscribe` get one [`News::Answer`] each.
+    /// An agent's request. `Publish` to `Unsubscribe` get one [`News::Answer`] each.
     enum Request {
         Claim = 0 { claim: Claim<'a> },
         /// The connection has ended. `will` is to be published.
@@ -250,7 +250,7 @@ record! {
 }
 
 record! {
-    /// What the keeper tells an agent.
+    /// A message from the keeper to an agent.
     enum News {
         /// `subscriptions` has one [`Subscription`] after the other. So many `walks` of an earlier
         /// connection go on, and each ends with [`News::Walked`].

@@ -174,7 +174,7 @@ impl Adapter {
             Line::Deliveries(number) => self.take_delivery(number, message, io),
             Line::Inbox => match self.subjects.read_inbox(message.subject.as_bytes()) {
                 Some((subjects::ACK, member)) => self.take_ack(member, message.payload),
-                // A header is the status that nobody has got the request.
+                // Only the status "no responders" has a header.
                 _ if !message.headers.is_empty() => {}
                 Some((subjects::HEARTBEAT, client)) => self.heartbeat_answered(client),
                 Some((subjects::PROBE, _)) if self.stage == Stage::Probing => self.yield_id(),

@@ -182,7 +182,7 @@ pub enum ValueError {
     /// The reason, to be shown after the value.
     Invalid(String),
     Unsupported,
-    /// What to use instead.
+    /// The option is refused. The text names its replacement.
     Replaced(&'static str),
 }
 

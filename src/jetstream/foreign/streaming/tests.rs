@@ -1,4 +1,4 @@
-//! What a crash, damage or a lie makes of the files. Those of the real server are in
+//! Torn, damaged and forged files of nats-streaming-server. Real ones are in
 //! `tests/store/streaming.tar.gz`.
 
 use super::durables::{Durables, Event, Subscription};
