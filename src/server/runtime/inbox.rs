@@ -20,6 +20,9 @@ use std::collections::VecDeque;
 use trunkline_configuration::base::ids::ConnectionId;
 use trunkline_shards::session::close::CloseReason;
 
+/// Empty queues that a shard keeps for their memory.
+const SPARE_MAX: usize = 256;
+
 /// Connections whose bytes wait.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
@@ -36,6 +39,8 @@ pub(super) struct Inbox {
     lent: usize,
     /// How many other bytes wait.
     kept_bytes: usize,
+    /// Empty queues. A connection has one only while something waits: most are idle.
+    spare: Vec<VecDeque<Part>>,
 }
 
 /// What waits of one connection, oldest first.
@@ -143,6 +148,9 @@ impl Waiting {
     /// Adds a part at the end, and does not list the connection.
     pub(super) fn put_last(&mut self, part: Part, inbox: &mut Inbox) {
         inbox.count_in(&part);
+        if self.parts.capacity() == 0 {
+            self.parts = inbox.spare.pop().unwrap_or_default();
+        }
         self.parts.push_back(part);
     }
 
@@ -238,6 +246,11 @@ impl Inbox {
         waiting.is_listed = !waiting.is_empty();
         if waiting.is_listed {
             self.second_helpings.push_back(id);
+        } else {
+            let queue = std::mem::take(&mut waiting.parts);
+            if self.spare.len() < SPARE_MAX {
+                self.spare.push(queue);
+            }
         }
         waiting.is_listed
     }
@@ -319,6 +332,18 @@ mod tests {
         }
         inbox.heard(id, waiting);
         Some((id.slot.0, heard))
+    }
+
+    #[test]
+    fn an_idle_connection_keeps_no_queue() {
+        let mut inbox = Inbox::default();
+        let mut all = [Waiting::default(), Waiting::default()];
+        for slot in 0..2 {
+            inbox.add(id(slot), &mut all[slot as usize], kept(b"ab"));
+            assert_eq!(hear(&mut inbox, &mut all, 2), Some((slot, b"ab".to_vec())));
+        }
+        assert!(all.iter().all(|waiting| waiting.parts.capacity() == 0));
+        assert_eq!(inbox.spare.len(), 1, "the second has used the first's");
     }
 
     #[test]

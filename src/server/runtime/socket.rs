@@ -70,7 +70,7 @@ pub(super) struct Socket {
     /// Something has to be sent once `in_flight` is gone.
     pub(super) wants_send: bool,
     /// The session is over. What it has written may still be sent, until this deadline.
-    pub(super) closing: Option<CloseDeadline>,
+    pub(super) closing: Option<Box<CloseDeadline>>,
 }
 
 /// How long a connection whose session is over has time to take the bytes that it is owed.

@@ -63,7 +63,7 @@ impl ShardIo {
                     deadline.end_at(self.now);
                 }
             }
-            socket.closing = Some(deadline);
+            socket.closing = Some(Box::new(deadline));
             self.closing.connections.push_back(id);
             self.forget_waiting(id);
         }
