@@ -177,6 +177,8 @@ pub mod price {
     pub const CONNECT: usize = 1024;
     /// Expanding and compiling one subject token of the permissions in a JWT.
     pub const PERMISSION: usize = 64;
+    /// Freeing it again.
+    pub const PERMISSION_FREED: usize = 8;
     /// Templates that may have been expanded for a client that is not let in now.
     pub const TEMPLATES: usize = 32_768;
     /// A session that begins or ends.

@@ -93,6 +93,17 @@ impl Default for PatternSet {
 }
 
 impl PatternSet {
+    /// An empty set with room for so many patterns, if each adds one token. A table that grows
+    /// hashes all its tokens again.
+    pub fn with_capacity(patterns: usize) -> PatternSet {
+        let mut set = PatternSet {
+            literals: HashTable::with_capacity(patterns + patterns / 16),
+            ..PatternSet::default()
+        };
+        set.nodes.reserve(set.literals.capacity());
+        set
+    }
+
     pub fn is_empty(&self) -> bool {
         let root = &self.nodes[0];
         self.nodes.len() == 1 && !root.tails.plain && root.tails.queues.is_none()

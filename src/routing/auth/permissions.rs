@@ -128,7 +128,7 @@ impl Rules {
 }
 
 pub(super) fn set(entries: &[String]) -> PatternSet {
-    let mut set = PatternSet::default();
+    let mut set = PatternSet::with_capacity(entries.len());
     for entry in entries {
         let mut words = entry.split_ascii_whitespace().map(str::as_bytes);
         let pattern = words.next().and_then(Pattern::new);

@@ -150,6 +150,11 @@ impl ConnectedUser {
 
     /// The connection is about to be closed.
     pub(super) fn leave(&mut self, ending: Ending<'_>, context: &mut Context<'_>) {
+        // The permissions of a token end with their connection, and may be thousands.
+        if let (Some(_), Some(granted)) = (self.profile.token_user(), &self.granted) {
+            let size = granted.permissions().size();
+            context.router.charge(size * price::PERMISSION_FREED);
+        }
         self.take_permissions(None, context);
         self.leave_account(context);
         events::report_disconnected(self, ending, context);
