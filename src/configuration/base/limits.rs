@@ -110,8 +110,15 @@ pub const SHARED_TAIL_BYTES: usize = 4096;
 /// Bytes an outbox may hold before it slows the publishers that fill it.
 pub const OUTBOX_SHARE_BYTES: usize = 512 * 1024;
 
-/// How long a publisher is paused at most (nats-server: 2 to 5 ms, 10 ms per read).
+/// How long a publisher is paused at most while its consumer is far from its limit.
 pub const PAUSE: Duration = Duration::from_millis(1);
+
+/// Near that limit, a publisher waits a millisecond for so many bytes. That is 6.5 MB/s, as in
+/// nats-server, which waits 10 ms for each read of 64 KiB.
+pub const STALL_BYTES_A_MILLI: u64 = 6554;
+
+/// The longest of these waits, in milliseconds.
+pub const STALL_MILLIS_MAX: u8 = 200;
 
 /// How long a publisher is paused at most while a shard is behind with sending its messages.
 pub const PAUSE_LONG: Duration = Duration::from_secs(1);

@@ -142,6 +142,8 @@ pub struct Routing {
 pub enum Pause {
     /// A consumer is slower than the publisher.
     Short,
+    /// That consumer is near its limit. The publisher waits so many milliseconds.
+    Stall(u8),
     /// The shard of its consumers is behind with sending, or a sink is too long.
     Long,
     /// A stream is behind. Only [`Pause::Lifted`] ends this pause early: a consumer that has
@@ -155,6 +157,7 @@ impl Pause {
     pub fn duration(self) -> Duration {
         match self {
             Pause::Short => limits::PAUSE,
+            Pause::Stall(millis) => Duration::from_millis(millis.into()),
             Pause::Long | Pause::Held => limits::PAUSE_LONG,
             Pause::Lifted => Duration::ZERO,
         }
@@ -175,6 +178,7 @@ const PAUSE_LONG: u8 = 10;
 const PAUSE_HELD: u8 = 11;
 const PAUSE_LIFTED: u8 = 12;
 const LETTER: u8 = 13;
+const PAUSE_STALL: u8 = 14;
 
 impl Parcel {
     /// An empty parcel with the buffer of an old one.

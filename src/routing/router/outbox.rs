@@ -13,6 +13,7 @@
 mod backlog;
 mod borrowing;
 mod moving;
+mod pausing;
 mod pressure;
 mod queue;
 mod sink;
@@ -26,12 +27,12 @@ use pressure::Pressure;
 use queue::SendQueue;
 use sink::Sinks;
 use std::collections::VecDeque;
-use std::time::Duration;
+
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{ShardId, Slot};
 use trunkline_configuration::base::limits::{
-    BATCH_BYTES, BATCH_START_BYTES, BATCHES_SPARE, FEEDERS_MAX, OUTBOX_FLUSH_BYTES,
-    OUTBOX_SHARE_BYTES, PAUSE, PAUSE_CREDIT_MAX, PAUSE_EARNED_BY_BYTES, SHARED_TAIL_BYTES,
+    BATCH_BYTES, BATCH_START_BYTES, BATCHES_SPARE, OUTBOX_FLUSH_BYTES, OUTBOX_SHARE_BYTES, PAUSE,
+    PAUSE_CREDIT_MAX, PAUSE_EARNED_BY_BYTES, SHARED_TAIL_BYTES,
 };
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::message::{COPIED_BEYOND_MAX, Message, Run};
@@ -45,8 +46,6 @@ pub use pressure::BacklogLimits;
 pub(super) use sink::Incoming;
 pub use sink::{Feeders, SinkBatch, SinkGate, SinkMessage, StreamTicket};
 
-/// A connection that has taken no bytes for this long may not pause publishers.
-const STUCK_AFTER: Duration = Duration::from_millis(250);
 /// The highest credit for pauses, in the bytes that earn it.
 const CREDIT_MAX: usize =
     (PAUSE_CREDIT_MAX.as_micros() / PAUSE.as_micros()) as usize * PAUSE_EARNED_BY_BYTES;
@@ -125,8 +124,8 @@ struct Outbox {
     progress: Now,
     /// The credit for pauses, in the bytes that earn it.
     credit: usize,
-    /// When the outbox last paused a publisher.
-    paused_at: Option<Now>,
+    /// When the outbox last paused a publisher, and the bytes of `traffic` then.
+    paused_at: Option<(Now, u64)>,
     /// The publishers that the outbox has paused. They go on when `pending` is below
     /// `resume_below`.
     feeders: Vec<Sender>,
@@ -441,47 +440,6 @@ impl Outboxes {
         (run.count, outbox.load(self.share))
     }
 
-    /// Slows a publisher that fills an outbox above its share.
-    ///
-    /// So a fast publisher does not run megabytes ahead of a consumer that keeps up on the whole. A
-    /// consumer that does not keep up must not stop its publishers: each pause costs credit, and
-    /// only draining earns credit. Above three quarters of the limit, which is nats-server's
-    /// threshold, pauses cost no credit, unless the connection is stuck. A stuck connection is
-    /// closed soon.
-    #[cold]
-    #[inline(never)]
-    pub(super) fn over_share(&mut self, slot: Slot, publisher: Sender) {
-        let may_pause = self.limits.stall && publisher.connection().is_some();
-        if !may_pause
-            || self.pause_while_behind(slot, publisher)
-            || self.pauses.iter().any(|(paused, _)| *paused == publisher)
-        {
-            return;
-        }
-        let (share, nearly_full) = (self.share, self.limits.pending / 4 * 3);
-        let outbox = &mut self.boxes[slot.index()];
-        let is_new_pause = outbox
-            .paused_at
-            .is_none_or(|at| self.now.since(at) >= PAUSE);
-        if outbox.credit >= PAUSE_EARNED_BY_BYTES {
-            outbox.resume_below = share / 2;
-        } else if outbox.pending + outbox.held > nearly_full
-            && self.now.since(outbox.progress) < STUCK_AFTER
-        {
-            outbox.resume_below = nearly_full - share / 2;
-        } else {
-            return;
-        }
-        if is_new_pause {
-            outbox.paused_at = Some(self.now);
-            outbox.credit = outbox.credit.saturating_sub(PAUSE_EARNED_BY_BYTES);
-        }
-        self.pauses.push_back((publisher, Pause::Short));
-        if outbox.feeders.len() < FEEDERS_MAX && !outbox.feeders.contains(&publisher) {
-            outbox.feeders.push(publisher);
-        }
-    }
-
     /// The next batch to send, if there is one and none is in flight. The runtime gives it back
     /// with [`Outboxes::finished`].
     pub fn take(&mut self, slot: Slot) -> Option<Batch> {
@@ -692,6 +650,7 @@ fn share(limits: OutboxLimits) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use super::pausing::STUCK_AFTER;
     use super::*;
     use proptest::prelude::*;
     use trunkline_configuration::base::ids::{ConnectionId, ShardId, Slot};
@@ -835,6 +794,22 @@ mod tests {
             now = now.after(PAUSE);
         }
         (1000, now)
+    }
+
+    #[test]
+    fn near_its_limit_it_stalls_a_publisher_by_the_bytes_that_it_adds() {
+        let mut outboxes = opened();
+        fill(&mut outboxes, LIMITS.pending / 4 * 3);
+        let mut pause_after = |bytes: usize| {
+            let delivered = outboxes.deliver(SLOT, b"", &vec![0; bytes], None, bytes);
+            assert_eq!(delivered, Delivered::OverShare);
+            outboxes.over_share(SLOT, FAST);
+            outboxes.next_pause().map(|(_, pause)| pause)
+        };
+        assert_eq!(pause_after(100), Some(Pause::Short));
+        assert_eq!(pause_after(66_000), Some(Pause::Stall(10)));
+        assert_eq!(pause_after(100), Some(Pause::Short));
+        assert_eq!(pause_after(1_500_000), Some(Pause::Stall(200)));
     }
 
     #[test]

@@ -2,8 +2,8 @@
 
 use super::head::{COUNT_MAX, HEAD, MessageHead, PICKS_AT, PICKS_MAX};
 use super::{
-    LETTER, MOVE, Move, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG, Parcel, Pause, REPORT,
-    RESPONDER, RESUME, Report, Routing, SHOWN, TRACED, Ticket, WANTS, narrow,
+    LETTER, MOVE, Move, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG, PAUSE_STALL, Parcel, Pause,
+    REPORT, RESPONDER, RESUME, Report, Routing, SHOWN, TRACED, Ticket, WANTS, narrow,
 };
 use crate::interest::{Layer, Wants};
 use bytes::Bytes;
@@ -117,10 +117,14 @@ impl Parcel {
     pub fn put_pause(&mut self, publisher: ConnectionId, pause: Pause) {
         self.packed.push(match pause {
             Pause::Short => PAUSE,
+            Pause::Stall(_) => PAUSE_STALL,
             Pause::Long => PAUSE_LONG,
             Pause::Held => PAUSE_HELD,
             Pause::Lifted => PAUSE_LIFTED,
         });
+        if let Pause::Stall(millis) = pause {
+            self.packed.push(millis);
+        }
         self.put_connection(publisher);
     }
 

@@ -247,6 +247,7 @@ proptest! {
         parcel.put_responder(account, &pattern, &tails);
         parcel.put_report(report);
         parcel.put_pause(connection, Pause::Long);
+        parcel.put_pause(connection, Pause::Stall(7));
         let moved = Move { from: ShardId(hops), old_id: connection, to: ShardId(1), new_id: connection };
         parcel.put_move(moved);
         parcel.put_shown(&queue, &Run::of_one(first), shared.as_ref(), routing, names());
@@ -297,6 +298,7 @@ proptest! {
         prop_assert!(of == account && subject == pattern && info == tails);
         prop_assert!(matches!(items.next(), Some(Item::Report(other)) if other == report));
         prop_assert!(matches!(items.next(), Some(Item::Pause(id, Pause::Long)) if id == connection));
+        prop_assert!(matches!(items.next(), Some(Item::Pause(id, Pause::Stall(7))) if id == connection));
         prop_assert!(matches!(items.next(), Some(Item::Move(other)) if other == moved));
         let Some(Item::Shown(shown, carried)) = items.next() else { panic!("the shown one is missing") };
         prop_assert!(shown == queue && carried.run.first == first);

@@ -3,7 +3,7 @@
 use super::head::{ECHO, MessageHead, PLAIN, SHARED};
 use super::{
     Carried, Item, LETTER, MESSAGES, MOVE, Move, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG,
-    Parcel, Pause, REPORT, RESPONDER, RESUME, Report, SHOWN, TRACED, Ticket, WANTS,
+    PAUSE_STALL, Parcel, Pause, REPORT, RESPONDER, RESUME, Report, SHOWN, TRACED, Ticket, WANTS,
 };
 use crate::interest::{Layer, Scope, Wants};
 use bytes::Bytes;
@@ -96,6 +96,10 @@ impl<'a> Iterator for Items<'a> {
                 info: self.take_bytes(),
             },
             PAUSE => Item::Pause(self.take_connection(), Pause::Short),
+            PAUSE_STALL => {
+                let [millis] = *self.take_array();
+                Item::Pause(self.take_connection(), Pause::Stall(millis))
+            }
             PAUSE_LONG => Item::Pause(self.take_connection(), Pause::Long),
             LETTER => Item::Letter(AccountId(self.take_number()), self.take_number() as usize),
             PAUSE_HELD => Item::Pause(self.take_connection(), Pause::Held),
