@@ -1,13 +1,13 @@
 //! When a shard lets the allocator give freed memory back to the system. *Between turns.*
 //!
 //! mimalloc does that only while it allocates. So a server that becomes idle would keep what the
-//! cache of its streams has given up, and the old copies of tables that have grown.
+//! cache of its streams has given up, the backlogs of its clients, and the old copies of tables.
 
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
 
-/// A shard trims when it has slept for so long. A busy one trims before a sleep, but seldom: it
-/// may take milliseconds, and the memory is soon needed again.
+/// A shard trims when it has slept for so long. A busy one with streams trims before a sleep, but
+/// seldom: it may take milliseconds, and the memory is soon needed again.
 const QUIET: Duration = Duration::from_secs(1);
 const BUSY_EVERY: Duration = Duration::from_secs(10);
 
@@ -21,9 +21,10 @@ pub(super) struct Trimming {
 
 impl Trimming {
     /// The shard is about to sleep. Returns whether it must [`trim`] first.
-    pub(super) fn falls_asleep(&mut self, now: Now) -> bool {
+    pub(super) fn falls_asleep(&mut self, now: Now, has_streams: bool) -> bool {
         let since = *self.works_since.get_or_insert(now);
-        let is_due = std::mem::take(&mut self.is_due) || now.since(since) >= BUSY_EVERY;
+        let is_due =
+            std::mem::take(&mut self.is_due) || has_streams && now.since(since) >= BUSY_EVERY;
         if is_due {
             self.works_since = None;
         }
@@ -111,15 +112,15 @@ mod tests {
     fn a_shard_trims_once_when_it_becomes_quiet_and_seldom_while_it_is_busy() {
         let (mut trimming, mut now, mut trims) = (Trimming::default(), Now::ZERO, 0);
         for _ in 0..250 {
-            trims += u32::from(trimming.falls_asleep(now));
+            trims += u32::from(trimming.falls_asleep(now, true));
             trimming.has_slept(QUIET / 10);
             now = now.after(QUIET / 10);
         }
         assert_eq!(trims, 2);
-        assert!(!trimming.falls_asleep(now));
+        assert!(!trimming.falls_asleep(now.after(BUSY_EVERY), false));
         assert_eq!(trimming.sleep_max(), Some(QUIET));
         trimming.has_slept(QUIET);
-        assert!(trimming.falls_asleep(now.after(QUIET)));
+        assert!(trimming.falls_asleep(now.after(QUIET), false));
         assert_eq!(trimming.sleep_max(), None);
     }
 }

@@ -94,7 +94,7 @@ impl Pump {
         let has_grown = self
             .growth
             .falls_asleep(slept_at, self.io.shard.table_entries());
-        if self.store.is_some() && self.trimming.falls_asleep(slept_at) || has_grown {
+        if self.trimming.falls_asleep(slept_at, self.store.is_some()) || has_grown {
             trim();
             slept_at = self.io.clock.now();
         }
