@@ -4,8 +4,10 @@
 
 use super::cluster::Cluster;
 use super::duration::GoDuration;
+use super::flow::ByName;
 use super::jetstream::{RAFT_ACCOUNT, SyncInterval, map_default_domain};
 use super::leafnodes::Leafnodes;
+use super::shown;
 use super::table::{Draft, Options, TlsFlags};
 use super::tls::{CertificateFiles, Tls, TlsVersion};
 use crate::base::go_text::go_quote;
@@ -295,6 +297,8 @@ const CREDENTIALS: &[&str] = &[
 
 /// Checks that need no draft. The texts are nats-server's.
 fn check(options: &Options) -> Result<(), Contradiction> {
+    check_names(options, &options.rate_limits.shared, &["rate_limits"])?;
+    check_names(options, &options.slow_consumers, &["slow_consumers"])?;
     let contradiction = |keys, text| Err(Contradiction { keys, text });
     if options.lame_duck_grace_period >= options.lame_duck_duration {
         let (grace, whole) = (options.lame_duck_grace_period, options.lame_duck_duration);
@@ -428,6 +432,41 @@ fn check_certificates_count(options: &Options) -> Result<(), Contradiction> {
         keys: &["http_gateway"],
         text,
     })
+}
+
+/// A mistyped name must not leave a user without its limit. Tokens and callouts bring names that
+/// the file does not know.
+fn check_names<T>(
+    options: &Options,
+    named: &ByName<T>,
+    keys: &'static [&'static str],
+) -> Result<(), Contradiction> {
+    let is_user = |name: &String| match &options.auth {
+        _ if options.auth_callout.is_some() => true,
+        Auth::Operators(_) => true,
+        Auth::Users(users) => users.iter().any(|user| user.is_called(name)),
+        Auth::UserPassword { user, .. } => user == name,
+        Auth::None | Auth::Token(_) => false,
+    };
+    let is_account = |name: &String| match options.trust() {
+        Some(_) => nkeys::KeyPair::from_public_key(name).is_ok(),
+        None => options.accounts.iter().any(|account| account.name == *name),
+    };
+    let user = named.users.keys().find(|name| !is_user(name));
+    let account = named.accounts.keys().find(|name| !is_account(name));
+    let text = match (
+        user.map(|name| shown(name)),
+        account.map(|name| shown(name)),
+    ) {
+        (Some(name), _) => format!("there is no user {name}"),
+        (_, Some(name)) if options.trust().is_some() => {
+            format!("{name} is not the public key of an account")
+        }
+        (_, Some(name)) => format!("there is no account {name}"),
+        (None, None) => return Ok(()),
+    };
+    let text = format!("{}: {text}", keys[0]);
+    Err(Contradiction { keys, text })
 }
 
 /// The service of a callout needs a way in, or no client can ever connect.

@@ -13,6 +13,7 @@ pub mod duration;
 pub mod file;
 mod finish;
 mod flags;
+pub mod flow;
 pub mod gateway;
 mod help;
 mod host_port;

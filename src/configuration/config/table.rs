@@ -24,6 +24,7 @@ use self::row::Reload::{Applied, Compared, Elsewhere, Refused};
 use self::row::{MILLISECOND, address, block, integer, request, size, span, switch, text};
 use self::value::{Shown, Store};
 use super::cluster::{Cluster, RouteUrl};
+use super::flow::{ByName, RateLimits, SlowPolicy};
 use super::gateway::Gateway;
 use super::host_port::HostPort;
 use super::io::Io;
@@ -525,6 +526,14 @@ options! {
             help: "Bytes waiting for a client at which it is closed as slow",
             flags: &["max_pending"], operand: "<size>", keys: &["max_pending"], default: "64MB",
             reload: Refused("MaxPending"),
+        }
+        slow_consumers: ByName<SlowPolicy> = block(MAP) {
+            help: "Users and accounts whose slow consumers lose messages, and stay connected",
+            keys: &["slow_consumers"], reload: Compared("SlowConsumers", Effect::Applied, compare::slow_consumers),
+        }
+        rate_limits: RateLimits = block(MAP) {
+            help: "What a connection, a user or an account may publish in a second",
+            keys: &["rate_limits"], reload: Compared("RateLimits", Effect::Applied, compare::rate_limits),
         }
         memory_limit: Option<u64> = size(MEMORY_LIMIT_MIN..=i64::MAX, Zero::Itself) {
             help: "Memory whose parts are other limits (default: what the process may have)",

@@ -2,6 +2,7 @@
 
 use super::Cluster;
 use super::Page;
+use crate::consumer::Stall;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, Moment, Progress};
 use crate::json::{Nanos, Time, is_default};
@@ -80,6 +81,9 @@ pub struct ConsumerInfo {
     time: Time,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     priority_groups: Vec<PriorityGroup>,
+    /// For the monitor.
+    #[serde(skip)]
+    pub stall: Option<Stall>,
 }
 
 /// The client that gets all messages for a group of clients, if there is one.
@@ -138,6 +142,7 @@ impl ConsumerInfo {
             pause_remaining: Nanos(i64::try_from(remaining).unwrap_or(i64::MAX)),
             time: Time::since_epoch(time.wall),
             priority_groups: groups.collect(),
+            stall: consumer.stall(time.now),
         }
     }
 }

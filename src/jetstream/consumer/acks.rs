@@ -6,6 +6,7 @@
 use super::ack::Ack;
 use super::bulk::Bulk;
 use super::config::AckPolicy;
+use super::dead_letters::Cause;
 use super::output::{Event, Output};
 use super::pending::Unacked;
 use super::{Action, Consumer, DeliveryNumbers, Interest, Moment, Progress, say};
@@ -70,7 +71,11 @@ impl Consumer {
                 }
             }
             Ack::Terminate(reason) => {
-                self.settle(numbers, false, time.now, outputs);
+                let cause = Cause::terminated(reason, reply);
+                let is_dead = self.make_dead(sequence, cause, time.now, outputs);
+                if !is_dead {
+                    self.settle(numbers, false, time.now, outputs);
+                }
                 let reason = String::from_utf8_lossy(reason).into_owned();
                 say(
                     outputs,
@@ -81,6 +86,9 @@ impl Consumer {
                         reason,
                     }),
                 );
+                if is_dead {
+                    return;
+                }
             }
             Ack::Other => {
                 if let Some(bulk) = Bulk::read(body) {
@@ -214,28 +222,36 @@ impl Consumer {
         outputs: &mut Vec<Output>,
     ) {
         let deliveries = self.pending.get(sequence).map(|entry| entry.deliveries);
-        if deliveries.is_some_and(|deliveries| deliveries >= self.deliveries_max()) {
+        if deliveries.is_some_and(|deliveries| deliveries >= self.deliveries_max())
+            || self.is_dead(sequence)
+        {
             self.give_up(sequence, now, outputs);
         } else {
             self.pending.deliver_again(sequence);
         }
     }
 
-    /// A message was delivered as often as allowed. It is remembered, so that streams which keep
-    /// messages for their consumers do not lose it unseen.
+    /// A message was delivered as often as allowed, or is dead already.
     pub(super) fn give_up(&mut self, sequence: Sequence, now: Now, outputs: &mut Vec<Output>) {
-        let Some(entry) = self.pending.remove(sequence) else {
-            return;
-        };
+        if !self.make_dead(sequence, Cause::MaxDeliver, now, outputs)
+            && let Some(deliveries) = self.keep_given_up(sequence, now)
+        {
+            let event = Event::MaxDeliveries {
+                sequence,
+                deliveries,
+            };
+            say(outputs, Action::Event(event));
+        }
+    }
+
+    /// Remembers such a message, so that streams which keep messages for their consumers do not
+    /// lose it unseen. Returns its deliveries, if it was pending.
+    pub(super) fn keep_given_up(&mut self, sequence: Sequence, now: Now) -> Option<u64> {
+        let entry = self.pending.remove(sequence)?;
         self.removed_from_pending(&entry, now);
         self.given_up.insert(sequence);
         self.notes.changes.given_up.insert(sequence);
-        let deliveries = entry.deliveries.into();
-        let event = Event::MaxDeliveries {
-            sequence,
-            deliveries,
-        };
-        say(outputs, Action::Event(event));
+        Some(entry.deliveries.into())
     }
 
     /// Returns whether the message was given up.

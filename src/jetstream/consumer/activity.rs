@@ -20,6 +20,8 @@ pub(super) struct Activity {
     last_delivery: Now,
     has_delivered: bool,
     last_ack: Option<Now>,
+    /// When the consumer was created, or read after a start.
+    began: Now,
 }
 
 /// How often a consumer looks for its clients at most.
@@ -35,6 +37,7 @@ impl Activity {
             last_delivery: created.now,
             has_delivered: false,
             last_ack: None,
+            began: created.now,
         }
     }
 
@@ -77,6 +80,11 @@ impl Activity {
     /// A client has settled a message.
     pub(super) fn acked(&mut self, now: Now) {
         self.last_ack = Some(now);
+    }
+
+    /// Since when there has been no delivery, and no ack.
+    pub(super) fn quiet_since(&self) -> [Now; 2] {
+        [self.last_delivery, self.last_ack.unwrap_or(self.began)]
     }
 
     /// When the last delivery and the last ack were, if there were any since the start.

@@ -222,6 +222,7 @@ impl Consumer {
         self.pending = Default::default();
         self.inherited = Vec::new();
         self.given_up.clear();
+        self.dead_letters = None;
         self.displaced.clear();
         self.unnoted_before = 0;
         self.reset_from = self.reset_from.max(self.cursor.next());

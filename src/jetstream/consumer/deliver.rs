@@ -150,7 +150,14 @@ impl Consumer {
         };
         self.displaced.was_full = self.is_full();
         self.note_waiting(time.now);
-        rest
+        if self.dead_letters.is_none() {
+            return rest;
+        }
+        match self.send_dead_letters(time.now, log, outputs) {
+            Rest::Idle => rest,
+            _ if rest == Rest::More => rest,
+            own => own,
+        }
     }
 
     fn deliver(
@@ -227,7 +234,10 @@ impl Consumer {
     ) -> Result<Candidate, Stop> {
         loop {
             let (sequence, deliveries) = match self.pending.next_again() {
-                Some(entry) if entry.deliveries >= self.deliveries_max() => {
+                Some(entry)
+                    if entry.deliveries >= self.deliveries_max()
+                        || self.is_dead(entry.sequence) =>
+                {
                     let sequence = entry.sequence;
                     self.give_up(sequence, time.now, outputs);
                     continue;

@@ -28,6 +28,9 @@ impl Consumer {
             note_due,
             self.activity.next_look(),
             self.inactive_at(),
+            self.dead_letters
+                .as_ref()
+                .map_or(Now::NEVER, |own| own.next_time()),
         ];
         times.into_iter().fold(Now::NEVER, Now::min)
     }

@@ -17,7 +17,7 @@
 //! Invariants
 //! - No message is delivered before it is durable.
 //! - A message is pending from its first delivery until it is acknowledged, terminated, removed, or
-//!   delivered as often as allowed.
+//!   delivered as often as allowed. One with a dead letter is pending until that is stored.
 //! - The ack floor is just below the first pending message, as soon as one was acknowledged.
 //! - The number of messages left is exact, and so is the one in each ack subject.
 //! - An ack that asks for an answer gets it when the ack is durable.
@@ -33,6 +33,7 @@ mod changes;
 mod clients;
 pub mod config;
 mod cursor;
+mod dead_letters;
 mod deliver;
 mod displaced;
 mod due;
@@ -47,6 +48,7 @@ mod ranges;
 mod replay;
 mod requests;
 mod restart;
+mod stall;
 mod state;
 mod status;
 
@@ -55,6 +57,7 @@ pub use activity::LOOK_EVERY_MIN;
 pub use archived::ArchivedProgress;
 pub use bulk::Bulk;
 pub use changes::Removal;
+pub use dead_letters::DeadLetter;
 pub use deliver::Rest;
 pub use displaced::MessageCopy;
 pub use output::{Action, Delivery, Event, Output, ReplySubject};
@@ -62,6 +65,7 @@ pub use portable::{PortablePending, PortableProgress};
 pub use ranges::SequenceSet;
 pub use requests::Interest;
 pub use restart::ClientAck;
+pub use stall::Stall;
 pub use state::{ConsumerState, Malformed, Progress};
 pub use status::{Status, Unfilled};
 
@@ -148,6 +152,8 @@ pub struct Consumer {
     reset_from: Sequence,
     early_acks: EarlyAcks,
     displaced: Displaced,
+    /// `None` while no dead letter waits.
+    dead_letters: Option<Box<dead_letters::DeadLetters>>,
     notes: Notes,
     side: Side,
     replay: Replay,
@@ -265,6 +271,7 @@ impl Consumer {
             reset_from: 0,
             early_acks: EarlyAcks::default(),
             displaced: Displaced::default(),
+            dead_letters: None,
             notes: Notes::default(),
             side,
             replay: Replay::default(),
@@ -318,7 +325,8 @@ impl Consumer {
         };
         let messages = self.pending.bytes() + self.given_up.bytes() + self.cursor.bytes();
         let copies = self.displaced.bytes() + self.early_acks.bytes;
-        OWN_BYTES + self.config_bytes + requests + messages + copies
+        let letters = self.dead_letters.as_ref().map_or(0, |own| own.bytes());
+        OWN_BYTES + self.config_bytes + requests + messages + copies + letters
     }
 
     /// The messages that the consumer wants to hear of.

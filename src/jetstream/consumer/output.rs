@@ -30,6 +30,8 @@ pub enum Action {
     AnswerAck {
         to: Box<[u8]>,
     },
+    /// A message for the subject of dead letters. Its stream acknowledges it.
+    DeadLetter(Box<super::DeadLetter>),
     /// For the advisories, if they have a subscriber.
     Event(Event),
     /// The consumer has delivered all these messages, first to last, and needs them no longer.

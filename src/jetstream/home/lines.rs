@@ -54,6 +54,8 @@ impl Host {
                 self.usage.room(held, Some(message)),
             );
             held.stream.take_copy_for_keeper(copy, &room, time);
+        } else if line == Line::DeadLetters {
+            held.stream.take_for_dead_letters(message, time);
         } else {
             held.stream.take_for_transfer(line, message, time);
         }
@@ -87,6 +89,7 @@ impl Host {
             held.stream.stop_transfers();
             held.stream.stop_keeper();
             held.stream.stop_adapter();
+            held.stream.close_letter_inbox();
             self.serve_lines(key);
         }
     }

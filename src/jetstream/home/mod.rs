@@ -315,7 +315,7 @@ impl Home {
     pub fn is_for_messages(&self, id: InterestId) -> bool {
         let role = self.host.interests.get(id).map(|(_, role)| role);
         match role.or_else(|| self.host.retired_role(id)) {
-            Some(Role::Messages | Role::Line(Line::Feed(_))) => true,
+            Some(Role::Messages | Role::Line(Line::Feed(_) | Line::DeadLetters)) => true,
             Some(Role::Line(Line::Streaming(line))) => line.is_for_streams(),
             _ => id == OF_FOUNDER,
         }

@@ -228,11 +228,24 @@ impl Home {
             }))
     }
 
+    /// A stream, if it is here.
+    pub fn stream_info(&self, name: &str, time: Moment) -> Option<StreamInfo> {
+        let host = &self.host;
+        host.info(&host.streams[*host.by_name.get(name)?], time)
+    }
+
     /// The next streams here by name, after the one called `after`.
     pub fn streams_after(&self, after: &str, time: Moment) -> impl Iterator<Item = StreamInfo> {
         let (host, next) = (&self.host, (Bound::Excluded(after), Bound::Unbounded));
         let keys = host.by_name.range::<str, _>(next).map(|(_, key)| *key);
         keys.filter_map(move |key| host.info(&host.streams[key], time))
+    }
+
+    /// The names of the streams here from `from` on, and whether each has consumers.
+    pub fn stream_names_from(&self, from: &str) -> impl Iterator<Item = (&str, bool)> {
+        let next = (Bound::Included(from), Bound::Unbounded);
+        let streams = self.host.by_name.range::<str, _>(next);
+        streams.map(|(name, key)| (&**name, self.host.streams[*key].consumers() > 0))
     }
 
     /// The next consumers of a stream by name, after the one called `after`.

@@ -4,6 +4,7 @@
 use crate::api::{ConsumerInfo, Server, StreamState};
 use crate::catalog::Entry;
 use crate::consumer::Moment;
+use crate::consumer::Stall;
 use crate::store::{Checkpoint, Fit, Log, Opening, StreamDirectory};
 use crate::stream::{Resting, Stream};
 use std::sync::Arc;
@@ -71,6 +72,8 @@ impl Unloaded {
         let infos = names.filter_map(|name| {
             let mut info = stream.consumer_info_at(name, time)?;
             info.num_pending = Resting::left_for(name, state, &states)?;
+            // A pull would have loaded the stream.
+            info.stall = (info.num_pending > 0).then_some(Stall::NoClient);
             Some(info)
         });
         infos.collect()

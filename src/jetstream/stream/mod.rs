@@ -130,6 +130,8 @@ pub struct Stream {
     /// `None` if it has never had an origin.
     sourcing: Option<Box<Sourcing>>,
     backups: Option<Box<Backups>>,
+    /// `None` before its first dead letter.
+    letter_inbox: Option<Box<consumers::LetterInbox>>,
     /// `None` unless it is the stream of MQTT clients.
     keeping: Option<Box<Keeping>>,
     /// `None` unless it is the stream of the clients of NATS Streaming.
@@ -193,6 +195,7 @@ impl Stream {
             consumers: Consumers::default(),
             sourcing: None,
             backups: None,
+            letter_inbox: None,
             is_restoring: false,
             damage: Damage::default(),
             time: Moment {

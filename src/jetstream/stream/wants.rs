@@ -18,6 +18,8 @@ pub enum Line {
     QueuedCopies,
     RetainedCopies,
     Streaming(crate::streaming::Line),
+    /// The acknowledgements of dead letters.
+    DeadLetters,
 }
 
 /// What the host must do, in this order.
@@ -55,6 +57,7 @@ impl Stream {
             || self.backups.is_some()
             || self.keeping.is_some()
             || self.adapting.is_some()
+            || self.letter_inbox.is_some()
     }
 
     pub fn next_want(&mut self) -> Option<Want> {
@@ -66,5 +69,6 @@ impl Stream {
             .or_else(|| self.backups.as_mut()?.wants.pop_front())
             .or_else(|| self.keeping.as_mut()?.next_want())
             .or_else(|| self.adapting.as_mut()?.next_want())
+            .or_else(|| self.next_want_for_letters())
     }
 }

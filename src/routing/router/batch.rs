@@ -9,6 +9,8 @@ pub struct Batch {
     copied: Vec<u8>,
     splices: Vec<Splice>,
     spliced_bytes: usize,
+    /// It is sent as it is, and goes to no shelf: it may begin or end within a message.
+    pub(super) is_fixed: bool,
 }
 
 #[derive(Debug)]

@@ -74,8 +74,8 @@ pub use forwarding::Routed;
 pub use links::{FOREIGN_VOTES, LinkTraffic, Links, OpenLink};
 pub use observed::{Asked, Delivery};
 pub use outbox::{
-    BacklogLimits, Feeders, Filler, MovedOutbox, OutboxLimits, Outboxes, SinkBatch, SinkGate,
-    SinkMessage, StreamTicket, Traffic,
+    BacklogLimits, Feeders, Filler, MovedOutbox, OutboxLimits, Outboxes, Shelved, SinkBatch,
+    SinkGate, SinkMessage, StreamTicket, Traffic,
 };
 pub use publishing::{Published, Publisher};
 pub use receivers::{OtherResponders, PULL_MARK};
@@ -135,6 +135,8 @@ pub struct Counters {
     pub dropped_link_full: u64,
     /// Messages for MQTT clients whose subject is no topic, or that are larger than they allow.
     pub dropped_unfit: u64,
+    /// Deliveries that the policy of a slow consumer has dropped or replaced.
+    pub dropped_slow: u64,
 }
 
 impl Router {

@@ -16,6 +16,7 @@ mod moving;
 mod pausing;
 mod pressure;
 mod queue;
+mod shelf;
 mod sink;
 mod windows;
 
@@ -25,6 +26,7 @@ use borrowing::Borrowing;
 use bytes::Bytes;
 use pressure::Pressure;
 use queue::SendQueue;
+use shelf::Shelves;
 use sink::Sinks;
 use std::collections::VecDeque;
 
@@ -43,6 +45,7 @@ use moving::Gate;
 pub use moving::MovedOutbox;
 pub(super) use moving::Passage;
 pub use pressure::BacklogLimits;
+pub use shelf::Shelved;
 pub(super) use sink::Incoming;
 pub use sink::{Feeders, SinkBatch, SinkGate, SinkMessage, StreamTicket};
 
@@ -72,6 +75,7 @@ pub struct Outboxes {
     pressure: Pressure,
     sinks: Sinks,
     windows: Windows,
+    shelves: Shelves,
 }
 
 /// Slots whose outboxes wait for something.
@@ -111,7 +115,8 @@ struct Outbox {
     pending: usize,
     /// Bytes that wait in the window of an MQTT client.
     held: usize,
-    /// Bytes of `pending` that have piled up while the shard was behind with its sends.
+    /// Bytes of `pending` that have piled up while the shard was behind with its sends, or that are
+    /// on a shelf.
     excused: usize,
     in_flight: bool,
     /// Bytes of the batch in flight that the kernel has not taken.
@@ -190,6 +195,7 @@ impl Outboxes {
             pressure: Pressure::default(),
             sinks: Sinks::default(),
             windows: Windows::default(),
+            shelves: Shelves::new(),
         }
     }
 
@@ -250,6 +256,7 @@ impl Outboxes {
         self.remove_gate(slot);
         self.sinks.close(slot, &mut self.resumes);
         self.windows.close(slot);
+        self.shelves.remove(&slot);
         let mut outbox = std::mem::take(&mut self.boxes[slot.index()]);
         self.resumes.append(&mut outbox.feeders);
         outbox
@@ -278,6 +285,7 @@ impl Outboxes {
     /// Drops what the kernel has not got. The connection cannot take it any more.
     pub fn discard(&mut self, slot: Slot) {
         self.remove_gate(slot);
+        self.clear_shelf(slot);
         let outbox = &mut self.boxes[slot.index()];
         outbox.accepts = false;
         outbox.pending -= outbox.open.len() + outbox.full.iter().map(Batch::len).sum::<usize>();
@@ -471,7 +479,8 @@ impl Outboxes {
         }
         let long = outbox.full.pop_front();
         let long = long.unwrap_or_else(|| std::mem::take(&mut outbox.open));
-        for piece in long.pieces().into_iter().rev() {
+        for mut piece in long.pieces().into_iter().rev() {
+            piece.is_fixed = true;
             outbox.full.push_front(piece);
         }
     }
@@ -498,6 +507,9 @@ impl Outboxes {
         outbox.pending -= std::mem::take(&mut outbox.unsent);
         if outbox.pending > 0 {
             outbox.wait_for_send(slot, &mut self.waiting);
+            if outbox.excused > 0 {
+                self.refill(slot);
+            }
         }
         self.recycle(batch);
     }
@@ -519,7 +531,7 @@ impl Outboxes {
         }
     }
 
-    /// A connection whose outbox is above its limit.
+    /// A connection whose outbox is above its limit, or has a batch for [`Outboxes::shelve`].
     pub fn next_overflowed(&mut self) -> Option<Slot> {
         self.waiting.overflowed.pop()
     }

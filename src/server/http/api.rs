@@ -7,9 +7,11 @@
 
 use super::buckets::Key;
 use super::message::{self, Content, Word};
+use super::reader::Reading;
 use super::response::{Failure, JSON, Response, empty, set, whole};
 use super::session::{ReplyOptions, Session};
-use super::{HttpClient, events, refusals};
+use super::{HttpClient, events, keys, refusals, replay};
+
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderName};
 use hyper::http::request::Parts;
@@ -28,6 +30,8 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(300);
 enum Route {
     Description,
     Subscribe(Word, Option<Word>),
+    Replay(Reading),
+    Keys(Reading),
     Call(Call),
 }
 
@@ -107,6 +111,10 @@ async fn perform(head: &Parts, body: Incoming, client: &HttpClient) -> Result<Re
             )
             .await
         }
+        Route::Replay(reading) => {
+            replay::replay(client.session(&head.headers).await?, reading).await
+        }
+        Route::Keys(reading) => keys::list(client.session(&head.headers).await?, reading).await,
         Route::Call(call) => {
             let mut session = client.session(&head.headers).await?;
             let response = call.perform(head, body, &mut session).await;
@@ -180,6 +188,24 @@ fn route(head: &Parts) -> Result<Route, Failure> {
                 queue.as_deref().map(Word::literal).transpose()?,
             )
         }
+        "replay" => {
+            only("GET")?;
+            let [from, filter, timeout, prefix] =
+                arguments(head, ["from", "filter", "timeout", "inbox_prefix"])?;
+            let (stream, options) = (decoded(rest)?, options_of(timeout, prefix)?);
+            Route::Replay(replay::reading(
+                head,
+                &stream,
+                from.as_deref(),
+                filter.as_deref(),
+                options,
+            )?)
+        }
+        "kv" if head.method == Method::GET && !rest.contains('/') => {
+            let [filter, timeout, prefix] = arguments(head, ["filter", "timeout", "inbox_prefix"])?;
+            let options = options_of(timeout, prefix)?;
+            Route::Keys(keys::reading(&decoded(rest)?, filter.as_deref(), options)?)
+        }
         "kv" => {
             only("GET, PUT, DELETE")?;
             let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
@@ -200,6 +226,13 @@ fn route(head: &Parts) -> Result<Route, Failure> {
 
 fn reply_options(head: &Parts) -> Result<ReplyOptions, Failure> {
     let [timeout, prefix] = arguments(head, ["timeout", "inbox_prefix"])?;
+    options_of(timeout, prefix)
+}
+
+fn options_of(
+    timeout: Option<Cow<'_, str>>,
+    prefix: Option<Cow<'_, str>>,
+) -> Result<ReplyOptions, Failure> {
     let timeout = timeout.map_or(Some(TIMEOUT), |text| parse_duration(&text));
     let timeout = timeout.filter(|timeout| !timeout.is_zero() && *timeout <= TIMEOUT_MAX);
     Ok(ReplyOptions {

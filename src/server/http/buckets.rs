@@ -35,15 +35,7 @@ struct Entry {
 
 impl Key {
     pub(super) fn new(bucket: &str, key: &str, options: ReplyOptions) -> Result<Key, Failure> {
-        let has_only = |text: &str, signs: &str| {
-            text.chars()
-                .all(|one| one.is_ascii_alphanumeric() || signs.contains(one))
-        };
-        if !has_only(bucket, "-_") || !has_only(key, "-_/=.") {
-            return Err(Failure::bad(
-                "a bucket has letters, digits, - and _; a key also /, = and dots",
-            ));
-        }
+        check_names(bucket, key)?;
         Ok(Key {
             stream: format!("KV_{bucket}"),
             subject: Word::literal(&format!("$KV.{bucket}.{key}"))?,
@@ -78,6 +70,7 @@ impl Key {
             session
                 .request(&self.subject, &content, &self.options)
                 .await?,
+            "bucket",
         )?;
         let revision = ack["seq"].as_u64().ok_or_else(misunderstood)?;
         Ok(tagged(
@@ -144,14 +137,9 @@ impl Key {
 
     async fn last_without_direct(&self, session: &mut Session) -> Result<Entry, Failure> {
         let subject = Word::literal(&format!("$JS.API.STREAM.MSG.GET.{}", self.stream))?;
-        let payload = json!({"last_by_subj": self.subject.as_str()})
-            .to_string()
-            .into_bytes();
-        let request = Content {
-            payload,
-            ..Content::default()
-        };
-        let stored = &answer(session.request(&subject, &request, &self.options).await?)?["message"];
+        let request = Content::of(&json!({"last_by_subj": self.subject.as_str()}));
+        let reply = session.request(&subject, &request, &self.options).await?;
+        let stored = &answer(reply, "bucket")?["message"];
         let bytes = |name| {
             BASE64
                 .decode(stored[name].as_str().unwrap_or_default().as_bytes())
@@ -170,20 +158,39 @@ impl Key {
 
 impl Entry {
     fn has_value(&self) -> bool {
-        let header = |name| message::header(&self.message, name);
-        let is_deleted = matches!(header("KV-Operation"), Some("DEL" | "PURGE"));
-        self.revision > 0 && !is_deleted && header("Nats-Marker-Reason").is_none()
+        self.revision > 0 && !is_deletion(&self.message)
     }
 }
 
-/// The JSON of an answer of JetStream. A missing message is no error.
-fn answer(reply: Option<ReceivedMessage>) -> Result<Value, Failure> {
-    let no_bucket = || Failure::new(StatusCode::NOT_FOUND, "no such bucket");
+/// Whether a message says that its key has no value.
+pub(super) fn is_deletion(message: &ReceivedMessage) -> bool {
+    let header = |name| message::header(message, name);
+    matches!(header("KV-Operation"), Some("DEL" | "PURGE"))
+        || header("Nats-Marker-Reason").is_some()
+}
+
+pub(super) fn check_names(bucket: &str, key: &str) -> Result<(), Failure> {
+    let has_only = |text: &str, signs: &str| {
+        text.chars()
+            .all(|one| one.is_ascii_alphanumeric() || signs.contains(one))
+    };
+    match has_only(bucket, "-_") && has_only(key, "-_/=.") {
+        true => Ok(()),
+        false => Err(Failure::bad(
+            "a bucket has letters, digits, - and _; a key also /, = and dots",
+        )),
+    }
+}
+
+/// The JSON of an answer of JetStream about a bucket or a stream, as `what` says. A missing message
+/// is no error.
+pub(super) fn answer(reply: Option<ReceivedMessage>, what: &str) -> Result<Value, Failure> {
+    let missing = || Failure::new(StatusCode::NOT_FOUND, format!("no such {what}"));
     let answer: Value =
-        serde_json::from_slice(&reply.ok_or_else(no_bucket)?.body).map_err(|_| misunderstood())?;
+        serde_json::from_slice(&reply.ok_or_else(missing)?.body).map_err(|_| misunderstood())?;
     let status = match answer["error"]["err_code"].as_u64() {
         None | Some(NO_MESSAGE) => return Ok(answer),
-        Some(NO_STREAM) => return Err(no_bucket()),
+        Some(NO_STREAM) => return Err(missing()),
         Some(_) => refusals::status_of(&answer["error"]),
     };
     Err(Failure::new(
@@ -192,7 +199,7 @@ fn answer(reply: Option<ReceivedMessage>) -> Result<Value, Failure> {
     ))
 }
 
-fn misunderstood() -> Failure {
+pub(super) fn misunderstood() -> Failure {
     Failure::new(StatusCode::BAD_GATEWAY, "the reply is not one of JetStream")
 }
 

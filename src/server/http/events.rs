@@ -21,7 +21,7 @@ use trunkline_protocols::protocol::headers;
 /// Proxies close connections that are quiet for long.
 const HEARTBEAT: Duration = Duration::from_secs(15);
 /// Events that have come together are sent together, up to about so many bytes.
-const BATCH_BYTES: usize = 32 * 1024;
+pub(super) const BATCH_BYTES: usize = 32 * 1024;
 
 struct EventStream {
     session: Session,
@@ -53,9 +53,7 @@ impl EventStream {
             let outcome = timeout(HEARTBEAT, self.gather()).await;
             match &outcome {
                 Ok(Ok(())) => {}
-                Ok(Err(failure)) => {
-                    self.batch += &format!("event: closed\ndata: {}\n\n", failure.json())
-                }
+                Ok(Err(failure)) => self.batch += &closed(failure),
                 Err(_) => self.batch += ": heartbeat\n\n",
             }
             let sent = sender
@@ -86,24 +84,35 @@ impl EventStream {
     }
 
     fn add(&mut self, message: &ReceivedMessage) {
-        let mut event = json!({"subject": message.subject});
-        match str::from_utf8(&message.body) {
-            Ok(text) => event["data"] = json!(text),
-            Err(_) => event["data_base64"] = json!(BASE64.encode(&message.body)),
-        }
+        let mut event = event_of(message);
         if !message.reply.is_empty() {
             event["reply"] = json!(message.reply);
-        }
-        let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (name, value) in headers::iter(&message.headers) {
-            all.entry(String::from_utf8_lossy(name))
-                .or_default()
-                .push(String::from_utf8_lossy(value));
-        }
-        if !all.is_empty() {
-            event["headers"] = json!(all);
         }
         self.count += 1;
         self.batch += &format!("id: {}\ndata: {event}\n\n", self.count);
     }
+}
+
+/// The last event, which says why no more come.
+pub(super) fn closed(failure: &Failure) -> String {
+    format!("event: closed\ndata: {}\n\n", failure.json())
+}
+
+/// The subject, the headers and the payload of a message.
+pub(super) fn event_of(message: &ReceivedMessage) -> serde_json::Value {
+    let mut event = json!({"subject": message.subject});
+    match str::from_utf8(&message.body) {
+        Ok(text) => event["data"] = json!(text),
+        Err(_) => event["data_base64"] = json!(BASE64.encode(&message.body)),
+    }
+    let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (name, value) in headers::iter(&message.headers) {
+        all.entry(String::from_utf8_lossy(name))
+            .or_default()
+            .push(String::from_utf8_lossy(value));
+    }
+    if !all.is_empty() {
+        event["headers"] = json!(all);
+    }
+    event
 }

@@ -89,6 +89,14 @@ impl Content {
             .map_err(late)?
     }
 
+    /// A request with this JSON.
+    pub(super) fn of(json: &serde_json::Value) -> Content {
+        Content {
+            payload: json.to_string().into_bytes(),
+            ..Content::default()
+        }
+    }
+
     pub(super) fn set(&mut self, name: &str, value: &str) {
         self.headers = headers::with(&self.headers, name, value.as_bytes());
     }

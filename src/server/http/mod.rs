@@ -16,6 +16,7 @@
 //! | `websocket` | a stream of HTTP/2 as a WebSocket |
 //! | `api` | the requests of the gateway, and CORS |
 //! | `events`, `buckets` | subscriptions as server-sent events; key-value buckets |
+//! | `keys`, `replay`, `reader` | the keys of a bucket; a stream as events; the consumer of both |
 //! | `logins`, `session` | from credentials to a session, and what a request does with it |
 //! | `message`, `response` | between HTTP and messages; bodies and errors |
 
@@ -23,9 +24,12 @@ mod api;
 mod buckets;
 mod connection;
 mod events;
+mod keys;
 mod logins;
 mod message;
+mod reader;
 mod refusals;
+mod replay;
 mod response;
 mod session;
 mod websocket;

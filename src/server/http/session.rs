@@ -119,6 +119,22 @@ impl Session {
         }
     }
 
+    /// Subscribes to an inbox for many messages, with the number [`EVENTS`]. Its subjects have one
+    /// token more than the result.
+    pub(super) async fn subscribe_inbox(
+        &mut self,
+        options: &ReplyOptions,
+    ) -> Result<Word, Failure> {
+        let inbox = format!("{}.{}-all", options.inbox_prefix.as_str(), self.inbox);
+        self.order(&format!("SUB {inbox}.* {EVENTS}\r\n")).await?;
+        Word::literal(&inbox)
+    }
+
+    /// A name that no other session has. It is too short to tell its inbox.
+    pub(super) fn name(&self) -> &str {
+        &self.inbox[..self.inbox.len() / 2]
+    }
+
     /// The first reply. `None` if there are no responders.
     pub(super) async fn request(
         &mut self,
@@ -175,7 +191,13 @@ impl Session {
         }
     }
 
-    fn write(&mut self, subject: &Word, reply: &str, content: &Content) -> Result<(), Failure> {
+    /// Publishes a message with the next read or order.
+    pub(super) fn write(
+        &mut self,
+        subject: &Word,
+        reply: &str,
+        content: &Content,
+    ) -> Result<(), Failure> {
         if !self.info.headers && !content.headers.is_empty() {
             return Err(Failure::bad("this server does not support headers"));
         }

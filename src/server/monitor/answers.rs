@@ -26,6 +26,8 @@ use trunkline_shards::shard::survey::{EdgeDetail, EdgeRecord, WantedEdges, Wante
 pub enum Page {
     Accountz,
     Connz,
+    /// A part of a list of the console. Only Trunkline has it.
+    Console,
     Expvarz,
     Gatewayz,
     Healthz,
@@ -43,6 +45,7 @@ impl Page {
         match self {
             Page::Accountz => "/accountz",
             Page::Connz => "/connz",
+            Page::Console => "/dashboard/list",
             Page::Expvarz => "/debug/vars",
             Page::Gatewayz => "/gatewayz",
             Page::Healthz => "/healthz",
@@ -86,6 +89,7 @@ impl MonitorContext {
             {
                 Err("filter by subject only valid with account filtering".to_owned())
             }
+            Page::Console => super::console::part(self, &query).await.map_err(text_of),
             Page::Healthz => pages::health(self, &query).await.map(Some).map_err(text_of),
             _ => match pages::page(page.path(), self, &query).await {
                 Ok(reply) => Ok(Some(compact(&reply.body))),

@@ -1,5 +1,6 @@
 //! What the pages may ask. *Control path.*
 
+use super::console::Console;
 use super::reply::Refusal;
 use super::server_state::ServerState;
 use super::site::{RequestCounts, Site};
@@ -33,6 +34,7 @@ pub struct MonitorContext {
     load: Rc<Cell<Load>>,
     watchers: Rc<Cell<usize>>,
     distant_servers: Rc<Cell<usize>>,
+    pub(super) console: Rc<Console>,
 }
 
 /// The processor time of the process when a page last showed it.
@@ -70,6 +72,7 @@ impl MonitorContext {
             load: Rc::default(),
             watchers: Rc::default(),
             distant_servers: Rc::default(),
+            console: Rc::default(),
             server_state,
             newest,
         }
@@ -100,6 +103,14 @@ impl MonitorContext {
     /// The time of day now.
     pub fn now(&self) -> SystemTime {
         self.time_of_day(self.server_state.clock.now())
+    }
+
+    pub(super) fn since_epoch(&self) -> Duration {
+        self.wall.at(self.server_state.clock.now())
+    }
+
+    pub(super) fn unix_seconds(&self) -> u64 {
+        self.since_epoch().as_secs()
     }
 
     /// The routes to other servers. Outside a cluster no shard is asked.

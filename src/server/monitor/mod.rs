@@ -29,10 +29,12 @@
 //! | `exposition` | metrics in the format that a scraper prefers |
 //! | `surveyor` | queries the shards |
 //! | `answers` | the content of the pages, for the services of the system account |
+//! | `console` | the lists, the history and the troubles that the console shows |
 //! | `go_json` | times, numbers and durations as Go writes them |
 //! | `pages` | one file per page |
 
 mod answers;
+mod console;
 mod context;
 mod exposition;
 mod go_json;
@@ -65,9 +67,10 @@ use trunkline_routing::account::Accounts;
 use trunkline_routing::cluster::MeshStatus;
 
 pub use answers::Page;
+pub use console::SUBJECT as CONSOLE_SUBJECT;
 pub use context::MonitorContext;
 pub use pages::accounts::AccountStat;
-pub use server_state::ServerState;
+pub use server_state::{CertificateEnds, ServerState};
 
 /// The monitoring port, open but not served yet.
 #[derive(Debug)]
@@ -208,7 +211,7 @@ impl Running {
         options: Arc<Options>,
         info: ServerInfo,
         accounts: Arc<Accounts>,
-        tls: Option<Arc<Acceptor>>,
+        (tls, certificate_ends): (Option<Arc<Acceptor>>, CertificateEnds),
     ) -> Result<(), String> {
         let shown = tls.as_deref().map(https);
         self.server_state.send_modify(|server_state| {
@@ -225,6 +228,7 @@ impl Running {
                     now
                 },
                 tls,
+                certificate_ends,
                 ..ServerState::clone(server_state)
             });
         });

@@ -33,6 +33,13 @@ impl Query {
         Query(pairs.collect())
     }
 
+    /// As it would stand behind a question mark.
+    pub(super) fn encoded(&self) -> String {
+        form_urlencoded::Serializer::new(String::new())
+            .extend_pairs(&self.0)
+            .finish()
+    }
+
     /// The first value of that name; empty if there is none.
     pub fn text(&self, name: &str) -> &str {
         let found = self.0.iter().find(|(known, _)| known == name);

@@ -34,9 +34,9 @@ pub(super) const EVENTS: &str = "text/event-stream";
 pub(super) const NOT_LEADER: &str = "filtered response: not leader";
 
 /// Our own pages load nothing from other sites. The policy also stops whatever a client's name
-/// might inject.
+/// might inject. The console's login goes to a WebSocket, whose address the operator may change.
 const OWN_ONLY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
-                        connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+                        connect-src 'self' ws: wss:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// An answer that is ready to be sent.
 #[derive(Debug)]

@@ -71,7 +71,7 @@ pub(super) fn spawn(
 ) -> io::Result<()> {
     tasks::spawn_thread("monitor", async move || {
         let site = Rc::new(Site::new(&base_path, logger.clone()));
-        tokio::task::spawn_local(open_when_started(Rc::clone(&site), started));
+        tokio::task::spawn_local(open_when_started(Rc::clone(&site), port.is_some(), started));
         let Some((socket, tls)) = port else {
             // Returns when the monitor stops.
             let _ = stop.await;
@@ -84,13 +84,17 @@ pub(super) fn spawn(
     })
 }
 
-async fn open_when_started(site: Rc<Site>, started: oneshot::Receiver<Started>) {
+async fn open_when_started(site: Rc<Site>, has_port: bool, started: oneshot::Receiver<Started>) {
     // A start that fails sends nothing.
     let Ok(started) = started.await else {
         return;
     };
     let context = Rc::new(MonitorContext::new(started.server_state, &site));
     site.open(Rc::clone(&context));
+    // The console of another server may show this one.
+    if has_port || context.server_state.options.cluster.is_some() {
+        tokio::task::spawn_local(super::console::record(Rc::clone(&context)));
+    }
     if let Some(companion) = started.companion {
         companion(context).await;
     }

@@ -37,7 +37,11 @@ pub struct ServerState {
     pub store: Option<Arc<StoreFigures>>,
     /// TLS for clients' connections.
     pub tls: Option<Arc<Acceptor>>,
+    pub certificate_ends: CertificateEnds,
     /// In a cluster.
     pub route_address: Option<SocketAddr>,
     pub mesh: MeshStatus,
 }
+
+/// The listeners with TLS, each with the end of its certificate in seconds since the Unix epoch.
+pub type CertificateEnds = Vec<(&'static str, i64)>;

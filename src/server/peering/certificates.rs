@@ -34,6 +34,13 @@ pub(super) struct OfRemote {
 }
 
 impl Certificates {
+    /// The ports for routes and for gateways, if they have TLS.
+    pub fn acceptors(&self) -> impl Iterator<Item = (&'static str, &Acceptor)> {
+        let both = [("routes", &self.routes), ("gateways", &self.gateways)];
+        both.into_iter()
+            .filter_map(|(name, ends)| Some((name, &*ends.as_ref()?.acceptor)))
+    }
+
     /// Reads the files that the blocks name.
     ///
     /// # Errors

@@ -6,6 +6,7 @@
 use super::introductions::Ports;
 use super::process_files::{PortsList, urls};
 use super::signals::Start;
+use crate::monitor::CertificateEnds;
 use crate::peering::Certificates;
 use crate::runtime::acceptor::{Callers, ListenerKind, ListeningSocket, ListeningSockets};
 use crate::runtime::files::tls_files;
@@ -63,6 +64,22 @@ impl TlsBlocks {
             websocket: of(ConnectionType::Websocket)?,
             gateway: of(ConnectionType::Http)?,
         })
+    }
+
+    pub(super) fn ends(&self) -> CertificateEnds {
+        let own = [
+            ("clients", &self.clients),
+            ("WebSocket", &self.websocket),
+            ("the HTTP gateway", &self.gateway),
+            ("leaf nodes", &self.leafs),
+            ("MQTT", &self.mqtt),
+        ];
+        let own = own
+            .into_iter()
+            .filter_map(|(name, tls)| Some((name, tls.as_deref()?)));
+        let all = own.chain(self.peers.acceptors());
+        all.filter_map(|(name, tls)| Some((name, tls.not_after()?)))
+            .collect()
     }
 }
 

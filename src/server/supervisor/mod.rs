@@ -290,6 +290,7 @@ impl<'a> Broker<'a> {
                 settings,
                 listener_policies,
                 tls: tls.clients.clone(),
+                certificate_ends: tls.ends(),
             },
             reloading: None,
             operator_mode,
@@ -333,6 +334,7 @@ impl<'a> Broker<'a> {
             logger: logger.clone(),
             store,
             tls: tls.clients.clone(),
+            certificate_ends: broker.running.certificate_ends.clone(),
             route_address: ports.routes,
             mesh: broker.peers.with_addresses(MeshStatus::default()),
         };

@@ -21,6 +21,7 @@ use super::process_files::{self, PortsFile};
 use super::{Broker, server_info, store_limits};
 use crate::logger::{LogChange, Logger};
 use crate::lookup::TokenSource;
+use crate::monitor::CertificateEnds;
 use crate::runtime::directive::{Directive, Reload};
 use crate::system::ReloadReply;
 use std::net::SocketAddr;
@@ -54,6 +55,7 @@ pub(super) struct Running {
     pub(super) listener_policies: ListenerPolicies,
     /// The certificates of the monitoring port.
     pub(super) tls: Option<Arc<Acceptor>>,
+    pub(super) certificate_ends: CertificateEnds,
 }
 
 /// A reload that has not reached all shards.
@@ -168,7 +170,10 @@ impl Broker<'_> {
         let options = Arc::clone(&settings.options);
         let info = settings.info.clone();
         let accounts = Arc::clone(&settings.accounts);
-        let tls = self.running.tls.clone();
+        let tls = (
+            self.running.tls.clone(),
+            self.running.certificate_ends.clone(),
+        );
         if let Err(why) = monitor.reload(options, info, accounts, tls) {
             self.log(
                 Level::Error,
@@ -248,6 +253,7 @@ impl Broker<'_> {
         let settings = Arc::clone(&reload.settings);
         let old = std::mem::replace(&mut self.running.settings, settings);
         self.running.listener_policies = reload.listener_policies.clone();
+        self.running.certificate_ends = tls.ends();
         self.running.tls = tls.clients;
         self.peers.tls = tls.peers;
         if let Some(http) = &self.http {

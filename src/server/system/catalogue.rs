@@ -5,7 +5,7 @@
 use super::claims::TokenService;
 use super::cluster::{COUNTS_INBOX, INBOX};
 use super::options::{Field, Form, OptionType};
-use crate::monitor::Page;
+use crate::monitor::{CONSOLE_SUBJECT, Page};
 use trunkline_protocols::events::{MEASUREMENTS, server_hash};
 
 /// A service.
@@ -159,6 +159,7 @@ const OTHERS: &[(&str, Service)] = &[
     ("$SYS.REQ.ACCOUNT.NSUBS", Service::SubscriptionCount),
     ("$SYS.DEBUG.SUBSCRIBERS", Service::Subscribers),
     ("$SYS.REQ.USER.*.INFO", Service::UserInfo),
+    (CONSOLE_SUBJECT, Service::Page(Page::Console)),
 ];
 
 /// The options of a request for a monitoring page.
@@ -169,6 +170,13 @@ pub(super) fn form(page: Page) -> Form {
             &[("account", OptionType::Text, "acc")],
         ),
         Page::Connz => with("ConnzEventOptions", CONNECTIONS),
+        Page::Console => with(
+            "ConsoleOptions",
+            &[
+                ("asker", OptionType::Text, "asker"),
+                ("query", OptionType::Text, "query"),
+            ],
+        ),
         Page::Expvarz => with("ExpvarzEventOptions", &[]),
         Page::Gatewayz => with("GatewayzEventOptions", GATEWAYS),
         Page::Healthz => with("HealthzEventOptions", HEALTH),

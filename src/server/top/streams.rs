@@ -44,6 +44,16 @@ struct Stream {
     cluster: Option<Group>,
     #[serde(rename = "consumer_detail", deserialize_with = "list")]
     consumers: Vec<Consumer>,
+    /// By consumer. The stream's own has an empty name. nats-server tells none.
+    troubles: HashMap<String, Trouble>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+struct Trouble {
+    level: String,
+    #[serde(deserialize_with = "printed")]
+    kind: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -95,6 +105,7 @@ pub(super) struct StreamRow {
     waiting: Option<u64>,
     replica_lag: Option<u64>,
     group: Option<Group>,
+    trouble: Option<Trouble>,
 }
 
 impl Streams {
@@ -110,7 +121,7 @@ impl Streams {
     pub(super) fn take_rows(&mut self, server: &str) -> Vec<StreamRow> {
         let mut rows = Vec::new();
         for account in std::mem::take(&mut self.accounts) {
-            for stream in account.streams {
+            for mut stream in account.streams {
                 rows.push(StreamRow {
                     key: [account.name.clone(), stream.name.clone(), String::new()],
                     moved: stream.state.last_seq,
@@ -118,9 +129,11 @@ impl Streams {
                     bytes: Some(stream.state.bytes),
                     replica_lag: stream.cluster.as_ref().and_then(|group| group.lag(server)),
                     group: stream.cluster,
+                    trouble: stream.troubles.remove(""),
                     ..StreamRow::default()
                 });
                 rows.extend(stream.consumers.into_iter().map(|consumer| StreamRow {
+                    trouble: stream.troubles.remove(&consumer.name),
                     key: [account.name.clone(), stream.name.clone(), consumer.name],
                     moved: consumer.delivered.consumer_seq,
                     lag: Some(consumer.num_pending),
@@ -133,11 +146,31 @@ impl Streams {
         }
         // nats-server lists streams in random order.
         rows.sort_by(|left, right| left.key.cmp(&right.key));
-        rows
+        let mut streams: Vec<&[StreamRow]> = rows
+            .chunk_by(|left, right| left.key[..2] == right.key[..2])
+            .collect();
+        streams.sort_by_key(|rows| rows.iter().map(StreamRow::rank).min());
+        let mut sorted = Vec::with_capacity(rows.len());
+        for rows in streams {
+            let first = sorted.len();
+            sorted.extend_from_slice(rows);
+            // Consumers stay below their stream.
+            sorted[first + 1..].sort_by_key(StreamRow::rank);
+        }
+        sorted
     }
 }
 
 impl StreamRow {
+    /// The worst trouble comes first.
+    fn rank(&self) -> u8 {
+        match &self.trouble {
+            Some(trouble) if trouble.level == "critical" => 0,
+            Some(_) => 1,
+            None => 2,
+        }
+    }
+
     pub(super) fn moved(&self) -> (Key, u64) {
         (self.key.clone(), self.moved)
     }
@@ -161,20 +194,26 @@ fn count(of: Option<u64>, options: &Options) -> String {
 }
 
 const COLUMNS: &[Column<StreamRow>] = &[
-    text("STREAM", 32, 0, |row, _| row.key[1].clone()),
-    text("CONSUMER", 32, 1, |row, _| row.key[2].clone()),
+    text("STREAM", 20, 0, |row, _| row.key[1].clone()),
+    text("CONSUMER", 20, 1, |row, _| row.key[2].clone()),
+    text("TROUBLE", 16, 1, |row, _| {
+        row.trouble
+            .as_ref()
+            .map(|one| one.kind.clone())
+            .unwrap_or_default()
+    }),
     text("ACCOUNT", 16, 8, |row, _| row.key[0].clone()),
     number("MSGS", 3, |row, options| count(row.messages, options)),
     number("BYTES", 7, |row, options| {
         let bytes = |bytes| figure::bytes(bytes, options.raw_bytes);
         row.bytes.map_or_else(String::new, bytes)
     }),
-    number("MSGS/S", 4, |row, options| {
+    number("MSGS/S", 5, |row, options| {
         let rate = |rate| figure::rate(rate, options.raw_counts);
         row.rate.map_or_else(|| "-".to_owned(), rate)
     }),
     number("LAG", 2, |row, options| count(row.lag, options)),
-    number("UNACKED", 5, |row, options| count(row.unacked, options)),
+    number("UNACKED", 4, |row, options| count(row.unacked, options)),
     number("REDELIVERED", 6, |row, options| {
         count(row.redelivered, options)
     }),
@@ -182,13 +221,13 @@ const COLUMNS: &[Column<StreamRow>] = &[
 ];
 
 const IN_CLUSTER: &[Column<StreamRow>] = &[
-    text("LEADER", 16, 3, |row, _| {
+    text("LEADER", 16, 6, |row, _| {
         row.group.as_ref().map_or("", Group::leader).to_owned()
     }),
     number("REPLICA_LAG", 5, |row, options| {
         count(row.replica_lag, options)
     }),
-    text("MISSING", 24, 2, |row, _| {
+    text("MISSING", 24, 5, |row, _| {
         row.group.as_ref().map(Group::missing).unwrap_or_default()
     }),
 ];
@@ -255,6 +294,33 @@ pub(super) mod tests {
         assert_eq!(
             added,
             [["b", "", ""], ["a", "7", "c"], ["(none)", "", "b,c"]]
+        );
+    }
+
+    #[test]
+    fn troubles_come_first_and_show_in_80_columns() {
+        let page = r#"{"account_details":[{"name":"A_LONG_ACCOUNT","stream_detail":[{"name":"A"},
+  {"name":"B","troubles":{"":{"level":"warning","kind":"stream_full"}}},
+  {"name":"ORDERS_OF_ALL_THE_SHOPS","consumer_detail":[{"name":"a"},{"name":"billing_of_all_the_shops","num_pending":7}],
+   "troubles":{"billing_of_all_the_shops":{"level":"critical","kind":"max_ack_pending"}}}]}]}"#;
+        let rows = serde_json::from_str::<Streams>(page)
+            .unwrap()
+            .take_rows("a");
+        let order: Vec<String> = rows
+            .iter()
+            .map(|row| format!("{:.1}{:.1}", row.key[1], row.key[2]))
+            .collect();
+        assert_eq!(order, ["O", "Ob", "Oa", "B", "A"]);
+        let (titles, lines) = Table::with(COLUMNS, &rows, &options()).aligned(Some(80));
+        for title in ["STREAM", "CONSUMER", "TROUBLE", "MSGS", "LAG", "UNACKED"] {
+            assert!(
+                titles.split_whitespace().any(|shown| shown == title),
+                "{titles}"
+            );
+        }
+        assert!(
+            lines[1].contains("max_ack_pending") && lines[1].len() <= 84,
+            "{lines:?}"
         );
     }
 

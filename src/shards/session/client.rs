@@ -10,6 +10,7 @@
 //! Invariant: a client that has not logged in can neither publish nor subscribe.
 
 mod callout;
+mod flow;
 mod info;
 mod leaf;
 mod login;
@@ -27,6 +28,7 @@ use super::intake::Intake;
 use super::liveness::{Liveness, Ping};
 use super::role::{Context, Handled};
 use super::subscriptions::Subscribe;
+use super::throttle::Throttle;
 use bytes::Bytes;
 use login::{Login, Stage};
 use reload::Revision;
@@ -66,6 +68,10 @@ pub struct Client {
     leaf: Option<Box<leaf::LeafLogin>>,
     /// If it speaks MQTT.
     device: Option<Box<mqtt::Device>>,
+    /// If it has a rate limit.
+    throttle: Option<Box<Throttle>>,
+    /// It has had a policy that drops messages, which keeps it on its shard.
+    may_lose: bool,
 }
 
 impl Client {
@@ -94,6 +100,8 @@ impl Client {
             tls_offer: TlsOffer::NONE,
             leaf: None,
             device: kind.is_mqtt().then(|| mqtt::Device::new(now)),
+            throttle: None,
+            may_lose: false,
         };
         if kind != ConnectionType::Websocket && !kind.is_leaf() {
             client.log_beginning(context);
@@ -120,6 +128,7 @@ impl Client {
     /// would be no round trip.
     pub(super) fn begin(&mut self, context: &mut Context<'_>) {
         self.active_at = context.now;
+        self.renew_flow_rules(context);
 
         if self.login.stage == Stage::Unauthorized {
             let timeout = context.settings.auth_timeout(self.user.endpoint.kind);
@@ -345,9 +354,10 @@ impl Client {
         let now = context.now;
         let interval = context.settings.ping_interval(self.user.endpoint.kind);
         let unanswered_max = context.settings.options.ping_max;
-        if self.intake.is_checking() || self.intake.is_held() {
+        let is_throttled = self.throttle.as_ref().is_some_and(|own| own.is_waiting());
+        if self.intake.is_checking() || self.intake.is_held() || is_throttled {
             // Nothing that the client sends is handled now, and its first `PING` has to be answered
-            // before it gets one. A check and a hold have time limits of their own.
+            // before it gets one. A check, a hold and the wait for a rate end by themselves.
             self.liveness.put_off_ping(now, interval);
             return Ok(());
         }
@@ -401,7 +411,16 @@ impl Ingest for Client {
         // Counted here and added up once: for each message it would be two more memory operations
         // that wait for each other.
         let mut published = Traffic::default();
+        let cut = match self.throttle {
+            Some(_) => self.find_cut(bytes, context),
+            None => None,
+        };
+        let bytes = cut.map_or(bytes, |cut| &bytes[..cut.at]);
         let taken = self.handle_each(bytes, whole, context, &mut published);
+        if self.throttle.is_some() {
+            let reached = cut.filter(|cut| taken == Ok(cut.at));
+            self.follow_cut(published.messages, reached, context);
+        }
         if published.messages > 0 {
             self.active_at = context.now;
         }

@@ -159,6 +159,7 @@ impl<'a> Description<'a> {
             received: self.received(),
             sent: outboxes.traffic(slot),
             stalls: self.pauses(),
+            dropped: outboxes.dropped(slot),
             subscriptions: self.subscription_count(),
             secured: self.user.profile.secured().cloned().map(Box::new),
         }

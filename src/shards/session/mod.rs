@@ -58,6 +58,7 @@ pub mod settings;
 pub mod slow_consumer;
 pub mod status;
 mod subscriptions;
+pub mod throttle;
 
 use agent::Agent;
 use client::Client;

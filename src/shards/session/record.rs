@@ -44,6 +44,8 @@ pub struct ConnectionRecord {
     /// Messages that were delivered to it.
     pub sent: Traffic,
     pub stalls: u64,
+    /// Messages that its policy as a slow consumer has dropped.
+    pub dropped: u64,
     pub subscriptions: usize,
     /// The result of the TLS handshake, if there was one.
     pub secured: Option<Box<Secured>>,

@@ -3,6 +3,7 @@
 //! *Read-only.* All shards share one value. A reload makes the next one. State that changes while
 //! the server runs is in [`super::status`].
 
+use super::throttle::Limiters;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -51,6 +52,8 @@ pub struct Settings {
     pub capacity: Arc<Capacity>,
     /// The bytes that wait in the outboxes of all shards. It stays the same over reloads.
     pub backlogs: Arc<AtomicU64>,
+    /// The rate limits. They stay the same over reloads that do not change them.
+    pub limiters: Arc<Limiters>,
     /// Closed connections that a shard remembers for the monitor.
     pub closed_connections_max: usize,
 }
@@ -216,14 +219,18 @@ impl Settings {
             }
             _ => Concerned::All,
         };
-        Ok(Settings::from_parts(
+        let mut next = Settings::from_parts(
             options,
             info,
             (directory, others),
             accounts,
             concerned,
             (Arc::clone(&self.capacity), Arc::clone(&self.backlogs)),
-        ))
+        );
+        if options.rate_limits == self.options.rate_limits {
+            next.limiters = Arc::clone(&self.limiters);
+        }
+        Ok(next)
     }
 
     /// The settings that follow these after a step of the account loader
@@ -366,6 +373,7 @@ impl Settings {
             leafs: [false, true].map(|is_dialled| RouteSettings::of_leafs(options, is_dialled)),
             capacity,
             backlogs,
+            limiters: Arc::new(Limiters::new(&options.rate_limits)),
             closed_connections_max: match options.is_monitored() {
                 true => options.max_closed_clients,
                 false => 0,

@@ -245,6 +245,7 @@ mod tests {
                 received: Traffic::default(),
                 sent: Traffic::default(),
                 stalls: 0,
+                dropped: 0,
                 subscriptions,
                 secured: None,
             },

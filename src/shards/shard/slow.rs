@@ -13,7 +13,7 @@ use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::Slot;
 use trunkline_configuration::base::log::Level;
 use trunkline_configuration::config::duration::GoDuration;
-use trunkline_routing::router::BacklogLimits;
+use trunkline_routing::router::{BacklogLimits, Shelved};
 
 /// Slow consumers that a shard remembers.
 const REMEMBERED_MAX: usize = 64;
@@ -79,6 +79,13 @@ impl Sessions {
     pub(super) fn close_overflowed(&mut self) {
         // The event about one closed connection may be too much for another one.
         while let Some(slot) = self.router.outboxes.next_overflowed() {
+            if let Some(shelved) = self.router.outboxes.shelve(slot) {
+                self.note_drops(slot, shelved);
+                if self.router.is_spent() {
+                    return;
+                }
+                continue;
+            }
             let max = self.settings.outbox.pending;
             let is_client = self.slots.client_in(slot).is_some();
             let text = match self.router.outboxes.pending(slot) {
@@ -92,6 +99,21 @@ impl Sessions {
             if self.router.is_spent() {
                 return;
             }
+        }
+    }
+
+    /// A slow consumer stays, and may have lost messages.
+    fn note_drops(&mut self, slot: Slot, shelved: Shelved) {
+        self.router.charge(price::OPERATION + shelved.steps);
+        self.router.counters.dropped_slow += shelved.dropped;
+        let is_first = self.router.outboxes.dropped(slot) == shelved.dropped;
+        if let Some(client) = self
+            .slots
+            .client_in(slot)
+            .filter(|_| shelved.dropped > 0 && is_first)
+        {
+            let line = client.line("Does not keep up, and loses messages by its policy");
+            self.log.add(Level::Warn, line);
         }
     }
 

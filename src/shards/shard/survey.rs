@@ -21,6 +21,7 @@ use super::{Shard, Snapshot};
 use crate::session::description::Description;
 use crate::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord, mentions};
 use crate::session::slow_consumer::SlowConsumer;
+use crate::session::throttle::Limiters;
 pub use edges::{AccountInterest, EdgeCursor, EdgeDetail, EdgeRecord, WantedEdges};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -34,7 +35,7 @@ use trunkline_configuration::base::limits::{
     SURVEYED_SUBSCRIPTION_RECORDS, SURVEYED_SUBSCRIPTIONS,
 };
 use trunkline_configuration::subject::{Pattern, Subject, covers, intersection};
-use trunkline_jetstream::api::ConsumerInfo;
+use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
 use trunkline_jetstream::cluster::report::{CatalogReport, ReplicaReport};
 use trunkline_jetstream::home::StreamTotals;
 use trunkline_jetstream::streaming::report as streaming;
@@ -84,12 +85,20 @@ pub enum SurveyQuery {
     StreamTotals { from: AccountId },
     /// Streams by account and name.
     Streams { from: StreamCursor },
+    /// One stream.
+    Stream { account: AccountId, name: Box<str> },
     /// The catalog of a cluster.
     Catalog,
     /// In a cluster, the streams that are placed here, by account and name.
     Replicas { from: StreamCursor },
     /// Consumers of a stream by name, after this one.
     Consumers {
+        account: AccountId,
+        stream: Box<str>,
+        after: Box<str>,
+    },
+    /// Consumers of all streams of an account, by stream and name, after this one.
+    AllConsumers {
         account: AccountId,
         stream: Box<str>,
         after: Box<str>,
@@ -156,6 +165,8 @@ pub enum SurveyPage {
         next: Option<StreamCursor>,
     },
     /// `None` on a shard that does not have it.
+    Stream(Option<Box<StreamInfo>>),
+    /// `None` on a shard that does not have it.
     Catalog(Option<Box<CatalogReport>>),
     Replicas {
         replicas: Vec<(AccountId, ReplicaReport)>,
@@ -163,6 +174,11 @@ pub enum SurveyPage {
     },
     /// Fewer than `SURVEYED_CONSUMERS` are the last ones.
     Consumers(Vec<ConsumerInfo>),
+    /// `next` is the stream and the consumer to go on after.
+    AllConsumers {
+        consumers: Vec<ConsumerInfo>,
+        next: Option<[Box<str>; 2]>,
+    },
     StreamingCounts(Option<streaming::Counts>),
     /// Fewer than `SURVEYED_RECORDS` are the last ones.
     StreamingClients(Vec<streaming::ClientReport>),
@@ -176,6 +192,8 @@ pub struct Counts {
     /// How long parcels were on their way here.
     pub lane_times: Histogram,
     pub in_lame_duck: bool,
+    /// All shards have the same.
+    pub limiters: Arc<Limiters>,
 }
 
 /// One lane, seen from the shard that reads it.
@@ -363,6 +381,7 @@ impl<'a> Survey<'a> {
             }
             SurveyQuery::StreamTotals { from } => self.stream_totals(*from),
             SurveyQuery::Streams { from } => self.streams(from),
+            SurveyQuery::Stream { account, name } => self.stream(*account, name),
             SurveyQuery::Catalog => {
                 SurveyPage::Catalog(self.sessions.catalog_report().map(Box::new))
             }
@@ -372,6 +391,11 @@ impl<'a> Survey<'a> {
                 stream,
                 after,
             } => self.consumers(*account, stream, after),
+            SurveyQuery::AllConsumers {
+                account,
+                stream,
+                after,
+            } => self.all_consumers(*account, stream, after),
             SurveyQuery::StreamingCounts { account } => self.streaming_counts(*account),
             SurveyQuery::StreamingClients { account, after } => {
                 self.streaming_clients(*account, after)
@@ -391,6 +415,7 @@ impl<'a> Survey<'a> {
             lanes: lanes.peers().map(lane).collect(),
             lane_times: self.shard.lane_times,
             in_lame_duck: self.shard.chores.lame_duck.is_some(),
+            limiters: Arc::clone(&self.sessions.settings.limiters),
         }
     }
 

@@ -3,7 +3,7 @@
 //! *Control path.* Pure.
 
 use super::{
-    Field, Reader, accounts, callout, cluster, default_domains, gateway, jetstream, labels,
+    Field, Reader, accounts, callout, cluster, default_domains, flow, gateway, jetstream, labels,
     leafnodes, mappings, mqtt, operators, permissions, proxies, streaming, tls, users, websocket,
 };
 
@@ -25,12 +25,14 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         "mqtt" => mqtt::read,
         "operator" => operators::operators,
         "proxies" => proxies::read,
+        "rate_limits" => flow::rate_limits,
         "resolver" => operators::resolver,
         "resolver_pinned_accounts" => operators::pinned_accounts,
         "resolver_preload" => operators::preload,
         "resolver_tls" => operators::resolver_tls,
         "server_metadata" => labels::metadata,
         "server_tags" => labels::tags,
+        "slow_consumers" => flow::slow_consumers,
         "streaming" => streaming::read,
         "system_account" => accounts::system_account,
         "tls" => tls::of_clients,

@@ -179,6 +179,7 @@ const GATEWAYS: &str = "Gateways, in `gateway`";
 const LEAFNODES: &str = "Leaf nodes, in `leafnodes`";
 const REMOTE: &str = "A remote, in `leafnodes { remotes }`";
 const PROXIES: &str = "Proxies";
+const FLOW: &str = "Rate limits and slow consumers";
 
 const NO_CONSUMERS: &str = "MQTT sessions have no consumers";
 const NO_SNAPSHOTS: &str = "the catalog of streams compacts itself";
@@ -583,4 +584,12 @@ pub static BLOCKS: &[Row] = &[
 
     part(PROXIES, &["proxies.trusted"], LIST, "Trusted proxies: maps with the `key` of each"),
     part(PROXIES, &["proxy.key", "proxy.public_key"], TEXT, "The proxy's public nkey"),
+
+    part(FLOW, &["rate_limits.connection"], MAP, "The rate of each connection by itself"),
+    part(FLOW, &["rate_limits.users"], MAP, "Names of users, each with the rate of all its connections"),
+    part(FLOW, &["rate_limits.accounts"], MAP, "Names of accounts, each with the rate of all its connections"),
+    part(FLOW, &["rate.msgs"], INTEGER, "In a rate: messages in a second (default: no limit)"),
+    part(FLOW, &["rate.bytes"], SIZE, "In a rate: bytes in a second (default: no limit)"),
+    part(FLOW, &["slow_consumers.users"], MAP, "Names of users, each with `close`, `drop_oldest` or `keep_last`"),
+    part(FLOW, &["slow_consumers.accounts"], MAP, "The same for accounts; a user's own policy comes first"),
 ];

@@ -58,6 +58,16 @@ pub(super) fn metadata(old: &Options, new: &Options) -> Lines {
     line(&old.labels.metadata, &new.labels.metadata, metadata)
 }
 
+pub(super) fn rate_limits(old: &Options, new: &Options) -> Lines {
+    let text = || "Reloaded: rate_limits".to_owned();
+    line(&old.rate_limits, &new.rate_limits, text)
+}
+
+pub(super) fn slow_consumers(old: &Options, new: &Options) -> Lines {
+    let text = || "Reloaded: slow_consumers".to_owned();
+    line(&old.slow_consumers, &new.slow_consumers, text)
+}
+
 pub(super) fn fast_producer_stall(old: &Options, new: &Options) -> Lines {
     let (old, new) = (old.no_fast_producer_stall, new.no_fast_producer_stall);
     let not = if new { "not " } else { "" };

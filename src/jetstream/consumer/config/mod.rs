@@ -4,6 +4,7 @@
 //! says what may change later. All three are nats-server's rules (`consumer.go`).
 
 mod checks;
+mod dead_letters;
 mod defaults;
 mod update;
 
@@ -14,6 +15,7 @@ use std::collections::BTreeMap;
 
 pub(super) use checks::sampling;
 pub use checks::{check, check_work_queue};
+pub use dead_letters::{DEAD_LETTER_KEY, dead_letter_subject};
 pub use defaults::fill_in;
 pub use update::{is_same, update};
 

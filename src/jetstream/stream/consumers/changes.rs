@@ -147,6 +147,9 @@ impl Stream {
         let terms = self.terms();
         let rest = self.consumers.run(&mut self.log, terms, time, interest);
         self.begin_releases();
+        if !self.consumers.dead_letters.is_empty() {
+            self.post_dead_letters();
+        }
         for name in std::mem::take(&mut self.consumers.inactive) {
             self.remove_consumer(&name);
         }

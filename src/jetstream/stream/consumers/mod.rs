@@ -8,6 +8,7 @@
 //! - A message that only consumers keep is removed when the last of them has released it.
 
 mod changes;
+mod dead_letters;
 mod feeding;
 mod filters;
 mod outputs;
@@ -31,6 +32,7 @@ use trunkline_configuration::base::budget::Meter;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::slab::Slab;
 
+pub(super) use dead_letters::LetterInbox;
 pub(super) use showing::{ListConsumers, ResetConsumer, ShowConsumer};
 
 /// The consumers of one stream.
@@ -56,6 +58,8 @@ pub struct Consumers {
     pub(super) outputs: Outputs,
     /// What has happened to them, with their names.
     events: VecDeque<(Arc<str>, Event)>,
+    /// The dead letters that they have written in the present call.
+    dead_letters: Vec<outputs::FromConsumer>,
     /// What they have released in the present call.
     releases: VecDeque<Release>,
     /// A buffer for what one of them says in one call.

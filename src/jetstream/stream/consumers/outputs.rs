@@ -175,6 +175,15 @@ impl Outputs {
                 (to, reply, &self.headers)
             }
             Action::AnswerAck { to } => (to, b"", b""),
+            Action::DeadLetter(letter) => {
+                return Some(Outgoing {
+                    to: &letter.to,
+                    shown: None,
+                    reply: letter.reply.as_bytes(),
+                    headers: &letter.headers,
+                    payload: &letter.payload,
+                });
+            }
             Action::Event(_)
             | Action::Release(..)
             | Action::ReleaseIfMatching(_)

@@ -176,6 +176,10 @@ impl Consumers {
                     log.meter.count(price::ERROR);
                     self.events.push_back((Arc::clone(&entry.name), event));
                 }
+                Action::DeadLetter(_) => {
+                    let consumer = Arc::clone(&entry.name);
+                    self.dead_letters.push(FromConsumer { consumer, output });
+                }
                 Action::DeleteInactive => self.inactive.push(Arc::clone(&entry.name)),
                 Action::Deliver(_) | Action::Status { .. } | Action::AnswerAck { .. } => {
                     let consumer = Arc::clone(&entry.name);

@@ -121,6 +121,10 @@ impl Outboxes {
         if !rest.open.is_empty() {
             rest.full.push_back(rest.open);
         }
+        // They are older than all that a shelf may have.
+        for batch in &mut rest.full {
+            batch.is_fixed = true;
+        }
         rest.full.append(&mut outbox.full);
         outbox.full = rest.full;
         outbox.pending += rest.pending;

@@ -24,6 +24,9 @@ impl Outboxes {
     #[cold]
     #[inline(never)]
     pub(in crate::router) fn over_share(&mut self, slot: Slot, publisher: Sender) {
+        if self.wants_shelving(slot, publisher) {
+            return;
+        }
         let may_pause = self.limits.stall && publisher.connection().is_some();
         if !may_pause
             || self.pause_while_behind(slot, publisher)

@@ -40,6 +40,44 @@ pub(super) async fn search(context: &MonitorContext, query: &Query) -> Result<Re
     Ok(Reply::page(JSON, pretty(&list)))
 }
 
+/// For the console: the number of the connections that a search finds, and the first of them in an
+/// order or its reverse. Each has its place in that order.
+pub(in crate::monitor) async fn first(
+    context: &MonitorContext,
+    query: &Query,
+    (sort, is_reversed): (&str, bool),
+    count: usize,
+) -> Result<(usize, Vec<((u64, u64), serde_json::Value)>), Refusal> {
+    let mut wanted = Wanted::read(query)?;
+    (wanted.sort, wanted.shown.auth) = (Sort::read(sort, wanted.state)?, true);
+    wanted.mentioning = Some(query.text("search").trim().to_ascii_lowercase().into());
+    let account = match wanted
+        .account
+        .as_deref()
+        .map(|name| context.account_named(name))
+    {
+        Some(None) => return Ok((0, Vec::new())),
+        named => named.flatten().map(|(id, _)| id),
+    };
+    let scan = context.surveyor.scan().await?;
+    let mut found = wanted.sorted(wanted.candidates(context, &scan, account).await?.0);
+    let total = found.len();
+    if is_reversed {
+        found.reverse();
+    }
+    found.truncate(count);
+    let is_down = matches!(wanted.sort, Sort::By(_, Direction::Down));
+    let figures: HashMap<u64, u64> = found
+        .iter()
+        .map(|one| (one.number.0, if is_down { !one.figure } else { one.figure }))
+        .collect();
+    let entries = wanted.entries(context, &scan, found).await?;
+    let placed = entries
+        .iter()
+        .map(|entry| ((figures[&entry.cid], entry.cid), serde_json::json!(entry)));
+    Ok((total, placed.collect()))
+}
+
 #[derive(Debug, Serialize)]
 struct Connz<'a> {
     server_id: &'a str,

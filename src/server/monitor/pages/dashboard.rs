@@ -1,17 +1,15 @@
-//! `/dashboard`: a page that shows the server at work.
+//! `/dashboard`: the console's page and its files, and what only this server knows.
 //!
-//! The page gets a stream of events, and requests the rest. Counters are sent as they are, and the
-//! page computes rates, so the server keeps no state for it.
+//! The lists of the whole cluster come from `monitor::console`. What needs a login goes from the
+//! browser to the WebSocket listener, and never through here.
 //!
 //! | file | what |
 //! |---|---|
-//! | `cluster` | the other servers of a cluster |
-//! | `edges` | leaf nodes and gateways |
 //! | `feed` | an event each second: the server and its shards |
 //! | `lists` | subjects, accounts, slow consumers |
-//! | `replicas` | leaders and replicas of JetStream in a cluster |
-//! | `streams` | streams and consumers of JetStream |
-//! | `page.html`, `style.css`, `*.js` | the files of the page |
+//! | `cluster`, `edges`, `replicas`, `streams` | short summaries of this server, for scripts |
+//! | `page.html`, `style.css`, `*.js` | the files of the page; `page.js` begins |
+//! | `vendor` | its libraries, from `scripts/vendor-console` |
 
 mod cluster;
 mod edges;
@@ -22,109 +20,54 @@ mod streams;
 
 use super::index::{ICON, escaped, heading};
 use crate::monitor::context::MonitorContext;
-use crate::monitor::reply::{CSS, HTML, JAVASCRIPT, Reply};
+use crate::monitor::reply::{CSS, HTML, JAVASCRIPT, Reply, TEXT};
 
 pub(super) use cluster::cluster;
+pub(in crate::monitor) use edges::Link;
 pub(super) use edges::edges;
 pub(super) use feed::events;
 pub(super) use lists::{accounts, newest_slow_consumers, slow, subjects};
 pub(super) use replicas::replicas;
 pub(super) use streams::streams;
 
+macro_rules! files {
+    ($($kind:ident: $($name:literal)*;)*) => {
+        &[
+            ("/dashboard/index.css", CSS, include_str!("index.css")),
+            $($((concat!("/dashboard/", $name), $kind, include_str!(concat!("dashboard/", $name))),)*)*
+        ]
+    };
+}
+
 /// The files of the page: path, type, content.
-const FILES: &[(&str, &str, &str)] = &[
-    (
-        "/dashboard/accounts.js",
-        JAVASCRIPT,
-        include_str!("dashboard/accounts.js"),
-    ),
-    (
-        "/dashboard/chart.js",
-        JAVASCRIPT,
-        include_str!("dashboard/chart.js"),
-    ),
-    (
-        "/dashboard/cluster.js",
-        JAVASCRIPT,
-        include_str!("dashboard/cluster.js"),
-    ),
-    (
-        "/dashboard/connections.js",
-        JAVASCRIPT,
-        include_str!("dashboard/connections.js"),
-    ),
-    (
-        "/dashboard/details.js",
-        JAVASCRIPT,
-        include_str!("dashboard/details.js"),
-    ),
-    (
-        "/dashboard/edges.js",
-        JAVASCRIPT,
-        include_str!("dashboard/edges.js"),
-    ),
-    (
-        "/dashboard/figures.js",
-        JAVASCRIPT,
-        include_str!("dashboard/figures.js"),
-    ),
-    ("/dashboard/index.css", CSS, include_str!("index.css")),
-    (
-        "/dashboard/page.js",
-        JAVASCRIPT,
-        include_str!("dashboard/page.js"),
-    ),
-    (
-        "/dashboard/questions.js",
-        JAVASCRIPT,
-        include_str!("dashboard/questions.js"),
-    ),
-    (
-        "/dashboard/replicas.js",
-        JAVASCRIPT,
-        include_str!("dashboard/replicas.js"),
-    ),
-    (
-        "/dashboard/server.js",
-        JAVASCRIPT,
-        include_str!("dashboard/server.js"),
-    ),
-    (
-        "/dashboard/stream.js",
-        JAVASCRIPT,
-        include_str!("dashboard/stream.js"),
-    ),
-    (
-        "/dashboard/streams.js",
-        JAVASCRIPT,
-        include_str!("dashboard/streams.js"),
-    ),
-    (
-        "/dashboard/style.css",
-        CSS,
-        include_str!("dashboard/style.css"),
-    ),
-    (
-        "/dashboard/subjects.js",
-        JAVASCRIPT,
-        include_str!("dashboard/subjects.js"),
-    ),
-];
+const FILES: &[(&str, &str, &str)] = files! {
+    CSS: "style.css" "vendor/charts.css";
+    JAVASCRIPT: "accounts.js" "address.js" "charts.js" "connections.js" "consumers.js" "dialogs.js"
+        "format.js" "jetstream.js" "letters.js" "live.js" "login.js" "messages.js"
+        "overview.js" "page.js" "polling.js" "server.js" "stores.js" "streams.js"
+        "table.js" "topology.js"
+        "vendor/charts.js" "vendor/nats.js" "vendor/views.js";
+    TEXT: "vendor/LICENSES.txt";
+};
 
 pub(super) fn page(context: &MonitorContext) -> Reply {
-    let has_jetstream = context.server_state.options.jetstream.is_some();
-    let has_cluster = context.server_state.options.cluster.is_some();
-    let has_replicas = context.server_state.options.is_replicated();
-    let has_edges = context.server_state.options.has_edges();
+    let (options, info) = (&context.server_state.options, &context.server_state.info);
+    let listener = options.websocket.as_ref().zip(info.websocket.as_ref());
+    // Without a host, the page takes its own.
+    let websocket = listener.map_or_else(String::new, |(listener, (_, port))| {
+        let scheme = if listener.tls.is_some() { "wss" } else { "ws" };
+        match &listener.advertise {
+            Some(address) => format!("{scheme}://{address}"),
+            None => format!("{scheme}://:{port}"),
+        }
+    });
+    // A name is the last to be filled in: it may look like a placeholder.
     let page = include_str!("dashboard/page.html")
-        .replace("{cluster}", if has_cluster { "" } else { " hidden" })
-        .replace("{edges}", if has_edges { "" } else { " hidden" })
-        .replace("{replicas}", if has_replicas { "" } else { " hidden" })
-        .replace("{streams}", if has_jetstream { "" } else { " hidden" })
-        .replace("{name}", &escaped(&heading(&context.server_state.info)))
+        .replace("{websocket}", &escaped(&websocket))
         .replace("{base}", &escaped(&context.link("")))
         .replace("{home}", &escaped(&context.index_path()))
-        .replace("{icon}", ICON);
+        .replace("{icon}", ICON)
+        .replace("{name}", &escaped(&heading(info)));
     Reply::page(HTML, page)
 }
 

@@ -8,10 +8,11 @@ use crate::monitor::query::Query;
 use crate::monitor::reply::{JSON, Refusal, Reply};
 use hyper::StatusCode;
 use serde::Serialize;
+use std::sync::Arc;
 use trunkline_configuration::base::go_text::go_quote;
 use trunkline_configuration::base::log::{Level, Record};
 use trunkline_jetstream::cluster::report::CatalogReport;
-use trunkline_jetstream::store::FileError;
+use trunkline_jetstream::store::{FileError, StreamDirectory};
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     examine(context, query).await.map(reply)
@@ -219,15 +220,21 @@ fn catalog(report: &CatalogReport) -> Option<Failure> {
 }
 
 /// Why a stream cannot write or read its files, if there is such a stream.
-fn disk(context: &MonitorContext) -> Option<Failure> {
+pub(in crate::monitor) fn disk_fault(
+    context: &MonitorContext,
+) -> Option<(Arc<StreamDirectory>, &'static str)> {
     let store = context.server_state.store.as_ref()?;
-    let (directory, why) = match store.faults.any() {
+    Some(match store.faults.any() {
         Some(fault) if fault.error == FileError::Full => {
             (fault.directory, "cannot write: the disk is full")
         }
         Some(fault) => (fault.directory, "cannot write: the disk has an error"),
         None => (store.unreadable_stream()?, "cannot read its files"),
-    };
+    })
+}
+
+fn disk(context: &MonitorContext) -> Option<Failure> {
+    let (directory, why) = disk_fault(context)?;
     let names = [&*directory.account, &*directory.stream];
     let [account, stream] = names.map(go_quote);
     let text = format!("JetStream stream {stream} on account {account} {why}");

@@ -2,6 +2,8 @@
 //! (`monitor.go`).
 
 use super::meta::Meta;
+use crate::monitor::console::stream_troubles::{of_consumer, of_stream};
+use crate::monitor::console::troubles::Trouble;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Time, nanos, pretty};
 use crate::monitor::query::{Page, Query};
@@ -64,6 +66,8 @@ pub(super) struct Wanted {
     raft: bool,
     /// Only the streams that this server leads.
     stream_leader_only: bool,
+    /// Only Trunkline has it: what is wrong with each stream and its consumers.
+    troubles: bool,
     page: Option<Page>,
 }
 
@@ -87,6 +91,7 @@ impl Wanted {
             leader_only: query.boolean("leader-only")?,
             raft: query.boolean("raft")?,
             stream_leader_only: query.boolean("stream-leader-only")?,
+            troubles: query.boolean("troubles")?,
             page,
         })
     }
@@ -430,6 +435,10 @@ impl<'a> AccountDetail<'a> {
         stats.reserved_storage = shown(limits.map(|limits| limits.max_storage));
         let mut stream_detail = Vec::new();
         if wanted.streams {
+            let mut all = match wanted.consumers {
+                true => scan.all_consumers(id, &of_account).await?,
+                false => BTreeMap::new(),
+            };
             for stream in of_account.streams {
                 let cluster = cluster_of(context, &stream);
                 let is_led = cluster.leader == context.server_state.info.server_name;
@@ -437,11 +446,9 @@ impl<'a> AccountDetail<'a> {
                     continue;
                 }
                 let name = &stream.config.name;
-                let consumers = match wanted.consumers
-                    && (stream.state.consumer_count > 0 || wanted.direct_consumers)
-                {
+                let consumers = match wanted.consumers && wanted.direct_consumers {
                     true => scan.consumers(of_account.shards[name], id, name).await?,
-                    false => Vec::new(),
+                    false => all.remove(name).unwrap_or_default(),
                 };
                 stream_detail.push(StreamDetail::new(stream, cluster, consumers, wanted));
             }
@@ -476,6 +483,9 @@ struct StreamDetail {
     stream_raft_group: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     consumer_raft_groups: Vec<ConsumerGroup>,
+    /// By the name of the consumer. That of the stream itself has an empty name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    troubles: BTreeMap<String, Trouble>,
 }
 
 /// Empty outside a cluster. A stream with one replica has no group, but nats-server shows a name,
@@ -518,6 +528,15 @@ impl StreamDetail {
             raft_group: group.clone(),
         });
         let consumer_raft_groups = grouped.collect();
+        let mut troubles = BTreeMap::new();
+        if wanted.troubles {
+            troubles.extend(of_stream(&stream, None).map(|one| (String::new(), one)));
+            troubles.extend(
+                consumers
+                    .iter()
+                    .filter_map(|it| Some((it.name.clone(), of_consumer(it)?))),
+            );
+        }
         let detail = |consumer| match wanted.config {
             true => ConsumerDetail::Full(Box::new(consumer)),
             false => ConsumerDetail::without_config(&consumer),
@@ -528,6 +547,7 @@ impl StreamDetail {
             created: stream.created,
             stream_raft_group: group,
             consumer_raft_groups,
+            troubles,
             cluster,
             config: wanted.config.then_some(stream.config),
             state: stream.state,

@@ -6,8 +6,8 @@
 //!
 //! Invariant: the configuration limits the values of labels, and clients do not: a server, a shard,
 //! a lane, a link, an account, a reason. The exceptions have limits of their own: the last
-//! [`SLOW_CONSUMERS_MAX`] slow consumers, the first streams and their consumers ([`jetstream`],
-//! [`replicas`], [`streaming`]), and the first leaf nodes and gateways ([`edges`]). Single
+//! [`SLOW_CONSUMERS_MAX`] slow consumers, the streams and their consumers ([`jetstream`],
+//! [`replicas`], [`streaming`], [`troubles`]), and the first leaf nodes and gateways ([`edges`]). Single
 //! connections are on `/connz`.
 
 mod cluster;
@@ -18,6 +18,7 @@ mod jetstream;
 mod own;
 mod replicas;
 mod streaming;
+mod troubles;
 
 use super::accounts::Accstatz;
 use super::dashboard::newest_slow_consumers;
@@ -65,6 +66,7 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     streaming::add(&mut families, context).await?;
     edges::add(&mut families, context).await?;
     replicas::add(&mut families, context).await?;
+    troubles::add(&mut families, context, &shards).await?;
     own::add(
         &mut families,
         &context.server_state.info.server_id,

@@ -3,11 +3,11 @@
 //! A new page is a file here and a row of [`PAGES`].
 
 pub(super) mod accounts;
-mod connz;
-mod dashboard;
-mod dials;
+pub(super) mod connz;
+pub(super) mod dashboard;
+pub(super) mod dials;
 mod gatewayz;
-mod healthz;
+pub(super) mod healthz;
 mod index;
 pub(super) mod jsz;
 mod lanes;
@@ -20,7 +20,7 @@ mod routez;
 mod statistics;
 mod streaming;
 mod subsz;
-mod totals;
+pub(super) mod totals;
 mod varz;
 
 use super::context::MonitorContext;
@@ -70,6 +70,9 @@ const PAGES: &[(&str, Page)] = &[
     }),
     ("/dashboard/events", |context, _| {
         done(dashboard::events(context))
+    }),
+    ("/dashboard/list", |context, query| {
+        Box::pin(super::console::list(context, query))
     }),
     ("/dashboard/replicas", |context, _| {
         Box::pin(dashboard::replicas(context))

@@ -3,7 +3,7 @@
 use super::{Scan, Surveyor, receive};
 use crate::monitor::reply::Refusal;
 use crate::runtime::directive::Directive;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 use trunkline_configuration::base::ids::{AccountId, ShardId};
@@ -136,6 +136,67 @@ impl Scan<'_> {
         for StreamsOfAccount { streams, .. } in all.values_mut() {
             streams.sort_by(|one, other| one.config.name.cmp(&other.config.name));
             streams.dedup_by(|one, other| one.config.name == other.config.name);
+        }
+        Ok(all)
+    }
+
+    /// One stream, and its shard.
+    pub(in crate::monitor) async fn stream(
+        &self,
+        account: AccountId,
+        name: &str,
+    ) -> Result<Option<(ShardId, StreamInfo)>, Refusal> {
+        for shard in self.surveyor.shards() {
+            let query = SurveyQuery::Stream {
+                account,
+                name: name.into(),
+            };
+            if let SurveyPage::Stream(Some(info)) = self.surveyor.ask(shard, query).await? {
+                return Ok(Some((shard, *info)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The consumers of all streams of an account, by stream and name.
+    pub(in crate::monitor) async fn all_consumers(
+        &self,
+        account: AccountId,
+        of: &StreamsOfAccount,
+    ) -> Result<BTreeMap<String, Vec<ConsumerInfo>>, Refusal> {
+        let consumed = of
+            .streams
+            .iter()
+            .filter(|info| info.state.consumer_count > 0);
+        let consumed = consumed.map(|info| (&info.config.name, of.shards[&info.config.name]));
+        let shards: BTreeSet<ShardId> = consumed.clone().map(|(_, shard)| shard).collect();
+        let mut all: BTreeMap<String, Vec<ConsumerInfo>> = BTreeMap::new();
+        for shard in shards {
+            let mut from: Option<[Box<str>; 2]> = Some(Default::default());
+            while let Some([stream, after]) = from.take() {
+                let query = SurveyQuery::AllConsumers {
+                    account,
+                    stream,
+                    after,
+                };
+                if let SurveyPage::AllConsumers { consumers, next } =
+                    self.surveyor.ask(shard, query).await?
+                {
+                    for info in consumers {
+                        let known = all.entry(info.stream.clone()).or_default();
+                        // A stream that moves may be met twice.
+                        if known.last().is_none_or(|last| last.name < info.name) {
+                            known.push(info);
+                        }
+                    }
+                    from = next;
+                }
+            }
+        }
+        for (name, shard) in consumed {
+            if !all.contains_key(name) {
+                all.insert(name.clone(), self.consumers(shard, account, name).await?);
+            }
         }
         Ok(all)
     }

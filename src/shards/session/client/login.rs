@@ -424,6 +424,7 @@ impl Client {
     /// Makes the client this user, until a token of the user expires.
     fn enter(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
         self.user.act_as(identity, context)?;
+        self.begin_flow_rules(context);
         if self.user.member.rules.subscriptions_max == Some(0) {
             return Err(self.user.refuse_subscriptions(context));
         }

@@ -42,6 +42,7 @@ impl Client {
     ) -> Handled {
         let kind = self.user.endpoint.kind;
         self.user.renew_rules(context.settings);
+        self.renew_flow_rules(context);
         if before.pinned_keys(kind) != context.settings.pinned_keys(kind) {
             self.user.compare_key(context)?;
         }

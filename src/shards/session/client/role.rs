@@ -191,7 +191,7 @@ impl Role for Client {
             Err(Immovable::Mqtt)
         } else if !self.user.profile.options.echo {
             Err(Immovable::WithoutEcho)
-        } else if !self.intake.is_open() || self.revision.is_some() {
+        } else if !self.intake.is_open() || self.revision.is_some() || self.may_lose {
             Err(Immovable::Busy)
         } else {
             Ok(())

@@ -88,11 +88,49 @@ impl Survey<'_> {
         SurveyPage::Streams { accounts, next }
     }
 
+    pub(super) fn stream(&self, account: AccountId, name: &str) -> SurveyPage {
+        let info = self
+            .home_of(account)
+            .and_then(|home| home.stream_info(name, self.moment()));
+        SurveyPage::Stream(info.map(Box::new))
+    }
+
     pub(super) fn consumers(&self, account: AccountId, stream: &str, after: &str) -> SurveyPage {
         let consumers = self.home_of(account).map_or_else(Vec::new, |home| {
             home.consumers_after(stream, after, SURVEYED_CONSUMERS, self.moment())
         });
         SurveyPage::Consumers(consumers)
+    }
+
+    pub(super) fn all_consumers(
+        &self,
+        account: AccountId,
+        stream: &str,
+        after: &str,
+    ) -> SurveyPage {
+        let (mut consumers, mut next, home) = (Vec::new(), None, self.home_of(account));
+        let streams = home.into_iter().flat_map(|home| {
+            home.stream_names_from(stream)
+                .map(move |found| (home, found))
+        });
+        for (passed, (home, (name, has_consumers))) in streams.enumerate() {
+            if passed == SURVEYED_RECORDS {
+                next = Some([name.into(), Box::default()]);
+                break;
+            }
+            if has_consumers {
+                let (after, room) = (
+                    if name == stream { after } else { "" },
+                    SURVEYED_CONSUMERS - consumers.len(),
+                );
+                consumers.extend(home.consumers_after(name, after, room, self.moment()));
+            }
+            if let Some(last) = consumers.get(SURVEYED_CONSUMERS - 1) {
+                next = Some([name.into(), last.name.as_str().into()]);
+                break;
+            }
+        }
+        SurveyPage::AllConsumers { consumers, next }
     }
 
     pub(super) fn streaming_counts(&self, account: AccountId) -> SurveyPage {

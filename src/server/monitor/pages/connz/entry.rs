@@ -22,7 +22,7 @@ pub(super) struct Shown {
 
 #[derive(Debug, Serialize)]
 pub(super) struct ConnectionEntry<'a> {
-    cid: u64,
+    pub(super) cid: u64,
     kind: &'static str,
     #[serde(rename = "type", skip_serializing_if = "str::is_empty")]
     protocol: &'static str,
@@ -44,6 +44,9 @@ pub(super) struct ConnectionEntry<'a> {
     out_bytes: u64,
     #[serde(skip_serializing_if = "is_zero")]
     stalls: u64,
+    /// Only Trunkline has it.
+    #[serde(skip_serializing_if = "is_zero")]
+    dropped_msgs: u64,
     subscriptions: usize,
     #[serde(skip_serializing_if = "str::is_empty")]
     name: Box<str>,
@@ -170,6 +173,7 @@ impl<'a> ConnectionEntry<'a> {
             in_bytes: record.received.bytes,
             out_bytes: record.sent.bytes,
             stalls: record.stalls,
+            dropped_msgs: record.dropped,
             subscriptions: record.subscriptions,
             name: record.name.clone(),
             lang: record.language.clone(),

@@ -1,134 +1,82 @@
-// The list of connections, and the consumers that were too slow.
+// The list of connections, and the page of one.
 
-import { linkTo, open } from "./details.js";
-import { Rates, at, bar, bytes, client, clock, count, endpoint, fill, made, rateText, row, shorter } from "./figures.js";
-import { ask, isAsked } from "./questions.js";
+import { html, useEffect, useState } from "./vendor/views.js";
+import { change, link } from "./address.js";
+import { Chart } from "./charts.js";
+import { bytes, count, endpoint, plain, time } from "./format.js";
+import { useList } from "./polling.js";
+import { Facts, List, number, Pending, Table, text } from "./table.js";
 
-// How many are listed; "Show more" goes on to the next number.
-const SHOWN = [25, 100, 400, 1000];
-// The server cannot sort by rates. The page sorts the connections that were active last.
-const RATES = { rate_in: one => one.in_msgs, rate_out: one => one.out_msgs };
-const ACTIVE = 1000;
-// Columns of text share the width by their longest text, within these limits.
-const CHARACTERS_MIN = 6;
-const CHARACTERS_MAX = 24;
-const TEXT_COLUMNS = [1, 2, 3, 4, 15];
-let step = 0;
-let pendingMax = 0;
-let slowKnown = null;
-const rates = new Rates("cid", 10);
+/** @typedef {import("./format.js").Row} Row */
+/** @typedef {import("./address.js").Place} Place */
+/** @typedef {import("./table.js").Column} Column */
+/** @typedef {import("./vendor/views.js").View} View */
 
-export function limits(event) { pendingMax = event.pending_max; }
+const SUBSCRIPTIONS_MAX = 1000;
+const SAMPLES_MAX = 120;
 
-export async function connections() {
-  const order = at("sort").value;
-  const isOver = order === "closed";
-  const rated = RATES[order];
-  const search = at("search").value.trim();
-  const limit = SHOWN[step];
-  const sort = isOver ? "stop" : rated ? "last" : order;
-  const query = new URLSearchParams({ limit: rated ? ACTIVE : limit, auth: 1, search, sort });
-  if (isOver) query.set("state", "closed");
-  const page = await ask("connections", "/dashboard/connections?" + query);
-  if (!page) return;
-  at("idle_column").textContent = isOver ? "Ended" : "Idle";
-  at("idle_column").closest("th").className = isOver ? "" : "total";
-  markOrder(order);
-  const all = page.connections || [];
-  const rate = rates.read(Date.parse(page.now) / 1000, isOver ? [] : all);
-  if (rated) all.sort((one, other) => (rate(other, rated) ?? -1) - (rate(one, rated) ?? -1));
-  const list = all.slice(0, limit);
-  fill("connection_rows", list.map(one => line(one, rate)));
-  shareWidth();
-  // The server does not say how many closed connections there are.
-  const isPart = all.length > limit || all.length === limit && (isOver || search || page.total > limit);
-  at("connections_shown").textContent = isPart ? `the first ${list.length}${isOver ? "" : " of " + count(page.total)}` : search ? `${list.length} found` : "";
-  at("more_connections").hidden = !isPart || step === SHOWN.length - 1;
-  at("no_connections").hidden = list.length > 0;
-  at("no_connections").textContent = search ? "No connection matches." : isOver ? "No connection has ended yet." : "No connections.";
+/** @type {(one: Row) => string} */
+const program = one => one.type === "mqtt" ? "MQTT" : plain([one.lang, one.version].filter(Boolean).join(" "));
+
+/** @type {Column[]} */
+const COLUMNS = [
+  { title: "Connection", sort: "cid", cell: one => link(`${one.cid} ${one.name ?? ""}`, "connection", { server: one.server, cid: one.cid }) },
+  { title: "User", cell: one => plain([one.account, one.authorized_user].filter(Boolean).join(" / ")) || null },
+  { title: "Address", kind: "short", cell: endpoint },
+  { title: "Server", cell: one => plain(one.server).slice(0, 20) },
+  number("Waiting", "pending_bytes", bytes, "pending"),
+  number("Messages in", "in_msgs", count, "msgs_from"),
+  number("Messages out", "out_msgs", count, "msgs_to"),
+  number("Bytes in", "in_bytes", bytes, "bytes_from"),
+  number("Bytes out", "out_bytes", bytes, "bytes_to"),
+  number("Subs", "subscriptions", count, "subs"),
+  { title: "Idle", sort: "idle", kind: "number", cell: one => one.idle },
+  { title: "Note", cell: one => one.reason ?? (one.dropped_msgs && html`<span class="warning">${count(one.dropped_msgs)} dropped</span>`) },
+];
+
+/** @type {(props: {place: Place}) => View} */
+export function Connections({ place }) {
+  /** @type {(event: {target: HTMLInputElement}) => void} */
+  const choose = ({ target }) => change({ state: target.checked && "closed", sort: target.checked && "cid", reverse: target.checked, offset: 0 });
+  return html`<${List} of="connections" title="Connections" columns=${COLUMNS} sort="pending" place=${place} only=${{ acc: place.acc, state: place.state }}
+    tools=${html`<label><input type="checkbox" checked=${place.state === "closed"} onChange=${choose} /> Closed lately</label>`} empty="There are none." />`;
 }
 
-function markOrder(order) {
-  for (const button of document.querySelectorAll("th [data-sort]")) {
-    const heading = button.closest("th");
-    const ascends = ["cid", "idle"].includes(order);
-    if (button.dataset.sort === order) heading.setAttribute("aria-sort", ascends ? "ascending" : "descending");
-    else heading.removeAttribute("aria-sort");
-  }
+/** @type {(props: {place: Place}) => View} */
+function Subscriptions({ place: { server, cid } }) {
+  const [one] = useList("connections", { server, cid, state: "any", subs: "detail" }).data?.rows ?? [];
+  const columns = [text("Subject", "subject"), text("Queue group", "qgroup"), text("Id", "sid"), number("Messages", "msgs")];
+  return html`<${Table} columns=${columns} rows=${one?.subscriptions_list_detail ?? []} />`;
 }
 
-function line(one, rate) {
-  const share = pendingMax ? one.pending_bytes / pendingMax : 0;
-  const cells = row([
-    linkTo(one.cid), [one.name || "–", "left long"], [endpoint(one), "left long address"],
-    [one.authorized_user || "–", "left long user"], [one.account || "$G", "left long account"],
-    // A bar that is nearly empty would only draw the eye.
-    share >= 0.01 ? bar(share, bytes(one.pending_bytes)) : bytes(one.pending_bytes),
-    rateText(rate(one, RATES.rate_in)), rateText(rate(one, RATES.rate_out)), [count(one.in_msgs), "total"], [count(one.out_msgs), "total"],
-    [bytes(one.in_bytes), "total"], [bytes(one.out_bytes), "total"], [count(one.subscriptions), "total"],
-    [shorter(one.rtt) || "–", "total"], [one.reason || shorter(one.idle), one.reason ? "" : "total"],
-    [client(one) || "–", "left long client"],
-  ]);
-  cells.dataset.cid = one.cid;
-  return cells;
+/** The server keeps no history of a connection, so its chart begins with the page. @type {(props: {place: Place}) => View} */
+export function Connection({ place }) {
+  const answer = useList("connections", { server: place.server, cid: place.cid, state: "any" });
+  const [samples, setSamples] = useState(/** @type {number[][]} */ ([]));
+  const one = answer.data?.rows[0];
+  useEffect(() => {
+    if (one) setSamples(last => [...last.slice(-SAMPLES_MAX), [Date.now() / 1000, one.in_msgs, one.out_msgs]]);
+  }, [one]);
+  if (!one) return html`<${Pending} answer=${answer} />${answer.data && html`<p>The server does not know this connection any more.</p>`}`;
+  const later = samples.slice(1);
+  /** @type {(figure: number) => number[]} */
+  const rates = figure => later.map((sample, before) => (sample[figure] - samples[before][figure]) / (sample[0] - samples[before][0]));
+  return html`
+    <section aria-label="Connection">
+      <h2>Connection ${one.cid} ${plain(one.name)}</h2>
+      <${Pending} answer=${answer} />
+      ${one.stop && html`<p class="warning">Closed at ${time(one.stop)}: ${one.reason}</p>`}
+      <${Facts} facts=${[
+        ["Server", plain(one.server)], ["Address", endpoint(one)], ["Client", program(one)], ["Protocol", one.type],
+        ["Account", plain(one.account ?? "$G")], ["User", plain(one.authorized_user)], ["TLS", one.tls_version ?? "none"],
+        ["Connected", time(one.start)], ["Idle", one.idle], ["Round trip", one.rtt], ["Waiting", bytes(one.pending_bytes)],
+        ["In", `${count(one.in_msgs)}, ${bytes(one.in_bytes)}`], ["Out", `${count(one.out_msgs)}, ${bytes(one.out_bytes)}`],
+        ["Times paused", count(one.stalls ?? 0)], ["Dropped for it", count(one.dropped_msgs ?? 0)],
+      ]} />
+    </section>
+    <${Chart} title="Messages per second" lines=${["in", "out"]} show=${count} data=${[later.map(([at]) => at), rates(1), rates(2)]} />
+    <section aria-label="Subscriptions">
+      <h3>${count(one.subscriptions)} subscriptions</h3>
+      ${one.subscriptions <= SUBSCRIPTIONS_MAX ? html`<${Subscriptions} place=${place} />` : html`<p class="quiet">They are too many to list here.</p>`}
+    </section>`;
 }
-
-// Gives each column of text a width for its longest text.
-function shareWidth() {
-  const rows = [...at("connection_rows").rows];
-  const headings = at("connection_rows").parentElement.tHead.rows[0].cells;
-  // A phone does not show all columns.
-  const shown = TEXT_COLUMNS.filter(column => headings[column].offsetParent);
-  const needs = shown.map(column => {
-    const lengths = rows.map(row => row.cells[column].textContent.length);
-    return Math.min(CHARACTERS_MAX, Math.max(CHARACTERS_MIN, ...lengths));
-  });
-  const all = needs.reduce((sum, need) => sum + need);
-  shown.forEach((column, index) => { headings[column].style.width = (needs[index] / all * 100).toFixed(1) + "%"; });
-}
-
-// Asks only after another consumer was closed.
-export async function slowConsumers(event) {
-  if (event.slow_consumers === slowKnown || isAsked("slow")) return;
-  const page = await ask("slow", "/dashboard/slow");
-  if (!page) return;
-  slowKnown = event.slow_consumers;
-  fill("slow_rows", page.slow_consumers.map(one => row([
-    [clock(new Date(one.at)), "left"], linkTo(one.cid), [one.address, "left long"], [one.account, "left long"],
-    [subject(one), "left long"], [one.sid ? subscription(one) : "–", "left long"], bytes(one.pending_bytes), [one.reason, "left"],
-  ])));
-  at("slow_table").hidden = !page.slow_consumers.length;
-  at("no_slow").hidden = page.slow_consumers.length > 0;
-}
-
-// The server names no subject if each of many subjects had few of the bytes, as with replies.
-function subject(one) {
-  if (one.subject) return made("span", "", made("code", "", one.subject), ` ${one.percent} %`);
-  return one.sid ? "many subjects" : "–";
-}
-
-function subscription(one) {
-  const parts = [one.subscription ? made("code", "", one.subscription) : "one that has ended", ` sid ${one.sid}`];
-  if (one.queue) parts.push(` queue ${one.queue}`);
-  parts.push(` ${one.subscription_percent} %`);
-  return made("span", "", ...parts);
-}
-
-for (const button of document.querySelectorAll("th [data-sort]")) {
-  button.addEventListener("click", () => { at("sort").value = button.dataset.sort; connections(); });
-}
-at("sort").addEventListener("change", connections);
-at("more_connections").addEventListener("click", () => {
-  step = Math.min(step + 1, SHOWN.length - 1);
-  connections();
-});
-at("connection_rows").addEventListener("click", event => {
-  const cid = event.target.closest("tr")?.dataset.cid;
-  // Not if the user has just marked some text.
-  if (cid && !event.target.closest("button") && getSelection().isCollapsed) open(cid);
-});
-let typed = 0;
-at("search").addEventListener("input", () => {
-  clearTimeout(typed);
-  typed = setTimeout(connections, 250);
-});

@@ -48,7 +48,7 @@ struct Edges<'a> {
 }
 
 #[derive(Debug, Serialize)]
-struct Link<'a> {
+pub(in crate::monitor) struct Link<'a> {
     id: u64,
     /// What the other end is.
     kind: &'static str,
@@ -70,7 +70,7 @@ struct Link<'a> {
 }
 
 impl<'a> Link<'a> {
-    fn new(link: &'a RouteRecord) -> Link<'a> {
+    pub(in crate::monitor) fn new(link: &'a RouteRecord) -> Link<'a> {
         let facts = &link.facts;
         Link {
             id: facts.link.number.0,

@@ -161,4 +161,5 @@ fn dropped(shard: &ShardCounts) -> u64 {
         + routed.dropped_group_gone
         + routed.dropped_link_full
         + routed.dropped_unfit
+        + routed.dropped_slow
 }

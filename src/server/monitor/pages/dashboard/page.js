@@ -1,90 +1,106 @@
-// Starts the parts of the page. A part that is not on the screen sends no requests.
+// The frame of the console: its heading, which says whether anything is wrong, and its pages.
 
-import { accounts } from "./accounts.js";
-import { cluster } from "./cluster.js";
-import { connections, limits, slowConsumers } from "./connections.js";
-import { details } from "./details.js";
-import { edges } from "./edges.js";
-import { at } from "./figures.js";
-import { isAsked } from "./questions.js";
-import { replicas } from "./replicas.js";
-import { look, show, tellLost, tellPaused } from "./server.js";
-import { Stream } from "./stream.js";
-import { streams } from "./streams.js";
-import { refresh } from "./subjects.js";
+import { html, render, useEffect } from "./vendor/views.js";
+import { Accounts } from "./accounts.js";
+import { href, query, useAddress } from "./address.js";
+import { Connection, Connections } from "./connections.js";
+import { Consumer, Consumers } from "./consumers.js";
+import { count, plain } from "./format.js";
+import { Letters } from "./letters.js";
+import { Live } from "./live.js";
+import { Login } from "./login.js";
+import { Overview, Troubles } from "./overview.js";
+import { urlOf, useList } from "./polling.js";
+import { Server } from "./server.js";
+import { Stores } from "./stores.js";
+import { Stream, Streams } from "./streams.js";
+import { Topology } from "./topology.js";
 
-let paused = false;
+/** @typedef {import("./vendor/views.js").View} View */
 
-const stream = new Stream(event => {
-  if (paused) return;
-  limits(event);
-  show(event);
-  slowConsumers(event);
-}, why => { if (!paused) tellLost(why); });
+/** Address, view, and title. One without a title belongs to the page before it. @type {[string, Function, string?][]} */
+const PAGES = [
+  ["", Overview, "Overview"], ["troubles", Troubles],
+  ["streams", Streams, "Streams"], ["stream", Stream],
+  ["consumers", Consumers, "Consumers"], ["consumer", Consumer],
+  ["stores", Stores, "Stores"],
+  ["letters", Letters, "Dead letters"],
+  ["messages", Live, "Messages"],
+  ["connections", Connections, "Connections"], ["connection", Connection],
+  ["accounts", Accounts, "Accounts"],
+  ["topology", Topology, "Topology"],
+  ["server", Server, "This server"],
+];
+/** Troubles on the first page. */
+const TROUBLES_SHOWN = 12;
 
-// Repeats a request while the part is on the screen. Part and request have the same name.
-function whileSeen(part, seconds, question) {
-  let seen = false;
-  const ask = () => { if (seen && !paused && !document.hidden && !isAsked(part)) question(); };
-  // Rates need two readings. The second one comes early.
-  const begin = () => { ask(); if (seconds) setTimeout(ask, 1000); };
-  new IntersectionObserver(entries => {
-    seen = entries.at(-1).isIntersecting;
-    begin();
-  }).observe(at(part));
-  document.addEventListener("visibilitychange", begin);
-  at("pause").addEventListener("click", begin);
-  if (seconds) setInterval(ask, seconds * 1000);
+const root = /** @type {HTMLElement} */ (document.getElementById("console"));
+const heading = plain(root.querySelector("h1")?.textContent);
+const main = () => /** @type {HTMLElement} */ (document.querySelector("main"));
+
+/** @type {(theme: string | null) => void} */
+function setTheme(theme) {
+  if (theme) document.documentElement.dataset.theme = theme;
 }
 
-at("pause").addEventListener("click", () => {
-  paused = !paused;
-  at("pause").setAttribute("aria-pressed", String(paused));
-  tellPaused(paused);
-}, { capture: true });
+/** A browser may forbid storage. Then the theme lasts as long as the page. @type {(use: (storage: Storage) => void) => void} */
+function withStorage(use) {
+  try {
+    use(localStorage);
+  } catch (error) {
+    if (!(error instanceof DOMException)) throw error;
+  }
+}
 
-// Settings are kept in the browser, if it allows that.
-const chosen = {
-  read(name) { try { return localStorage.getItem("trunkline." + name); } catch { return null; } },
-  keep(name, value) { try { localStorage.setItem("trunkline." + name, value); } catch { /* Then they last as long as the page. */ } },
-};
+function switchTheme() {
+  const present = document.documentElement.dataset.theme ?? (matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light");
+  const next = present === "dark" ? "light" : "dark";
+  setTheme(next);
+  withStorage(storage => storage.setItem("theme", next));
+}
 
-const theme = document.documentElement.dataset;
-if (["light", "dark"].includes(chosen.read("theme"))) theme.theme = chosen.read("theme");
-const dark = matchMedia("(prefers-color-scheme: dark)");
-at("theme").addEventListener("click", () => {
-  theme.theme = (theme.theme || (dark.matches ? "dark" : "light")) === "dark" ? "light" : "dark";
-  chosen.keep("theme", theme.theme);
+/** The word and the colour of the heading. @type {(troubles: import("./polling.js").Answer) => [string, string]} */
+function stateOf({ data, error }) {
+  if (error) return ["no connection", "critical"];
+  if (!data) return ["waiting", "quiet"];
+  if (data.total) return [`${count(data.total)} ${data.total > 1 ? "troubles" : "trouble"}`, data.rows[0].level];
+  return data.silent ? ["not all is known", "warning"] : ["all is well", "good"];
+}
+
+/** @type {() => View} */
+function Console() {
+  const { page, place } = useAddress();
+  const troubles = useList("troubles", { limit: TROUBLES_SHOWN });
+  const [word, level] = stateOf(troubles);
+  const index = Math.max(0, PAGES.findIndex(([address]) => address === page));
+  const [current, , title] = PAGES[index][2] ? PAGES[index] : PAGES[index - 1];
+  useEffect(() => {
+    document.title = `${level === "good" ? "" : `(${word}) `}${heading} – ${title}`;
+  }, [word, title]);
+  // A page is made anew for another stream or connection, but not for another order or search.
+  const { acc, stream, consumer, server, cid } = place;
+  const key = query({ page, acc, stream, consumer, server, cid });
+  return html`
+    <header>
+      <button type="button" class="skip" onClick=${() => main().focus()}>To the content</button>
+      <div class="row">
+        <h1>${heading}</h1>
+        <span role="status"><a class="badge ${level}" href=${href("")}>${word}</a></span>
+        <div class="row end"><${Login} /><button type="button" onClick=${switchTheme}>Light or dark</button></div>
+      </div>
+      <nav aria-label="Pages">${PAGES.map(([address, , text]) => text && html`<a href=${href(address)} aria-current=${address === current ? "page" : undefined}>${text}</a>`)}</nav>
+    </header>
+    <main tabindex="-1"><${PAGES[index][1]} key=${key} place=${place} troubles=${troubles} /></main>
+    <footer class="quiet"><a href=${document.body.dataset.home}>Monitoring pages</a> · <a href=${urlOf("vendor/LICENSES.txt")}>Licences</a></footer>`;
+}
+
+addEventListener("keydown", event => {
+  const search = /** @type {HTMLElement | null} */ (document.querySelector("input[type=search]"));
+  const isTyping = event.target instanceof Element && event.target.closest("input, textarea, select, dialog");
+  if (event.key !== "/" || isTyping || !search) return;
+  event.preventDefault();
+  search.focus();
 });
-
-const past = at("past");
-if ([...past.options].some(option => option.value === chosen.read("past"))) past.value = chosen.read("past");
-past.addEventListener("change", () => { look(Number(past.value)); chosen.keep("past", past.value); });
-look(Number(past.value));
-
-// Speech input sometimes produces single letters by accident.
-at("keys").checked = chosen.read("keys") !== "off";
-at("keys").addEventListener("change", () => chosen.keep("keys", at("keys").checked ? "on" : "off"));
-
-document.addEventListener("keydown", event => {
-  if (!at("keys").checked || event.ctrlKey || event.metaKey || event.altKey) return;
-  if (event.target.matches("select, input:not([type=checkbox])")) return;
-  const keys = { p: () => at("pause").click(), t: () => at("theme").click(), s: () => at("sort").focus(), "/": () => at("search").focus() };
-  const act = keys[event.key.toLowerCase()];
-  if (act) { event.preventDefault(); act(); }
-});
-
-document.addEventListener("visibilitychange", () => {
-  if (document.hidden) stream.shut(); else stream.open();
-});
-
-stream.open();
-whileSeen("cluster", 2, cluster);
-whileSeen("edges", 2, edges);
-whileSeen("replicas", 2, replicas);
-whileSeen("connections", 3, connections);
-whileSeen("accounts", 2, accounts);
-whileSeen("streams", 2, streams);
-whileSeen("details", 2, details);
-let looked = false;
-whileSeen("subjects", 0, () => { if (!looked) { looked = true; refresh(); } });
+withStorage(storage => setTheme(storage.getItem("theme")));
+root.replaceChildren();
+render(html`<${Console} />`, root);

@@ -1,136 +1,114 @@
-// The server and its shards, from the stream of events.
+// The inside of the server that shows this page: slow consumers, subjects, and shards.
 
-import { bothWays, Chart, fromZero, SILENCE_SECONDS } from "./chart.js";
-import { at, bar, bytes, clock, count, fill, mark, percent, row, say, shorter, span, write } from "./figures.js";
+import { html, useEffect, useState } from "./vendor/views.js";
+import { link, query } from "./address.js";
+import { bytes, count, percent, plain, span, time } from "./format.js";
+import { useLoaded } from "./jetstream.js";
+import { urlOf, usePolling } from "./polling.js";
+import { number, Pending, Table, text } from "./table.js";
 
-const messages = new Chart(at("messages"), "Messages per second", fromZero(1000, count), bothWays(count));
-const volume = new Chart(at("volume"), "Bytes per second", fromZero(1024, bytes), bothWays(bytes));
+/** @typedef {import("./format.js").Row} Row */
+/** @typedef {import("./table.js").Column} Column */
+/** @typedef {import("./vendor/views.js").View} View */
 
-// The server counts times in classes. The first one ends at 1.024 µs, each other one at twice the
-// end of the one before.
-const classEnd = index => 1.024e-6 * 2 ** index;
-// The last class has no end. This is its beginning.
-let lastEnd = Infinity;
-const upTo = (end, none) => end === null ? none : end > lastEnd ? "> " + span(lastEnd) : "≤ " + span(end);
-const turnTime = end => upTo(end, "no turn");
+/** @type {Column[]} */
+const SLOW = [
+  { title: "Closed", kind: "short", cell: one => time(one.at) },
+  { title: "Connection", cell: one => link(`${one.cid} ${one.address}`, "connections", { state: "closed", search: one.cid }) },
+  text("Account", "account"),
+  { title: "Top subject", cell: one => one.subject && `${plain(one.subject)} (${one.percent} %)` },
+  text("Its subscription", "subscription"),
+  number("Waiting", "pending_bytes", bytes),
+  text("Reason", "reason"),
+];
 
-const turns = new Chart(at("turns"), "Turn time", largest => {
-  const top = Math.max(10, Math.ceil(Math.log2(Math.max(1, largest / classEnd(0)))));
-  const marked = [0, Math.round(top / 2), top];
-  return {
-    height: value => Math.log2(value / classEnd(0)) / top,
-    marks: marked.map(index => [index / top, mark(span(classEnd(index)))]),
-  };
-}, ([median, most]) => most === undefined ? turnTime(median) : `median ${turnTime(median)}, 99 % ${turnTime(most)}`);
+/** @type {Column[]} */
+const SHARDS = [
+  number("Shard", "index"),
+  number("Busy", "busy", percent),
+  number("Turns /s", "turns"),
+  number("Turn, 99 %", "turn", span),
+  number("Parcel, 99 %", "parcel", span),
+  number("In /s", "in_msgs"),
+  number("Out /s", "out_msgs"),
+  number("Connections", "connections"),
+  number("Parcels waiting", "waiting"),
+  number("Waits for core", "waited", percent),
+  { title: "Pinned", cell: shard => shard.pinned ? "yes" : "no" },
+];
 
-// Sets the time that the charts show.
-export function look(seconds) { for (const chart of [messages, volume, turns]) chart.look(seconds); }
-
-// The end of the class with this quantile, or null without any times.
-function quantile(classes, share) {
-  const all = classes.reduce((sum, times) => sum + times, 0);
-  if (!all) return null;
-  let left = Math.max(1, Math.ceil(all * share));
-  return classEnd(classes.findIndex(times => (left -= times) <= 0));
+/** The end of the class that has the 99th percentile of the new times. Each class ends twice as late as the last. @type {(now: number[], then: number[]) => number | null} */
+function slowest(now, then) {
+  const classes = now.map((times, index) => times - then[index]);
+  let left = Math.ceil(classes.reduce((sum, times) => sum + times) * 0.99);
+  return left > 0 ? 1.024e-6 * 2 ** classes.findIndex(times => (left -= times) <= 0) : null;
 }
 
-let last = null;
-let version = null;
-let title = document.title;
-let slowAt = -Infinity;
-// A new slow consumer is marked for this time.
-const SLOW_SECONDS = 60;
-// A shard that waits longer for its core is marked: other programs take too much of the machine.
-const WAITED_MAX = 0.25;
-
-export function show(event) {
-  // After an upgrade of the server, load its new page.
-  version ??= event.version;
-  if (event.version !== version) { location.reload(); return; }
-  const isTheSame = last && last.server_id === event.server_id;
-  const before = isTheSame ? last : null;
-  last = event;
-  const now = Date.parse(event.now) / 1000;
-  tell(event);
-  say("connections_now", count(event.connections), event.connections_max ? "of " + mark(count(event.connections_max)) : "");
-  say("subscriptions_now", count(event.subscriptions));
-  const moves = event.shards.reduce((sum, shard) => sum + shard.moved, 0);
-  write(at("placements"), `Since the start: ${count(event.connected)} connections accepted, ${count(moves)} moves to another shard.`);
-  say("cpu", percent(event.cpu / 100), "of a core");
-  say("mem", bytes(event.mem));
-  say("slow_now", count(event.slow_consumers), "since the start");
-  if (before && event.slow_consumers > before.slow_consumers) slowAt = now;
-  at("slow_now").className = now - slowAt < SLOW_SECONDS ? "bad" : "";
-  if (!before) return;
-  const then = Date.parse(before.now) / 1000;
-  if (now > then) changes(event, before, now, then);
-}
-
-// Rates are the differences of two events.
-function changes(event, before, now, then) {
-  const rate = (now_, then_) => Math.max(0, now_ - then_) / (now - then);
-  const rates = Object.fromEntries(["in_msgs", "out_msgs", "in_bytes", "out_bytes", "dropped"].map(name => [name, rate(event[name], before[name])]));
-  messages.add(then, now, [rates.in_msgs, rates.out_msgs]);
-  volume.add(then, now, [rates.in_bytes, rates.out_bytes]);
-  const since = name => event.shards.map((shard, index) => {
-    const then = before.shards[index] || shard;
-    return shard[name].map((times, place) => Math.max(0, times - then[name][place]));
+/** @type {(event: Row, before: Row) => Row[]} */
+function shardsOf(event, before) {
+  const seconds = (Date.parse(event.now) - Date.parse(before.now)) / 1000;
+  return event.shards.map((/** @type {Row} */ shard, /** @type {number} */ index) => {
+    const then = before.shards[index];
+    const rate = (/** @type {string} */ counter) => (shard[counter] - then[counter]) / seconds;
+    return {
+      ...shard, index, turns: rate("turns"), in_msgs: rate("in_msgs"), out_msgs: rate("out_msgs"), busy: rate("busy_us") / 1e6,
+      waited: shard.waited_us === null ? null : rate("waited_us") / 1e6,
+      turn: slowest(shard.turn_times, then.turn_times), parcel: slowest(shard.lane_times, then.lane_times),
+    };
   });
-  const [lately, onLanes] = [since("turn_times"), since("lane_times")];
-  lastEnd = classEnd(lately[0].length - 2);
-  const together = lately.reduce((sums, classes) => sums.map((sum, place) => sum + classes[place]));
-  turns.add(then, now, [quantile(together, 0.5), quantile(together, 0.99)]);
-  // After a silence, the difference is an average of the past, not the present rate.
-  if (now - then > SILENCE_SECONDS) return;
-  for (const name of ["in_msgs", "out_msgs", "dropped"]) say(name, count(rates[name]), "/s");
-  for (const name of ["in_bytes", "out_bytes"]) say(name, bytes(rates[name]), "/s");
-  fill("shards", event.shards.map((shard, index) => {
-    const then = before.shards[index] || shard;
-    const work = Math.min(1, rate(shard.busy_us, then.busy_us) / 1e6);
-    const waited = shard.waited_us === null ? null : Math.min(1, rate(shard.waited_us, then.waited_us) / 1e6);
-    const waitedText = (waited === null ? "–" : percent(waited)) + (shard.pinned ? "" : ", not pinned");
-    return row([
-      index, [bar(work, percent(work)), "left"], count(rate(shard.turns, then.turns)),
-      upTo(quantile(lately[index], 0.99), "–"), upTo(quantile(onLanes[index], 0.99), "–"), count(rate(shard.in_msgs, then.in_msgs)),
-      count(rate(shard.out_msgs, then.out_msgs)), count(shard.connections), [count(shard.waiting), shard.waiting ? "bad" : ""],
-      [waitedText, waited > WAITED_MAX ? "bad" : ""],
-    ]);
-  }));
 }
 
-// Shows the state in one word, and a problem in a banner. Screen readers read only these aloud,
-// because the figures change every second.
-function put(is, word, alarm) {
-  at("state").dataset.is = is;
-  write(at("state"), word);
-  const banner = at("banner");
-  write(banner, alarm);
-  banner.hidden = !alarm;
-  document.body.classList.toggle("stale", is === "lost");
-  document.title = is === "live" ? title : `${word}: ${title}`;
+/** @type {() => View} */
+function Shards() {
+  const [events, set] = useState(/** @type {Row[]} */ ([]));
+  const [round, again] = useState(0);
+  useEffect(() => {
+    const source = new EventSource(urlOf("events"));
+    let timer = 0;
+    source.onmessage = message => set(last => [JSON.parse(message.data), ...last.slice(0, 1)]);
+    // After a refusal, a browser does not try again by itself.
+    source.onerror = () => {
+      set([]);
+      if (source.readyState === EventSource.CLOSED) timer = window.setTimeout(() => again(round + 1), 5000);
+    };
+    return () => {
+      clearTimeout(timer);
+      source.close();
+    };
+  }, [round]);
+  const [event, before] = events;
+  return html`<section aria-label="Shards">
+    <h2>Shards</h2>
+    <p class="quiet">A shard is a thread with its own connections. In each turn it reads, routes and sends messages. A parcel carries messages to another shard.
+      ${event && ` Trunkline ${event.version} runs on ${event.io}.`}</p>
+    ${before?.server_id === event?.server_id && before ? html`<${Table} columns=${SHARDS} rows=${shardsOf(event, before)} />` : html`<p class="quiet">No figures yet.</p>`}
+  </section>`;
 }
 
-function tell(event) {
-  // Another server may use the same address now.
-  write(at("heading"), event.heading);
-  at("heading").title = event.server_id;
-  title = `${event.heading} – dashboard`;
-  write(at("about"), `up ${shorter(event.uptime)} · trunkline ${event.version} on ${event.io}`);
-  write(at("heard"), clock(new Date()));
-  if (!event.lame_duck) put("live", "live", "");
-  // Without the number of clients: a screen reader would read every change aloud.
-  else put("lame", "lame duck mode", "Lame duck mode: the server accepts no new clients, and disconnects the others one by one.");
+/** The tokens that follow a beginning in subscribed subjects. @type {(props: {below: string}) => View} */
+function Subjects({ below }) {
+  const [open, setOpen] = useState(/** @type {string[]} */ ([]));
+  const answer = useLoaded(async () => (await fetch(`${urlOf("subjects")}?${query({ below })}`)).json(), [below]);
+  const { here = [], branches = [], more_tokens = 0 } = answer.data ?? {};
+  return html`<${Pending} answer=${answer} /><ul class="tree">
+    ${here.map((/** @type {Row} */ one) => html`<li class="quiet">connection ${one.cid}${one.qgroup && ` in group ${plain(one.qgroup)}`}, ${count(one.msgs)} messages</li>`)}
+    ${branches.map((/** @type {Row} */ { token, ending, below: deeper }) => html`<li key=${token}><details onToggle=${() => setOpen(last => [...last, token])}>
+      <summary>${plain(token)} <span class="quiet">${count(ending + deeper)}</span></summary>
+      ${open.includes(token) && html`<${Subjects} below=${below ? `${below}.${token}` : token} />`}
+    </details></li>`)}
+    ${more_tokens > 0 && html`<li class="quiet">and ${count(more_tokens)} more</li>`}
+  </ul>`;
 }
 
-// There are no more events. `why` is the server's answer, if there was one.
-export function tellLost(why) {
-  const shown = last ? ` The figures are from ${clock(new Date(last.now))}.` : "";
-  const reason = why ? `Not live: ${why}.` : "No connection to the server.";
-  put("lost", why ? "not live" : "no connection", `${reason}${shown} Trying again.`);
-}
-
-// The page was paused or continued. A banner stays, because its problem does.
-export function tellPaused(isPaused) {
-  at("state").dataset.is = isPaused ? "paused" : "waiting";
-  write(at("state"), isPaused ? "paused" : "waiting");
+/** @type {() => View} */
+export function Server() {
+  const slow = usePolling("slow").data?.slow_consumers ?? [];
+  return html`
+    <section aria-label="Slow consumers">
+      <h2>Slow consumers</h2>
+      <p class="quiet">${slow.length ? "They were closed because they did not keep up." : "This server has closed none."}</p>
+      <${Table} columns=${SLOW} rows=${slow} />
+    </section>
+    <section aria-label="Subjects"><h2>Subscribed subjects</h2><${Subjects} below="" /></section>
+    <${Shards} />`;
 }

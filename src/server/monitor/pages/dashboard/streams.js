@@ -1,39 +1,139 @@
-// The largest streams, the consumers that are behind, and the store.
+// The list of streams, and the page of one.
 
-import { at, bytes, count, fill, Rates, rateText, row, span } from "./figures.js";
-import { ask } from "./questions.js";
+import { html } from "./vendor/views.js";
+import { href, streamLink } from "./address.js";
+import { CONSUMER_COLUMNS, NewConsumer } from "./consumers.js";
+import { amount, Ask, Editor, Field } from "./dialogs.js";
+import { bytes, count, limit, plain, span, time } from "./format.js";
+import { api, changeStream, checkedName, checkedSubject } from "./jetstream.js";
+import { LoginHint, useSessionIn } from "./login.js";
+import { Messages } from "./messages.js";
+import { TROUBLE, TroubleLine } from "./overview.js";
+import { useList } from "./polling.js";
+import { Entries, kindOf } from "./stores.js";
+import { Facts, List, Measure, number, Pending, Table, text } from "./table.js";
 
-const rates = new Rates("key", 10);
+/** @typedef {import("./format.js").Row} Row */
+/** @typedef {import("./address.js").Place} Place */
+/** @typedef {import("./table.js").Column} Column */
+/** @typedef {import("./vendor/views.js").View} View */
 
-// Deliveries that were repeated are marked: a client fails, or is too slow.
-const marked = number => [count(number), number ? "bad" : ""];
+/** @type {Column[]} */
+const COLUMNS = [
+  { title: "Stream", sort: "name", cell: row => streamLink(row.account, row.name) },
+  text("Account", "account"),
+  TROUBLE,
+  number("Messages", "messages"),
+  number("Size", "bytes", bytes),
+  { title: "Of limit", sort: "full", kind: "number", cell: row => row.full === null ? null : html`<${Measure} used=${row.full} />` },
+  number("New /s", "rate"),
+  number("Consumers", "consumers"),
+  number("Lag", "lag"),
+  { title: "Kept", kind: "short", cell: row => `${row.retention}, ${row.storage}, R${row.replicas}` },
+];
 
-let before = { writes: 0, write_seconds: 0 };
+/** @type {Column[]} */
+const REPLICAS = [
+  text("Server", "name"),
+  { title: "State", cell: peer => peer.offline ? html`<span class="critical">missing</span>` : peer.leads ? "leader" : peer.current ? "current" : html`<span class="warning">behind</span>` },
+  number("Entries behind", "lag"),
+];
 
-// The time of a flush is the mean since the last answer.
-function showStore(store) {
-  const writes = store.writes - before.writes;
-  const flush = writes > 0 ? `A flush takes ${span((store.write_seconds - before.write_seconds) / writes)}.` : "Nothing is written.";
-  before = store;
-  at("store_state").textContent =
-    `${flush} Not on the disk yet: ${bytes(store.waiting_bytes)}. Cache: ${bytes(store.cache_bytes)} of ${bytes(store.cache_max_bytes)}.`;
-  at("store_failures").textContent = store.failures ? `Errors of the disk: ${count(store.failures)}. See the log.` : "";
+/** @type {Column[]} */
+const ORIGINS = [
+  text("Copies from", "name"),
+  number("Messages behind", "lag"),
+  { title: "Last heard", cell: origin => origin.active < 0 ? "never" : `${span(origin.active / 1e9)} ago` },
+  { title: "Error", cell: origin => origin.error && html`<span class="critical">${plain(origin.error.description)}</span>` },
+];
+
+/** @type {import("./dialogs.js").Setting[]} */
+const SETTINGS = [
+  { label: "Name", key: "name", isFixed: true },
+  {
+    label: "Subjects, with spaces between them", key: "subjects",
+    get: config => config.subjects?.join(" "),
+    set: (config, text) => config.subjects = text.split(/\s+/).filter(Boolean),
+  },
+  { label: "Retention", key: "retention", options: ["limits", "workqueue", "interest"], isFixed: true },
+  { label: "Storage", key: "storage", options: ["file", "memory"], isFixed: true },
+  amount("Replicas", "num_replicas"),
+  amount("Most messages", "max_msgs"),
+  amount("Most bytes", "max_bytes"),
+  amount("Highest age, in seconds", "max_age", 1e9),
+  { label: "At a limit, discard", key: "discard", options: ["old", "new"] },
+];
+
+/** @type {(props: {place: Place}) => View} */
+export function Streams({ place }) {
+  const session = useSessionIn(place.acc);
+  const tools = session && html`<${Editor} isNew label="New stream" title="New stream" settings=${SETTINGS}
+    config=${{ retention: "limits", storage: "file", num_replicas: 1, discard: "old" }}
+    save=${(/** @type {Row} */ config) => api(session, `STREAM.CREATE.${checkedName(config.name)}`, config)} />`;
+  return html`<${List} of="streams" title="Streams" columns=${COLUMNS} sort="trouble" place=${place} only=${{ acc: place.acc }} tools=${tools} empty="There are no streams." />`;
 }
 
-export async function streams() {
-  const page = await ask("streams", "/dashboard/streams");
-  if (!page) return;
-  const keyed = page.streams.map(one => ({ key: JSON.stringify([one.account, one.name]), ...one }));
-  const rate = rates.read(Date.parse(page.now) / 1000, keyed);
-  fill("stream_rows", keyed.map(one => row([
-    [one.name, "left long"], [one.account, "left long"], count(one.messages), bytes(one.bytes), rateText(rate(one, one => one.last_seq)), count(one.consumers),
-  ])));
-  fill("consumer_rows", page.consumers.map(one => row([
-    [one.name, "left long"], [one.stream, "left long"], count(one.pending), count(one.ack_pending), marked(one.redelivered), count(one.waiting),
-  ])));
-  const shown = (list, total, order) => total > list.length ? `the ${order} ${list.length} of ${count(total)}` : "";
-  at("streams_shown").textContent = shown(page.streams, page.total, "largest");
-  at("consumers_shown").textContent = shown(page.consumers, page.consumers_total, "last");
-  at("no_streams").hidden = page.total > 0;
-  if (page.store) showStore(page.store);
+/** @type {(props: {session: import("./login.js").Session, stream: Row}) => View} */
+function Actions({ session, stream }) {
+  const { config, state } = stream.detail;
+  const shown = plain(stream.name);
+  const whole = `stream ${shown} in account ${plain(stream.account)}`;
+  const content = `${state.messages} messages (${bytes(state.bytes)})`;
+  /** @type {(call: string, body?: Row) => Promise<Row>} */
+  const act = (call, body) => changeStream(session, stream, `STREAM.${call}.${stream.name}`, body);
+  /** @type {(values: Row) => Promise<Row>} */
+  const purge = async ({ filter }) => act("PURGE", filter.trim() ? { filter: checkedSubject(filter.trim(), true) } : undefined);
+  return html`
+    <${Editor} label="Edit" title="Edit stream ${shown}" settings=${SETTINGS} config=${config} save=${(/** @type {Row} */ edited) => act("UPDATE", edited)}
+      note="A lower limit destroys the messages beyond it at once. The stream has ${content}." />
+    <${Ask} danger label="Purge" verb="Purge stream" title="Purge stream ${shown}?" run=${purge}>
+      <p>This destroys the ${content} of ${whole}. Its consumers stay.</p>
+      <${Field} label="Only those of this subject (empty: all)" name="filter" />
+    <//>
+    <${Ask} danger label="Delete" verb="Delete stream" title="Delete stream ${shown}?" run=${() => act("DELETE").then(() => location.assign(href("streams")))}>
+      <p>This destroys ${whole}, with its ${content} and its ${state.consumer_count} consumers.</p>
+    <//>`;
+}
+
+/** @type {(props: {place: Place}) => View} */
+export function Stream({ place }) {
+  const { acc, stream } = place;
+  const answer = useList("streams", { acc, stream, detail: true, limit: 1 });
+  const session = useSessionIn(acc);
+  const row = answer.data?.rows[0];
+  if (!row?.detail) return html`<${Pending} answer=${answer} />${answer.data && html`<p>There is no stream ${plain(stream)} in account ${plain(acc)}, or it is offline.</p>`}`;
+  const { config, state, cluster, mirror, sources = [] } = row.detail;
+  const replicas = cluster?.name ? [...cluster.leader ? [{ name: cluster.leader, leads: true }] : [], ...cluster.replicas ?? []] : [];
+  const origins = mirror ? [mirror] : sources;
+  return html`
+    <section aria-label="Stream">
+      <div class="row">
+        <h2>Stream ${plain(stream)}</h2><span>in ${plain(acc)}</span>
+        <div class="row end">${session ? html`<${Actions} session=${session} stream=${row} />` : html`<${LoginHint} account=${acc} to="see its messages and change it" />`}</div>
+      </div>
+      <${Pending} answer=${answer} />
+      ${row.trouble && html`<ul class="troubles"><${TroubleLine} trouble=${row.trouble} /></ul>`}
+      <${Facts} facts=${[
+        ["Messages", config.max_msgs > 0 ? `${count(state.messages)} of ${count(config.max_msgs)}` : count(state.messages)],
+        ["Size", config.max_bytes > 0 ? `${bytes(state.bytes)} of ${bytes(config.max_bytes)}` : bytes(state.bytes)],
+        ["Of its limit", row.full === null ? "no limit" : html`<${Measure} used=${row.full} />`],
+        ["At a limit", `discards ${config.discard}`],
+        ["Highest age", limit(config.max_age / 1e9, span)],
+        ["Of a subject", limit(config.max_msgs_per_subject)],
+        ["Largest message", limit(config.max_msg_size, bytes)],
+        ["Kept", `${config.retention}, ${config.storage}, R${row.replicas}`],
+        ["Sequences", `#${state.first_seq} to #${state.last_seq}`],
+        ["Oldest", state.messages ? time(state.first_ts) : undefined],
+        ["Newest", state.messages ? time(state.last_ts) : undefined],
+        ["Description", plain(config.description)],
+      ]} />
+      <p><span class="quiet">Subjects</span> <code>${plain(config.subjects?.join("  ") ?? "none")}</code></p>
+      <${Table} columns=${ORIGINS} rows=${origins} />
+      <${Table} columns=${REPLICAS} rows=${replicas} />
+    </section>
+    ${session && kindOf(stream) && html`<${Entries} session=${session} stream=${row} />`}
+    <${List} of="consumers" title="Consumers" sort="trouble" place=${place} only=${{ acc, stream }} empty="It has no consumers."
+      columns=${CONSUMER_COLUMNS.filter(({ title }) => !["Stream", "Account"].includes(title))}
+      tools=${session && html`<${NewConsumer} session=${session} stream=${row} />`} />
+    ${session && html`<${Messages} session=${session} stream=${row} />`}`;
 }

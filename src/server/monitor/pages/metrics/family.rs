@@ -5,6 +5,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use std::fmt;
+use std::sync::Arc;
 
 pub(super) type Labels = Vec<(&'static str, String)>;
 
@@ -13,7 +14,7 @@ pub(super) type Labels = Vec<(&'static str, String)>;
 pub(super) struct Family {
     name: String,
     help: String,
-    samples: Vec<(Labels, Value)>,
+    samples: Vec<(Arc<Labels>, Value)>,
 }
 
 /// The value of a sample. All samples of a family have the same variant.
@@ -38,7 +39,14 @@ pub(super) struct Families(Vec<Family>);
 
 impl Families {
     /// Adds a sample to the family of that name.
-    pub(super) fn add(&mut self, name: &str, help: &str, labels: Labels, value: Value) {
+    pub(super) fn add(
+        &mut self,
+        name: &str,
+        help: &str,
+        labels: impl Into<Arc<Labels>>,
+        value: Value,
+    ) {
+        let labels = labels.into();
         // Usually it is one of the last.
         match self.0.iter_mut().rev().find(|family| family.name == name) {
             Some(family) => family.samples.push((labels, value)),
@@ -60,7 +68,7 @@ impl Collector for Families {
             let mut metric =
                 encoder.encode_descriptor(&family.name, &family.help, None, first.kind())?;
             for (labels, value) in &family.samples {
-                let mut sample = metric.encode_family(labels)?;
+                let mut sample = metric.encode_family(&**labels)?;
                 match value {
                     Value::Count(count) => {
                         sample.encode_counter::<NoLabelSet, _, u64>(count, None)?

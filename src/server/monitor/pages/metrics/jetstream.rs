@@ -1,14 +1,17 @@
 //! The metrics of streams and consumers, with the names and labels of prometheus-nats-exporter
 //! (`collector/jsz.go`).
 
-use super::family::{Families, Labels, Value};
+use super::family::{Families, Labels, Value, figure};
 use serde::Serialize;
 use serde_json::Value as Json;
+use std::cmp::Reverse;
+use std::sync::Arc;
 use trunkline_protocols::protocol::info::ServerInfo;
 
 /// Streams that have metrics, and consumers of all of them together. Clients can make any number.
-pub(super) const STREAMS_MAX: usize = 1000;
-const CONSUMERS_MAX: usize = 1000;
+/// With so many, the page has some 100 MB. The largest streams come first.
+pub(super) const STREAMS_MAX: usize = 25_000;
+const CONSUMERS_MAX: usize = 25_000;
 
 /// Metrics of the server: name, help, and the field of `/jsz`.
 const OF_SERVER: &[(&str, &str, &str)] = &[
@@ -107,7 +110,16 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, page: &impl Serial
         let streams = list(account, "stream_detail");
         streams.map(move |stream| (account, stream))
     });
-    for (account, stream) in streams.take(STREAMS_MAX) {
+    let mut streams: Vec<_> = streams.collect();
+    if streams.len() > STREAMS_MAX {
+        streams.sort_by_cached_key(|(_, stream)| Reverse(stream["state"]["bytes"].as_u64()));
+    }
+    let all_consumers: usize = streams
+        .iter()
+        .map(|(_, stream)| list(stream, "consumer_detail").count())
+        .sum();
+    let omitted_streams = streams.len().saturating_sub(STREAMS_MAX);
+    for (account, stream) in streams.into_iter().take(STREAMS_MAX) {
         let mut labels = labels.clone();
         labels.extend([
             ("account", text(account, "/name")),
@@ -134,6 +146,22 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, page: &impl Serial
             add_all(families, "consumer", OF_CONSUMER, &labels, consumer);
         }
     }
+    for (kind, omitted) in [
+        ("stream", omitted_streams),
+        ("consumer", all_consumers - consumers),
+    ] {
+        let labels = vec![
+            ("server_id", info.server_id.clone()),
+            ("kind", kind.to_owned()),
+        ];
+        let help = "Streams and consumers without metrics of their own";
+        families.add(
+            "trunkline_metrics_omitted",
+            help,
+            labels,
+            Value::Gauge(figure(omitted as u64)),
+        );
+    }
 }
 
 fn add_all(
@@ -143,6 +171,7 @@ fn add_all(
     labels: &Labels,
     json: &Json,
 ) {
+    let labels = Arc::new(labels.clone());
     for (name, help, field) in metrics {
         let value = match json.pointer(field) {
             Some(Json::Bool(is_set)) => f64::from(*is_set),
@@ -150,7 +179,7 @@ fn add_all(
             None => 0.0,
         };
         let name = format!("jetstream_{kind}_{name}");
-        families.add(&name, help, labels.clone(), Value::Gauge(value));
+        families.add(&name, help, Arc::clone(&labels), Value::Gauge(value));
     }
 }
 

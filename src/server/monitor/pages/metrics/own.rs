@@ -382,6 +382,7 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
         ("group_gone", routed.dropped_group_gone),
         ("link_full", routed.dropped_link_full),
         ("unfit_for_mqtt", routed.dropped_unfit),
+        ("slow_consumer", routed.dropped_slow),
         ("lanes_full", snapshot.services.responses_congested),
     ] {
         let help = "Messages that went to nobody";

@@ -44,6 +44,8 @@ const CONNECT_BYTES_MAX: usize = 256 << 10;
 const PACKET_EXTRA_BYTES: usize = 4096;
 /// Packets that may wait for their answers. Clients of version 5 learn it as "receive maximum".
 const PENDING_MAX: u16 = 1024;
+/// The upper half of the first byte of a `PUBLISH`.
+const PUBLISH_TYPE: u8 = 3;
 
 #[derive(Debug)]
 pub(super) struct Device {
@@ -274,6 +276,10 @@ impl Client {
             else {
                 break;
             };
+            let is_limited = self.throttle.is_some() && head.first >> 4 == PUBLISH_TYPE;
+            if is_limited && !self.admit_one(body.len(), context) {
+                break;
+            }
             context
                 .router
                 .charge(2 * price::OPERATION + body.len() / price::COPIED);

@@ -1,0 +1,47 @@
+//! The subject for the dead letters of a consumer. It is in the metadata, which every client can
+//! set. *Control path.*
+
+use super::{AckPolicy, ConsumerConfig};
+use crate::config::StreamConfig;
+use crate::errors::{ApiError, CONSUMER_INVALID_POLICY};
+use trunkline_configuration::subject::{self, Pattern};
+
+pub const DEAD_LETTER_KEY: &str = "trunkline.dead_letter_subject";
+
+/// Bytes of the subject, so that its messages fit any control line.
+const SUBJECT_BYTES_MAX: usize = 1024;
+
+/// `None` without one, or with one that an earlier release has stored unchecked.
+pub fn dead_letter_subject(config: &ConsumerConfig) -> Option<&str> {
+    let subject = config.metadata.get(DEAD_LETTER_KEY)?;
+    fault_of(subject, config).is_none().then_some(subject)
+}
+
+fn fault_of(subject: &str, config: &ConsumerConfig) -> Option<&'static str> {
+    let is_word = !subject.contains(|letter: char| letter.is_whitespace() || letter.is_control());
+    let is_literal = Pattern::new(subject.as_bytes()).is_some_and(Pattern::is_literal);
+    if !is_word || !is_literal || subject.len() > SUBJECT_BYTES_MAX {
+        Some("must be a subject without wildcards, of at most 1024 bytes")
+    } else if subject.starts_with("$JS.") {
+        Some("must not be a subject of JetStream")
+    } else if config.ack_policy != AckPolicy::Explicit {
+        Some("needs explicit acks")
+    } else {
+        None
+    }
+}
+
+pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<(), ApiError> {
+    let Some(to) = config.metadata.get(DEAD_LETTER_KEY) else {
+        return Ok(());
+    };
+    let matches = |pattern: &str| subject::matches(pattern.as_bytes(), to.as_bytes());
+    let is_stored_here = stream.subjects.iter().any(|pattern| matches(pattern));
+    let is_wanted = config.filters().next().is_none() || config.filters().any(matches);
+    let cycle = (is_stored_here && is_wanted)
+        .then_some("forms a cycle: the consumer would get its own dead letters");
+    match fault_of(to, config).or(cycle) {
+        Some(fault) => Err(CONSUMER_INVALID_POLICY.with(format_args!("{DEAD_LETTER_KEY} {fault}"))),
+        None => Ok(()),
+    }
+}

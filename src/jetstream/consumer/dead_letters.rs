@@ -1,0 +1,303 @@
+//! Dead letters: messages that were delivered too often or were terminated, on their way to
+//! another stream. *Off the hot path.*
+//!
+//! Invariants
+//! - Such a message stays pending until a stream has acknowledged its letter. So the log needs no
+//!   record of letters: after a crash, the message reaches its limit or is terminated again.
+//! - It is not delivered to a client any more, and a `+TERM` is answered only after its letter.
+//! - A letter that is sent twice has the same id, so its stream stores it once.
+
+use super::config::dead_letter_subject;
+use super::{Action, Consumer, Event, Output, Rest, say};
+use crate::store::{Log, Lookup, Sequence, Stored};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::clock::Now;
+use trunkline_protocols::events::rfc3339;
+use trunkline_protocols::protocol::headers;
+
+/// A letter without an acknowledgement is sent again after this time.
+const AGAIN_AFTER: Duration = Duration::from_secs(2);
+/// The wait of its pending message, which matters only after a crash: at first, and later on.
+const FIRST_HOLD: Duration = Duration::from_secs(5);
+const HOLD: Duration = Duration::from_secs(60);
+/// Letters on their way at a time, and their bytes.
+const OUT_MAX: usize = 256;
+const OUT_BYTES_MAX: usize = 4 << 20;
+/// Bytes of a client's reason that a letter has.
+const REASON_BYTES_MAX: usize = 1024;
+/// About the memory of a letter that waits, with its reason.
+const LETTER_BYTES: usize = 256;
+
+/// A message for the subject of dead letters.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeadLetter {
+    pub sequence: Sequence,
+    pub to: Box<[u8]>,
+    /// Its stream fills it in.
+    pub reply: String,
+    pub headers: Vec<u8>,
+    pub payload: Vec<u8>,
+}
+
+/// The letters of a consumer that are not stored yet.
+#[derive(Debug, Default)]
+pub(super) struct DeadLetters {
+    waiting: BTreeMap<Sequence, Cause>,
+    unsent: VecDeque<Sequence>,
+    /// Those on their way, oldest first: when to send each again, and its bytes.
+    out: VecDeque<(Now, Sequence, usize)>,
+    /// Why the last letter was not stored.
+    refusal: Option<String>,
+}
+
+/// Why a message is dead.
+#[derive(Debug)]
+pub(super) enum Cause {
+    MaxDeliver,
+    /// With the client's reason, and the subject for the answer to its ack.
+    Terminated(Box<[u8]>, Box<[u8]>),
+}
+
+impl Cause {
+    pub(super) fn terminated(reason: &[u8], reply: &[u8]) -> Cause {
+        let text = String::from_utf8_lossy(&reason[..reason.len().min(REASON_BYTES_MAX)]);
+        // A line end would begin another header.
+        let text = text.replace(char::is_control, " ");
+        Cause::Terminated(text.into_bytes().into(), reply.into())
+    }
+}
+
+impl DeadLetters {
+    pub(super) fn bytes(&self) -> usize {
+        self.waiting.len() * LETTER_BYTES
+    }
+
+    pub(super) fn next_time(&self) -> Now {
+        self.out
+            .front()
+            .map_or(Now::NEVER, |(again_at, ..)| *again_at)
+    }
+
+    fn has_room(&self) -> bool {
+        let bytes: usize = self.out.iter().map(|(.., bytes)| bytes).sum();
+        self.out.len() < OUT_MAX && bytes < OUT_BYTES_MAX
+    }
+}
+
+impl Consumer {
+    /// Why its dead letters are not stored, if so.
+    pub fn dead_letter_refusal(&self) -> Option<&str> {
+        self.dead_letters.as_ref()?.refusal.as_deref()
+    }
+
+    /// Whether a message waits for its letter to be stored.
+    #[inline]
+    pub(super) fn is_dead(&self, sequence: Sequence) -> bool {
+        let letters = self.dead_letters.as_ref();
+        letters.is_some_and(|letters| letters.waiting.contains_key(&sequence))
+    }
+
+    /// Makes a pending message a dead letter, or keeps it one. Returns `false` if the consumer has
+    /// no subject for them, or the message is not pending.
+    pub(super) fn make_dead(
+        &mut self,
+        sequence: Sequence,
+        cause: Cause,
+        now: Now,
+        outputs: &mut Vec<Output>,
+    ) -> bool {
+        let has_letters = dead_letter_subject(&self.config).is_some() || self.is_dead(sequence);
+        let Some(entry) = self.pending.get(sequence).filter(|_| has_letters) else {
+            return false;
+        };
+        let (letters, mut hold) = (self.dead_letters.get_or_insert_default(), HOLD);
+        match (letters.waiting.get_mut(&sequence), cause) {
+            (Some(_), Cause::MaxDeliver) => {}
+            // Its client has lost patience, and asks again.
+            (Some(known), cause) => *known = cause,
+            (None, cause) => {
+                if matches!(cause, Cause::MaxDeliver) {
+                    let deliveries = entry.deliveries.into();
+                    say(
+                        outputs,
+                        Action::Event(Event::MaxDeliveries {
+                            sequence,
+                            deliveries,
+                        }),
+                    );
+                }
+                letters.waiting.insert(sequence, cause);
+                letters.unsent.push_back(sequence);
+                hold = FIRST_HOLD;
+            }
+        }
+        self.pending.delay(sequence, now.after(hold));
+        true
+    }
+
+    /// Sends the letters that are due, for one slice.
+    #[cold]
+    pub(super) fn send_dead_letters(
+        &mut self,
+        now: Now,
+        log: &mut Log,
+        outputs: &mut Vec<Output>,
+    ) -> Rest {
+        let Some(mut letters) = self.dead_letters.take() else {
+            return Rest::Idle;
+        };
+        while letters.next_time() <= now
+            && let Some((_, sequence, _)) = letters.out.pop_front()
+        {
+            let silence = || "no stream has acknowledged them".to_owned();
+            letters.refusal.get_or_insert_with(silence);
+            letters.unsent.push_back(sequence);
+        }
+        let (slice, mut rest) = (log.slice(), Rest::Idle);
+        while letters.has_room()
+            && let Some(&sequence) = letters.unsent.front()
+        {
+            if log.meter.has_reached(slice) {
+                rest = Rest::More;
+                break;
+            }
+            log.meter.count(price::STORED);
+            match self.dead_letter(sequence, &letters, log) {
+                Err(reading) => {
+                    rest = reading;
+                    break;
+                }
+                Ok(Some(letter)) => {
+                    let bytes = letter.headers.len() + letter.payload.len();
+                    log.meter.count(bytes / price::COPIED);
+                    letters
+                        .out
+                        .push_back((now.after(AGAIN_AFTER), sequence, bytes));
+                    say(outputs, Action::DeadLetter(Box::new(letter)));
+                }
+                // Without a letter, the message has its usual end.
+                Ok(None) => match letters.waiting.remove(&sequence) {
+                    Some(Cause::Terminated(_, reply)) => {
+                        self.let_go(sequence, &reply, now, outputs)
+                    }
+                    Some(Cause::MaxDeliver) => {
+                        self.keep_given_up(sequence, now);
+                    }
+                    None => {}
+                },
+            }
+            letters.unsent.pop_front();
+        }
+        self.dead_letters = Some(letters).filter(|letters| !letters.waiting.is_empty());
+        rest
+    }
+
+    /// A stream has stored a letter, or has refused it for a reason.
+    pub fn dead_letter_answered(
+        &mut self,
+        sequence: Sequence,
+        refusal: Option<String>,
+        now: Now,
+        outputs: &mut Vec<Output>,
+    ) {
+        let Some(letters) = &mut self.dead_letters else {
+            return;
+        };
+        if refusal.is_some() {
+            letters.refusal = refusal;
+            return;
+        }
+        letters.refusal = None;
+        letters.out.retain(|(_, other, _)| *other != sequence);
+        match letters.waiting.remove(&sequence) {
+            Some(Cause::Terminated(_, reply)) => self.let_go(sequence, &reply, now, outputs),
+            Some(Cause::MaxDeliver) => self.let_go(sequence, b"", now, outputs),
+            None => {}
+        }
+    }
+
+    /// Settles a dead message, and answers the ack that has terminated it.
+    fn let_go(&mut self, sequence: Sequence, reply: &[u8], now: Now, outputs: &mut Vec<Output>) {
+        if let Some(entry) = self.pending.remove(sequence) {
+            self.removed_from_pending(&entry, now);
+            self.release(sequence, sequence, outputs);
+        }
+        self.notes.answer(reply, now);
+    }
+
+    /// The letter of a message. `None` if it is settled or gone, or letters were switched off.
+    fn dead_letter(
+        &self,
+        sequence: Sequence,
+        letters: &DeadLetters,
+        log: &mut Log,
+    ) -> Result<Option<DeadLetter>, Rest> {
+        let known = (
+            letters.waiting.get(&sequence),
+            self.pending.get(sequence),
+            dead_letter_subject(&self.config),
+        );
+        let (Some(cause), Some(entry), Some(to)) = known else {
+            return Ok(None);
+        };
+        match log.get(sequence) {
+            Lookup::Ready(message) => Ok(Some(DeadLetter {
+                sequence,
+                to: to.as_bytes().into(),
+                reply: String::new(),
+                headers: self.letter_headers(&message, sequence, entry.deliveries, cause),
+                payload: message.payload().to_vec(),
+            })),
+            Lookup::Reading => Err(Rest::Reading),
+            Lookup::Gone | Lookup::Damaged => Ok(None),
+        }
+    }
+
+    fn letter_headers(
+        &self,
+        message: &Stored<'_>,
+        sequence: Sequence,
+        deliveries: u32,
+        cause: &Cause,
+    ) -> Vec<u8> {
+        let (stream, consumer) = (&self.stream, &self.name);
+        let id = format!("{stream}.{consumer}.{sequence}.{}", message.time);
+        let (reason, detail) = match cause {
+            Cause::MaxDeliver => ("max_deliver", &[][..]),
+            Cause::Terminated(reason, _) => ("terminated", &reason[..]),
+        };
+        let mut block = b"NATS/1.0\r\n".to_vec();
+        let mut add = |prefix: &str, name: &[u8], value: &[u8]| {
+            block.extend([prefix.as_bytes(), name, b": ", value, b"\r\n"].concat());
+        };
+        add("", b"Nats-Msg-Id", id.as_bytes());
+        for (name, value) in [
+            ("Stream", stream.as_bytes()),
+            ("Consumer", consumer.as_bytes()),
+            ("Subject", message.subject),
+            ("Sequence", sequence.to_string().as_bytes()),
+            (
+                "Time",
+                rfc3339(Duration::from_nanos(message.time)).as_bytes(),
+            ),
+            ("Deliveries", deliveries.to_string().as_bytes()),
+            ("Reason", reason.as_bytes()),
+            ("Detail", detail),
+        ] {
+            if !value.is_empty() {
+                add("Nats-Dead-Letter-", name.as_bytes(), value);
+            }
+        }
+        // The stream of the letters must not follow the orders that were meant for this one.
+        for (name, value) in headers::iter(message.headers()) {
+            let is_order = name
+                .get(..5)
+                .is_some_and(|start| start.eq_ignore_ascii_case(b"Nats-"));
+            add(if is_order { "Original-" } else { "" }, name, value);
+        }
+        block.extend(b"\r\n");
+        block
+    }
+}

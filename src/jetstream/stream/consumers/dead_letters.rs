@@ -1,0 +1,99 @@
+//! The way of dead letters out of a stream, and of their acknowledgements back. *Off the hot path.*
+//!
+//! A stream subscribes to a secret inbox before its first letter leaves. The reply subject of a
+//! letter is that inbox, the name of the consumer, and the sequence of the message.
+
+use super::outputs::FromConsumer;
+use crate::consumer::{Action, Moment};
+use crate::stream::{Line, Publication, Stream, Want};
+use serde::Deserialize;
+use trunkline_configuration::base::budget::price;
+
+/// An acknowledgement is much shorter.
+const ANSWER_BYTES_MAX: usize = 4096;
+
+/// The subscription of a stream for acknowledgements.
+#[derive(Debug, Default)]
+pub(in crate::stream) struct LetterInbox {
+    /// The beginning of its subjects. `None` after its end.
+    prefix: Option<String>,
+    want: Option<Want>,
+}
+
+/// What a stream answers to a publish.
+#[derive(Deserialize)]
+struct Acknowledgement {
+    stream: String,
+    error: Option<Refusal>,
+}
+
+#[derive(Deserialize)]
+struct Refusal {
+    description: String,
+}
+
+impl Stream {
+    /// Gives the letters that consumers have just written their reply subjects, and lets them leave.
+    #[cold]
+    pub(super) fn post_dead_letters(&mut self) {
+        let inbox = self.letter_inbox.get_or_insert_default();
+        let prefix = inbox.prefix.get_or_insert_with(|| {
+            let prefix = format!("$JSC.R.{}", self.random.name());
+            inbox.want = Some(Want::Listen(
+                Line::DeadLetters,
+                Some(format!("{prefix}.*.*")),
+            ));
+            prefix
+        });
+        for FromConsumer {
+            consumer,
+            mut output,
+        } in std::mem::take(&mut self.consumers.dead_letters)
+        {
+            if let Action::DeadLetter(letter) = &mut output.action {
+                letter.reply = format!("{prefix}.{consumer}.{}", letter.sequence);
+            }
+            self.consumers
+                .outputs
+                .push(FromConsumer { consumer, output }, self.log.durable());
+        }
+    }
+
+    /// Takes the answer to a letter. Other subscribers of its subject may answer too.
+    pub fn take_for_dead_letters(&mut self, message: &Publication<'_>, time: Moment) {
+        let subject = str::from_utf8(message.subject.as_bytes()).unwrap_or_default();
+        let mut tokens = subject.rsplit('.');
+        let (Some(Ok(sequence)), Some(name)) = (tokens.next().map(str::parse), tokens.next())
+        else {
+            return;
+        };
+        let payload = &message.payload[..message.payload.len().min(ANSWER_BYTES_MAX)];
+        self.log.meter.count(payload.len() * price::JSON_BYTE);
+        let Ok(Acknowledgement { stream, error }) = serde_json::from_slice(payload) else {
+            return;
+        };
+        let refusal =
+            error.map(|error| format!("stream {stream} refuses them: {}", error.description));
+        self.tell_consumer(name, time, |consumer, _, outputs| {
+            consumer.dead_letter_answered(sequence, refusal, time.now, outputs);
+        });
+    }
+
+    /// Whether it has subscribed for the acknowledgements of dead letters.
+    pub fn has_letter_inbox(&self) -> bool {
+        self.letter_inbox.is_some()
+    }
+
+    /// The stream ceases to serve here.
+    pub fn close_letter_inbox(&mut self) {
+        if let Some(inbox) = &mut self.letter_inbox {
+            (inbox.prefix, inbox.want) = (None, Some(Want::Listen(Line::DeadLetters, None)));
+        }
+    }
+
+    pub(in crate::stream) fn next_want_for_letters(&mut self) -> Option<Want> {
+        let want = self.letter_inbox.as_mut()?.want.take();
+        self.letter_inbox.take_if(|inbox| inbox.prefix.is_none());
+        want
+    }
+}

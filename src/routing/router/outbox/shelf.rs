@@ -1,0 +1,358 @@
+//! The backlog of a client that may lose messages instead of its connection. *Off the hot path*:
+//! only while such a client is behind.
+//!
+//! Its full batches are taken apart and put on a *shelf*, where single messages can be dropped or
+//! replaced. Batches are made of them again when the client has room.
+//!
+//! Invariants
+//! - Bytes leave in this order: the fixed batches at the front of the outbox, the shelf, and then
+//!   the other batches.
+//! - While a shelf has bytes, a batch is in flight, or a fixed one waits.
+//! - Only whole messages are dropped, and no other line of the server.
+//! - The bytes of a shelf are `pending`, and its messages are `excused`.
+
+use super::{Outbox, Outboxes};
+use crate::lanes::{Pause, Sender};
+use crate::router::Batch;
+use hashbrown::HashMap;
+use std::collections::{BTreeMap, VecDeque};
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::ids::Slot;
+use trunkline_configuration::base::keyed::Keyed;
+use trunkline_configuration::config::flow::SlowPolicy;
+use trunkline_protocols::protocol::dialect::Dialect;
+
+/// Entries of a shelf. Each takes memory and time beside its bytes.
+const ENTRIES_MAX: usize = 100_000;
+/// The steps of a budget for putting one message on a shelf.
+const ENTRY_STEPS: usize = 2 * price::LOOK_UP;
+
+pub(super) type Shelves = BTreeMap<Slot, Shelf>;
+
+#[derive(Debug, Default)]
+pub(super) struct Shelf {
+    policy: SlowPolicy,
+    /// Lines of the server that were before all entries.
+    lines: Vec<u8>,
+    entries: VecDeque<Entry>,
+    /// How many entries have left.
+    gone: usize,
+    /// The number of the entry for each subject and subscription, counted as `gone` is.
+    places: HashMap<Box<[u8]>, usize, Keyed>,
+    /// Of the entries.
+    bytes: usize,
+    dropped: u64,
+    /// Whether its slot is among the overflowed ones, so that [`Outboxes::shelve`] is called.
+    is_listed: bool,
+}
+
+#[derive(Debug)]
+struct Entry {
+    bytes: Box<[u8]>,
+    is_message: bool,
+    /// Its key in `places`, if a later message may replace it.
+    key: Option<Box<[u8]>>,
+}
+
+/// What one call of [`Outboxes::shelve`] has done.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Shelved {
+    pub dropped: u64,
+    pub steps: usize,
+}
+
+impl Outboxes {
+    /// Sets what happens when the client of a slot does not keep up.
+    pub fn set_policy(&mut self, slot: Slot, policy: SlowPolicy) {
+        if policy != SlowPolicy::Close || self.shelves.contains_key(&slot) {
+            self.shelves.entry(slot).or_default().policy = policy;
+        }
+    }
+
+    /// How many messages its policy has dropped.
+    pub fn dropped(&self, slot: Slot) -> u64 {
+        self.shelves.get(&slot).map_or(0, |shelf| shelf.dropped)
+    }
+
+    /// Has an outbox above its share shelved, if its policy says so. Returns whether. Its
+    /// publisher waits only for that work, and never for the client.
+    pub(super) fn wants_shelving(&mut self, slot: Slot, publisher: Sender) -> bool {
+        let shelf = self.shelves.get_mut(&slot);
+        let Some(shelf) = shelf.filter(|shelf| shelf.policy != SlowPolicy::Close) else {
+            return false;
+        };
+        let outbox = &self.boxes[slot.index()];
+        if outbox.full.back().is_some_and(|batch| !batch.is_fixed) {
+            if !std::mem::replace(&mut shelf.is_listed, true) {
+                self.waiting.overflowed.push(slot);
+            }
+            if outbox.counted() > 2 * self.share && publisher.connection().is_some() {
+                self.pause(publisher, Pause::Short);
+            }
+        }
+        true
+    }
+
+    /// Puts one batch on the shelf of a slot from [`Outboxes::next_overflowed`]. `None` if the
+    /// slot was not named for that: then its outbox is above its limit.
+    pub fn shelve(&mut self, slot: Slot) -> Option<Shelved> {
+        let is_moving = self.has_gate(slot);
+        let shelf = self
+            .shelves
+            .get_mut(&slot)
+            .filter(|shelf| shelf.is_listed)?;
+        let outbox = &mut self.boxes[slot.index()];
+        let place = outbox.full.partition_point(|batch| batch.is_fixed);
+        shelf.is_listed = false;
+        let Some(batch) = (!is_moving).then(|| outbox.full.remove(place)).flatten() else {
+            return Some(Shelved::default());
+        };
+        let (held, dropped) = (shelf.len() + batch.len(), shelf.dropped);
+        let entries = shelf.add(&batch, outbox.dialect);
+        shelf.drop_beyond(self.limits.pending);
+        outbox.pending -= held - shelf.len();
+        if place < outbox.full.len() {
+            shelf.is_listed = true;
+            self.waiting.overflowed.push(slot);
+        }
+        let shelved = Shelved {
+            dropped: shelf.dropped - dropped,
+            steps: entries * ENTRY_STEPS + batch.len() / price::COPIED,
+        };
+        shelf.refill(outbox);
+        self.recycle(batch);
+        Some(shelved)
+    }
+
+    /// The batch in flight has left, and there may be a shelf.
+    #[cold]
+    pub(super) fn refill(&mut self, slot: Slot) {
+        if let Some(shelf) = self.shelves.get_mut(&slot) {
+            shelf.refill(&mut self.boxes[slot.index()]);
+        }
+    }
+
+    /// Drops what is on the shelf of a slot, which takes nothing more.
+    pub(super) fn clear_shelf(&mut self, slot: Slot) {
+        if let Some(shelf) = self.shelves.get_mut(&slot) {
+            self.boxes[slot.index()].pending -= shelf.len();
+            *shelf = Shelf {
+                is_listed: shelf.is_listed,
+                ..Shelf::default()
+            };
+        }
+    }
+}
+
+impl Shelf {
+    fn len(&self) -> usize {
+        self.lines.len() + self.bytes
+    }
+
+    /// Adds the messages and lines of a batch. Returns their number.
+    fn add(&mut self, batch: &Batch, dialect: Dialect) -> usize {
+        let whole = batch.slices(0).collect::<Vec<_>>().concat();
+        let (mut rest, mut count) = (&whole[..], 0);
+        while let Some(feed) = memchr::memchr(b'\n', rest) {
+            let message = dialect.read_line(&rest[..=feed]);
+            let body = message.map_or(0, |message| message.size + b"\r\n".len());
+            let (bytes, behind) = rest.split_at(feed + 1 + body);
+            // A request and a delivery of JetStream are no news that a later one replaces.
+            let is_replaceable = self.policy == SlowPolicy::KeepLast;
+            let news = message.filter(|message| is_replaceable && message.reply.is_empty());
+            let key = news.map(|message| [message.subject, b" ", message.sid].concat().into());
+            self.push(Entry {
+                bytes: bytes.into(),
+                is_message: message.is_some(),
+                key,
+            });
+            (rest, count) = (behind, count + 1);
+        }
+        assert!(rest.is_empty(), "a batch that is not fixed has whole lines");
+        count
+    }
+
+    /// A message takes the place of the one that it replaces. At the end, that of a subject which
+    /// changes often would never have its turn.
+    fn push(&mut self, entry: Entry) {
+        self.bytes += entry.bytes.len();
+        if let Some(key) = &entry.key {
+            if let Some(place) = self.places.get(key) {
+                let old = std::mem::replace(&mut self.entries[place - self.gone], entry);
+                self.bytes -= old.bytes.len();
+                self.dropped += 1;
+                return;
+            }
+            self.places
+                .insert(key.clone(), self.gone + self.entries.len());
+        }
+        self.entries.push_back(entry);
+    }
+
+    fn pop(&mut self) -> Option<Entry> {
+        let entry = self.entries.pop_front()?;
+        self.gone += 1;
+        self.bytes -= entry.bytes.len();
+        if let Some(key) = &entry.key {
+            self.places.remove(key);
+        }
+        Some(entry)
+    }
+
+    /// Drops the oldest messages until the rest is within the limits. The newest one stays.
+    fn drop_beyond(&mut self, bytes_max: usize) {
+        while self.entries.len() > 1
+            && (self.bytes > bytes_max || self.entries.len() > ENTRIES_MAX)
+            && let Some(entry) = self.pop()
+        {
+            match entry.is_message {
+                true => self.dropped += 1,
+                false => self.lines.extend_from_slice(&entry.bytes),
+            }
+        }
+    }
+
+    /// Gives the outbox its next batch, if it needs one from here.
+    fn refill(&mut self, outbox: &mut Outbox) {
+        let has_next = outbox.in_flight || outbox.full.front().is_some_and(|next| next.is_fixed);
+        if !has_next && self.len() > 0 {
+            let mut batch = Batch::default();
+            batch.is_fixed = true;
+            *batch.copied() = std::mem::take(&mut self.lines);
+            while !batch.is_full()
+                && let Some(entry) = self.pop()
+            {
+                batch.copied().extend_from_slice(&entry.bytes);
+            }
+            outbox.full.push_front(batch);
+        }
+        if self.entries.is_empty() {
+            (self.entries, self.places) = Default::default();
+        }
+        // The lines alone must make it look for a shelf too.
+        outbox.excused = self.bytes.max(self.len().min(1));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Delivered, OutboxLimits};
+    use super::*;
+    use proptest::prelude::*;
+    use trunkline_configuration::base::ids::ShardId;
+
+    const SLOT: Slot = Slot(0);
+    const LIMIT: usize = 512 << 10;
+
+    /// An outbox with a policy, and what its client has got.
+    struct Client {
+        outboxes: Outboxes,
+        in_flight: Option<Batch>,
+        got: Vec<u8>,
+    }
+
+    impl Client {
+        fn new(policy: SlowPolicy) -> Client {
+            let mut outboxes = Outboxes::new(OutboxLimits {
+                pending: LIMIT,
+                stall: true,
+            });
+            outboxes.open(SLOT);
+            outboxes.set_policy(SLOT, policy);
+            Client {
+                outboxes,
+                in_flight: None,
+                got: Vec::new(),
+            }
+        }
+
+        fn deliver(&mut self, subject: usize, number: usize) {
+            let (head, tail) = (
+                format!("MSG s.{subject} 1 "),
+                format!("1000\r\n{number:<1000}\r\n"),
+            );
+            let outboxes = &mut self.outboxes;
+            match outboxes.deliver(SLOT, head.as_bytes(), tail.as_bytes(), None, 1000) {
+                Delivered::OverShare => outboxes.over_share(SLOT, Sender::server(ShardId(0))),
+                delivered => assert_eq!(delivered, Delivered::Yes),
+            }
+            while let Some(slot) = outboxes.next_overflowed() {
+                assert!(outboxes.shelve(slot).is_some(), "it is no slow consumer");
+            }
+        }
+
+        /// Finishes the batch in flight, or takes the next one.
+        fn read(&mut self) {
+            match self.in_flight.take() {
+                Some(batch) => {
+                    batch.slices(0).for_each(|slice| self.got.extend(slice));
+                    self.outboxes.sent(SLOT, batch.len());
+                    self.outboxes.finished(SLOT, batch);
+                }
+                None => self.in_flight = self.outboxes.take(SLOT),
+            }
+        }
+
+        /// Reads everything. Returns the subjects and numbers of the messages, and the `PONG`s.
+        fn drain(&mut self) -> (Vec<(usize, usize)>, usize) {
+            while self.outboxes.pending(SLOT) > 0 {
+                self.read();
+            }
+            let text = str::from_utf8(&self.got).expect("text");
+            let (mut lines, mut messages, mut pongs) = (text.lines(), Vec::new(), 0);
+            while let Some(line) = lines.next() {
+                let Some(subject) = line.strip_prefix("MSG s.") else {
+                    assert_eq!(line, "PONG");
+                    pongs += 1;
+                    continue;
+                };
+                let subject = subject.strip_suffix(" 1 1000").expect("a whole line");
+                let number = lines.next().expect("a payload").trim();
+                messages.push((
+                    subject.parse().expect("a number"),
+                    number.parse().expect("a number"),
+                ));
+            }
+            (messages, pongs)
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(24))]
+        #[test]
+        fn a_message_comes_or_is_counted_and_the_last_ones_come(
+            keeps_last: bool,
+            steps in prop::collection::vec((0usize..400, 0usize..4), 1..20),
+        ) {
+            let policy = if keeps_last { SlowPolicy::KeepLast } else { SlowPolicy::DropOldest };
+            let (mut client, mut sent) = (Client::new(policy), 0);
+            for (messages, reads) in &steps {
+                for _ in 0..*messages {
+                    client.deliver(sent % 7, sent);
+                    sent += 1;
+                }
+                client.outboxes.write(SLOT, |into| into.extend(b"PONG\r\n"));
+                (0..*reads).for_each(|_| client.read());
+                prop_assert!(client.outboxes.pending(SLOT) < 2 * LIMIT);
+            }
+            let (messages, pongs) = client.drain();
+            prop_assert_eq!(pongs, steps.len());
+            prop_assert_eq!(messages.len() as u64 + client.outboxes.dropped(SLOT), sent as u64);
+            prop_assert!(keeps_last || messages.is_sorted_by_key(|(_, number)| *number));
+            for subject in 0..sent.min(7) {
+                let own: Vec<usize> = messages.iter().filter(|one| one.0 == subject).map(|one| one.1).collect();
+                prop_assert!(own.is_sorted());
+                prop_assert!(own.last().is_some_and(|last| last + 7 >= sent));
+            }
+        }
+    }
+
+    #[test]
+    fn a_closed_client_leaves_no_bytes() {
+        let mut client = Client::new(SlowPolicy::DropOldest);
+        (0..2000).for_each(|number| client.deliver(0, number));
+        assert!(client.outboxes.dropped(SLOT) > 1000);
+        client.outboxes.discard(SLOT);
+        assert_eq!(client.outboxes.pending(SLOT), 0);
+    }
+}

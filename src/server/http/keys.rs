@@ -1,0 +1,67 @@
+//! The keys of a key-value bucket. They are read as the client libraries read them: the headers of
+//! the last message of each key.
+
+use super::buckets::{check_names, is_deletion};
+use super::message::Word;
+use super::reader::{Reading, StreamReader};
+use super::response::{Failure, JSON, Response, whole};
+use super::session::{ReplyOptions, Session};
+use hyper::StatusCode;
+use serde_json::json;
+use std::collections::BTreeSet;
+
+/// The memory for one list, of which each key takes some beside its bytes.
+const LIST_BYTES_MAX: usize = 64 << 20;
+const KEY_BYTES: usize = 48;
+
+/// Checks a request. `filter` is a pattern of keys.
+pub(super) fn reading(
+    bucket: &str,
+    filter: Option<&str>,
+    options: ReplyOptions,
+) -> Result<Reading, Failure> {
+    check_names(bucket, "")?;
+    Ok(Reading {
+        stream: format!("KV_{bucket}"),
+        filter: Some(Word::pattern(&format!(
+            "$KV.{bucket}.{}",
+            filter.unwrap_or(">")
+        ))?),
+        config: json!({"deliver_policy": "last_per_subject", "headers_only": true}),
+        options,
+    })
+}
+
+pub(super) async fn list(session: Session, reading: Reading) -> Result<Response, Failure> {
+    let mut reader = StreamReader::open(session, reading).await?;
+    let keys = read_all(&mut reader).await;
+    tokio::task::spawn_local(reader.close());
+    Ok(whole(
+        StatusCode::OK,
+        JSON,
+        format!("{}\n", json!({"keys": keys?})),
+    ))
+}
+
+async fn read_all(reader: &mut StreamReader) -> Result<BTreeSet<String>, Failure> {
+    let (mut keys, mut bytes) = (BTreeSet::new(), 0);
+    while reader.left > 0 {
+        let Some((_, message)) = reader.next().await? else {
+            // What was counted has been removed since, or the consumer is lost.
+            reader.count_again().await?;
+            continue;
+        };
+        let key = message.subject.splitn(3, '.').nth(2).unwrap_or_default();
+        match is_deletion(&message) {
+            true => keys.remove(key),
+            false => keys.insert(key.to_owned()),
+        };
+        bytes += KEY_BYTES + key.len();
+        if bytes > LIST_BYTES_MAX {
+            return Err(Failure::bad(
+                "the bucket has too many keys for one list: use filter",
+            ));
+        }
+    }
+    Ok(keys)
+}

@@ -1,0 +1,124 @@
+// Messages as text, and the messages of a stream, some at a time.
+
+import { html, useState } from "./vendor/views.js";
+import { Ask } from "./dialogs.js";
+import { bytes, plain, time } from "./format.js";
+import { api, changeStream, checkedSubject, getMessage, headerOf, store, useLoaded } from "./jetstream.js";
+
+/** @typedef {import("./format.js").Row} Row */
+/** @typedef {import("./jetstream.js").Message} Message */
+/** @typedef {import("./login.js").Session} Session */
+/** @typedef {import("./vendor/views.js").View} View */
+
+const PAGE_MESSAGES = 20;
+/** Bytes of a payload that are shown, and of one that is no text. */
+const TEXT_BYTES = 16_384;
+const BINARY_BYTES = 256;
+const LETTER = "Nats-Dead-Letter-";
+
+/** @type {(data: Uint8Array) => string} */
+export function payloadText(data) {
+  try {
+    // As a stream, so that the cut may be within a letter.
+    const text = new TextDecoder("utf-8", { fatal: true }).decode(data.subarray(0, TEXT_BYTES), { stream: data.length > TEXT_BYTES });
+    return text.replace(/[^\n\r\t]+/g, plain) + (data.length > TEXT_BYTES ? "…" : "");
+  } catch {
+    const digits = Array.from(data.subarray(0, BINARY_BYTES), byte => byte.toString(16).padStart(2, "0"));
+    return `binary: ${digits.join(" ")}${data.length > BINARY_BYTES ? " …" : ""}`;
+  }
+}
+
+/** @type {(props: {message: Message, children?: View}) => View} */
+export function MessageView({ message, children }) {
+  const [cause, detail, subject, deliveries] = ["Reason", "Detail", "Subject", "Deliveries"].map(key => headerOf(message, LETTER + key));
+  const headers = message.headers.map(([key, value]) => plain(`${key}: ${value}`));
+  return html`<article class="message">
+    <div class="row">
+      <strong>${message.seq && `#${message.seq} `}${plain(message.subject)}</strong>
+      <span class="quiet">${[time(message.time), bytes(message.data.length), message.reply && `reply to ${plain(message.reply)}`].filter(Boolean).join(" · ")}</span>
+      <div class="row end">${children}</div>
+    </div>
+    ${cause && html`<p class="warning">${plain(`Dead letter of ${subject}, after ${deliveries} deliveries: ${[cause, detail].filter(Boolean).join(", ")}`)}</p>`}
+    ${headers.length > 0 && html`<details><summary class="quiet">${headers.length} headers</summary><pre>${headers.join("\n")}</pre></details>`}
+    <pre>${payloadText(message.data)}</pre>
+  </article>`;
+}
+
+/**
+ * Publishes a dead letter under its first subject, and deletes it when that is stored. Whoever may
+ * publish letters can write their headers, so the subject must be one of the stream that they name.
+ * @type {(session: Session, stream: Row, letter: Message) => Promise<void>}
+ */
+async function sendAgain(session, stream, letter) {
+  const subject = checkedSubject(headerOf(letter, `${LETTER}Subject`) ?? "");
+  const origin = headerOf(letter, `${LETTER}Stream`) ?? "";
+  const takers = /^\$(JS|SYS)\./.test(subject) ? [] : (await api(session, "STREAM.NAMES", { subject })).streams;
+  if (!takers?.includes(origin)) throw new Error(`Stream ${origin} does not take the subject ${subject}.`);
+  const headers = letter.headers.filter(([key]) => !/^(Original-)?Nats-/i.test(key));
+  // With an id, a second try stores no second copy.
+  const id = `again.${stream.name}.${letter.seq}.${letter.time}`;
+  await store(session, subject, letter.data, [...headers, ["Nats-Msg-Id", id], ["Nats-Expected-Stream", origin]]);
+  await changeStream(session, stream, `STREAM.MSG.DELETE.${stream.name}`, { seq: letter.seq, no_erase: true });
+}
+
+/** Without `subject` it begins with the newest messages. @type {(props: {session: Session, stream: Row, subject?: string}) => View} */
+export function Messages({ session, stream, subject = "" }) {
+  const newest = () => Math.max(1, stream.last_seq - PAGE_MESSAGES + 1);
+  const [wanted, want] = useState(() => ({ from: subject ? 1 : newest(), filter: subject }));
+  const { data, error, reload } = useLoaded(async () => {
+    const messages = [];
+    const next_by_subj = checkedSubject(wanted.filter || ">", true);
+    for (let seq = wanted.from; messages.length < PAGE_MESSAGES;) {
+      const message = await getMessage(session, stream.name, { seq, next_by_subj });
+      if (!message?.seq) break;
+      messages.push(message);
+      seq = message.seq + 1;
+    }
+    return { messages };
+  }, [session, wanted]);
+  /** @type {Message[]} */
+  const messages = data?.messages ?? [];
+  const letters = messages.filter(message => headerOf(message, `${LETTER}Subject`));
+  /** @type {(event: SubmitEvent & {target: HTMLFormElement}) => void} */
+  function submit(event) {
+    event.preventDefault();
+    const values = new FormData(event.target);
+    want({ from: Number(values.get("from")) || 1, filter: String(values.get("filter")).trim() });
+  }
+  /** @type {(some: Message[], label: string) => View} */
+  const resend = (some, label) => html`<${Ask} label=${label} verb="Send again" title="Send ${some.length > 1 ? `${some.length} dead letters` : `dead letter #${some[0].seq}`} again?" run=${async () => {
+    try {
+      for (const letter of some) await sendAgain(session, stream, letter);
+    } finally {
+      reload();
+    }
+  }}><p>This publishes to ${plain([...new Set(some.map(letter => headerOf(letter, `${LETTER}Subject`)))].join(", "))}, for all
+    ${" "}its consumers. What is stored there is deleted from ${plain(stream.name)}.</p><//>`;
+  /** @type {(message: Message) => View} */
+  const remove = ({ seq, subject }) => html`<${Ask} danger label="Delete" verb="Delete message" title="Delete message #${seq}?"
+    run=${() => changeStream(session, stream, `STREAM.MSG.DELETE.${stream.name}`, { seq }).then(reload)}>
+    <p>This destroys message #${seq} of stream ${plain(stream.name)}, with the subject ${plain(subject)}.</p>
+  <//>`;
+  /** @type {(from: number) => () => void} */
+  const go = from => () => want({ ...wanted, from: Math.max(1, from) });
+  return html`<section aria-label="Messages">
+    <form class="row" key=${wanted.from} onSubmit=${submit}>
+      <h3>Messages</h3>
+      <label>From <input name="from" type="number" min="1" defaultValue=${wanted.from} /></label>
+      <label>Subject <input name="filter" placeholder="all" spellcheck="false" defaultValue=${wanted.filter} /></label>
+      <button>Show</button>
+    </form>
+    <div class="row">
+      <button type="button" onClick=${go(1)}>Oldest</button>
+      <button type="button" disabled=${wanted.from <= 1} onClick=${go(wanted.from - PAGE_MESSAGES)}>Earlier</button>
+      <button type="button" disabled=${messages.length < PAGE_MESSAGES} onClick=${go((messages.at(-1)?.seq ?? 0) + 1)}>Later</button>
+      <button type="button" onClick=${go(newest())}>Newest</button>
+      ${letters.length > 1 && resend(letters, `Send these ${letters.length} again`)}
+    </div>
+    ${error && html`<p class="critical" role="alert">${error}</p>`}
+    ${data && !messages.length && html`<p class="quiet">No messages from here on.</p>`}
+    ${messages.map(message => html`<${MessageView} key=${message.seq} message=${message}>
+      ${letters.includes(message) && resend([message], "Send again")} ${remove(message)}
+    <//>`)}
+  </section>`;
+}

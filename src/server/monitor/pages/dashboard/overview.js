@@ -1,0 +1,116 @@
+// The first page: what is wrong, and then the traffic of the whole cluster.
+
+import { html } from "./vendor/views.js";
+import { change, consumerLink, link, streamLink } from "./address.js";
+import { Chart } from "./charts.js";
+import { bytes, count, percent, plain } from "./format.js";
+import { useList } from "./polling.js";
+import { Facts, List, Pending } from "./table.js";
+
+/** @typedef {import("./format.js").Row} Row */
+/** @typedef {import("./address.js").Place} Place */
+/** @typedef {import("./vendor/views.js").View} View */
+
+/** The places in a sample. Those before `connections` are counters. */
+export const FIGURES = { in_msgs: 1, out_msgs: 2, in_bytes: 3, out_bytes: 4, cpu: 5, connections: 6, memory: 7 };
+const STEP_SECONDS = 5;
+const PASTS = [["300", "5 minutes"], ["900", "15 minutes"], ["3600", "hour"]];
+
+/** A figure of a server so many seconds ago; of a counter, its rate. @type {(server: Row, figure: number, ago?: number) => number | null} */
+export function figureOf({ samples }, figure, ago = 0) {
+  const at = samples.at(-1)[0][0] - ago * 1000;
+  let index = samples.length - 1;
+  while (index > 0 && samples[index - 1][0][0] >= at) index--;
+  const [after] = samples[index];
+  if (figure >= FIGURES.connections) return index || !ago ? after[figure] : null;
+  // The newest sample may be only a moment behind the one before it.
+  const [before] = samples[index - (after[0] - samples[index - 1]?.[0][0] < 1000 ? 2 : 1)] ?? [];
+  const rate = before ? (after[figure] - before[figure]) / (after[0] - before[0]) * 1000 : null;
+  return rate !== null && figure === FIGURES.cpu ? rate / 1e6 : rate;
+}
+
+/** @type {(servers: Row[], figure: number, ago?: number) => number | null} */
+function sumOf(servers, figure, ago) {
+  const known = servers.map(server => figureOf(server, figure, ago)).filter(value => value !== null);
+  return known.length ? known.reduce((sum, value) => sum + value) : null;
+}
+
+/** What a trouble is about. @type {(trouble: Row) => View} */
+function subjectOf({ about, account, stream, consumer }) {
+  const within = account !== "$G" && html` <span class="quiet">(${plain(account)})</span>`;
+  if (consumer) return html`Consumer ${consumerLink(account, stream, consumer)} of ${plain(stream)}${within}`;
+  if (stream) return html`Stream ${streamLink(account, stream)}${within}${about && ` on ${plain(about)}`}`;
+  return account ? plain(about) : link(about, "topology", {});
+}
+
+/** @type {(props: {trouble: Row}) => View} */
+export const TroubleLine = ({ trouble }) =>
+  html`<li><span class="badge ${trouble.level}">${trouble.level}</span><span>${subjectOf(trouble)} ${plain(trouble.text)}</span></li>`;
+
+/** The column that says what is wrong with a row. @type {import("./table.js").Column} */
+export const TROUBLE = {
+  title: "State",
+  sort: "trouble",
+  cell: ({ trouble, stream }) => trouble
+    ? html`<span class=${trouble.level}>${plain(`${stream ? "" : trouble.consumer} ${trouble.text}`)}</span>`
+    : html`<span class="good">fine</span>`,
+};
+
+/** @type {(props: {place: Place}) => View} */
+export const Troubles = ({ place }) => html`<${List} of="troubles" title="Troubles" sort="trouble" place=${place} empty="Nothing is wrong." columns=${[
+  { title: "What", cell: subjectOf },
+  { title: "Level", sort: "trouble", kind: "short", cell: (/** @type {Row} */ row) => html`<span class=${row.level}>${row.level}</span>` },
+  { title: "Trouble", cell: (/** @type {Row} */ row) => plain(row.text) },
+]} />`;
+
+/** @type {(props: {place: Place, troubles: import("./polling.js").Answer}) => View} */
+export function Overview({ place, troubles }) {
+  const past = PASTS.find(([seconds]) => seconds === place.past)?.[0] ?? PASTS[0][0];
+  /** @type {Row[]} */
+  const servers = useList("servers", { history: past, limit: 1000 }).data?.rows ?? [];
+  const { rows = [], total = 0, silent = 0 } = troubles.data ?? {};
+  const reach = Math.max(0, ...servers.map(({ samples }) => samples.length - 1));
+  const agos = Array.from({ length: Math.max(2, reach) }, (_, step) => step * STEP_SECONDS).reverse();
+  const now = Math.floor(Date.now() / 1000);
+  /** @type {(...figures: number[]) => (number | null)[][]} */
+  const over = (...figures) => [agos.map(ago => now - ago), ...figures.map(figure => agos.map(ago => sumOf(servers, figure, ago)))];
+  /** @type {(figure: number, show: (value: number) => string, unit?: string) => string} */
+  const shown = (figure, show, unit = "") => {
+    const value = sumOf(servers, figure);
+    return value === null ? "–" : show(value) + unit;
+  };
+  const stored = servers.reduce((sum, { stores }) => sum + (stores ? stores.file[0] + stores.memory[0] : 0), 0);
+  /** @type {(event: {target: HTMLSelectElement}) => void} */
+  const look = ({ target }) => change({ past: target.value });
+  return html`
+    <section aria-label="Troubles">
+      ${troubles.data && html`<h2>${total ? `${count(total)} ${total > 1 ? "things are" : "thing is"} wrong` : troubles.error || silent ? "Not all is known" : "Nothing is wrong"}</h2>`}
+      <${Pending} answer=${troubles} />
+      ${silent > 0 && html`<p class="warning">${silent} servers have not answered, so their troubles are not shown.</p>`}
+      ${total > 0 && html`<ul class="troubles">${rows.map((/** @type {Row} */ trouble) => html`<${TroubleLine} trouble=${trouble} />`)}</ul>`}
+      ${total > rows.length && html`<p>${link(`All ${total} troubles`, "troubles", {})}</p>`}
+    </section>
+    <section aria-label="Traffic">
+      <div class="row">
+        <h2>${servers.length > 1 ? `Traffic of ${servers.length} servers` : "Traffic"}</h2>
+        <label class="end">Charts of the last <select value=${past} onChange=${look}>
+          ${PASTS.map(([seconds, text]) => html`<option value=${seconds}>${text}</option>`)}
+        </select></label>
+      </div>
+      <${Facts} large facts=${[
+        ["Messages in", shown(FIGURES.in_msgs, count, "/s")],
+        ["Messages out", shown(FIGURES.out_msgs, count, "/s")],
+        ["Bytes in", shown(FIGURES.in_bytes, bytes, "/s")],
+        ["Bytes out", shown(FIGURES.out_bytes, bytes, "/s")],
+        ["Connections", shown(FIGURES.connections, count)],
+        ["Stored", bytes(stored)],
+        ["Processor", shown(FIGURES.cpu, percent)],
+        ["Memory", shown(FIGURES.memory, bytes)],
+      ]} />
+    </section>
+    <div class="columns">
+      <${Chart} title="Messages per second" lines=${["in", "out"]} show=${count} data=${over(FIGURES.in_msgs, FIGURES.out_msgs)} />
+      <${Chart} title="Bytes per second" lines=${["in", "out"]} show=${bytes} data=${over(FIGURES.in_bytes, FIGURES.out_bytes)} />
+      <${Chart} title="Connections" lines=${["open"]} show=${count} data=${over(FIGURES.connections)} />
+    </div>`;
+}

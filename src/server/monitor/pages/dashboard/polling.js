@@ -1,0 +1,63 @@
+// Asks the monitoring port again and again, while the page is visible.
+
+import { useEffect, useState } from "./vendor/views.js";
+import { query } from "./address.js";
+import { reason } from "./format.js";
+
+/** @typedef {import("./format.js").Row} Row */
+/** @typedef {{data?: Row, error?: string}} Answer The last data stays while there is an error. */
+
+const EVERY_MS = 5000;
+const ANSWER_WITHIN_MS = 10_000;
+const changes = new EventTarget();
+let changedAt = -Infinity;
+
+/** @type {(path: string) => string} */
+export const urlOf = path => `${document.body.dataset.base}/dashboard/${path}`;
+
+/** The operator has changed something: all lists are asked for at once, and counted anew. */
+export function refresh() {
+  changedAt = performance.now();
+  changes.dispatchEvent(new Event("change"));
+}
+
+/** @type {(path: string, values: Record<string, unknown>) => Promise<Row>} */
+async function ask(path, values) {
+  const fresh = performance.now() - changedAt < 2 * EVERY_MS;
+  const signal = AbortSignal.timeout(ANSWER_WITHIN_MS);
+  const response = await fetch(`${urlOf(path)}?${query({ ...values, fresh })}`, { signal });
+  if (!response.ok) throw new Error(await response.text());
+  return response.json();
+}
+
+/** @type {(path: string, values?: Record<string, unknown>) => Answer} */
+export function usePolling(path, values = {}) {
+  const [answer, set] = useState(/** @type {Answer} */ ({}));
+  useEffect(() => {
+    let timer = 0;
+    // Only the answer to the last question counts.
+    let asked = 0;
+    async function poll() {
+      clearTimeout(timer);
+      const own = ++asked;
+      if (document.hidden) return;
+      const next = await ask(path, values).then(data => ({ data }), error => ({ error: reason(error) }));
+      if (own !== asked) return;
+      set(last => ({ data: last.data, ...next }));
+      timer = window.setTimeout(poll, EVERY_MS);
+    }
+    poll();
+    changes.addEventListener("change", poll);
+    document.addEventListener("visibilitychange", poll);
+    return () => {
+      asked++;
+      clearTimeout(timer);
+      changes.removeEventListener("change", poll);
+      document.removeEventListener("visibilitychange", poll);
+    };
+  }, [path, query(values)]);
+  return answer;
+}
+
+/** A list of the whole cluster. @type {(of: string, values?: Record<string, unknown>) => Answer} */
+export const useList = (of, values = {}) => usePolling("list", { of, ...values });

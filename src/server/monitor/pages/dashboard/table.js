@@ -1,0 +1,104 @@
+// Tables, and lists that the server searches, sorts and pages.
+
+import { html, useRef } from "./vendor/views.js";
+import { change } from "./address.js";
+import { count, plain, span } from "./format.js";
+import { useList } from "./polling.js";
+
+/** @typedef {import("./format.js").Row} Row */
+/** @typedef {import("./address.js").Place} Place */
+/** @typedef {import("./vendor/views.js").View} View */
+/** @typedef {{title: string, cell: (row: Row) => View, sort?: string, kind?: string}} Column */
+
+const PAGE_ROWS = 50;
+const TYPING_MS = 250;
+/** The orders in which the lowest value comes first. */
+const ASCENDING = ["name", "cid"];
+
+/** A column of numbers. @type {(title: string, field: string, show?: (value: number) => string, sort?: string) => Column} */
+export const number = (title, field, show = count, sort = field) =>
+  ({ title, sort, kind: "number", cell: row => typeof row[field] === "number" ? show(row[field]) : null });
+
+/** A column of users' texts. @type {(title: string, field: string) => Column} */
+export const text = (title, field) => ({ title, cell: row => plain(row[field]) || null });
+
+/** Names with their values. Those without one are left out. @type {(props: {facts: [string, View][], large?: boolean}) => View} */
+export const Facts = ({ facts, large }) => html`<dl class=${large ? "facts large" : "facts"}>
+  ${facts.filter(([, value]) => value !== undefined && value !== "").map(([title, value]) => html`<div><dt>${title}</dt><dd>${value}</dd></div>`)}
+</dl>`;
+
+/** How much of a limit is used. @type {(props: {used: number}) => View} */
+export const Measure = ({ used }) =>
+  html`<span class="measure"><meter aria-hidden="true" max="100" low="89" high="98" optimum="0" value=${used}></meter>${used}${"\u00a0%"}</span>`;
+
+/** What stands in place of an answer, or beside an old one. @type {(props: {answer: import("./polling.js").Answer}) => View} */
+export function Pending({ answer }) {
+  if (answer.error) return html`<p class="critical" role="alert">No new figures: ${answer.error}</p>`;
+  return answer.data ? null : html`<p class="quiet">Loading…</p>`;
+}
+
+/** @type {(props: {columns: Column[], rows: Row[], order?: {sort: string, reverse: boolean}}) => View} */
+export function Table({ columns, rows, order }) {
+  /** @type {(column: Column) => View} */
+  function heading({ title, sort, kind }) {
+    if (!order || !sort) return html`<th scope="col" class=${kind}>${title}</th>`;
+    const isOwn = order.sort === sort;
+    const isUp = ASCENDING.includes(sort) !== order.reverse;
+    const choose = () => change({ sort, reverse: isOwn && !order.reverse, offset: 0 });
+    return html`<th scope="col" class=${kind} aria-sort=${isOwn ? isUp ? "ascending" : "descending" : undefined}>
+      <button type="button" onClick=${choose}>${title}${isOwn && html`<span aria-hidden="true">${isUp ? " ↑" : " ↓"}</span>`}</button>
+    </th>`;
+  }
+  return rows.length > 0 && html`<table>
+    <thead><tr>${columns.map(heading)}</tr></thead>
+    <tbody>${rows.map(row => html`<tr>
+      ${columns.map(column => html`<td class=${column.kind} data-title=${column.title}>${column.cell(row)}</td>`)}
+    </tr>`)}</tbody>
+  </table>`;
+}
+
+/** @type {(props: {offset: number, size: number, total: number, go: (offset: number) => void}) => View} */
+export const Pager = ({ offset, size, total, go }) => (total > size || offset > 0) && html`<div class="row">
+  <button type="button" disabled=${!offset} onClick=${() => go(Math.max(0, offset - size))}>Previous</button>
+  <span>${Math.min(offset + 1, total)} to ${Math.min(offset + size, total)} of ${total}</span>
+  <button type="button" disabled=${offset + size >= total} onClick=${() => go(offset + size)}>Next</button>
+</div>`;
+
+/**
+ * A list whose search, order and page are in the address. `only` chooses its rows.
+ * @type {(props: {of: string, title: string, columns: Column[], sort: string, place: Place, only?: Row, tools?: View, empty: string}) => View}
+ */
+export function List({ of, title, columns, sort, place, only = {}, tools, empty }) {
+  const order = { sort: place.sort ?? sort, reverse: Boolean(place.reverse) };
+  const offset = Number(place.offset) || 0;
+  const answer = useList(of, { ...only, ...order, search: place.search, offset, limit: PAGE_ROWS });
+  const typing = useRef(0);
+  /** @type {(event: {target: HTMLInputElement}) => void} */
+  function search({ target }) {
+    clearTimeout(typing.current);
+    typing.current = window.setTimeout(() => target.isConnected && change({ search: target.value, offset: 0 }), TYPING_MS);
+  }
+  /** What the operator is typing is not overwritten. @type {(input: HTMLInputElement | null) => void} */
+  const fill = input => {
+    if (input && input !== document.activeElement) input.value = place.search ?? "";
+  };
+  /** @type {(event: {target: HTMLSelectElement}) => void} */
+  const choose = ({ target }) => change({ sort: target.value, reverse: false, offset: 0 });
+  const { rows = [], total = 0, age = 0, silent = 0 } = answer.data ?? {};
+  return html`<section aria-label=${title}>
+    <div class="row">
+      <h2>${title} ${answer.data && html`<span class="quiet">${count(total)}</span>`}</h2>
+      <input type="search" aria-label="Search" placeholder="Search" aria-keyshortcuts="/" spellcheck="false" ref=${fill} onInput=${search} />
+      <label class="narrow-only">Sort <select value=${order.sort} onChange=${choose}>
+        ${columns.filter(column => column.sort).map(column => html`<option value=${column.sort}>${column.title}</option>`)}
+      </select></label>
+      <div class="row end">${tools}</div>
+    </div>
+    <${Pending} answer=${answer} />
+    ${silent > 0 && html`<p class="warning">The rows of ${silent} servers are missing: they have not answered.</p>`}
+    ${answer.data && !total && html`<p class="quiet">${place.search ? "The search finds nothing." : empty}</p>`}
+    <${Table} columns=${columns} rows=${rows} order=${order} />
+    <${Pager} offset=${offset} size=${PAGE_ROWS} total=${total} go=${(/** @type {number} */ offset) => change({ offset })} />
+    ${age >= 10 && html`<p class="quiet">Counted ${span(age)} ago. The more streams there are, the less often.</p>`}
+  </section>`;
+}

@@ -1,0 +1,246 @@
+//! Rate limits: when a client may publish its next message. *Hot path* of clients with a limit.
+//!
+//! Each limit is a bucket that shards share: the time at which all messages so far are paid for
+//! (GCRA). A message pays before it is published, and waits if the bucket is too far ahead. So the
+//! connections of one user or account take turns.
+//!
+//! Invariant: a message pays once, however often its client looks at it.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
+use trunkline_configuration::config::flow::{Rate, RateLimits};
+
+const NANOS_A_SECOND: u64 = 1_000_000_000;
+/// A client that has been quiet may publish the messages of so long a time at once.
+const BURST_NANOS: u64 = NANOS_A_SECOND;
+
+/// The limits of the server, and how often they have made clients wait.
+#[derive(Debug, Default)]
+pub struct Limiters {
+    /// All connections count their waits here, but each has buckets of its own.
+    connection: Option<Arc<Limiter>>,
+    users: BTreeMap<String, Arc<Limiter>>,
+    accounts: BTreeMap<String, Arc<Limiter>>,
+}
+
+/// One limit.
+#[derive(Debug)]
+pub struct Limiter {
+    rate: Rate,
+    buckets: Buckets,
+    waits: AtomicU64,
+}
+
+/// For messages, and for bytes.
+#[derive(Debug, Default)]
+struct Buckets([AtomicU64; 2]);
+
+/// The limits of one client.
+#[derive(Debug, Default)]
+pub(super) struct Throttle {
+    connection: Option<Arc<Limiter>>,
+    own: Buckets,
+    shared: Vec<Arc<Limiter>>,
+    /// Messages that have paid and are not published yet, and when the last of them may be.
+    paid: usize,
+    due: Now,
+}
+
+impl Limiters {
+    pub(super) fn new(limits: &RateLimits) -> Limiters {
+        let all = |rates: &BTreeMap<String, Rate>| {
+            let named = rates.iter();
+            named
+                .map(|(name, rate)| (name.clone(), Limiter::new(*rate)))
+                .collect()
+        };
+        Limiters {
+            connection: limits.connection.map(Limiter::new),
+            users: all(&limits.shared.users),
+            accounts: all(&limits.shared.accounts),
+        }
+    }
+
+    /// All limits, each with its scope, and with the name of its user or account.
+    pub fn iter(&self) -> impl Iterator<Item = (&'static str, &str, &Limiter)> {
+        let connection = self.connection.iter().map(|one| ("connection", "", &**one));
+        let users = self
+            .users
+            .iter()
+            .map(|(name, one)| ("user", &**name, &**one));
+        let accounts = self
+            .accounts
+            .iter()
+            .map(|(name, one)| ("account", &**name, &**one));
+        connection.chain(users).chain(accounts)
+    }
+
+    /// The limits of a client, which has had those `before`. `None` if it has none. The system
+    /// account has only limits that name it or its users.
+    pub(super) fn throttle(
+        &self,
+        (user, account): (&str, &str),
+        is_system: bool,
+        before: Option<Box<Throttle>>,
+    ) -> Option<Box<Throttle>> {
+        let connection = self.connection.clone().filter(|_| !is_system);
+        let shared = [self.users.get(user), self.accounts.get(account)];
+        let shared: Vec<_> = shared.into_iter().flatten().cloned().collect();
+        if connection.is_none() && shared.is_empty() {
+            return None;
+        }
+        let mut throttle = before.unwrap_or_default();
+        let rate = |limiter: &Arc<Limiter>| limiter.rate;
+        if throttle.connection.as_ref().map(rate) != connection.as_ref().map(rate) {
+            throttle.own = Buckets::default();
+        }
+        let (old, new) = (
+            throttle.connection.iter().chain(&throttle.shared),
+            connection.iter().chain(&shared),
+        );
+        if !old.map(rate).eq(new.map(rate)) {
+            // A raised limit holds at once.
+            (throttle.paid, throttle.due) = (0, Now::ZERO);
+        }
+        (throttle.connection, throttle.shared) = (connection, shared);
+        Some(throttle)
+    }
+}
+
+impl Limiter {
+    fn new(rate: Rate) -> Arc<Limiter> {
+        Arc::new(Limiter {
+            rate,
+            buckets: Buckets::default(),
+            waits: AtomicU64::new(0),
+        })
+    }
+
+    /// How often a client has had to wait for it.
+    pub fn waits(&self) -> u64 {
+        self.waits.load(Relaxed)
+    }
+
+    /// Pays for a message from these buckets. Returns when it may be published.
+    fn pay(&self, buckets: &Buckets, bytes: usize, now: Now) -> Now {
+        let [of_messages, of_bytes] = &buckets.0;
+        let messages = self
+            .rate
+            .messages
+            .map(|rate| pay(of_messages, 1, rate, now));
+        let bytes = self
+            .rate
+            .bytes
+            .map(|rate| pay(of_bytes, bytes as u64, rate, now));
+        let due = messages.max(bytes).unwrap_or(now);
+        if due > now {
+            self.waits.fetch_add(1, Relaxed);
+        }
+        due
+    }
+}
+
+fn pay(bucket: &AtomicU64, units: u64, rate: NonZeroU64, now: Now) -> Now {
+    let price = units.saturating_mul(NANOS_A_SECOND).div_ceil(rate.get());
+    let add = |paid_until: u64| Some(paid_until.max(now.nanos()).saturating_add(price));
+    let (Ok(before) | Err(before)) = bucket.fetch_update(Relaxed, Relaxed, add);
+    // The message itself is a part of the burst, unless it is more than that.
+    let ahead = BURST_NANOS.saturating_sub(price);
+    Now::from_duration(Duration::from_nanos(before.saturating_sub(ahead)))
+}
+
+impl Throttle {
+    /// Lets a message pay, which comes behind so many that are not published yet.
+    ///
+    /// # Errors
+    /// How long it must wait.
+    pub(super) fn admit(&mut self, behind: usize, bytes: usize, now: Now) -> Result<(), Duration> {
+        if behind >= self.paid {
+            let own = self
+                .connection
+                .iter()
+                .map(|one| one.pay(&self.own, bytes, now));
+            let shared = self
+                .shared
+                .iter()
+                .map(|one| one.pay(&one.buckets, bytes, now));
+            self.due = own.chain(shared).max().unwrap_or(now);
+            self.paid += 1;
+        }
+        match behind + 1 == self.paid && self.due > now {
+            true => Err(self.due.since(now)),
+            false => Ok(()),
+        }
+    }
+
+    pub(super) fn published(&mut self, messages: usize) {
+        self.paid = self.paid.saturating_sub(messages);
+    }
+
+    /// Whether a message has paid, and waits.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.paid > 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LATER: Duration = Duration::from_secs(100);
+
+    fn limiters(rate: Rate) -> Limiters {
+        let mut limits = RateLimits::default();
+        limits.shared.accounts.insert("A".to_owned(), rate);
+        Limiters::new(&limits)
+    }
+
+    fn throttle(limiters: &Limiters) -> Box<Throttle> {
+        limiters
+            .throttle(("bob", "A"), false, None)
+            .expect("A has a limit")
+    }
+
+    /// Publishes until a message must wait. Returns their number, and the wait.
+    fn flood(throttle: &mut Throttle, bytes: usize, now: Now) -> (usize, Duration) {
+        (0..)
+            .find_map(|count| match throttle.admit(0, bytes, now) {
+                Ok(()) => {
+                    throttle.published(1);
+                    None
+                }
+                Err(wait) => Some((count, wait)),
+            })
+            .expect("the limit is reached")
+    }
+
+    #[test]
+    fn a_burst_has_the_messages_of_a_second_and_connections_then_take_turns() {
+        let limiters = limiters(Rate {
+            messages: NonZeroU64::new(10),
+            bytes: None,
+        });
+        let (mut first, mut second) = (throttle(&limiters), throttle(&limiters));
+        let (now, step) = (Now::ZERO.after(LATER), Duration::from_millis(100));
+        assert_eq!(flood(&mut first, 1, now), (10, step));
+        assert_eq!(flood(&mut first, 1, now), (0, step), "it has paid once");
+        assert_eq!(flood(&mut second, 1, now), (0, step * 2));
+        assert_eq!(flood(&mut first, 1, now.after(step)), (1, step * 2));
+        assert_eq!(limiters.iter().map(|(.., one)| one.waits()).sum::<u64>(), 3);
+        assert!(limiters.throttle(("bob", "B"), false, None).is_none());
+    }
+
+    #[test]
+    fn a_message_above_the_bytes_of_a_second_passes_and_the_next_one_waits() {
+        let limiters = limiters(Rate {
+            messages: None,
+            bytes: NonZeroU64::new(1000),
+        });
+        let outcome = flood(&mut throttle(&limiters), 5000, Now::ZERO.after(LATER));
+        assert_eq!(outcome, (1, Duration::from_secs(5)));
+    }
+}

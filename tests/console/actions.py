@@ -1,0 +1,219 @@
+"""Each action, as a user who may do it and as one who may not."""
+
+import base64
+import json
+import os
+import re
+import time
+
+import nkeys
+from playwright.async_api import expect
+from stage import HOSTILE, SCRIPT, WEBSOCKET, act, add_consumer, add_stream, api, go
+
+CONFIG = f"""
+{WEBSOCKET}
+jetstream {{ store_dir: STORE }}
+accounts {{
+  SHOP {{ jetstream: enabled, users: [
+    {{user: admin, password: p}}
+    {{user: reader, password: p, permissions: {{
+      publish: ["$SYS.REQ.USER.INFO", "$JS.API.STREAM.INFO.*", "$JS.API.STREAM.NAMES", "$JS.API.STREAM.MSG.GET.*"], subscribe: "_INBOX.>" }} }}
+    {{user: nobody, password: p, permissions: {{ publish: {{ deny: ">" }} }} }}
+  ] }}
+  OTHER {{ jetstream: enabled, users: [
+    {{user: other, password: p}}
+    {{user: unknown, password: p, permissions: {{ publish: "$JS.API.>" }} }}
+  ] }}
+}}
+"""
+REFUSED = "Permissions Violation"
+
+
+async def logged_in(stage, broker, user, place="", screen="wide"):
+    page = await stage.page(f"{broker.console}#/{place}", screen)
+    await act(page, "Log in", fields={"user": user, "password": "p"})
+    return page
+
+
+async def state(client, stream):
+    return (await api(client, f"STREAM.INFO.{stream}")).get("state")
+
+
+def region(page, name):
+    return page.get_by_role("region", name=name, exact=True)
+
+
+async def publish(page, subject, verb, payload=SCRIPT):
+    for field, value in {"subject": subject, "headers": f"Note: {SCRIPT}", "payload": payload}.items():
+        await region(page, "Publish").locator(f"[name={field}]").fill(value)
+    await region(page, "Publish").get_by_role("button", name=verb).click()
+
+
+async def on_streams_and_consumers(stage):
+    broker = await stage.broker(HOSTILE, CONFIG)
+    client = await stage.client(broker, user="admin", password="p")
+    page = await stage.page(f"{broker.console}#/streams")
+    await act(page, "Log in", fields={"user": "admin", "password": "wrong"}, fails="refuses these credentials")
+    await act(page, "Log in", fields={"user": "admin", "password": "p"})
+    subject = f"{HOSTILE}.new"
+    await act(page, "New stream", "Create", {"name": "a.b"}, fails="A name is needed")
+    await act(page, "New stream", "Create", {"name": HOSTILE, "subjects": subject, "retention": "workqueue"})
+    await add_stream(client, "DEAD", "dead")
+
+    await go(page, "Messages")
+    await region(page, "Follow").locator("[name=subject]").fill(subject)
+    await page.get_by_role("button", name="Follow").click()
+    await publish(page, subject, "Publish")
+    await expect(region(page, "Follow").locator("article")).to_contain_text(SCRIPT)
+    await page.get_by_role("button", name="Stop").click()
+    await publish(page, subject, "Request", "second")
+    await expect(region(page, "Publish")).to_contain_text('"seq":2')
+    await stage.inspect(page, "messages")
+
+    await go(page, "Streams")
+    await page.get_by_role("link", name="<img").click()
+    await expect(region(page, "Messages").locator("article")).to_contain_text([SCRIPT, "second"])
+    await act(page, "Edit", "Save", {"max_msgs": "7"}, says="destroys the messages beyond it")
+    await expect(region(page, "Stream")).to_contain_text("2 of 7")
+    await act(page, "New consumer", "Create", {"durable_name": HOSTILE, "metadata": "dead"})
+    await stage.inspect(page, "stream")
+    await region(page, "Consumers").get_by_role("link", name="<img").click()
+    await act(page, "Pause")
+    await expect(region(page, "Consumer")).to_contain_text("is paused")
+    await act(page, "Resume")
+    await act(page, "Edit", "Save", {"max_deliver": "4"})
+    info = await api(client, f"CONSUMER.INFO.{HOSTILE}.{HOSTILE}")
+    assert (info["config"]["max_deliver"], info.get("paused")) == (4, None), info
+
+    delivery = await client.request(f"$JS.API.CONSUMER.MSG.NEXT.{HOSTILE}.{HOSTILE}", b"1", timeout=10)
+    await client.request(delivery.reply, f"+TERM {SCRIPT}".encode(), timeout=10)
+    forged = {"Nats-Dead-Letter-Subject": "$JS.API.STREAM.DELETE.DEAD", "Nats-Dead-Letter-Stream": "DEAD"}
+    await client.request("dead", b"", headers=forged, timeout=10)
+    await go(page, "Dead letters")
+    await page.get_by_role("link", name="dead", exact=True).click()
+    letters = page.locator("article")
+    await expect(letters.first).to_contain_text(f"after 1 deliveries: terminated, {SCRIPT}")
+    await stage.inspect(page, "letters")
+    await act(page, "Send again", within=letters.last, fails="does not take the subject")
+    await act(page, "Send again", within=letters.first)
+    await expect(letters).to_have_count(1)
+    again = (await api(client, f"STREAM.MSG.GET.{HOSTILE}", {"seq": 3}))["message"]
+    assert base64.b64decode(again["data"]).decode() == SCRIPT and SCRIPT in base64.b64decode(again["hdrs"]).decode()
+
+    await go(page, "Consumers")
+    await page.get_by_role("link", name="<img").first.click()
+    await act(page, "Delete", "Delete consumer", says="It has 2 messages left")
+    await act(page, "Delete", "Delete message", within=region(page, "Messages"), says="destroys message #2")
+    assert (await state(client, HOSTILE))["messages"] == 1
+    await expect(region(page, "Stream")).to_contain_text("1 of 7")
+    await act(page, "Purge", "Purge stream", says="destroys the 1 messages")
+    assert [(await state(client, HOSTILE))[field] for field in ["messages", "consumer_count"]] == [0, 0]
+    await act(page, "Delete", "Delete stream", says="in account SHOP")
+    assert await state(client, HOSTILE) is None
+    await page.get_by_role("button", name="Log out").click()
+    await expect(page.get_by_role("button", name="New stream")).to_have_count(0)
+
+
+async def on_stores(stage):
+    broker = await stage.broker("east-1", CONFIG)
+    streams = (await stage.client(broker, user="admin", password="p")).jetstream()
+    page = await logged_in(stage, broker, "admin", "stores", "narrow")
+    await act(page, "New store", "Create", {"bucket": "settings"})
+    await act(page, "New store", "Create", {"bucket": "files", "kind": "objects"})
+    keys, objects = await streams.key_value("settings"), await streams.object_store("files")
+    await objects.put(SCRIPT, b"content")
+    await page.get_by_role("link", name="settings").click()
+    await act(page, "New key", "Create", {"key": HOSTILE}, fails="A key has")
+    await act(page, "New key", "Create", {"key": "a.b", "value": "one"})
+    await act(page, "Edit", "Save", {"value": SCRIPT}, within=region(page, "Keys"))
+    await expect(region(page, "Keys")).to_contain_text(SCRIPT)
+    assert (await keys.get("a.b")).value == SCRIPT.encode()
+    await stage.inspect(page, "keys-narrow")
+    await keys.put("a.b", b"of another client")
+    await act(page, "Delete", "Delete key", within=region(page, "Keys"), fails="wrong last sequence")
+    await page.get_by_role("button", name="Refresh").click()
+    await expect(region(page, "Keys")).to_contain_text("of another client")
+    await act(page, "Delete", "Delete key", within=region(page, "Keys"))
+    assert (await keys.history("a.b"))[-1].operation == "DEL"
+    await go(page, "Stores")
+    await page.get_by_role("link", name="files").click()
+    await act(page, "Delete", "Delete object", within=region(page, "Objects"), says=SCRIPT)
+    assert (await objects.get_info(SCRIPT, show_deleted=True)).deleted
+    assert (await streams.stream_info("OBJ_files")).state.messages == 1
+
+
+async def of_users_who_may_not(stage):
+    broker = await stage.broker("east-1", CONFIG)
+    client, other = [await stage.client(broker, user=user, password="p") for user in ["admin", "other"]]
+    for one in [client, other]:
+        await add_stream(one, "S", "s", 1)
+    await add_consumer(client, "S", "C")
+    await client.request("s", b"", headers={"Nats-Dead-Letter-Subject": "s", "Nats-Dead-Letter-Stream": "S"})
+    await (await client.jetstream().create_key_value(bucket="b")).put("k", b"v")
+    place = "stream?acc=SHOP&stream=S"
+
+    page = await stage.page(f"{broker.console}#/{place}")
+    await expect(page.locator("main")).to_contain_text("Log in to see its messages")
+    assert "message 0" not in await page.content()
+    page = await logged_in(stage, broker, "reader", place)
+    await expect(region(page, "Messages")).to_contain_text("message 0")
+    for label, verb in [("Edit", "Save"), ("Purge", "Purge stream"), ("Delete", "Delete stream"), ("Send again", "Send again")]:
+        await act(page, label, verb, fails=REFUSED)
+    await act(page, "Delete", "Delete message", within=region(page, "Messages"), fails=REFUSED)
+    await act(page, "New consumer", "Create", {"durable_name": "D"}, fails=REFUSED)
+    await page.get_by_role("link", name="C", exact=True).click()
+    for label, verb in [("Edit", "Save"), ("Pause", "Pause"), ("Delete", "Delete consumer")]:
+        await act(page, label, verb, fails=REFUSED)
+    await go(page, "Streams")
+    await act(page, "New stream", "Create", {"name": "T"}, fails=REFUSED)
+    await page.get_by_role("link", name="KV_b").click()
+    await act(page, "Delete", "Delete key", within=region(page, "Keys"), fails=REFUSED)
+    await go(page, "Messages")
+    for verb in ["Publish", "Request"]:
+        await publish(page, verb, verb)
+        await expect(region(page, "Publish").get_by_role("alert")).to_contain_text(re.compile(f"{REFUSED}.*{verb}\""))
+    await region(page, "Follow").locator("[name=subject]").fill("s")
+    await page.get_by_role("button", name="Follow").click()
+    await expect(region(page, "Follow").get_by_role("alert")).to_contain_text(REFUSED)
+
+    page = await logged_in(stage, broker, "nobody", place)
+    await expect(region(page, "Messages").get_by_role("alert")).to_contain_text(REFUSED)
+    # The stream of this name in the user's own account is not the one on the page.
+    page = await logged_in(stage, broker, "other", place)
+    await expect(page.locator("main")).to_contain_text("You are logged in to account OTHER")
+    page = await logged_in(stage, broker, "unknown", place)
+    await act(page, "Delete", "Delete stream", fails="another account")
+    assert [(await state(one, "S"))["messages"] for one in [client, other]] == [2, 1]
+
+
+def key_pair(prefix):
+    return nkeys.from_seed(nkeys.encode_seed(os.urandom(32), prefix))
+
+
+def token(issuer, subject, kind, **claims):
+    def encoded(data):
+        return base64.urlsafe_b64encode(data).rstrip(b"=")
+
+    free = {"subs": -1, "data": -1, "payload": -1}
+    own = {"operator": {}, "account": {"limits": {**free, "conn": -1}}, "user": free}[kind]
+    body = {"iss": issuer.public_key.decode(), "sub": subject.public_key.decode(), "iat": 1, "name": f"{kind}-1", **claims}
+    parts = [{"typ": "JWT", "alg": "ed25519-nkey"}, {**body, "nats": {"type": kind, "version": 2, **own}}]
+    signed = b".".join(encoded(json.dumps(part).encode()) for part in parts)
+    return (signed + b"." + encoded(issuer.sign(signed))).decode()
+
+
+async def with_a_file_of_credentials(stage):
+    operator, account, user = map(key_pair, [nkeys.PREFIX_BYTE_OPERATOR, nkeys.PREFIX_BYTE_ACCOUNT, nkeys.PREFIX_BYTE_USER])
+    ending = token(operator, account, "account", exp=int(time.time()) + 3 * 86_400 + 3600)
+    broker = await stage.broker("east-1", f"""{WEBSOCKET}
+        operator: {token(operator, operator, "operator")}
+        resolver: MEMORY
+        resolver_preload {{ {account.public_key.decode()}: {ending} }}""")
+    blocks = [("NATS USER JWT", token(account, user, "user")), ("USER NKEY SEED", user.seed.decode())]
+    file = stage.folder / "user.creds"
+    # As an editor on Windows saves it.
+    file.write_text("\ufeff" + "".join(f"-----BEGIN {title}-----\r\n{text}\r\n------END {title}------\r\n\r\n" for title, text in blocks))
+    page = await stage.page(broker.console)
+    await act(page, "Log in", fields={"file": str(file)})
+    await expect(page.get_by_role("banner")).to_contain_text(account.public_key.decode())
+    await expect(region(page, "Troubles")).to_contain_text("token of account account-1 expires in 3 days")

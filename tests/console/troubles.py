@@ -1,0 +1,156 @@
+"""Each trouble is on the first screen, and in the metrics."""
+
+import asyncio
+import json
+import re
+import resource
+import subprocess
+import urllib.request
+
+from playwright.async_api import expect
+from stage import HOSTILE, SCREENS, SCRIPT, add_consumer, add_stream, go
+
+
+async def shows(page, *texts):
+    for text in texts:
+        await expect(page.get_by_role("region", name="Troubles")).to_contain_text(re.compile(text))
+
+
+def kinds_in_metrics(broker):
+    with urllib.request.urlopen(broker.console.replace("dashboard", "metrics")) as page:
+        return set(re.findall(r'^trunkline_trouble\{.*?kind="(\w+)"', page.read().decode(), re.MULTILINE))
+
+
+async def keep_pulling(client, stream, consumer, answer=None):
+    async def take(message):
+        if answer and message.reply:
+            await client.publish(message.reply, answer)
+
+    inbox = client.new_inbox()
+    await client.subscribe(inbox, cb=take)
+    await client.publish(f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}", b"100000", reply=inbox)
+
+
+async def of_streams_and_consumers(stage):
+    accounts = "accounts { SHOP { jetstream { max_memory: 100000 }, users: [{user: shop, password: p}] } }"
+    broker = await stage.broker("east-1", f"jetstream {{ store_dir: STORE, max_memory_store: 105000 }}\n{accounts}")
+    client = await stage.client(broker, user="shop", password="p", name=SCRIPT)
+    page = await stage.page(broker.console)
+    await shows(page, "Nothing is wrong")
+    await add_stream(client, "JOBS", "jobs", 10, retention="workqueue", max_msgs=10, discard="new")
+    await add_stream(client, "LOG", "log", 12, max_msgs=10)
+    await add_stream(client, "ORDERS", "orders", 20)
+    await add_stream(client, "CACHE", "cache", storage="memory")
+    await client.request("cache", bytes(96_000))
+    await add_consumer(client, "ORDERS", "billing", pause_until="2099-01-01T00:00:00Z")
+    await add_consumer(client, "ORDERS", "archive")
+    await add_consumer(client, "ORDERS", "shipping", max_ack_pending=3, ack_wait=10**13)
+    await add_consumer(client, "ORDERS", "mailer", max_ack_pending=2)
+    await add_consumer(client, "ORDERS", "fraud", max_deliver=1, metadata={"trunkline.dead_letter_subject": "dead.orders"})
+    await add_consumer(client, "ORDERS", "search")
+    for consumer, answer in [("shipping", None), ("mailer", b"-NAK 1s"), ("fraud", b"-NAK"), ("search", b"+ACK")]:
+        await keep_pulling(client, "ORDERS", consumer, answer)
+    await shows(
+        page, "JOBS.* is full, and refuses new messages", "billing.* is paused; 20 messages wait", "archive.* has no client that pulls",
+        "shipping.* has reached max_ack_pending", "mailer.* again and again", "fraud.* cannot store its dead letters",
+        "memory store of east-1 is 91 % used", "memory storage of account SHOP is 96 % used", "8 things are wrong",
+    )
+    await expect(page.get_by_role("status").first).to_have_text("8 troubles")
+    kinds = {"stream_full", "paused", "no_client", "max_ack_pending", "redelivering", "dead_letters", "store_full", "account_full"}
+    assert await asyncio.to_thread(kinds_in_metrics, broker) == kinds
+
+    # A page that opens now has the history, and what is wrong is on its first screen.
+    for screen, scheme in [("wide", "light"), ("wide", "dark"), ("narrow", "light")]:
+        page = await stage.page(broker.console, screen, scheme)
+        await shows(page, "8 things are wrong")
+        assert (await page.locator(".troubles li").first.bounding_box())["y"] < SCREENS[screen][1] / 2
+        await expect(page.locator(".u-value").nth(1)).to_have_text(re.compile(r"\d"))
+        await stage.inspect(page, f"overview-{screen}-{scheme}")
+
+    await add_stream(client, HOSTILE, f"{HOSTILE}.x", 1, description=SCRIPT)
+    await add_consumer(client, HOSTILE, HOSTILE + "n" * 150, description=SCRIPT, pause_until="2099-01-01T00:00:00Z")
+    await client.subscribe(f"{HOSTILE}.y", queue=HOSTILE)
+    for screen, scheme in [("narrow", "dark"), ("wide", "light")]:
+        page = await stage.page(broker.console, screen, scheme)
+        await shows(page, "9 things are wrong")
+        for title, links in [("Streams", ["<img", "<img"]), ("Consumers", []), ("Dead letters", []), ("Connections", ["<img"]), ("Accounts", []), ("This server", [])]:
+            await go(page, title)
+            await stage.inspect(page, f"{title.replace(' ', '-').lower()}-{screen}")
+            for depth, link in enumerate(links):
+                await page.get_by_role("table").get_by_role("link", name=link).first.click()
+                await expect(page.locator("main h2").first).to_contain_text(re.compile(f"{['(Stream|Connection)', 'Consumer'][depth]} .*<img"))
+                await stage.inspect(page, f"{title.lower()}-{depth}-{screen}")
+    await expect(page.get_by_role("region", name="Shards").get_by_role("row")).to_have_count(3)
+    await page.get_by_text("<img").click()
+    await page.locator("summary", has_text=re.compile("^y")).click()
+    await expect(page.get_by_role("region", name="Subjects")).to_contain_text("in group <img")
+
+    # No file can grow any more, as on a disk that fails.
+    resource.prlimit(broker.pid, resource.RLIMIT_FSIZE, (0, 0))
+    await client.publish("orders", bytes(100_000))
+    await go(page, "Overview")
+    await shows(page, "cannot write: the disk")
+    broker.kill()
+    await expect(page.get_by_role("status").first).to_have_text("no connection")
+
+
+async def of_a_cluster(stage):
+    addresses = [stage.address() for _ in "abc"]
+    routes = json.dumps([f"nats://{address}" for address in addresses])
+    config = 'jetstream {{ store_dir: STORE }}\ncluster {{ name: C, listen: "{}", routes: {} }}'
+    a, b, c = [await stage.broker(name, config.format(address, routes)) for name, address in zip("abc", addresses, strict=True)]
+    client = await stage.client(b, name="at-b")
+    await add_stream(client, "SAFE", "safe", 3, num_replicas=3)
+    for number in range(60):
+        await add_stream(client, f"S{number:02}", f"s.{number}", number % 3, storage="memory")
+
+    # Any server shows all streams and connections, and an address keeps the search and the order.
+    page = await stage.page(f"{a.console}#/streams?sort=name")
+    await expect(page.locator("main")).to_contain_text("1 to 50 of 61")
+    await page.get_by_role("button", name="Next").click()
+    await expect(page.locator("tbody tr").first).to_contain_text("S50")
+    await page.keyboard.press("/")
+    await page.keyboard.type("s.1")
+    await expect(page.locator("tbody tr")).to_have_count(11)
+    await page.get_by_role("button", name="Messages").press("Enter")
+    page = await stage.page(page.url.replace(a.console, c.console))
+    await expect(page.locator("tbody td:first-child a")).to_have_text([f"S{number:02}" for number in [11, 14, 17, 1, 10, 13, 16, 19, 12, 15, 18]])
+    await go(page, "Connections")
+    await expect(page.get_by_role("table")).to_contain_text("at-b")
+
+    page = await stage.page(a.console)
+    await shows(page, "Nothing is wrong")
+    c.kill()
+    await shows(page, "Server c is missing", f"route to {addresses[2]}", "SAFE lacks its replica on c")
+    await go(page, "Topology")
+    await expect(page.get_by_role("region", name="Servers").locator("tbody tr")).to_have_count(2)
+    await stage.inspect(page, "topology")
+    await page.goto(f"{a.console}#/stream?acc=%24G&stream=SAFE")
+    await expect(page.get_by_role("row", name="c missing")).to_be_visible()
+    b.kill()
+    await go(page, "Overview")
+    await shows(page, "The cluster has no leader", "SAFE has no leader")
+    await must_not_be_green(page)
+
+
+async def must_not_be_green(page):
+    await expect(page.locator("header .badge")).to_have_class(re.compile("critical"))
+
+
+async def of_links_and_certificates(stage):
+    key, certificate = stage.folder / "key.pem", stage.folder / "certificate.pem"
+    making = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=x -days 11"
+    await asyncio.to_thread(subprocess.run, [*making.split(), "-keyout", key, "-out", certificate], check=True, capture_output=True)
+    ports = [stage.address(), stage.address()]
+    cluster = 'cluster {{ name: C, listen: "{}", routes: [{}] }}\n'
+    seed = await stage.broker("seed", cluster.format(ports[0], "") + f"""
+        websocket {{ listen: "127.0.0.1:-1", tls {{ cert_file: "{certificate}", key_file: "{key}" }} }}
+        leafnodes {{ remotes: [{{ url: "nats://{stage.address()}" }}] }}""")
+    other = await stage.broker("other", cluster.format(ports[1], f'"nats://{ports[0]}"'))
+    page = await stage.page(seed.console)
+    await shows(page, "certificate of seed for WebSocket expires in 10 days", "leaf link from seed to .* is down")
+    # Without JetStream and without a route to it, a server is missed because it was there.
+    await expect(page.locator("main")).to_contain_text("Traffic of 2 servers")
+    other.kill()
+    await shows(page, "Server other is missing")
+    await must_not_be_green(page)
