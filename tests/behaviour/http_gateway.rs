@@ -4,6 +4,7 @@
 use crate::behaviour::token_logins::{Realm, again};
 use crate::support::actors::TEST_TIMEOUT;
 use crate::support::http::{self, Reply};
+use crate::support::jetstream::ApiClient;
 use crate::support::tokens::{free, token};
 use crate::support::websocket::response;
 use crate::support::{Certificates, Folder, Launch, RawClient, Server, wait_until};
@@ -14,7 +15,8 @@ use serde_json::{Value, json};
 on_1_2_and_4_shards!(
     messages_pass_in_both_directions,
     users_have_their_permissions_and_limits,
-    keys_have_revisions
+    keys_have_revisions,
+    keys_are_listed_and_streams_replayed
 );
 
 const GATEWAY: &str = r#"http_gateway { listen: "127.0.0.1:-1", no_tls: true, allowed_origins: "https://app.example" }"#;
@@ -225,6 +227,80 @@ fn users_have_their_permissions_and_limits(shards: u32) {
     );
     assert_eq!(all[0].1.event().0, "event: closed");
     assert_eq!(ann.publish("a"), 401);
+}
+
+fn keys_are_listed_and_streams_replayed(shards: u32) {
+    let folder = Folder::create().expect("a folder");
+    let users = r#"authorization { users: [{user: all, password: p},
+        {user: few, password: p, permissions: {publish: "$KV.>"}}] }
+        no_auth_user: all"#;
+    let server = start(
+        shards,
+        &format!("jetstream {{ store_dir: {:?} }}\n{users}", folder.path()),
+    );
+    let mut client = ApiClient::join(&server, "");
+    client.add_stream("KV_b", r#""subjects":["$KV.b.>"],"storage":"memory""#);
+    let get = |path: &str| Http::to(&server, "").ask(&format!("GET /v1/{path}"), "");
+    assert_eq!(get("kv/b").json(), json!({"keys": []}));
+    // More than one pull brings.
+    for number in 1..=300 {
+        client.store(&format!("$KV.b.k{}.{number}", number % 100), b"v");
+    }
+    client.request("$KV.b.k7.107", &["KV-Operation: DEL"], b"");
+    assert_eq!(
+        get("kv/b").json()["keys"].as_array().map(Vec::len),
+        Some(299)
+    );
+    assert_eq!(
+        get("kv/b?filter=k7.*").json(),
+        json!({"keys": ["k7.207", "k7.7"]})
+    );
+    for (path, status) in [
+        ("kv/c", 404),
+        ("replay/C", 404),
+        ("replay/KV_b?from=0", 400),
+        ("replay/a.b", 400),
+    ] {
+        assert_eq!(get(path).status, status, "{path}");
+    }
+    for path in ["kv/b", "replay/KV_b"] {
+        assert_eq!(
+            Http::as_user(&server, "few:p")
+                .ask(&format!("GET /v1/{path}"), "")
+                .status,
+            403
+        );
+    }
+
+    let replay = |query: &str, headers: &str, sequences: Vec<u64>| {
+        let mut http = Http::to(&server, headers);
+        assert_eq!(
+            http.ask(&format!("GET /v1/replay/KV_b?{query}"), "").status,
+            200
+        );
+        for sequence in sequences {
+            let (id, event) = http.event();
+            assert_eq!(
+                (id, &event["sequence"]),
+                (format!("id: {sequence}"), &json!(sequence))
+            );
+        }
+        http
+    };
+    replay("", "", (1..=301).collect());
+    replay("from=8&filter=$KV.b.k7.*", "", vec![107, 207, 301]);
+    let followers = [
+        replay("from=1", "Last-Event-ID: 299", vec![300, 301]),
+        replay("from=new", "", vec![]),
+    ];
+    client.store("$KV.b.late", b"v");
+    for mut follower in followers {
+        assert_eq!(follower.event().1["subject"], "$KV.b.late");
+    }
+    assert!(wait_until(
+        TEST_TIMEOUT,
+        || client.state("KV_b")["consumer_count"] == 0
+    ));
 }
 
 fn keys_have_revisions(shards: u32) {

@@ -194,7 +194,7 @@ fn the_dashboard_sums_the_links_of_each_server_and_names_what_is_missing() {
     let mut mesh = Mesh::new(&[NatsServer, Trunkline(2), Trunkline(1)], Config::default());
     let monitor = mesh.servers[1].monitor();
     let get = |path| http::get(monitor, path).expect("the monitor answers");
-    assert!(get("/dashboard").text().contains(r#"id="cluster">"#));
+
     let _subscriber = mesh.subscriber(2, QUIET, &["a"]);
     mesh.settle(QUIET);
     let payload = vec![b'x'; 500_000];

@@ -85,14 +85,16 @@ async def on_streams_and_consumers(stage):
     info = await api(client, f"CONSUMER.INFO.{HOSTILE}.{HOSTILE}")
     assert (info["config"]["max_deliver"], info.get("paused")) == (4, None), info
 
-    delivery = await client.request(f"$JS.API.CONSUMER.MSG.NEXT.{HOSTILE}.{HOSTILE}", b"1", timeout=10)
+    pulled = await client.subscribe("pulled")
+    await client.publish(f"$JS.API.CONSUMER.MSG.NEXT.{HOSTILE}.{HOSTILE}", b"1", reply="pulled")
+    delivery = await pulled.next_msg(timeout=10)
     await client.request(delivery.reply, f"+TERM {SCRIPT}".encode(), timeout=10)
     forged = {"Nats-Dead-Letter-Subject": "$JS.API.STREAM.DELETE.DEAD", "Nats-Dead-Letter-Stream": "DEAD"}
     await client.request("dead", b"", headers=forged, timeout=10)
     await go(page, "Dead letters")
     await page.get_by_role("link", name="dead", exact=True).click()
     letters = page.locator("article")
-    await expect(letters.first).to_contain_text(f"after 1 deliveries: terminated, {SCRIPT}")
+    await expect(letters.first).to_contain_text(f"after 1 delivery: terminated, {SCRIPT}")
     await stage.inspect(page, "letters")
     await act(page, "Send again", within=letters.last, fails="does not take the subject")
     await act(page, "Send again", within=letters.first)
@@ -106,7 +108,7 @@ async def on_streams_and_consumers(stage):
     await act(page, "Delete", "Delete message", within=region(page, "Messages"), says="destroys message #2")
     assert (await state(client, HOSTILE))["messages"] == 1
     await expect(region(page, "Stream")).to_contain_text("1 of 7")
-    await act(page, "Purge", "Purge stream", says="destroys the 1 messages")
+    await act(page, "Purge", "Purge stream", says="destroys the 1 message (")
     assert [(await state(client, HOSTILE))[field] for field in ["messages", "consumer_count"]] == [0, 0]
     await act(page, "Delete", "Delete stream", says="in account SHOP")
     assert await state(client, HOSTILE) is None

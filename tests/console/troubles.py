@@ -51,7 +51,7 @@ async def of_streams_and_consumers(stage):
     for consumer, answer in [("shipping", None), ("mailer", b"-NAK 1s"), ("fraud", b"-NAK"), ("search", b"+ACK")]:
         await keep_pulling(client, "ORDERS", consumer, answer)
     await shows(
-        page, "JOBS.* is full, and refuses new messages", "billing.* is paused; 20 messages wait", "archive.* has no client that pulls",
+        page, "JOBS.* is full, and refuses new messages", "billing.* is paused, with 20 messages left", "archive.* has no client that pulls",
         "shipping.* has reached max_ack_pending", "mailer.* again and again", "fraud.* cannot store its dead letters",
         "memory store of east-1 is 91 % used", "memory storage of account SHOP is 96 % used", "8 things are wrong",
     )
@@ -111,8 +111,8 @@ async def of_a_cluster(stage):
     await expect(page.locator("tbody tr").first).to_contain_text("S50")
     await page.keyboard.press("/")
     await page.keyboard.type("s.1")
-    await expect(page.locator("tbody tr")).to_have_count(11)
     await page.get_by_role("button", name="Messages").press("Enter")
+    await expect(page).to_have_url(re.compile(r"search=s\.1"))
     page = await stage.page(page.url.replace(a.console, c.console))
     await expect(page.locator("tbody td:first-child a")).to_have_text([f"S{number:02}" for number in [11, 14, 17, 1, 10, 13, 16, 19, 12, 15, 18]])
     await go(page, "Connections")

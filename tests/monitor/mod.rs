@@ -3,6 +3,7 @@
 
 mod accounts;
 mod activity;
+mod console;
 mod dashboard;
 pub(crate) mod edges;
 mod http2;

@@ -83,6 +83,7 @@ fn replicas_keep_their_promises() {
             "elections",
             "copies",
             "scalings",
+            "dead letters",
         ];
         for kind in kinds
             .into_iter()
@@ -107,6 +108,11 @@ fn an_ack_before_the_flush_is_noticed() {
         Mutant::AckAtWritten,
         &[Rule::NothingLost, Rule::CommittedStays],
     );
+}
+
+#[test]
+fn a_lost_dead_letter_is_noticed() {
+    is_noticed(Mutant::LostLetters, &[Rule::DeadLetters]);
 }
 
 #[test]

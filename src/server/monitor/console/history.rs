@@ -35,11 +35,16 @@ pub(super) struct Sample([u64; 8], [u64; 2]);
 
 pub(super) async fn record(context: &MonitorContext) -> Result<(), Refusal> {
     let sample = Sample::new(context, &context.surveyor.counts().await?);
+    context.console.history.borrow_mut().add(sample);
+    note_servers(context).await
+}
+
+/// Notes the servers that have come or left.
+pub(super) async fn note_servers(context: &MonitorContext) -> Result<(), Refusal> {
     let (history, ids) = (
         &context.console.history,
         &context.server_state.mesh.server_ids,
     );
-    history.borrow_mut().add(sample);
     if history.borrow().ids != *ids {
         let names = context
             .links()

@@ -68,7 +68,9 @@ fn by_trouble(trouble: Option<&Trouble>, size: u64) -> u64 {
 
 /// With `of_servers`, those of streams and consumers are left out.
 fn troubles(mut all: Vec<Trouble>, wanted: &Wanted, query: &Query) -> Result<Part, Refusal> {
- if query.boolean("of_servers")? { all.retain(|one| one.stream.is_empty()); }
+    if query.boolean("of_servers")? {
+        all.retain(|one| one.stream.is_empty());
+    }
     let keys: Vec<String> = all.iter().map(Trouble::key).collect();
     let found = all
         .iter()

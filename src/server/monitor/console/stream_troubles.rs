@@ -68,10 +68,16 @@ fn full(info: &StreamInfo) -> Option<Trouble> {
     })
 }
 
+fn messages(count: u64) -> String {
+    format!("{count} message{}", if count == 1 { "" } else { "s" })
+}
+
 pub(in crate::monitor) fn of_consumer(info: &ConsumerInfo) -> Option<Trouble> {
     let (left, unacked) = (info.num_pending, info.num_ack_pending);
     Some(match info.stall.as_ref()? {
-        Stall::Paused => Trouble::warning("paused", format!("is paused; {left} messages wait")),
+        Stall::Paused => {
+            Trouble::warning("paused", format!("is paused, with {} left", messages(left)))
+        }
         Stall::NoClient => {
             let lack = if info.config.is_push() {
                 "subscribes"
@@ -80,18 +86,24 @@ pub(in crate::monitor) fn of_consumer(info: &ConsumerInfo) -> Option<Trouble> {
             };
             Trouble::warning(
                 "no_client",
-                format!("has no client that {lack}; {} messages wait", left + unacked as u64),
+                format!(
+                    "has no client that {lack}, with {} left",
+                    messages(left + unacked as u64)
+                ),
             )
         }
         Stall::AckPending => Trouble::critical(
             "max_ack_pending",
-            format!("has reached max_ack_pending: {unacked} messages get no ack, and {left} wait"),
+            format!(
+                "has reached max_ack_pending: {} without an ack, and {left} more left",
+                messages(unacked as u64)
+            ),
         ),
         Stall::Redelivering => Trouble::critical(
             "redelivering",
             format!(
-                "delivers {} messages again and again, and gets no ack",
-                info.num_redelivered
+                "delivers {} again and again, and gets no ack",
+                messages(info.num_redelivered as u64)
             ),
         ),
         Stall::DeadLetters(why) => Trouble::critical(

@@ -197,6 +197,7 @@ fn near(kind: &'static str, used: Option<u64>) -> Option<Trouble> {
 async fn of_links(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
     let (mesh, mut all) = (&context.server_state.mesh, Vec::new());
     let own = &context.server_state.info.server_name;
+    super::history::note_servers(context).await?;
     let mut missing = context.console.history.borrow().departed(context.clock());
     if let Some(catalog) = context.catalog().await? {
         let down = catalog.servers.iter().filter(|server| !server.is_up);

@@ -76,6 +76,22 @@ pub(super) fn data_of(answer: &Value) -> String {
     String::from_utf8_lossy(&bytes).trim_end().to_owned()
 }
 
+/// The sequence that the dead letter in an answer had in `S`.
+pub(super) fn origin_of(answer: &Value) -> u64 {
+    let text = answer["message"]["hdrs"].as_str().unwrap_or_default();
+    let bytes = data_encoding::BASE64
+        .decode(text.as_bytes())
+        .expect("Base64");
+    let headers = String::from_utf8_lossy(&bytes);
+    let mut lines = headers.lines();
+    let found = lines.find_map(|line| {
+        line.strip_prefix("Nats-Dead-Letter-Sequence: ")?
+            .parse()
+            .ok()
+    });
+    found.expect("a letter names its origin")
+}
+
 impl Clients {
     pub(super) fn new(plan: &Plan) -> Clients {
         Clients {
@@ -388,7 +404,15 @@ impl Clients {
                 .and_then(|it| it.parse().ok())
                 .expect("a sequence");
             self.ledger.deliver(number, sequence, &body)?;
-            if self.is_draining || chance(&mut cluster.rngs.workload, 85) {
+            let rng = &mut cluster.rngs.workload;
+            if self.plan.has_dead_letters && chance(rng, 75) {
+                match rng.below(3) {
+                    0 => self.send(cluster, Request::Ack(sequence), &reply, "", "+TERM"),
+                    1 => self.send(cluster, Request::Change, &reply, "", "-NAK"),
+                    _ => {}
+                }
+            } else if self.is_draining || chance(rng, 85) {
+                self.ledger.acked.insert(sequence);
                 self.send(cluster, Request::Ack(sequence), &reply, "", "+ACK");
             }
             return Ok(());
@@ -413,7 +437,7 @@ impl Clients {
                     self.ledger.may_stay.insert(sequence);
                 }
             }
-            _ if is_status => self.give_up(request),
+            _ if is_status || body.is_empty() => self.give_up(request),
             _ => return self.judge(number, request, serde_json::from_str(&body).expect("JSON")),
         }
         Ok(())

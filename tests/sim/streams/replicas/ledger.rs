@@ -19,6 +19,8 @@ pub(super) struct Ledger {
     /// lost if its server ends meanwhile.
     pub(super) may_stay: BTreeSet<u64>,
     pub(super) delivered: BTreeSet<u64>,
+    /// A `+ACK` was sent for these, so they may leave without a dead letter.
+    pub(super) acked: BTreeSet<u64>,
     /// By key: its newest sequence, and the sequence that has followed each one.
     pub(super) newest: [u64; KEYS],
     successors: BTreeMap<(usize, u64), u64>,
@@ -109,6 +111,31 @@ impl Ledger {
                 || plan.is_work_queue && self.delivered.contains(sequence);
             Rule::NothingLost.check(may_go || messages.contains_key(sequence), || {
                 format!("{value:?} at {sequence}")
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Compares the dead letters with what is known. `is_open` tells the messages that the consumer
+    /// may not have settled before the letters were read.
+    pub(super) fn judge_letters(
+        &mut self,
+        letters: &[(u64, String)],
+        is_open: impl Fn(u64) -> bool,
+    ) -> Checked {
+        let mut dead = BTreeSet::new();
+        for (sequence, value) in letters {
+            self.see('S', *sequence, value)?;
+            self.delivered.insert(*sequence);
+            Rule::DeadLetters.check(dead.insert(*sequence), || {
+                format!("{sequence} has two letters")
+            })?;
+        }
+        for ((_, at), _) in self.values.range(('S', 0)..) {
+            let is_due = !is_open(*at) || self.confirmed.contains_key(at);
+            let is_excused = self.acked.contains(at) || self.doomed.contains(at);
+            Rule::DeadLetters.check(!is_due || is_excused || dead.contains(at), || {
+                format!("{at} has no letter")
             })?;
         }
         Ok(())

@@ -16,6 +16,8 @@ pub(super) struct Plan {
     /// Clients scale and move the stream `S`.
     pub(super) reshapes: bool,
     pub(super) erases: bool,
+    /// The consumer has `max_deliver`, and the stream `D` stores its dead letters.
+    pub(super) has_dead_letters: bool,
     pub(super) payload_max: u32,
     pub(super) rounds: u32,
     /// The mean time between two faults.
@@ -41,6 +43,8 @@ pub(super) enum Mutant {
     IdsSurvive,
     /// A leader that is cut off believes that the others confirm its reads.
     NoReadIndex,
+    /// The stream of the dead letters acknowledges them, and keeps only the last one.
+    LostLetters,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +59,8 @@ pub(super) enum Rule {
     OneHistory,
     /// What is acknowledged stays, and reaches the consumer.
     NothingLost,
+    /// A message that is given up or terminated has exactly one dead letter before it leaves.
+    DeadLetters,
     /// A confirmed ack or removal holds.
     NothingComesBack,
     /// Compare-and-set, `MSG.GET` and the requests of the catalog.
@@ -107,6 +113,7 @@ impl Plan {
             victim: has_victim.then(|| rng.below(3) as usize),
             reshapes,
             erases: !is_plain && chance(rng, 40),
+            has_dead_letters: mutant == Mutant::LostLetters,
             payload_max: if is_large { 30_000 } else { 300 },
             rounds: range(rng, 1, 3),
             fault_millis: *pick(rng, &[100, 300, 800]),

@@ -1,6 +1,6 @@
 //! One run: the founding of a cluster, rounds of storm and calm, and a comparison of all replicas.
 
-use super::clients::{Clients, Request, config_of_s, data_of};
+use super::clients::{Clients, Request, config_of_s, data_of, origin_of};
 use super::cluster::Cluster;
 use super::faults::Faults;
 use super::ledger::KEYS;
@@ -31,7 +31,8 @@ impl World {
     pub(super) fn new(seed: u64, mutant: Mutant) -> World {
         keyed::make_repeatable();
         let mut rngs = Rngs::new(seed);
-        let plan = Plan::new(mutant, &mut rngs.workload);
+        let mut plan = Plan::new(mutant, &mut rngs.workload);
+        plan.has_dead_letters |= mutant == Mutant::None && seed % 3 == 2;
         World {
             cluster: Cluster::new(&plan, rngs),
             clients: Clients::new(&plan),
@@ -137,8 +138,20 @@ impl World {
         let bucket = json!({"name": "K", "subjects": ["k.*"], "num_replicas": 3, "max_msgs_per_subject": 2, "allow_direct": true});
         self.insist("STREAM.CREATE.S", &config_of_s(&plan, plan.replicas))?;
         self.insist("STREAM.CREATE.K", &bucket)?;
-        let consumer =
+        let mut consumer =
             json!({"durable_name": "C", "ack_policy": "explicit", "ack_wait": 700_000_000});
+        if plan.has_dead_letters {
+            let most = if plan.mutant == Mutant::LostLetters {
+                1
+            } else {
+                -1
+            };
+            let letters = json!({"name": "D", "subjects": ["d"], "num_replicas": 3,
+                "max_msgs": most, "duplicate_window": 3_600_000_000_000_u64});
+            self.insist("STREAM.CREATE.D", &letters)?;
+            consumer["max_deliver"] = json!(2);
+            consumer["metadata"] = json!({"trunkline.dead_letter_subject": "d"});
+        }
         self.insist(
             "CONSUMER.CREATE.S.C",
             &json!({"stream_name": "S", "config": consumer}),
@@ -197,6 +210,7 @@ impl World {
         self.cluster.heal(None);
         self.settle()?;
         let messages = self.messages()?;
+        self.judge_letters(|sequence| messages.contains_key(&sequence))?;
         self.clients.ledger.judge(&self.plan, &messages)?;
         (0..KEYS).for_each(|key| self.clients.get(&mut self.cluster, key));
         self.wait_for_answers()
@@ -206,7 +220,10 @@ impl World {
     fn settle(&mut self) -> Checked {
         self.wait_for_answers()?;
         let end = self.cluster.now.after(CALM_MAX);
-        for stream in ["S", "K"] {
+        for stream in ["S", "K"]
+            .into_iter()
+            .chain(self.plan.has_dead_letters.then_some("D"))
+        {
             self.ask(&format!("STREAM.INFO.{stream}"), &Value::Null, |info| {
                 let others = info["cluster"]["replicas"]
                     .as_array()
@@ -232,19 +249,40 @@ impl World {
 
     /// All messages of `S`, as its leader has them.
     fn messages(&mut self) -> Checked<BTreeMap<u64, String>> {
+        let answers = self.read_all("S")?.into_iter();
+        Ok(answers
+            .map(|(sequence, answer)| (sequence, data_of(&answer)))
+            .collect())
+    }
+
+    /// See [`super::ledger::Ledger::judge_letters`].
+    fn judge_letters(&mut self, is_open: impl Fn(u64) -> bool) -> Checked {
+        if !self.plan.has_dead_letters {
+            return Ok(());
+        }
+        let mut letters = Vec::new();
+        for answer in self.read_all("D")?.values() {
+            self.clients.seen.count("dead letters");
+            letters.push((origin_of(answer), data_of(answer)));
+        }
+        self.clients.ledger.judge_letters(&letters, is_open)
+    }
+
+    /// The answer to a get for each message of a stream.
+    fn read_all(&mut self, stream: &str) -> Checked<BTreeMap<u64, Value>> {
         let (mut messages, mut from) = (BTreeMap::new(), 1);
         let suits =
             |answer: &Value| answer["message"].is_object() || answer["error"]["code"] == 404;
         loop {
             let answer = self.ask(
-                "STREAM.MSG.GET.S",
-                &json!({"seq": from, "next_by_subj": "s.>"}),
+                &format!("STREAM.MSG.GET.{stream}"),
+                &json!({"seq": from, "next_by_subj": ">"}),
                 suits,
             )?;
             let Some(sequence) = answer["message"]["seq"].as_u64() else {
                 return Ok(messages);
             };
-            messages.insert(sequence, data_of(&answer));
+            messages.insert(sequence, answer);
             from = sequence + 1;
         }
     }
@@ -257,6 +295,7 @@ impl World {
             self.wait_for_answers()?;
             let info = self.insist("CONSUMER.INFO.S.C", &Value::Null)?;
             if info["num_pending"] == 0 && info["num_ack_pending"] == 0 {
+                self.judge_letters(|_| false)?;
                 return self.clients.ledger.judge_consumer();
             }
         }

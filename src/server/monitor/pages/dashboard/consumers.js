@@ -4,7 +4,7 @@ import { html } from "./vendor/views.js";
 import { consumerLink, href, link, streamLink } from "./address.js";
 import { Chart, lagsOf, Trend } from "./charts.js";
 import { amount, Ask, Editor, Field } from "./dialogs.js";
-import { count, limit, plain, span, time } from "./format.js";
+import { count, limit, plain, some, span, time } from "./format.js";
 import { changeStream, checkedName } from "./jetstream.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { TROUBLE, TroubleLine } from "./overview.js";
@@ -86,13 +86,13 @@ function Actions({ session, stream, info }) {
     <${Editor} label="Edit" title="Edit consumer ${shown}" settings=${SETTINGS} config=${info.config}
       save=${(/** @type {Row} */ config) => save(session, stream, "update", config)} />
     ${info.paused
-      ? html`<${Ask} verb="Resume" title="Resume consumer ${shown}?" run=${() => pause()}><p>${count(info.num_pending)} messages wait for it.</p><//>`
+      ? html`<${Ask} verb="Resume" title="Resume consumer ${shown}?" run=${() => pause()}><p>It has ${some(info.num_pending, "message")} left.</p><//>`
       : html`<${Ask} verb="Pause" title="Pause consumer ${shown}" run=${pauseFor}>
         <${Field} label="Minutes" name="minutes" type="number" min="1" max="5000000" value=${60} required />
       <//>`}
     <${Ask} danger label="Delete" verb="Delete consumer" title="Delete consumer ${shown}?" run=${remove}>
       <p>This destroys consumer ${shown} of stream ${plain(stream.name)} in account ${plain(stream.account)}, and its place in the stream.
-        ${" "}It has ${info.num_pending + info.num_ack_pending} messages left${stream.retention === "interest" ? ", which go unless another consumer needs them" : ""}.</p>
+        ${" "}It has ${some(info.num_pending + info.num_ack_pending, "message")} left${stream.retention === "interest" ? ", which go unless another consumer needs them" : ""}.</p>
     <//>`;
 }
 

@@ -17,6 +17,9 @@ export const bytes = value => scaled(Math.round(value), 1024, ["B", "KiB", "MiB"
 /** @type {(share: number) => string} */
 export const percent = share => `${(share * 100).toFixed(share < 0.0995 ? 1 : 0)}\u00a0%`;
 
+/** A number with its noun. @type {(value: number, noun: string, plural?: string) => string} */
+export const some = (value, noun, plural = `${noun}s`) => `${value.toLocaleString()} ${value === 1 ? noun : plural}`;
+
 /** @type {(seconds: number) => string} */
 export function span(seconds) {
   /** @type {[number, string][]} */

@@ -3,7 +3,7 @@
 import { html, useEffect, useState } from "./vendor/views.js";
 import { change } from "./address.js";
 import { Field } from "./dialogs.js";
-import { count, plain, reason, span } from "./format.js";
+import { plain, reason, some, span } from "./format.js";
 import { checkedSubject, optionsOf, received } from "./jetstream.js";
 import { LoginHint, useSession } from "./login.js";
 import { MessageView } from "./messages.js";
@@ -65,7 +65,7 @@ function Follow({ session, subject }) {
     <form class="row" onSubmit=${submit}>
       <label>Subject <input name="subject" placeholder="orders.>" required spellcheck="false" readonly=${Boolean(followed)} defaultValue=${subject} /></label>
       <button class="main">${followed ? "Stop" : "Follow"}</button>
-      ${(followed || seen.total > 0) && html`<span class="quiet">${count(seen.total)} messages, the newest first</span>`}
+      ${(followed || seen.total > 0) && html`<span class="quiet">${some(seen.total, "message")}, the newest first</span>`}
     </form>
     ${seen.error && html`<p class="critical" role="alert">${seen.error}</p>`}
     ${seen.messages.map(message => html`<${MessageView} message=${message} />`)}

@@ -2,7 +2,7 @@
 
 import { html, useState } from "./vendor/views.js";
 import { Ask } from "./dialogs.js";
-import { bytes, plain, time } from "./format.js";
+import { bytes, plain, some, time } from "./format.js";
 import { api, changeStream, checkedSubject, getMessage, headerOf, store, useLoaded } from "./jetstream.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -38,8 +38,8 @@ export function MessageView({ message, children }) {
       <span class="quiet">${[time(message.time), bytes(message.data.length), message.reply && `reply to ${plain(message.reply)}`].filter(Boolean).join(" · ")}</span>
       <div class="row end">${children}</div>
     </div>
-    ${cause && html`<p class="warning">${plain(`Dead letter of ${subject}, after ${deliveries} deliveries: ${[cause, detail].filter(Boolean).join(", ")}`)}</p>`}
-    ${headers.length > 0 && html`<details><summary class="quiet">${headers.length} headers</summary><pre>${headers.join("\n")}</pre></details>`}
+    ${cause && html`<p class="warning">${plain(`Dead letter of ${subject}, after ${some(Number(deliveries), "delivery", "deliveries")}: ${[cause, detail].filter(Boolean).join(", ")}`)}</p>`}
+    ${headers.length > 0 && html`<details><summary class="quiet">${some(headers.length, "header")}</summary><pre>${headers.join("\n")}</pre></details>`}
     <pre>${payloadText(message.data)}</pre>
   </article>`;
 }

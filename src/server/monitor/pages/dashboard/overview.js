@@ -3,7 +3,7 @@
 import { html } from "./vendor/views.js";
 import { change, consumerLink, link, streamLink } from "./address.js";
 import { Chart } from "./charts.js";
-import { bytes, count, percent, plain } from "./format.js";
+import { bytes, count, percent, plain, some } from "./format.js";
 import { useList } from "./polling.js";
 import { Facts, List, Pending } from "./table.js";
 
@@ -86,7 +86,7 @@ export function Overview({ place, troubles }) {
     <section aria-label="Troubles">
       ${troubles.data && html`<h2>${total ? `${count(total)} ${total > 1 ? "things are" : "thing is"} wrong` : troubles.error || silent ? "Not all is known" : "Nothing is wrong"}</h2>`}
       <${Pending} answer=${troubles} />
-      ${silent > 0 && html`<p class="warning">${silent} servers have not answered, so their troubles are not shown.</p>`}
+      ${silent > 0 && html`<p class="warning">No answer from ${some(silent, "server")}, whose troubles are not shown.</p>`}
       ${total > 0 && html`<ul class="troubles">${rows.map((/** @type {Row} */ trouble) => html`<${TroubleLine} trouble=${trouble} />`)}</ul>`}
       ${total > rows.length && html`<p>${link(`All ${total} troubles`, "troubles", {})}</p>`}
     </section>

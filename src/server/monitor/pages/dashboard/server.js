@@ -2,7 +2,7 @@
 
 import { html, useEffect, useState } from "./vendor/views.js";
 import { link, query } from "./address.js";
-import { bytes, count, percent, plain, span, time } from "./format.js";
+import { bytes, count, percent, plain, some, span, time } from "./format.js";
 import { useLoaded } from "./jetstream.js";
 import { urlOf, usePolling } from "./polling.js";
 import { number, Pending, Table, text } from "./table.js";
@@ -91,7 +91,7 @@ function Subjects({ below }) {
   const answer = useLoaded(async () => (await fetch(`${urlOf("subjects")}?${query({ below })}`)).json(), [below]);
   const { here = [], branches = [], more_tokens = 0 } = answer.data ?? {};
   return html`<${Pending} answer=${answer} /><ul class="tree">
-    ${here.map((/** @type {Row} */ one) => html`<li class="quiet">connection ${one.cid}${one.qgroup && ` in group ${plain(one.qgroup)}`}, ${count(one.msgs)} messages</li>`)}
+    ${here.map((/** @type {Row} */ one) => html`<li class="quiet">connection ${one.cid}${one.qgroup && ` in group ${plain(one.qgroup)}`}, ${some(one.msgs, "message")}</li>`)}
     ${branches.map((/** @type {Row} */ { token, ending, below: deeper }) => html`<li key=${token}><details onToggle=${() => setOpen(last => [...last, token])}>
       <summary>${plain(token)} <span class="quiet">${count(ending + deeper)}</span></summary>
       ${open.includes(token) && html`<${Subjects} below=${below ? `${below}.${token}` : token} />`}

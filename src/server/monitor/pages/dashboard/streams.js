@@ -4,7 +4,7 @@ import { html } from "./vendor/views.js";
 import { href, streamLink } from "./address.js";
 import { CONSUMER_COLUMNS, NewConsumer } from "./consumers.js";
 import { amount, Ask, Editor, Field } from "./dialogs.js";
-import { bytes, count, limit, plain, span, time } from "./format.js";
+import { bytes, count, limit, plain, some, span, time } from "./format.js";
 import { api, changeStream, checkedName, checkedSubject } from "./jetstream.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { Messages } from "./messages.js";
@@ -78,7 +78,7 @@ function Actions({ session, stream }) {
   const { config, state } = stream.detail;
   const shown = plain(stream.name);
   const whole = `stream ${shown} in account ${plain(stream.account)}`;
-  const content = `${state.messages} messages (${bytes(state.bytes)})`;
+  const content = `${some(state.messages, "message")} (${bytes(state.bytes)})`;
   /** @type {(call: string, body?: Row) => Promise<Row>} */
   const act = (call, body) => changeStream(session, stream, `STREAM.${call}.${stream.name}`, body);
   /** @type {(values: Row) => Promise<Row>} */
@@ -91,7 +91,7 @@ function Actions({ session, stream }) {
       <${Field} label="Only those of this subject (empty: all)" name="filter" />
     <//>
     <${Ask} danger label="Delete" verb="Delete stream" title="Delete stream ${shown}?" run=${() => act("DELETE").then(() => location.assign(href("streams")))}>
-      <p>This destroys ${whole}, with its ${content} and its ${state.consumer_count} consumers.</p>
+      <p>This destroys ${whole}, with its ${content} and its ${some(state.consumer_count, "consumer")}.</p>
     <//>`;
 }
 

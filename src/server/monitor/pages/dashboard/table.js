@@ -2,7 +2,7 @@
 
 import { html, useRef } from "./vendor/views.js";
 import { change } from "./address.js";
-import { count, plain, span } from "./format.js";
+import { count, plain, some, span } from "./format.js";
 import { useList } from "./polling.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -76,11 +76,14 @@ export function List({ of, title, columns, sort, place, only = {}, tools, empty 
   /** @type {(event: {target: HTMLInputElement}) => void} */
   function search({ target }) {
     clearTimeout(typing.current);
-    typing.current = window.setTimeout(() => target.isConnected && change({ search: target.value, offset: 0 }), TYPING_MS);
+    typing.current = window.setTimeout(() => {
+      typing.current = 0;
+      if (target.isConnected) change({ search: target.value, offset: 0 });
+    }, TYPING_MS);
   }
   /** What the operator is typing is not overwritten. @type {(input: HTMLInputElement | null) => void} */
   const fill = input => {
-    if (input && input !== document.activeElement) input.value = place.search ?? "";
+    if (input && !typing.current && input !== document.activeElement) input.value = place.search ?? "";
   };
   /** @type {(event: {target: HTMLSelectElement}) => void} */
   const choose = ({ target }) => change({ sort: target.value, reverse: false, offset: 0 });
@@ -95,7 +98,7 @@ export function List({ of, title, columns, sort, place, only = {}, tools, empty 
       <div class="row end">${tools}</div>
     </div>
     <${Pending} answer=${answer} />
-    ${silent > 0 && html`<p class="warning">The rows of ${silent} servers are missing: they have not answered.</p>`}
+    ${silent > 0 && html`<p class="warning">No answer from ${some(silent, "server")}, whose rows are missing.</p>`}
     ${answer.data && !total && html`<p class="quiet">${place.search ? "The search finds nothing." : empty}</p>`}
     <${Table} columns=${columns} rows=${rows} order=${order} />
     <${Pager} offset=${offset} size=${PAGE_ROWS} total=${total} go=${(/** @type {number} */ offset) => change({ offset })} />

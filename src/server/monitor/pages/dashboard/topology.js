@@ -1,7 +1,7 @@
 // The servers of the cluster, and their links to each other, to leaf nodes and to other clusters.
 
 import { html } from "./vendor/views.js";
-import { bytes, count, endpoint, percent, plain, span } from "./format.js";
+import { bytes, count, endpoint, percent, plain, some, span } from "./format.js";
 import { FIGURES, figureOf, TroubleLine } from "./overview.js";
 import { useList } from "./polling.js";
 import { List, Measure, number, Pending, Table, text } from "./table.js";
@@ -60,7 +60,7 @@ export function Topology({ place }) {
       <h2>Servers</h2>
       <${Pending} answer=${servers} />
       ${troubles.length > 0 && html`<ul class="troubles">${troubles.map((/** @type {Row} */ trouble) => html`<${TroubleLine} trouble=${trouble} />`)}</ul>`}
-      ${servers.data?.silent > 0 && html`<p class="warning">${servers.data?.silent} servers have not answered.</p>`}
+      ${servers.data?.silent > 0 && html`<p class="warning">No answer from ${some(servers.data?.silent, "server")}.</p>`}
       <${Table} columns=${SERVERS} rows=${servers.data?.rows ?? []} />
     </section>
     <${List} of="links" title="Links" columns=${LINKS} sort="name" place=${place} empty="There are no routes, leaf nodes or gateways." />`;

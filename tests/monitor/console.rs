@@ -1,0 +1,88 @@
+//! The lists of the console, and the alert rules. `scripts/dashboard-check` adds a browser, and
+//! goes through each trouble.
+
+use crate::support::actors::TEST_TIMEOUT;
+use crate::support::http::get;
+use crate::support::jetstream::StoringServer;
+use crate::support::{Launch, wait_until};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+#[test]
+fn lists_and_metrics_reach_beyond_a_thousand_streams() {
+    let server = StoringServer::start(Launch::trunkline(2));
+    let mut client = server.client();
+    let fields = r#""storage":"memory","max_msgs":2,"discard":"new""#;
+    for number in 0..1_100 {
+        client.add_stream(&format!("S{number:04}"), fields);
+    }
+    for subject in ["S1099", "S1099", "S1050"] {
+        client.store(subject, b"secret");
+    }
+    let page = |path: &str| get(server.server().monitor(), path).expect("the server replies");
+    let names = |query: &str| {
+        let list = page(&format!("/dashboard/list?of=streams&{query}")).json();
+        let rows = list["rows"].as_array().expect("rows").iter();
+        json!([
+            list["total"],
+            rows.map(|row| &row["name"]).collect::<Vec<&Value>>()
+        ])
+    };
+    let fullest = json!([1_100, ["S1099", "S1050"]]);
+    assert!(wait_until(TEST_TIMEOUT, || names("sort=messages&limit=2") == fullest));
+    assert_eq!(names("sort=trouble&limit=1"), json!([1_100, ["S1099"]]));
+    assert_eq!(
+        names("sort=name&search=s109&offset=8"),
+        json!([10, ["S1098", "S1099"]])
+    );
+    assert_eq!(
+        names("sort=name&reverse=true&limit=1"),
+        json!([1_100, ["S1099"]])
+    );
+    for query in ["of=nothing", "of=streams&limit=x"] {
+        assert_eq!(
+            page(&format!("/dashboard/list?{query}")).status,
+            400,
+            "{query}"
+        );
+    }
+    let metrics = page("/metrics").text();
+    for start in ["jetstream_stream_total_messages{", "trunkline_trouble{"] {
+        let is_it = |line: &str| line.starts_with(start) && line.contains("\"S1099\"");
+        assert!(metrics.lines().any(is_it), "{start}");
+    }
+}
+
+#[test]
+fn each_kind_of_trouble_has_an_alert_and_a_row_in_the_guide() {
+    let read = |file: &str| {
+        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).expect("the file")
+    };
+    let code = ["troubles", "stream_troubles"]
+        .map(|name| read(&format!("src/server/monitor/console/{name}.rs")))
+        .concat();
+    let (guide, rules) = (read("docs/console.md"), read("docs/prometheus-alerts.yml"));
+    let patterns = rules
+        .split("kind=~\"")
+        .skip(1)
+        .filter_map(|rest| rest.split('"').next());
+    let alerted: BTreeSet<&str> = patterns.flat_map(|pattern| pattern.split('|')).collect();
+    for kind in &alerted {
+        assert!(
+            code.contains(&format!("\"{kind}\"")),
+            "{kind} is no trouble"
+        );
+        assert!(
+            guide.contains(&format!("`{kind}`")),
+            "the guide lacks {kind}"
+        );
+    }
+    for maker in ["::warning(", "::critical(", " near(", " ending("] {
+        let first_arguments = code.split(maker).skip(1).map(str::trim_start);
+        for kind in first_arguments.filter_map(|rest| rest.strip_prefix('"')?.split('"').next()) {
+            assert!(alerted.contains(kind), "{kind} has no alert");
+        }
+    }
+}
