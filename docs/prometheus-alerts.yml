@@ -35,7 +35,7 @@ groups:
         annotations:
           summary: "{{ or $labels.about $labels.stream_name }} has no leader"
       - alert: TrunklinePeerMissing
-        expr: trunkline_trouble{kind=~"server_missing|replica_missing|replica_behind|route_down|leaf_down|gateway_down"}
+        expr: trunkline_trouble{kind=~"server_missing|replica_missing|replica_behind|route_down|leaf_down|gateway_down|origin_down"}
         for: 5m
         annotations:
           summary: "{{ or $labels.about $labels.stream_name }}: {{ $labels.kind }}"

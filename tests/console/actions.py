@@ -116,6 +116,32 @@ async def on_streams_and_consumers(stage):
     await expect(page.get_by_role("button", name="New stream")).to_have_count(0)
 
 
+async def on_unusual_streams(stage):
+    broker = await stage.broker("east-1", CONFIG)
+    client = await stage.client(broker, user="admin", password="p")
+    await add_stream(client, "S", "s.*", max_msgs=2**63 - 1)
+    for subject in ["s.first", *["s.gap"] * 200, "s.last"]:
+        await client.request(subject, subject.encode(), timeout=10)
+    await api(client, "STREAM.PURGE.S", {"filter": "s.gap"})
+    page = await logged_in(stage, broker, "admin", "stream?acc=SHOP&stream=S")
+    await expect(page.locator("article")).to_contain_text(["s.last"])
+    await page.get_by_role("button", name="Earlier").click()
+    await expect(page.locator("article").first).to_contain_text("s.first")
+
+    # Another client changes the stream while the dialog is open.
+    await page.get_by_role("button", name="Edit").click()
+    await api(client, "STREAM.UPDATE.S", {"name": "S", "subjects": ["s.*", "t"], "max_msgs": 2**63 - 1})
+    await page.locator("[name=max_bytes]").fill("5000")
+    await page.get_by_role("button", name="Save").click()
+    await expect(page.get_by_role("dialog")).to_have_count(0)
+    config = (await api(client, "STREAM.INFO.S"))["config"]
+    assert [config[key] for key in ["subjects", "max_msgs", "max_bytes"]] == [["s.*", "t"], 2**63 - 1, 5000], config
+
+    await add_stream(client, "LATE", "late", 3, first_seq=2**53 + 3)
+    page = await logged_in(stage, broker, "admin", "stream?acc=SHOP&stream=LATE")
+    await expect(region(page, "Messages").get_by_role("alert")).to_contain_text("above 2^53")
+
+
 async def on_stores(stage):
     broker = await stage.broker("east-1", CONFIG)
     streams = (await stage.client(broker, user="admin", password="p")).jetstream()
@@ -132,7 +158,7 @@ async def on_stores(stage):
     assert (await keys.get("a.b")).value == SCRIPT.encode()
     await stage.inspect(page, "keys-narrow")
     await keys.put("a.b", b"of another client")
-    await act(page, "Delete", "Delete key", within=region(page, "Keys"), fails="wrong last sequence")
+    await act(page, "Delete", "Delete key", within=region(page, "Keys"), fails="Another client has changed")
     await page.get_by_role("button", name="Refresh").click()
     await expect(region(page, "Keys")).to_contain_text("of another client")
     await act(page, "Delete", "Delete key", within=region(page, "Keys"))

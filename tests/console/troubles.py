@@ -8,7 +8,7 @@ import subprocess
 import urllib.request
 
 from playwright.async_api import expect
-from stage import HOSTILE, SCREENS, SCRIPT, add_consumer, add_stream, go
+from stage import HOSTILE, SCREENS, SCRIPT, add_consumer, add_stream, go, must
 
 
 async def shows(page, *texts):
@@ -94,6 +94,29 @@ async def of_streams_and_consumers(stage):
     await expect(page.get_by_role("status").first).to_have_text("no connection")
 
 
+async def of_logs_and_mirrors(stage):
+    broker = await stage.broker("east-1", "jetstream { store_dir: STORE }")
+    client = await stage.client(broker)
+    await add_stream(client, "SEALED", "sealed", 1, max_msgs=1, discard="new")
+    await must(client, "STREAM.UPDATE.SEALED", {"name": "SEALED", "subjects": ["sealed"], "max_msgs": 1, "discard": "new", "sealed": True})
+    await add_stream(client, "JOBS", "jobs", 2)
+    await add_consumer(client, "JOBS", "long", max_ack_pending=1)
+    jobs = await client.jetstream().pull_subscribe_bind("long", "JOBS")
+    [job] = await jobs.fetch(timeout=10)
+    await add_stream(client, "LOG", "log", 30, max_msgs=20)
+    await add_consumer(client, "LOG", "slow")
+    await client.publish("$JS.API.CONSUMER.MSG.NEXT.LOG.slow", b"1", reply=(await client.subscribe("in")).subject)
+    await must(client, "STREAM.CREATE.COPY", {"name": "COPY", "mirror": {"name": "GONE"}})
+    page = await stage.page(broker.console)
+    # A client that says that it is working is not stuck.
+    for _ in range(13):
+        await job.in_progress()
+        await asyncio.sleep(1)
+    await shows(page, "LOG.* that consumer slow has not read", "COPY.* cannot copy from GONE: stream not found")
+    assert not {"max_ack_pending"} & await asyncio.to_thread(kinds_in_metrics, broker)
+    await expect(page.get_by_role("region", name="Troubles")).not_to_contain_text("SEALED")
+
+
 async def of_a_cluster(stage):
     addresses = [stage.address() for _ in "abc"]
     routes = json.dumps([f"nats://{address}" for address in addresses])
@@ -121,7 +144,7 @@ async def of_a_cluster(stage):
     page = await stage.page(a.console)
     await shows(page, "Nothing is wrong")
     c.kill()
-    await shows(page, "Server c is missing", f"route to {addresses[2]}", "SAFE lacks its replica on c")
+    await shows(page, "Stream S\\d\\d .* is offline: its servers are down", "Server c is missing", f"route to {addresses[2]}", "SAFE lacks its replica on c")
     await go(page, "Topology")
     await expect(page.get_by_role("region", name="Servers").locator("tbody tr")).to_have_count(2)
     await stage.inspect(page, "topology")

@@ -268,10 +268,11 @@ fn the_monitor_sleeps_without_watchers() {
             .find(|(name, _)| name == "monitor");
         of_monitor.expect("the thread").1
     };
-    // It may wake a few more times before it notices.
+    // It may wake a few more times before it notices. Events came each second, and the samples of
+    // the history come every five.
     let mut before = sleeps(&server);
     let is_quiet = wait_until(TEST_TIMEOUT, || {
-        std::thread::sleep(std::time::Duration::from_secs(2));
+        std::thread::sleep(std::time::Duration::from_millis(1_200));
         let now = sleeps(&server);
         std::mem::replace(&mut before, now) == now
     });

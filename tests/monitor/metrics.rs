@@ -213,7 +213,7 @@ fn the_documentation_lists_our_metrics() {
     let store_dir = store.path().to_string_lossy();
     let server = Launch::trunkline(2)
         .flags(["-m", "-1", "-js", "-sd", &store_dir])
-        .config_line("max_pending: 1MB")
+        .config_line("max_pending: 1MB\nrate_limits { connection { msgs: 1000000 } }")
         .start()
         .expect("the server starts");
     // Some metrics exist only after a slow consumer.

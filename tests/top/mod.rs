@@ -267,10 +267,10 @@ fn streams_and_consumers_are_listed() {
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(
             lines[0],
-            "ROUND,STREAM,CONSUMER,ACCOUNT,MSGS,BYTES,MSGS/S,LAG,UNACKED,REDELIVERED,WAITING"
+            "ROUND,STREAM,CONSUMER,ACCOUNT,MSGS,BYTES,MSGS/S,LAG,UNACKED,REDELIVERED,WAITING,TROUBLE"
         );
         assert!(lines[1].starts_with("1,ORDERS,,$G,3,"), "{text}");
-        assert_eq!(lines[2..], ["1,ORDERS,billing,$G,,,0.0,2,1,0,0"]);
+        assert_eq!(lines[2..], ["1,ORDERS,billing,$G,,,0.0,2,1,0,0,"]);
         let text = written(&[&url(&server), "-o", "-", "-d", "0.1", "-streams"]);
         assert!(
             text.contains("\nStreams: 1  Consumers: 1  Messages: 3  Bytes: "),

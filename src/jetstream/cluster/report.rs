@@ -24,6 +24,8 @@ pub struct CatalogReport {
     pub pending_requests: usize,
     /// Streams, as account and name, that are placed here while their account is not available.
     pub unplaced: Vec<(String, String)>,
+    /// Streams, as account and name, whose servers are all down.
+    pub stranded: Vec<(String, String)>,
     /// Why the server cannot found or join a cluster, or what else an operator must mend.
     pub trouble: Option<String>,
 }

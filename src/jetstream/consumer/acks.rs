@@ -66,6 +66,7 @@ impl Consumer {
                 }
             }
             Ack::Progress => {
+                self.activity.progressed(time.now);
                 if self.pending.progress(sequence, time.now, &self.waits) {
                     self.notes.changed(time.now);
                 }

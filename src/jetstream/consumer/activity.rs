@@ -20,8 +20,8 @@ pub(super) struct Activity {
     last_delivery: Now,
     has_delivered: bool,
     last_ack: Option<Now>,
-    /// When the consumer was created, or read after a start.
-    began: Now,
+    /// When a client last said that it works on a message. At first, when the consumer began.
+    last_progress: Now,
 }
 
 /// How often a consumer looks for its clients at most.
@@ -37,7 +37,7 @@ impl Activity {
             last_delivery: created.now,
             has_delivered: false,
             last_ack: None,
-            began: created.now,
+            last_progress: created.now,
         }
     }
 
@@ -82,9 +82,17 @@ impl Activity {
         self.last_ack = Some(now);
     }
 
-    /// Since when there has been no delivery, and no ack.
+    /// A client is still working on a message.
+    pub(super) fn progressed(&mut self, now: Now) {
+        self.last_progress = now;
+    }
+
+    /// Since when there has been no delivery, and no ack or sign of progress.
     pub(super) fn quiet_since(&self) -> [Now; 2] {
-        [self.last_delivery, self.last_ack.unwrap_or(self.began)]
+        [
+            self.last_delivery,
+            self.last_progress.max(self.last_ack.unwrap_or(Now::ZERO)),
+        ]
     }
 
     /// When the last delivery and the last ack were, if there were any since the start.

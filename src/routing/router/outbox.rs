@@ -29,7 +29,6 @@ use queue::SendQueue;
 use shelf::Shelves;
 use sink::Sinks;
 use std::collections::VecDeque;
-
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{ShardId, Slot};
 use trunkline_configuration::base::limits::{

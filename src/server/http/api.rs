@@ -11,7 +11,6 @@ use super::reader::Reading;
 use super::response::{Failure, JSON, Response, empty, set, whole};
 use super::session::{ReplyOptions, Session};
 use super::{HttpClient, events, keys, refusals, replay};
-
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderName};
 use hyper::http::request::Parts;

@@ -196,12 +196,6 @@ fn count(of: Option<u64>, options: &Options) -> String {
 const COLUMNS: &[Column<StreamRow>] = &[
     text("STREAM", 20, 0, |row, _| row.key[1].clone()),
     text("CONSUMER", 20, 1, |row, _| row.key[2].clone()),
-    text("TROUBLE", 16, 1, |row, _| {
-        row.trouble
-            .as_ref()
-            .map(|one| one.kind.clone())
-            .unwrap_or_default()
-    }),
     text("ACCOUNT", 16, 8, |row, _| row.key[0].clone()),
     number("MSGS", 3, |row, options| count(row.messages, options)),
     number("BYTES", 7, |row, options| {
@@ -218,6 +212,13 @@ const COLUMNS: &[Column<StreamRow>] = &[
         count(row.redelivered, options)
     }),
     number("WAITING", 9, |row, options| count(row.waiting, options)),
+    // Last, because programs read the other columns by their places.
+    text("TROUBLE", 16, 1, |row, _| {
+        row.trouble
+            .as_ref()
+            .map(|one| one.kind.clone())
+            .unwrap_or_default()
+    }),
 ];
 
 const IN_CLUSTER: &[Column<StreamRow>] = &[

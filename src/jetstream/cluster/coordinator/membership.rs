@@ -684,6 +684,13 @@ impl Coordinator {
             is_up: roster.is_up(*peer),
         };
         report.servers = servers.iter().map(shown).collect();
+        if report.servers.iter().any(|server| !server.is_up) {
+            let all = catalog.streams.values().filter(|it| !it.active.is_empty());
+            let stranded = all.filter(|it| !it.active.iter().any(|peer| roster.is_up(*peer)));
+            report.stranded = stranded
+                .map(|it| (it.account.clone(), it.config.name.clone()))
+                .collect();
+        }
         report
     }
 }

@@ -33,7 +33,7 @@ struct Refusal {
 }
 
 impl Stream {
-    /// Gives the letters that consumers have just written their reply subjects, and lets them leave.
+    /// Gives the new letters of consumers their reply subjects, and lets them leave.
     #[cold]
     pub(super) fn post_dead_letters(&mut self) {
         let inbox = self.letter_inbox.get_or_insert_default();

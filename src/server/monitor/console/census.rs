@@ -206,15 +206,19 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
         {
             let (name, mut row) = (&info.config.name, Stream::row(account, info));
             let own = consumers.remove(name).unwrap_or_default();
+            let trouble = stream_troubles::of_stream(info, unhealthy.remove(name).as_deref())
+                .or_else(|| stream_troubles::overtaking(info, &own))
+                .map(|found| found.of(account, name, ""));
             let own = own.iter().filter(|info| !info.config.direct);
-            let own: Vec<_> = own.map(|info| Consumer::row(account, info)).collect();
+            let mut own: Vec<_> = own.map(|info| Consumer::row(account, info)).collect();
+            if trouble.as_ref().is_some_and(|one| one.kind == "no_leader") {
+                own.iter_mut()
+                    .for_each(|one| one.shown.trouble.clone_from(&trouble));
+            }
             row.shown.lag = own.iter().map(|one| one.shown.lag()).max().unwrap_or(0);
-            let trouble = stream_troubles::of_stream(info, unhealthy.remove(name).as_deref());
             let of_consumers = own.iter().filter_map(|one| one.shown.trouble.as_ref());
             let worst = || of_consumers.min_by_key(|one| one.level).cloned();
-            row.shown.trouble = trouble
-                .map(|found| found.of(account, name, ""))
-                .or_else(worst);
+            row.shown.trouble = trouble.or_else(worst);
             census.streams.push(row);
             census.consumers.extend(own);
         }

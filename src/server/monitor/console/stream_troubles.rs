@@ -29,6 +29,7 @@ pub(in crate::monitor) fn of_stream(info: &StreamInfo, why: Option<&str>) -> Opt
         why.map(unhealthy),
         full(info),
         degraded(info),
+        cut_off(info),
     ];
     found
         .into_iter()
@@ -40,6 +41,15 @@ fn leaderless(info: &StreamInfo) -> Option<Trouble> {
     let cluster = info.cluster.as_ref()?;
     let is_leaderless = cluster.leader.is_empty() && !cluster.replicas.is_empty();
     is_leaderless.then(|| Trouble::critical("no_leader", "has no leader, and takes no messages"))
+}
+
+fn cut_off(info: &StreamInfo) -> Option<Trouble> {
+    let mut origins = info.mirror.as_deref().into_iter().chain(&info.sources);
+    let (name, error) = origins.find_map(|origin| Some((&origin.name, origin.error.as_ref()?)))?;
+    Some(Trouble::warning(
+        "origin_down",
+        format!("cannot copy from {name}: {}", error.description),
+    ))
 }
 
 fn degraded(info: &StreamInfo) -> Option<Trouble> {
@@ -55,6 +65,7 @@ fn degraded(info: &StreamInfo) -> Option<Trouble> {
 /// A log that drops its oldest messages is meant to be at its limit.
 fn full(info: &StreamInfo) -> Option<Trouble> {
     let effect = match (info.config.discard, info.config.retention) {
+        _ if info.config.sealed => return None,
         (Discard::New, _) => "refuses new messages",
         (_, Retention::Limits) => return None,
         _ => "drops messages that are not handled",
@@ -66,6 +77,30 @@ fn full(info: &StreamInfo) -> Option<Trouble> {
             format!("is {used} % full; at its limit it {effect}"),
         ),
     })
+}
+
+/// A log at its limit, with a consumer that still needs the oldest tenth of it.
+pub(in crate::monitor) fn overtaking(
+    info: &StreamInfo,
+    consumers: &[ConsumerInfo],
+) -> Option<Trouble> {
+    let (config, state) = (&info.config, &info.state);
+    let is_dropping =
+        config.discard != Discard::New && !config.sealed && fullness(info) >= Some(NEAR_PERCENT);
+    let oldest = state
+        .first_seq
+        .saturating_add(state.last_seq.saturating_sub(state.first_seq) / 10);
+    let is_behind = |one: &&ConsumerInfo| {
+        one.config.is_durable() && one.num_pending > 0 && one.last_delivered() <= oldest
+    };
+    let name = &consumers
+        .iter()
+        .find(is_behind)
+        .filter(|_| is_dropping)?
+        .name;
+    let text =
+        format!("is near its limit, where it drops messages that consumer {name} has not read");
+    Some(Trouble::warning("stream_full", text))
 }
 
 fn messages(count: u64) -> String {

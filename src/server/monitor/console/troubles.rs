@@ -202,6 +202,12 @@ async fn of_links(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
     if let Some(catalog) = context.catalog().await? {
         let down = catalog.servers.iter().filter(|server| !server.is_up);
         missing = down.map(|server| server.name.clone()).collect();
+        for (account, stream) in &catalog.stranded {
+            all.push(
+                Trouble::critical("stream_offline", "is offline: its servers are down")
+                    .of(account, stream, ""),
+            );
+        }
         if catalog.cluster.leader.is_empty() {
             let text = "has no leader: streams and consumers cannot be created or changed";
             all.push(Trouble::critical("no_leader", text).about("The cluster"));

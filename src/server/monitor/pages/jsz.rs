@@ -2,7 +2,7 @@
 //! (`monitor.go`).
 
 use super::meta::Meta;
-use crate::monitor::console::stream_troubles::{of_consumer, of_stream};
+use crate::monitor::console::stream_troubles::{of_consumer, of_stream, overtaking};
 use crate::monitor::console::troubles::Trouble;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Time, nanos, pretty};
@@ -530,7 +530,8 @@ impl StreamDetail {
         let consumer_raft_groups = grouped.collect();
         let mut troubles = BTreeMap::new();
         if wanted.troubles {
-            troubles.extend(of_stream(&stream, None).map(|one| (String::new(), one)));
+            let own = of_stream(&stream, None).or_else(|| overtaking(&stream, &consumers));
+            troubles.extend(own.map(|one| (String::new(), one)));
             troubles.extend(
                 consumers
                     .iter()

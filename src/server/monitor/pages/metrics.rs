@@ -7,8 +7,8 @@
 //! Invariant: the configuration limits the values of labels, and clients do not: a server, a shard,
 //! a lane, a link, an account, a reason. The exceptions have limits of their own: the last
 //! [`SLOW_CONSUMERS_MAX`] slow consumers, the streams and their consumers ([`jetstream`],
-//! [`replicas`], [`streaming`], [`troubles`]), and the first leaf nodes and gateways ([`edges`]). Single
-//! connections are on `/connz`.
+//! [`replicas`], [`streaming`], [`troubles`]), and the first leaf nodes and gateways
+//! ([`edges`]). Single connections are on `/connz`.
 
 mod cluster;
 mod edges;

@@ -5,7 +5,7 @@ import { consumerLink, href, link, streamLink } from "./address.js";
 import { Chart, lagsOf, Trend } from "./charts.js";
 import { amount, Ask, Editor, Field } from "./dialogs.js";
 import { count, limit, plain, some, span, time } from "./format.js";
-import { changeStream, checkedName } from "./jetstream.js";
+import { changeStream, checkedName, subjectsIn } from "./jetstream.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { TROUBLE, TroubleLine } from "./overview.js";
 import { useList } from "./polling.js";
@@ -41,7 +41,7 @@ const SETTINGS = [
     label: "Subjects, with spaces between them (empty: all)", key: "filter_subjects",
     get: config => filtersOf(config).join(" "),
     set(config, text) {
-      const filters = text.split(/\s+/).filter(Boolean);
+      const filters = subjectsIn(text);
       [config.filter_subject, config.filter_subjects] = filters.length > 1 ? [undefined, filters] : [filters[0], undefined];
     },
   },
@@ -65,7 +65,7 @@ function save(session, stream, action, config) {
 }
 
 /** @type {(props: {session: Session, stream: Row}) => View} */
-export const NewConsumer = ({ session, stream }) => html`<${Editor} isNew label="New consumer" title="New consumer of ${plain(stream.name)}"
+export const NewConsumer = ({ session, stream }) => html`<${Editor} label="New consumer" title="New consumer of ${plain(stream.name)}"
   settings=${SETTINGS} config=${{ ack_policy: "explicit", deliver_policy: "all" }}
   save=${(/** @type {Row} */ config) => save(session, stream, "create", config)} />`;
 
@@ -84,6 +84,8 @@ function Actions({ session, stream, info }) {
     .then(() => location.assign(href("stream", { acc: stream.account, stream: stream.name })));
   return html`
     <${Editor} label="Edit" title="Edit consumer ${shown}" settings=${SETTINGS} config=${info.config}
+      latest=${async () => (await changeStream(session, stream, `CONSUMER.INFO.${names}`)).config}
+      note=${info.config.backoff && "Its backoff, in All settings, comes before the wait for an ack."}
       save=${(/** @type {Row} */ config) => save(session, stream, "update", config)} />
     ${info.paused
       ? html`<${Ask} verb="Resume" title="Resume consumer ${shown}?" run=${() => pause()}><p>It has ${some(info.num_pending, "message")} left.</p><//>`
@@ -128,7 +130,7 @@ export function Consumer({ place: { acc, stream, consumer } }) {
         ["Acks", config.ack_wait ? `${config.ack_policy}, within ${span(config.ack_wait / 1e9)}` : config.ack_policy],
         ["Most deliveries", limit(config.max_deliver)],
         ["Dead letters", row.dead_letter_subject ? link(row.dead_letter_subject, "letters", { acc, subject: row.dead_letter_subject }) : "off"],
-        ["Description", plain(config.description)],
+        ["Description", plain(config.description?.replace(/\s+/g, " "))],
       ]} />
     </section>
     <${Chart} title="Lag" lines=${["messages"]} show=${count} data=${[lags.map(([at]) => at), lags.map(([, lag]) => lag)]} />`;

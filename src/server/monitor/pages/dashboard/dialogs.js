@@ -67,12 +67,21 @@ export const amount = (label, key, unit = 1) => ({
   set: (config, text) => config[key] = Math.round(Number(text) * unit),
 });
 
+/** `latest` with the changes from `before` to `edited`. @type {(before: any, edited: any, latest: any) => any} */
+function merged(before, edited, latest) {
+  if (JSON.stringify(before) === JSON.stringify(edited)) return latest;
+  if (![edited, latest].every(one => one?.constructor === Object)) return edited;
+  const keys = Object.keys({ ...before, ...edited });
+  return { ...latest, ...Object.fromEntries(keys.map(key => [key, merged(before?.[key], edited[key], latest[key])])) };
+}
+
 /**
  * Creates or edits a configuration: the usual settings in fields, and all of it as JSON. A field
- * that was changed comes before the JSON.
- * @type {(props: {label: string, title: string, config: Row, isNew?: boolean, settings: Setting[], note?: string, save: (config: Row) => Promise<unknown>}) => View}
+ * that was changed comes before the JSON. Only the changes are saved, onto what `latest` loads.
+ * @type {(props: {label: string, title: string, config: Row, latest?: () => Promise<Row>, settings: Setting[], note?: string, save: (config: Row) => Promise<unknown>}) => View}
  */
-export function Editor({ label, title, config, isNew, settings, note, save }) {
+export function Editor({ label, title, config, latest, settings, note, save }) {
+  const isNew = !latest;
   const shown = settings.filter(setting => isNew || !setting.isFixed);
   /** @type {(setting: Setting) => string} */
   const textOf = ({ get, key }) => String((get ? get(config) : config[key]) ?? "");
@@ -84,7 +93,7 @@ export function Editor({ label, title, config, isNew, settings, note, save }) {
       if (setting.set) setting.set(edited, text);
       else edited[setting.key] = text;
     }
-    return save(edited);
+    return save(latest ? merged(config, edited, await latest()) : edited);
   }
   return html`<${Ask} label=${label} title=${title} verb=${isNew ? "Create" : "Save"} run=${run}>
     ${shown.map(one => html`<${Field} label=${one.label} name=${one.key} value=${textOf(one)} options=${one.options} type=${one.type} min=${one.min} step=${one.step} />`)}

@@ -9,6 +9,7 @@ import { reason } from "./format.js";
 
 const ANSWER_WITHIN_MS = 5000;
 const NO_MESSAGE = 10037;
+const TOO_LARGE = "The console cannot show messages with a sequence above 2^53. Use a NATS client.";
 
 /** @type {(subject: string, mayHaveWildcards?: boolean) => string} */
 export function checkedSubject(subject, mayHaveWildcards = false) {
@@ -16,6 +17,9 @@ export function checkedSubject(subject, mayHaveWildcards = false) {
   if (subject.split(".").some(isBad)) throw new Error(`"${subject}" is not a subject${mayHaveWildcards ? "" : " without wildcards"}.`);
   return subject;
 }
+
+/** The subjects in a field. A comma may come before a space. @type {(text: string) => string[]} */
+export const subjectsIn = text => text.split(/,?\s+/).filter(Boolean);
 
 /** @type {(text?: string) => string} */
 export function checkedName(text) {
@@ -34,9 +38,14 @@ export function optionsOf({ nats }, headers) {
 export const received = ({ subject, reply, headers, data }) =>
   ({ subject, reply, data, headers: [...headers ?? []].flatMap(([key, values]) => values.map(value => [key, value])) });
 
+/** A number of JavaScript has 53 bits. Larger ones keep their digits, to be sent back. @type {(key: string, value: unknown, context?: {source?: string}) => unknown} */
+const exactly = (_, value, context) =>
+  typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER && context?.source ? Reflect.get(JSON, "rawJSON")(context.source) : value;
+
 /** Sends a message that JetStream answers, and throws its refusal. @type {(session: Session, subject: string, data: Uint8Array | string, headers?: string[][]) => Promise<Row>} */
 export async function store(session, subject, data, headers = []) {
-  const answer = (await session.connection.request(subject, data, optionsOf(session, headers))).json();
+  const reply = await session.connection.request(subject, data, optionsOf(session, headers));
+  const answer = JSON.parse(new TextDecoder().decode(reply.data), exactly);
   if (answer.error) throw Object.assign(new Error(answer.error.description), { code: answer.error.err_code });
   return answer;
 }
@@ -58,11 +67,13 @@ export async function changeStream(session, stream, call, body) {
 
 /** A stored message. Null if there is none. @type {(session: Session, stream: string, which: Row) => Promise<Message | null>} */
 export async function getMessage(session, stream, which) {
+  if (which.seq > Number.MAX_SAFE_INTEGER) throw new Error(TOO_LARGE);
   const { message } = await api(session, `STREAM.MSG.GET.${stream}`, which).catch(error => {
     if (error.code === NO_MESSAGE) return { message: null };
     throw error;
   });
   if (!message) return null;
+  if (!Number.isSafeInteger(message.seq)) throw new Error(TOO_LARGE);
   const decoded = (text = "") => Uint8Array.from(atob(text), letter => letter.charCodeAt(0));
   const lines = new TextDecoder().decode(decoded(message.hdrs)).split("\r\n").slice(1);
   const headers = lines.filter(line => line.includes(":")).map(line => line.split(/:\s*(.*)/s, 2));

@@ -99,7 +99,7 @@ function Publish({ session }) {
       await session.connection.flush();
       await new Promise(resolve => setTimeout(resolve));
       if (session.refusal) throw session.refusal;
-      tell(html`<p class="good">Published to ${plain(subject)}.</p>`);
+      tell(html`<p class="good">Published to ${plain(subject)}. Only a request shows whether a stream has stored it.</p>`);
     } catch (error) {
       tell(html`<p class="critical" role="alert">${reason(error)}</p>`);
     }

@@ -40,7 +40,7 @@ export function MessageView({ message, children }) {
     </div>
     ${cause && html`<p class="warning">${plain(`Dead letter of ${subject}, after ${some(Number(deliveries), "delivery", "deliveries")}: ${[cause, detail].filter(Boolean).join(", ")}`)}</p>`}
     ${headers.length > 0 && html`<details><summary class="quiet">${some(headers.length, "header")}</summary><pre>${headers.join("\n")}</pre></details>`}
-    <pre>${payloadText(message.data)}</pre>
+    <pre class="payload" tabindex="0">${payloadText(message.data)}</pre>
   </article>`;
 }
 
@@ -61,20 +61,33 @@ async function sendAgain(session, stream, letter) {
   await changeStream(session, stream, `STREAM.MSG.DELETE.${stream.name}`, { seq: letter.seq, no_erase: true });
 }
 
+/** Where the page before a sequence begins. A stream can have gaps of any length. @type {(next: (seq: number) => Promise<Message | null>, end: number) => Promise<number>} */
+async function startBefore(next, end) {
+  let [low, high] = [1, end - 1];
+  for (let seq = high; low < high; seq = low + Math.ceil((high - low) / 2)) {
+    const found = (await next(seq))?.seq ?? end;
+    if (found < end) low = found;
+    else high = seq - 1;
+  }
+  return Math.max(1, low - PAGE_MESSAGES + 1);
+}
+
 /** Without `subject` it begins with the newest messages. @type {(props: {session: Session, stream: Row, subject?: string}) => View} */
 export function Messages({ session, stream, subject = "" }) {
-  const newest = () => Math.max(1, stream.last_seq - PAGE_MESSAGES + 1);
-  const [wanted, want] = useState(() => ({ from: subject ? 1 : newest(), filter: subject }));
+  const newest = { before: stream.last_seq + 1 };
+  const [wanted, want] = useState(/** @type {Row} */ ({ ...subject ? { from: 1 } : newest, filter: subject }));
   const { data, error, reload } = useLoaded(async () => {
     const messages = [];
     const next_by_subj = checkedSubject(wanted.filter || ">", true);
-    for (let seq = wanted.from; messages.length < PAGE_MESSAGES;) {
-      const message = await getMessage(session, stream.name, { seq, next_by_subj });
+    const next = (/** @type {number} */ seq) => getMessage(session, stream.name, { seq, next_by_subj });
+    const from = wanted.from ?? await startBefore(next, wanted.before);
+    for (let seq = from; messages.length < PAGE_MESSAGES;) {
+      const message = await next(seq);
       if (!message?.seq) break;
       messages.push(message);
       seq = message.seq + 1;
     }
-    return { messages };
+    return { messages, from };
   }, [session, wanted]);
   /** @type {Message[]} */
   const messages = data?.messages ?? [];
@@ -99,20 +112,21 @@ export function Messages({ session, stream, subject = "" }) {
     run=${() => changeStream(session, stream, `STREAM.MSG.DELETE.${stream.name}`, { seq }).then(reload)}>
     <p>This destroys message #${seq} of stream ${plain(stream.name)}, with the subject ${plain(subject)}.</p>
   <//>`;
-  /** @type {(from: number) => () => void} */
-  const go = from => () => want({ ...wanted, from: Math.max(1, from) });
+  /** @type {(place: Row) => () => void} */
+  const go = place => () => want({ ...place, filter: wanted.filter });
+  const from = data?.from ?? 1;
   return html`<section aria-label="Messages">
-    <form class="row" key=${wanted.from} onSubmit=${submit}>
+    <form class="row" key=${from} onSubmit=${submit}>
       <h3>Messages</h3>
-      <label>From <input name="from" type="number" min="1" defaultValue=${wanted.from} /></label>
+      <label>From <input name="from" type="number" min="1" defaultValue=${from} /></label>
       <label>Subject <input name="filter" placeholder="all" spellcheck="false" defaultValue=${wanted.filter} /></label>
       <button>Show</button>
     </form>
     <div class="row">
-      <button type="button" onClick=${go(1)}>Oldest</button>
-      <button type="button" disabled=${wanted.from <= 1} onClick=${go(wanted.from - PAGE_MESSAGES)}>Earlier</button>
-      <button type="button" disabled=${messages.length < PAGE_MESSAGES} onClick=${go((messages.at(-1)?.seq ?? 0) + 1)}>Later</button>
-      <button type="button" onClick=${go(newest())}>Newest</button>
+      <button type="button" onClick=${go({ from: 1 })}>Oldest</button>
+      <button type="button" disabled=${from <= 1} onClick=${go({ before: from })}>Earlier</button>
+      <button type="button" disabled=${messages.length < PAGE_MESSAGES} onClick=${go({ from: (messages.at(-1)?.seq ?? 0) + 1 })}>Later</button>
+      <button type="button" onClick=${go(newest)}>Newest</button>
       ${letters.length > 1 && resend(letters, `Send these ${letters.length} again`)}
     </div>
     ${error && html`<p class="critical" role="alert">${error}</p>`}

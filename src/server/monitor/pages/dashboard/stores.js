@@ -17,6 +17,7 @@ import { List, Measure, number, Pager, Table, text } from "./table.js";
 
 const PAGE_KEYS = 25;
 const PREVIEW_LETTERS = 300;
+const WRONG_SEQUENCE = 10071;
 
 /** @type {(stream: string) => string | undefined} */
 export const kindOf = stream => ({ KV: "key-value", OBJ: "objects" })[/^(KV|OBJ)_/.exec(stream)?.[1] ?? ""];
@@ -58,7 +59,7 @@ async function create(session, { bucket, kind, history, ...limits }) {
 /** @type {(props: {place: import("./address.js").Place}) => View} */
 export function Stores({ place }) {
   const session = useSessionIn(place.acc);
-  const tools = session && html`<${Editor} isNew label="New store" title="New store" settings=${SETTINGS}
+  const tools = session && html`<${Editor} label="New store" title="New store" settings=${SETTINGS}
     config=${{ kind: "key-value", history: 1, num_replicas: 1 }} save=${(/** @type {Row} */ settings) => create(session, settings)} />`;
   return html`<${List} of="stores" title="Stores" columns=${COLUMNS} sort="trouble" place=${place} only=${{ acc: place.acc }} tools=${tools}
     empty="There are no key-value or object stores." />`;
@@ -74,7 +75,9 @@ function ofKeys(session, stream, reload) {
   async function put(key, value, revision, headers = []) {
     if (!/^[\w/=.-]+$/.test(key)) throw new Error("A key has letters, digits, and - _ / = .");
     await changeStream(session, stream, `STREAM.INFO.${stream.name}`);
-    await store(session, checkedSubject(prefix + key), value, [...headers, ["Nats-Expected-Last-Subject-Sequence", String(revision)]]);
+    await store(session, checkedSubject(prefix + key), value, [...headers, ["Nats-Expected-Last-Subject-Sequence", String(revision)]]).catch(error => {
+      throw error.code === WRONG_SEQUENCE ? new Error("Another client has changed this key. Refresh the list, and try again.") : error;
+    });
     reload();
   }
   /** @type {(message: any) => boolean} */

@@ -5,7 +5,7 @@ import { href, streamLink } from "./address.js";
 import { CONSUMER_COLUMNS, NewConsumer } from "./consumers.js";
 import { amount, Ask, Editor, Field } from "./dialogs.js";
 import { bytes, count, limit, plain, some, span, time } from "./format.js";
-import { api, changeStream, checkedName, checkedSubject } from "./jetstream.js";
+import { api, changeStream, checkedName, checkedSubject, subjectsIn } from "./jetstream.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { Messages } from "./messages.js";
 import { TROUBLE, TroubleLine } from "./overview.js";
@@ -53,7 +53,7 @@ const SETTINGS = [
   {
     label: "Subjects, with spaces between them", key: "subjects",
     get: config => config.subjects?.join(" "),
-    set: (config, text) => config.subjects = text.split(/\s+/).filter(Boolean),
+    set: (config, text) => config.subjects = subjectsIn(text),
   },
   { label: "Retention", key: "retention", options: ["limits", "workqueue", "interest"], isFixed: true },
   { label: "Storage", key: "storage", options: ["file", "memory"], isFixed: true },
@@ -67,7 +67,7 @@ const SETTINGS = [
 /** @type {(props: {place: Place}) => View} */
 export function Streams({ place }) {
   const session = useSessionIn(place.acc);
-  const tools = session && html`<${Editor} isNew label="New stream" title="New stream" settings=${SETTINGS}
+  const tools = session && html`<${Editor} label="New stream" title="New stream" settings=${SETTINGS}
     config=${{ retention: "limits", storage: "file", num_replicas: 1, discard: "old" }}
     save=${(/** @type {Row} */ config) => api(session, `STREAM.CREATE.${checkedName(config.name)}`, config)} />`;
   return html`<${List} of="streams" title="Streams" columns=${COLUMNS} sort="trouble" place=${place} only=${{ acc: place.acc }} tools=${tools} empty="There are no streams." />`;
@@ -82,12 +82,13 @@ function Actions({ session, stream }) {
   /** @type {(call: string, body?: Row) => Promise<Row>} */
   const act = (call, body) => changeStream(session, stream, `STREAM.${call}.${stream.name}`, body);
   /** @type {(values: Row) => Promise<Row>} */
-  const purge = async ({ filter }) => act("PURGE", filter.trim() ? { filter: checkedSubject(filter.trim(), true) } : undefined);
+  const purge = async ({ filter }) => act("PURGE", filter ? { filter: checkedSubject(filter.trim(), true) } : undefined);
   return html`
-    <${Editor} label="Edit" title="Edit stream ${shown}" settings=${SETTINGS} config=${config} save=${(/** @type {Row} */ edited) => act("UPDATE", edited)}
+    <${Editor} label="Edit" title="Edit stream ${shown}" settings=${SETTINGS} config=${config}
+      latest=${async () => (await act("INFO")).config} save=${(/** @type {Row} */ edited) => act("UPDATE", edited)}
       note="A lower limit destroys the messages beyond it at once. The stream has ${content}." />
     <${Ask} danger label="Purge" verb="Purge stream" title="Purge stream ${shown}?" run=${purge}>
-      <p>This destroys the ${content} of ${whole}. Its consumers stay.</p>
+      <p>This destroys the ${content} of ${whole}, or those of the subject below. Its consumers stay.</p>
       <${Field} label="Only those of this subject (empty: all)" name="filter" />
     <//>
     <${Ask} danger label="Delete" verb="Delete stream" title="Delete stream ${shown}?" run=${() => act("DELETE").then(() => location.assign(href("streams")))}>
@@ -121,11 +122,11 @@ export function Stream({ place }) {
         ["Highest age", limit(config.max_age / 1e9, span)],
         ["Of a subject", limit(config.max_msgs_per_subject)],
         ["Largest message", limit(config.max_msg_size, bytes)],
-        ["Kept", `${config.retention}, ${config.storage}, R${row.replicas}`],
+        ["Kept", `${config.retention}, ${config.storage}, R${row.replicas}${config.sealed ? ", sealed" : ""}`],
         ["Sequences", `#${state.first_seq} to #${state.last_seq}`],
         ["Oldest", state.messages ? time(state.first_ts) : undefined],
         ["Newest", state.messages ? time(state.last_ts) : undefined],
-        ["Description", plain(config.description)],
+        ["Description", plain(config.description?.replace(/\s+/g, " "))],
       ]} />
       <p><span class="quiet">Subjects</span> <code>${plain(config.subjects?.join("  ") ?? "none")}</code></p>
       <${Table} columns=${ORIGINS} rows=${origins} />
