@@ -289,6 +289,10 @@ fn keys_are_listed_and_streams_replayed(shards: u32) {
     };
     replay("", "", (1..=301).collect());
     replay("from=8&filter=$KV.b.k7.*", "", vec![107, 207, 301]);
+    let mut new = replay("from=new", "", vec![]);
+    let id = std::iter::repeat_with(|| new.event_line()).find(|line| line.starts_with("id: "));
+    assert_eq!(id.as_deref(), Some("id: 301"));
+    drop(new);
     let followers = [
         replay("from=1", "Last-Event-ID: 299", vec![300, 301]),
         replay("from=new", "", vec![]),

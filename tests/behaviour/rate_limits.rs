@@ -70,6 +70,21 @@ fn each_scope_slows_its_publishers(shards: u32) {
 }
 
 #[test]
+fn what_a_client_has_sent_before_its_end_is_published() {
+    let server = start(2, "users { a { msgs: 100 } }").expect("the server starts");
+    let [mut leaving, mut other] = ["a", "b"].map(|user| join_as(server.address(), user, "p"));
+    leaving.subscribe("back");
+    other.patience(TEST_TIMEOUT).subscribe("a");
+    publish(&mut leaving, 300);
+    drop(leaving);
+    for _ in 0..300 {
+        other.message().expect("none is lost");
+        // Sends to the closed socket fail.
+        other.publish("back", b"");
+    }
+}
+
+#[test]
 fn a_limit_spares_other_users_and_a_reload_lifts_it() {
     let server = start(2, "users { a { msgs: 1 } }").expect("the server starts");
     let [mut limited, mut free] = ["a", "b"].map(|user| join_as(server.address(), user, "p"));

@@ -123,7 +123,7 @@ async def of_a_cluster(stage):
     config = 'jetstream {{ store_dir: STORE }}\ncluster {{ name: C, listen: "{}", routes: {} }}'
     a, b, c = [await stage.broker(name, config.format(address, routes)) for name, address in zip("abc", addresses, strict=True)]
     client = await stage.client(b, name="at-b")
-    await add_stream(client, "SAFE", "safe", 3, num_replicas=3)
+    await add_stream(client, "MAIN", "main", 3, num_replicas=3)
     for number in range(60):
         await add_stream(client, f"S{number:02}", f"s.{number}", number % 3, storage="memory")
 
@@ -131,7 +131,7 @@ async def of_a_cluster(stage):
     page = await stage.page(f"{a.console}#/streams?sort=name")
     await expect(page.locator("main")).to_contain_text("1 to 50 of 61")
     await page.get_by_role("button", name="Next").click()
-    await expect(page.locator("tbody tr").first).to_contain_text("S50")
+    await expect(page.locator("tbody tr").first).to_contain_text("S49")
     await page.keyboard.press("/")
     await page.keyboard.type("s.1")
     await page.get_by_role("button", name="Messages").press("Enter")
@@ -144,15 +144,17 @@ async def of_a_cluster(stage):
     page = await stage.page(a.console)
     await shows(page, "Nothing is wrong")
     c.kill()
-    await shows(page, "Stream S\\d\\d .* is offline: its servers are down", "Server c is missing", f"route to {addresses[2]}", "SAFE lacks its replica on c")
+    await shows(page, "Stream S\\d\\d .* is offline: its servers are down", "Server c is missing")
     await go(page, "Topology")
+    await expect(page.locator("main")).to_contain_text(f"route to {addresses[2]}")
     await expect(page.get_by_role("region", name="Servers").locator("tbody tr")).to_have_count(2)
     await stage.inspect(page, "topology")
-    await page.goto(f"{a.console}#/stream?acc=%24G&stream=SAFE")
+    await page.goto(f"{a.console}#/stream?acc=%24G&stream=MAIN")
     await expect(page.get_by_role("row", name="c missing")).to_be_visible()
+    await expect(page.locator("main")).to_contain_text("MAIN lacks its replica on c")
     b.kill()
     await go(page, "Overview")
-    await shows(page, "The cluster has no leader", "SAFE has no leader")
+    await shows(page, "The cluster has no leader", "MAIN has no leader")
     await must_not_be_green(page)
 
 

@@ -111,7 +111,7 @@ async fn perform(head: &Parts, body: Incoming, client: &HttpClient) -> Result<Re
             .await
         }
         Route::Replay(reading) => {
-            replay::replay(client.session(&head.headers).await?, reading).await
+            replay::replay(head, client.session(&head.headers).await?, reading).await
         }
         Route::Keys(reading) => keys::list(client.session(&head.headers).await?, reading).await,
         Route::Call(call) => {

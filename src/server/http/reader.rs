@@ -147,6 +147,11 @@ impl StreamReader {
         Some(numbers)
     }
 
+    /// The sequence at which it would begin again.
+    pub(super) fn start(&self) -> Option<u64> {
+        self.reading.config["opt_start_seq"].as_u64()
+    }
+
     /// Where a further consumer begins.
     fn begin_at(&mut self, sequence: u64) {
         self.reading.config["deliver_policy"] = json!("by_start_sequence");

@@ -49,9 +49,26 @@ pub(super) fn reading(
     })
 }
 
-pub(super) async fn replay(session: Session, reading: Reading) -> Result<Response, Failure> {
-    let mut reader = StreamReader::open(session, reading).await?;
+pub(super) async fn replay(
+    head: &Parts,
+    session: Session,
+    reading: Reading,
+) -> Result<Response, Failure> {
     let (sender, receiver) = channel(1);
+    let mut reader = match StreamReader::open(session, reading).await {
+        // A browser gives up for good at a status, but tries again after the end of the events.
+        Err(failure)
+            if failure.status.is_server_error() && head.headers.contains_key("last-event-id") =>
+        {
+            let _ = sender.try_send(closed(&failure).into());
+            return Ok(response::events(receiver));
+        }
+        opened => opened?,
+    };
+    // So a browser that loses its connection before the first message has its place too.
+    if let Some(start) = reader.start() {
+        let _ = sender.try_send(format!("id: {}\n\n", start - 1).into());
+    }
     tokio::task::spawn_local(async move {
         or(sender.closed(), send_all(&mut reader, &sender)).await;
         drop(sender);

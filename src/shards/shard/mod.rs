@@ -351,9 +351,17 @@ impl Shard {
         taken
     }
 
+    /// Whether a rate limit can hold back what the connection has sent, also after its end.
+    pub fn is_rate_limited(&mut self, id: ConnectionId) -> bool {
+        let session = self.sessions.slots.get_mut(id);
+        matches!(session, Some(Session::Client(client)) if client.is_rate_limited())
+    }
+
     /// The connection is gone: the peer has closed it, or the kernel reports an error.
     pub fn hang_up(&mut self, id: ConnectionId, reason: CloseReason) {
-        if reason == CloseReason::ClientClosed {
+        if reason == CloseReason::ClientClosed
+            || reason == CloseReason::ReadError && self.is_rate_limited(id)
+        {
             // The peer may leave at once after its last message. A pause must not lose that
             // message.
             self.sessions.resume(id);

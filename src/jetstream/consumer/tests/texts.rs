@@ -92,6 +92,7 @@ impl Client {
                         .join("\n"),
                 )
             }
+            Action::DeadLetter(letter) => Some(format!("{} letter", text(&letter.to))),
             Action::Status { to, reply, status } => {
                 let status = status.to_string();
                 let status = status.trim_start_matches("NATS/1.0 ").trim_end();

@@ -19,7 +19,7 @@ use trunkline_jetstream::json::Time;
 
 /// The time between two counts for a console: this, and so much for each stream and consumer.
 const KEPT: Duration = Duration::from_secs(1);
-const KEPT_FOR_EACH: Duration = Duration::from_micros(1500);
+const KEPT_FOR_EACH: Duration = Duration::from_millis(4);
 /// Without a console, counts are only for the trends.
 const BACKGROUND_EVERY: Duration = Duration::from_secs(30);
 /// A trend has so many points, which are at least so far apart.
@@ -257,7 +257,7 @@ impl Census {
         match urgency {
             Urgency::Background => BACKGROUND_EVERY + 2 * for_all,
             Urgency::Usual => KEPT + for_all,
-            Urgency::Fresh => for_all / 32,
+            Urgency::Fresh => for_all / 64,
         }
     }
 

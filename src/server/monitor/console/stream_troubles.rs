@@ -138,7 +138,7 @@ pub(in crate::monitor) fn of_consumer(info: &ConsumerInfo) -> Option<Trouble> {
             "redelivering",
             format!(
                 "delivers {} again and again, and gets no ack",
-                messages(info.num_redelivered as u64)
+                messages(info.num_redelivered)
             ),
         ),
         Stall::DeadLetters(why) => Trouble::critical(

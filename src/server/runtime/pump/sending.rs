@@ -268,6 +268,10 @@ impl ShardIo {
     fn send_failed(&mut self, id: ConnectionId, load: Load) {
         self.socket(id).transport.is_broken = true;
         self.finished(id, load);
+        if self.shard.is_rate_limited(id) {
+            // What has arrived can still be read. The session ends behind that.
+            return self.socket(id).transport.shut_down();
+        }
         self.shard.hang_up(id, CloseReason::WriteError);
     }
 }

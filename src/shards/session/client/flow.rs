@@ -49,7 +49,11 @@ impl Client {
         }
     }
 
-    /// The same at a login. What came together with it must pay too.
+    pub fn is_rate_limited(&self) -> bool {
+        self.throttle.is_some()
+    }
+
+    /// Takes them over at a login. What came together with it must pay too.
     pub(super) fn begin_flow_rules(&mut self, context: &mut Context<'_>) {
         self.follow_flow_rules(context);
         if self.throttle.is_some() && self.device.is_none() {
