@@ -262,10 +262,10 @@ mod tests {
             lines[9..14],
             [
                 "Streams: 2  Consumers: 1  Messages: 2.0M  Bytes: 2.0K",
-                "STREAM  CONSUMER  ACCOUNT  MSGS  BYTES  MSGS/S  LAG  UNACKED  REDELIVERED",
-                "EVENTS            ACME        0      0       0",
-                "ORDERS            ACME     2.0M   2.0K    1.0M",
-                "ORDERS  billing   ACME                    1.0M    2        3            1",
+                "STREAM  CONSUMER  MSGS  BYTES  MSGS/S  LAG  UNACKED  REDELIVERED  TROUBLE",
+                "EVENTS               0      0       0",
+                "ORDERS            2.0M   2.0K    1.0M",
+                "ORDERS  billing                  1.0M    2        3            1",
             ]
         );
         assert_eq!(lines[23], "q quit  v connections  n limit [1024]  ? help");
