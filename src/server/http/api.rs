@@ -200,7 +200,8 @@ fn route(head: &Parts) -> Result<Route, Failure> {
                 options,
             )?)
         }
-        "kv" if head.method == Method::GET && !rest.contains('/') => {
+        "kv" if !rest.contains('/') => {
+            only("GET")?;
             let [filter, timeout, prefix] = arguments(head, ["filter", "timeout", "inbox_prefix"])?;
             let options = options_of(timeout, prefix)?;
             Route::Keys(keys::reading(&decoded(rest)?, filter.as_deref(), options)?)
