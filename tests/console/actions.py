@@ -18,7 +18,7 @@ accounts {{
     {{user: admin, password: p}}
     {{user: reader, password: p, permissions: {{
       publish: ["$SYS.REQ.USER.INFO", "$JS.API.STREAM.INFO.*", "$JS.API.STREAM.NAMES", "$JS.API.STREAM.MSG.GET.*"], subscribe: "_INBOX.>" }} }}
-    {{user: nobody, password: p, permissions: {{ publish: {{ deny: ">" }} }} }}
+    {{user: mute, password: p, permissions: {{ publish: {{ deny: ">" }} }} }}
   ] }}
   OTHER {{ jetstream: enabled, users: [
     {{user: other, password: p}}
@@ -204,7 +204,7 @@ async def of_users_who_may_not(stage):
     await page.get_by_role("button", name="Follow").click()
     await expect(region(page, "Follow").get_by_role("alert")).to_contain_text(REFUSED)
 
-    page = await logged_in(stage, broker, "nobody", place)
+    page = await logged_in(stage, broker, "mute", place)
     await expect(region(page, "Messages").get_by_role("alert")).to_contain_text(REFUSED)
     # The stream of this name in the user's own account is not the one on the page.
     page = await logged_in(stage, broker, "other", place)

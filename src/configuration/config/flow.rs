@@ -22,7 +22,7 @@ impl<T> Default for ByName<T> {
     }
 }
 
-/// What may be published in a second. `None` is no limit.
+/// The messages and bytes that may be published in a second. `None` is no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rate {
     pub messages: Option<NonZeroU64>,
@@ -38,7 +38,7 @@ pub struct RateLimits {
     pub shared: ByName<Rate>,
 }
 
-/// What happens to a client that does not keep up with its messages.
+/// The policy for a client that does not keep up with its messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SlowPolicy {
     #[default]

@@ -47,7 +47,7 @@ async fn read_all(reader: &mut StreamReader) -> Result<BTreeSet<String>, Failure
     let (mut keys, mut bytes) = (BTreeSet::new(), 0);
     while reader.left > 0 {
         let Some((_, message)) = reader.next().await? else {
-            // What was counted has been removed since, or the consumer is lost.
+            // The counted messages have been removed since, or the consumer is lost.
             reader.count_again().await?;
             continue;
         };

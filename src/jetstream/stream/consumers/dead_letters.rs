@@ -20,7 +20,7 @@ pub(in crate::stream) struct LetterInbox {
     want: Option<Want>,
 }
 
-/// What a stream answers to a publish.
+/// A stream's answer to a publish.
 #[derive(Deserialize)]
 struct Acknowledgement {
     stream: String,

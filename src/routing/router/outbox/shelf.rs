@@ -54,7 +54,7 @@ struct Entry {
     key: Option<Box<[u8]>>,
 }
 
-/// What one call of [`Outboxes::shelve`] has done.
+/// The drops and the work of one call of [`Outboxes::shelve`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Shelved {
     pub dropped: u64,

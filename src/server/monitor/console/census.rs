@@ -52,7 +52,7 @@ pub(super) struct Census {
 pub(super) struct Row<T> {
     /// Its names, its own first.
     pub(super) key: String,
-    /// What a search looks at, in lower case.
+    /// The text for searches, in lower case.
     pub(super) text: String,
     pub(super) shown: T,
 }

@@ -1,4 +1,4 @@
-//! What a request for a list wants, and how the parts of the servers become one page of it. Pure.
+//! The arguments of a list, and the merge of the servers' parts into one page. Pure.
 
 use crate::monitor::query::Query;
 use crate::monitor::reply::Refusal;

@@ -40,7 +40,7 @@ pub use peers::SUBJECT;
 /// Lists that wait for other servers at a time. Each has a connection to a shard.
 const ASKING_MAX: usize = 16;
 
-/// What the console keeps between requests.
+/// The console's state between requests.
 #[derive(Debug)]
 pub(super) struct Console {
     census: Mutex<Rc<census::Census>>,

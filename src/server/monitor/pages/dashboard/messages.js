@@ -45,8 +45,8 @@ export function MessageView({ message, children }) {
 }
 
 /**
- * Publishes a dead letter under its first subject, and deletes it when that is stored. Whoever may
- * publish letters can write their headers, so the subject must be one of the stream that they name.
+ * Publishes a dead letter under its first subject, and deletes it when that is stored. A client
+ * can forge a letter's headers, so the subject must be one of the stream that they name.
  * @type {(session: Session, stream: Row, letter: Message) => Promise<void>}
  */
 async function sendAgain(session, stream, letter) {
