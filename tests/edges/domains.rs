@@ -1,9 +1,9 @@
 //! JetStream across leaf nodes: domains, servers without JetStream, mirrors and sources.
 
 use super::nodes::{Brand, Node, PAIRS, Port, dialling, each, settle, settle_all};
-use super::relay::Relay;
 use crate::support::cluster::{eventually, require};
 use crate::support::jetstream::ApiClient;
+use crate::support::narrow_link::NarrowLink;
 use serde_json::{Value, json};
 
 fn jetstream(domain: &str) -> String {
@@ -11,15 +11,15 @@ fn jetstream(domain: &str) -> String {
 }
 
 /// The domains `hub` and `edge`, and the network between them.
-fn domains([hub, leaf]: [Brand; 2]) -> (Node, Node, Relay) {
+fn domains([hub, leaf]: [Brand; 2]) -> (Node, Node, NarrowLink) {
     let mut hub = Node::plan(hub, "hub");
-    let relay = Relay::to(hub.address(Port::Leaf));
-    let port = format!("leafnodes {{ @leaf, advertise: \"{}\" }}\n", relay.address);
+    let link = NarrowLink::to(hub.address(Port::Leaf));
+    let port = format!("leafnodes {{ @leaf, advertise: \"{}\" }}\n", link.address);
     hub.run(&(port + &jetstream("hub")));
-    let config = dialling(&format!("nats://{}", relay.address), "") + &jetstream("edge");
+    let config = dialling(&format!("nats://{}", link.address), "") + &jetstream("edge");
     let leaf = Node::start(leaf, "edge", &config);
     settle_all(&[&hub, &leaf]);
-    (hub, leaf, relay)
+    (hub, leaf, link)
 }
 
 fn must(client: &mut ApiClient, api: &str, request: &str, body: &Value) -> Value {
@@ -112,7 +112,7 @@ pub(super) fn use_streams(
 #[test]
 fn each_side_uses_the_streams_of_the_other_domain() {
     each(&PAIRS, |brands| {
-        let (hub, edge, _relay) = domains(brands);
+        let (hub, edge, _link) = domains(brands);
         for (near, far) in [(&edge, &hub), (&hub, &edge)] {
             let (api, name) = (format!("$JS.{}.API", far.name), far.name.to_uppercase());
             use_streams(near.client(), &api, &format!("{api}."), &name, || {
@@ -185,7 +185,7 @@ pub(super) fn await_copy(node: &Node, stream: &str, count: u64) {
 #[test]
 fn mirrors_and_sources_go_on_after_an_outage() {
     each(&PAIRS, |brands| {
-        let (hub, mut edge, relay) = domains(brands);
+        let (hub, mut edge, link) = domains(brands);
         for (node, other) in [(&hub, "edge"), (&edge, "hub")] {
             let mut client = node.client();
             client.add_stream("OWN", &format!(r#""subjects":["{}.*"]"#, node.name));
@@ -212,14 +212,14 @@ fn mirrors_and_sources_go_on_after_an_outage() {
         };
         [&hub, &edge].iter().for_each(|node| store(node, 0..5));
         check([&hub, &edge], 5);
-        relay.cut();
+        link.cut();
         [&hub, &edge].iter().for_each(|node| store(node, 5..10));
         // nats-server may lose in a crash what it has acknowledged.
         if edge.is_trunkline() {
             edge.kill();
             edge.run_again();
         }
-        relay.heal();
+        link.heal();
         settle(&hub, &edge);
         [&hub, &edge].iter().for_each(|node| store(node, 10..15));
         check([&hub, &edge], 15);

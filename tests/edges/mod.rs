@@ -4,6 +4,7 @@
 //! `EDGES_ON_NATS_SERVER=1` puts nats-server in all positions, which shows that a test asks for its
 //! behaviour. Tests of what only Trunkline promises then fail.
 
+mod ack_subjects;
 mod domains;
 mod hostile;
 mod hub_streams;
@@ -14,7 +15,6 @@ mod narrow;
 pub(crate) mod nodes;
 pub(crate) mod peers;
 mod queues;
-mod relay;
 mod reports;
 mod rules;
 mod services;

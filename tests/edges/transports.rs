@@ -1,8 +1,8 @@
 //! TLS, WebSocket, compression and proxies under a link.
 
 use super::nodes::{Node, PAIRS, Port, check_all_reach_all, dialling, each, gateway, settle};
-use super::relay::Relay;
 use crate::support::Certificates;
+use crate::support::narrow_link::NarrowLink;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose};
 
 /// The server's certificate is good for both ends of a link.
@@ -100,19 +100,19 @@ fn s2_makes_messages_smaller_if_both_sides_want_it() {
             &[("s2_fast", true), ("off", false)],
             |(mode, is_compressed)| {
                 let hub = Node::start(hub, "hub", "leafnodes { @leaf, compression: s2_fast }");
-                let relay = Relay::to(hub.address(Port::Leaf));
+                let link = NarrowLink::to(hub.address(Port::Leaf));
                 let config = dialling(
-                    &format!("nats://{}", relay.address),
+                    &format!("nats://{}", link.address),
                     &format!("compression: {mode}"),
                 );
                 let leaf = Node::start(leaf, "leaf", &config);
                 for (from, to) in [(&hub, &leaf), (&leaf, &hub)] {
                     let mut subscriber = to.subscriber(&[&to.name]);
                     settle(from, to);
-                    let (before, body) = (relay.bytes(), vec![b'x'; BYTES]);
+                    let (before, body) = (link.bytes(), vec![b'x'; BYTES]);
                     from.client().raw.publish_and_sync(&to.name, &body);
                     assert!(subscriber.next().body == body);
-                    assert_eq!(relay.bytes() - before < BYTES / 2, is_compressed);
+                    assert_eq!(link.bytes() - before < BYTES / 2, is_compressed);
                 }
             },
         );
@@ -124,7 +124,7 @@ fn a_leaf_node_dials_through_an_http_proxy() {
     each(&[PAIRS[0], PAIRS[2]], |[hub, leaf]| {
         let hub = Node::hub(hub, "websocket { @websocket, no_tls: true }");
         let target = hub.address(Port::Websocket);
-        let proxy = Relay::proxy_to(target);
+        let proxy = NarrowLink::proxy_to(target);
         let block = format!(
             "proxy {{ url: \"http://{}\", username: u, password: p }}",
             proxy.address

@@ -1,4 +1,5 @@
 //! The network in front of one address: it has a bandwidth and a delay, and can be cut or held.
+//! It can also be an HTTP proxy.
 //!
 //! All connections share the bandwidth, which each direction has in full. The link takes few bytes
 //! ahead of what it has delivered, so a sender that is too fast finds its socket full.
@@ -36,6 +37,8 @@ struct State {
     sockets: Vec<TcpStream>,
     connections: usize,
     bytes: usize,
+    /// The heads of the requests to a proxy.
+    requests: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -47,6 +50,15 @@ struct Packet {
 impl NarrowLink {
     /// A link without a limit and without a delay.
     pub(crate) fn to(target: SocketAddr) -> NarrowLink {
+        NarrowLink::start(target, false)
+    }
+
+    /// The same as an HTTP proxy. It leads to `target`, whatever a request names.
+    pub(crate) fn proxy_to(target: SocketAddr) -> NarrowLink {
+        NarrowLink::start(target, true)
+    }
+
+    fn start(target: SocketAddr, is_proxy: bool) -> NarrowLink {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let link = NarrowLink {
             address: listener.local_addr().expect("an address"),
@@ -59,7 +71,9 @@ impl NarrowLink {
                     return;
                 }
                 // A server that goes away meanwhile is part of the tests.
-                drop(join(near, target, &state));
+                if !is_proxy || accept_tunnel(&near, &state).is_ok() {
+                    drop(join(near, target, &state));
+                }
             }
         });
         link
@@ -103,6 +117,11 @@ impl NarrowLink {
         lock(&self.state).connections
     }
 
+    /// The heads of the requests that a proxy has had.
+    pub(crate) fn requests(&self) -> Vec<String> {
+        lock(&self.state).requests.clone()
+    }
+
     /// How many bytes have been delivered so far, in both directions.
     pub(crate) fn bytes(&self) -> usize {
         lock(&self.state).bytes
@@ -136,6 +155,16 @@ impl State {
 
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
     state.lock().expect("no thread panics with the lock")
+}
+
+fn accept_tunnel(mut near: &TcpStream, state: &Mutex<State>) -> io::Result<()> {
+    let (mut head, mut byte) = (String::new(), [0]);
+    while !head.ends_with("\r\n\r\n") {
+        near.read_exact(&mut byte)?;
+        head.push(char::from(byte[0]));
+    }
+    lock(state).requests.push(head);
+    near.write_all(b"HTTP/1.1 200 Connection established\r\n\r\n")
 }
 
 fn join(near: TcpStream, target: SocketAddr, state: &Arc<Mutex<State>>) -> io::Result<()> {
