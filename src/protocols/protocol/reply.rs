@@ -162,6 +162,9 @@ fn is_printable(character: char) -> bool {
     escaped.next() == Some(character)
 }
 
+/// Stands for the answer to a direct get that the other end of a link does not take.
+pub const TOO_LARGE_FOR_LINK: &[u8] = b"NATS/1.0 413 Message Too Large For Leaf Node\r\n\r\n";
+
 /// The headers of the answer to a request without responders, as since nats-server 2.12.
 pub fn no_responders_headers(subject: &[u8]) -> Vec<u8> {
     [NO_RESPONDERS, subject, b"\r\n\r\n"].concat()

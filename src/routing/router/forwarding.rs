@@ -14,6 +14,7 @@
 //!   to take its interest back, and not from one whose members are denied the subject.
 //! - A link that is full loses messages, which are counted. It is not closed for them.
 //! - A leaf node or a hub gets no message beyond its `max_payload`, since it would close the link.
+//!   In place of the answer to a direct get, it gets an error.
 
 use super::delivering::{Copy, Delivering, delivering};
 use super::outbox::Delivered;
@@ -27,6 +28,7 @@ use trunkline_configuration::base::budget::{Budget, price};
 use trunkline_configuration::base::ids::Slot;
 use trunkline_configuration::base::limits::QUEUE_HOPS_MAX;
 use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::reply::TOO_LARGE_FOR_LINK;
 use trunkline_protocols::protocol::route::{Groups, LINE_BYTES_MAX, delivery, writer};
 
 /// [`Routing::hops`] of a message whose first copy has been to all links with plain subscriptions.
@@ -372,7 +374,7 @@ impl<W: Watch> Delivering<'_, W> {
     ) -> bool {
         let (mut copy, has_groups) = (*copy, names.len() > 0);
         let first = &copy.run.first;
-        let Some(link) = self.links.get_mut(slot) else {
+        let Some(mut link) = self.links.get_mut(slot) else {
             return false;
         };
         let (mut tail, rewritten);
@@ -398,19 +400,30 @@ impl<W: Watch> Delivering<'_, W> {
             }
             Onward::Nothing => return true,
         }
-        let (run, message) = (copy.run, &copy.run.first);
+        let (mut error_tail, error);
+        let whole = copy.run;
         let limit = link.terms.border.as_ref().map(|border| border.size_limit);
-        if let Some(limit) = limit.filter(|limit| !limit.admits(message)) {
-            self.counters.dropped_link_payload += run.count as u64;
-            let link = link.id;
+        if let Some(limit) = limit.filter(|limit| !limit.admits(&whole.first)) {
+            let (id, has_headers, message) = (link.id, link.has_headers, &whole.first);
+            self.counters.dropped_link_payload += whole.count as u64;
             self.links.oversized = Some(Box::new(Oversized {
-                link,
+                link: id,
                 subject: message.subject.into(),
                 size: message.size(),
                 payload_max: limit.payload_max,
             }));
-            return true;
+            let is_awaited =
+                message.reply().is_empty() && delivery::is_direct_answer(message.headers());
+            if !is_awaited || !has_headers || limit.payload_max < TOO_LARGE_FOR_LINK.len() {
+                return true;
+            }
+            error_tail = Vec::new();
+            let (to, status) = (message.subject, TOO_LARGE_FOR_LINK);
+            error = Run::of_one(Message::write(to, b"", status, b"", &mut error_tail));
+            (copy.run, copy.shared) = (&error, None);
+            link = self.links.get_mut(slot).expect("it was there before");
         }
+        let (run, message) = (copy.run, &copy.run.first);
         let head = &mut self.scratch.link_head;
         head.clear();
         let account = link.name_of(copy.routing.scope.account(), self.subscribers.accounts());

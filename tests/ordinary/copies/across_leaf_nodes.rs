@@ -32,15 +32,17 @@ fn of_hub(name: &str) -> Value {
     json!({"name": name, "external": {"api": "$JS.hub.API"}})
 }
 
-/// One message of 900 kB takes seven seconds over 1 Mbit/s, and crosses the link once.
+/// One message of 900 kB crosses the link once. It takes seven seconds over 1 Mbit/s. Our copy
+/// through a durable consumer has twelve, which is beyond its first silence.
 fn copy_a_slow_message(brands: [Brand; 2]) {
     each(&["limits", "workqueue"], |retention| {
+        let is_slower = brands[1] == OURS && retention == "workqueue";
         let (hub, leaf, link) = domains(brands, "");
         let (mut origin, mut copy) = (hub.client(), leaf.client());
         let config = json!({"subjects": ["o"], "retention": retention});
         add(&mut origin, "O", config);
         store(&mut origin, "o", &[], &"x".repeat(900_000));
-        link.set_bytes_per_second(Some(125_000));
+        link.set_bytes_per_second(Some(if is_slower { 75_000 } else { 125_000 }));
         link.set_delay(Duration::from_millis(20));
         add(&mut copy, "M", json!({"mirror": of_hub("O")}));
         await_count(&mut copy, "M", 1);
@@ -62,6 +64,26 @@ fn a_mirror_waits_for_a_slow_message_with_nats_server() {
     let theirs = Brand::NatsServer;
     let pairs = [[theirs, OURS], [OURS, theirs], [theirs; 2]];
     each(&pairs, copy_a_slow_message);
+}
+
+#[test]
+fn a_mirror_replaces_a_durable_consumer_that_is_gone() {
+    let (hub, leaf, _link) = domains([OURS; 2], "");
+    let (mut origin, mut copy) = (hub.client(), leaf.client());
+    let config = json!({"subjects": ["o"], "retention": "workqueue", "storage": "memory"});
+    add(&mut origin, "O", config.clone());
+    store(&mut origin, "o", &[], "1");
+    add(&mut copy, "M", json!({"mirror": of_hub("O")}));
+    await_count(&mut copy, "M", 1);
+    await_count(&mut origin, "O", 0);
+    let mut hub = hub;
+    hub.kill();
+    hub.run_again();
+    let mut origin = hub.client();
+    add(&mut origin, "O", config);
+    store(&mut origin, "o", &[], "1");
+    store(&mut origin, "o", &[], "2");
+    await_count(&mut copy, "M", 2);
 }
 
 /// Each answer comes after the request for the consumer has been repeated.
@@ -149,6 +171,26 @@ fn messages_that_a_stream_has_grown_cross_the_link() {
     origin.ack(&job, "+TERM");
     await_count(&mut far, "DEAD", 1);
     await_count(&mut far, "M", 1);
+    assert_eq!(link.connections(), 1);
+}
+
+#[test]
+fn a_direct_get_that_outgrows_a_link_to_nats_server_gets_an_error() {
+    let limit = format!("max_payload: {MAX_PAYLOAD}");
+    let (hub, leaf, link) = domains([OURS, Brand::NatsServer], &limit);
+    let (mut origin, mut far) = (hub.client(), leaf.client());
+    let republish = json!({"src": "o", "dest": "again"});
+    let config = json!({"subjects": ["o"], "allow_direct": true, "republish": republish});
+    add(&mut origin, "O", config);
+    far.listen("again");
+    settle_all(&[&hub, &leaf]);
+    store(&mut origin, "o", &[], &"x".repeat(MAX_PAYLOAD));
+    store(&mut origin, "o", &[], "small");
+    assert_eq!(far.next().payload(), b"small");
+    for body in [r#"{"seq":1}"#, r#"{"seq":1,"batch":1}"#] {
+        let got = far.request("$JS.hub.API.DIRECT.GET.O", &[], body.as_bytes());
+        assert_eq!(got.status(), Some(413), "{body}");
+    }
     assert_eq!(link.connections(), 1);
 }
 

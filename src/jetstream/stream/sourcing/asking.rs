@@ -74,7 +74,7 @@ pub(in crate::stream) fn identity_of(created: Time) -> String {
 }
 
 impl Stream {
-    fn random_token(&mut self) -> String {
+    pub(super) fn random_token(&mut self) -> String {
         let mut name = self.random.name();
         name.truncate(RANDOM_LENGTH);
         name
@@ -261,7 +261,7 @@ impl Sourcing {
             return;
         };
         let Some(request) = &feed.request else {
-            return;
+            return self.take_answer_to_probe(stream, id);
         };
         let payload = Some(message.payload).filter(|it| it.len() <= ANSWER_BYTES_MAX);
         stream
@@ -387,6 +387,7 @@ impl Sourcing {
         feed.reading = Some(Box::new(Reading {
             consumer,
             is_durable,
+            probe: None,
             has_progressed: false,
             delivered: 0,
             queue: Backlog::default(),
@@ -424,7 +425,7 @@ impl Sourcing {
     }
 }
 
-fn is_token(text: &str) -> bool {
+pub(super) fn is_token(text: &str) -> bool {
     text.len() <= 255 && crate::config::is_asset_name(text)
 }
 

@@ -75,6 +75,8 @@ pub(super) struct Reading {
     pub(super) consumer: String,
     /// It outlasts outages, and a further request would take it back to its last ack.
     pub(super) is_durable: bool,
+    /// The reply subject of the probes of a durable consumer, once it has been silent.
+    pub(super) probe: Option<String>,
     /// It has brought a new message, or has said that it has none.
     pub(super) has_progressed: bool,
     /// The consumer's sequence of the last delivery that was taken.

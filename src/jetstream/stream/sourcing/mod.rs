@@ -297,6 +297,10 @@ impl Sourcing {
             self.queued_bytes -= reading.queue.bytes();
             self.behind.retain(|other| *other != id);
             self.wants.push_back(Want::Listen(Line::Feed(id), None));
+            if reading.probe.is_some() {
+                self.wants
+                    .push_back(Want::Listen(Line::FeedAnswers(id), None));
+            }
         }
     }
 

@@ -7,19 +7,28 @@
 //!   behind all that is on its way. If the old consumer is heard first, it stays, and the new one
 //!   expires without having sent anything.
 //! - A request would take a durable consumer back to its last ack. Such a consumer goes on by
-//!   itself after an outage, so the feed waits longer for it.
+//!   itself after an outage, so the feed only probes: it asks for the consumer's info. Any answer
+//!   that finds the consumer still silent shows that nothing is on its way, and the request
+//!   follows. Exports and permissions may let no probe pass, so it also follows after a long wait.
 //! - Each silence that a slow link explains doubles the wait, until the feed has caught up.
 
+use super::asking::is_token;
 use super::feed::{Feed, Phase};
 use super::{FeedId, Sourcing};
-use crate::stream::Stream;
+use crate::stream::{Ask, Line, Stream, Want};
 use std::time::Duration;
+use trunkline_configuration::base::clock::Now;
 
 /// Five heartbeats.
 const SILENCE_FIRST: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(40);
 const DURABLE_SILENCE_FIRST: Duration = Duration::from_secs(10);
 const DURABLE_SILENCE_MAX: Duration = Duration::from_secs(640);
+const PROBE_EVERY: Duration = Duration::from_secs(5);
+/// So long after the first probe, the lack of an answer is an error.
+const PROBED_QUIETLY_FOR: Duration = Duration::from_secs(10);
+/// An answer is waited for so many times as long as the silence has taken.
+const PROBED_SILENCES: u32 = 6;
 /// How often a message is tried that the stream has not taken, and for how long it is kept.
 pub(super) const TRY_EVERY: Duration = Duration::from_millis(100);
 const STUCK_MAX: Duration = Duration::from_secs(10);
@@ -32,13 +41,18 @@ impl Feed {
             false => (SILENCE_FIRST * factor).min(SILENCE_MAX),
         }
     }
+
+    fn silent_at(&mut self, now: Now) -> Now {
+        self.heard_at.unwrap_or(now).after(self.silence_max())
+    }
 }
 
 impl Sourcing {
     /// The timer of a feed that reads.
     pub(super) fn watch(&mut self, stream: &mut Stream, id: FeedId) {
         let (feed, now) = (self.feed(id), stream.time.now);
-        let silent_at = feed.heard_at.unwrap_or(now).after(feed.silence_max());
+        let silent_at = feed.silent_at(now);
+        let probed_max = (feed.silence_max() * PROBED_SILENCES).min(DURABLE_SILENCE_MAX);
         let reading = feed.reading();
         if !reading.queue.is_empty() {
             let given_up_at = reading.stuck_since.after(STUCK_MAX);
@@ -50,6 +64,48 @@ impl Sourcing {
         if silent_at > now {
             return self.wake_at(id, silent_at);
         }
+        let probed_for = now.since(silent_at);
+        if reading.is_durable && probed_for < probed_max && is_token(&reading.consumer) {
+            if probed_for >= PROBED_QUIETLY_FOR {
+                let error = feed.failure("the origin does not answer");
+                self.show_error(id, error);
+            }
+            return self.probe(stream, id);
+        }
+        self.replace_consumer(stream, id);
+    }
+
+    fn probe(&mut self, stream: &mut Stream, id: FeedId) {
+        let feed = self.feed(id);
+        let consumer = feed.reading().consumer.clone();
+        let request = format!("CONSUMER.INFO.{}.{consumer}", feed.source.name);
+        let new = || format!("$JSC.R.{}", stream.random_token());
+        let reply = feed.reading().probe.get_or_insert_with(new).clone();
+        let ask = Ask {
+            to: feed.source.api_subject(&request).into_bytes(),
+            reply: reply.clone(),
+            is_for_origin: true,
+            ..Ask::default()
+        };
+        self.wants.extend([
+            Want::Listen(Line::FeedAnswers(id), Some(reply)),
+            Want::Send(ask),
+        ]);
+        self.wake_at(id, stream.time.now.after(PROBE_EVERY));
+    }
+
+    /// The answer has come behind all that the consumer had sent, whatever it says.
+    pub(super) fn take_answer_to_probe(&mut self, stream: &mut Stream, id: FeedId) {
+        let (feed, now) = (self.feed(id), stream.time.now);
+        let has_probed = feed.reading.as_ref().is_some_and(|it| it.probe.is_some());
+        if has_probed && feed.silent_at(now) <= now {
+            self.replace_consumer(stream, id);
+        }
+    }
+
+    fn replace_consumer(&mut self, stream: &mut Stream, id: FeedId) {
+        let feed = self.feed(id);
+        let reading = feed.reading();
         let (is_durable, is_in_vain) = (reading.is_durable, !reading.has_progressed);
         feed.silences = feed.silences.saturating_add(is_in_vain.into());
         match is_durable {

@@ -3,6 +3,8 @@
 //! A delivery is routed by the subject of its receiver, who sees the subject under which it was
 //! stored. On a link that subject follows the reply subject: `$JS.ACK.….<pending>@<subject>`.
 
+use crate::protocol::headers;
+
 const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 /// Names of streams and consumers may have an `@`. They end before so many dots have come.
 const DOTS_BEFORE_SUBJECT: usize = 8;
@@ -28,6 +30,19 @@ pub fn split_reply(reply: &[u8]) -> Option<(&[u8], &[u8])> {
 pub fn join_reply(reply: &[u8], shown: &[u8]) -> Option<Vec<u8>> {
     let is_delivery = reply.starts_with(ACK_PREFIX);
     is_delivery.then(|| [reply, b"@", shown].concat())
+}
+
+/// Whether these are the headers of a message that a direct get has asked for. The stream's own
+/// come last, and a message that it republishes ends otherwise.
+pub fn is_direct_answer(block: &[u8]) -> bool {
+    let mut last: [&[u8]; 2] = [b""; 2];
+    for (name, _) in headers::iter(block) {
+        last = [last[1], name];
+    }
+    matches!(
+        last,
+        [b"Nats-Sequence", b"Nats-Time-Stamp"] | [b"Nats-Num-Pending", b"Nats-Last-Sequence"]
+    )
 }
 
 #[cfg(test)]
