@@ -198,6 +198,7 @@ fn intended_differences_are_those_of_the_documents() {
         .lines()
         .filter_map(|line| line.strip_prefix("| ")?.split_once(" <!-- compared --> |"));
     let documented: BTreeSet<&str> = marked.map(|(first_cell, _)| first_cell).collect();
-    let known: BTreeSet<&str> = intended::TABLE.iter().map(|entry| entry.row).collect();
+    let rows = intended::TABLE.iter().map(|entry| entry.row);
+    let known: BTreeSet<&str> = rows.chain([intended::STOPPED]).collect();
     assert_eq!(documented, known);
 }

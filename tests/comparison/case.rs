@@ -4,6 +4,7 @@
 use crate::generate::CONSUMERS;
 use crate::observation::Observation;
 use crate::script::Step;
+use crate::side::header_lines;
 
 /// The places of Trunkline and nats-server in arrays.
 pub(crate) const OURS: usize = 0;
@@ -38,6 +39,20 @@ impl Case<'_> {
 
     pub(crate) fn step_has(&self, text: &str) -> bool {
         self.resolved.to_string().contains(text)
+    }
+
+    /// The bytes of headers and payload, if the step publishes one message.
+    pub(crate) fn published_bytes(&self) -> Option<i64> {
+        let step = self.resolved;
+        let size = step.words.get(2).filter(|_| self.verb() == "pub")?;
+        let lines = header_lines(&step.fields);
+        let frame = if lines.is_empty() {
+            ""
+        } else {
+            "NATS/1.0\r\n\r\n"
+        };
+        let headers: usize = lines.iter().map(|line| line.len() + "\r\n".len()).sum();
+        i64::try_from(frame.len() + headers + size.parse::<usize>().ok()?).ok()
     }
 
     /// Whether the step is a purge, or a rollup, which nats-server does as a purge.

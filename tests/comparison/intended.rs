@@ -277,11 +277,36 @@ pub(crate) const TABLE: &[Intended] = &[
         let [ours, theirs] = case.consumer("num_waiting");
         case.is_in_cluster() && case.is_restart() && case.script_has(r#""path""#) && ours > theirs
     }),
-    part("a publish after a wrong `Nats-Expected-Last-Msg-Id` and the restart of a replica", |case| {
-        let [ours, theirs] = case.now.each_ref().map(|side| side.get("answer.stream"));
-        let has_restarted = case.script_has("restart ") || case.script_has("kill");
-        let was_refused = case.ever(|seen| seen[THEIRS].get("answer.error.err_code") == "10070");
-        case.is_in_cluster() && has_restarted && was_refused && ours == "S" && theirs.is_empty()
+    part("a message through an import, near a limit of bytes", |case| {
+        let [ours, theirs] = case.now.each_ref().map(|side| side.get("answer.error.description"));
+        let limit = |name| case.now[OURS].get(name).parse().unwrap_or(0);
+        let fits = match theirs {
+            "message size exceeds maximum allowed" => {
+                case.published_bytes().is_some_and(|it| it <= limit("stream.config.max_msg_size"))
+            }
+            "maximum bytes exceeded" => {
+                let room = limit("stream.config.max_bytes") - case.stream("bytes")[OURS];
+                ours.is_empty() && room >= 0
+            }
+            _ => false,
+        };
+        case.is_in_cluster() && case.script_has(r#""path""#) && ours != theirs && fits
+    }),
+    ignore("the status that ends a pull of a replicated consumer with acks", |case| {
+        // The lines of each kind, with their places.
+        let kinds = case.consumer_text("got").map(|got| -> (Vec<_>, Vec<_>) {
+            got.lines().zip(0..).partition(|(line, _)| line.contains(" delivery="))
+        });
+        let [(our_messages, our_ends), (their_messages, their_ends)] = kinds;
+        let never_later = |first: &[(&str, u32)], second: &[(&str, u32)]| {
+            first.len() == second.len()
+                && first.iter().zip(second).all(|(one, other)| one.0 == other.0 && one.1 <= other.1)
+        };
+        case.is_in_cluster()
+            && case.is(&["got"])
+            && case.setting("ack_policy") != "none"
+            && never_later(&our_messages, &their_messages)
+            && never_later(&their_ends, &our_ends)
     }),
     ignore(FULL_REPLICATED, |case| {
         let errors = case.now.each_ref().map(|side| side.get("answer.error.err_code"));
@@ -297,6 +322,15 @@ pub(crate) const TABLE: &[Intended] = &[
         case.is_in_cluster() && case.verb() == "consumer" && is_refused && theirs > ours
     }),
 ];
+
+/// The row of [`stops_their_stream`].
+pub(crate) const STOPPED: &str = "a replicated stream, after a wrong `Nats-Expected-Last-Msg-Id`";
+
+/// Whether a cluster of nats-servers that shows this can take no further step. The answer itself
+/// does not differ, so the table cannot tell.
+pub(crate) fn stops_their_stream(seen: &[Observation; 2]) -> bool {
+    seen[THEIRS].get("answer.error.err_code") == "10070"
+}
 
 const PIN: &str = "priority_groups.pinned_client_id";
 const PURGED: &str = "messages that wait for their acks at a purge or rollup";

@@ -179,7 +179,12 @@ impl<'a> Pair<'a> {
             // nats-server adds up to a second to the time of inactivity.
             patience += Duration::from_secs(1);
         }
-        self.settle(index, &step, patience)
+        let ending = self.settle(index, &step, patience);
+        let is_last = self.script.replicas().is_some() && intended::stops_their_stream(&self.seen);
+        match ending {
+            Ending::Agreed if is_last => Ending::Parted,
+            other => other,
+        }
     }
 
     /// Replaces the texts that stand for values.

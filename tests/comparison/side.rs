@@ -207,11 +207,7 @@ impl Side {
 
     /// The payload is the number of the step, filled up with dots.
     fn publish(&mut self, subject: &str, reply: &str, headers: &Fields, size: usize) {
-        let lines = headers.iter().map(|(name, value)| match value {
-            Value::String(text) => format!("{name}: {text}"),
-            other => format!("{name}: {other}"),
-        });
-        let lines: Vec<String> = lines.collect();
+        let lines = header_lines(headers);
         let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
         let mut payload = format!("m{}", self.step.0).into_bytes();
         payload.resize(size, b'.');
@@ -434,6 +430,14 @@ impl Side {
         }
         answer
     }
+}
+
+pub(crate) fn header_lines(headers: &Fields) -> Vec<String> {
+    let lines = headers.iter().map(|(name, value)| match value {
+        Value::String(text) => format!("{name}: {text}"),
+        other => format!("{name}: {other}"),
+    });
+    lines.collect()
 }
 
 fn body(fields: &Fields) -> String {
