@@ -187,9 +187,14 @@ fn a_nats_client_reaches_a_device_that_is_away() {
         hello.at(&node).subscribed("commands/+", 1).leave();
         let mut client = node.client();
         client.raw.publish("commands.lost", b"");
-        client.send("commands.valve", "", &["Nmqtt-Pub: 1"], b"open");
-        let answer = client.request("state", &["Nmqtt-Retain: 1"], b"shut");
-        assert_eq!(answer.status(), Some(503));
+        let ack = client
+            .request("commands.valve", &["Nmqtt-Pub: 1"], b"open")
+            .json();
+        assert_eq!(
+            (ack["stream"].as_str(), ack.get("error")),
+            (Some("$MQTT_keeper"), None)
+        );
+        client.request("state", &["Nmqtt-Retain: 1"], b"shut");
         let mut device = hello.at(&node);
         let message = device.take();
         assert_eq!((message.flags, &*message.payload), (QOS_1, "open"));

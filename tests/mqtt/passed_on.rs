@@ -52,40 +52,6 @@ fn streams_answer_for_themselves_on_nats_server() {
     check_streams_answer_for_themselves(Brand::NatsServer);
 }
 
-/// The keeper has reasons to store each of these messages.
-fn check_the_keeper_never_answers(brand: Brand) {
-    let node = plain(brand);
-    let mut client = node.client();
-    client.add_stream("OPEN", r#""subjects":["open"]"#);
-    client.add_stream("FULL", FULL_STREAM);
-    client.store("full", b"x");
-    let device = Hello::persistent("s").at(&node);
-    let _device = device.subscribed("open", 1).subscribed("full", 1);
-    client.listen("answers.*");
-    for header in ["Nmqtt-Pub: 1", "Nmqtt-Pub: 2", "Nmqtt-Retain: 1"] {
-        client.send("open", "answers.open", &[header], b"x");
-        let answer = client.next();
-        assert_eq!(answer.subject, "answers.open");
-        assert_eq!(answer.json()["stream"], "OPEN");
-        client.send("full", "answers.full", &[header], b"x");
-        let answer = client.next();
-        assert_eq!(answer.subject, "answers.full");
-        assert_eq!(answer.json()["error"]["err_code"], 10077);
-        client.send("missing", "answers.missing", &[header], b"x");
-        assert_eq!(client.next().status(), Some(503));
-    }
-}
-
-#[test]
-fn the_keeper_never_answers() {
-    check_the_keeper_never_answers(OURS[1]);
-}
-
-#[test]
-fn the_keeper_never_answers_on_nats_server() {
-    check_the_keeper_never_answers(Brand::NatsServer);
-}
-
 #[test]
 fn such_a_message_reaches_a_persistent_session_once_and_is_not_retained() {
     let node = plain(OURS[1]);
@@ -121,10 +87,8 @@ fn a_consumer_delivers_the_message_of_a_device_to_a_persistent_session() {
 fn the_mark_of_the_keeper_takes_no_message_beyond_max_payload() {
     let node = server(OURS[0], "", "max_payload: 1000");
     let _device = Hello::persistent("s").at(&node).subscribed("a", 1);
-    let mut client = node.subscriber(&["a"]);
-    client.send("a", "", &["Nmqtt-Pub: 1"], &[b'x'; 970]);
-    assert!(client.next().body.len() <= 1000);
-    node.await_log("cannot store a message that its headers take beyond max_payload");
+    let answer = node.client().request("a", &["Nmqtt-Pub: 1"], &[b'x'; 970]);
+    assert_eq!(answer.json()["error"]["err_code"], 10054);
 }
 
 #[test]

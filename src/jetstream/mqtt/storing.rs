@@ -8,7 +8,7 @@
 //! - A retained message stays while a delivery of it awaits its acknowledgement.
 
 use super::records::{Content, News, Note, Sent};
-use super::{Io, Keeper, Key, QUEUED, RETAINED};
+use super::{Io, Keeper, Key, QUEUED, RETAINED, STREAM};
 use crate::store::{self, MESSAGE_BYTES_MAX, NewMessage, Sequence, SubjectState};
 use crate::stream::Rest;
 use std::collections::VecDeque;
@@ -17,6 +17,14 @@ use trunkline_configuration::subject::{Subject, has_white_space};
 use trunkline_protocols::protocol::mqtt::envelope::{self, Envelope};
 use trunkline_protocols::protocol::mqtt::{Reason, sparkplug};
 use trunkline_protocols::protocol::reply::no_responders_headers;
+
+/// The answers to a NATS client whose message is refused.
+const NO_ROOM: &str =
+    r#"{"error":{"code":503,"err_code":10023,"description":"insufficient resources"}}"#;
+const TOO_LARGE: &str = concat!(
+    r#"{"error":{"code":400,"err_code":10054,"#,
+    r#""description":"message size exceeds maximum allowed"}}"#
+);
 
 /// A message that queues have, or that awaits an acknowledgement.
 #[derive(Clone, Copy, Debug)]
@@ -75,8 +83,7 @@ impl Keeper {
     }
 
     /// Stores and publishes a will, or the message of a NATS client. That keeps its reply subject,
-    /// so streams and services answer for themselves. The keeper adds no answer of its own, which
-    /// the client would take for theirs.
+    /// so streams and services answer for themselves. The keeper answers only for what it stores.
     pub(super) fn inject(
         &mut self,
         reply: &[u8],
@@ -88,23 +95,33 @@ impl Keeper {
         let marked = (envelope.qos > 0 || envelope.is_retained)
             .then(|| envelope::stored_by(content.headers, self.id, content.subject));
         let headers = marked.as_deref().unwrap_or(content.headers);
-        let stored = Content { headers, ..content };
-        let reason = if marked.is_some() && !fits(headers, content.payload, io) {
+        let (stored, next) = (Content { headers, ..content }, io.log.next_sequence());
+        let refusal = if marked.is_some() && !fits(headers, content.payload, io) {
             self.warn("cannot store a message that its headers take beyond max_payload".to_owned());
-            Reason::QUOTA_EXCEEDED
+            TOO_LARGE
         } else {
-            self.store(stored, io)
-        };
-        match reason {
-            Reason::SUCCESS => {
-                self.tell_peers(stored, io);
-                self.say_with_reply(reply, stored);
+            match self.store(stored, io) {
+                Reason::SUCCESS => "",
+                Reason::INVALID_TOPIC => return,
+                _ => NO_ROOM,
             }
-            Reason::INVALID_TOPIC => return,
-            // It still reaches those who are there.
-            _ => self.say_with_reply(reply, content),
+        };
+        if !refusal.is_empty() {
+            // A message whose sender cannot be told still reaches those who are there.
+            return match reply {
+                b"" => self.say_with_reply(b"", content),
+                _ => self.say(reply, b"", refusal.as_bytes()),
+            };
         }
-        if is_unheard && !reply.is_empty() {
+        self.tell_peers(stored, io);
+        self.say_with_reply(reply, stored);
+        if reply.is_empty() {
+            return;
+        }
+        if envelope.is_retained || io.log.next_sequence() > next {
+            let answer = format!(r#"{{"stream":"{STREAM}","seq":{}}}"#, io.log.state().last);
+            self.say(reply, b"", answer.as_bytes());
+        } else if is_unheard {
             self.say(reply, &no_responders_headers(content.subject), b"");
         }
     }
