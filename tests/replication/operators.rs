@@ -67,9 +67,19 @@ fn an_evacuation_is_refused_if_an_only_replica_would_stay() {
 }
 
 fn the_consumers_of_an_offline_stream_are_missing(launch: Launch) {
+    consumers_are_missing_without_the_leader(launch, 1);
+}
+
+/// In nats-server each consumer has a leader of its own, which may still answer.
+#[test]
+fn the_consumers_of_a_stream_without_a_majority_are_missing() {
+    consumers_are_missing_without_the_leader(trunkline(), 2);
+}
+
+fn consumers_are_missing_without_the_leader(launch: Launch, replicas: usize) {
     let mut cluster = Cluster::start(launch, 3);
     let mut client = cluster.client();
-    client.add_stream("S", json!({"num_replicas": 1}));
+    client.add_stream("S", json!({"num_replicas": replicas}));
     for name in ["A", "B", "C"] {
         client.add_consumer("S", name, json!({}));
     }

@@ -8,10 +8,9 @@
 //! | `hosts` | tells the hosts here which replicas to run; adopts streams |
 //! | `left_out` | streams whose files are here and that the cluster does not run; their way back |
 //! | `usage` | what the streams of accounts hold; spreads the leaders |
-//! | `durables` | the names of consumers, for the lists of streams that are offline |
 //! | `requests` | takes requests to the server that answers them, and holds them meanwhile |
 //! | `deciding` | the leader's rounds, and its decisions about streams |
-//! | `defining` | the definitions of consumers, on their way into the catalog and to the hosts |
+//! | `defining` | the definitions of consumers, for the catalog, for hosts and for lists |
 //! | `moving` | decisions that change the servers of a stream |
 //! | `operators` | requests of the system account |
 //! | `upkeep` | what the leader does about notes, and about servers that come and go |
@@ -24,7 +23,6 @@
 
 mod deciding;
 mod defining;
-mod durables;
 mod founders;
 mod gathering;
 mod hosts;
@@ -37,7 +35,6 @@ mod servers;
 mod upkeep;
 mod usage;
 
-pub(crate) use durables::DURABLES_MAX;
 pub(crate) use requests::is_for_stream;
 
 use super::catalog::Catalog;
@@ -70,7 +67,7 @@ pub struct Setup {
     pub tags: Vec<String>,
     /// How many routes are configured.
     pub routes: usize,
-    /// What they lead to at present.
+    /// This says which servers the routes lead to at present.
     pub routed: Routed,
     /// The other clusters that are configured, each with the number of its URLs.
     pub gateways: Vec<(String, usize)>,
@@ -131,7 +128,6 @@ pub struct Coordinator {
     founders: founders::Founders,
     hosts: hosts::Hosts,
     usage: usage::Usage,
-    durables: durables::Durables,
     held: requests::Held,
     /// While it leads the catalog.
     lead: Option<Box<deciding::Lead>>,
@@ -181,7 +177,6 @@ impl Coordinator {
             founders: founders::Founders::default(),
             hosts: hosts::Hosts::default(),
             usage: usage::Usage::default(),
-            durables: durables::Durables::default(),
             held: requests::Held::default(),
             lead: None,
             has_work: true,
@@ -293,7 +288,6 @@ impl Coordinator {
             News::Note(note) => self.hosts.notes.push(note),
             News::Redefined(redefined) => self.pass_on_definitions(redefined),
             News::Figures(figures) => self.take_own_figures(home, figures),
-            News::Durables(number, names) => self.take_own_durables(number, names),
             News::StepsDown(number) => self.take_stepdown(number),
             News::Resigned(number) => self.take_resignation(number),
             News::Removed(number) => self.take_removal(number),

@@ -11,7 +11,7 @@ use crate::store::Log;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-/// What is derived from the states of definitions.
+/// The catalog derives these sets from the states that hold definitions.
 #[derive(Debug, Default)]
 pub(super) struct Definitions {
     /// The streams and consumers that have changed, until the coordinator has told the hosts.

@@ -170,8 +170,6 @@ pub(crate) enum News {
     Redefined(Redefined),
     /// Of a stream that the host leads.
     Figures(Figures),
-    /// The durable consumers of such a stream. `None` if their names need not, or cannot, be kept.
-    Durables(u64, Option<Vec<String>>),
     /// An operator has chosen another leader for this stream.
     StepsDown(u64),
     /// The host does not lead this stream any more.

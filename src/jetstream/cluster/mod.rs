@@ -36,8 +36,8 @@ pub(crate) mod subjects;
 
 pub(crate) use assignment::{Assignment, Phase};
 pub(crate) use catalog::place_of;
+pub(crate) use coordinator::is_for_stream;
 pub use coordinator::{Address, Coordinator, Network, Setup, Wire};
-pub(crate) use coordinator::{DURABLES_MAX, is_for_stream};
 pub use messages::ToCoordinator;
 pub use subjects::PREFIX;
 

@@ -1,19 +1,32 @@
 //! Takes the definitions of consumers from the leaders of streams into the catalog, and from there
-//! to the hosts. *Control path.*
+//! to the hosts. Lists them for a stream that cannot answer. *Control path.*
 
 use super::Coordinator;
 use super::hosts::HomeId;
+use crate::api::{self, Call, Kind, NamesRequest, Page};
+use crate::catalog::{NAMES_SHOWN, read};
 use crate::cluster::catalog::Draft;
-use crate::cluster::definitions;
 use crate::cluster::messages::{Blob, Control, Order, Redefined};
+use crate::cluster::{Assignment, definitions};
 use crate::consensus::Peer;
+use crate::json;
+use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// What the catalog's leader has yet to commit: the last message of each stream.
+/// The catalog's leader keeps the last message of each stream here until it commits the changes.
 #[derive(Debug, Default)]
 pub(super) struct Redefinitions {
     waiting: BTreeMap<u64, (Peer, Redefined)>,
     bytes: usize,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Listed<'a> {
+    #[serde(flatten)]
+    page: Page,
+    consumers: &'a [&'a str],
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    missing: &'a [&'a str],
 }
 
 /// Leaders of streams repeat what is dropped beyond this.
@@ -26,13 +39,18 @@ const REMOVALS_A_ROUND: usize = 1024;
 const CHANGES_A_SLICE: usize = 1024;
 
 impl Coordinator {
+    /// Whether a server runs a version that keeps definitions in the catalog.
+    fn takes_definitions(&self, peer: Peer) -> bool {
+        let heard = self.servers.heard.get(&peer);
+        peer == self.roster.me || heard.is_some_and(|it| it.beat.takes_definitions)
+    }
+
     /// Passes on what a host here has said. An earlier version could not read it.
     pub(super) fn pass_on_definitions(&mut self, redefined: Redefined) {
-        let (me, heard) = (self.roster.me, &self.servers.heard);
-        let takes_them = |peer: Peer| heard.get(&peer).is_some_and(|it| it.beat.takes_definitions);
+        let me = self.roster.me;
         match self.catalog_leader() {
             Some(leader) if leader == me => self.take_definitions(me, redefined),
-            Some(leader) if takes_them(leader) => {
+            Some(leader) if self.takes_definitions(leader) => {
                 self.send(leader, &Control::Redefined(me, redefined));
             }
             _ => {}
@@ -81,6 +99,47 @@ impl Coordinator {
                  come back if all replicas of their stream lose their data",
             );
         }
+    }
+
+    /// Answers a request for the consumers of a stream that has lost its servers. Returns `None`
+    /// for another request, or if the catalog may not know the consumers.
+    pub(super) fn list_defined(
+        &self,
+        stream: &Assignment,
+        call: &Call<'_>,
+        body: &[u8],
+    ) -> Option<Vec<u8>> {
+        if !matches!(call.kind, Kind::ConsumerNames | Kind::ConsumerList) {
+            return None;
+        }
+        let log = &self.seat.as_ref()?.catalog.log;
+        let all = || definitions::of_stream(log, stream.number).map(|(name, _)| name);
+        let total = all().count();
+        if total == 0 && !stream.active.iter().all(|it| self.takes_definitions(*it)) {
+            return None;
+        }
+        let mut options = NamesRequest::default();
+        if json::has_options(body) {
+            options = read(body, &self.setup.server).ok()?;
+        }
+        let offset = usize::try_from(options.offset).unwrap_or(0).min(total);
+        let names: Vec<&str> = all().skip(offset).take(NAMES_SHOWN).collect();
+        let (total, consumers, missing): (_, &[&str], &[&str]) = match call.kind {
+            Kind::ConsumerNames => (total, &names, &[]),
+            // Clients ask for further pages until they have got `total` consumers.
+            _ => (offset, &[], &names),
+        };
+        let page = Page {
+            total,
+            offset,
+            limit: NAMES_SHOWN,
+        };
+        let listed = Listed {
+            page,
+            consumers,
+            missing,
+        };
+        Some(api::answer(call.answer, Ok(listed)))
     }
 
     /// Gives a host all definitions of a stream.

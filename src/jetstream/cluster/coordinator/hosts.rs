@@ -30,11 +30,11 @@ pub(super) type HomeId = (AccountId, ShardId);
 pub(super) struct Hosts {
     /// What no host has got, by the number of the stream.
     found: BTreeMap<u64, Unclaimed>,
-    /// What stays as it is: of that, and of what hosts have.
+    /// The cluster does not run these streams from the files here, which stay untouched.
     pub(super) left_out: BTreeMap<u64, LeftOut>,
     /// What hosts have, and whether they remove it.
     pub(super) placed: BTreeMap<u64, (HomeId, bool)>,
-    /// What they were last told of it.
+    /// Each stream's host was last given this assignment.
     assigned: BTreeMap<u64, Arc<Assignment>>,
     /// The streams on each shard: of each home, and of all accounts.
     counts: BTreeMap<HomeId, usize>,
@@ -204,7 +204,6 @@ impl Coordinator {
         if self.membership.has_been_current && !seat.replica.is_receiving() {
             let changed = std::mem::take(&mut seat.catalog.changed);
             self.usage.note_changes(&changed, &seat.catalog);
-            self.durables.note_changes(&changed, &seat.catalog);
             if self.hosts.pending_at.take_if(|at| *at <= now).is_some() {
                 self.hosts.due.append(&mut self.hosts.pending);
             }

@@ -11,6 +11,7 @@ use super::{Coordinator, Network};
 use crate::api::{Call, Kind, Place};
 use crate::cluster::messages::{self, Asked, Blob, Control, Order, ToReplica};
 use crate::cluster::subjects;
+use crate::consensus::majority;
 use crate::errors::{self, ApiError};
 use crate::stream::refusal;
 use std::collections::VecDeque;
@@ -162,8 +163,10 @@ impl Coordinator {
         };
         let up = stream.active.iter().find(|peer| self.roster.is_up(**peer));
         let is_offline = up.is_none() || stream.group == 0;
-        let call = call.filter(|_| is_offline && self.is_current());
-        let listed = call.and_then(|call| self.list_durables(stream.number, &call, &asked.body.0));
+        let running = stream.active.iter().filter(|it| self.roster.is_up(**it));
+        let has_majority = running.count() >= majority(stream.active.len());
+        let call = call.filter(|_| (is_offline || !has_majority) && self.is_current());
+        let listed = call.and_then(|call| self.list_defined(stream, &call, &asked.body.0));
         if let Some(payload) = listed {
             return self.answer(asked, payload, false);
         }

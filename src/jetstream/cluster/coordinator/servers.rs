@@ -49,10 +49,8 @@ pub(super) struct Beat {
     pub(super) declined: Vec<Declined>,
     /// How many servers of its routes have no JetStream.
     pub(super) plain_servers: usize,
-    /// What has changed of the streams that it leads: figures, and the names of durable consumers.
+    /// These figures of the streams that it leads have changed since its last beat.
     figures: Vec<Figures>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    durables: Vec<(u64, Option<Vec<String>>)>,
     /// The streams whose lead it hands over because an operator has asked.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     stepdowns: Vec<u64>,
@@ -145,9 +143,6 @@ impl Coordinator {
             .and_then(|it| it.up_since);
         if beat.cluster == self.roster.cluster {
             self.take_figures(peer, std::mem::take(&mut beat.figures));
-            for (number, names) in std::mem::take(&mut beat.durables) {
-                self.take_durables(number, names);
-            }
             for number in std::mem::take(&mut beat.stepdowns) {
                 self.note_stepdown(number);
             }
@@ -201,7 +196,6 @@ impl Coordinator {
                 );
                 if server.is_up {
                     self.usage.tell_all_again = true;
-                    self.durables.tell_all_again();
                 }
             }
         }
@@ -309,7 +303,6 @@ impl Coordinator {
             declined: self.hosts.declined(),
             plain_servers: self.setup.routed.plain_servers,
             figures: self.usage.take_news(),
-            durables: self.durables.take_news(),
             stepdowns: std::mem::take(&mut self.usage.untold_stepdowns),
             takes_definitions: true,
             ..Beat::default()

@@ -42,7 +42,7 @@ pub(super) struct Usage {
 }
 
 const FIGURES_A_BEAT: usize = 4096;
-pub(super) const NEWS_TOLD_WITHIN: Duration = Duration::from_millis(1);
+const NEWS_TOLD_WITHIN: Duration = Duration::from_millis(1);
 /// How long a server has been up when it gets leads.
 const SPREAD_WHILE: Range<Duration> = Duration::from_secs(10)..Duration::from_secs(120);
 const SPREAD_EVERY: Duration = Duration::from_secs(1);
@@ -136,7 +136,6 @@ impl Coordinator {
     }
 
     pub(super) fn take_resignation(&mut self, number: u64) {
-        self.durables.resign(number);
         self.usage.led.remove(&number);
         self.usage.news.remove(&number);
         let stream = self

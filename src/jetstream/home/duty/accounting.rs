@@ -5,7 +5,7 @@
 
 use super::Duty;
 use crate::cluster::messages::{Figures, News, Tally};
-use crate::cluster::{DURABLES_MAX, place_of};
+use crate::cluster::place_of;
 use crate::config::{AccountLimits, Storage, StreamConfig};
 use crate::home::StreamId;
 use crate::home::host::Host;
@@ -20,8 +20,6 @@ pub(super) struct Accounts {
     /// The streams whose figures the coordinator does not know, and when it is told.
     untold: BTreeSet<StreamId>,
     tell_at: Option<Now>,
-    /// Those of them that may have other durable consumers now.
-    relisted: BTreeSet<StreamId>,
 }
 
 /// What a stream adds to the tally of its host.
@@ -101,12 +99,6 @@ impl Host {
         let accounts = &mut cluster.accounts;
         before.inspect(|old| accounts.led[old.tier][old.kind] -= old.bytes);
         counted.inspect(|new| accounts.led[new.tier][new.kind] += new.bytes);
-        let listed = |it: Option<Counted>| it.filter(|it| it.tier == 1).map(|it| it.consumers);
-        if counted.is_some() && listed(before) != listed(counted) {
-            accounts.relisted.insert(id);
-            accounts.untold.insert(id);
-            accounts.tell_at = Some(now);
-        }
         if counted.is_none() {
             duty.told = None;
             cluster.news.push_back(News::Resigned(id.0));
@@ -141,23 +133,11 @@ impl Host {
         }
     }
 
-    /// The durable consumers of a stream that goes offline with this server.
-    fn durables(&self, key: u32) -> Option<Vec<String>> {
-        let stream = &self.streams[key].held()?.stream;
-        let consumers = stream.consumers();
-        let durables = consumers
-            .iter()
-            .filter(|it| !it.config().durable.is_empty());
-        (tier_of(stream.config()) == 1 && consumers.len() <= DURABLES_MAX)
-            .then(|| durables.map(|it| it.name().to_owned()).collect())
-    }
-
     pub(super) fn tell_figures(&mut self) {
         let (now, accounts) = (self.responder.time.now, &mut self.clustered().accounts);
         if accounts.tell_at.take_if(|at| *at <= now).is_none() {
             return;
         }
-        let relisted = std::mem::take(&mut accounts.relisted);
         for id in std::mem::take(&mut accounts.untold) {
             if let Some(key) = self
                 .by_id
@@ -171,10 +151,6 @@ impl Host {
                     .iter_mut()
                     .for_each(|duty| duty.told = Some(figures));
                 self.clustered().news.push_back(News::Figures(figures));
-                if relisted.contains(&id) {
-                    let news = News::Durables(id.0, self.durables(key));
-                    self.clustered().news.push_back(news);
-                }
             }
         }
     }
