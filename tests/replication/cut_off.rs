@@ -1,6 +1,6 @@
 //! What a replica answers while it is cut off from the others.
 
-use super::client::{list, payload, seconds};
+use super::client::{EMPTY, list, payload, seconds};
 use super::repeats::Repeats;
 use crate::support::Launch;
 use crate::support::cluster::{Cluster, PATIENCE, eventually, require};
@@ -77,4 +77,27 @@ fn info_names_a_leader_only_beside_its_state() {
             assert!(replicas.all(|one| one["current"] != true), "{info}");
         }
     }
+}
+
+/// The catalog keeps its majority, and the stream's leader has not noticed yet that it is alone.
+#[test]
+fn a_list_names_no_leader_that_has_lost_its_majority() {
+    let mut cluster = Cluster::start(crate::trunkline(), 3);
+    cluster.client().add_stream("S", json!({"num_replicas": 2}));
+    let servers = cluster.settled("S", 2);
+    let _repeats = Repeats::allow();
+    let catalog = cluster.catalog_leader();
+    let follower = servers.iter().find(|it| **it != catalog);
+    let follower = *follower.expect("there are two");
+    let leader = servers[0] + servers[1] - follower;
+    cluster.hand_over("S", leader);
+    let (mut client, name) = (cluster[leader].client(), cluster[leader].name.clone());
+    client.until("STREAM.LIST", EMPTY, |it| {
+        it["streams"][0]["cluster"]["leader"] == *name
+    });
+
+    cluster[follower].stop("KILL");
+    let answer = client.until("STREAM.LIST", EMPTY, |it| it["streams"][0].is_object());
+    let group = &answer["streams"][0]["cluster"];
+    assert!(group["leader"].is_null(), "{answer}");
 }

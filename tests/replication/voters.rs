@@ -1,6 +1,6 @@
-//! A stream with two voters loses one, and goes on when a majority of its servers is there.
+//! A stream lacks voters. It needs a majority of its servers, and goes on when that is there.
 
-use super::client::{ATTEMPT, EMPTY, sequences, stream_config};
+use super::client::{ATTEMPT, EMPTY, code, sequences, stream_config};
 use super::ledger::Ledger;
 use super::repeats::Repeats;
 use crate::support::cluster::Cluster;
@@ -30,6 +30,39 @@ fn a_server_that_has_missed_the_creation_makes_a_majority() {
     assert_eq!(sequences(&cluster.client().fetch("S", "C", 1)), [2]);
     cluster.start_all();
     ledger.verify(&cluster, 3);
+}
+
+#[test]
+fn five_replicas_acknowledge_on_three_although_two_have_missed_the_creation() {
+    let mut cluster = Cluster::start(trunkline(), 5);
+    let _repeats = Repeats::allow();
+    cluster[3].stop("INT");
+    cluster[4].stop("INT");
+    cluster.catalog_leader();
+    let config = stream_config("S", json!({"num_replicas": 5}));
+    cluster.client().insist("STREAM.CREATE.S", config);
+    let mut ledger = Ledger::new("S");
+    ledger.store(&cluster, 20);
+
+    let leader = cluster.leader("S");
+    let mut client = cluster[leader].client();
+    cluster[(leader + 1) % 3].stop("KILL");
+    let reply = client.begin("S.doubtful", &[], "");
+    if let Some(answer) = client.answer(&reply, ATTEMPT / 2) {
+        let is_refused = answer.status().is_some() || code(&answer.json()) != 0;
+        assert!(is_refused, "two of five replicas have acknowledged");
+    }
+
+    // One of the absent servers makes a majority again.
+    cluster[3].start();
+    cluster.leader("S");
+    let purge = json!({"filter": "S.doubtful"});
+    cluster.client().insist("STREAM.PURGE.S", purge);
+    ledger.store(&cluster, 20);
+    cluster.start_all();
+    cluster.settled("S", 5);
+    let state = cluster.client().info("S")["state"].take();
+    assert!(state["messages"].as_u64() >= Some(40), "{state}");
 }
 
 /// A stream `S` whose leader is dead, and so many of its followers too.
@@ -85,8 +118,8 @@ fn three_replicas_with_two_dead_ones_go_on_when_those_are_removed() {
     let (cluster, mut ledger, dead) = without_majority(5, 3, 1);
     let mut client = cluster.client();
     let config = stream_config("S", json!({"num_replicas": 1}));
-    let answer = client.try_api("STREAM.UPDATE.S", &config, 2 * ATTEMPT);
-    assert!(answer.is_err(), "{answer:?}");
+    let answer = client.try_api("STREAM.UPDATE.S", &config, 4 * ATTEMPT);
+    assert_eq!(answer.as_ref().map(code), Ok(10008), "{answer:?}");
     client.must(
         "STREAM.PEER.REMOVE.S",
         json!({"peer": cluster[dead[0]].name}),

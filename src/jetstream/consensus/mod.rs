@@ -29,7 +29,7 @@ pub use frames::{Body, CopyStep, Frame, VERSION};
 pub use group::{Group, Identity, Next, Progress};
 pub use members::{Member, Members};
 pub use raft_log::{RaftLog, Saved};
-pub use reshaping::Reshaped;
+pub use reshaping::{Reshaped, voters_needed};
 pub use roster::{Peer, Presence, Roster};
 
 /// The smallest number of `count` members that is more than half.

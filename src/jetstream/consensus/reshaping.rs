@@ -5,7 +5,7 @@
 //!
 //! Invariants
 //! - One member changes at a time, and only when the change before is committed.
-//! - No step leaves fewer voters than a majority of the wanted servers, or no majority that is up.
+//! - No step leaves fewer voters than [`voters_needed`], or no majority that is up.
 
 use super::window::MEMBERS;
 use super::{Body, Group, Member, Members, Peer, Roster, majority};
@@ -28,6 +28,11 @@ const LAG_MAX: u64 = 16;
 /// A member that was heard so recently may take the lead.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
+/// The fewest voters whose majority is also a majority of so many wanted servers.
+pub fn voters_needed(wanted: usize) -> usize {
+    (2 * (majority(wanted) - 1)).max(1)
+}
+
 impl Group {
     /// Takes the next step, if one is possible.
     pub fn reshape(&mut self, wanted: &[Peer], roster: &Roster, now: Now) -> Reshaped {
@@ -39,21 +44,50 @@ impl Group {
             return Reshaped::Done;
         }
         if let Some(members) = self.next_members(wanted, roster, now) {
-            let mut data = vec![MEMBERS];
-            members.write(&mut data);
-            let entry_type = EntryType::EntryConfChangeV2;
-            let entry = Entry {
-                entry_type,
-                data: data.into(),
-                ..Entry::default()
-            };
-            self.node.raft.pending_conf_index = self.append(vec![entry], now);
+            self.propose_members(&members, now);
             return Reshaped::UnderWay;
         }
         match self.has_voters_on(wanted) && !wanted.contains(&self.me) {
             true => Reshaped::MustHandOver,
             false => Reshaped::UnderWay,
         }
+    }
+
+    /// Gives an absent server a voter that never answers, if only that makes each commit need a
+    /// majority of the wanted servers. When that server comes, it replaces the voter as it would
+    /// after the loss of its disk.
+    pub fn add_stand_in(&mut self, wanted: &[Peer], roster: &Roster, id: u64, now: Now) {
+        let members = self.members();
+        let up = members.voters().filter(|it| roster.is_up(it.peer));
+        if members.voters().count() >= voters_needed(wanted.len())
+            || up.count() < majority(wanted.len())
+            || members.get(id).is_some()
+            || !self.can_propose()
+            || self.node.raft.has_pending_conf()
+        {
+            return;
+        }
+        let absent = wanted.iter().filter(|it| !self.has_voters_on(&[**it]));
+        if let Some(peer) = absent.copied().min_by_key(|it| roster.is_up(*it)) {
+            let mut members = members.clone();
+            members.0.push(Member {
+                id,
+                peer,
+                is_voter: true,
+            });
+            self.propose_members(&members, now);
+        }
+    }
+
+    fn propose_members(&mut self, members: &Members, now: Now) {
+        let mut data = vec![MEMBERS];
+        members.write(&mut data);
+        let entry = Entry {
+            entry_type: EntryType::EntryConfChangeV2,
+            data: data.into(),
+            ..Entry::default()
+        };
+        self.node.raft.pending_conf_index = self.append(vec![entry], now);
     }
 
     /// Asks the servers without a member whether they have one that wants to join.
@@ -80,7 +114,7 @@ impl Group {
                 left.clone().count(),
                 left.filter(|it| roster.is_up(it.peer)).count(),
             );
-            let is_safe = count >= majority(wanted.len()) && up >= majority(count);
+            let is_safe = count >= voters_needed(wanted.len()) && up >= majority(count);
             member.id != own && (!member.is_voter || is_safe)
         };
         let me = self.me;
@@ -114,7 +148,7 @@ impl Group {
             let matched = self.progress(member.id, now).matched;
             // Its predecessor goes first, unless the group needs all its voters.
             let has_predecessor = members.voters().any(|it| it.peer == member.peer)
-                && members.voters().count() > majority(wanted.len());
+                && members.voters().count() > voters_needed(wanted.len());
             if is_wanted
                 && !member.is_voter
                 && !has_predecessor

@@ -17,7 +17,7 @@ use crate::cluster::messages::{Asked, Note, Standing};
 use crate::cluster::offers::Offers;
 use crate::cluster::{Assignment, Phase, subjects};
 use crate::config::{self, AccountLimits, StreamConfig};
-use crate::consensus::Peer;
+use crate::consensus::{Peer, majority};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
 use crate::patterns::Comparison;
@@ -292,6 +292,15 @@ impl Coordinator {
                 let is_open = |it: &Assignment| {
                     it.phase == Phase::Creating || it.previous.is_some() && it.revision == *revision
                 };
+                // No new group helps a stream without most of its voters, so its client gets the
+                // error before it gives up.
+                let is_stuck = |it: &Assignment| {
+                    let down = it.voters.iter().filter(|peer| !self.roster.is_up(**peer));
+                    !it.is_forced && down.count() >= majority(it.voters.len())
+                };
+                if stream.is_some_and(|stream| is_stuck(stream)) {
+                    one.until = one.until.min(now.after(HOLD_MAX));
+                }
                 if stream.is_some_and(|stream| is_open(stream)) && one.until > now {
                     return false;
                 }

@@ -7,7 +7,7 @@
 
 use crate::advisory::{Action, Advisory};
 use crate::api::{self, Call, Kind, Success};
-use crate::cluster::messages::{self, Asked, Blob, Control, News, ToReplica};
+use crate::cluster::messages::{self, Asked, Blob, News, ToReplica};
 use crate::cluster::{is_for_stream, stepdown, subjects};
 use crate::config::API_LEVEL;
 use crate::consumer::{Interest, Status};
@@ -89,15 +89,7 @@ impl Host {
                 number,
                 from,
                 with_info,
-            }) => {
-                let info = with_info.then(|| self.shown(key)).flatten();
-                let info = info.and_then(|info| serde_json::to_value(info).ok());
-                let answer = Control::Surveyed(number, self.figures(key), info);
-                let subject = subjects::coordinator(self.roster().cluster, from);
-                self.clustered()
-                    .messages
-                    .push_back((subject, messages::write(&answer)));
-            }
+            }) => self.take_survey(key, number, from, with_info),
             _ => {}
         }
     }

@@ -9,7 +9,7 @@ use super::{Duty, Lead, NOTE_EVERY, Stage};
 use crate::advisory::ClusterEvent;
 use crate::cluster::messages::{News, Note, Report};
 use crate::cluster::{Assignment, Phase, subjects};
-use crate::consensus::{Peer, Reshaped, Roster, majority};
+use crate::consensus::{Peer, Reshaped, Roster, majority, voters_needed};
 use crate::consumer::{Interest, Status};
 use crate::errors::ApiError;
 use crate::home::held::Held;
@@ -158,6 +158,7 @@ impl Host {
         let is_awaited = is_leaving
             || self.scheduler.is_closing
             || stream.awaits_log()
+            || !duty.surveys.is_empty()
             || stream.log().durable() < duty.lead.revised.1;
         let is_amid_change = stream.is_amid_change();
         let is_news = replica.lead(stream.log_mut(), is_awaited, is_amid_change, now);
@@ -178,6 +179,16 @@ impl Host {
                 .lead
                 .since
                 .map_or(Duration::ZERO, |(since, _)| now.since(since));
+            let voters = || replica.group.members().voters();
+            if shape != Reshaped::Done && voters().count() < voters_needed(wanted.len()) {
+                let is_coming =
+                    |peer: &Peer| roster.is_up(*peer) && voters().all(|it| it.peer != *peer);
+                let is_late = duty.assignment.phase != Phase::Ready && led_for >= ESTABLISH_WITHIN;
+                if is_late || !wanted.iter().any(is_coming) {
+                    let id = self.rng.next_u64() | 1;
+                    replica.group.add_stand_in(wanted, roster, id, now);
+                }
+            }
             if must_hand_over(replica, stream.log(), roster, shape, led_for, now)
                 && let Some(next) = replica
                     .group
@@ -402,6 +413,7 @@ impl Host {
             group: group.map_or(0, |group| group.identity().group),
             revision: assigned.revision,
             is_established: wanted >= majority(assigned.wanted.len())
+                && voters.len() >= voters_needed(assigned.wanted.len())
                 && (!is_awaited || since.after(ESTABLISH_WITHIN) <= time.now),
             is_done: wanted == assigned.wanted.len()
                 && group.is_none_or(|it| it.members().0.len() == wanted),

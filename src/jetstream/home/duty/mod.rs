@@ -6,6 +6,7 @@
 //! | `stages` | makes a replica a member of its group, or replaces it |
 //! | `leading` | takes over, serves, hands over and rolls back |
 //! | `asking` | requests: from the front to the leader, and at the leader |
+//! | `surveys` | answers for lists, which name a leader only when a majority has confirmed it |
 //! | `defining` | keeps the definitions of consumers in the catalog, and restores them |
 //! | `reading` | direct gets at a follower |
 //! | `accounting` | what the account's streams hold, and what is left of its limits |
@@ -24,6 +25,7 @@ mod reading;
 mod scrubbing;
 mod showing;
 mod stages;
+mod surveys;
 
 use super::host::Host;
 use super::interests::{InterestId, Role};
@@ -92,6 +94,8 @@ pub(super) struct Duty {
     /// It has been current, so it answers direct gets.
     has_caught_up: bool,
     reads: reading::Reads,
+    /// Lists that wait until a majority has confirmed its lead, oldest first.
+    surveys: VecDeque<surveys::Survey>,
     /// What the host has counted of it, and what the coordinator was told.
     counted: Option<accounting::Counted>,
     told: Option<Figures>,
@@ -173,6 +177,7 @@ impl Duty {
             note_at: Now::ZERO,
             has_caught_up: false,
             reads: reading::Reads::default(),
+            surveys: VecDeque::new(),
             counted: None,
             told: None,
         })
@@ -277,6 +282,7 @@ impl Host {
         );
         wake = wake.min(duty.lead.handover.map_or(Now::NEVER, |(_, until)| until));
         self.streams[key].duty = Some(duty);
+        wake = wake.min(self.run_surveys(key));
         self.run_reads(key, clients);
         let slot = &mut self.streams[key];
         wake = wake.min(

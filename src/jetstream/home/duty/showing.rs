@@ -111,11 +111,11 @@ impl Host {
     }
 
     /// A stream as lists show it.
-    pub(super) fn shown(&self, key: u32) -> Option<StreamInfo> {
+    pub(super) fn shown(&self, key: u32, names_leader: bool) -> Option<StreamInfo> {
         let slot = &self.streams[key];
         let mut info = self.info(slot, self.responder.time)?;
-        if let Some(duty) = slot.duty.as_deref().filter(|_| !slot.is_serving) {
-            info.cluster = Some(self.describe_to_clients(key, duty));
+        if let Some(duty) = slot.duty.as_deref().filter(|_| !names_leader) {
+            info.cluster = Some(self.describe_as(duty, false, self.responder.time.now));
         }
         Some(info)
     }
