@@ -225,16 +225,26 @@ impl Admission {
             .map(|_| headers::stored(message.headers, publish_headers).len());
         target.check_size(own.unwrap_or(message.headers.len()) + message.payload.len())?;
         let (mut has_schedule, mut rollup) = (false, None);
+        // With replicas, nats-server checks in another order. A publish that is repeated after a
+        // failover then learns that it was stored, although the sequence that it expects is past.
+        let has_replicas = origin.is_client() && target.config.num_replicas > 1;
         if !message.headers.is_empty() {
             let checks = target.checks(message, publish_headers);
-            has_schedule = origin.is_client() && checks.check()?;
-            if let Some(first) = self
-                .original(target, publish_headers)
-                .filter(|_| origin != Origin::Mirror)
-            {
+            let original = self.original(target, publish_headers);
+            let lacks_increment =
+                target.config.allow_msg_counter && !publish_headers.has(Name::Increment);
+            if has_replicas && (original.is_some() || lacks_increment) {
+                checks.features()?;
+                let first = original.ok_or(errors::MESSAGE_INCR_MISSING)?;
                 return Ok(Verdict::Duplicate(first));
             }
-            self.check_last_id(target, publish_headers)?;
+            has_schedule = origin.is_client() && checks.check()?;
+            if let Some(first) = original.filter(|_| origin != Origin::Mirror) {
+                return Ok(Verdict::Duplicate(first));
+            }
+            if !has_replicas {
+                self.check_last_id(target, publish_headers)?;
+            }
             rollup = checks.rollup(origin)?;
         }
         let subject = message.subject.as_bytes();
@@ -263,6 +273,9 @@ impl Admission {
             {
                 return Err(errors::STREAM_STORE_FAILED.with(text).into());
             }
+        }
+        if has_replicas {
+            self.check_last_id(target, publish_headers)?;
         }
         Ok(Verdict::Store(checked))
     }
