@@ -20,6 +20,7 @@ mod rules;
 mod services;
 mod shapes;
 mod super_cluster;
+mod system_requests;
 mod tolerance;
 mod topologies;
 mod transports;

@@ -98,7 +98,9 @@ impl Draft {
                 .prepare(&mut jetstream, options.port)
                 .map_err(of_streaming)?;
         }
-        let is_joined = !jetstream_on && !streaming.is_on && shares_system_account(&options);
+        let is_off = !jetstream_on && !streaming.is_on;
+        options.asks_hub = is_off && jetstream.will_extend && jetstream.domain.is_empty();
+        let is_joined = is_off && shares_system_account(&options);
         options.joined_domain =
             Some(jetstream.domain.clone()).filter(|it| is_joined && !it.is_empty());
         options.jetstream = (jetstream_on || streaming.is_on).then_some(jetstream);

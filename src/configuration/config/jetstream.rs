@@ -36,6 +36,8 @@ pub struct Jetstream {
     pub has_empty_key: bool,
     /// Empty: none.
     pub domain: String,
+    /// `extension_hint` is `will_extend`.
+    pub will_extend: bool,
     /// Always [`SyncInterval::Always`] in a cluster.
     pub sync_interval: SyncInterval,
     /// The server is in a cluster, and its configuration asks for an interval.
@@ -293,6 +295,7 @@ impl Default for Jetstream {
             keys: StoreKeys::default(),
             has_empty_key: false,
             domain: String::new(),
+            will_extend: false,
             sync_interval: SyncInterval::Always,
             ignores_sync_interval: false,
             unique_tag: String::new(),

@@ -80,6 +80,9 @@ options! {
         /// The `domain` of a server without JetStream that has a remote for its system account. Its
         /// clients use the JetStream of that domain.
         pub joined_domain: Option<String>,
+        /// A server without JetStream and without a domain has `extension_hint: will_extend`. It
+        /// sends the requests of its clients to a hub, through the system account.
+        pub asks_hub: bool,
         /// `memory_limit`, or what the server has found at its start.
         pub memory: MemoryBudget,
     }

@@ -30,16 +30,17 @@ impl Accounts {
         accounts: &[model::Account],
         system: AccountId,
     ) -> Result<Accounts, AccountError> {
-        Accounts::compile_in(None, Routes::None, accounts, system)
+        Accounts::compile_in(None, Routes::None, false, accounts, system)
     }
 
-    /// The same for a server in the cluster with this name.
+    /// The same for a server in the cluster with this name, or one that `asks_hub` for JetStream.
     ///
     /// # Errors
     /// If an account is invalid.
     pub fn compile_in(
         cluster: Option<&str>,
         routes: Routes,
+        asks_hub: bool,
         accounts: &[model::Account],
         system: AccountId,
     ) -> Result<Accounts, AccountError> {
@@ -47,6 +48,7 @@ impl Accounts {
             system,
             cluster: cluster.map(Arc::from),
             routes,
+            asks_hub,
             ..Accounts::default()
         };
         empty.with(&empty.changes(accounts))
@@ -96,7 +98,7 @@ impl Accounts {
             if has_other_exports && let Some(importers) = self.importers.get(id.index()) {
                 to_link.extend(importers.accounts());
             }
-            if has_other_exports && *id == self.system && self.has_routes() {
+            if has_other_exports && *id == self.system && self.exports_jetstream() {
                 // Any account may import JetStream from it.
                 to_link.extend(self.iter_from(AccountId::GLOBAL).map(|(id, _)| id));
             }
@@ -142,7 +144,7 @@ impl Accounts {
                     let services = SystemServices::new(id, &mut exports, self.has_routes());
                     self.system_services = Some(Arc::new(services));
                 }
-                if id == self.system && self.has_routes() {
+                if id == self.system && self.exports_jetstream() {
                     jetstream_api::export(&mut exports);
                 }
                 Arc::new(exports)

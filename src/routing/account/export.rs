@@ -136,6 +136,15 @@ impl Exports {
 }
 
 impl ExportId {
+    /// Stands for the JetStream of an account, which a leaf node asks without an export.
+    pub fn of_jetstream(account: AccountId) -> ExportId {
+        ExportId {
+            account,
+            index: usize::MAX,
+            version: 0,
+        }
+    }
+
     pub(super) fn new(account: AccountId, index: usize, exports: &Exports) -> ExportId {
         ExportId {
             account,

@@ -2,8 +2,8 @@
 //!
 //! A nats-server listens to the requests of all accounts in the system account. So in a cluster,
 //! each account with JetStream imports the API from there, and its requests say who asks. This
-//! holds on a server that stores no streams itself. One that does takes the requests in their own
-//! accounts.
+//! holds on a server that stores no streams itself, and on such a leaf node that asks its hub. One
+//! that stores streams takes the requests in their own accounts.
 
 use super::export::{ExportId, Exports, ServiceExport};
 use super::service::{ServiceImport, ServiceImports};
@@ -36,6 +36,11 @@ impl Account {
 }
 
 impl Accounts {
+    /// Whether the system account exports the API.
+    pub(super) fn exports_jetstream(&self) -> bool {
+        self.has_routes() || self.asks_hub
+    }
+
     /// The import that brings the requests of an account to other servers, if it needs one beside
     /// its `own` imports.
     pub(super) fn import_of_jetstream(
@@ -46,8 +51,8 @@ impl Accounts {
     ) -> Option<ServiceImport> {
         let is_it =
             |import: &ServiceImport| import.from == self.system && import.here() == API.as_bytes();
-        let is_needed =
-            self.routes == Routes::Plain && id != self.system && self.has_jetstream(id, account);
+        let asks_others = self.routes == Routes::Plain || self.asks_hub;
+        let is_needed = asks_others && id != self.system && self.has_jetstream(id, account);
         if !is_needed || own.iter().any(is_it) {
             return None;
         }

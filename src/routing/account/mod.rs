@@ -63,6 +63,8 @@ pub struct Accounts {
     /// The configured name of the server's cluster, if it is in one.
     cluster: Option<Arc<str>>,
     routes: Routes,
+    /// The server has no JetStream, and asks that of a hub through the system account.
+    asks_hub: bool,
     system: AccountId,
     /// `None` for a server without a system account of its own.
     system_services: Option<Arc<SystemServices>>,

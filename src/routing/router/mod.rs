@@ -81,7 +81,7 @@ pub use outbox::{
 pub use publishing::{Published, Publisher};
 pub use receivers::{OtherResponders, PULL_MARK};
 pub use relay::{API_GROUP_PREFIX, ApiTurn, Edge, LOOP_PREFIX, Passing, RelayCursor, Relayed};
-pub use terms::{Border, LinkTerms};
+pub use terms::{Border, LinkTerms, SystemApi};
 pub use watch::{Miss, Onward, Shown, Unwatched, Watch};
 
 /// Routing for one shard.

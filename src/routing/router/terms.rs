@@ -12,9 +12,11 @@ use trunkline_protocols::protocol::route::delivery::is_ack;
 /// Begins the subjects of replication. The permissions of routes do not apply to them.
 const REPLICATION_PREFIX: &[u8] = b"$NRG.TL.";
 
+/// Begins the subjects of requests to JetStream that name no domain.
+const API: &[u8] = b"$JS.API.";
 /// Each side of a leaf node's link has a JetStream of its own, and reaches the other one by its
 /// domain only.
-const OF_JETSTREAM: [&[u8]; 4] = [b"$JS.API.", b"$KV.", b"$OBJ.", b"$MQTT.TL.keeper"];
+const OF_JETSTREAM: [&[u8]; 4] = [API, b"$KV.", b"$OBJ.", b"$MQTT.TL.keeper"];
 const OF_JETSTREAM_SERVERS: [&[u8]; 2] = [b"$JSC.", b"$NRG."];
 /// Mirrors and sources of both brands await the answers of their origins here.
 const REPLIES_FOR_MIRRORS: &[u8] = b"$JSC.R.";
@@ -37,12 +39,26 @@ pub struct LinkTerms {
 pub struct Border {
     /// An empty `default_js_domain` lets the account use the JetStream of the other side.
     pub shares_jetstream: bool,
+    pub system_api: SystemApi,
+    /// With [`SystemApi::Asks`], the accounts with a remote. The hub may give them other names.
+    pub bound_accounts: Box<[String]>,
     /// `$JS.<domain>.API.`, if this server answers for a domain. Otherwise empty.
     pub own_api: Box<[u8]>,
     /// The permissions are those that the other server has given to this one.
     pub is_dialled: bool,
     /// What the other server takes.
     pub size_limit: SizeLimit,
+}
+
+/// Which way requests to JetStream pass a link of the system account. They name their own accounts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SystemApi {
+    /// They do not pass, or the link is of another account.
+    Closed,
+    /// This server has no JetStream, and sends them to its hub.
+    Asks,
+    /// This server is the hub, and answers them.
+    Answers,
 }
 
 /// The server has chosen such a subject, so no permission can name it.
@@ -62,9 +78,20 @@ fn allows_part(rules: &SubjectRules, pattern: &[u8]) -> bool {
 }
 
 impl Border {
-    /// Whether a subject, or all that a pattern matches, stays on its side.
+    /// Whether a subject is that of a request which passes through the system account in this way.
+    #[inline]
+    pub fn carries(&self, way: SystemApi, subject: &[u8]) -> bool {
+        self.system_api == way && subject.starts_with(API)
+    }
+
+    /// Whether a subject, or all that a pattern matches, must stay on the other side.
     #[inline]
     pub fn withholds(&self, subject: &[u8]) -> bool {
+        self.separates(subject) && !self.carries(SystemApi::Answers, subject)
+    }
+
+    #[inline]
+    fn separates(&self, subject: &[u8]) -> bool {
         let is_among = |all: &[&[u8]]| all.iter().any(|prefix| subject.starts_with(prefix));
         subject.starts_with(b"$")
             && (!self.shares_jetstream && is_among(&OF_JETSTREAM)
@@ -73,7 +100,8 @@ impl Border {
 
     #[inline]
     fn keeps(&self, subject: &[u8]) -> bool {
-        self.withholds(subject) || !self.own_api.is_empty() && subject.starts_with(&self.own_api)
+        self.separates(subject) && !self.carries(SystemApi::Asks, subject)
+            || !self.own_api.is_empty() && subject.starts_with(&self.own_api)
     }
 }
 

@@ -12,6 +12,7 @@
 //! | this one | the way of a message from account to account |
 //! | `requests` | one request through one service import |
 //! | `responses` | one response back to the account of its requester |
+//! | `named_accounts` | requests to JetStream that a leaf node sends through the system account |
 //! | `import_path` | the accounts that a message has come through |
 //! | `replies` | the responses that a shard awaits |
 //! | `refusals` | "no responders" for requests to JetStream |
@@ -39,6 +40,7 @@
 
 mod import_path;
 mod latency;
+mod named_accounts;
 mod recent;
 mod refusals;
 mod remote_latency;
@@ -59,6 +61,7 @@ use bytes::Bytes;
 use hashbrown::HashSet;
 use import_path::ImportPath;
 use latency::{Failure, Measured, Outcome};
+pub use named_accounts::NamedAccount;
 use recent::Recent;
 use refusals::Refusals;
 use remote_latency::RemoteLatency;

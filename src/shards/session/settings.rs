@@ -170,6 +170,7 @@ impl Settings {
         let accounts = Accounts::compile_in(
             options.cluster_name().or(without_port),
             routes,
+            options.asks_hub,
             &options.accounts,
             options.system_account,
         )?;

@@ -81,6 +81,11 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
         let why = "config reload not supported for JetStream: it cannot be turned off in a cluster";
         return Err(why.to_owned());
     }
+    let has_hint = |options: &Options| options.jetstream.as_ref().map(|own| own.will_extend);
+    let hints = has_hint(old).zip(has_hint(new));
+    if old.asks_hub != new.asks_hub || hints.is_some_and(|(old, new)| old != new) {
+        return Err("config reload not supported for JetStreamExtHint".to_owned());
+    }
     let (old, new) = match (&old.jetstream, &new.jetstream) {
         (Some(old), Some(new)) => (old, new),
         (None, None) => return Ok(Vec::new()),

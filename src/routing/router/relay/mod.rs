@@ -13,6 +13,7 @@
 //! origins. Nothing goes back to the origin that it has come from, except to a leaf node in another
 //! account.
 
+mod asking_hub;
 mod book;
 mod passing;
 mod telling;

@@ -8,7 +8,7 @@ use crate::interest::{Audience, Fanout, GroupFanout, sum_of_weights};
 use crate::lanes::{Origin, Routing};
 use crate::router::delivering::{Copy, Delivering};
 use crate::router::forwarding::{HANDED_ON, from_number};
-use crate::router::{Outboxes, Watch};
+use crate::router::{Outboxes, SystemApi, Watch};
 use std::borrow::Cow;
 use std::time::Duration;
 use trunkline_configuration::base::ids::{AccountId, Slot};
@@ -189,6 +189,10 @@ impl<W: Watch> Delivering<'_, W> {
             || names.len() == 0 && !link.terms.exports(account, first.subject, b"")
         {
             return false;
+        }
+        let border = link.terms.border.as_ref();
+        if border.is_some_and(|border| border.carries(SystemApi::Asks, first.subject)) {
+            return self.ask_hub(copy, slot, &names.collect::<Vec<_>>());
         }
         let of_reply = self.links.mark_for(link, copy, self.outboxes);
         let of_subject = self.links.way_back(slot, account, first.subject);

@@ -28,7 +28,9 @@ use trunkline_protocols::protocol::route::parser::RouteError;
 use trunkline_protocols::protocol::route::{Announced, Groups, marks};
 use trunkline_routing::auth::Permissions;
 use trunkline_routing::cluster::{LinkKind, LinkNews};
-use trunkline_routing::router::{API_GROUP_PREFIX, ApiTurn, Border, LOOP_PREFIX, LinkTerms};
+use trunkline_routing::router::{
+    API_GROUP_PREFIX, ApiTurn, Border, LOOP_PREFIX, LinkTerms, SystemApi,
+};
 
 /// After a fault of the configuration, which will not be mended within a second.
 const DIAL_AFTER_FAULT: Duration = Duration::from_secs(30);
@@ -43,6 +45,8 @@ pub(super) struct Leaf {
     client: Box<Client>,
     /// See [`api_group`]. Empty unless the other server is the hub.
     api_group: Vec<u8>,
+    /// The other server listens to requests to JetStream in the system account.
+    pub(super) answers_itself: bool,
     /// The last `-ERR` of the other server, and when it came.
     last_error: Option<(String, Now)>,
 }
@@ -56,6 +60,7 @@ impl Leaf {
         Leaf {
             client,
             api_group: Vec::new(),
+            answers_itself: false,
             last_error: None,
         }
     }
@@ -167,10 +172,17 @@ impl Route {
         );
         let own_api =
             (settings.info.jetstream && !domain.is_empty()).then(|| format!("$JS.{domain}.API."));
+        let system_api = self.system_api(settings);
+        let leafnodes = settings.options.leafnodes.iter();
+        let remotes = leafnodes
+            .filter(|_| system_api == SystemApi::Asks)
+            .flat_map(|own| &own.remotes);
         LinkTerms {
             permissions,
             border: Some(Border {
                 shares_jetstream: default.is_some_and(String::is_empty),
+                system_api,
+                bound_accounts: remotes.map(|remote| remote.account.clone()).collect(),
                 own_api: own_api.unwrap_or_default().as_bytes().into(),
                 is_dialled: self.facts.is_dialled,
                 size_limit: self.their_size_limit(settings),
@@ -289,6 +301,8 @@ impl Route {
         let permissions = terms.and_then(|terms| terms.permissions.as_ref());
         let steps = permissions.map_or(0, |permissions| permissions.price_of_publish());
         let is_allowed = terms.is_some_and(|terms| terms.imports(account, subject));
+        let border = terms.and_then(|terms| terms.border.as_ref());
+        let is_for_hub = border.is_some_and(|it| it.carries(SystemApi::Answers, subject));
         context.router.charge(steps);
         let one = run.beginning(1);
         let run = match is_allowed {
@@ -296,6 +310,10 @@ impl Route {
             false if self.admit_response(subject, context) => &one,
             false => return 1,
         };
+        if is_for_hub {
+            self.take_system_request(&run.first, groups, context);
+            return 1;
+        }
         let own = context
             .settings
             .accounts
@@ -370,6 +388,13 @@ impl Route {
         let Some(pattern) = Pattern::new(text).filter(|_| !marks::may_be_marked(text)) else {
             return Ok(());
         };
+        if let Some(leaf) = self
+            .leaf
+            .as_mut()
+            .filter(|_| text == b"$JS.API.>" && queue.is_empty())
+        {
+            leaf.answers_itself = announced.weight > 0;
+        }
         let link = context.router.links.get(self.endpoint.id.slot);
         let steps = link
             .and_then(|it| it.terms.permissions.as_ref())

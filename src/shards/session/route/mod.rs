@@ -17,6 +17,7 @@ mod remote_interest;
 mod role;
 mod showing;
 mod sizes;
+mod system_api;
 mod traces;
 
 use super::carry::{Carry, Ingest};

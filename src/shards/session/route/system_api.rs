@@ -1,0 +1,98 @@
+//! Requests to JetStream on a leaf node's link of the system account. *Control path.*
+//!
+//! Invariant: a request names its account only on such a link, and only if it has passed the
+//! permissions of the link's user.
+
+use super::Route;
+use crate::session::role::Context;
+use crate::session::settings::Settings;
+use trunkline_configuration::base::budget::price;
+use trunkline_jetstream::api::Call;
+use trunkline_jetstream::errors::{CLUSTER_NOT_AVAILABLE, NOT_ENABLED_FOR_ACCOUNT};
+use trunkline_jetstream::stream::refusal;
+use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::route::Groups;
+use trunkline_routing::cluster::LinkKind;
+use trunkline_routing::router::{Sender, SystemApi};
+use trunkline_routing::services::{NamedAccount, is_for_jetstream};
+
+impl Route {
+    /// As in nats-server, both sides need the same domain, and an empty `default_js_domain` chooses
+    /// the links of the accounts instead.
+    pub(super) fn system_api(&self, settings: &Settings) -> SystemApi {
+        let (Some(leaf), Some(edge)) = (&self.leaf, &self.facts.edge) else {
+            return SystemApi::Closed;
+        };
+        let options = &settings.options;
+        let is_shared = leaf.account() == settings.accounts.system()
+            && edge.domain == settings.info.domain
+            && !options.default_js_domains.values().any(String::is_empty);
+        match self.kind {
+            LinkKind::Hub if is_shared && options.asks_hub => SystemApi::Asks,
+            LinkKind::Spoke if is_shared && options.jetstream.is_some() => SystemApi::Answers,
+            _ => SystemApi::Closed,
+        }
+    }
+
+    /// Takes a request of a leaf node to the JetStream of the account that it names.
+    #[cold]
+    pub(super) fn take_system_request(
+        &mut self,
+        message: &Message<'_>,
+        groups: Groups<'_>,
+        context: &mut Context<'_>,
+    ) {
+        let settings = context.settings;
+        let (system, block) = (settings.accounts.system(), message.headers());
+        let steps = price::LOOK_UP + block.len() * price::JSON_BYTE;
+        context.router.charge(steps);
+        // A nats-server with JetStream carries out the request too.
+        let is_of_other = self.leaf.as_ref().is_none_or(|leaf| leaf.answers_itself);
+        let call = Call::of(message.subject);
+        let is_dropped = is_of_other
+            || !self.is_plain(groups)
+            || is_for_jetstream(message.reply())
+            || call.as_ref().is_some_and(Call::is_of_asset);
+        let name = match NamedAccount::of(block) {
+            NamedAccount::Name(name) if !is_dropped && name != settings.accounts.name(system) => {
+                name
+            }
+            NamedAccount::Name(_) | NamedAccount::None if !is_dropped => {
+                self.dispatch(system, &Run::of_one(*message), None, groups, context);
+                return;
+            }
+            _ => {
+                context.router.counters.dropped_no_interest += 1;
+                return;
+            }
+        };
+        let account = settings.accounts.named(name.as_bytes());
+        let has_streams = |id| {
+            let own = settings.accounts.get(id);
+            own.is_some_and(|own| own.jetstream.is_some())
+        };
+        let is_loaded_on_demand = settings.options.trust().is_some() && !name.is_empty();
+        if is_loaded_on_demand {
+            // Also one that is loaded, so that it stays.
+            context.requests.wanted_accounts.push(name);
+        }
+        let (router, services) = (&mut *context.router, &mut *context.services);
+        let sender = Sender::link(router.lanes.shard(), self.endpoint.id);
+        let error = match account {
+            Some(id) if has_streams(id) => {
+                if services.request_in_named(router, (id, sender), message) {
+                    return;
+                }
+                CLUSTER_NOT_AVAILABLE
+            }
+            None if is_loaded_on_demand => CLUSTER_NOT_AVAILABLE,
+            _ => NOT_ENABLED_FOR_ACCOUNT,
+        };
+        match call.filter(|_| !message.reply().is_empty()) {
+            Some(call) => {
+                services.say(router, system, message.reply(), b"", &refusal(&call, error))
+            }
+            None => router.counters.dropped_no_interest += 1,
+        }
+    }
+}
