@@ -98,7 +98,8 @@ impl Host {
         let message = request.message.get();
         match question {
             Question::Request => self.request(key, &message, request.audited.as_deref(), clients),
-            Question::Show => self.show(key, &request),
+            // Outside a cluster, nats-server shows `did_create` for a stream that was there, too.
+            Question::Show => self.show(key, &request, true),
             Question::Load => {
                 self.announce_open(key);
                 let id = self.streams[key].id;
@@ -170,7 +171,7 @@ impl Host {
     }
 
     /// Answers with the present state of a stream. A new one may wait for its archive instead.
-    pub(super) fn show(&mut self, key: u32, request: &Forwarded) {
+    pub(super) fn show(&mut self, key: u32, request: &Forwarded, is_change: bool) {
         let slot = &mut self.streams[key];
         let Some(held) = slot.held_mut().filter(|it| !it.stream.is_restoring()) else {
             let error = if slot.held().is_some() {
@@ -188,7 +189,7 @@ impl Host {
                 held.stream.begin_restore(&to, responder.time);
                 self.interests.set((key, Role::Messages), &[]);
             }
-            call => held.stream.announce(&call, &to, responder.time),
+            call => held.stream.announce(&call, &to, is_change, responder.time),
         }
         self.touch(key);
     }
@@ -210,7 +211,7 @@ impl Host {
         };
         match result {
             Ok(key) => {
-                self.show(key, &request);
+                self.show(key, &request, true);
                 let name = &self.streams[key].name;
                 let advisory = Advisory::Stream { name, action };
                 self.responder.tell(&advisory, clients);

@@ -71,10 +71,12 @@ impl Stream {
         self.inform(to, b"", &write(error));
     }
 
-    /// Answers the client whose request has created or updated the stream.
-    pub fn announce(&mut self, call: &Call<'_>, reply: &[u8], time: Moment) {
+    /// Answers the client whose request has created or updated the stream. `is_change`: the
+    /// answer says that the request has had an effect.
+    pub fn announce(&mut self, call: &Call<'_>, reply: &[u8], is_change: bool, time: Moment) {
         self.time = time;
-        let show = Show::new(reply, call.kind, call.answer, &InfoRequest::default());
+        let mut show = Show::new(reply, call.kind, call.answer, &InfoRequest::default());
+        show.did_create = is_change && call.kind == Kind::StreamCreate;
         self.begin_showing(show);
     }
 

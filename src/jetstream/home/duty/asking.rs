@@ -301,7 +301,8 @@ impl Host {
         if revised < asked.revision {
             self.refuse_asked(&asked, CLUSTER_NOT_AVAILABLE);
         } else if asked.revision > 0 {
-            self.show(key, &Forwarded::new(&message, asked.audited.clone()));
+            let request = Forwarded::new(&message, asked.audited.clone());
+            self.show(key, &request, asked.is_change);
             let action = if call.kind == Kind::StreamCreate {
                 Action::Create
             } else {

@@ -18,6 +18,7 @@ pub(in crate::stream) struct Show {
     to: Box<[u8]>,
     kind: Kind,
     answer: &'static str,
+    pub(in crate::stream) did_create: bool,
     offset: usize,
     /// The subjects to count.
     walk: Option<SubjectWalk>,
@@ -57,6 +58,7 @@ impl Show {
             to: to.into(),
             kind,
             answer,
+            did_create: false,
             offset: usize::try_from(request.offset).unwrap_or(0),
             walk: filter.map(SubjectWalk::new),
             total: 0,
@@ -96,7 +98,7 @@ impl Show {
                 if kind != Kind::StreamUpdate {
                     info.domain.clear();
                 }
-                info.did_create = kind == Kind::StreamCreate;
+                info.did_create = self.did_create;
                 api::answer(self.answer, Ok(Some(info)))
             }
         };
