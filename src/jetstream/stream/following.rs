@@ -46,6 +46,10 @@ impl Machine for Stream {
             Change::Append(sequence, message) if sequence >= next => {
                 self.remember(sequence, &message)
             }
+            // A message that no consumer has wanted, and that had no id.
+            Change::SkipTo(to, _) if to.checked_sub(next) == Some(1) => {
+                self.admission.last_id.clear();
+            }
             Change::Remove(first, last) if first < last => {
                 let timed = self.timers.lifetimes.between(first, last);
                 let gone = timed.filter(|sequence| !self.log.contains(*sequence));

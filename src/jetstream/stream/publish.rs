@@ -15,7 +15,7 @@ use super::{Publication, Stream};
 use crate::advisory::Abandonment;
 use crate::consumer::Moment;
 use crate::errors::{self, ApiError};
-use crate::store::{Filter, Sequence};
+use crate::store::{Filter, Removal, Sequence};
 use trunkline_configuration::subject::Subject;
 
 /// Tokens of a stored subject. Each may take a node of 64 bytes. nats-server has no limit.
@@ -376,6 +376,12 @@ impl Stream {
                 let rewrites = &self.admission.rewrites;
                 let copy = rewrites.republished(new.subject, &mut self.random, &self.log);
                 (copy, self.log.append(&new))
+            }
+            // Followers learn an id only from its message.
+            false if self.log.is_replicated() && publish_headers.has(Name::Id) => {
+                let sequence = self.log.append(&new);
+                self.log.remove(sequence, Removal::Plain);
+                (None, sequence)
             }
             // The client is answered as if it were stored, and removed at once.
             false => (None, self.log.skip_at(new.time)),
