@@ -107,6 +107,13 @@ pub(crate) const TABLE: &[Intended] = &[
             && (case.setting("max_deliver") != "-1" || case.stream_has_lost_messages())
             && is_at_end == (case.consumer("num_ack_pending")[OURS] == 0)
     }),
+    // The sequences before a configured `first_seq` are like removed messages.
+    ignore(FLOORS, |case| {
+        let first: i64 = case.now[OURS].get("stream.config.first_seq").parse().unwrap_or(0);
+        case.is_in_cluster()
+            && case.is(&["ack_floor.stream_seq"])
+            && case.consumer("ack_floor.stream_seq") == [first - 1, 0]
+    }),
     // A reset without a sequence goes to the floor.
     ignore(FLOORS, |case| {
         let skips = case.script_has("filter_subject") || case.stream_has_lost_messages();
@@ -232,7 +239,8 @@ pub(crate) const TABLE: &[Intended] = &[
         let is_counted = has_more && (case.verb() == "batch" || case.script_has("restart"));
         let is_kept = case.is(&["messages", "deleted"]) && case.script_has("interest");
         let is_moved = case.is_restart() && case.is(&["delivered.stream_seq"]);
-        (is_counted || is_kept || is_moved) && case.a_consumer_was_ahead()
+        let is_swept = case.is_restart() && case.script_has("workqueue") && case.we_keep_more();
+        (is_counted || is_kept || is_moved || is_swept) && case.a_consumer_was_ahead()
     }),
     part("interest retention, when a restart ends a consumer with `mem_storage`", |case| {
         let has_ended = |name: &&str| {
@@ -315,6 +323,12 @@ pub(crate) const TABLE: &[Intended] = &[
     part(FULL_REPLICATED, |case| {
         let errors = case.now.each_ref().map(|side| side.get("answer.error.err_code"));
         case.is_in_cluster() && case.verb() == "pub" && errors == ["", "10077"] && case.step_removes()
+    }),
+    part("sealing a stream with counters in a cluster", |case| {
+        let errors = case.now.each_ref().map(|side| side.get("answer.error.description"));
+        case.is_in_cluster()
+            && case.step_has(r#""sealed":true"#)
+            && errors == ["", "counter stream cannot use discard new"]
     }),
     part("a consumer that a replicated stream has refused", |case| {
         let [ours, theirs] = case.stream("consumer_count");
