@@ -3,6 +3,7 @@
 pub(crate) mod device;
 mod expiry;
 mod floods;
+mod leaf_permissions;
 mod logins;
 mod malformed;
 mod messages;
@@ -13,6 +14,7 @@ mod resuming;
 mod servers;
 mod sessions;
 mod shared;
+mod shared_over_leaf;
 mod version_5;
 mod watching;
 

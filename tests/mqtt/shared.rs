@@ -5,9 +5,9 @@ use super::{OURS, plain, server};
 use crate::edges::nodes::{Node, until_last};
 use std::time::Duration;
 
-const COUNT: usize = 40;
+pub(super) const COUNT: usize = 40;
 
-fn member(hello: &Hello, node: &Node, filter: &str, qos: u8) -> Device {
+pub(super) fn member(hello: &Hello, node: &Node, filter: &str, qos: u8) -> Device {
     let mut device = hello.at(node).subscribed(filter, qos);
     // The answer comes behind what the server has asked for on its own.
     device.unsubscribe("$share/none/none");
@@ -15,7 +15,7 @@ fn member(hello: &Hello, node: &Node, filter: &str, qos: u8) -> Device {
 }
 
 /// The payloads that have come to the members, once there are `count`, and no more follow.
-fn payloads(members: &mut [Device], count: usize) -> Vec<Vec<usize>> {
+pub(super) fn payloads(members: &mut [Device], count: usize) -> Vec<Vec<usize>> {
     let mut all = vec![Vec::new(); members.len()];
     for _ in 0..300 {
         let is_complete = all.iter().map(Vec::len).sum::<usize>() >= count;
@@ -31,14 +31,14 @@ fn payloads(members: &mut [Device], count: usize) -> Vec<Vec<usize>> {
     all
 }
 
-fn publish(node: &Node, flags: u8, topic: &str) {
+pub(super) fn publish(node: &Node, flags: u8, topic: &str) {
     let mut publisher = Hello::clean("publisher").at(node);
     (0..COUNT).for_each(|number| publisher.publish(flags, topic, &number.to_string()));
     publisher.ping();
 }
 
 #[track_caller]
-fn assert_each_once(all: &[Vec<usize>]) {
+pub(super) fn assert_each_once(all: &[Vec<usize>]) {
     let mut numbers = all.concat();
     numbers.sort_unstable();
     assert_eq!(numbers, Vec::from_iter(0..COUNT), "{all:?}");

@@ -159,6 +159,9 @@ impl Keeper {
         let has_session = !session.is_new;
         let walks = session.flow.as_ref().map_or(0, |flow| flow.walks.len());
         self.attach(key, (agent, handle));
+        for shared in self.partners(key).collect::<Vec<_>>() {
+            self.greet_peers(shared, io);
+        }
         let mut subscriptions = Vec::new();
         let kept = self.sessions[key].kept.iter().filter(|_| !claim.is_renewal);
         for (subscription, _) in kept.flat_map(|kept| kept.subscriptions()) {
@@ -263,6 +266,8 @@ impl Keeper {
             return self.end(key, io);
         }
         self.return_shared(key, false);
+        // What is queued for its shared subscriptions may now go to another keeper.
+        self.wake_with_groups(key);
         self.review_left(key, io);
     }
 
@@ -336,7 +341,9 @@ impl Keeper {
             io.log.meter.count(price::LOOK_UP);
             self.set_due(key, None);
             let session = &self.sessions[key];
-            if session.address.is_some() {
+            if session.as_group().is_some() {
+                self.review_handover(key, io);
+            } else if session.address.is_some() {
                 self.remind(key);
             } else if session.is_held() {
                 let (terms, will) = (session.terms, session.will.clone());

@@ -31,7 +31,7 @@ const SENT_AT_ONCE: usize = 64;
 
 /// What one attempt to send has led to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+pub(super) enum Step {
     Done,
     Reading,
     Idle,
@@ -55,14 +55,14 @@ impl Sent {
 }
 
 /// A message that was read from the log.
-struct Loaded<'a> {
-    content: Content<'a>,
-    envelope: Envelope<'a>,
-    age_seconds: u32,
+pub(super) struct Loaded<'a> {
+    pub(super) content: Content<'a>,
+    pub(super) envelope: Envelope<'a>,
+    pub(super) age_seconds: u32,
 }
 
 impl<'a> Loaded<'a> {
-    fn of(stored: &Stored<'a>, wall: u64) -> Option<Loaded<'a>> {
+    pub(super) fn of(stored: &Stored<'a>, wall: u64) -> Option<Loaded<'a>> {
         let subject = stored.subject;
         let content = Content {
             subject: subject
@@ -80,7 +80,7 @@ impl<'a> Loaded<'a> {
         })
     }
 
-    fn has_expired(&self) -> bool {
+    pub(super) fn has_expired(&self) -> bool {
         self.envelope
             .expiry
             .is_some_and(|seconds| seconds <= self.age_seconds)
@@ -262,6 +262,9 @@ impl Keeper {
 
     /// Gives the next message of a shared subscription to the next member that can take it.
     fn share_next(&mut self, shared: Key, io: &mut Io<'_>) -> Step {
+        if let Some(step) = self.hand_over(shared, io) {
+            return step;
+        }
         let kept = self.sessions[shared]
             .kept
             .as_ref()
@@ -302,6 +305,9 @@ impl Keeper {
             // An operator has removed it, or the log reports damage.
             Lookup::Gone | Lookup::Damaged => None,
         };
+        // A start makes the queues from the subjects alone.
+        let id = &self.sessions[from].id;
+        let message = message.filter(|it| self.addressees(it.content.headers).include(id));
         match self.sessions[from]
             .kept
             .as_ref()

@@ -2,12 +2,13 @@
 //!
 //! Such a *guest* has a clean session or QoS 0, and gets its messages from the router. Once the
 //! subscription has a queue, for another member, each message would come on both ways. So the
-//! keeper asks the guests to join the queue.
+//! keeper asks the guests to join the queue. It also does if another keeper has one (`sharing`).
 //!
 //! Invariant: a guest has a connection, which names its subscriptions again on a new channel.
 
-use super::records::News;
+use super::records::{News, Word, packed};
 use super::session::{Text, group_id};
+use super::sharing::ALL;
 use super::{Io, Keeper, Key};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_configuration::base::budget::price;
@@ -64,15 +65,17 @@ fn bytes_of(id: &[u8]) -> u64 {
 }
 
 impl Keeper {
-    pub(super) fn add_guest(&mut self, key: Key, group: &[u8], pattern: &[u8]) {
+    pub(super) fn add_guest(&mut self, key: Key, group: &[u8], pattern: &[u8], io: &Io<'_>) {
         let id = group_id(group, pattern);
-        match self.with_id(&id) {
-            Some(_) => self.invite(key, group, pattern),
-            None => self.guests.insert(key, id.into()),
+        if self.with_id(&id).is_some() {
+            return self.invite(key, group, pattern);
+        } else if self.has_peers() && !self.guests.by_group.contains_key(&id[..]) {
+            self.send_word(ALL, &packed(&Word::Guests { group, pattern }), io);
         }
+        self.guests.insert(key, id.into());
     }
 
-    /// A shared subscription has got a queue.
+    /// A shared subscription has got a queue, here or at another keeper.
     pub(super) fn invite_guests(&mut self, group: &[u8], pattern: &[u8], io: &Io<'_>) {
         let keys = self.guests.by_group.get(&group_id(group, pattern)[..]);
         for key in keys.cloned().unwrap_or_default() {

@@ -39,7 +39,7 @@ impl Keeper {
                 self.end_queueing(key, b"", &pattern, io);
             }
             match &self.sessions[key] {
-                session if session.as_group().is_some() => {}
+                session if session.as_group().is_some() => self.wake(key),
                 session if session.is_held() => self.await_renewal(key, io.time.wall),
                 _ => self.plan_end(key),
             }

@@ -19,6 +19,8 @@
 //! | `delivering` | queued and retained messages on their way to a client |
 //! | `walking` | the search for the retained messages of a subscription |
 //! | `peers` | copies for, and from, the sessions of other JetStreams |
+//! | `sharing` | shared subscriptions with members in several JetStreams |
+//! | `handing_over` | their messages on the way to a keeper with a connected member |
 //! | `loading` | the start from a log |
 //! | `import`, `export` | from and to the streams of nats-server |
 //!
@@ -35,11 +37,13 @@ mod delivering;
 mod expiring;
 pub mod export;
 mod guests;
+mod handing_over;
 pub mod import;
 mod loading;
 mod peers;
 pub mod records;
 mod session;
+mod sharing;
 mod storing;
 mod subscribing;
 mod takeovers;
@@ -58,6 +62,8 @@ use hashbrown::HashMap;
 use records::{ADDITION, Addition, Content, Note, Record, packed};
 use serde_json::{Value, json};
 use session::Session;
+use sharing::Unfinished;
+pub use sharing::{PEERS, peer_subject};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use storing::{Needed, Removal};
@@ -108,6 +114,9 @@ pub struct Keeper {
     removals: VecDeque<Removal>,
     expiries: Expiries,
     guests: Guests,
+    /// The shared subscriptions that the last stored message has matched, on a server with links.
+    matched_groups: Vec<Key>,
+    unfinished: Unfinished,
     mourned: Mourned,
     takeovers: Takeovers,
     /// The notes of the present call, by the numbers of their sessions.
@@ -202,6 +211,8 @@ impl Keeper {
             removals: VecDeque::new(),
             expiries: Expiries::new(log),
             guests: Guests::default(),
+            matched_groups: Vec::new(),
+            unfinished: Unfinished::default(),
             mourned: Mourned::default(),
             takeovers: Takeovers::default(),
             published: Vec::new(),
@@ -213,6 +224,10 @@ impl Keeper {
             has_unreadable: false,
             warnings: Vec::new(),
         }
+    }
+
+    pub fn id(&self) -> u64 {
+        self.id
     }
 
     /// Whether the keeper has read its log, and so takes frames.

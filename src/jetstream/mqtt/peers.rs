@@ -6,6 +6,7 @@
 //! Invariant: a keeper sends copies of its own clients' messages only, so none goes round.
 
 use super::records::Content;
+use super::sharing::PEERS;
 use super::storing::fits;
 use super::{Io, Keeper, QUEUED, RETAINED};
 use crate::store::MESSAGE_BYTES_MAX;
@@ -25,10 +26,15 @@ impl Keeper {
         self.id = envelope::keeper_at(site, self.id);
     }
 
-    /// Sends copies of a client's message that this keeper has taken.
+    #[inline]
+    pub(super) fn has_peers(&self) -> bool {
+        envelope::site_of(self.id) != 0
+    }
+
+    /// Sends copies of a client's message that this keeper has just stored.
     #[inline]
     pub(super) fn tell_peers(&mut self, content: Content<'_>, io: &Io<'_>) {
-        if envelope::site_of(self.id) == 0 {
+        if !self.has_peers() {
             return;
         }
         let Content {
@@ -36,7 +42,9 @@ impl Keeper {
         } = content;
         let envelope = Envelope::read(content.headers);
         if envelope.qos > 0 {
-            self.say(&[QUEUED, subject].concat(), content.headers, payload);
+            let named = self.name_groups(content.headers, payload, io);
+            let block = named.as_deref().unwrap_or(content.headers);
+            self.say(&[QUEUED, subject].concat(), block, payload);
         }
         let mut topic = Vec::new();
         if envelope.is_retained
@@ -57,16 +65,18 @@ impl Keeper {
         }
     }
 
-    /// Takes a message to one of the subjects for copies. [`Keeper::run`] must follow.
+    /// Takes a message to one of the subjects for copies or words. [`Keeper::run`] must follow.
     pub fn take_copy(&mut self, copy: Content<'_>, io: &mut Io<'_>) {
         let mut envelope = Envelope::read(copy.headers);
         if !self.is_loaded() || envelope.keeper == self.id {
             return;
+        } else if copy.subject.starts_with(PEERS.as_bytes()) {
+            return self.take_part(copy.payload, io);
         } else if let Some(subject) = copy.subject.strip_prefix(QUEUED) {
             if self.store(Content { subject, ..copy }, io) == Reason::QUOTA_EXCEEDED {
                 self.warn("has no room for a message of another server, and drops it".to_owned());
             }
-            return;
+            return self.remind_peers(io);
         }
         let flags = headers::iter(copy.headers).find(|(name, _)| *name == FLAGS.as_bytes());
         let (Some(subject), Some((_, flags))) = (copy.subject.strip_prefix(RETAINED), flags) else {

@@ -211,6 +211,41 @@ record! {
     }
 }
 
+record! {
+    /// A message from one keeper to another. It has a [`Word`], or a piece of a long one.
+    struct Part<'a> {
+        from: u64,
+        offset: u64,
+        is_last: bool,
+        bytes: &'a [u8],
+    }
+}
+
+record! {
+    /// Messages of a shared subscription, for another keeper.
+    struct Offer<'a> {
+        id: &'a [u8],
+        /// The sequence of the last message, which names the offer.
+        last: u64,
+        /// The sender has no members any more.
+        is_deserted: bool,
+        /// Each is a [`Content`].
+        messages: &'a [u8],
+    }
+}
+
+record! {
+    /// What keepers of different JetStreams say of their shared subscriptions.
+    enum Word {
+        /// The sender has members without a queue. A keeper with a queue answers.
+        Guests = 1 { group: &'a [u8], pattern: &'a [u8] },
+        /// The sender has a queue. `is_served`: one of its members is connected.
+        Queue = 2 { group: &'a [u8], pattern: &'a [u8], is_served: bool, wants_answer: bool },
+        Offer = 3 { offer: Offer<'a> },
+        Receipt = 4 { id: &'a [u8], last: u64, is_taken: bool },
+    }
+}
+
 /// Whether a sent message had the flag `RETAIN`, and why. A repeat has the same flag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Retain {

@@ -4,6 +4,7 @@
 //! each session has not passed.
 
 use super::Key;
+use super::handing_over::Relief;
 use super::records::{
     ADDITION, Addition, NEVER, Note, Record, Sent, Subscription, Terms, Will, packed,
 };
@@ -73,6 +74,7 @@ pub(super) struct Kept {
     pub(super) returned: VecDeque<Sequence>,
     /// The shared subscriptions of a client, or the members of one.
     pub(super) partners: VecDeque<Key>,
+    pub(super) relief: Option<Box<Relief>>,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -8,12 +8,14 @@
 //! - A retained message stays while a delivery of it awaits its acknowledgement.
 
 use super::records::{Content, News, Note, Sent};
+use super::sharing::GROUPS;
 use super::{Io, Keeper, Key, QUEUED, RETAINED, STREAM};
 use crate::store::{self, MESSAGE_BYTES_MAX, NewMessage, Sequence, SubjectState};
 use crate::stream::Rest;
 use std::collections::VecDeque;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::subject::{Subject, has_white_space};
+use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::{self, Envelope};
 use trunkline_protocols::protocol::mqtt::{Reason, sparkplug};
 use trunkline_protocols::protocol::reply::no_responders_headers;
@@ -93,7 +95,12 @@ impl Keeper {
     ) {
         let (reply, envelope) = (as_reply(reply), Envelope::read(content.headers));
         let marked = (envelope.qos > 0 || envelope.is_retained)
-            .then(|| envelope::stored_by(content.headers, self.id, content.subject));
+            .then(|| envelope::stored_by(content.headers, self.id, content.subject))
+            .map(|block| match headers::has(&block, GROUPS) {
+                // Only a keeper says whom a message is for.
+                true => headers::with(&block, GROUPS, b""),
+                false => block,
+            });
         let headers = marked.as_deref().unwrap_or(content.headers);
         let (stored, next) = (Content { headers, ..content }, io.log.next_sequence());
         let refusal = if marked.is_some() && !fits(headers, content.payload, io) {
@@ -129,6 +136,7 @@ impl Keeper {
     #[inline]
     pub(super) fn store(&mut self, content: Content<'_>, io: &mut Io<'_>) -> Reason {
         let subject = content.subject;
+        self.matched_groups.clear();
         if Subject::new(subject).is_none() || has_white_space(subject) {
             return Reason::INVALID_TOPIC;
         }
@@ -139,6 +147,12 @@ impl Keeper {
             takers.retain(|key| self.takes_messages(*key));
             if subject.starts_with(b"$") {
                 takers.retain(|key| self.wants(*key, subject, Sequence::MAX));
+            }
+            if self.has_peers() && !takers.is_empty() {
+                let is_shared = |key: &&Key| self.sessions[**key].id.starts_with(b"\0");
+                self.matched_groups.extend(takers.iter().filter(is_shared));
+                let addressees = self.addressees(content.headers);
+                takers.retain(|key| addressees.include(&self.sessions[*key].id));
             }
         }
         let certificate = sparkplug::certificate_of(subject);
@@ -198,7 +212,7 @@ impl Keeper {
         }
     }
 
-    fn append(
+    pub(super) fn append(
         &mut self,
         name: &[u8],
         content: Content<'_>,
@@ -251,7 +265,7 @@ impl Keeper {
     /// Gives up the oldest messages of a queue that is too long. A clean session ends then, as any
     /// slow consumer does.
     #[inline]
-    fn trim(&mut self, key: Key) {
+    pub(super) fn trim(&mut self, key: Key) {
         let max = self.sessions[key].terms.queue_bytes_max;
         while self.sessions[key]
             .kept

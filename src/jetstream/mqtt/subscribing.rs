@@ -54,7 +54,7 @@ impl Keeper {
             self.change_subscription(key, subscription, before, io);
         }
         if !is_queued && !group.is_empty() {
-            self.add_guest(key, group, pattern);
+            self.add_guest(key, group, pattern, io);
         }
         if wants_retained {
             self.begin_walk(key, subscription, io);
@@ -173,6 +173,9 @@ impl Keeper {
                 .for_each(|kept| kept.partners.push_back(other));
         }
         self.wake(shared);
+        if self.sessions[key].address.is_some() {
+            self.greet_peers(shared, io);
+        }
     }
 
     pub(super) fn end_queueing(&mut self, key: Key, group: &[u8], pattern: &[u8], io: &mut Io<'_>) {
@@ -189,7 +192,7 @@ impl Keeper {
             }
         }
         if self.partners(shared).next().is_none() {
-            self.end(shared, io);
+            self.desert(shared, io);
         }
     }
 

@@ -5,7 +5,7 @@ use super::{Line, Quota, Role, Stream, Want};
 use crate::consumer::Moment;
 use crate::mqtt::channel::keeper_subject;
 use crate::mqtt::records::Content;
-use crate::mqtt::{Io, Keeper, STREAM};
+use crate::mqtt::{Io, Keeper, PEERS, STREAM, peer_subject};
 use crate::store::{Log, Storage};
 use std::collections::VecDeque;
 use trunkline_configuration::base::clock::Now;
@@ -92,6 +92,10 @@ impl Stream {
                 .into_iter()
                 .zip(COPY_PREFIXES);
             let wants = lines.map(|(line, prefix)| Want::Listen(line, Some(format!("{prefix}>"))));
+            let wants = wants.chain([
+                Want::Listen(Line::Peers, Some(PEERS.to_owned())),
+                Want::Listen(Line::PeersToOwn, Some(peer_subject(keeper.id()))),
+            ]);
             own.wants
                 .extend(wants.filter(|_| self.server.site.is_some()));
         }
@@ -105,7 +109,7 @@ impl Stream {
         self.with_keeper(&Quota::UNLIMITED, |keeper, io| keeper.take(frame, io));
     }
 
-    /// Takes the message of another JetStream's client. The stream must run then.
+    /// Takes the message of another JetStream's client or keeper. The stream must run then.
     pub fn take_copy_for_keeper(&mut self, copy: Content<'_>, quota: &Quota, time: Moment) {
         self.time = time;
         self.with_keeper(quota, |keeper, io| keeper.take_copy(copy, io));
@@ -120,6 +124,8 @@ impl Stream {
                 Line::AgentsOfDomain,
                 Line::QueuedCopies,
                 Line::RetainedCopies,
+                Line::Peers,
+                Line::PeersToOwn,
             ];
             own.wants.extend(lines.map(|it| Want::Listen(it, None)));
         }

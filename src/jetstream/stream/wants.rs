@@ -19,6 +19,9 @@ pub enum Line {
     /// Messages of MQTT clients elsewhere: for queues, and retained ones.
     QueuedCopies,
     RetainedCopies,
+    /// What other keepers say to all, and to this one.
+    Peers,
+    PeersToOwn,
     Streaming(crate::streaming::Line),
     /// The acknowledgements of dead letters.
     DeadLetters,

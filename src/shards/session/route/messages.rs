@@ -5,7 +5,10 @@ use crate::session::role::Context;
 use bytes::Bytes;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::ids::AccountId;
+use trunkline_configuration::base::log::Level;
+use trunkline_configuration::config::mqtt::COPY_PREFIXES;
 use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::reply::quoted;
 use trunkline_protocols::protocol::route::marks::{Mark, may_be_marked};
 use trunkline_protocols::protocol::route::{Groups, delivery};
@@ -102,6 +105,9 @@ impl Route {
         context: &mut Context<'_>,
     ) -> usize {
         if self.kind.is_leaf() {
+            if context.settings.options.mqtt.is_some() && !run.first.headers().is_empty() {
+                self.check_copy_passes(account, &run.first, context);
+            }
             return self.publish_of_leaf(account, run, shared, groups, context);
         }
         let (router, services, first) = (&mut *context.router, &mut *context.services, &run.first);
@@ -113,6 +119,41 @@ impl Route {
             return 1;
         }
         self.dispatch(account, run, shared, groups, context)
+    }
+
+    /// Warns if the link lets an MQTT message pass, but not its copy for the sessions of this side.
+    #[inline(never)]
+    fn check_copy_passes(
+        &self,
+        account: AccountId,
+        message: &Message<'_>,
+        context: &mut Context<'_>,
+    ) {
+        let link = context.router.links.get(self.endpoint.id.slot);
+        let terms = link.map(|link| &link.terms);
+        let Some(terms) = terms.filter(|terms| terms.permissions.is_some()) else {
+            return;
+        };
+        let (subject, envelope) = (message.subject, Envelope::read(message.headers()));
+        let has_copy = envelope.qos > 0
+            && envelope.keeper != 0
+            && envelope.is_for(subject)
+            && !delivery::is_ack(message.reply())
+            && (self.facts.edge.as_ref()).is_some_and(|edge| edge.has_jetstream);
+        let (settings, [queued, _]) = (context.settings, COPY_PREFIXES);
+        if has_copy
+            && !terms.imports(account, &[queued.as_bytes(), subject].concat())
+            && terms.imports(account, subject)
+            && !settings
+                .options
+                .has_mqtt_elsewhere(settings.accounts.name(account))
+        {
+            let text = "Persistent MQTT sessions miss the QoS 1 and 2 messages of the other side: \
+                        the permissions of this leaf node link do not allow \"$MQTT.>\"";
+            context
+                .log
+                .add_seldom_of_client(context.now, Level::Warn, self.endpoint.line(text));
+        }
     }
 
     /// Publishes a request or a reply between clusters. Clients see no marks.

@@ -1,0 +1,262 @@
+//! The messages of a shared subscription go to another keeper, while no member is connected here.
+//!
+//! The keeper asks who has a connected member, and offers that one a batch at a time. When the last
+//! member has gone for good, the queue stays for a while, and goes to any keeper that has a member.
+//!
+//! Invariants
+//! - A message leaves its queue only when the other keeper has it on disk.
+//! - An offer is taken whole or not at all. While its receipt is awaited, no member gets a message.
+//! - After a time without a receipt, the keeper asks again before it offers again. The answer comes
+//!   behind a late receipt, so a slow link repeats nothing.
+
+use super::delivering::{Loaded, Step};
+use super::records::{Content, Note, Offer, Record, Word, packed};
+use super::session::Kept;
+use super::sharing::{ALL, GROUPS, mark_of};
+use super::{Io, Keeper, Key, QUEUED, SECOND};
+use crate::store::{Lookup, MESSAGE_BYTES_MAX, Sequence};
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::subject::{Subject, has_white_space};
+use trunkline_protocols::protocol::headers;
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
+
+/// The limits of an offer. Its first message may have more bytes.
+const OFFERED_MAX: usize = 128;
+const OFFERED_BYTES_MAX: usize = 256 << 10;
+const RECEIPT_WAIT: u64 = 5 * SECOND;
+/// The pause after a question doubles from two seconds on, for so many questions. Then a queue
+/// without members ends, after about a minute in all.
+const QUESTIONS_MAX: u32 = 5;
+
+/// What a shared subscription knows of other keepers. The log does not have it.
+#[derive(Debug, Default)]
+pub(super) struct Relief {
+    /// Whether another keeper has told of a queue.
+    is_shared: bool,
+    /// The keeper that would take messages.
+    taker: Option<u64>,
+    /// The messages of the last offer, until its receipt comes.
+    offered: Vec<Sequence>,
+    awaits_receipt: bool,
+    /// How often this keeper has asked in vain.
+    pub(super) questions: u32,
+    /// When a copy makes this keeper tell of its queue again.
+    pub(super) remind_at: u64,
+}
+
+impl Keeper {
+    fn kept_of(&mut self, shared: Key) -> &mut Kept {
+        let kept = self.sessions[shared].kept.as_mut();
+        kept.expect("a shared subscription is persistent")
+    }
+
+    pub(super) fn relief(&mut self, shared: Key) -> &mut Relief {
+        self.kept_of(shared).relief.get_or_insert_default()
+    }
+
+    /// The messages of a shared subscription, in the order of their delivery.
+    fn waiting(&self, shared: Key) -> impl Iterator<Item = Sequence> {
+        let kept = self.sessions[shared].kept.iter();
+        kept.flat_map(|kept| kept.returned.iter().chain(&kept.queue).copied())
+    }
+
+    /// Whether its last member has gone. A session that cannot be read may be a member.
+    fn is_deserted(&self, shared: Key) -> bool {
+        self.partners(shared).next().is_none() && !self.has_unreadable
+    }
+
+    /// Ends a shared subscription that has lost its last member, now or when its messages are gone.
+    pub(super) fn desert(&mut self, shared: Key, io: &mut Io<'_>) {
+        let has_messages = self.is_deserted(shared) && self.waiting(shared).next().is_some();
+        let relief = self.relief(shared);
+        if !has_messages || !relief.is_shared {
+            return self.end(shared, io);
+        }
+        relief.questions = 0;
+        if !relief.awaits_receipt {
+            self.set_due(shared, None);
+        }
+        self.wake(shared);
+    }
+
+    pub(super) fn note_other_queue(&mut self, shared: Key, keeper: u64, is_served: bool) {
+        let would_take = is_served || self.is_deserted(shared);
+        let relief = self.relief(shared);
+        relief.is_shared = true;
+        if would_take && !relief.awaits_receipt {
+            relief.taker = Some(keeper);
+            self.wake(shared);
+        }
+    }
+
+    /// Does the next step of a handover. `None` if the members here may have the messages.
+    #[inline]
+    pub(super) fn hand_over(&mut self, shared: Key, io: &mut Io<'_>) -> Option<Step> {
+        if !self.has_peers() {
+            return None;
+        } else if self.relief(shared).awaits_receipt {
+            return Some(Step::Idle);
+        } else if self.is_served(shared) {
+            return None;
+        }
+        if self.waiting(shared).next().is_none() {
+            if self.is_deserted(shared) {
+                self.set_due(shared, Some(io.time.wall.max(1)));
+            }
+        } else if let Some(taker) = self.relief(shared).taker {
+            return Some(self.offer(shared, taker, io));
+        } else if self.sessions[shared].due == 0 {
+            let questions = &mut self.relief(shared).questions;
+            *questions = QUESTIONS_MAX.min(*questions + 1);
+            let pause = SECOND << *questions;
+            self.set_due(shared, Some(io.time.wall + pause));
+            self.tell_of_queue(ALL, shared, true, io);
+        }
+        Some(Step::Idle)
+    }
+
+    /// The time for an answer or a receipt has passed.
+    pub(super) fn review_handover(&mut self, shared: Key, io: &mut Io<'_>) {
+        let is_empty = self.waiting(shared).next().is_none();
+        let relief = self.relief(shared);
+        (relief.awaits_receipt, relief.taker) = (false, None);
+        let is_over = is_empty || relief.questions == QUESTIONS_MAX;
+        if !is_over || !self.is_deserted(shared) {
+            return self.wake(shared);
+        } else if !is_empty {
+            let id = String::from_utf8_lossy(&self.sessions[shared].id[1..]);
+            self.warn(format!(
+                "drops the messages of the shared subscription {id:.200?}: no member is left"
+            ));
+        }
+        self.end(shared, io);
+    }
+
+    fn offer(&mut self, shared: Key, taker: u64, io: &mut Io<'_>) -> Step {
+        let (id, wall) = (&self.sessions[shared].id, io.time.wall);
+        let bytes_max = OFFERED_BYTES_MAX.min(io.payload_max / 2);
+        let (mut offered, mut messages) = (Vec::new(), Vec::new());
+        for sequence in self.waiting(shared).take(OFFERED_MAX) {
+            io.log.meter.count(price::STORED);
+            let message = match io.log.get(sequence) {
+                Lookup::Reading => break,
+                Lookup::Ready(stored) => Loaded::of(&stored, wall).filter(|it| !it.has_expired()),
+                Lookup::Gone | Lookup::Damaged => None,
+            };
+            let message = message.filter(|it| self.addressees(it.content.headers).include(id));
+            if let Some(message) = message {
+                if !messages.is_empty() && messages.len() + message.content.bytes() > bytes_max {
+                    break;
+                }
+                write_offered(&message, id, &mut messages);
+            }
+            offered.push(sequence);
+        }
+        let Some(&last) = offered.last() else {
+            return Step::Reading;
+        };
+        if messages.is_empty() {
+            self.forget_offered(shared, offered);
+            return Step::Done;
+        }
+        let offer = Offer {
+            id,
+            last,
+            is_deserted: self.is_deserted(shared),
+            messages: &messages,
+        };
+        let word = packed(&Word::Offer { offer });
+        self.send_word(taker, &word, io);
+        let relief = self.relief(shared);
+        (relief.offered, relief.awaits_receipt) = (offered, true);
+        self.set_due(shared, Some(wall + RECEIPT_WAIT));
+        Step::Idle
+    }
+
+    pub(super) fn take_offer(&mut self, from: u64, offer: &Offer<'_>, io: &mut Io<'_>) {
+        let mut rest = offer.messages;
+        let all = std::iter::from_fn(|| Content::read(&mut rest)).take(OFFERED_MAX);
+        let all: Vec<Content<'_>> = all.collect();
+        let is_valid = |it: &Content<'_>| {
+            Subject::new(it.subject).is_some()
+                && !has_white_space(it.subject)
+                && it.bytes() <= MESSAGE_BYTES_MAX / 2
+        };
+        let growth = 2 * offer.messages.len() as u64;
+        let is_fit = rest.is_empty() && all.iter().all(is_valid) && growth <= io.room;
+        let shared = self.with_members(offer.id).filter(|key| {
+            is_fit && (self.is_served(*key) || offer.is_deserted && self.takes_messages(*key))
+        });
+        if let Some(shared) = shared {
+            io.room -= growth;
+            for content in all {
+                let (name, before) = ([QUEUED, content.subject].concat(), io.log.bytes());
+                let expiry = Envelope::read(content.headers).expiry;
+                let sequence = self.append(&name, content, expiry, io);
+                self.enqueue(&[shared], sequence, io.log.bytes() - before);
+            }
+            self.trim(shared);
+        }
+        let receipt = Word::Receipt {
+            id: offer.id,
+            last: offer.last,
+            is_taken: shared.is_some(),
+        };
+        self.send_word(from, &packed(&receipt), io);
+    }
+
+    pub(super) fn take_receipt(&mut self, id: &[u8], last: Sequence, is_taken: bool, io: &Io<'_>) {
+        let is_shared = |key: &Key| self.sessions[*key].as_group().is_some();
+        let Some(shared) = self.with_id(id).filter(is_shared) else {
+            return;
+        };
+        let relief = self.relief(shared);
+        if relief.offered.last() != Some(&last) {
+            return;
+        }
+        let offered = std::mem::take(&mut relief.offered);
+        relief.awaits_receipt = false;
+        if is_taken {
+            relief.questions = 0;
+            self.forget_offered(shared, offered);
+            self.set_due(shared, None);
+        } else {
+            // A keeper without room would answer the next question, and refuse again.
+            relief.taker = None;
+            let pause = SECOND << relief.questions;
+            self.set_due(shared, Some(io.time.wall + pause));
+        }
+        self.wake(shared);
+    }
+
+    /// Takes messages out of the queue. Some may have left it since they were offered.
+    fn forget_offered(&mut self, shared: Key, offered: Vec<Sequence>) {
+        for sequence in offered {
+            let kept = self.kept_of(shared);
+            if kept.returned.front() == Some(&sequence) {
+                self.note(shared, Note::Retaken {});
+            } else if kept.queue.front() == Some(&sequence) {
+                self.dequeue(shared);
+            } else {
+                continue;
+            }
+            self.let_go(sequence);
+        }
+    }
+}
+
+/// Appends a message as the other keeper stores it: for this shared subscription only, and with the
+/// time that it has left.
+fn write_offered(message: &Loaded<'_>, id: &[u8], into: &mut Vec<u8>) {
+    let only = format!("+{}", mark_of(id));
+    let mut block = headers::with(message.content.headers, GROUPS, only.trim_end().as_bytes());
+    if let Some(seconds) = message.envelope.expiry {
+        let left = seconds.saturating_sub(message.age_seconds).to_string();
+        block = headers::with(&block, "Nmqtt-Expiry", left.as_bytes());
+    }
+    let content = Content {
+        headers: &block,
+        ..message.content
+    };
+    content.write(into);
+}

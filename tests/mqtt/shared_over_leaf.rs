@@ -1,0 +1,114 @@
+//! Shared subscriptions with members on a hub and on a leaf node that has its own JetStream.
+
+use super::device::{Device, Hello, QOS_1};
+use super::servers::join;
+use super::shared::{COUNT, assert_each_once, member, payloads, publish};
+use super::{OURS, config};
+use crate::edges::nodes::{Node, Port, dialling, settle_all};
+
+const FILTER: &str = "$share/g/t";
+
+fn hub_and_leaf() -> [Node; 2] {
+    let with_domain = |name: &str| {
+        config("", "max_payload: 64KB\n").replace("@store", &format!("@store, domain: {name}"))
+    };
+    let hub = Node::hub(OURS[0], &with_domain("hub"));
+    let remote = dialling(&hub.url(Port::Leaf, ""), "");
+    let leaf = Node::start(OURS[0], "leaf", &(with_domain("leaf") + &remote));
+    // The first device starts the keeper of its server.
+    for node in [&hub, &leaf] {
+        Hello::clean("").at(node).leave();
+    }
+    settle_all(&[&hub, &leaf]);
+    [hub, leaf]
+}
+
+/// Returns when each keeper has heard what the other one has said, and the answer to that.
+fn settle_keepers(nodes: &[Node; 2]) {
+    let hello = Hello::persistent("witness");
+    let mut witnesses = (nodes.each_ref()).map(|node| hello.at(node).subscribed("settled", 1));
+    for side in [0, 1, 0, 1] {
+        Hello::clean("")
+            .at(&nodes[side])
+            .publish(QOS_1, "settled", "");
+        for witness in &mut witnesses {
+            assert_eq!(witness.take().topic, "settled");
+        }
+    }
+    for mut witness in witnesses {
+        witness.unsubscribe("settled");
+    }
+}
+
+#[test]
+fn one_member_on_either_side_gets_each_message() {
+    let nodes = hub_and_leaf();
+    let (clean, persistent) = (Hello::clean("c"), Hello::persistent("p"));
+    for (topic, hellos) in [
+        ("a", [&persistent, &persistent]),
+        ("b", [&clean, &clean]),
+        ("c", [&persistent, &clean]),
+    ] {
+        let filter = format!("$share/g/{topic}");
+        let mut members = [0, 1].map(|side| member(hellos[side], &nodes[side], &filter, 1));
+        settle_keepers(&nodes);
+        for node in &nodes {
+            publish(node, QOS_1, topic);
+            settle_keepers(&nodes);
+            assert_each_once(&payloads(&mut members, COUNT));
+        }
+        members.into_iter().for_each(Device::leave);
+    }
+}
+
+#[test]
+fn a_member_that_was_away_gets_nothing_that_the_other_side_has_handled() {
+    let mut nodes = hub_and_leaf();
+    let hello = Hello::persistent("m");
+    // Its queue keeps the messages in the log of the hub, beyond the restart.
+    let bystander = Hello::persistent("bystander");
+    bystander.at(&nodes[0]).subscribed("t", 1).leave();
+    member(&hello, &nodes[0], FILTER, 1).leave();
+    let mut members = [member(&hello, &nodes[1], FILTER, 1)];
+    for node in &nodes {
+        publish(node, QOS_1, "t");
+        assert_each_once(&payloads(&mut members, COUNT));
+        settle_keepers(&nodes);
+    }
+    nodes[0].kill();
+    nodes[0].run_again();
+    let mut back = join(&hello, &nodes[0]);
+    Hello::clean("").at(&nodes[0]).publish(QOS_1, "t", "new");
+    assert_eq!(back.take().payload, "new");
+}
+
+#[test]
+fn the_member_that_comes_back_first_gets_what_has_waited_on_the_other_side() {
+    let nodes = hub_and_leaf();
+    let hello = Hello::persistent("m");
+    for node in &nodes {
+        member(&hello, node, FILTER, 1).leave();
+    }
+    // With what the keepers add, it is longer than a message of the link.
+    let large = "x".repeat(65_536 - 120);
+    Hello::clean("").at(&nodes[0]).publish(QOS_1, "t", &large);
+    publish(&nodes[0], QOS_1, "t");
+    let mut first = hello.at(&nodes[1]);
+    assert!(first.take().payload == large);
+    assert_each_once(&payloads(&mut [first], COUNT));
+    settle_keepers(&nodes);
+    let mut second = hello.at(&nodes[0]);
+    Hello::clean("").at(&nodes[0]).publish(QOS_1, "t", "new");
+    assert_eq!(second.take().payload, "new");
+}
+
+#[test]
+fn the_other_side_gets_what_the_last_member_of_a_side_has_not_acknowledged() {
+    let nodes = hub_and_leaf();
+    let [mut dying, other] = (nodes.each_ref()).map(|it| member(&Hello::clean("m"), it, FILTER, 1));
+    settle_keepers(&nodes);
+    publish(&nodes[0], QOS_1, "t");
+    (0..COUNT).for_each(|_| drop(dying.peek()));
+    drop(dying);
+    assert_each_once(&payloads(&mut [other], COUNT));
+}
