@@ -1,6 +1,6 @@
 //! Which streams a start hands to their hosts unread, and when these load them. *At the start.*
 
-use super::saved::{Created, STREAM, config_of, has_open_damage, progress, read};
+use super::saved::{Created, STREAM, config_of, has_open_damage, listed_consumers, progress, read};
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::Time;
@@ -32,11 +32,10 @@ impl Resting {
             return Some(resting);
         }
         let (config, created) = Resting::config_in(&states)?;
-        let configs = states.keys().filter(|name| name.ends_with(b"."));
         Some(Resting {
             config,
             created,
-            consumers: configs.count() - 1,
+            consumers: listed_consumers(&states),
             loads_at_once: Some(fit),
         })
     }

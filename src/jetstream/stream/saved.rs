@@ -116,7 +116,7 @@ impl Stream {
     /// The number of its consumers, also of those that another replica runs.
     pub fn consumer_count(&self) -> usize {
         match self.role {
-            Role::Following => self.saved_consumers("").count(),
+            Role::Following => listed_consumers(self.log.states()),
             Role::Leading | Role::Leaving => self.consumers.listed_count(),
         }
     }
@@ -271,6 +271,16 @@ pub fn is_readable(name: &[u8], saved: &SavedState) -> bool {
         None if mqtt::is_state(name) => mqtt::is_readable(saved),
         None => name == MARK_STATE || progress(saved).is_some(),
     }
+}
+
+/// How many consumers of these states are in lists, which leave out those of mirrors and sources.
+pub(super) fn listed_consumers(states: &BTreeMap<Box<[u8]>, SavedState>) -> usize {
+    // To parse them all would take too long. In the texts of a configuration, quotes are escaped.
+    let direct = memchr::memmem::Finder::new(br#""direct":true"#);
+    let is_config = |name: &[u8]| name.ends_with(b".") && consumer_of(name).is_some();
+    let configs = states.iter().filter(|(name, _)| is_config(name));
+    let listed = configs.filter(|(_, saved)| direct.find(&saved.value).is_none());
+    listed.count()
 }
 
 /// The name of a consumer's configuration.
