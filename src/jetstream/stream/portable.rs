@@ -3,7 +3,7 @@
 
 use super::damage::safe_progress;
 use super::saved::{Created, STREAM, config_of, read};
-use super::sourcing::POSITIONS;
+use super::sourcing::{MARK_KEY, POSITIONS};
 use crate::codec::{Put, Take};
 use crate::config::StreamConfig;
 use crate::consumer::PortableProgress;
@@ -89,6 +89,7 @@ impl PortableStream {
             for run in std::iter::once(&saved.value).chain(&saved.changes) {
                 stream.sources.add_run(run);
             }
+            stream.sources.0.remove(MARK_KEY.as_bytes());
         }
         for (name, saved) in states.iter().filter(|(name, _)| mqtt::is_state(name)) {
             let notes = [saved.value.clone(), saved.changes.concat()].concat();

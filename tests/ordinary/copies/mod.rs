@@ -3,9 +3,11 @@
 mod across_leaf_nodes;
 pub(super) mod backups;
 mod busy_backups;
+mod in_a_cluster;
 mod later_settings;
 mod limits_of_origins;
 mod mirrors;
+mod namesakes;
 mod narrow_backups;
 mod refusals;
 mod restores;

@@ -1,10 +1,10 @@
 //! Consumers that feed a mirror or a source, of any brand of server. *Control path.*
 
 use crate::config::Retention;
-use crate::consumer::config::{AckPolicy, ConsumerConfig};
+use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::errors::{self, ApiError};
 use crate::json::Nanos;
-use crate::stream::sourcing::{IDENTITY, identity_of};
+use crate::stream::sourcing::{IDENTITY, Mark, identity_of};
 use crate::stream::{Request, Stream};
 use trunkline_protocols::protocol::headers;
 
@@ -28,7 +28,8 @@ impl Stream {
         config: &mut ConsumerConfig,
     ) -> Result<(), ApiError> {
         let own = identity_of(self.created);
-        if expected_identity(request).is_some_and(|it| !it.is_empty() && it != own.as_bytes()) {
+        let is_another = |it: &[u8]| !it.is_empty() && it != own.as_bytes();
+        if expected_identity(request).is_some_and(is_another) || self.has_started_again(request) {
             return Err(errors::STREAM_IDENTITY_MISMATCH.with(own));
         }
         if config.direct && config.sourcing && !config.name.is_empty() {
@@ -45,6 +46,9 @@ impl Stream {
             // No user could make the feed ask for less.
             config.inactive_threshold = config.inactive_threshold.min(threshold_max);
         }
+        if config.sourcing && config.is_durable() {
+            self.move_start_back(config);
+        }
         let existing = self.consumers.get(&config.name).map(|it| it.config());
         if let Some(old) = existing.filter(|_| config.sourcing && config.is_durable()) {
             // It goes on behind its last ack.
@@ -52,6 +56,34 @@ impl Stream {
             config.opt_start_time = old.opt_start_time;
         }
         Ok(())
+    }
+
+    /// Whether the stream has started again empty since the feed has last copied from it.
+    fn has_started_again(&self, request: &Request<'_>) -> bool {
+        // As in nats-server, a mirror goes on at its next sequence in a stream that was made anew.
+        let is_of_source = expected_identity(request).is_some();
+        let mark = Mark::among(request.headers);
+        let mark = mark.filter(|it| is_of_source || !it.is_before(self.created));
+        mark.is_some_and(|it| it.is_outdated_by(&self.state(), self.config.mirror.is_some()))
+    }
+
+    /// A feed may ask for messages before the start of its durable consumer: that definition
+    /// outlasts the messages of a stream that starts again empty.
+    fn move_start_back(&mut self, new: &ConsumerConfig) {
+        let policies = [DeliverPolicy::All, DeliverPolicy::ByStartSequence];
+        let start = new.opt_start_seq;
+        let old = self.consumers.get(&new.name).map(|it| it.config());
+        let old = old.filter(|old| old.sourcing && start < old.opt_start_seq);
+        let Some(old) = old.filter(|_| policies.contains(&new.deliver_policy)) else {
+            return;
+        };
+        let (mut moved, time) = (old.clone(), self.time);
+        (moved.deliver_policy, moved.opt_start_seq) = (new.deliver_policy, start);
+        self.update_consumer(&new.name, moved);
+        self.tell_consumer(&new.name, time, |consumer, log, outputs| {
+            consumer.reset(start.max(1), time);
+            consumer.note(log, outputs);
+        });
     }
 
     /// A feed asks again for its consumer, so it lacks all that it has not acknowledged.

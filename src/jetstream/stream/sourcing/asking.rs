@@ -4,6 +4,7 @@
 //! origin refuses the level of the API, and is asked again for less.
 
 use super::feed::{Feed, Phase, Reading, Request};
+use super::history::Mark;
 use super::{FeedId, Sourcing};
 use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::errors::{self, ApiError};
@@ -139,7 +140,7 @@ impl Feed {
             .extend(named.map(|(key, value)| (format!("_nats.{kind}.{key}"), value.to_owned())));
 
         let (source, position) = (&self.source, self.position_in(stream));
-        if position > 0 || source.opt_start_seq > 0 {
+        if position > 0 || source.opt_start_seq > 0 && self.since.is_none() {
             config.deliver_policy = DeliverPolicy::ByStartSequence;
             config.opt_start_seq = source.opt_start_seq.max(position.saturating_add(1));
         } else if let Some(start) = self.since.or(source.opt_start_time) {
@@ -195,12 +196,14 @@ impl Sourcing {
                 )
             }
         };
+        let mark = feed.mark_in(stream).map(Mark::header_line);
+        let mark = mark.unwrap_or_default();
         let headers = match level {
             WITH_IDENTITY => format!(
-                "NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n{IDENTITY}: {}\r\n\r\n",
+                "NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n{IDENTITY}: {}\r\n{mark}\r\n",
                 feed.identity
             ),
-            WITH_SOURCING => format!("NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n\r\n"),
+            WITH_SOURCING => format!("NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n{mark}\r\n"),
             _ => String::new(),
         };
         let (reply, mut attempts) = match open {
@@ -323,7 +326,11 @@ impl Sourcing {
         // The origin may limit the time for which a consumer lasts.
         feed.answer_took = Duration::ZERO;
         let is = |other: ApiError| error.err_code == other.err_code;
-        if is(errors::STREAM_IDENTITY_MISMATCH) && !feed.identity.is_empty() {
+        let is_another = is(errors::STREAM_IDENTITY_MISMATCH);
+        if is_another && feed.is_mirror {
+            let error = feed.restart_failure();
+            self.fail(stream, id, error);
+        } else if is_another && (!feed.identity.is_empty() || feed.position > 0) {
             self.start_over(id);
             self.ask(stream, id, None);
         } else if level > 0 && (is(errors::REQUIRED_API_LEVEL) || is(errors::INVALID_JSON)) {
@@ -341,13 +348,16 @@ impl Sourcing {
         }
     }
 
-    /// The origin of a source is another stream than before.
+    /// The origin of a source is another stream than before, or has started again empty.
     fn start_over(&mut self, id: FeedId) {
         let feed = self.feeds.get_mut(&id).expect("it has asked");
         (feed.position, feed.identity, feed.since) = (0, String::new(), None);
+        feed.mark = None;
         self.positions.change(id, feed);
         let name = &feed.source.name;
-        let text = format!("copies {name:?} from its beginning: that stream was made anew");
+        let text = format!(
+            "copies {name:?} from its beginning: that stream was made anew, or has started again"
+        );
         self.wants.push_back(Want::Warn(text));
     }
 

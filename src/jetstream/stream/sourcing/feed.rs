@@ -1,5 +1,6 @@
 //! What a stream knows of one origin.
 
+use super::history::Mark;
 use crate::api::SourceInfo;
 use crate::config::StreamSource;
 use crate::errors::{self, ApiError};
@@ -24,6 +25,7 @@ pub(super) struct Feed {
     pub(super) position: Sequence,
     /// Of the origin that the position is in. Empty: not known.
     pub(super) identity: String,
+    pub(super) mark: Option<Mark>,
     /// Where a source begins that has no position yet, if not where its configuration says.
     pub(super) since: Option<Time>,
     /// Its position has changed since the log has heard of it.
@@ -103,6 +105,7 @@ impl Feed {
                 .collect(),
             position: 0,
             identity: String::new(),
+            mark: None,
             since: None,
             is_unnoted: false,
             search_from: None,

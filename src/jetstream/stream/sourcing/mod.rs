@@ -9,6 +9,7 @@
 //! | `asking` | the request for a consumer, and its answer |
 //! | `taking` | deliveries, heartbeats and flow control |
 //! | `silence` | how a slow link is told from a lost consumer |
+//! | `history` | how an origin is noticed that has started again empty |
 //! | `positions` | how far each source is, as a state of the log |
 //!
 //! Invariants
@@ -19,6 +20,7 @@
 
 mod asking;
 mod feed;
+mod history;
 mod positions;
 mod silence;
 mod taking;
@@ -38,7 +40,8 @@ use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
 
 pub(super) use asking::{IDENTITY, identity_of};
-pub(super) use positions::{Learned, POSITIONS, are_positions};
+pub(super) use history::Mark;
+pub(super) use positions::{Learned, MARK_KEY, POSITIONS, are_positions};
 
 /// Names a feed of a stream while it has that origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,13 +2,18 @@
 //!
 //! ```text
 //! value and change: for each source: key, position, identity of the origin
+//!                   and, if it has a mark: an empty key, its time, its sequence in decimal
 //! ```
+//!
+//! A mark has the form of a source, so a release that knows no marks passes over it, and drops it
+//! with its next change of that source.
 //!
 //! A later triple of a key replaces an earlier one. Sources that were removed stay, so one that
 //! comes back copies nothing twice. As in nats-server, it goes back to its `opt_start_seq` only if
 //! the stream has none of its messages any more.
 
 use super::feed::Feed;
+use super::history::Mark;
 use super::{FeedId, Sourcing};
 use crate::codec::{Put, Take};
 use crate::config::{StreamConfig, StreamSource};
@@ -21,6 +26,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub(in crate::stream) const POSITIONS: &[u8] = b".sources";
+/// The key of a triple that has the mark of the source before it.
+pub(in crate::stream) const MARK_KEY: &str = "";
 
 #[derive(Debug, Default)]
 pub(super) struct Positions {
@@ -31,7 +38,7 @@ pub(super) struct Positions {
     has_value: bool,
 }
 
-type Saved = BTreeMap<String, (Sequence, String)>;
+type Saved = BTreeMap<String, (Sequence, String, Option<Mark>)>;
 
 /// The positions that the headers of copied messages tell.
 #[derive(Debug, Default)]
@@ -46,7 +53,7 @@ impl Learned {
         if let Some((key, sequence, identity)) = source_of(block)
             && (self.0.len() < LEARNED_MAX || self.0.contains_key(&key))
         {
-            self.0.insert(key, (sequence, identity.to_owned()));
+            self.0.insert(key, (sequence, identity.to_owned(), None));
         }
     }
 }
@@ -78,18 +85,28 @@ fn read(saved: &SavedState, all: &mut Saved) -> Option<()> {
     let text = |rest: &mut &[u8]| String::from_utf8(rest.string()?.to_vec()).ok();
     let changes = saved.changes.iter().map(Vec::as_slice);
     for mut rest in std::iter::once(&saved.value[..]).chain(changes) {
+        let mut before = None;
         while !rest.is_empty() {
-            let (key, position) = (text(&mut rest)?, rest.number()?);
-            all.insert(key, (position, text(&mut rest)?));
+            let (key, number, word) = (text(&mut rest)?, rest.number()?, text(&mut rest)?);
+            if key != MARK_KEY {
+                all.insert(key.clone(), (number, word, None));
+                before = Some(key);
+            } else if let Some((_, _, mark)) = before.take().and_then(|key| all.get_mut(&key)) {
+                let (sequence, time) = (word.parse().ok()?, number);
+                *mark = Some(Mark { sequence, time });
+            }
         }
     }
     Some(())
 }
 
-fn write(key: &str, position: Sequence, identity: &str, out: &mut Vec<u8>) {
+fn write(key: &str, position: Sequence, identity: &str, mark: Option<Mark>, out: &mut Vec<u8>) {
     out.string(key.as_bytes());
     out.number(position);
     out.string(identity.as_bytes());
+    if let Some(mark) = mark {
+        write(MARK_KEY, mark.time, &mark.sequence.to_string(), None, out);
+    }
 }
 
 impl Feed {
@@ -100,7 +117,7 @@ impl Feed {
 
     fn write(&self, out: &mut Vec<u8>) {
         if self.is_placed() {
-            write(&self.key(), self.position, &self.identity, out);
+            write(&self.key(), self.position, &self.identity, self.mark, out);
         }
     }
 }
@@ -123,7 +140,7 @@ impl Positions {
             return;
         }
         if let Some(known) = self.retired.remove(&feed.key()) {
-            (feed.position, feed.identity) = known;
+            (feed.position, feed.identity, feed.mark) = known;
             return;
         }
         // As in nats-server: the stream may have had the older messages of this origin already.
@@ -141,7 +158,7 @@ impl Positions {
         self.has_value = false;
         self.unnoted.push(FeedId(0));
         if feed.is_placed() && self.retired.len() < RETIRED_MAX {
-            let known = (feed.position, feed.identity.clone());
+            let known = (feed.position, feed.identity.clone(), feed.mark);
             self.retired.insert(feed.key(), known);
         }
     }
@@ -159,8 +176,8 @@ impl Sourcing {
     /// The whole value of the state.
     pub(in crate::stream) fn saved(&self) -> Vec<u8> {
         let mut value = Vec::new();
-        for (key, (position, identity)) in &self.positions.retired {
-            write(key, *position, identity, &mut value);
+        for (key, (position, identity, mark)) in &self.positions.retired {
+            write(key, *position, identity, *mark, &mut value);
         }
         self.feeds.values().for_each(|feed| feed.write(&mut value));
         value
@@ -185,7 +202,7 @@ impl Sourcing {
                 }
                 Ok(Some(_)) => {}
                 Ok(None) => {
-                    (feed.position, feed.identity) = (0, String::new());
+                    (feed.position, feed.identity, feed.mark) = (0, String::new(), None);
                     self.positions.change(id, feed);
                     break None;
                 }

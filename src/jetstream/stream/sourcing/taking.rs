@@ -4,6 +4,7 @@
 //! behind it, so the origin gets no answer to flow control and soon stops.
 
 use super::feed::{Feed, Phase};
+use super::history::Mark;
 use super::silence::TRY_EVERY;
 use super::{FeedId, Sourcing};
 use crate::consumer::{DeliveryNumbers, read_ack};
@@ -26,6 +27,8 @@ enum Outcome {
     Later(Option<ApiError>),
     /// Deliveries were lost, or the consumer has ended.
     Broken,
+    /// The origin has started again, and this consumer is of no use for that.
+    Outdated,
 }
 
 /// Of all feeds of a stream. One window of flow control is half of it.
@@ -60,6 +63,7 @@ impl Sourcing {
             match self.handle(stream, id, message, quota) {
                 Outcome::Done => return,
                 Outcome::Broken => return self.retry_after_loss(stream, id),
+                Outcome::Outdated => return self.leave_old_history(stream, id),
                 Outcome::Later(error) => error.into_iter().for_each(|it| self.show_error(id, it)),
             }
             self.feed(id).reading().stuck_since = now;
@@ -107,8 +111,10 @@ impl Sourcing {
                 false => self.behind.push_back(id),
             }
             self.queued_bytes -= own;
-            if matches!(outcome, Outcome::Broken) {
-                self.retry_after_loss(stream, id);
+            match outcome {
+                Outcome::Broken => self.retry_after_loss(stream, id),
+                Outcome::Outdated => self.leave_old_history(stream, id),
+                Outcome::Done | Outcome::Later(_) => {}
             }
         }
         match has_taken && stuck < self.behind.len() {
@@ -145,11 +151,17 @@ impl Sourcing {
         };
         let feed = self.feeds.get_mut(&id).expect("it reads");
         let position = feed.position_in(stream);
-        let reading = feed.reading();
-        if address.consumer != reading.consumer.as_bytes() {
+        if address.consumer != feed.reading().consumer.as_bytes() {
             return Outcome::Done;
         }
         let (own, sequence) = (numbers.consumer_sequence, numbers.stream_sequence);
+        if sequence <= position && feed.meets_new_history(stream, &numbers) {
+            return match self.go_back(id, &numbers) {
+                true => self.handle(stream, id, message, quota),
+                false => Outcome::Outdated,
+            };
+        }
+        let reading = feed.reading();
         // After a failover, a consumer may go back. A redelivery has a new number.
         if sequence <= position && own <= reading.delivered + 1 {
             reading.delivered = own;
@@ -169,6 +181,8 @@ impl Sourcing {
             Err(Declined::Refused(error)) => return Outcome::Later(Some(error)),
         }
         (feed.position, feed.lag) = (sequence, numbers.pending);
+        let time = numbers.time.max(feed.mark.map_or(0, |mark| mark.time));
+        feed.mark = Some(Mark { sequence, time });
         (feed.failures, feed.error) = (0, None);
         let reading = feed.reading();
         (reading.delivered, reading.has_progressed) = (own, true);
@@ -198,7 +212,9 @@ impl Sourcing {
         let sent =
             header(b"Nats-Last-Consumer").and_then(|it| std::str::from_utf8(it).ok()?.parse().ok());
         let feed = self.feed(id);
-        if sent.is_some_and(|sent: u64| sent > feed.reading().delivered) {
+        let (delivered, is_durable) = (feed.reading().delivered, feed.reading().is_durable);
+        // A durable consumer that has gone back may have a new history, which no ack must cover.
+        if sent.is_some_and(|sent: u64| sent > delivered || sent < delivered && is_durable) {
             return Outcome::Broken;
         }
         let Some(question) = header(b"Nats-Consumer-Stalled") else {

@@ -1,0 +1,134 @@
+//! How a feed learns that its origin has started again empty. *Control path.*
+//!
+//! Such an origin keeps its definition, and so its identity, but uses its sequences a second time.
+//! The times in a stream never go back. So a message that is younger than the last copied one, and
+//! has no higher sequence, is of a new history. A feed sends its [`Mark`] with each request, and
+//! Trunkline refuses one of an earlier history. Other origins show it in their deliveries at most.
+//!
+//! Invariant: a source goes back only to messages that are younger than all that it has copied.
+
+use super::feed::Feed;
+use super::{FeedId, Sourcing};
+use crate::consumer::DeliveryNumbers;
+use crate::errors::ApiError;
+use crate::json::Time;
+use crate::store::{LogState, Sequence};
+use crate::stream::{Stream, Want};
+use trunkline_protocols::protocol::headers;
+
+/// Its value is the sequence and the time of a [`Mark`].
+const COPIED: &str = "Trunkline-Copied";
+
+/// The last message that a feed has copied. No earlier one is younger than `time`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::stream) struct Mark {
+    pub(super) sequence: Sequence,
+    /// By the clock of the origin. `u64::MAX`: not known.
+    pub(super) time: u64,
+}
+
+impl Mark {
+    /// The one in the headers of a request.
+    pub(in crate::stream) fn among(block: &[u8]) -> Option<Mark> {
+        let (_, value) = headers::iter(block).find(|(name, _)| *name == COPIED.as_bytes())?;
+        let (sequence, time) = std::str::from_utf8(value).ok()?.split_once(' ')?;
+        Some(Mark {
+            sequence: sequence.parse().ok()?,
+            time: time.parse().ok()?,
+        })
+    }
+
+    pub(super) fn header_line(self) -> String {
+        format!("{COPIED}: {} {}\r\n", self.sequence, self.time)
+    }
+
+    /// Whether a message with this sequence and time cannot be of the same history.
+    pub(super) fn excludes(self, sequence: Sequence, time: u64) -> bool {
+        sequence <= self.sequence && time > self.time
+    }
+
+    pub(in crate::stream) fn is_before(self, created: Time) -> bool {
+        u64::try_from(created.nanos()).is_ok_and(|created| self.time < created)
+    }
+
+    /// Whether an origin has started again since, and has no message from before. An empty mirror
+    /// proves nothing: it gets the same messages again.
+    pub(in crate::stream) fn is_outdated_by(self, origin: &LogState, is_mirror: bool) -> bool {
+        if origin.messages > 0 {
+            return self.excludes(origin.first, origin.first_time);
+        }
+        let is_new = origin.last_time == 0 || origin.last_time > self.time;
+        origin.last < self.sequence && is_new && !is_mirror
+    }
+}
+
+impl Feed {
+    /// What is known of its last message.
+    pub(super) fn mark_in(&self, stream: &Stream) -> Option<Mark> {
+        let sequence = self.position_in(stream);
+        let time = match self.is_mirror {
+            true => stream
+                .log
+                .contains(sequence)
+                .then(|| stream.log.last_time()),
+            false => (sequence >= self.source.opt_start_seq.max(1)).then_some(u64::MAX),
+        };
+        self.mark.or_else(|| {
+            Some(Mark {
+                sequence,
+                time: time?,
+            })
+        })
+    }
+
+    /// Whether a delivery is of a new history. A mirror that acknowledges nothing passes over it,
+    /// because the origin may have been created again.
+    #[cold]
+    pub(super) fn meets_new_history(&mut self, stream: &Stream, numbers: &DeliveryNumbers) -> bool {
+        let excludes = |mark: Mark| mark.excludes(numbers.stream_sequence, numbers.time);
+        self.mark_in(stream).is_some_and(excludes) && (!self.is_mirror || self.reading().is_durable)
+    }
+
+    /// The error of a mirror, whose sequences are used up.
+    pub(super) fn restart_failure(&self) -> ApiError {
+        self.failure(
+            "the origin has started again with sequences that the mirror has used; \
+             create the mirror again",
+        )
+    }
+}
+
+impl Sourcing {
+    /// Takes a source back to a delivery of a new history. Returns whether its consumer goes on
+    /// there: a durable one has begun behind its last ack, but others have left messages out.
+    #[cold]
+    pub(super) fn go_back(&mut self, id: FeedId, numbers: &DeliveryNumbers) -> bool {
+        let feed = self.feeds.get_mut(&id).expect("it reads");
+        let reading = feed.reading();
+        let is_durable = reading.is_durable;
+        let has_gap = numbers.consumer_sequence != reading.delivered + 1;
+        if feed.is_mirror || is_durable && has_gap {
+            return false;
+        }
+        let mark = feed.mark.take().expect("only a known time excludes one");
+        (feed.position, feed.since) = match is_durable {
+            true => (numbers.stream_sequence.saturating_sub(1), None),
+            false => (0, Some(Time::since_epoch(mark.time + 1))),
+        };
+        self.positions.change(id, feed);
+        let name = &feed.source.name;
+        let text = format!("goes back in {name:?}: that stream uses its sequences again");
+        self.wants.push_back(Want::Warn(text));
+        is_durable
+    }
+
+    /// Gives up a consumer that has delivered a message of a new history.
+    #[cold]
+    pub(super) fn leave_old_history(&mut self, stream: &mut Stream, id: FeedId) {
+        let feed = &self.feeds[&id];
+        match feed.is_mirror {
+            true => self.fail(stream, id, feed.restart_failure()),
+            false => self.retry(stream, id),
+        }
+    }
+}
