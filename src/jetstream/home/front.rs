@@ -10,6 +10,7 @@
 //!   Until then, such requests wait at the host. Only a deletion needs no open files.
 
 mod gathering;
+mod sharing;
 mod status;
 
 use super::backlog::{BACKLOG_BYTES_MAX, Backlog};
@@ -57,6 +58,8 @@ pub(super) struct Front {
     moves: VecDeque<(StreamId, String, ShardId)>,
     /// Streams whose restore has failed.
     given_up: Vec<(StreamId, String)>,
+    /// The mirrors that answer direct gets for an external origin, each with its name.
+    stand_ins: BTreeMap<(ShardId, StreamId), String>,
     /// The account may have any streams: its directory could not be listed.
     is_unlisted: bool,
 }
@@ -136,6 +139,7 @@ impl Front {
             waiting: Backlog::default(),
             moves: VecDeque::new(),
             given_up: Vec::new(),
+            stand_ins: BTreeMap::new(),
             is_unlisted: false,
         }
     }
@@ -262,6 +266,7 @@ impl Front {
             }
             ToFront::Surveyed(number, figures) => self.note_figures(number, *figures),
             ToFront::GivenUp(id, name) => self.given_up.push((id, name)),
+            ToFront::AnswersFor(id, origin) => self.note_stand_in((from, id), origin),
             ToFront::Taken(bytes) => self.forwarded_bytes -= bytes,
             ToFront::WantsMove(id, name, to) => {
                 if self.moves.len() < MOVES_MAX {
@@ -279,7 +284,12 @@ impl Front {
                 self.placement.remove(&name);
             }
             Unconfirmed::Update(old) if !is_made => self.catalog.take_back(*old),
-            Unconfirmed::Move(name, to) if is_made => self.placement.relocate(&name, to),
+            Unconfirmed::Move(name, to) => {
+                if is_made {
+                    self.placement.relocate(&name, to);
+                }
+                self.review_sharing(&name);
+            }
             _ => {}
         }
     }
@@ -370,6 +380,7 @@ impl Front {
                 let change = Change::Create(entry, Arc::clone(&self.capacity), forwarded);
                 let unconfirmed = Unconfirmed::Create(call.stream.to_owned());
                 self.change(self.placed(call.stream), change, unconfirmed);
+                self.review_sharing(call.stream);
             }
             Decision::Order(Order::Show(name)) => {
                 self.ask(self.placed(&name), Question::Show, forwarded);

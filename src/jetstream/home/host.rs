@@ -172,17 +172,37 @@ impl Host {
         }
     }
 
+    /// Where the subscriptions for the direct gets of a stream belong.
+    fn place_of_gets(&self, key: u32) -> Place {
+        let slot = &self.streams[key];
+        // It may answer for its origin under these very subjects, in the queue group.
+        let origin = slot.config().and_then(|it| it.mirror.as_ref());
+        let is_namesake = origin.is_some_and(|origin| origin.name == slot.name);
+        match self.cluster.is_some() || is_namesake || slot.has_stand_in {
+            true => Place::Shared,
+            false => Place::Own,
+        }
+    }
+
+    /// Takes the direct gets of a stream into the queue group of a mirror, or out of it.
+    pub(super) fn share_gets(&mut self, key: u32, has_stand_in: bool) {
+        let before = self.place_of_gets(key);
+        self.streams[key].has_stand_in = has_stand_in;
+        let place = self.place_of_gets(key);
+        if place != before {
+            self.interests.move_to(place, (key, Role::DirectGets));
+        }
+    }
+
     #[cold]
     pub(super) fn serve(&mut self, key: u32, consumers: bool, direct_gets: bool) {
+        let place_of_gets = self.place_of_gets(key);
         let slot = &mut self.streams[key];
         (slot.serves_consumers, slot.serves_direct_gets) = (consumers, direct_gets);
         let (name, domain) = (&slot.name, &self.responder.server.domain);
         let pulls = api_patterns(domain, &[&format!("CONSUMER.MSG.NEXT.{name}.*")]);
         let get = format!("DIRECT.GET.{name}");
         let gets = api_patterns(domain, &[&get, &format!("{get}.>")]);
-        // It may answer for its origin under these very subjects, in the queue group.
-        let origin = slot.config().and_then(|it| it.mirror.as_ref());
-        let is_namesake = origin.is_some_and(|origin| origin.name == **name);
         let newer = self.responder.server.ack_form.newer_tokens(name);
         for (role, is_served, patterns) in [
             (Role::Pulls, consumers, pulls),
@@ -205,8 +225,10 @@ impl Host {
             (Role::DirectGets, direct_gets, gets),
         ] {
             let patterns = if is_served { &patterns[..] } else { &[] };
-            let is_shared = role == Role::DirectGets && (self.cluster.is_some() || is_namesake);
-            let place = if is_shared { Place::Shared } else { Place::Own };
+            let place = match role {
+                Role::DirectGets => place_of_gets,
+                _ => Place::Own,
+            };
             self.interests.set_in(place, (key, role), patterns);
         }
     }

@@ -10,7 +10,7 @@ use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_configuration::base::keyed::Keyed;
 
-/// Names a subscription. It is never used again.
+/// Names a subscription. It is never used for another pattern or purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InterestId(pub u64);
 
@@ -49,6 +49,17 @@ pub(super) enum Place {
     Deliveries,
     Shared,
     System,
+}
+
+impl Place {
+    fn add(self, id: InterestId, pattern: Box<str>) -> InterestChange {
+        match self {
+            Place::Own => InterestChange::Add { id, pattern },
+            Place::Deliveries => InterestChange::AddForDeliveries { id, pattern },
+            Place::Shared => InterestChange::AddShared { id, pattern },
+            Place::System => InterestChange::AddInSystem { id, pattern },
+        }
+    }
 }
 
 /// What a stream's subscription is for.
@@ -141,13 +152,17 @@ impl<T: Copy + Ord> Interests<T> {
                 self.next.0 += 1;
                 self.wanted.insert(id, purpose);
                 self.ids.insert(place, id);
-                self.changes.push_back(match kind {
-                    Place::Own => InterestChange::Add { id, pattern },
-                    Place::Deliveries => InterestChange::AddForDeliveries { id, pattern },
-                    Place::Shared => InterestChange::AddShared { id, pattern },
-                    Place::System => InterestChange::AddInSystem { id, pattern },
-                });
+                self.changes.push_back(kind.add(id, pattern));
             }
+        }
+    }
+
+    /// Subscribes anew for one purpose. The ids stay, so messages on their way are still taken.
+    pub(super) fn move_to(&mut self, kind: Place, purpose: T) {
+        let known = self.ids.range((purpose, Box::default())..);
+        for ((_, pattern), &id) in known.take_while(|((other, _), _)| *other == purpose) {
+            let changes = [InterestChange::Remove { id }, kind.add(id, pattern.clone())];
+            self.changes.extend(changes);
         }
     }
 }

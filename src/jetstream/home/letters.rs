@@ -46,7 +46,7 @@ pub(super) enum ToHost {
     Survey { number: u64, streams: Vec<StreamId> },
     /// From the coordinator of a server in a cluster.
     Order(Order),
-    /// From another host.
+    /// From another host, or for [`MoveStep::Gets`] from the front.
     Move(StreamId, MoveStep),
 }
 
@@ -91,6 +91,8 @@ pub(super) enum ToFront {
     Taken(usize),
     /// The restore of the stream of this name has failed. The front has it deleted.
     GivenUp(StreamId, String),
+    /// The mirror answers the direct gets for an external origin of this name, or for none.
+    AnswersFor(StreamId, Option<String>),
     /// The stream of this name is ready to move to that shard. The front may ignore this.
     WantsMove(StreamId, String, ShardId),
 }

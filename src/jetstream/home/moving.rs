@@ -56,6 +56,8 @@ pub enum Gate {
 /// A message between the old and the new host of a moving stream.
 #[derive(Debug)]
 pub(super) enum MoveStep {
+    /// The stream stays, and its direct gets move into the queue group of mirrors, or out of it.
+    Gets(bool),
     /// For the new host, from the old one.
     Expect(ShardId, Box<StreamConfig>, Arc<AccountCapacity>),
     /// For the old host: the new shard takes no stream now.
@@ -236,9 +238,14 @@ impl Host {
     }
 
     pub(super) fn take_move_step(&mut self, id: StreamId, step: MoveStep) {
-        let key = self.by_id.get(&id).copied();
-        let key = || key.expect("no stream is deleted while it moves");
+        let known = self.by_id.get(&id).copied();
+        let key = || known.expect("no stream is deleted while it moves");
         match step {
+            MoveStep::Gets(is_shared) => {
+                if let Some(key) = known {
+                    self.share_gets(key, is_shared);
+                }
+            }
             MoveStep::Expect(from, config, capacity) => {
                 self.usage.join(&self.limits, &capacity);
                 self.expect(id, from, config);

@@ -48,6 +48,8 @@ pub(super) struct StreamSlot {
     /// Whether it subscribes to pulls and acks.
     pub(super) serves_consumers: bool,
     pub(super) serves_direct_gets: bool,
+    /// A mirror here answers the direct gets for an external stream of the same name.
+    pub(super) has_stand_in: bool,
     /// In a cluster: its part there, whether it has its subjects, and whether it may answer
     /// direct gets.
     pub(super) duty: Option<Box<Duty>>,
@@ -117,6 +119,7 @@ impl StreamSlot {
             is_announced: false,
             serves_consumers: false,
             serves_direct_gets: false,
+            has_stand_in: false,
             duty: None,
             is_serving: false,
             serves_reads: false,

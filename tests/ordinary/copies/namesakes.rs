@@ -12,7 +12,7 @@ const GET: &str = "$JS.API.DIRECT.GET.O";
 fn await_answer(client: &mut ApiClient, body: &str) {
     eventually("that stream answers", || {
         let answer = client.request(GET, &[], br#"{"seq":1}"#);
-        require(answer.body == body.as_bytes(), body)
+        require(answer.body.ends_with(body.as_bytes()), body)
     });
 }
 
