@@ -41,7 +41,10 @@ impl Host {
             }
         } else if matches!(line, Line::Agents | Line::AgentsOfDomain) {
             held.stream.take_for_keeper(message.payload, time);
-        } else if matches!(line, Line::QueuedCopies | Line::RetainedCopies) {
+        } else if matches!(
+            line,
+            Line::QueuedCopies | Line::RetainedCopies | Line::Peers | Line::PeersToOwn
+        ) {
             let Publication {
                 subject,
                 headers,
@@ -121,6 +124,12 @@ impl Host {
                     .set((key, Role::Line(line)), subject.as_slice()),
                 Want::Send(ask) => self.asks.push_back(ask),
                 Want::AnswerFor(origin) => {
+                    let mirror = slot.config().and_then(|it| it.mirror.as_ref());
+                    let is_external = mirror.is_some_and(|it| it.external.is_some());
+                    if self.cluster.is_none() && (is_external || origin.is_none()) {
+                        let letter = ToFront::AnswersFor(slot.id, origin.clone());
+                        self.letters.push_back(letter);
+                    }
                     let patterns = origin.map(|name| {
                         let get = format!("DIRECT.GET.{name}");
                         api_patterns(&self.responder.server.domain, &[&get, &format!("{get}.>")])
