@@ -157,7 +157,7 @@ fn action(
     let mut draft = Draft::default();
     let mut requests = Requests::default();
     for flag in &flags {
-        let stored = flag.row.set(&mut draft, &flag.value);
+        let stored = flag.store(&mut draft);
         stored.map_err(|error| bad_value(flag, &error))?;
         if let OptionKind::Request(request) = flag.row.kind {
             requests.note(request, flag)?;

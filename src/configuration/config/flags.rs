@@ -3,7 +3,8 @@
 //!
 //! *Control path.* Pure.
 
-use super::table::{Draft, Row};
+use super::help::dashed;
+use super::table::{Draft, Expected, OptionKind, Row, ValueError};
 use std::fmt;
 
 /// Valid flags for options, in the order of the command line.
@@ -14,7 +15,7 @@ impl Flags {
     /// Stores their values in `draft`.
     pub(super) fn apply(&self, draft: &mut Draft) {
         for flag in &self.0 {
-            let stored = flag.row.set(draft, &flag.value);
+            let stored = flag.store(draft);
             assert!(
                 stored.is_ok(),
                 "-{} was valid before: {stored:?}",
@@ -31,6 +32,21 @@ pub(super) struct Flag {
     /// The name that the operator used.
     pub(super) name: &'static str,
     pub(super) value: String,
+}
+
+impl Flag {
+    /// Stores the value in `draft`, or a warning if the flag has no effect.
+    pub(super) fn store(&self, draft: &mut Draft) -> Result<(), ValueError> {
+        match self.row.kind {
+            OptionKind::Ignored(Expected::Integer) if self.value == "0" => {}
+            OptionKind::Ignored(_) => {
+                let note = format!("{} has no effect: {}", dashed(self.name), self.row.help);
+                draft.options.flag_notes.push(note);
+            }
+            _ => self.row.set(draft, &self.value)?,
+        }
+        Ok(())
+    }
 }
 
 impl fmt::Debug for Flag {

@@ -9,7 +9,6 @@
 use super::Options;
 use super::draft::Draft;
 use crate::config::duration::{GoDuration, parse_duration};
-use crate::config::help::dashed;
 use crate::config::size::parse_size;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -223,13 +222,7 @@ impl Row {
                 Ok(())
             }
             OptionKind::Replaced { .. } => Err(ValueError::Replaced(self.help)),
-            OptionKind::Ignored(Expected::Integer) if text == "0" => Ok(()),
-            OptionKind::Ignored(_) => {
-                let flag = self.flags.first().map_or_else(String::new, |it| dashed(it));
-                let note = format!("{flag} has no effect: {}", self.help);
-                draft.options.flag_notes.push(note);
-                Ok(())
-            }
+            OptionKind::Ignored(_) => Ok(()),
             // These rows have no flag.
             OptionKind::Address(..) | OptionKind::Block(_) | OptionKind::Part(_) => Ok(()),
         }
