@@ -145,6 +145,15 @@ fn the_version_depends_on_the_name() {
 }
 
 #[test]
+fn the_store_commands_have_help() {
+    for command in ["store", "migrate"] {
+        let output = run(BROKER, &[command, "--help"]);
+        assert_eq!(output.status.code(), Some(0), "{command}");
+        assert!(stdout(&output).starts_with(&format!("Usage: trunkline {command} ")));
+    }
+}
+
+#[test]
 fn help_goes_to_standard_output() {
     for words in [&["-h"][..], &["--help"], &["-help"], &["help"]] {
         let output = run(BROKER, words);
@@ -274,6 +283,13 @@ fn the_profiling_port_gets_a_warning() {
     let mut server = Server::start(BROKER, &["--profile", "6060"]);
     let line = server.wait_for_line("--profile has no effect");
     assert!(line.contains("[WRN]"), "{line}");
+}
+
+#[test]
+fn the_warning_names_the_flag_that_was_typed() {
+    let mut server = Server::start(BROKER, &["--file_crc"]);
+    let line = server.wait_for_line("has no effect");
+    assert!(line.contains("--file_crc has no effect"), "{line}");
 }
 
 #[test]

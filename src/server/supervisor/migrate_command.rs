@@ -5,7 +5,7 @@
 
 use super::config_file::{self, ProcessSurroundings};
 use crate::runtime::listener;
-use crate::runtime::store::command::exit_code;
+use crate::runtime::store::command::{asks_for_help, exit_code};
 use crate::runtime::store::directory::foreign_writer;
 use crate::runtime::store::old_channels;
 use crate::runtime::store::transfer::Transfer;
@@ -15,6 +15,10 @@ use trunkline_configuration::config::{Action, Identity, Options, parse_command_l
 
 /// `say` gets the lines of the report. Returns the exit code, as `trunkline store` does.
 pub fn run(identity: &Identity, words: &[String], say: &mut dyn FnMut(&str)) -> u8 {
+    if asks_for_help(words) {
+        say(&usage(identity));
+        return 0;
+    }
     exit_code(migrate(identity, words, say), say)
 }
 
@@ -96,10 +100,14 @@ pub fn configure(identity: &Identity, words: &[String]) -> Result<Options, Strin
             Ok(configured.options)
         }
         Action::Run(options) if !words.is_empty() => Ok(*options),
-        _ => Err(format!(
-            "Usage: {} migrate -c FILE [--back] [--dry-run] [--skip STREAM] [--accept-loss]\n\
-             Other flags of the server, such as -js and -sd DIR, work as well",
-            identity.program
-        )),
+        _ => Err(usage(identity)),
     }
+}
+
+fn usage(identity: &Identity) -> String {
+    format!(
+        "Usage: {} migrate -c FILE [--back] [--dry-run] [--skip STREAM] [--accept-loss]\n\
+         Other flags of the server, such as -js and -sd DIR, work as well",
+        identity.program
+    )
 }

@@ -19,8 +19,18 @@ pub fn run(
     configure: &Configure<'_>,
     say: &mut dyn FnMut(&str),
 ) -> u8 {
+    if asks_for_help(words) {
+        say(&usage(program));
+        return 0;
+    }
     let result = run_words(program, words, surroundings, configure, say);
     exit_code(result, say)
+}
+
+/// Whether the words behind such a command ask for its usage.
+pub fn asks_for_help(words: &[String]) -> bool {
+    let is_help = |word: &String| matches!(word.as_str(), "-h" | "-help" | "--help");
+    words.iter().any(is_help)
 }
 
 /// The exit code for the result of such a command. `say` gets its error.
