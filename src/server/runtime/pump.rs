@@ -176,6 +176,7 @@ impl Pump {
     /// says why.
     fn turn(&mut self) -> io::Result<bool> {
         self.io.begin_turn();
+        let began = self.io.now;
         self.rebalance();
 
         // Reap: learn what the kernel has done. Received bytes are only noted.
@@ -217,7 +218,7 @@ impl Pump {
         self.write_log();
         self.send_owed_reports();
         let has_more = busy || self.has_more_work() || has_heard && self.io.has_news();
-        self.io.pulse.turn_ends(self.io.now, has_heard || has_more);
+        self.io.pulse.turn_ends(began, has_heard || has_more);
         Ok(has_more)
     }
 

@@ -125,6 +125,10 @@ impl ShardIo {
         // some of it may have been pushed since the turn began.
         let clock = self.clock;
         self.shard.begin_drain(|| clock.now());
+        // The shard's time is no earlier than its input. Otherwise a process that was paused since
+        // the turn began would serve the requests of that pause under a lease that has ended.
+        self.now = clock.now();
+        self.shard.set_now(self.now);
         while self.shard.drain_next() {
             self.flush_heavy();
         }
