@@ -104,6 +104,8 @@ struct Page {
     total: usize,
     streams: Vec<StreamInfo>,
     consumers: Vec<super::groups::ConsumerInfo>,
+    /// The names of those that could not be asked.
+    missing: Option<Vec<String>>,
 }
 
 impl Channel {
@@ -503,7 +505,9 @@ impl Adapter {
             }),
             _ => calls::read(outcome).map(|page: Page| {
                 let is_used = page.consumers.iter().any(|it| it.has_clients());
-                match is_used || page.total > page.consumers.len() {
+                let is_whole = page.total <= page.consumers.len()
+                    && page.missing.is_none_or(|names| names.is_empty());
+                match is_used || !is_whole {
                     true => Duration::ZERO,
                     false => Duration::MAX,
                 }
