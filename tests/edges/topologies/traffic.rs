@@ -176,8 +176,13 @@ impl Tally {
             let is_within = |count: &usize| {
                 theirs.iter().any(|it| it <= count) && theirs.iter().any(|it| it >= count)
             };
+            // Each server that applies an import lets one answer through. If several do, the count
+            // depends on which of them has passed the request to which responder.
+            let is_open = key.starts_with("svc.")
+                && key.ends_with("B to answers")
+                && ours.iter().chain(&theirs).all(|count| *count > 1);
             let text = format!("  {key}: {ours:?}, and in nats-server {theirs:?}");
-            (!ours.iter().all(is_within)).then_some(text)
+            (!is_open && !ours.iter().all(is_within)).then_some(text)
         };
         keys.into_iter().filter_map(differs).collect()
     }
