@@ -297,7 +297,7 @@ impl RawClient {
         while self.unread.len() < length {
             self.fill(deadline)?;
         }
-        Ok(self.unread.drain(..length).collect())
+        Ok(self.unread.drain(..length).as_slice().to_vec())
     }
 
     /// Waits until the broker closes the connection. Fails if data arrives.
