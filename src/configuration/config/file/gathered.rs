@@ -273,7 +273,10 @@ impl Reader<'_> {
         let why = "the server has no JetStream; add a jetstream block at the top level, or -js";
         let accounts = self.draft.options.accounts.iter();
         let mut enabled = accounts.filter(|account| account.jetstream.is_some());
-        if let (Some(first), Some(position)) = (enabled.next(), self.place_of("accounts")) {
+        // With the hint, the accounts use the JetStream of a hub.
+        if !self.draft.jetstream.will_extend
+            && let (Some(first), Some(position)) = (enabled.next(), self.place_of("accounts"))
+        {
             let what = match enabled.count() {
                 0 => format!("jetstream of account {}", first.name),
                 more => format!("jetstream of account {} and of {more} more", first.name),
