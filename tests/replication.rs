@@ -40,6 +40,7 @@ mod cases {
     mod client;
     mod consumer_rules;
     mod consumers;
+    mod copied_ids;
     mod copies;
     mod cut_off;
     mod definitions;

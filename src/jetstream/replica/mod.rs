@@ -13,7 +13,7 @@ mod report;
 mod sending;
 
 use crate::consensus::{Body, CopyStep, Frame, Group, Next, Peer, Roster};
-use crate::store::{Applied, Change, Forgotten, Log};
+use crate::store::{Applied, Change, Forgotten, Log, Sequence};
 use crate::stream::Rest;
 use bytes::{Buf, Bytes};
 use receiving::Receiving;
@@ -29,6 +29,18 @@ pub trait Machine {
 
     /// Gives a committed change to the log ([`Log::apply`]), and takes note of it.
     fn apply(&mut self, change: &Change<'_>) -> Forgotten;
+
+    /// Appends some changes for a copy, which tell what it knows of messages beyond its log.
+    /// `from` is 0 at first, and its own to move. `end` is the sequence behind the copy, once that
+    /// is chosen. Returns whether it has more to tell now.
+    fn copy_knowledge(
+        &self,
+        _from: &mut Sequence,
+        _end: Option<Sequence>,
+        _out: &mut Vec<u8>,
+    ) -> bool {
+        false
+    }
 }
 
 #[derive(Debug)]

@@ -5,12 +5,15 @@
 //!    states. It sends the rest of the messages before the point, and the holes among them.
 //! 3. The last slice has the states. The member then takes the entries behind the point.
 //!
+//! What the owner of the log knows beyond it goes along: most of it before the point is chosen, and
+//! the rest after the holes.
+//!
 //! The log goes on meanwhile, so a copy may lack messages that entries behind the point remove.
 //!
 //! Invariant: a slice leaves when all changes before it are committed. So a member never misses a
 //! message whose removal is taken back.
 
-use super::Replica;
+use super::{Machine, Replica};
 use crate::codec::Put;
 use crate::consensus::{Body, CopyStep, Group, Roster};
 use crate::store::{Copied, Log, Position, Sequence};
@@ -34,6 +37,8 @@ pub(super) struct Sending {
     phase: Phase,
     /// The next message or hole.
     from: Sequence,
+    /// The place in [`Machine::copy_knowledge`].
+    told: Sequence,
     /// The entries that the member had.
     applied: u64,
     /// Each with the position and the index that must be committed first.
@@ -50,6 +55,8 @@ enum Phase {
     Offered,
     Messages(Option<Point>),
     Holes(Point),
+    Knowledge(Point),
+    States(Point),
     /// With the index of the point.
     Finished(u64),
 }
@@ -83,13 +90,24 @@ impl Sending {
     }
 
     /// Makes one slice, if that is possible.
-    fn read(&mut self, log: &mut Log, group: &Group) -> Rest {
+    fn read(&mut self, machine: &mut impl Machine, group: &Group) -> Rest {
         let mut slice = vec![CHANGES];
+        let is_near_end = self.from.saturating_add(LEFT_AT_POINT) >= machine.log().next_sequence();
+        let knows_more = match &self.phase {
+            Phase::Messages(None) if is_near_end => {
+                machine.copy_knowledge(&mut self.told, None, &mut slice)
+            }
+            Phase::Knowledge(point) => {
+                machine.copy_knowledge(&mut self.told, Some(point.next), &mut slice)
+            }
+            _ => false,
+        };
+        let log = machine.log();
         let (mut rest, mut index) = (Rest::More, 0);
         self.phase = match std::mem::replace(&mut self.phase, Phase::Offered) {
+            phase if knows_more => phase,
             Phase::Messages(mut point) => {
-                if point.is_none() && self.from.saturating_add(LEFT_AT_POINT) >= log.next_sequence()
-                {
+                if point.is_none() && is_near_end {
                     point = Point::now(log, group, self.to);
                 }
                 let end = point
@@ -125,7 +143,9 @@ impl Sending {
                 log.copy_holes(&mut self.from, point.next, &mut slice);
                 Phase::Holes(point)
             }
-            Phase::Holes(point) => {
+            Phase::Holes(point) if self.told > 0 => Phase::Knowledge(point),
+            Phase::Knowledge(point) => Phase::States(point),
+            Phase::Holes(point) | Phase::States(point) => {
                 (slice, index) = (point.end, point.index);
                 Phase::Finished(index)
             }
@@ -209,8 +229,8 @@ impl Replica {
     }
 
     /// Does one slice of the copies for members that are behind.
-    pub fn send_copies(&mut self, log: &mut Log, roster: &Roster, now: Now) -> Rest {
-        let group = &mut self.group;
+    pub fn send_copies(&mut self, machine: &mut impl Machine, roster: &Roster, now: Now) -> Rest {
+        let (group, log) = (&mut self.group, machine.log());
         if !log.is_leading() {
             group.note_committed(log.applied().index);
         }
@@ -222,6 +242,7 @@ impl Replica {
                     number: self.rng.next_u64(),
                     phase: Phase::Offered,
                     from: 0,
+                    told: 0,
                     applied: 0,
                     slices: VecDeque::new(),
                     sent: 0,
@@ -256,10 +277,10 @@ impl Replica {
                     Body::Copy(one.number, CopyStep::Offer { term: group.term() }),
                 );
             }
-            one.send(log, group, now);
+            one.send(machine.log(), group, now);
             if one.slices.len() < SLICES_WAITING_MAX {
-                rest = rest.or(one.read(log, group));
-                one.send(log, group, now);
+                rest = rest.or(one.read(machine, group));
+                one.send(machine.log(), group, now);
             }
         }
         rest

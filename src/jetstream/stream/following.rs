@@ -6,6 +6,7 @@
 //! stream allows schedules.
 
 use super::admission::{Name, PublishHeaders};
+use super::copied_ids::NO_SEQUENCE;
 use super::job::{Job, Jobs};
 use super::recovery::Recovery;
 use super::retention::{Ageing, TrimSubjects};
@@ -46,6 +47,9 @@ impl Machine for Stream {
             Change::Append(sequence, message) if sequence >= next => {
                 self.remember(sequence, &message)
             }
+            Change::Append(NO_SEQUENCE, part) => {
+                self.take_copied_ids(&part);
+            }
             // A message that no consumer has wanted, and that had no id.
             Change::SkipTo(to, _) if to.checked_sub(next) == Some(1) => {
                 self.admission.last_id.clear();
@@ -63,6 +67,15 @@ impl Machine for Stream {
             _ => {}
         }
         forgotten
+    }
+
+    fn copy_knowledge(
+        &self,
+        from: &mut Sequence,
+        end: Option<Sequence>,
+        out: &mut Vec<u8>,
+    ) -> bool {
+        self.copy_ids(from, end, out)
     }
 }
 
@@ -152,6 +165,7 @@ impl Stream {
         assert_eq!(self.role, Role::Following, "it leads once at a time");
         (self.time, self.role) = (time, Role::Leading);
         self.log.lead();
+        self.admission.copied_ids = None;
         let states = self.log.states().clone();
         self.restore_consumers(&states, &BTreeMap::new());
         self.hand_out_activity();

@@ -202,7 +202,7 @@ impl MessageIds {
     }
 }
 
-/// For checkpoints.
+/// For checkpoints and copies.
 impl MessageIds {
     /// What saved ids need to be of use again.
     pub(super) fn saved_keys(&self) -> [u64; 2] {
@@ -214,6 +214,11 @@ impl MessageIds {
     /// No ids yet, with the keys of [`MessageIds::saved_keys`]. `None` if they give other hashes.
     pub(super) fn with_saved_keys(saved: [u64; 2]) -> Option<MessageIds> {
         Some(MessageIds::new(saved[0])).filter(|ids| ids.saved_keys() == saved)
+    }
+
+    /// The sequence at which the last run begins.
+    pub(super) fn last_run(&self) -> Option<Sequence> {
+        self.runs.back().map(|run| run.sequence)
     }
 
     /// Appends the first run that begins in this range, as far as the range goes. Returns the

@@ -18,6 +18,7 @@
 //! - `sourcing` copies the messages of other streams, and `backup` sends and takes archives.
 //! - `keeping` runs the keeper of MQTT sessions, and `adapting` the adapter for NATS Streaming.
 //! - `following` makes it one of several replicas, and `recollection` outlasts a rollback.
+//!   `copied_ids` go with a copy.
 //! - `replies` wait for the log, and `job`s for further slices.
 //!
 //! Invariants
@@ -29,6 +30,7 @@ mod adapting;
 mod admission;
 mod backup;
 mod consumers;
+mod copied_ids;
 mod damage;
 mod disk;
 mod following;

@@ -477,7 +477,7 @@ impl Coordinator {
         };
         replica.group.advance(now);
         let mut rest = replica.follow(catalog, now);
-        rest = rest.or(replica.send_copies(&mut catalog.log, &self.roster, now));
+        rest = rest.or(replica.send_copies(catalog, &self.roster, now));
         if let Some(name) = catalog.log.outdated_state() {
             catalog.log.rewrite_state(&name);
             rest = Rest::More;

@@ -63,13 +63,13 @@ impl Host {
         let Some(replica) = &mut duty.replica else {
             return rest;
         };
-        let stream = self.streams[key]
+        let mut stream = self.streams[key]
             .open_stream()
             .filter(|_| is_member && duty.rollback.is_none());
-        let mut log = stream.map(|stream| stream.log_mut());
-        if let Some(log) = &mut log {
-            rest = rest.or(replica.send_copies(log, &roster, now));
+        if let Some(stream) = stream.as_deref_mut() {
+            rest = rest.or(replica.send_copies(stream, &roster, now));
         }
+        let log = stream.map(|stream| stream.log_mut());
         let (before, term) = (replica.group.committed(), replica.group.term());
         replica.finish(log.as_deref(), &roster, &duty.assignment.active, now);
         let is_deposed = log.is_some_and(|log| log.is_leading()) && !replica.group.is_leader();

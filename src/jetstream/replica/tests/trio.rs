@@ -152,8 +152,8 @@ impl<O: Owner> Node<O> {
             replica.lead(self.owner.log(), true, false, now);
             replica.group.reshape(&PEERS, &self.roster, now);
         }
+        let _ = self.replica.send_copies(&mut self.owner, &self.roster, now);
         let log = self.owner.log();
-        let _ = self.replica.send_copies(log, &self.roster, now);
         self.replica.finish(Some(log), &self.roster, &PEERS, now);
     }
 

@@ -52,6 +52,8 @@ pub(super) use rewrites::below;
 #[derive(Debug)]
 pub(super) struct Admission {
     pub(super) ids: MessageIds,
+    /// Those of the leader, while a copy brings them.
+    pub(super) copied_ids: Option<Box<MessageIds>>,
     /// The id of the last message; empty if it had none.
     pub(super) last_id: Vec<u8>,
     pub(super) rewrites: Rewrites,
@@ -126,6 +128,7 @@ impl Admission {
     pub(super) fn new(config: &StreamConfig, server: &Server, seed: u64) -> Admission {
         Admission {
             ids: MessageIds::new(seed),
+            copied_ids: None,
             last_id: Vec::new(),
             rewrites: Rewrites::new(config),
             atomic: AtomicBatches::default(),
@@ -168,7 +171,8 @@ impl Admission {
 
     /// About the memory for ids.
     pub(super) fn ids_bytes(&self) -> usize {
-        self.ids.bytes() + self.last_id.len()
+        let copied = self.copied_ids.as_deref().map_or(0, MessageIds::bytes);
+        self.ids.bytes() + copied + self.last_id.len()
     }
 
     pub(super) fn shrink(&mut self) {

@@ -1,0 +1,91 @@
+//! The ids in the window for duplicates, as a part of the copy for a replica in memory. The
+//! messages of the copy lack the ids of those that are gone. *Control path.*
+//!
+//! Each part is a message with the sequence [`NO_SEQUENCE`]. No log stores that, so a server that
+//! does not know these parts skips them.
+//!
+//! | subject | payload |
+//! |---|---|
+//! | `keys` | the keys of the ids' hashes |
+//! | `run` | one run of ids |
+//! | `end` | the sequence before which the ids are complete |
+//!
+//! Hashes with other keys do not mix, so the member replaces its own ids at the last part. A stream
+//! with files sends none: its member may be amid a checkpoint that has named its own keys.
+
+use super::Stream;
+use super::ids::MessageIds;
+use crate::codec::{Put, Take};
+use crate::store::{Change, NewMessage, Sequence, Storage};
+use trunkline_configuration::base::budget::price;
+use trunkline_configuration::subject::Subject;
+
+pub(super) const NO_SEQUENCE: Sequence = 0;
+
+const KEYS: &[u8] = b"keys";
+const RUN: &[u8] = b"run";
+const END: &[u8] = b"end";
+
+impl Stream {
+    /// See [`crate::replica::Machine::copy_knowledge`].
+    pub(super) fn copy_ids(
+        &self,
+        from: &mut Sequence,
+        end: Option<Sequence>,
+        out: &mut Vec<u8>,
+    ) -> bool {
+        let (ids, mut part) = (&self.admission.ids, Vec::new());
+        if *from == NO_SEQUENCE {
+            if self.log.storage() == Storage::File || ids.last_run().is_none() {
+                return false;
+            }
+            part.numbers(&ids.saved_keys());
+            write_part(KEYS, &part, out);
+            *from = 1;
+        }
+        part.clear();
+        // The last run may still grow.
+        let bound = end.or_else(|| ids.last_run()).unwrap_or_default();
+        if let Some(next) = ids.save_run(*from, bound, &mut part) {
+            self.log.meter.count(part.len() / price::COPIED);
+            write_part(RUN, &part, out);
+            *from = next;
+            return true;
+        }
+        if let Some(end) = end {
+            part.number(end);
+            write_part(END, &part, out);
+        }
+        false
+    }
+
+    /// Takes in a part. `None` if it is of no use.
+    pub(super) fn take_copied_ids(&mut self, part: &NewMessage<'_>) -> Option<()> {
+        let (ids, mut payload) = (self.admission.copied_ids.take(), part.payload);
+        match part.subject.as_bytes() {
+            KEYS => {
+                let ids = MessageIds::with_saved_keys(payload.numbers()?)?;
+                self.admission.copied_ids = Some(Box::new(ids));
+            }
+            RUN => {
+                let mut ids = ids?;
+                self.log.meter.count(payload.len() / 16 * price::LOOK_UP);
+                ids.restore_run(payload, self.config.duplicate_window, self.time.wall)?;
+                self.admission.copied_ids = Some(ids);
+            }
+            END if self.log.next_sequence() <= payload.number()? => self.admission.ids = *ids?,
+            _ => return None,
+        }
+        Some(())
+    }
+}
+
+fn write_part(kind: &[u8], payload: &[u8], out: &mut Vec<u8>) {
+    let part = NewMessage {
+        subject: Subject::new(kind).expect("a word is a subject"),
+        headers: &[],
+        payload,
+        time: 0,
+    };
+    Change::Append(NO_SEQUENCE, part).write(out);
+}
