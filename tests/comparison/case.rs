@@ -55,6 +55,13 @@ impl Case<'_> {
         i64::try_from(frame.len() + headers + size.parse::<usize>().ok()?).ok()
     }
 
+    /// Whether the answer says that the stream knows the id of the message.
+    pub(crate) fn duplicates(&self) -> [bool; 2] {
+        self.now.each_ref().map(|side| {
+            side.get("answer.duplicate") == "true" || side.get("answer.error.err_code") == "10201"
+        })
+    }
+
     /// Whether the step is a purge, or a rollup, which nats-server does as a purge.
     pub(crate) fn is_purge(&self) -> bool {
         self.verb() == "purge" || self.step_has("Nats-Rollup")
@@ -153,6 +160,13 @@ impl Case<'_> {
 
     pub(crate) fn they_have_more(&self, field: &str) -> bool {
         self.consumer(field)[OURS] < self.consumer(field)[THEIRS]
+    }
+
+    /// Whether the consumer's leader is on another server than the client.
+    pub(crate) fn is_remote(&self) -> [bool; 2] {
+        self.now
+            .each_ref()
+            .map(|side| side.remote.contains(self.owner()))
     }
 
     /// Whether the consumer has ever been at its `max_ack_pending`.

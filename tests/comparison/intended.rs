@@ -44,11 +44,8 @@ pub(crate) const TABLE: &[Intended] = &[
     }),
     // A checkpoint has the ids of removed messages, too. nats-server forgets these at a restart.
     part("the messages of a stream after a restart", |case| {
-        let duplicates = case.now.each_ref().map(|side| {
-            side.get("answer.duplicate") == "true" || side.get("answer.error.err_code") == "10201"
-        });
         case.step_has("Nats-Msg-Id")
-            && duplicates == [true, false]
+            && case.duplicates() == [true, false]
             && case.script_has("segment_bytes")
             && (case.script_has("restart") || case.script_has("kill"))
             && case.stream_has_lost_messages()
@@ -284,6 +281,21 @@ pub(crate) const TABLE: &[Intended] = &[
     part("pulls that wait during a stepdown", |case| {
         let [ours, theirs] = case.consumer("num_waiting");
         case.is_in_cluster() && case.is_restart() && case.script_has(r#""path""#) && ours > theirs
+    }),
+    part("a pull through an import, when its client has left", |case| {
+        let is_kept = [case.we_have_more("num_waiting"), case.they_have_more("num_waiting")];
+        case.verb() == "leave"
+            && case.script_has(r#""path""#)
+            && is_kept.contains(&true)
+            && is_kept == case.is_remote()
+    }),
+    part("the ids of removed messages, when a replica in memory restarts", |case| {
+        let has_restarted = |step: &Step| ["restart", "kill"].contains(&step.verb()) && step.words.len() > 1;
+        case.step_has("Nats-Msg-Id")
+            && case.duplicates() == [true, false]
+            && case.now[OURS].get("stream.config.storage") == "memory"
+            && case.steps.iter().any(has_restarted)
+            && case.stream_has_lost_messages()
     }),
     part("a message through an import, near a limit of bytes", |case| {
         let [ours, theirs] = case.now.each_ref().map(|side| side.get("answer.error.description"));

@@ -30,16 +30,20 @@ const UNCOMPARED: &[&str] = &[
 ];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Observation(BTreeMap<String, String>);
+pub(crate) struct Observation {
+    values: BTreeMap<String, String>,
+    /// The consumers whose leader is not on the server of the client. It is not compared.
+    pub(crate) remote: BTreeSet<String>,
+}
 
 impl Observation {
     /// The value of that name, or an empty text.
     pub(crate) fn get(&self, name: &str) -> &str {
-        self.0.get(name).map_or("", String::as_str)
+        self.values.get(name).map_or("", String::as_str)
     }
 
     pub(crate) fn add_line(&mut self, name: &str, line: &str) {
-        let value = self.0.entry(name.to_owned()).or_default();
+        let value = self.values.entry(name.to_owned()).or_default();
         if !value.is_empty() {
             value.push('\n');
         }
@@ -71,7 +75,7 @@ impl Observation {
 
     /// The names whose values differ.
     pub(crate) fn differing<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a str> {
-        let names: BTreeSet<&String> = self.0.keys().chain(other.0.keys()).collect();
+        let names: BTreeSet<&String> = self.values.keys().chain(other.values.keys()).collect();
         let names = names.into_iter().map(String::as_str);
         names.filter(|name| self.get(name) != other.get(name))
     }

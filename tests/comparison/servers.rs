@@ -53,6 +53,16 @@ impl Servers {
         }
     }
 
+    /// Whether this information names a leader on another server than that of the client.
+    pub(crate) fn is_remote(&self, info: &Value) -> bool {
+        match self {
+            Self::Single(_) => false,
+            Self::Several(cluster) => cluster
+                .named(&info["cluster"]["leader"])
+                .is_some_and(|at| at > 0),
+        }
+    }
+
     /// `signal` is `INT` or `KILL`. `whom` is `leader`, `follower`, `all` or empty. The last
     /// arguments are the last information about the stream and its consumers.
     pub(crate) fn restart<'a>(
@@ -71,10 +81,22 @@ impl Servers {
         }
         let leader = await_group(cluster, "STREAM", "S", None);
         let size = cluster.members.len();
+        // A consumer of nats-server has a leader of its own, and Trunkline's has its stream's. So
+        // it must lose its leader when the stream does, and keep it otherwise.
+        let replicated = consumers.filter(|info| info["cluster"]["replicas"].is_array());
+        let consumers: Vec<(String, Option<usize>)> = replicated
+            .map(|info| {
+                let name = format!("S.{}", info["name"].as_str().expect("a name"));
+                (name, cluster.named(&info["cluster"]["leader"]))
+            })
+            .collect();
+        let followers = (1..size).map(|offset| (leader + offset) % size);
+        let led = |server: &usize| consumers.iter().filter(|it| it.1 == Some(*server)).count();
+        let follower = followers.min_by_key(led).expect("a follower");
         match (signal, whom) {
             ("INT", "") => step_down(cluster, "STREAM", "S"),
             (_, "all") => cluster.stop_all(signal),
-            (_, "follower") => cluster[(leader + 1) % size].stop(signal),
+            (_, "follower") => cluster[follower].stop(signal),
             _ => cluster[leader].stop(signal),
         }
         let is_stepdown = cluster.running().len() == size;
@@ -82,11 +104,10 @@ impl Servers {
             cluster.start_all();
             await_group(cluster, "STREAM", "S", None);
         }
-        for info in consumers.filter(|info| info["cluster"]["replicas"].is_array()) {
-            let name = format!("S.{}", info["name"].as_str().expect("a name"));
-            // Trunkline's consumers have moved with their stream.
-            let leader = await_group(cluster, "CONSUMER", &name, None);
-            if is_stepdown && cluster.named(&info["cluster"]["leader"]) == Some(leader) {
+        for (name, before) in consumers {
+            let now = await_group(cluster, "CONSUMER", &name, None);
+            let must_move = is_stepdown || (whom == "leader" && now != leader);
+            if must_move && before == Some(now) {
                 step_down(cluster, "CONSUMER", &name);
             }
         }

@@ -369,6 +369,9 @@ impl Side {
         }
         for (name, info) in &self.consumers {
             seen.add_json(name, info);
+            if self.servers.is_remote(info) {
+                seen.remote.insert(name.clone());
+            }
         }
         self.add_messages(&mut seen);
         seen
