@@ -140,6 +140,16 @@ impl Consumer {
         self.note(log, outputs);
     }
 
+    /// Lets the next record tell another leader which messages are due, if the consumer is
+    /// ephemeral. In nats-server, such a consumer notices no stepdown of its stream, while a
+    /// durable one waits for the acks of these messages again.
+    pub fn hand_over_due(&mut self, now: Now) {
+        if !self.config.is_durable() && self.pending.has_again() {
+            self.pending.date_again(now);
+            self.notes.changed(now);
+        }
+    }
+
     /// Whether other replicas hear of its deliveries at once. A feed notices a repeated one itself.
     pub fn replicates_deliveries(&self) -> bool {
         self.config.num_replicas != 1 && (self.awaits_acks() || !self.config.direct)

@@ -298,6 +298,13 @@ impl Pending {
         }
     }
 
+    /// Turns the wait for another delivery, which no record can state, into a delay that is over.
+    pub(super) fn date_again(&mut self, now: Now) {
+        while let Some(sequence) = self.next_again().map(|entry| entry.sequence) {
+            self.delay(sequence, now);
+        }
+    }
+
     /// The client still works on a message: its wait begins anew. A message that is about to be
     /// delivered again will be. Returns whether anything has changed.
     pub(super) fn progress(&mut self, sequence: Sequence, now: Now, waits: &AckWaits) -> bool {

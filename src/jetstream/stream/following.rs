@@ -197,10 +197,10 @@ impl Stream {
             .collect::<Vec<_>>()
         {
             let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{}.{name}", self.config.name);
-            let own = self
-                .consumers
-                .get_mut(&name)
-                .map(|it| it.hand_over_pulls(time.now));
+            let own = self.consumers.get_mut(&name).map(|it| {
+                it.hand_over_due(time.now);
+                it.hand_over_pulls(time.now)
+            });
             pulls.extend(
                 own.into_iter()
                     .flatten()
