@@ -261,7 +261,10 @@ impl Admission {
             }
         }
         let new = checked.message();
-        target.check_stored_size(&new)?;
+        // With replicas, the header that a schedule is given does not count.
+        if !has_replicas || target.config.allow_msg_counter {
+            target.check_stored_size(&new)?;
+        }
         if new.headers.len() > HEADERS_BYTES_MAX {
             return Err(errors::STREAM_HEADER_EXCEEDS_MAXIMUM.into());
         }
