@@ -111,6 +111,16 @@ pub(crate) const TABLE: &[Intended] = &[
             && case.is(&["ack_floor.stream_seq"])
             && case.consumer("ack_floor.stream_seq") == [first - 1, 0]
     }),
+    // So are those before the start of a replicated consumer, until its first ack.
+    ignore(FLOORS, |case| {
+        let before = case.before()[OURS].get(case.name);
+        case.is_in_cluster()
+            && case.is(&["ack_floor.stream_seq"])
+            && case.setting("deliver_policy") != "all"
+            && case.consumer("ack_floor.stream_seq")[THEIRS] == 0
+            && case.consumer("ack_floor.consumer_seq") == [0, 0]
+            && (before.is_empty() || before == case.now[OURS].get(case.name))
+    }),
     // A reset without a sequence goes to the floor.
     ignore(FLOORS, |case| {
         let skips = case.script_has("filter_subject") || case.stream_has_lost_messages();
@@ -336,11 +346,12 @@ pub(crate) const TABLE: &[Intended] = &[
         let errors = case.now.each_ref().map(|side| side.get("answer.error.err_code"));
         case.is_in_cluster() && case.verb() == "pub" && errors == ["", "10077"] && case.step_removes()
     }),
-    part("sealing a stream with counters in a cluster", |case| {
+    part("sealing a stream with counters or schedules in a cluster", |case| {
         let errors = case.now.each_ref().map(|side| side.get("answer.error.description"));
         case.is_in_cluster()
             && case.step_has(r#""sealed":true"#)
-            && errors == ["", "counter stream cannot use discard new"]
+            && errors[OURS].is_empty()
+            && errors[THEIRS].ends_with(" cannot use discard new")
     }),
     part("a consumer that a replicated stream has refused", |case| {
         let [ours, theirs] = case.stream("consumer_count");

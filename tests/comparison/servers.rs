@@ -33,8 +33,8 @@ impl Servers {
         });
         // nats-server places streams only on servers that have reported to its leader.
         let probe = format!(r#"{{"name":"P","storage":"memory","num_replicas":{size}}}"#);
-        insist(&cluster, "STREAM.CREATE.P", &probe, |_| true);
-        insist(&cluster, "STREAM.DELETE.P", "", |_| true);
+        insist(&cluster, "STREAM.CREATE.P", &probe, succeeds);
+        insist(&cluster, "STREAM.DELETE.P", "", succeeds);
         Self::Several(cluster)
     }
 
@@ -79,22 +79,25 @@ impl Servers {
         if stream["cluster"].is_null() {
             return;
         }
-        let leader = await_group(cluster, "STREAM", "S", None);
+        let stream = Group::new("STREAM", "S".to_owned(), false);
+        let leader = stream.await_leader(cluster, None).expect("it does not end");
         let size = cluster.members.len();
         // A consumer of nats-server has a leader of its own, and Trunkline's has its stream's. So
         // it must lose its leader when the stream does, and keep it otherwise.
         let replicated = consumers.filter(|info| info["cluster"]["replicas"].is_array());
-        let consumers: Vec<(String, Option<usize>)> = replicated
+        let consumers: Vec<(Group, Option<usize>)> = replicated
             .map(|info| {
                 let name = format!("S.{}", info["name"].as_str().expect("a name"));
-                (name, cluster.named(&info["cluster"]["leader"]))
+                let may_end = info["config"]["inactive_threshold"].is_number();
+                let group = Group::new("CONSUMER", name, may_end);
+                (group, cluster.named(&info["cluster"]["leader"]))
             })
             .collect();
         let followers = (1..size).map(|offset| (leader + offset) % size);
         let led = |server: &usize| consumers.iter().filter(|it| it.1 == Some(*server)).count();
         let follower = followers.min_by_key(led).expect("a follower");
         match (signal, whom) {
-            ("INT", "") => step_down(cluster, "STREAM", "S"),
+            ("INT", "") => stream.step_down(cluster),
             (_, "all") => cluster.stop_all(signal),
             (_, "follower") => cluster[follower].stop(signal),
             _ => cluster[leader].stop(signal),
@@ -102,42 +105,68 @@ impl Servers {
         let is_stepdown = cluster.running().len() == size;
         if !is_stepdown {
             cluster.start_all();
-            await_group(cluster, "STREAM", "S", None);
+            stream.await_leader(cluster, None);
         }
-        for (name, before) in consumers {
-            let now = await_group(cluster, "CONSUMER", &name, None);
-            let must_move = is_stepdown || (whom == "leader" && now != leader);
-            if must_move && before == Some(now) {
-                step_down(cluster, "CONSUMER", &name);
+        for (consumer, before) in consumers {
+            let now = consumer.await_leader(cluster, None);
+            let must_move = is_stepdown || (whom == "leader" && now != Some(leader));
+            if must_move && before == now {
+                consumer.step_down(cluster);
             }
         }
     }
 }
 
-/// `kind` is `STREAM` or `CONSUMER`.
-fn step_down(cluster: &Cluster, kind: &str, name: &str) {
-    let old = await_group(cluster, kind, name, None);
-    insist(
-        cluster,
-        &format!("{kind}.LEADER.STEPDOWN.{name}"),
-        "",
-        |_| true,
-    );
-    await_group(cluster, kind, name, Some(old));
+/// The replicas of a stream or a consumer.
+struct Group {
+    /// `STREAM` or `CONSUMER`.
+    kind: &'static str,
+    name: String,
+    /// A consumer may reach its `inactive_threshold` during an election. The step compares that.
+    may_end: bool,
 }
 
-/// Waits for a leader other than `old` whose followers are current. Returns its index.
-fn await_group(cluster: &Cluster, kind: &str, name: &str, old: Option<usize>) -> usize {
-    let leader = |info: &Value| cluster.named(&info["cluster"]["leader"]);
-    let info = insist(cluster, &format!("{kind}.INFO.{name}"), "", |info| {
-        let mut followers = info["cluster"]["replicas"].as_array().into_iter().flatten();
-        leader(info).is_some_and(|new| Some(new) != old)
-            && followers.all(|one| one["current"] == true)
-    });
-    leader(&info).expect("it was there")
+const CONSUMER_NOT_FOUND: u64 = 10014;
+
+impl Group {
+    fn new(kind: &'static str, name: String, may_end: bool) -> Self {
+        Self {
+            kind,
+            name,
+            may_end,
+        }
+    }
+
+    fn step_down(&self, cluster: &Cluster) {
+        let old = self.await_leader(cluster, None);
+        self.ask(cluster, "LEADER.STEPDOWN", succeeds);
+        self.await_leader(cluster, old);
+    }
+
+    /// Waits for a leader other than `old` whose followers are current. Returns its index, unless
+    /// the group has ended.
+    fn await_leader(&self, cluster: &Cluster, old: Option<usize>) -> Option<usize> {
+        let leader = |info: &Value| cluster.named(&info["cluster"]["leader"]);
+        leader(&self.ask(cluster, "INFO", |info| {
+            let mut followers = info["cluster"]["replicas"].as_array().into_iter().flatten();
+            leader(info).is_some_and(|new| Some(new) != old)
+                && followers.all(|one| one["current"] == true)
+        }))
+    }
+
+    fn ask(&self, cluster: &Cluster, verb: &str, holds: impl Fn(&Value) -> bool) -> Value {
+        let request = format!("{}.{verb}.{}", self.kind, self.name);
+        insist(cluster, &request, "", |answer| {
+            holds(answer) || (self.may_end && answer["error"]["err_code"] == CONSUMER_NOT_FOUND)
+        })
+    }
 }
 
-/// Repeats a request to the API until `holds` accepts an answer that is no error.
+fn succeeds(answer: &Value) -> bool {
+    answer["error"].is_null()
+}
+
+/// Repeats a request to the API until `holds` accepts an answer.
 fn insist(cluster: &Cluster, request: &str, body: &str, holds: impl Fn(&Value) -> bool) -> Value {
     let mut client = ApiClient::join(cluster[0].server(), r#","user":"home","pass":"p""#);
     client.listen("setup");
@@ -148,6 +177,6 @@ fn insist(cluster: &Cluster, request: &str, body: &str, holds: impl Fn(&Value) -
             .filter(|answer| answer.status().is_none())
             .ok_or("no answer")?
             .json();
-        require(answer["error"].is_null() && holds(&answer), answer)
+        require(holds(&answer), answer)
     })
 }

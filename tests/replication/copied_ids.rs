@@ -18,8 +18,9 @@ fn a_restarted_replica_in_memory_knows_the_ids_of_removed_messages() {
     }
     assert_eq!(client.store("S.a", &[&id(COUNT)], ""), COUNT);
 
+    let restarted = cluster.others(cluster.leader("S"))[0];
     let _repeats = Repeats::allow();
-    let restarted = cluster.fail_over("S");
+    cluster[restarted].stop("KILL");
     cluster.start_all();
     cluster[restarted].await_replica("S", 1);
     cluster.settled("S", 3);
