@@ -8,6 +8,7 @@ use super::output::{Action, Output};
 use super::pending::{Unacked, Wait};
 use super::state::{self, Changes, Delivered, Marks, NotedWait};
 use super::{Consumer, Moment};
+use crate::config::Retention;
 use crate::store::{Log, Position};
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
@@ -140,11 +141,15 @@ impl Consumer {
         self.note(log, outputs);
     }
 
-    /// Lets the next record tell another leader which messages are due, if the consumer is
-    /// ephemeral. In nats-server, such a consumer notices no stepdown of its stream, while a
-    /// durable one waits for the acks of these messages again.
-    pub fn hand_over_due(&mut self, now: Now) {
-        if !self.config.is_durable() && self.pending.has_again() {
+    /// Lets the next record tell another leader which messages are due, if nats-server would give
+    /// the consumer one replica. There, such a consumer notices no stepdown of its stream, while a
+    /// replicated one waits for the acks of these messages again.
+    pub fn hand_over_due(&mut self, retention: Retention, now: Now) {
+        let is_single = match self.config.num_replicas {
+            0 => !self.config.is_durable() && retention == Retention::Limits,
+            count => count == 1,
+        };
+        if is_single && self.pending.has_again() {
             self.pending.date_again(now);
             self.notes.changed(now);
         }

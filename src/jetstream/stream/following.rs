@@ -198,7 +198,7 @@ impl Stream {
         {
             let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{}.{name}", self.config.name);
             let own = self.consumers.get_mut(&name).map(|it| {
-                it.hand_over_due(time.now);
+                it.hand_over_due(self.config.retention, time.now);
                 it.hand_over_pulls(time.now)
             });
             pulls.extend(
