@@ -101,6 +101,12 @@ impl Case<'_> {
         numbers(self.now, &format!("stream.state.{field}"))
     }
 
+    /// Whether the stream limits its messages or its bytes.
+    pub(crate) fn has_total_limit(&self) -> bool {
+        let limits = ["stream.config.max_msgs", "stream.config.max_bytes"];
+        limits.iter().any(|name| numbers(self.now, name)[OURS] > 0)
+    }
+
     /// Whether a step up to now contains this text.
     pub(crate) fn script_has(&self, text: &str) -> bool {
         self.steps

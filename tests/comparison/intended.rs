@@ -67,7 +67,14 @@ pub(crate) const TABLE: &[Intended] = &[
         case.verb() == "batch"
             && error == "maximum messages per subject exceeded"
             && is_taken
-            && case.script_has("interest")
+            && (case.script_has("interest") || case.has_total_limit())
+    }),
+    // With a limit on the totals, nats-server takes the count of any subject of the batch.
+    part(FULL_BATCH, |case| {
+        let errors = case.now.each_ref().map(|side| side.get("answer.error.description"));
+        case.verb() == "batch"
+            && errors == ["", "maximum messages per subject exceeded"]
+            && case.has_total_limit()
     }),
     part(FULL_BATCH, |case| {
         let errors = case.now.each_ref().map(|side| side.get("answer.error.err_code"));
@@ -240,6 +247,20 @@ pub(crate) const TABLE: &[Intended] = &[
                 || (case.has_new_filter() && case.they_have_more("delivered.consumer_seq"))
                 || (begins_again && case.is(&["num_pending", "got"])))
     }),
+    part(LAST_OF_LASTS, |case| {
+        let [ours, theirs] = case.consumer("num_ack_pending");
+        case.is_in_cluster()
+            && case.setting("deliver_policy") == "last_per_subject"
+            && case.is_restart()
+            && ours == theirs + 1
+    }),
+    ignore(LAST_OF_LASTS, |case| {
+        case.is_in_cluster()
+            && case.setting("deliver_policy") == "last_per_subject"
+            && case.is(&["ack_floor.consumer_seq"])
+            && case.we_have_more("ack_floor.consumer_seq")
+            && case.consumer("num_ack_pending")[OURS] == case.consumer("num_ack_pending")[THEIRS]
+    }),
     part("a consumer that begins beyond the end of the stream", |case| {
         let has_more =
             case.they_have_more("num_pending") || case.they_have_more("delivered.consumer_seq");
@@ -269,6 +290,20 @@ pub(crate) const TABLE: &[Intended] = &[
     part("consumers that exist when `retention` is updated", |case| {
         let mut updates = case.steps.iter().filter(|step| step.verb() == "update");
         case.they_keep_more() && updates.any(|step| step.fields.contains_key("retention"))
+    }),
+    // A timer does it, so only a long step has it each time.
+    part("messages that match no consumer when a replicated stream gets interest retention", |case| {
+        let is_interest = |seen: &[Observation; 2]| seen[OURS].get("stream.config.retention") == "interest";
+        let with_limits = case.history.iter().rfind(|seen| !is_interest(seen));
+        let last = with_limits.and_then(|seen| seen[OURS].get("stream.state.last_seq").parse().ok());
+        let [ours, theirs] = case.stream("first_seq");
+        case.is_in_cluster()
+            && (case.is_restart() || case.verb() == "idle")
+            && is_interest(case.now)
+            && case.script_has("filter_subject")
+            && case.we_keep_more()
+            && ours < theirs
+            && last.is_some_and(|last: i64| ours <= last)
     }),
     part("a pull with an old pin id that waits while another client gets the pin", |case| {
         let is_ended = case.consumer_text("got")[OURS].contains("[423 ");
@@ -375,6 +410,8 @@ const FULL_BATCH: &str = "an atomic batch for a full stream with `discard: new`"
 const FULL_REPLICATED: &str = "a full stream with `discard: new` and several replicas";
 const FLOORS: &str = "`delivered` and `ack_floor` beside messages that are filtered out or removed";
 const COUNTS: &str = "the number of pending messages, when a new message or a purge removes others";
+const LAST_OF_LASTS: &str =
+    "the last of the first messages of a replicated consumer with `last_per_subject`";
 const LAST_DELIVERY: &str = "a message that has reached `max_deliver`";
 const ACK_ALL: &str = "`ack_policy: all` after a redelivery, or after the removal of a message";
 
