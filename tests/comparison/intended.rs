@@ -128,6 +128,15 @@ pub(crate) const TABLE: &[Intended] = &[
             && case.consumer("ack_floor.consumer_seq") == [0, 0]
             && (before.is_empty() || before == case.now[OURS].get(case.name))
     }),
+    // A new leader has only that floor, so a reset goes back before the start.
+    part(FLOORS, |case| {
+        let policy = format!("{}.config.deliver_policy", case.resolved.words.last().expect("a word"));
+        case.is_in_cluster()
+            && case.is(&["reset_seq"])
+            && case.resolved.fields.is_empty()
+            && case.now[THEIRS].get(case.name) == "1"
+            && case.now[OURS].get(&policy) != "all"
+    }),
     // A reset without a sequence goes to the floor.
     ignore(FLOORS, |case| {
         let skips = case.script_has("filter_subject") || case.stream_has_lost_messages();
