@@ -65,6 +65,31 @@ fn five_replicas_acknowledge_on_three_although_two_have_missed_the_creation() {
     assert!(state["messages"].as_u64() >= Some(40), "{state}");
 }
 
+#[test]
+fn five_replicas_in_memory_restart_without_the_two_that_have_missed_the_creation() {
+    let mut cluster = Cluster::start(trunkline(), 5);
+    let _repeats = Repeats::allow();
+    cluster[3].stop("INT");
+    cluster[4].stop("INT");
+    cluster.catalog_leader();
+    let config = stream_config("S", json!({"num_replicas": 5, "storage": "memory"}));
+    cluster.client().insist("STREAM.CREATE.S", config);
+    let mut ledger = Ledger::new("S");
+    ledger.store(&cluster, 20);
+
+    let followers = cluster.others(cluster.leader("S"));
+    for index in &followers {
+        cluster[*index].stop("KILL");
+    }
+    for index in followers {
+        cluster[index].start();
+    }
+    cluster.leader("S");
+    ledger.store(&cluster, 20);
+    let state = cluster.client().info("S")["state"].take();
+    assert!(state["messages"].as_u64() >= Some(40), "{state}");
+}
+
 /// A stream `S` whose leader is dead, and so many of its followers too.
 fn without_majority(
     size: usize,

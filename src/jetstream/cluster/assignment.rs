@@ -29,7 +29,7 @@ pub(crate) struct Assignment {
     pub(crate) active: Vec<Peer>,
     /// The servers that may have files of it.
     pub(crate) holders: Vec<Peer>,
-    /// As its leader has last reported them.
+    /// As its leader has last reported them, without stand-ins.
     pub(crate) voters: Vec<Peer>,
     /// An index of its group that was committed with these voters.
     pub(crate) committed: u64,

@@ -44,18 +44,20 @@ pub(super) fn judge(stream: &Assignment, heard: &BTreeMap<Peer, Standing>) -> Ve
     };
     let of_group = || heard.values().filter(|it| it.group == newest.group);
     let is_voter = |it: &&Standing| it.log.is_some_and(|(id, _)| newest.members.is_voter(id));
-    let voters: Vec<Peer> = match newest.members.0.is_empty() {
-        true => stream.voters.clone(),
-        false => newest.members.voters().map(|voter| voter.peer).collect(),
+    let voters = match newest.members.0.is_empty() {
+        true => stream.voters.len(),
+        false => newest.members.voters().count(),
     };
-    let (needed, known) = (majority(voters.len()), of_group().filter(is_voter).count());
+    let (needed, known) = (majority(voters), of_group().filter(is_voter).count());
     let can_elect = of_group().filter(is_voter).filter(|it| it.is_whole).count() >= needed;
     let is_awaited = |peer: &Peer| {
         let is_given_up = stream.is_forced && !stream.wanted.contains(peer);
         !heard.contains_key(peer) && stream.active.contains(peer) && !is_given_up
     };
+    // A stand-in counts for the majority, but its server has nothing to tell.
+    let replicas: Vec<Peer> = newest.members.voting_replicas().collect();
     if can_elect && newest.group == stream.group
-        || voters.iter().chain(&stream.voters).any(is_awaited)
+        || replicas.iter().chain(&stream.voters).any(is_awaited)
     {
         return Verdict::Wait;
     }
@@ -68,10 +70,10 @@ pub(super) fn judge(stream: &Assignment, heard: &BTreeMap<Peer, Standing>) -> Ve
         return Verdict::Wait;
     };
     // Each committed entry is on a majority. If fewer than that are unknown, the newest log has it.
-    let has_all = as_new(best) && best.is_whole && voters.len() - known < needed;
+    let has_all = as_new(best) && best.is_whole && voters - known < needed;
     // One replica has no more to lose than a server alone.
     let is_wiped = stream.active == [*founder];
-    let was_alone = voters.len() <= 1 && (best.applied > 0 || is_wiped) && as_new(best);
+    let was_alone = voters <= 1 && (best.applied > 0 || is_wiped) && as_new(best);
     match has_all || was_alone || stream.is_forced || stream.config.storage == Storage::Memory {
         true => Verdict::Found(*founder, stream.group.max(newest.group) + 1),
         false => Verdict::NeedsOperator,

@@ -192,15 +192,16 @@ fn ready(servers: &[u64]) -> Assignment {
 
 /// A voter among the servers 1 to 3, with the term and the index of its last entry.
 fn whole(server: u64, last: (u64, u64)) -> (Peer, Standing) {
-    let voter = |id| Member {
-        id,
-        peer: Peer(id),
+    let id_on = |server: u64| 2 * server + 1;
+    let voter = |server| Member {
+        id: id_on(server),
+        peer: Peer(server),
         is_voter: true,
     };
     let standing = Standing {
         group: 1,
         applied: 5,
-        log: Some((server, last)),
+        log: Some((id_on(server), last)),
         members: Members([1, 2, 3].map(voter).into()),
         is_whole: true,
         can_found: true,
@@ -270,6 +271,29 @@ fn a_group_begins_anew_only_where_nothing_is_lost() {
         *it = ready(&[1]);
         it.group = 1;
     });
+}
+
+#[test]
+fn the_server_of_a_stand_in_is_not_awaited() {
+    let mut stream = ready(&[1, 2, 3, 4, 5]);
+    stream.voters = peers(&[1, 2, 3]);
+    let voter = |server| {
+        let (peer, mut standing) = whole(server, (2, 9 - server));
+        standing.members.0.push(Member::stand_in(Peer(4), 7));
+        (peer, standing)
+    };
+    let from_first = Verdict::Found(Peer(1), 2);
+    let all = [voter(1), voter(2), voter(3)].into();
+    assert_eq!(judge(&stream, &all), Verdict::Wait);
+    let one_silent = [voter(1), wiped(2)].into();
+    assert_eq!(judge(&stream, &one_silent), Verdict::Wait);
+    // Two of four voters cannot elect.
+    let one_lost = [voter(1), voter(2), wiped(3)].into();
+    assert_eq!(judge(&stream, &one_lost), from_first);
+    let two_lost = [voter(1), wiped(2), wiped(3)].into();
+    assert_eq!(judge(&stream, &two_lost), Verdict::NeedsOperator);
+    stream.config.storage = Storage::Memory;
+    assert_eq!(judge(&stream, &two_lost), from_first);
 }
 
 #[test]

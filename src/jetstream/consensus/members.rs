@@ -7,11 +7,27 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// A random number. It ends with the data of its replica.
+    /// A random number, which is odd for a replica of a stream. It ends with the replica's data.
     pub id: u64,
     pub peer: Peer,
     /// Otherwise it is a learner.
     pub is_voter: bool,
+}
+
+impl Member {
+    /// A voter for an absent server. It never answers. Its id is even, and not 0.
+    pub(crate) fn stand_in(peer: Peer, random: u64) -> Member {
+        Member {
+            id: (random & !1).max(2),
+            peer,
+            is_voter: true,
+        }
+    }
+
+    /// Whether this member of a stream's group counts for majorities, but never had a replica.
+    pub(crate) fn is_stand_in(self) -> bool {
+        self.id & 1 == 0
+    }
 }
 
 /// In the order in which they have joined. A member without a copy knows none.
@@ -28,6 +44,12 @@ impl Members {
 
     pub fn voters(&self) -> impl Iterator<Item = Member> + Clone {
         self.0.iter().copied().filter(|member| member.is_voter)
+    }
+
+    /// The servers of the voters of a stream's group, without those of stand-ins.
+    pub(crate) fn voting_replicas(&self) -> impl Iterator<Item = Peer> {
+        let real = self.voters().filter(|voter| !voter.is_stand_in());
+        real.map(|voter| voter.peer)
     }
 
     pub fn is_voter(&self, id: u64) -> bool {

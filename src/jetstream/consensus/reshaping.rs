@@ -56,25 +56,22 @@ impl Group {
     /// Gives an absent server a voter that never answers, if only that makes each commit need a
     /// majority of the wanted servers. When that server comes, it replaces the voter as it would
     /// after the loss of its disk.
-    pub fn add_stand_in(&mut self, wanted: &[Peer], roster: &Roster, id: u64, now: Now) {
+    pub fn add_stand_in(&mut self, wanted: &[Peer], roster: &Roster, random: u64, now: Now) {
         let members = self.members();
         let up = members.voters().filter(|it| roster.is_up(it.peer));
         if members.voters().count() >= voters_needed(wanted.len())
             || up.count() < majority(wanted.len())
-            || members.get(id).is_some()
             || !self.can_propose()
             || self.node.raft.has_pending_conf()
         {
             return;
         }
         let absent = wanted.iter().filter(|it| !self.has_voters_on(&[**it]));
-        if let Some(peer) = absent.copied().min_by_key(|it| roster.is_up(*it)) {
+        let peer = absent.copied().min_by_key(|it| roster.is_up(*it));
+        let stand_in = peer.map(|peer| Member::stand_in(peer, random));
+        if let Some(stand_in) = stand_in.filter(|it| members.get(it.id).is_none()) {
             let mut members = members.clone();
-            members.0.push(Member {
-                id,
-                peer,
-                is_voter: true,
-            });
+            members.0.push(stand_in);
             self.propose_members(&members, now);
         }
     }

@@ -185,8 +185,8 @@ impl Host {
                     |peer: &Peer| roster.is_up(*peer) && voters().all(|it| it.peer != *peer);
                 let is_late = duty.assignment.phase != Phase::Ready && led_for >= ESTABLISH_WITHIN;
                 if is_late || !wanted.iter().any(is_coming) {
-                    let id = self.rng.next_u64() | 1;
-                    replica.group.add_stand_in(wanted, roster, id, now);
+                    let random = self.rng.next_u64();
+                    replica.group.add_stand_in(wanted, roster, random, now);
                 }
             }
             if must_hand_over(replica, stream.log(), roster, shape, led_for, now)
@@ -381,8 +381,7 @@ impl Host {
         let voters = || {
             group
                 .into_iter()
-                .flat_map(|it| it.members().voters())
-                .map(|it| it.peer)
+                .flat_map(|it| it.members().voting_replicas())
                 .chain(group.is_none().then_some(roster.me))
         };
         let stream = self.streams[key].open_stream().expect("it is open");
@@ -399,6 +398,7 @@ impl Host {
             return Now::NEVER;
         }
         let voters: Vec<Peer> = voters().collect();
+        let with_stand_ins = group.map_or(1, |it| it.members().voters().count());
         let wanted = assigned
             .wanted
             .iter()
@@ -413,7 +413,7 @@ impl Host {
             group: group.map_or(0, |group| group.identity().group),
             revision: assigned.revision,
             is_established: wanted >= majority(assigned.wanted.len())
-                && voters.len() >= voters_needed(assigned.wanted.len())
+                && with_stand_ins >= voters_needed(assigned.wanted.len())
                 && (!is_awaited || since.after(ESTABLISH_WITHIN) <= time.now),
             is_done: wanted == assigned.wanted.len()
                 && group.is_none_or(|it| it.members().0.len() == wanted),
