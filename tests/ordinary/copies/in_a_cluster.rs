@@ -87,6 +87,31 @@ fn copies_notice_an_origin_that_starts_again_empty() {
 }
 
 #[test]
+fn the_start_of_a_source_ends_with_the_history_of_a_work_queue() {
+    let mut cluster = Cluster::start(Launch::trunkline(1), 3);
+    let mut client = client_of(&cluster, &[]);
+    // `A` copies the last message of the old history, and `B` copies none.
+    let copies = [("A", "W", 3), ("B", "Q", 4)];
+    for (copy, origin, start) in copies {
+        let config = json!({"storage": "memory", "retention": "workqueue"});
+        add(&mut client, origin, config);
+        store_each(&mut client, origin, 0..3);
+        let source = json!({"name": origin, "opt_start_seq": start});
+        add(&mut client, copy, json!({"sources": [source]}));
+        await_info(&mut client, copy, |it| it["sources"][0]["seq"] == 3);
+    }
+
+    cluster.stop_all("INT");
+    cluster.start_all();
+    let mut client = client_of(&cluster, &["W", "Q", "A", "B"]);
+    for (copy, origin, start) in copies {
+        store_each(&mut client, origin, 3..8);
+        await_info(&mut client, copy, |it| it["sources"][0]["seq"] == 5);
+        assert_eq!(data(&mut client, copy), numbers(start - 1..8), "{copy}");
+    }
+}
+
+#[test]
 fn no_replica_counts_the_consumer_of_a_mirror() {
     let cluster = Cluster::start(Launch::trunkline(1), 3);
     let mut client = client_of(&cluster, &[]);

@@ -4,6 +4,7 @@ use super::{
     add, await_count, await_info, data, messages, numbers, start, store, store_numbers, update,
 };
 use crate::support::Launch;
+use crate::support::cluster::{eventually, require};
 use serde_json::{Value, json};
 
 on_both_servers!(
@@ -218,4 +219,25 @@ fn a_copied_rollup_removes_nothing_unless_the_stream_allows_it(launch: Launch) {
     await_count(&mut client, "KEEPS", 4);
     await_count(&mut client, "OBEYS", 1);
     assert_eq!(data(&mut client, "KEEPS"), numbers(0..4));
+}
+
+#[test]
+fn a_wider_filter_copies_no_held_message_again() {
+    let (_server, mut client) = start(Launch::trunkline(1), json!({"retention": "interest"}));
+    client.add_consumer("O", "HOLDER", r#""ack_policy":"explicit""#);
+    store_numbers(&mut client, "o.a", 1..4, 0);
+    let narrow = json!({"name": "O", "filter_subject": "o.a", "opt_start_seq": 2});
+    add(&mut client, "S", json!({"sources": [narrow]}));
+    await_count(&mut client, "S", 2);
+    eventually("the source has acknowledged its messages", || {
+        let list = client.must("CONSUMER.LIST.O", "");
+        let mut all = list["consumers"].as_array().into_iter().flatten();
+        let has_acknowledged = all.any(|it| it["ack_floor"]["stream_seq"] == 3);
+        require(has_acknowledged, list.to_string())
+    });
+
+    update(&mut client, "S", json!({"sources": [{"name": "O"}]}));
+    store(&mut client, "o.b", &[], "4");
+    await_info(&mut client, "S", |it| it["sources"][0]["seq"] == 4);
+    assert_eq!(data(&mut client, "S"), numbers(2..5));
 }

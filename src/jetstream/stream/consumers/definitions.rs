@@ -3,6 +3,7 @@
 //! A stream in memory loses its consumers with a restart. So it answers a request that changes one
 //! when the catalog has that change, unless the catalog is away.
 
+use super::feeding::without_start;
 use crate::config::Storage;
 use crate::consumer::Moment;
 use crate::store::SavedState;
@@ -91,8 +92,9 @@ impl Stream {
         let mut states = BTreeMap::new();
         for (name, value) in all {
             let state = config_of(name);
-            self.log.put_state(&state, value);
-            let (value, changes) = (value.to_vec(), Vec::new());
+            let value = without_start(name, value).unwrap_or_else(|| value.to_vec());
+            self.log.put_state(&state, &value);
+            let changes = Vec::new();
             states.insert(state.into_boxed_slice(), SavedState { value, changes });
         }
         // A follower reads them when it takes over.

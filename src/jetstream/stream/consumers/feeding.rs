@@ -3,8 +3,9 @@
 use crate::config::Retention;
 use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::errors::{self, ApiError};
-use crate::json::Nanos;
-use crate::stream::sourcing::{IDENTITY, Mark, identity_of};
+use crate::json::{self, Nanos, UnknownFields};
+use crate::stream::saved::Created;
+use crate::stream::sourcing::{IDENTITY, Mark, SOURCE_PREFIX, identity_of};
 use crate::stream::{Request, Stream};
 use trunkline_protocols::protocol::headers;
 
@@ -12,6 +13,21 @@ use trunkline_protocols::protocol::headers;
 pub(super) fn expected_identity<'a>(request: &Request<'a>) -> Option<&'a [u8]> {
     let mut all = headers::iter(request.headers);
     all.find_map(|(name, value)| (name == IDENTITY.as_bytes()).then_some(value))
+}
+
+/// The definition of a source's consumer without its first sequence, for a stream that starts again
+/// empty. `None` if the definition stays as it is. That of a mirror does: a mirror cannot store
+/// earlier sequences, and must not acknowledge them.
+pub(super) fn without_start(name: &str, definition: &[u8]) -> Option<Vec<u8>> {
+    if !name.starts_with(SOURCE_PREFIX) {
+        return None;
+    }
+    let mut own: Created<ConsumerConfig> = json::read(definition, UnknownFields::Ignore).ok()?;
+    if !own.config.sourcing || own.config.deliver_policy != DeliverPolicy::ByStartSequence {
+        return None;
+    }
+    (own.config.deliver_policy, own.config.opt_start_seq) = (DeliverPolicy::All, 0);
+    Some(json::write(&own))
 }
 
 impl Stream {
@@ -46,9 +62,6 @@ impl Stream {
             // No user could make the feed ask for less.
             config.inactive_threshold = config.inactive_threshold.min(threshold_max);
         }
-        if config.sourcing && config.is_durable() {
-            self.move_start_back(config);
-        }
         let existing = self.consumers.get(&config.name).map(|it| it.config());
         if let Some(old) = existing.filter(|_| config.sourcing && config.is_durable()) {
             // It goes on behind its last ack.
@@ -65,25 +78,6 @@ impl Stream {
         let mark = Mark::among(request.headers);
         let mark = mark.filter(|it| is_of_source || !it.is_before(self.created));
         mark.is_some_and(|it| it.is_outdated_by(&self.state(), self.config.mirror.is_some()))
-    }
-
-    /// A feed may ask for messages before the start of its durable consumer: that definition
-    /// outlasts the messages of a stream that starts again empty.
-    fn move_start_back(&mut self, new: &ConsumerConfig) {
-        let policies = [DeliverPolicy::All, DeliverPolicy::ByStartSequence];
-        let start = new.opt_start_seq;
-        let old = self.consumers.get(&new.name).map(|it| it.config());
-        let old = old.filter(|old| old.sourcing && start < old.opt_start_seq);
-        let Some(old) = old.filter(|_| policies.contains(&new.deliver_policy)) else {
-            return;
-        };
-        let (mut moved, time) = (old.clone(), self.time);
-        (moved.deliver_policy, moved.opt_start_seq) = (new.deliver_policy, start);
-        self.update_consumer(&new.name, moved);
-        self.tell_consumer(&new.name, time, |consumer, log, outputs| {
-            consumer.reset(start.max(1), time);
-            consumer.note(log, outputs);
-        });
     }
 
     /// A feed asks again for its consumer, so it lacks all that it has not acknowledged.

@@ -22,6 +22,8 @@ use trunkline_protocols::protocol::headers;
 
 /// The header by which a source learns that its origin was deleted and made anew.
 pub(in crate::stream) const IDENTITY: &str = "Nats-Stream-Identity";
+/// What the name of a source's consumer begins with.
+pub(in crate::stream) const SOURCE_PREFIX: &str = "JS_SRC_";
 
 /// The levels of the API that know [`IDENTITY`], and the setting `sourcing`.
 const WITH_IDENTITY: u32 = 5;
@@ -89,8 +91,11 @@ impl Feed {
         let own = server_hash(names.join(" ").trim_end());
         match (self.is_mirror, self.is_namesake) {
             (true, _) => format!("JS_MIRROR_{own}"),
-            (false, false) => format!("JS_SRC_{}", server_hash(&own)),
-            (false, true) => format!("JS_SRC_{}", server_hash(&format!("{own} {}", self.key()))),
+            (false, false) => format!("{SOURCE_PREFIX}{}", server_hash(&own)),
+            (false, true) => format!(
+                "{SOURCE_PREFIX}{}",
+                server_hash(&format!("{own} {}", self.key()))
+            ),
         }
     }
 

@@ -85,8 +85,13 @@ impl Feed {
     /// because the origin may have been created again.
     #[cold]
     pub(super) fn meets_new_history(&mut self, stream: &Stream, numbers: &DeliveryNumbers) -> bool {
-        let excludes = |mark: Mark| mark.excludes(numbers.stream_sequence, numbers.time);
-        self.mark_in(stream).is_some_and(excludes) && (!self.is_mirror || self.reading().is_durable)
+        let (sequence, is_durable) = (numbers.stream_sequence, self.reading().is_durable);
+        match self.mark_in(stream) {
+            Some(mark) => mark.excludes(sequence, numbers.time) && (!self.is_mirror || is_durable),
+            // The source has copied nothing yet, and its consumer has lost its start with the old
+            // history. To pass over the message would acknowledge it.
+            None => !self.is_mirror && is_durable && sequence > 0,
+        }
     }
 
     /// The error of a mirror, whose sequences are used up.
@@ -110,10 +115,10 @@ impl Sourcing {
         if feed.is_mirror || is_durable && has_gap {
             return false;
         }
-        let mark = feed.mark.take().expect("only a known time excludes one");
+        let since = feed.mark.take().map(|it| it.time.saturating_add(1));
         (feed.position, feed.since) = match is_durable {
             true => (numbers.stream_sequence.saturating_sub(1), None),
-            false => (0, Some(Time::since_epoch(mark.time + 1))),
+            false => (0, since.map(Time::since_epoch)),
         };
         self.positions.change(id, feed);
         let name = &feed.source.name;

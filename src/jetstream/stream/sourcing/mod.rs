@@ -39,7 +39,7 @@ use std::time::Duration;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
 
-pub(super) use asking::{IDENTITY, identity_of};
+pub(super) use asking::{IDENTITY, SOURCE_PREFIX, identity_of};
 pub(super) use history::Mark;
 pub(super) use positions::{Learned, MARK_KEY, POSITIONS, are_positions};
 
