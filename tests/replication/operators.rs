@@ -102,6 +102,19 @@ fn consumers_are_missing_without_the_leader(launch: Launch, replicas: usize) {
     assert_eq!(names["consumers"], json!(["A", "C"]), "{names}");
 }
 
+#[test]
+fn consumers_that_the_catalog_does_not_know_are_not_listed_as_none() {
+    let mut cluster = Cluster::start(trunkline(), 3);
+    let mut client = cluster.client();
+    client.add_stream("S", json!({"num_replicas": 1}));
+    client.add_consumer("S", "E", json!({"durable_name": null}));
+    let home = cluster.leader("S");
+    let _repeats = Repeats::allow();
+    cluster[home].stop("INT");
+    cluster.catalog_leader();
+    cluster.client().refused("CONSUMER.NAMES.S", EMPTY, 10118);
+}
+
 /// A server gets leads back when it has been up for ten seconds.
 #[test]
 fn a_stepdown_away_from_a_new_server_stands() {

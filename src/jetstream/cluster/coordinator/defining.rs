@@ -115,7 +115,8 @@ impl Coordinator {
         let log = &self.seat.as_ref()?.catalog.log;
         let all = || definitions::of_stream(log, stream.number).map(|(name, _)| name);
         let total = all().count();
-        if total == 0 && !stream.active.iter().all(|it| self.takes_definitions(*it)) {
+        // An earlier version or a full catalog leaves no definitions, and neither do ephemerals.
+        if total == 0 {
             return None;
         }
         let mut options = NamesRequest::default();
