@@ -8,13 +8,20 @@ use crate::edges::nodes::{Node, Port, dialling, settle_all};
 
 const FILTER: &str = "$share/g/t";
 
+fn with_domain(name: &str, max_payload: &str) -> String {
+    config("", &format!("max_payload: {max_payload}\n"))
+        .replace("@store", &format!("@store, domain: {name}"))
+}
+
 fn hub_and_leaf() -> [Node; 2] {
-    let with_domain = |name: &str| {
-        config("", "max_payload: 64KB\n").replace("@store", &format!("@store, domain: {name}"))
-    };
-    let hub = Node::hub(OURS[0], &with_domain("hub"));
-    let remote = dialling(&hub.url(Port::Leaf, ""), "");
-    let leaf = Node::start(OURS[0], "leaf", &(with_domain("leaf") + &remote));
+    let hub = Node::hub(OURS[0], &with_domain("hub", "64KB"));
+    let url = hub.url(Port::Leaf, "");
+    with_leaf(hub, &url)
+}
+
+fn with_leaf(hub: Node, url: &str) -> [Node; 2] {
+    let config = with_domain("leaf", "64KB") + &dialling(url, "");
+    let leaf = Node::start(OURS[0], "leaf", &config);
     // The first device starts the keeper of its server.
     for node in [&hub, &leaf] {
         Hello::clean("").at(node).leave();
@@ -111,4 +118,24 @@ fn the_other_side_gets_what_the_last_member_of_a_side_has_not_acknowledged() {
     (0..COUNT).for_each(|_| drop(dying.peek()));
     drop(dying);
     assert_each_once(&payloads(&mut [other], COUNT));
+}
+
+#[test]
+fn a_queue_moves_to_a_side_with_a_smaller_max_payload() {
+    let hub = Node::hub(OURS[0], &with_domain("hub", "1MB"));
+    let url = hub.url(Port::Leaf, "");
+    let nodes = with_leaf(hub, &url);
+    let hello = Hello::persistent("m");
+    for node in &nodes {
+        member(&hello, node, FILTER, 1).leave();
+    }
+    let all = [200_000, 40_000, 40_001, 40_002].map(|bytes| "x".repeat(bytes));
+    let mut publisher = Hello::clean("p").at(&nodes[0]);
+    for payload in &all {
+        publisher.publish(QOS_1, "t", payload);
+    }
+    let mut back = hello.at(&nodes[1]);
+    for payload in &all {
+        assert_eq!(back.take().payload.len(), payload.len());
+    }
 }

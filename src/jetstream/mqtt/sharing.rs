@@ -13,6 +13,7 @@ use super::session::group_id;
 use super::storing::fits;
 use super::{Io, Keeper, Key, SECOND};
 use crate::store::MESSAGE_BYTES_MAX;
+use std::collections::VecDeque;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::fnv::fnv_1a_64;
 use trunkline_protocols::protocol::headers;
@@ -27,6 +28,10 @@ pub(super) const ALL: u64 = 0;
 pub(super) const GROUPS: &str = "Nmqtt-Groups";
 /// A copy names at most so many shared subscriptions.
 const NAMED_MAX: usize = 256;
+/// A keeper does not know the `max_payload` of the servers on the way, so its parts are small.
+const PART_BYTES_MAX: usize = 4 << 10;
+/// So many keepers can be in the middle of a word.
+const UNFINISHED_MAX: usize = 64;
 /// The fields of a [`Part`] take less, beside its bytes.
 const PART_HEAD_BYTES: usize = 64;
 /// While copies come for a queue, the others hear of it this often. A link may have been down.
@@ -60,11 +65,36 @@ impl Addressees<'_> {
     }
 }
 
-/// The beginning of a word that is longer than a message.
+/// The beginnings of words that are longer than a part, by their senders. The one that has waited
+/// longest for its next part is the first. Together they have at most [`MESSAGE_BYTES_MAX`].
 #[derive(Debug, Default)]
-pub(super) struct Unfinished {
-    from: u64,
-    bytes: Vec<u8>,
+pub(super) struct Unfinished(VecDeque<(u64, Vec<u8>)>);
+
+impl Unfinished {
+    /// Returns the word that a part completes. The sender of a word that is dropped tries again.
+    fn add(&mut self, part: &Part<'_>) -> Option<Vec<u8>> {
+        let place = self.0.iter().position(|(from, _)| *from == part.from);
+        let begun = place.and_then(|place| self.0.remove(place));
+        let mut word = match begun {
+            _ if part.offset == 0 => Vec::new(),
+            Some((_, word)) if word.len() as u64 == part.offset => word,
+            _ => return None,
+        };
+        let room = MESSAGE_BYTES_MAX.checked_sub(word.len() + part.bytes.len())?;
+        word.extend_from_slice(part.bytes);
+        if part.is_last {
+            return Some(word);
+        }
+        while self.0.len() >= UNFINISHED_MAX || self.bytes() > room {
+            self.0.pop_front();
+        }
+        self.0.push_back((part.from, word));
+        None
+    }
+
+    fn bytes(&self) -> usize {
+        self.0.iter().map(|(_, word)| word.len()).sum()
+    }
 }
 
 impl Keeper {
@@ -124,8 +154,8 @@ impl Keeper {
             ALL => PEERS.to_owned(),
             _ => peer_subject(to),
         };
-        let mut offset = 0;
-        for bytes in word.chunks(io.payload_max.saturating_sub(PART_HEAD_BYTES).max(1)) {
+        let (mut offset, part_bytes) = (0, io.payload_max.min(PART_BYTES_MAX));
+        for bytes in word.chunks(part_bytes.saturating_sub(PART_HEAD_BYTES).max(1)) {
             let part = Part {
                 from: self.id,
                 offset: offset as u64,
@@ -144,20 +174,8 @@ impl Keeper {
         else {
             return;
         };
-        let own = &mut self.unfinished;
-        if part.offset == 0 && part.is_last {
-            return self.hear(part.from, part.bytes, io);
-        } else if part.offset == 0 {
-            // The sender of the word that this displaces tries again.
-            (own.from, own.bytes) = (part.from, Vec::new());
-        }
-        let is_next = (own.from, own.bytes.len() as u64) == (part.from, part.offset);
-        if is_next && own.bytes.len() + part.bytes.len() <= MESSAGE_BYTES_MAX {
-            own.bytes.extend_from_slice(part.bytes);
-            if part.is_last {
-                let whole = std::mem::take(own);
-                self.hear(part.from, &whole.bytes, io);
-            }
+        if let Some(word) = self.unfinished.add(&part) {
+            self.hear(part.from, &word, io);
         }
     }
 
@@ -207,5 +225,33 @@ impl Keeper {
 
     pub(super) fn is_served(&self, shared: Key) -> bool {
         self.connected_members(shared).next().is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn part(from: u64, offset: u64, is_last: bool) -> Part<'static> {
+        Part {
+            from,
+            offset,
+            is_last,
+            bytes: b"ab",
+        }
+    }
+
+    #[test]
+    fn the_words_of_several_keepers_may_be_mixed_up_to_a_limit() {
+        let (mut unfinished, last) = (Unfinished::default(), UNFINISHED_MAX as u64);
+        for from in 0..=last {
+            assert_eq!(unfinished.add(&part(from, 0, false)), None);
+        }
+        assert_eq!(unfinished.add(&part(0, 2, true)), None);
+        assert_eq!(unfinished.add(&part(1, 4, true)), None, "a part is lost");
+        for from in 2..=last {
+            assert_eq!(unfinished.add(&part(from, 2, true)), Some(b"abab".to_vec()));
+        }
+        assert_eq!(unfinished.bytes(), 0);
     }
 }
