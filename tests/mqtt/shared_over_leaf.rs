@@ -5,6 +5,9 @@ use super::servers::join;
 use super::shared::{COUNT, assert_each_once, member, payloads, publish};
 use super::{OURS, config};
 use crate::edges::nodes::{Node, Port, dialling, settle_all};
+use crate::support::narrow_link::NarrowLink;
+use std::thread::sleep;
+use std::time::Duration;
 
 const FILTER: &str = "$share/g/t";
 
@@ -138,4 +141,29 @@ fn a_queue_moves_to_a_side_with_a_smaller_max_payload() {
     for payload in &all {
         assert_eq!(back.take().payload.len(), payload.len());
     }
+}
+
+#[test]
+fn an_offer_whose_receipt_is_late_is_stored_once() {
+    // The leaf node must not learn of a way around the link.
+    let config = with_domain("hub", "64KB") + "leafnodes { @leaf, no_advertise: true }";
+    let hub = Node::start(OURS[0], "hub", &config);
+    let link = NarrowLink::to(hub.address(Port::Leaf));
+    let nodes = with_leaf(hub, &format!("nats://{}", link.address));
+    let hello = Hello::persistent("m");
+    member(&hello, &nodes[0], FILTER, 1).leave();
+    let mut first = member(&hello, &nodes[1], FILTER, 1);
+    // From now on the hub knows who takes its messages.
+    Hello::clean("").at(&nodes[0]).publish(QOS_1, "t", "first");
+    assert_eq!(first.take().payload, "first");
+    settle_keepers(&nodes);
+    link.hold();
+    publish(&nodes[0], QOS_1, "t");
+    // The leaf node tells of its queue. The hub hears that after its wait, and before the receipt.
+    first.leave();
+    let back = hello.at(&nodes[1]);
+    sleep(Duration::from_millis(5500));
+    link.set_delay(Duration::from_millis(100));
+    link.release();
+    assert_each_once(&payloads(&mut [back], COUNT));
 }

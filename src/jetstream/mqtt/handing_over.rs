@@ -6,8 +6,9 @@
 //! Invariants
 //! - A message leaves its queue only when the other keeper has it on disk.
 //! - An offer is taken whole or not at all. While its receipt is awaited, no member gets a message.
-//! - After a time without a receipt, the keeper asks again before it offers again. The answer comes
-//!   behind a late receipt, so a slow link repeats nothing.
+//! - After a time without a receipt, the keeper asks again before it offers again. Then it repeats
+//!   the offer, and turns to another keeper only if the first one stays silent.
+//! - A repeat gets the receipt that the offer has got, and is not stored again.
 
 use super::delivering::{Loaded, Step};
 use super::records::{Content, Note, Offer, Record, Word, packed};
@@ -15,7 +16,9 @@ use super::session::Kept;
 use super::sharing::{ALL, GROUPS, mark_of};
 use super::{Io, Keeper, Key, QUEUED, SECOND};
 use crate::store::{Lookup, MESSAGE_BYTES_MAX, Sequence};
+use std::collections::VecDeque;
 use trunkline_configuration::base::budget::price;
+use trunkline_configuration::base::fnv::fnv_1a_64;
 use trunkline_configuration::subject::{Subject, has_white_space};
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
@@ -27,6 +30,40 @@ const RECEIPT_WAIT: u64 = 5 * SECOND;
 /// The pause after a question doubles from two seconds on, for so many questions. Then a queue
 /// without members ends, after about a minute in all.
 const QUESTIONS_MAX: u32 = 5;
+/// After so many waits in vain, the messages of an offer may go to another keeper.
+const SILENCES_MAX: u32 = 4;
+const RECEIPTS_MAX: usize = 1024;
+
+/// The last receipt for each queue of another keeper, the oldest first. The log does not have them.
+#[derive(Debug, Default)]
+pub(super) struct Receipts(VecDeque<Receipt>);
+
+#[derive(Debug)]
+struct Receipt {
+    /// The keeper, and the hash of the id of the shared subscription.
+    queue: (u64, u64),
+    number: u64,
+    is_taken: bool,
+}
+
+impl Receipts {
+    /// Whether an offer was taken. `None` if it is new.
+    fn find(&self, queue: (u64, u64), number: u64) -> Option<bool> {
+        let found = self
+            .0
+            .iter()
+            .find(|it| (it.queue, it.number) == (queue, number));
+        found.map(|it| it.is_taken)
+    }
+
+    fn add(&mut self, receipt: Receipt) {
+        self.0.retain(|it| it.queue != receipt.queue);
+        if self.0.len() == RECEIPTS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(receipt);
+    }
+}
 
 /// What a shared subscription knows of other keepers. The log does not have it.
 #[derive(Debug, Default)]
@@ -37,6 +74,11 @@ pub(super) struct Relief {
     taker: Option<u64>,
     /// The messages of the last offer, until its receipt comes.
     offered: Vec<Sequence>,
+    /// The keeper that has got that offer, and its number.
+    offered_to: u64,
+    number: u64,
+    /// How many waits have ended since it was sent.
+    silences: u32,
     awaits_receipt: bool,
     /// How often this keeper has asked in vain.
     pub(super) questions: u32,
@@ -60,6 +102,22 @@ impl Keeper {
         kept.flat_map(|kept| kept.returned.iter().chain(&kept.queue).copied())
     }
 
+    /// The messages of an offer without a receipt that are still at the front of the queue.
+    fn still_offered(&self, shared: Key) -> Vec<Sequence> {
+        let Some(kept) = &self.sessions[shared].kept else {
+            return Vec::new();
+        };
+        let Some(relief) = kept.relief.as_ref().filter(|it| !it.offered.is_empty()) else {
+            return Vec::new();
+        };
+        let returned = kept.returned.iter().take(OFFERED_MAX);
+        let front = returned.chain(kept.queue.iter().take(OFFERED_MAX)).copied();
+        front
+            .filter(|it| relief.offered.contains(it))
+            .take(OFFERED_MAX)
+            .collect()
+    }
+
     /// Whether its last member has gone. A session that cannot be read may be a member.
     fn is_deserted(&self, shared: Key) -> bool {
         self.partners(shared).next().is_none() && !self.has_unreadable
@@ -80,8 +138,18 @@ impl Keeper {
     }
 
     pub(super) fn note_other_queue(&mut self, shared: Key, keeper: u64, is_served: bool) {
-        let would_take = is_served || self.is_deserted(shared);
+        let is_deserted = self.is_deserted(shared);
+        let is_open = !self.still_offered(shared).is_empty();
         let relief = self.relief(shared);
+        let is_last_chance = is_deserted && relief.questions == QUESTIONS_MAX;
+        let would_take = if is_open && keeper == relief.offered_to {
+            // Only its receipt tells whether it has the messages.
+            true
+        } else if is_open && relief.silences < SILENCES_MAX && !is_last_chance {
+            false
+        } else {
+            is_served || is_deserted
+        };
         relief.is_shared = true;
         if would_take && !relief.awaits_receipt {
             relief.taker = Some(keeper);
@@ -120,6 +188,7 @@ impl Keeper {
         let is_empty = self.waiting(shared).next().is_none();
         let relief = self.relief(shared);
         (relief.awaits_receipt, relief.taker) = (false, None);
+        relief.silences = relief.silences.saturating_add(1);
         let is_over = is_empty || relief.questions == QUESTIONS_MAX;
         if !is_over || !self.is_deserted(shared) {
             return self.wake(shared);
@@ -133,12 +202,28 @@ impl Keeper {
     }
 
     fn offer(&mut self, shared: Key, taker: u64, io: &mut Io<'_>) -> Step {
+        let is_same_taker = self.relief(shared).offered_to == taker;
+        let mut sequences = self.still_offered(shared);
+        let is_repeat = is_same_taker && !sequences.is_empty();
+        if is_repeat {
+            io.log.meter.count(sequences.len() * price::NODE);
+        } else {
+            sequences = self.waiting(shared).take(OFFERED_MAX).collect();
+            // By the clock, a keeper that starts anew uses no number again.
+            self.last_offer = io.time.wall.max(self.last_offer + 1);
+        }
+        let number = match is_repeat {
+            true => self.relief(shared).number,
+            false => self.last_offer,
+        };
         let (id, wall) = (&self.sessions[shared].id, io.time.wall);
         let bytes_max = OFFERED_BYTES_MAX.min(io.payload_max / 2);
         let (mut offered, mut messages) = (Vec::new(), Vec::new());
-        for sequence in self.waiting(shared).take(OFFERED_MAX) {
+        for sequence in sequences {
             io.log.meter.count(price::STORED);
             let message = match io.log.get(sequence) {
+                // What a repeat leaves out would be offered anew, and stored twice.
+                Lookup::Reading if is_repeat => return Step::Reading,
                 Lookup::Reading => break,
                 Lookup::Ready(stored) => Loaded::of(&stored, wall).filter(|it| !it.has_expired()),
                 Lookup::Gone | Lookup::Damaged => None,
@@ -152,16 +237,16 @@ impl Keeper {
             }
             offered.push(sequence);
         }
-        let Some(&last) = offered.last() else {
+        if offered.is_empty() {
             return Step::Reading;
-        };
-        if messages.is_empty() {
+        } else if messages.is_empty() {
+            self.relief(shared).offered.clear();
             self.forget_offered(shared, offered);
             return Step::Done;
         }
         let offer = Offer {
             id,
-            last,
+            number,
             is_deserted: self.is_deserted(shared),
             messages: &messages,
         };
@@ -169,11 +254,30 @@ impl Keeper {
         self.send_word(taker, &word, io);
         let relief = self.relief(shared);
         (relief.offered, relief.awaits_receipt) = (offered, true);
+        (relief.offered_to, relief.number, relief.silences) = (taker, number, 0);
         self.set_due(shared, Some(wall + RECEIPT_WAIT));
         Step::Idle
     }
 
     pub(super) fn take_offer(&mut self, from: u64, offer: &Offer<'_>, io: &mut Io<'_>) {
+        let (queue, number) = ((from, fnv_1a_64(offer.id)), offer.number);
+        let known = self.receipts.find(queue, number);
+        let is_taken = known.unwrap_or_else(|| self.store_offer(offer, io));
+        self.receipts.add(Receipt {
+            queue,
+            number,
+            is_taken,
+        });
+        let receipt = Word::Receipt {
+            id: offer.id,
+            number,
+            is_taken,
+        };
+        self.send_word(from, &packed(&receipt), io);
+    }
+
+    /// Returns whether it has taken the messages.
+    fn store_offer(&mut self, offer: &Offer<'_>, io: &mut Io<'_>) -> bool {
         let mut rest = offer.messages;
         let all = std::iter::from_fn(|| Content::read(&mut rest)).take(OFFERED_MAX);
         let all: Vec<Content<'_>> = all.collect();
@@ -197,21 +301,16 @@ impl Keeper {
             }
             self.trim(shared);
         }
-        let receipt = Word::Receipt {
-            id: offer.id,
-            last: offer.last,
-            is_taken: shared.is_some(),
-        };
-        self.send_word(from, &packed(&receipt), io);
+        shared.is_some()
     }
 
-    pub(super) fn take_receipt(&mut self, id: &[u8], last: Sequence, is_taken: bool, io: &Io<'_>) {
+    pub(super) fn take_receipt(&mut self, id: &[u8], number: u64, is_taken: bool, io: &Io<'_>) {
         let is_shared = |key: &Key| self.sessions[*key].as_group().is_some();
         let Some(shared) = self.with_id(id).filter(is_shared) else {
             return;
         };
         let relief = self.relief(shared);
-        if relief.offered.last() != Some(&last) {
+        if relief.offered.is_empty() || relief.number != number {
             return;
         }
         let offered = std::mem::take(&mut relief.offered);

@@ -58,6 +58,7 @@ use claims::Mourned;
 pub use delivering::from_of;
 use expiring::Expiries;
 use guests::Guests;
+use handing_over::Receipts;
 use hashbrown::HashMap;
 use records::{ADDITION, Addition, Content, Note, Record, packed};
 use serde_json::{Value, json};
@@ -117,6 +118,9 @@ pub struct Keeper {
     /// The shared subscriptions that the last stored message has matched, on a server with links.
     matched_groups: Vec<Key>,
     unfinished: Unfinished,
+    /// The number of the last offer that this keeper has made.
+    last_offer: u64,
+    receipts: Receipts,
     mourned: Mourned,
     takeovers: Takeovers,
     /// The notes of the present call, by the numbers of their sessions.
@@ -213,6 +217,8 @@ impl Keeper {
             guests: Guests::default(),
             matched_groups: Vec::new(),
             unfinished: Unfinished::default(),
+            last_offer: 0,
+            receipts: Receipts::default(),
             mourned: Mourned::default(),
             takeovers: Takeovers::default(),
             published: Vec::new(),

@@ -225,8 +225,9 @@ record! {
     /// Messages of a shared subscription, for another keeper.
     struct Offer<'a> {
         id: &'a [u8],
-        /// The sequence of the last message, which names the offer.
-        last: u64,
+        /// Names the offer among those of its sender. A repeat has the same number, and no message
+        /// that the offer did not have before.
+        number: u64,
         /// The sender has no members any more.
         is_deserted: bool,
         /// Each is a [`Content`].
@@ -242,7 +243,7 @@ record! {
         /// The sender has a queue. `is_served`: one of its members is connected.
         Queue = 2 { group: &'a [u8], pattern: &'a [u8], is_served: bool, wants_answer: bool },
         Offer = 3 { offer: Offer<'a> },
-        Receipt = 4 { id: &'a [u8], last: u64, is_taken: bool },
+        Receipt = 4 { id: &'a [u8], number: u64, is_taken: bool },
     }
 }
 

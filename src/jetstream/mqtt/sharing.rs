@@ -205,7 +205,11 @@ impl Keeper {
                 }
             }
             Some(Word::Offer { offer }) => self.take_offer(from, &offer, io),
-            Some(Word::Receipt { id, last, is_taken }) => self.take_receipt(id, last, is_taken, io),
+            Some(Word::Receipt {
+                id,
+                number,
+                is_taken,
+            }) => self.take_receipt(id, number, is_taken, io),
             // It is of a later version.
             None => {}
         }
