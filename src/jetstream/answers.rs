@@ -48,7 +48,8 @@ struct Waiting {
     to: usize,
     headers: usize,
     payload: usize,
-    reply: usize,
+    reply: u32,
+    is_of_keeper: bool,
 }
 
 impl Answers {
@@ -59,10 +60,11 @@ impl Answers {
         });
     }
 
-    /// Gives the last answer a reply subject.
-    pub fn add_reply(&mut self, reply: &[u8]) {
+    /// Marks the last answer as a message of the MQTT keeper, and gives it a reply subject.
+    pub fn mark_as_of_keeper(&mut self, reply: &[u8]) {
         let last = self.waiting.back_mut().expect("it has just been pushed");
-        last.reply += reply.len();
+        last.reply = u32::try_from(reply.len()).expect("it has come in a message");
+        last.is_of_keeper = true;
         self.bytes.extend_from_slice(reply);
     }
 
@@ -92,6 +94,7 @@ impl Answers {
             headers: headers.len(),
             payload: self.bytes.len() - before,
             reply: 0,
+            is_of_keeper: false,
         });
     }
 
@@ -112,18 +115,18 @@ impl Answers {
     /// The next answer that may leave, if the log is durable up to `durable`.
     #[inline]
     pub fn pop(&mut self, durable: Position) -> Option<Answer<'_>> {
-        self.pop_with_reply(durable).map(|(answer, _)| answer)
+        self.pop_with_reply(durable).map(|(answer, ..)| answer)
     }
 
-    /// The same with its reply subject, which few have.
+    /// The same with its reply subject, which few have, and whether the MQTT keeper says it.
     #[inline]
-    pub fn pop_with_reply(&mut self, durable: Position) -> Option<(Answer<'_>, &[u8])> {
+    pub fn pop_with_reply(&mut self, durable: Position) -> Option<(Answer<'_>, &[u8], bool)> {
         if !self.is_ready(durable) {
             return None;
         }
         let next = self.waiting.pop_front()?;
         let start = self.left;
-        self.left += next.to + next.headers + next.payload + next.reply;
+        self.left += next.to + next.headers + next.payload + next.reply as usize;
         let (to, rest) = self.bytes[start..self.left].split_at(next.to);
         let (headers, rest) = rest.split_at(next.headers);
         let (payload, reply) = rest.split_at(next.payload);
@@ -132,7 +135,7 @@ impl Answers {
             headers,
             payload,
         };
-        Some((answer, reply))
+        Some((answer, reply, next.is_of_keeper))
     }
 
     /// Bytes that wait.

@@ -8,6 +8,7 @@ use crate::edges::nodes::{Node, Port, dialling, settle_all};
 use crate::support::narrow_link::NarrowLink;
 use std::thread::sleep;
 use std::time::Duration;
+use trunkline::jetstream::mqtt::records::{Content, Offer, Part, Word, packed};
 
 const FILTER: &str = "$share/g/t";
 
@@ -166,4 +167,38 @@ fn an_offer_whose_receipt_is_late_is_stored_once() {
     link.set_delay(Duration::from_millis(100));
     link.release();
     assert_each_once(&payloads(&mut [back], COUNT));
+}
+
+#[test]
+fn a_stream_cannot_speak_for_a_keeper() {
+    let nodes = hub_and_leaf();
+    let mut device = member(&Hello::persistent("m"), &nodes[1], FILTER, 1);
+    settle_keepers(&nodes);
+    let messages = packed(&Content {
+        subject: b"t",
+        headers: b"NATS/1.0\r\nNmqtt-Pub:1\r\n\r\n",
+        payload: b"forged",
+    });
+    let offer = Offer {
+        id: b"\0g t",
+        number: 1,
+        is_deserted: false,
+        messages: &messages,
+    };
+    let word = packed(&Word::Offer { offer });
+    let part = packed(&Part {
+        from: 7,
+        offset: 0,
+        is_last: true,
+        bytes: &word,
+    });
+    let mut client = nodes[0].client();
+    let republish = r#""republish":{"src":"in","dest":"$MQTT.TL.peers"}"#;
+    client.add_stream("S", &format!(r#""subjects":["in"],{republish}"#));
+    assert_eq!(client.store("in", &part)["seq"], 1);
+    client.add_consumer("S", "C", r#""deliver_subject":"$MQTT.TL.peers""#);
+    settle_keepers(&nodes);
+    assert_eq!(client.consumer("S", "C")["delivered"]["consumer_seq"], 0);
+    Hello::clean("").at(&nodes[0]).publish(QOS_1, "t", "real");
+    assert_eq!(device.take().payload, "real");
 }

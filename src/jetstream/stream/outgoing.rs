@@ -18,6 +18,8 @@ pub struct Outgoing<'a> {
     /// Empty: none.
     pub headers: &'a [u8],
     pub payload: &'a [u8],
+    /// The MQTT keeper itself says it, so it may go to the subjects of keepers and agents.
+    pub is_of_keeper: bool,
 }
 
 impl<'a> From<Answer<'a>> for Outgoing<'a> {
@@ -28,6 +30,7 @@ impl<'a> From<Answer<'a>> for Outgoing<'a> {
             reply: b"",
             headers: answer.headers,
             payload: answer.payload,
+            is_of_keeper: false,
         }
     }
 }
@@ -76,9 +79,11 @@ impl Stream {
         let (durable, outputs) = (self.log.durable(), &mut self.consumers.outputs);
         if self.replies.is_ready(durable) {
             outputs.forget_last();
-            let (answer, reply) = self.replies.next_queue(durable).pop_with_reply(durable)?;
+            let answers = self.replies.next_queue(durable);
+            let (answer, reply, is_of_keeper) = answers.pop_with_reply(durable)?;
             return Some(Outgoing {
                 reply,
+                is_of_keeper,
                 ..answer.into()
             });
         }

@@ -23,7 +23,7 @@ use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{AccountId, ConnectionId, Slot};
 use trunkline_configuration::base::log::Level;
 use trunkline_configuration::base::peer_address::PeerAddress;
-use trunkline_configuration::config::mqtt::Mqtt;
+use trunkline_configuration::config::mqtt::{Mqtt, PRIVATE_PREFIX};
 use trunkline_jetstream::mqtt::channel::{Channel, Frame, Kind, agent_subject, keeper_subject};
 use trunkline_jetstream::mqtt::records::{Record, Request, packed};
 use trunkline_jetstream::mqtt::{STREAM, stream_config};
@@ -333,6 +333,12 @@ impl Agent {
 
 fn answers_of(agent: u64) -> String {
     agent_subject(agent) + ".api"
+}
+
+/// Whether an agent gets JetStream's answers at this subject. It reads no frames there.
+pub(super) fn is_for_api_answers(subject: &[u8]) -> bool {
+    let rest = subject.strip_prefix(PRIVATE_PREFIX.as_bytes());
+    rest.is_some_and(|rest| rest.starts_with(b"agent.") && rest.ends_with(b".api"))
 }
 
 impl Role for Agent {

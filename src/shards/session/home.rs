@@ -19,7 +19,7 @@ use super::close::CloseReason;
 use super::endpoint::Endpoint;
 use super::intake::Intake;
 use super::places::COORDINATOR_SHARD;
-use super::port::{Arrival, Port, Receiver, is_reserved};
+use super::port::{Arrival, Port, Receiver, is_for_keepers, is_reserved};
 use super::role::{Context, Ending, FileDone, FileWork, Handled, Role};
 use super::settings::Settings;
 use std::collections::VecDeque;
@@ -150,6 +150,7 @@ impl Interest for Clients<'_> {
     fn has_receiver(&mut self, subject: &[u8], group: &[u8]) -> bool {
         let scope = Scope::published(self.account);
         !is_reserved(subject)
+            && !is_for_keepers(subject)
             && self
                 .router
                 .has_subscription(self.account, subject, group.is_empty())

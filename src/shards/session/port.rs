@@ -9,9 +9,11 @@
 //!   stream. So a stream whose disk is behind holds up no request and no other stream. Its own
 //!   publishers are paused instead (`holds`).
 //! - No answer and no delivery is a request to JetStream. Only [`Port::ask`] makes one.
+//! - Only the MQTT keeper itself publishes to the subjects of keepers and their agents.
 
 mod holds;
 
+use super::agent::is_for_api_answers;
 use super::role::Context;
 use super::subscriptions::{Subscribe, Subscriptions};
 use holds::{Burst, Holds};
@@ -20,6 +22,7 @@ use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::ids::{AccountId, ConnectionId};
 use trunkline_configuration::base::log::Level;
+use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, is_copy};
 use trunkline_configuration::subject::Subject;
 use trunkline_jetstream::home::{InterestChange, InterestId};
 use trunkline_jetstream::stream::{Ask, Outgoing, Publication};
@@ -175,7 +178,12 @@ impl Port {
             reply,
             headers,
             payload,
+            is_of_keeper,
         } = outgoing;
+        if is_for_keepers(to) && !is_of_keeper && !is_for_api_answers(to) {
+            router.counters.dropped_no_interest += 1;
+            return false;
+        }
         let own = (self.account, self.id.slot);
         if is_reserved(to) || services.takes_refusal(router, own, to, headers) {
             return false;
@@ -202,7 +210,7 @@ impl Port {
     /// Publishes a message of a feed or a transfer. It is the server that asks an origin.
     pub(super) fn ask(&mut self, ask: &Ask, context: &mut Context<'_>) {
         let (reply, headers) = (ask.reply.as_bytes(), ask.headers.as_bytes());
-        if !ask.is_for_origin {
+        if !ask.is_for_origin || is_for_keepers(&ask.to) {
             self.publish(
                 &Outgoing {
                     to: &ask.to,
@@ -210,6 +218,7 @@ impl Port {
                     reply,
                     headers,
                     payload: &ask.payload,
+                    is_of_keeper: false,
                 },
                 context,
             );
@@ -233,7 +242,7 @@ impl Port {
         context: &mut Context<'_>,
     ) {
         let (router, system) = (&mut *context.router, context.settings.accounts.system());
-        if is_reserved(subject.as_bytes()) {
+        if is_reserved(subject.as_bytes()) || is_for_keepers(subject.as_bytes()) {
             return;
         }
         self.tail.clear();
@@ -409,4 +418,12 @@ fn weight_of(message: &SinkMessage<'_>) -> usize {
 #[inline]
 pub(super) fn is_reserved(subject: &[u8]) -> bool {
     subject.starts_with(b"$JS.") && (is_for_jetstream(subject) || subject.starts_with(b"$JS.FC."))
+}
+
+/// Whether MQTT keepers or their agents believe what comes to this subject. Over a link they cannot
+/// see whether a stream has said it, to a subject that a client has chosen.
+#[inline]
+pub(super) fn is_for_keepers(subject: &[u8]) -> bool {
+    subject.starts_with(b"$M")
+        && (subject.starts_with(PRIVATE_PREFIX.as_bytes()) || is_copy(subject))
 }

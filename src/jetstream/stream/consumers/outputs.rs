@@ -160,6 +160,7 @@ impl Outputs {
                     reply: &self.reply,
                     headers,
                     payload,
+                    is_of_keeper: false,
                 };
                 if delivery.headers_only || delivery.pin.is_some() {
                     self.headers = changed_headers(delivery, &message);
@@ -182,6 +183,7 @@ impl Outputs {
                     reply: letter.reply.as_bytes(),
                     headers: &letter.headers,
                     payload: &letter.payload,
+                    is_of_keeper: false,
                 });
             }
             Action::Event(_)
@@ -195,6 +197,7 @@ impl Outputs {
             reply,
             headers,
             payload: b"",
+            is_of_keeper: false,
         })
     }
 

@@ -2,10 +2,10 @@
 //! messages that are allowed. *Hot path* of MQTT.
 
 use super::ConnectedUser;
+use crate::session::port::is_for_keepers;
 use crate::session::role::Context;
 use std::borrow::Cow;
 use trunkline_configuration::base::budget::price;
-use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
 use trunkline_configuration::subject::{Mapped, is_publishable};
 use trunkline_jetstream::mqtt::records::{Added, Content, Request};
 use trunkline_protocols::protocol::message::{Message, Run};
@@ -29,10 +29,7 @@ pub(in crate::session) enum Withheld {
 
 /// Whether only the server may choose such a reply subject.
 pub(in crate::session) fn is_reserved_reply(reply: &[u8]) -> bool {
-    reply.starts_with(b"_R_.")
-        || is_ack(reply)
-        || may_be_marked(reply)
-        || reply.starts_with(PRIVATE_PREFIX.as_bytes())
+    reply.starts_with(b"_R_.") || is_ack(reply) || may_be_marked(reply) || is_for_keepers(reply)
 }
 
 impl ConnectedUser {
