@@ -163,3 +163,20 @@ fn a_leaf_node_of_nats_server_with_jetstream_keeps_its_streams() {
     assert!(client.next_within(Duration::from_millis(100)).is_none());
     assert_eq!(streams(hub.client_of("a")), 0);
 }
+
+#[test]
+fn a_system_user_of_a_leaf_node_names_no_account() {
+    let hub = hub(Trunkline(1), "");
+    let leaf = leaf(Trunkline(2), &hub, "sys", HINT);
+    let mut client = leaf.client_of("sys");
+    let of_a = r#"Nats-Request-Info: {"acc":"A"}"#;
+    client.send(
+        "$JS.API.STREAM.CREATE.S",
+        "unheard",
+        &[of_a],
+        br#"{"name":"S"}"#,
+    );
+    assert!(settle_clients(client, hub.client_of("sys")));
+    leaf.client().add_stream("LAST", r#""subjects":["s"]"#);
+    assert_eq!(streams(hub.client_of("a")), 1);
+}

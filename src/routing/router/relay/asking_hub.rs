@@ -2,10 +2,14 @@
 //!
 //! Invariant: a request of an account with a remote names the account that the hub has bound it to.
 //! Under its local name it could reach the streams of another one.
+//!
+//! Invariant: a request that names an account goes to the hub only if an import has written that
+//! name, or if another server of this system has sent it. That one may have made the import.
 
 use super::{Edge, Links, OpenLink};
 use crate::account::Accounts;
 use crate::cluster::LinkKind;
+use crate::interest::Audience;
 use crate::router::Watch;
 use crate::router::delivering::{Copy, Delivering};
 use trunkline_configuration::base::ids::{AccountId, Slot};
@@ -58,9 +62,16 @@ impl<W: Watch> Delivering<'_, W> {
     /// Writes requests to the link of the system account. Returns whether one could go there.
     #[cold]
     pub(super) fn ask_hub(&mut self, copy: &Copy<'_>, slot: Slot, names: &[&[u8]]) -> bool {
+        let audience = copy.routing.scope.audience();
+        let may_name_account = audience == Audience::SERVED || audience.is_of_peer();
         let mut is_sent = false;
         for one in copy.run.singly() {
             let (message, accounts) = (&one.first, self.subscribers.accounts());
+            // The hub may find the header in lines that are read in another way here.
+            let name = memchr::memmem::find(message.headers(), REQUEST_INFO.as_bytes());
+            if name.is_some() && !may_name_account {
+                continue;
+            }
             let link = self.links.get(slot);
             let block = link.and_then(|link| {
                 self.links
