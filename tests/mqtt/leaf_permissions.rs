@@ -41,6 +41,10 @@ fn each_side_warns_if_the_link_does_not_allow_the_copies() {
         node.await_log(WARNING);
     }
     for node in after_traffic(r#""m.>", "$MQTT.>""#) {
+        // The only shard logs this refusal behind any warning.
+        let mut client = node.client();
+        client.send("$MQTT.TL.logged", "", &[], b"");
+        node.await_log("$MQTT.TL.logged");
         assert!(!node.log().contains(WARNING));
     }
 }
