@@ -12,7 +12,7 @@ use trunkline::jetstream::mqtt::records::{Content, Offer, Part, Word, packed};
 
 const FILTER: &str = "$share/g/t";
 
-fn with_domain(name: &str, max_payload: &str) -> String {
+pub(super) fn with_domain(name: &str, max_payload: &str) -> String {
     config("", &format!("max_payload: {max_payload}\n"))
         .replace("@store", &format!("@store, domain: {name}"))
 }
@@ -116,7 +116,12 @@ fn the_member_that_comes_back_first_gets_what_has_waited_on_the_other_side() {
 #[test]
 fn the_other_side_gets_what_the_last_member_of_a_side_has_not_acknowledged() {
     let nodes = hub_and_leaf();
-    let [mut dying, other] = (nodes.each_ref()).map(|it| member(&Hello::clean("m"), it, FILTER, 1));
+    // A clean member has a queue because a persistent one has.
+    let other = member(&Hello::persistent("m"), &nodes[1], FILTER, 1);
+    let mut dying = member(&Hello::clean("m"), &nodes[0], FILTER, 1);
+    settle_keepers(&nodes);
+    // It keeps that queue when it subscribes again.
+    dying = dying.subscribed(FILTER, 1);
     settle_keepers(&nodes);
     publish(&nodes[0], QOS_1, "t");
     (0..COUNT).for_each(|_| drop(dying.peek()));

@@ -7,6 +7,9 @@
 //! - with QoS 1 or 2 among several servers. Another server may not know the subscription yet, and a
 //!   route may lose messages. But each acknowledged message has passed the keeper.
 //! - for a shared subscription whose other members have a queue, so that each message comes once.
+//!
+//! Where leaf node links can exist, a shared subscription has only the second reason. Its queue
+//! would depend on the copies of other keepers, which an import or a permission may leave behind.
 
 use super::keeper::{Answer, Pending};
 use super::{Device, options_of};
@@ -204,19 +207,30 @@ impl Client {
 
     fn ask_to_subscribe(
         &mut self,
-        subscription: Subscription<'_>,
+        mut subscription: Subscription<'_>,
         wants_retained: bool,
         pending: Pending,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
+        let options = SubscriptionOptions(subscription.options);
+        if !options.asks_for_queue() && self.awaits_invitation(subscription.group, context) {
+            // With a higher QoS, the keeper gives a queue to any session that is in its log.
+            subscription.options = options.granted(0).0;
+        }
         let request = Request::Subscribe {
             token: self.device().token,
             subscription,
             wants_retained,
         };
         self.ask(&request, pending, context)?;
-        self.device().is_kept |= SubscriptionOptions(subscription.options).asks_for_queue();
+        self.device().is_kept |= options.asks_for_queue();
         Ok(())
+    }
+
+    /// Whether a member of this group leaves the router only when the keeper tells it to.
+    fn awaits_invitation(&mut self, group: &[u8], context: &Context<'_>) -> bool {
+        let has_leaf_links = context.settings.options.leafnodes.is_some();
+        has_leaf_links && !group.is_empty() && !self.device().is_persistent
     }
 
     /// Whether a filter must ask for a queue. With QoS 1 or 2, a persistent session has one anyway.
@@ -228,8 +242,9 @@ impl Client {
         context: &mut Context<'_>,
     ) -> bool {
         let (account, settings) = (self.user.account(), context.settings);
+        let awaits_invitation = self.awaits_invitation(group, context);
         let device = self.device();
-        if qos == 0 {
+        if qos == 0 || awaits_invitation {
             // A member stays with the queue, which may have messages for it.
             let before = device.filter(group, pattern).filter(|_| !group.is_empty());
             return device.can_queue && before.is_some_and(|own| own.queued != Queued::None);
@@ -279,7 +294,10 @@ impl Client {
         for bytes in guests {
             context.router.charge(price::LOOK_UP);
             let own = Subscription::read(&mut &bytes[..]).expect("it was written here");
-            if self.device().is_kept && SubscriptionOptions(own.options).qos() > 0 {
+            if self.device().is_kept
+                && SubscriptionOptions(own.options).qos() > 0
+                && !self.awaits_invitation(own.group, context)
+            {
                 // The keeper would give it a queue without being asked.
                 self.join_queue(own.group, own.pattern, context)?;
             } else {
