@@ -68,6 +68,24 @@ fn an_imported_service_gets_a_request_once_as_in_nats_server() {
     });
 }
 
+/// nats-server passes no response from a hub on to a route.
+#[test]
+fn the_response_of_a_hub_reaches_each_subscriber_of_its_reply_subject_once() {
+    let (hub, leafs) = start(Trunkline(2), &["a", "b"], "");
+    let mut service = subscribed(hub.client_of("a"), &["help"]);
+    let others = [&leafs[1], &leafs[2], &hub];
+    let mut listeners = others.map(|node| subscribed(node.client_of("b"), &["answer"]));
+    settle_as("a", &leafs[0], &hub);
+    for node in others {
+        settle_as("b", &leafs[0], node);
+    }
+    let mut requester = leafs[0].client_of("b");
+    requester.send("help", "answer", &[], b"?");
+    let reply = service.next().reply;
+    service.send(&reply, "", &[], b"!");
+    assert_eq!(listeners.each_mut().map(count), [1, 1, 1]);
+}
+
 #[test]
 fn jetstream_carries_out_a_request_once() {
     let (hub, leafs) = start(

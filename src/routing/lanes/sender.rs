@@ -22,10 +22,13 @@ pub enum Origin {
     Stream = 2,
     /// An event or an answer of the server itself.
     Server = 3,
+    /// Another server, with a response that this one alone has awaited and taken to the account of
+    /// its requester. It goes on like a message of a client, and its link can still be paused.
+    Response = 4,
 }
 
 /// Bits of a slot. A shard has far fewer connections.
-const SLOT_BITS: u32 = 30;
+const SLOT_BITS: u32 = 29;
 const SLOT_MAX: u32 = (1 << SLOT_BITS) - 1;
 
 impl Sender {
@@ -65,7 +68,18 @@ impl Sender {
             0 => Origin::Client,
             1 => Origin::Link,
             2 => Origin::Stream,
-            _ => Origin::Server,
+            3 => Origin::Server,
+            _ => Origin::Response,
+        }
+    }
+
+    /// The sender of its response in the account of the requester.
+    pub fn responding(self) -> Sender {
+        match self.connection() {
+            Some(link) if self.origin() == Origin::Link => {
+                Sender::of(Origin::Response, self.shard, link)
+            }
+            _ => self,
         }
     }
 
@@ -107,6 +121,8 @@ mod tests {
             (Sender::new(shard, id), Origin::Client),
             (Sender::link(shard, id), Origin::Link),
             (Sender::stream(shard, id), Origin::Stream),
+            (Sender::new(shard, id).responding(), Origin::Client),
+            (Sender::link(shard, id).responding(), Origin::Response),
         ] {
             let parts = (sender.origin(), sender.connection(), sender.slot());
             assert_eq!(parts, (origin, Some(id), slot));

@@ -202,7 +202,10 @@ impl Services {
             let scope = Scope::served(importer);
             import_path.passed.push(export);
             let was_answer = std::mem::replace(&mut import_path.is_answer, true);
+            let sender = import_path.sender;
+            import_path.sender = sender.responding();
             let reached = self.travel(router, scope, &moved, shared, import_path);
+            import_path.sender = sender;
             import_path.is_answer = was_answer;
             import_path.passed.pop();
             reached

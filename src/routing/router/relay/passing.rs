@@ -23,8 +23,8 @@ impl Links {
     /// The link that has brought a message.
     ///
     /// The rules of a leaf node's link hold behind a service import too: a hub gives a request to
-    /// each server of a cluster, and each of them imports it. Routes and gateways bring only
-    /// responses there, which one server awaits, so these are as good as a client's.
+    /// each server of a cluster, and each of them imports it. Only one server awaits a response, so
+    /// that is as good as a client's ([`Origin::Response`]), as is what other links bring there.
     #[inline]
     fn sender_of(&self, routing: &Routing) -> Option<&OpenLink> {
         let is_linked = routing.publisher.origin() == Origin::Link;
