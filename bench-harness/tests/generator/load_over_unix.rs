@@ -4,6 +4,7 @@ use crate::command::{SHORT, ran, trunkline};
 use crate::engine::{few, run_on, target};
 use bench_harness::Scenario;
 use bench_harness::load::{Address, Target};
+use bench_harness::scenario::Rate;
 use bench_harness::server::{ServerTable, Started};
 
 fn start() -> Started {
@@ -26,6 +27,8 @@ fn every_message_arrives() {
             size: size.parse().unwrap(),
             subscribers: 3,
             idle_connections: 300,
+            // At a fixed rate, a generator that is too slow leaves messages unsent.
+            rate: Rate::Saturate,
             ..few(500)
         };
         let measured = run_on(&scenario, &target, 2).unwrap();
