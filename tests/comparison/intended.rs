@@ -336,12 +336,22 @@ pub(crate) const TABLE: &[Intended] = &[
         let [ours, theirs] = case.consumer("num_waiting");
         case.is_in_cluster() && case.is_restart() && case.script_has(r#""path""#) && ours > theirs
     }),
-    part("a pull through an import, when its client has left", |case| {
+    part(LEFT, |case| {
         let is_kept = [case.we_have_more("num_waiting"), case.they_have_more("num_waiting")];
         case.verb() == "leave"
             && case.script_has(r#""path""#)
             && is_kept.contains(&true)
             && is_kept == case.is_remote()
+    }),
+    // The client leaves its pulls before a restart, and that of a follower moves no leader.
+    part(LEFT, |case| {
+        let waited = case.before()[THEIRS].get(case.name);
+        case.is_restart()
+            && case.step_has("follower")
+            && case.script_has(r#""path""#)
+            && case.is(&["num_waiting"])
+            && case.consumer_text("num_waiting") == ["0", waited]
+            && case.is_remote()[THEIRS]
     }),
     part("the ids of removed messages, when a replica in memory restarts", |case| {
         let has_restarted = |step: &Step| ["restart", "kill"].contains(&step.verb()) && step.words.len() > 1;
@@ -421,6 +431,7 @@ const FLOORS: &str = "`delivered` and `ack_floor` beside messages that are filte
 const COUNTS: &str = "the number of pending messages, when a new message or a purge removes others";
 const LAST_OF_LASTS: &str =
     "the last of the first messages of a replicated consumer with `last_per_subject`";
+const LEFT: &str = "a pull through an import, when its client has left";
 const LAST_DELIVERY: &str = "a message that has reached `max_deliver`";
 const ACK_ALL: &str = "`ack_policy: all` after a redelivery, or after the removal of a message";
 
