@@ -148,7 +148,7 @@ fn sizes_of_all_kinds() {
     ] {
         arrives(&Scenario {
             size,
-            rate: Rate::Saturate,
+            rate: Rate::PerSecond(5000.0),
             ..few(500)
         });
     }
