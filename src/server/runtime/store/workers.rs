@@ -356,14 +356,18 @@ mod tests {
         /// Does all work of a log.
         fn settle(&mut self, log: &mut Log) {
             log.flush();
+            let mut awaited = 0;
             loop {
                 let mut orders = Vec::new();
                 log.take_orders(&mut orders);
+                awaited += orders.len();
                 self.submit(orders);
-                if log.durable() == log.end() {
-                    return;
+                // A result that stayed behind would reach the next log.
+                if awaited == 0 {
+                    return assert_eq!(log.durable(), log.end());
                 }
                 for done in self.done.recv().expect("a result") {
+                    awaited -= 1;
                     assert_eq!((done.home, done.stream), (HOME, StreamId(7)));
                     log.completed(done.ticket, done.result);
                 }
