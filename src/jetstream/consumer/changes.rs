@@ -136,6 +136,8 @@ impl Consumer {
             self.filtered_since = self.cursor.next();
             self.displaced.clear();
             self.cursor.set_filter(filter_of(&self.config));
+            // No record has the messages that the old filter has passed over.
+            self.notes.changed(time.now);
         }
         if old.backoff.len() != self.config.backoff.len() {
             self.pending.sort(&self.waits);
