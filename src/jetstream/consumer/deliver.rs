@@ -141,10 +141,13 @@ impl Consumer {
                     self.ask_for_acks(outputs);
                 }
                 let times_out = self.times_out_partial_pulls();
-                if let (Stop::End, Side::Pull(requests)) = (stop, &mut self.side) {
-                    let mut ended = Vec::new();
-                    requests.end_impatient(time.now, times_out, &mut ended);
-                    say_ended(&mut ended, outputs);
+                if let Side::Pull(requests) = &mut self.side {
+                    if matches!(stop, Stop::End) {
+                        let mut ended = Vec::new();
+                        requests.end_impatient(time.now, times_out, &mut ended);
+                        say_ended(&mut ended, outputs);
+                    }
+                    requests.rest();
                 }
                 if has_more_due { Rest::More } else { Rest::Idle }
             }

@@ -99,6 +99,8 @@ pub(super) struct Requests {
     passed_over: usize,
     /// The number of the present slice of deliveries, from 1. No subscription ends in a slice.
     slice: u64,
+    /// The last slice that has ended because nothing more could be delivered.
+    rested_in: u64,
     /// When a request that finds no room may next cause a look at all others.
     next_sweep: Now,
     policy: PriorityPolicy,
@@ -210,6 +212,7 @@ impl Requests {
             wanted: 0,
             passed_over: 0,
             slice: 0,
+            rested_in: 0,
             next_sweep: Now::ZERO,
             len_max: max_waiting.min(REQUESTS_MAX),
             policy: config.priority_policy,
@@ -318,6 +321,11 @@ impl Requests {
     /// To be called before the first [`Requests::choose`] of a slice.
     pub(super) fn begin_slice(&mut self) {
         self.slice += 1;
+    }
+
+    /// To be called after a slice behind which nothing more can be delivered.
+    pub(super) fn rest(&mut self) {
+        self.rested_in = self.slice;
     }
 
     /// The request that gets the next message. Requests that have ended on the way go to `ended`.
@@ -432,11 +440,11 @@ impl Requests {
 
     /// There are no more messages: ends the requests that do not wait for new ones.
     ///
-    /// With `times_out`, those that the present slice has served end as if they had expired.
+    /// With `times_out`, those that were served since the last rest end as if they had expired.
     pub(super) fn end_impatient(&mut self, now: Now, times_out: bool, ended: &mut Vec<Ended>) {
         while let Some(key) = self.impatient.first() {
             let request = &self.entries[key];
-            let was_served = request.heard_in == self.slice;
+            let was_served = request.heard_in > self.rested_in;
             let status = match request.expires <= now || times_out && was_served {
                 true => Status::Timeout(request.unfilled()),
                 false => Status::NoMessages,
