@@ -3,6 +3,7 @@
 //!
 //! Field names, order and omissions are those of nats-server (`events.go`).
 
+use crate::protocol::headers;
 use serde::{Deserialize, Serialize};
 
 /// The header that tells a service which client asks.
@@ -70,6 +71,22 @@ pub struct ClientInfo {
     /// For a message of a fast batch: its own reply subject, which tells the stream what it is.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reply: String,
+}
+
+impl ClientInfo {
+    /// Finds and parses [`REQUEST_INFO`] in a header block. `None` if the block does not have it.
+    pub fn in_headers(block: &[u8]) -> Option<serde_json::Result<ClientInfo>> {
+        let (_, value) = headers::iter(block).find(|(name, _)| *name == REQUEST_INFO.as_bytes())?;
+        Some(serde_json::from_slice(value))
+    }
+
+    /// The name of the last account that the request has passed.
+    pub fn last_account(&mut self) -> &mut String {
+        match self.service.is_empty() {
+            true => &mut self.account,
+            false => &mut self.service,
+        }
+    }
 }
 
 /// Describes the client that publishes.

@@ -15,7 +15,6 @@ use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::ids::AccountId;
 use trunkline_configuration::model::{RESPONSE_THRESHOLD, ResponseKind};
 use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
-use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::message::Message;
 
 /// The account that a request in the system account is for.
@@ -39,11 +38,9 @@ impl NamedAccount {
             1 => {}
             _ => return NamedAccount::Unclear,
         }
-        let header = headers::iter(block).find(|(own, _)| *own == name);
-        match header.and_then(|(_, value)| serde_json::from_slice::<ClientInfo>(value).ok()) {
-            Some(client) if client.service.is_empty() => NamedAccount::Name(client.account),
-            Some(client) => NamedAccount::Name(client.service),
-            None => NamedAccount::Unclear,
+        match ClientInfo::in_headers(block) {
+            Some(Ok(mut client)) => NamedAccount::Name(std::mem::take(client.last_account())),
+            Some(Err(_)) | None => NamedAccount::Unclear,
         }
     }
 }

@@ -37,15 +37,11 @@ impl Links {
         block: &[u8],
         accounts: &Accounts,
     ) -> Option<Vec<u8>> {
-        let header = headers::iter(block).find(|(name, _)| *name == REQUEST_INFO.as_bytes());
-        let Some((_, value)) = header else {
+        let Some(client) = ClientInfo::in_headers(block) else {
             return Some(block.to_vec());
         };
-        let mut client: ClientInfo = serde_json::from_slice(value).ok()?;
-        let name = match client.service.is_empty() {
-            true => &mut client.account,
-            false => &mut client.service,
-        };
+        let mut client = client.ok()?;
+        let name = client.last_account();
         if link.terms.border.as_ref()?.bound_accounts.contains(name) {
             let account = accounts.named(name.as_bytes())?;
             let there = &self.edge_to_hub_of(link, account)?.remote_account;
