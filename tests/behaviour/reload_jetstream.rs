@@ -85,6 +85,10 @@ fn limits_grow_and_never_shrink(launch: Launch) {
             config([&memory(200), "2000"], ", strict: false"),
             "NoJetStreamStrict: old=false, new=true",
         ),
+        (
+            config([&memory(200), "2000"], ", extension_hint: will_extend"),
+            "JetStreamExtHint",
+        ),
     ] {
         assert_eq!(server.reload(&config), Ok(false), "{config}");
         let text = format!("config reload not supported for {reason}");
