@@ -118,7 +118,8 @@ impl Answers {
         self.pop_with_reply(durable).map(|(answer, ..)| answer)
     }
 
-    /// The same with its reply subject, which few have, and whether the MQTT keeper says it.
+    /// Takes the next durable answer with its reply subject, which few have, and tells whether the
+    /// MQTT keeper says it.
     #[inline]
     pub fn pop_with_reply(&mut self, durable: Position) -> Option<(Answer<'_>, &[u8], bool)> {
         if !self.is_ready(durable) {

@@ -53,7 +53,7 @@ impl NarrowLink {
         NarrowLink::start(target, false)
     }
 
-    /// The same as an HTTP proxy. It leads to `target`, whatever a request names.
+    /// Starts a link that acts as an HTTP proxy. It leads to `target`, whatever a request names.
     pub(crate) fn proxy_to(target: SocketAddr) -> NarrowLink {
         NarrowLink::start(target, true)
     }

@@ -266,7 +266,7 @@ impl Keeper {
             return self.end(key, io);
         }
         self.return_shared(key, false);
-        // What is queued for its shared subscriptions may now go to another keeper.
+        // The messages queued for its shared subscriptions may now go to another keeper.
         self.wake_with_groups(key);
         self.review_left(key, io);
     }

@@ -65,7 +65,7 @@ impl Receipts {
     }
 }
 
-/// What a shared subscription knows of other keepers. The log does not have it.
+/// A shared subscription keeps its knowledge of other keepers here. The log does not have it.
 #[derive(Debug, Default)]
 pub(super) struct Relief {
     /// Whether another keeper has told of a queue.
@@ -222,7 +222,7 @@ impl Keeper {
         for sequence in sequences {
             io.log.meter.count(price::STORED);
             let message = match io.log.get(sequence) {
-                // What a repeat leaves out would be offered anew, and stored twice.
+                // A message that a repeat leaves out would be offered anew, and stored twice.
                 Lookup::Reading if is_repeat => return Step::Reading,
                 Lookup::Reading => break,
                 Lookup::Ready(stored) => Loaded::of(&stored, wall).filter(|it| !it.has_expired()),

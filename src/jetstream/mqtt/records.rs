@@ -236,7 +236,7 @@ record! {
 }
 
 record! {
-    /// What keepers of different JetStreams say of their shared subscriptions.
+    /// Keepers of different JetStreams tell each other of their shared subscriptions in words.
     enum Word {
         /// The sender has members without a queue. A keeper with a queue answers.
         Guests = 1 { group: &'a [u8], pattern: &'a [u8] },

@@ -5,8 +5,8 @@
 //!    states. It sends the rest of the messages before the point, and the holes among them.
 //! 3. The last slice has the states. The member then takes the entries behind the point.
 //!
-//! What the owner of the log knows beyond it goes along: most of it before the point is chosen, and
-//! the rest after the holes.
+//! The owner of the log may know more than the log has. That knowledge goes along: most of it
+//! before the point is chosen, and the rest after the holes.
 //!
 //! The log goes on meanwhile, so a copy may lack messages that entries behind the point remove.
 //!

@@ -19,7 +19,7 @@ pub enum Line {
     /// Messages of MQTT clients elsewhere: for queues, and retained ones.
     QueuedCopies,
     RetainedCopies,
-    /// What other keepers say to all, and to this one.
+    /// These two carry the words of other keepers: those to all, and those to this one.
     Peers,
     PeersToOwn,
     Streaming(crate::streaming::Line),

@@ -33,7 +33,8 @@ impl Accounts {
         Accounts::compile_in(None, Routes::None, false, accounts, system)
     }
 
-    /// The same for a server in the cluster with this name, or one that `asks_hub` for JetStream.
+    /// Compiles the accounts for a server in the cluster with this name, or for one that `asks_hub`
+    /// for JetStream.
     ///
     /// # Errors
     /// If an account is invalid.

@@ -22,7 +22,7 @@ use trunkline_protocols::protocol::headers;
 
 /// The header by which a source learns that its origin was deleted and made anew.
 pub(in crate::stream) const IDENTITY: &str = "Nats-Stream-Identity";
-/// What the name of a source's consumer begins with.
+/// The name of a source's consumer begins with this.
 pub(in crate::stream) const SOURCE_PREFIX: &str = "JS_SRC_";
 
 /// The levels of the API that know [`IDENTITY`], and the setting `sourcing`.

@@ -63,7 +63,7 @@ impl Mark {
 }
 
 impl Feed {
-    /// What is known of its last message.
+    /// Returns the known facts about the feed's last message.
     pub(super) fn mark_in(&self, stream: &Stream) -> Option<Mark> {
         let sequence = self.position_in(stream);
         let time = match self.is_mirror {
