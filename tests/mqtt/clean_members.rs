@@ -7,7 +7,7 @@ use super::shared_over_leaf::with_domain;
 use super::{OURS, config};
 use crate::edges::nodes::{Node, Port, cluster, dialling, settle, settle_clients};
 
-const ACCOUNTS: &str = r#"
+pub(super) const ACCOUNTS: &str = r#"
 accounts {
   A {
     jetstream: true

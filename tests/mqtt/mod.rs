@@ -8,6 +8,7 @@ mod leaf_permissions;
 mod logins;
 mod malformed;
 mod messages;
+mod missing_copies;
 mod narrow_links;
 mod passed_on;
 mod refusals;

@@ -26,6 +26,11 @@ pub fn is_copy(subject: &[u8]) -> bool {
         .any(|prefix| subject.starts_with(prefix.as_bytes()))
 }
 
+/// The site of a JetStream with this domain, or of a single server with this name. It is never 0.
+pub fn site_named(name: &str) -> u32 {
+    u32::try_from(fnv_1a_64(name.as_bytes()) >> 33).expect("it has 31 bits") + 1
+}
+
 /// The listener for MQTT, and what holds for its clients, also over WebSocket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mqtt {
@@ -104,8 +109,8 @@ impl Options {
             .map_or("", String::as_str)
     }
 
-    /// A number that all servers of this JetStream have, and probably no other. `None` for a server
-    /// without links.
+    /// A number that all servers of this JetStream have. `None` for a server without links. All
+    /// clusters without a domain have the same one, since the clusters of one JetStream must agree.
     pub fn mqtt_site(&self, server_name: &str) -> Option<u32> {
         let is_joined = self.cluster.is_some() || self.gateway.is_some();
         let domain = self.jetstream.as_ref().map_or("", |own| &own.domain);
@@ -114,8 +119,7 @@ impl Options {
         } else {
             server_name
         };
-        let hash = u32::try_from(fnv_1a_64(name.as_bytes()) >> 33).expect("it has 31 bits");
-        (is_joined || self.has_edges()).then_some(hash + 1)
+        (is_joined || self.has_edges()).then(|| site_named(name))
     }
 
     /// Whether the keeper of an account is not in the server's own JetStream.

@@ -8,6 +8,7 @@
 
 use super::observed::Observed;
 use super::outbox::{Delivered, Incoming, Passage, StreamTicket};
+use super::relay::imports_copy;
 use super::sharing::Shares;
 use super::watch::{Miss, Watch};
 use super::{Counters, Links, Outboxes};
@@ -311,7 +312,7 @@ impl<W: Watch> Delivering<'_, W> {
             self.outboxes
                 .deliver(slot, head, message.tail, copy.shared, size)
         } else {
-            self.deliver_rewritten(copy, slot, head)
+            self.deliver_rewritten(copy, slot, id, head)
         };
         if delivered == Delivered::No {
             return self.refused(copy, slot, id, head);
@@ -333,15 +334,32 @@ impl<W: Watch> Delivering<'_, W> {
 
     /// Delivers to a connection that does not get the publisher's bytes.
     #[inline(never)]
-    fn deliver_rewritten(&mut self, copy: &Copy<'_>, slot: Slot, head: &[u8]) -> Delivered {
+    fn deliver_rewritten(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        id: SubscriptionId,
+        head: &[u8],
+    ) -> Delivered {
         let (message, publisher) = (&copy.run.first, copy.routing.publisher);
         if self.outboxes.dialect(slot) != Dialect::Mqtt {
             return self.outboxes.deliver_rewritten(slot, head, message);
         }
         let is_own = publisher.shard == self.lanes.shard() && publisher.slot() == slot;
-        let (delivered, taken) = self
-            .outboxes
-            .deliver_to_window(slot, (head, message), is_own);
+        let subscribers = self.subscribers;
+        let lacks_copy = || {
+            subscribers.import_of(id).is_some_and(|(importer, import)| {
+                !imports_copy(
+                    subscribers.accounts(),
+                    importer,
+                    import.from,
+                    message.subject,
+                )
+            })
+        };
+        let (delivered, taken) =
+            self.outboxes
+                .deliver_to_window(slot, (head, message), is_own, lacks_copy);
         self.counters.dropped_unfit += u64::from(taken == Taken::Unfit);
         delivered
     }

@@ -6,6 +6,7 @@
 //! | `Nmqtt-Retain` | `1` if the publisher has set the flag |
 //! | `Nmqtt-Stored` | the keeper that has the message for persistent sessions; 0 for none |
 //! | `Nmqtt-For` | a hash of the subject under which that keeper has it |
+//! | `Nmqtt-Copy` | whether other keepers get a copy ([`super::copies`]) |
 //! | `Nmqtt-From` | a hash of the id of a persistent publisher, for "no local" |
 //! | `Nmqtt-Expiry` | seconds |
 //! | `Nmqtt-Properties` | all forwarded properties as they have come, in base64 |
@@ -94,6 +95,12 @@ impl<'a> Envelope<'a> {
     #[inline]
     pub fn is_for(&self, subject: &[u8]) -> bool {
         self.subject == 0 || self.subject == hash_of(subject)
+    }
+
+    /// Whether a keeper has taken it for the queues under this subject, and so makes a copy.
+    #[inline]
+    pub fn has_copy(&self, subject: &[u8]) -> bool {
+        self.qos > 0 && self.keeper != 0 && self.is_for(subject)
     }
 
     /// Appends the block of headers.

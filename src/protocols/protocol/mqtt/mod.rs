@@ -7,10 +7,12 @@
 //! | `write` | writes the packets of the server, except `PUBLISH` |
 //! | `topic` | topics and filters as subjects, and back |
 //! | `envelope` | what a message has beside its topic and payload, as NATS headers |
+//! | `copies` | whether the keepers of other JetStreams get a copy of a message |
 //! | `delivery` | writes a NATS message as `PUBLISH` |
 //! | `window` | the deliveries of one connection that wait, or await their acknowledgement |
 //! | `sparkplug` | the births and deaths of Sparkplug B |
 
+pub mod copies;
 pub mod delivery;
 pub mod envelope;
 pub mod packet;

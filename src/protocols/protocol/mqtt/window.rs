@@ -9,6 +9,7 @@
 //! - Live messages wait while retained ones are to come, so no old value follows a new one.
 //! - A message whose expiry passes while it waits is not sent.
 
+use super::copies::Copied;
 use super::delivery::{self, Delivery, Queued, RESPONSES_SID, Scratch, Sid};
 use super::envelope::{Envelope, site_of};
 use super::properties::{self, Value};
@@ -118,12 +119,14 @@ impl Window {
         self.terms.keeper = keeper;
     }
 
-    /// Takes a message of the router. `is_own`: this connection has published it.
+    /// Takes a message of the router. `is_own`: this connection has published it. `lacks_copy`
+    /// tells whether it has come through a stream import that leaves its copy behind.
     #[inline]
     pub fn take_live(
         &mut self,
         (head, message): (&[u8], &Message<'_>),
         is_own: bool,
+        lacks_copy: impl FnOnce() -> bool,
         scratch: &mut Scratch,
         into: &mut Vec<u8>,
     ) -> Taken {
@@ -144,7 +147,7 @@ impl Window {
         delivery.qos = options.qos().min(envelope.qos);
         if sid.skips_dollar && subject.starts_with(b"$")
             || options.is_no_local() && (is_own || is_persistent && envelope.from == self.terms.own)
-            || self.comes_from_keeper(sid.queued, &delivery)
+            || self.comes_from_keeper(sid.queued, &delivery, lacks_copy)
         {
             return Taken::Skipped;
         }
@@ -165,18 +168,25 @@ impl Window {
         self.take(&mut delivery, false, scratch, into)
     }
 
-    /// Whether its own keeper sends a message too. That gets copies from other sites, but none from
-    /// the other accounts of its site, and nothing that a consumer delivers.
+    /// Whether its own keeper sends a message too. That gets copies from other JetStreams, unless
+    /// they stay behind on the way, and nothing that a consumer delivers.
     #[inline]
-    fn comes_from_keeper(&self, queued: Queued, message: &Delivery<'_>) -> bool {
-        let (own, envelope) = (self.terms.keeper, &message.envelope);
-        let other = envelope.keeper;
-        let is_stored = match queued {
-            Queued::None => false,
-            Queued::Own => other == own,
-            Queued::All => other == own || other != 0 && site_of(other) != site_of(own),
+    fn comes_from_keeper(
+        &self,
+        queued: Queued,
+        message: &Delivery<'_>,
+        lacks_copy: impl FnOnce() -> bool,
+    ) -> bool {
+        let (own, other) = (self.terms.keeper, message.envelope.keeper);
+        let is_copied = || match Copied::of(message.headers) {
+            Copied::Along => true,
+            Copied::Missing => false,
+            Copied::Unsaid | Copied::Unclear => site_of(other) != site_of(own),
         };
-        is_stored && envelope.qos > 0 && envelope.is_for(message.subject) && !is_ack(message.reply)
+        queued != Queued::None
+            && message.envelope.has_copy(message.subject)
+            && !is_ack(message.reply)
+            && (other == own || queued == Queued::All && is_copied() && !lacks_copy())
     }
 
     #[cold]

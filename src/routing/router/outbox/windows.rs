@@ -69,16 +69,17 @@ impl Outboxes {
         self.boxes[slot.index()].traffic.count(size);
     }
 
-    /// `is_own`: the connection has published the message.
+    /// [`Window::take_live`] explains `is_own` and `lacks_copy`.
     #[inline]
     pub(in crate::router) fn deliver_to_window(
         &mut self,
         slot: Slot,
         delivery: (&[u8], &Message<'_>),
         is_own: bool,
+        lacks_copy: impl FnOnce() -> bool,
     ) -> (Delivered, Taken) {
         let take = |window: &mut Window, scratch: &mut _, into: &mut _| {
-            window.take_live(delivery, is_own, scratch, into)
+            window.take_live(delivery, is_own, lacks_copy, scratch, into)
         };
         let Some(taken) = self.with_window(slot, take) else {
             return (Delivered::No, Taken::Skipped);

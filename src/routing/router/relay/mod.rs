@@ -7,6 +7,7 @@
 //! | `book` | all subscriptions by name, with where they are |
 //! | `telling` | the lines of interest that follow from the book |
 //! | `passing` | whether a message may go on a link, and in which form |
+//! | `mqtt_copies` | whether the copy of an MQTT message goes along with it |
 //! | `ways_back` | replies that must find a subscription of which no link has told yet |
 //!
 //! Invariant: what a link hears and gets follows from the two tables of [`LinkKind`], and from
@@ -15,6 +16,7 @@
 
 mod asking_hub;
 mod book;
+mod mqtt_copies;
 mod passing;
 mod telling;
 mod ways_back;
@@ -33,6 +35,7 @@ use trunkline_protocols::protocol::route::marks::Mark;
 use ways_back::WaysBack;
 
 pub use book::LOOP_PREFIX;
+pub(super) use mqtt_copies::imports_copy;
 pub use telling::{RelayCursor, Relayed};
 
 #[derive(Debug, Default)]

@@ -1,7 +1,7 @@
 //! Whether a message may go on a link, and in which form. *Hot path* of a server with leaf nodes
 //! or gateways.
 
-use super::{ApiTurn, Links, OpenLink};
+use super::{ApiTurn, Links, OpenLink, imports_copy};
 use crate::account::Accounts;
 use crate::cluster::{Family, LinkKind};
 use crate::interest::{Audience, Fanout, GroupFanout, sum_of_weights};
@@ -13,6 +13,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 use trunkline_configuration::base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::mqtt::copies::{Copied, may_have_copies};
 use trunkline_protocols::protocol::route::delivery::is_ack;
 use trunkline_protocols::protocol::route::marks::{Mark, may_be_marked};
 
@@ -122,7 +123,7 @@ impl OpenLink {
 }
 
 /// The subjects under which `importer` gets a message of `exporter`.
-fn imported<'a>(
+pub(super) fn imported<'a>(
     accounts: &'a Accounts,
     importer: AccountId,
     exporter: AccountId,
@@ -210,6 +211,10 @@ impl<W: Watch> Delivering<'_, W> {
             .map(|edge| edge.origin.clone());
         let origin = origin.as_deref().unwrap_or_default();
         if of_reply.is_none() && of_subject.is_none() {
+            if link.kind.is_leaf() && may_have_copies(copy.run) {
+                let copied = link.terms.outgoing_copy(account, first.subject);
+                return self.write_with_note(copy, slot, &names, copied);
+            }
             return self.write_to_link(copy, slot, names, origin);
         }
         let marked =
@@ -244,13 +249,10 @@ impl<W: Watch> Delivering<'_, W> {
         mut names: &[&[u8]],
     ) -> bool {
         let (accounts, first) = (self.subscribers.accounts(), &copy.run.first);
-        let mut is_wanted = false;
-        for subject in imported(
-            accounts,
-            importer,
-            copy.routing.scope.account(),
-            first.subject,
-        ) {
+        let (exporter, mut is_wanted) = (copy.routing.scope.account(), false);
+        let lacks_copy =
+            may_have_copies(copy.run) && !imports_copy(accounts, importer, exporter, first.subject);
+        for subject in imported(accounts, importer, exporter, first.subject) {
             let link = self.links.get(slot);
             let is_plain = copy.routing.hops < HANDED_ON
                 && link.is_some_and(|it| it.terms.exports(importer, &subject, b""));
@@ -262,7 +264,11 @@ impl<W: Watch> Delivering<'_, W> {
                 ..*first
             });
             let groups = std::mem::take(&mut names).iter().copied();
-            is_wanted |= self.write_to_link(&Copy { run: &run, ..*copy }, slot, groups, b"");
+            let copy = Copy { run: &run, ..*copy };
+            is_wanted |= match lacks_copy {
+                true => self.write_with_note(&copy, slot, &groups, Copied::Missing),
+                false => self.write_to_link(&copy, slot, groups, b""),
+            };
         }
         is_wanted
     }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use trunkline_configuration::base::budget::price;
 use trunkline_configuration::base::ids::AccountId;
 use trunkline_configuration::base::log::Level;
-use trunkline_configuration::config::mqtt::COPY_PREFIXES;
 use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::mqtt::copies::{Copied, may_have_copies};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::reply::quoted;
 use trunkline_protocols::protocol::route::marks::{Mark, may_be_marked};
@@ -105,8 +105,8 @@ impl Route {
         context: &mut Context<'_>,
     ) -> usize {
         if self.kind.is_leaf() {
-            if context.settings.options.mqtt.is_some() && !run.first.headers().is_empty() {
-                self.check_copy_passes(account, &run.first, context);
+            if let Some(copied) = self.forbidden_copies(account, run, context.router) {
+                return self.publish_without_copies(account, (run, copied), groups, context);
             }
             return self.publish_of_leaf(account, run, shared, groups, context);
         }
@@ -121,32 +121,60 @@ impl Route {
         self.dispatch(account, run, shared, groups, context)
     }
 
-    /// Warns if the link lets an MQTT message pass, but not its copy for the sessions of this side.
+    /// The fate of the copies of these messages, if they are of MQTT and the link forbids those.
+    #[inline]
+    fn forbidden_copies(
+        &self,
+        account: AccountId,
+        run: &Run<'_>,
+        router: &Router,
+    ) -> Option<Copied> {
+        run.first.header_len?;
+        let (terms, subject) = (
+            &router.links.get(self.endpoint.id.slot)?.terms,
+            run.first.subject,
+        );
+        (terms.permissions.is_some() && may_have_copies(run) && terms.imports(account, subject))
+            .then(|| terms.incoming_copy(account, subject))
+            .filter(|copied| *copied != Copied::Along)
+    }
+
+    /// Publishes MQTT messages with a note for the sessions of this side, which get no copies.
     #[inline(never)]
-    fn check_copy_passes(
+    fn publish_without_copies(
+        &mut self,
+        account: AccountId,
+        (run, copied): (&Run<'_>, Copied),
+        groups: Groups<'_>,
+        context: &mut Context<'_>,
+    ) -> usize {
+        self.warn_of_missing_copy(account, &run.first, context);
+        for one in run.singly() {
+            context.router.charge(one.first.tail.len() / price::COPIED);
+            let mut tail = Vec::new();
+            let noted = copied.note(&one.first, &mut tail);
+            let noted = noted.filter(|noted| noted.size() <= context.settings.payload_max);
+            let one = Run::of_one(noted.unwrap_or(one.first));
+            self.publish_of_leaf(account, &one, None, groups, context);
+        }
+        run.count
+    }
+
+    fn warn_of_missing_copy(
         &self,
         account: AccountId,
         message: &Message<'_>,
         context: &mut Context<'_>,
     ) {
-        let link = context.router.links.get(self.endpoint.id.slot);
-        let terms = link.map(|link| &link.terms);
-        let Some(terms) = terms.filter(|terms| terms.permissions.is_some()) else {
-            return;
-        };
-        let (subject, envelope) = (message.subject, Envelope::read(message.headers()));
-        let has_copy = envelope.qos > 0
-            && envelope.keeper != 0
-            && envelope.is_for(subject)
+        let (options, name) = (
+            &context.settings.options,
+            context.settings.accounts.name(account),
+        );
+        if options.mqtt.is_some()
+            && Envelope::read(message.headers()).has_copy(message.subject)
             && !delivery::is_ack(message.reply())
-            && (self.facts.edge.as_ref()).is_some_and(|edge| edge.has_jetstream);
-        let (settings, [queued, _]) = (context.settings, COPY_PREFIXES);
-        if has_copy
-            && !terms.imports(account, &[queued.as_bytes(), subject].concat())
-            && terms.imports(account, subject)
-            && !settings
-                .options
-                .has_mqtt_elsewhere(settings.accounts.name(account))
+            && (self.facts.edge.as_ref()).is_some_and(|edge| edge.has_jetstream)
+            && !options.has_mqtt_elsewhere(name)
         {
             let text = "Persistent MQTT sessions miss the QoS 1 and 2 messages of the other side: \
                         the permissions of this leaf node link do not allow \"$MQTT.>\"";

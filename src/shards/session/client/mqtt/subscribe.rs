@@ -9,7 +9,7 @@
 //! - for a shared subscription whose other members have a queue, so that each message comes once.
 //!
 //! Where leaf node links can exist, a shared subscription has only the second reason. Its queue
-//! would depend on the copies of other keepers, which an import or a permission may leave behind.
+//! would depend on the copies of other keepers, and an older server does not say whether they come.
 
 use super::keeper::{Answer, Pending};
 use super::{Device, options_of};

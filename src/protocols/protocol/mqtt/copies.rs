@@ -1,0 +1,83 @@
+//! Whether a message of QoS 1 or 2 is followed by its copy for the keepers of other JetStreams.
+//!
+//! A subscription with a queue waits for that copy, and skips the message itself. Without further
+//! knowledge, it expects one from each keeper of another site. Servers note in `Nmqtt-Copy` where
+//! that is wrong. Older servers ignore the header.
+//!
+//! Invariant: a note is only replaced by one that is later in [`Copied`]. A copy that has stayed
+//! behind does not come back.
+
+use super::envelope::{Envelope, STORED, site_of};
+use crate::events::client_info::REQUEST_INFO;
+use crate::protocol::headers;
+use crate::protocol::message::{Message, Run};
+use crate::protocol::route::delivery::is_ack;
+use trunkline_configuration::config::mqtt::{COPY_PREFIXES, site_named};
+
+const NOTE: &str = "Nmqtt-Copy";
+
+/// The fate of the copy of a message on the way so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Copied {
+    /// No server has made a note, so the sites decide.
+    Unsaid,
+    /// It passes the same leaf node links. This is noted only for clusters without a domain, which
+    /// all have the same site.
+    Along,
+    /// It cannot pass a link, but the keeper that makes it may be behind that. The sites decide.
+    Unclear,
+    /// An import or a permission has left it behind.
+    Missing,
+}
+
+impl Copied {
+    /// Reads a header block. Lines before `Nmqtt-Stored` are from an earlier life of the message.
+    pub fn of(block: &[u8]) -> Copied {
+        let all = headers::iter(block).skip_while(|(name, _)| *name != STORED.as_bytes());
+        let notes = all.map(|(name, value)| match (name == NOTE.as_bytes(), value) {
+            (true, b"1") => Copied::Along,
+            (true, b"0") => Copied::Missing,
+            (true, _) => Copied::Unclear,
+            // It has crossed a service import.
+            (false, _) if name == REQUEST_INFO.as_bytes() => Copied::Missing,
+            (false, _) => Copied::Unsaid,
+        });
+        notes.max().unwrap_or(Copied::Unsaid)
+    }
+
+    /// The message with this note, if any subscription needs it. Writes into the empty `tail`.
+    pub fn note<'a>(self, message: &Message<'a>, tail: &'a mut Vec<u8>) -> Option<Message<'a>> {
+        let (subject, reply, block) = (message.subject, message.reply(), message.headers());
+        let envelope = Envelope::read(block);
+        let is_needed = envelope.has_copy(subject)
+            && !is_ack(reply)
+            && (self == Copied::Missing || site_of(envelope.keeper) == u64::from(site_named("")))
+            && self > Copied::of(block);
+        let value = match self {
+            Copied::Along => b"1",
+            Copied::Missing => b"0",
+            Copied::Unsaid | Copied::Unclear => b"?",
+        };
+        let block = is_needed.then(|| headers::with(block, NOTE, value))?;
+        Some(Message::write(
+            subject,
+            reply,
+            &block,
+            message.payload(),
+            tail,
+        ))
+    }
+}
+
+/// Whether any of these messages may be one of MQTT.
+#[inline]
+pub fn may_have_copies(run: &Run<'_>) -> bool {
+    let has_qos = |one: Run<'_>| memchr::memmem::find(one.first.headers(), b"Nmqtt-Pub").is_some();
+    run.first.header_len.is_some() && run.singly().any(has_qos)
+}
+
+/// The subject of the copy of a message.
+pub fn subject_of_copy(subject: &[u8]) -> Vec<u8> {
+    let [queued, _] = COPY_PREFIXES;
+    [queued.as_bytes(), subject].concat()
+}

@@ -1,0 +1,81 @@
+//! Whether the copy of an MQTT message passes the imports and leaf node links that the message
+//! passes. *Hot path* of MQTT across leaf nodes.
+//!
+//! Invariant: a copy is only called missing if no keeper behind the import or the link gets it.
+
+use super::passing::imported;
+use crate::account::Accounts;
+use crate::router::delivering::{Copy, Delivering};
+use crate::router::terms::LinkTerms;
+use crate::router::watch::Watch;
+use trunkline_configuration::base::ids::{AccountId, Slot};
+use trunkline_configuration::config::mqtt::is_copy;
+use trunkline_configuration::subject::Pattern;
+use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::mqtt::copies::{Copied, subject_of_copy};
+
+/// The subjects by which the devices on one side of a link can use a keeper on the other side.
+const OF_KEEPERS: &[u8] = b"$MQTT.TL.>";
+
+/// Whether `importer` also imports the copy of the message that `exporter` has under `subject`.
+pub(in crate::router) fn imports_copy(
+    accounts: &Accounts,
+    importer: AccountId,
+    exporter: AccountId,
+    subject: &[u8],
+) -> bool {
+    let copy = subject_of_copy(subject);
+    imported(accounts, importer, exporter, &copy).any(|here| is_copy(&here))
+}
+
+impl LinkTerms {
+    /// The fate of the copy of a message that comes from the other server.
+    pub fn incoming_copy(&self, account: AccountId, subject: &[u8]) -> Copied {
+        if self.imports(account, &subject_of_copy(subject)) {
+            Copied::Along
+        } else if self.asks_for(account, OF_KEEPERS) {
+            Copied::Unclear
+        } else {
+            Copied::Missing
+        }
+    }
+
+    /// The fate of the copy of a message that goes to the other server.
+    pub(super) fn outgoing_copy(&self, account: AccountId, subject: &[u8]) -> Copied {
+        if self.exports(account, &subject_of_copy(subject), b"") {
+            Copied::Along
+        } else if Pattern::new(OF_KEEPERS).is_some_and(|all| self.admits(account, all, b"")) {
+            Copied::Unclear
+        } else {
+            Copied::Missing
+        }
+    }
+}
+
+impl<W: Watch> Delivering<'_, W> {
+    /// Writes messages to a leaf node or a hub, each with a note if it needs one and has room.
+    #[inline(never)]
+    pub(super) fn write_with_note<'p>(
+        &mut self,
+        copy: &Copy<'_>,
+        slot: Slot,
+        names: &(impl ExactSizeIterator<Item = &'p [u8]> + Clone),
+        copied: Copied,
+    ) -> bool {
+        let link = self.links.get(slot);
+        let limit = link.and_then(|link| Some(link.terms.border.as_ref()?.size_limit));
+        let mut is_wanted = false;
+        for one in copy.run.singly() {
+            let mut tail = Vec::new();
+            let noted = copied.note(&one.first, &mut tail);
+            let noted = noted.filter(|noted| limit.is_none_or(|limit| limit.admits(noted)));
+            let copy = Copy {
+                shared: copy.shared.filter(|_| noted.is_none()),
+                run: &Run::of_one(noted.unwrap_or(one.first)),
+                routing: copy.routing,
+            };
+            is_wanted |= self.write_to_link(&copy, slot, names.clone(), b"");
+        }
+        is_wanted
+    }
+}
