@@ -7,8 +7,7 @@
 //! Invariant: a note is only replaced by one that is later in [`Copied`]. A copy that has stayed
 //! behind does not come back.
 
-use super::envelope::{Envelope, STORED, site_of};
-use crate::events::client_info::REQUEST_INFO;
+use super::envelope::{Envelope, OF_REQUEST, STORED, site_of};
 use crate::protocol::headers;
 use crate::protocol::message::{Message, Run};
 use crate::protocol::route::delivery::is_ack;
@@ -39,7 +38,7 @@ impl Copied {
             (true, b"0") => Copied::Missing,
             (true, _) => Copied::Unclear,
             // It has crossed a service import.
-            (false, _) if name == REQUEST_INFO.as_bytes() => Copied::Missing,
+            (false, _) if name == OF_REQUEST => Copied::Missing,
             (false, _) => Copied::Unsaid,
         });
         notes.max().unwrap_or(Copied::Unsaid)

@@ -38,8 +38,10 @@ const PREFIX: &[u8] = b"Nmqtt-";
 const CONTENT_TYPE: &[u8] = b"Nmqtt-Content-Type";
 
 const OF_REPUBLISHED: &[u8] = b"Nats-Last-Sequence";
+/// A service import adds this header.
+pub(super) const OF_REQUEST: &[u8] = b"Nats-Request-Info";
 /// Prefixes of headers that the server acts on. A user property may not become such a header.
-const RESERVED: [&[u8]; 4] = [PREFIX, OF_REPUBLISHED, b"Nats-Trace", b"Nats-Request-Info"];
+const RESERVED: [&[u8]; 4] = [PREFIX, OF_REPUBLISHED, b"Nats-Trace", OF_REQUEST];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Envelope<'a> {
