@@ -5,7 +5,7 @@ import { change, consumerLink, link, streamLink } from "./address.js";
 import { Chart } from "./charts.js";
 import { bytes, count, percent, plain, some } from "./format.js";
 import { useList } from "./polling.js";
-import { Facts, List, Pending } from "./table.js";
+import { Facts, keyOf, List, Pending } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./address.js").Place} Place */
@@ -87,7 +87,7 @@ export function Overview({ place, troubles }) {
       ${troubles.data && html`<h2>${total ? `${count(total)} ${total > 1 ? "things are" : "thing is"} wrong` : troubles.error || silent ? "Not all is known" : "Nothing is wrong"}</h2>`}
       <${Pending} answer=${troubles} />
       ${silent > 0 && html`<p class="warning">No answer from ${some(silent, "server")}, whose troubles are not shown.</p>`}
-      ${total > 0 && html`<ul class="troubles">${rows.map((/** @type {Row} */ trouble) => html`<${TroubleLine} trouble=${trouble} />`)}</ul>`}
+      ${total > 0 && html`<ul class="troubles">${rows.map((/** @type {Row} */ trouble) => html`<${TroubleLine} key=${keyOf(trouble)} trouble=${trouble} />`)}</ul>`}
       ${total > rows.length && html`<p>${link(`All ${total} troubles`, "troubles", {})}</p>`}
     </section>
     <section aria-label="Traffic">

@@ -14,6 +14,15 @@ const PAGE_ROWS = 50;
 const TYPING_MS = 250;
 /** The orders in which the lowest value comes first. */
 const ASCENDING = ["name", "cid"];
+/** The fields that tell the rows of a table apart. A row has some of them. */
+const IDENTITY = ["server", "cid", "account", "stream", "consumer", "name", "subject", "about", "kind"];
+
+/**
+ * A row keeps its elements when new figures change the order. Otherwise a link that has the focus,
+ * or is being clicked, would suddenly lead to another stream.
+ * @type {(row: Row) => string}
+ */
+export const keyOf = row => JSON.stringify(IDENTITY.map(field => row[field]));
 
 /** A column of numbers. @type {(title: string, field: string, show?: (value: number) => string, sort?: string) => Column} */
 export const number = (title, field, show = count, sort = field) =>
@@ -51,7 +60,7 @@ export function Table({ columns, rows, order }) {
   }
   return rows.length > 0 && html`<table>
     <thead><tr>${columns.map(heading)}</tr></thead>
-    <tbody>${rows.map(row => html`<tr>
+    <tbody>${rows.map(row => html`<tr key=${keyOf(row)}>
       ${columns.map(column => html`<td class=${column.kind} data-title=${column.title}>${column.cell(row)}</td>`)}
     </tr>`)}</tbody>
   </table>`;

@@ -4,7 +4,7 @@ import { html } from "./vendor/views.js";
 import { bytes, count, endpoint, percent, plain, some, span } from "./format.js";
 import { FIGURES, figureOf, TroubleLine } from "./overview.js";
 import { useList } from "./polling.js";
-import { List, Measure, number, Pending, Table, text } from "./table.js";
+import { keyOf, List, Measure, number, Pending, Table, text } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./table.js").Column} Column */
@@ -59,7 +59,7 @@ export function Topology({ place }) {
     <section aria-label="Servers">
       <h2>Servers</h2>
       <${Pending} answer=${servers} />
-      ${troubles.length > 0 && html`<ul class="troubles">${troubles.map((/** @type {Row} */ trouble) => html`<${TroubleLine} trouble=${trouble} />`)}</ul>`}
+      ${troubles.length > 0 && html`<ul class="troubles">${troubles.map((/** @type {Row} */ trouble) => html`<${TroubleLine} key=${keyOf(trouble)} trouble=${trouble} />`)}</ul>`}
       ${servers.data?.silent > 0 && html`<p class="warning">No answer from ${some(servers.data?.silent, "server")}.</p>`}
       <${Table} columns=${SERVERS} rows=${servers.data?.rows ?? []} />
     </section>
