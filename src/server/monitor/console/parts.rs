@@ -4,7 +4,7 @@
 //! stream or a consumer has its whole state and configuration, as they are now.
 
 use super::census::{self, Census, Urgency};
-use super::history::Sample;
+use super::history::{self, Sample};
 use super::listing::{List, Part, Wanted, largest_first};
 use super::troubles::{self, Level, Trouble};
 use crate::monitor::context::MonitorContext;
@@ -257,6 +257,8 @@ async fn links(context: &MonitorContext, wanted: &Wanted) -> Result<Part, Refusa
 /// Its samples are those of the last `history` seconds, and one of now.
 async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Refusal> {
     let (state, seconds) = (&context.server_state, query.unsigned("history")?);
+    // A server that a page has shown is missed when it leaves, however soon that is.
+    history::note_servers(context).await?;
     let now = Sample::new(context, &context.surveyor.counts().await?);
     let totals = context.surveyor.scan().await?.stream_totals().await?;
     let samples: Vec<Sample> = context
