@@ -147,9 +147,10 @@ async def on_limits(stage):
     client = await stage.client(broker, user="admin", password="p")
     await add_stream(client, "S", "s", 10)
     page = await logged_in(stage, broker, "admin", "stream?acc=SHOP&stream=S")
-    await act(page, "Edit", "Save", {"max_bytes": "1GB", "max_age": "1h30m", "max_msgs": "2k"})
+    # A stream reserves its max_bytes, and the disk may have little room.
+    await act(page, "Edit", "Save", {"max_bytes": "1MB", "max_age": "1h30m", "max_msgs": "2k"})
     config = (await api(client, "STREAM.INFO.S"))["config"]
-    assert [config[key] for key in ["max_bytes", "max_age", "max_msgs"]] == [2**30, 5400 * 10**9, 2000], config
+    assert [config[key] for key in ["max_bytes", "max_age", "max_msgs"]] == [2**20, 5400 * 10**9, 2000], config
     for field, text in [("max_bytes", "1 gigabyte"), ("max_bytes", "1,5GB"), ("max_msgs", "1.5"), ("max_age", "1M")]:
         await act(page, "Edit", "Save", {field: text}, fails=f'"{text}" is not')
     await act(page, "Edit", "Save", {"max_bytes": "1"}, fails="destroys 10 of the stream's 10 messages")
@@ -166,6 +167,20 @@ async def on_limits(stage):
     await dialog.get_by_role("button", name="Save anyway").click()
     await expect(dialog).to_have_count(0)
     assert (await state(client, "S"))["messages"] == 4
+
+
+async def on_a_list_whose_order_changes(stage):
+    broker = await stage.broker("east-1", CONFIG)
+    client = await stage.client(broker, user="admin", password="p")
+    for name in "AB":
+        await add_stream(client, name, name)
+    page = await stage.page(f"{broker.console}#/streams")
+    links = page.locator("tbody td:first-child a")
+    await expect(links).to_have_text(["A", "B"])
+    link = await links.first.element_handle()
+    await client.request("B", b"larger", timeout=10)
+    await expect(links).to_have_text(["B", "A"])
+    assert await link.text_content() == "A", "a link that is being clicked leads to another stream"
 
 
 async def on_stores(stage):
@@ -215,7 +230,8 @@ async def of_users_who_may_not(stage):
         await act(page, label, verb, fails=REFUSED)
     await act(page, "Delete", "Delete message", within=region(page, "Messages"), fails=REFUSED)
     await act(page, "New consumer", "Create", {"durable_name": "D"}, fails=REFUSED)
-    await page.get_by_role("link", name="C", exact=True).click()
+    # After ten seconds without a client, the stream's trouble has a link to the consumer too.
+    await region(page, "Consumers").get_by_role("link", name="C", exact=True).click()
     for label, verb in [("Edit", "Save"), ("Pause", "Pause"), ("Delete", "Delete consumer")]:
         await act(page, label, verb, fails=REFUSED)
     await go(page, "Streams")

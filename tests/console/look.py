@@ -13,29 +13,44 @@ from stage import BROWSER, Stage
 ROWS = [
     [troubles.of_streams_and_consumers, actions.with_a_file_of_credentials, actions.on_stores, actions.on_limits],
     [troubles.of_a_cluster, troubles.of_links_and_certificates, troubles.of_logs_and_mirrors],
-    [actions.on_streams_and_consumers, actions.of_users_who_may_not, actions.on_unusual_streams],
+    [actions.on_streams_and_consumers, actions.of_users_who_may_not, actions.on_unusual_streams, actions.on_a_list_whose_order_changes],
 ]
 
 
-async def failures_of(row, browser):
-    failures = 0
+async def faults_of(test, browser):
+    stage = Stage(browser)
+    try:
+        await test(stage)
+    except Exception:  # noqa: BLE001
+        stage.faults.append(traceback.format_exc(limit=4)[:2500])
+    finally:
+        try:
+            await stage.aclose()
+        except Exception:  # noqa: BLE001
+            stage.faults.append(f"in the clean-up: {traceback.format_exc(limit=-4)[-2500:]}")
+    return stage.faults
+
+
+async def run(row, browser, failures):
     for test in row:
         if not any(part in test.__name__ for part in sys.argv[4:] or [""]):
             continue
-        async with Stage(browser) as stage:
-            try:
-                await test(stage)
-            except Exception:  # noqa: BLE001
-                stage.faults.append(traceback.format_exc(limit=4)[:2500])
-            print(f"{test.__module__} {test.__name__}:", "\n  ".join(["FAILED", *stage.faults]) if stage.faults else "ok", flush=True)
-            failures += bool(stage.faults)
-    return failures
+        faults = await faults_of(test, browser)
+        report = f"{test.__module__} {test.__name__}: " + ("\n  ".join(["FAILED", *faults]) if faults else "ok")
+        print(report, flush=True)
+        if faults:
+            failures.append(report)
 
 
 async def main():
+    failures = []
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(executable_path=BROWSER)
-        return any(await asyncio.gather(*(failures_of(row, browser) for row in ROWS)))
+        await asyncio.gather(*(run(row, browser, failures) for row in ROWS))
+    # The end of a log is often all that is kept.
+    if failures:
+        print("\nThe failures again:", *failures, sep="\n", flush=True)
+    return bool(failures)
 
 
 sys.exit(asyncio.run(main()))

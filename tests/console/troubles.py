@@ -108,13 +108,13 @@ async def of_logs_and_mirrors(stage):
     await client.publish("$JS.API.CONSUMER.MSG.NEXT.LOG.slow", b"1", reply=(await client.subscribe("in")).subject)
     await must(client, "STREAM.CREATE.COPY", {"name": "COPY", "mirror": {"name": "GONE"}})
     page = await stage.page(broker.console)
+    await shows(page, "LOG.* that consumer slow has not read", "COPY.* cannot copy from GONE: stream not found")
+    await expect(page.get_by_role("region", name="Troubles")).not_to_contain_text("SEALED")
     # A client that says that it is working is not stuck.
     for _ in range(13):
         await job.in_progress()
         await asyncio.sleep(1)
-    await shows(page, "LOG.* that consumer slow has not read", "COPY.* cannot copy from GONE: stream not found")
     assert not {"max_ack_pending"} & await asyncio.to_thread(kinds_in_metrics, broker)
-    await expect(page.get_by_role("region", name="Troubles")).not_to_contain_text("SEALED")
 
 
 async def of_a_cluster(stage):
@@ -135,7 +135,8 @@ async def of_a_cluster(stage):
     await page.keyboard.press("/")
     await page.keyboard.type("s.1")
     await page.get_by_role("button", name="Messages").press("Enter")
-    await expect(page).to_have_url(re.compile(r"search=s\.1"))
+    # The search comes into the address after a pause in the typing, so before or after the order.
+    await page.wait_for_url(lambda url: "search=s.1" in url and "sort=messages" in url)
     page = await stage.page(page.url.replace(a.console, c.console))
     await expect(page.locator("tbody td:first-child a")).to_have_text([f"S{number:02}" for number in [11, 14, 17, 1, 10, 13, 16, 19, 12, 15, 18]])
     await go(page, "Connections")
