@@ -4,6 +4,7 @@ mod clean_members;
 pub(crate) mod device;
 mod expiry;
 mod floods;
+mod full_store;
 mod leaf_permissions;
 mod logins;
 mod malformed;

@@ -320,7 +320,11 @@ impl Keeper {
         let stamp = || headers::with(content.headers, sparkplug::TIME, time().as_bytes());
         let stamped = sparkplug::is_death(content.subject).then(stamp);
         let headers = stamped.as_deref().unwrap_or(content.headers);
-        self.inject(b"", Content { headers, ..content }, false, io);
+        let (will, next) = (Content { headers, ..content }, io.log.next_sequence());
+        self.inject(b"", will, false, io);
+        if io.log.next_sequence() == next {
+            self.retain_refused_will(will, io);
+        }
     }
 
     pub(super) fn set_due(&mut self, key: Key, at: Option<u64>) {

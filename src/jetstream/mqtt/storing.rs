@@ -28,6 +28,9 @@ const TOO_LARGE: &str = concat!(
     r#""description":"message size exceeds maximum allowed"}}"#
 );
 
+/// A will of up to this size replaces a retained message although there is no room.
+const SMALL_WILL_BYTES_MAX: usize = 4 << 10;
+
 /// A message that queues have, or that awaits an acknowledgement.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Needed {
@@ -195,6 +198,27 @@ impl Keeper {
         kept.is_some_and(|kept| {
             kept.next <= sequence && kept.wanting(subject, sequence).next().is_some()
         })
+    }
+
+    /// Nobody sends a will again, so the retained message that it replaces must go also without
+    /// room. A small will takes its place.
+    pub(super) fn retain_refused_will(&mut self, will: Content<'_>, io: &mut Io<'_>) {
+        let envelope = Envelope::read(will.headers);
+        if !envelope.is_retained || io.log.subject(&[RETAINED, will.subject].concat()).is_none() {
+            return;
+        }
+        let headers = &*envelope::stored_by(will.headers, self.id, will.subject);
+        let is_small =
+            headers.len() + will.payload.len() <= SMALL_WILL_BYTES_MAX.min(io.payload_max);
+        let content = match is_small {
+            true => Content { headers, ..will },
+            false => Content {
+                headers: b"",
+                payload: b"",
+                ..will
+            },
+        };
+        self.retain(content, envelope.expiry, io);
     }
 
     pub(super) fn retain(&mut self, content: Content<'_>, expiry: Option<u32>, io: &mut Io<'_>) {
