@@ -50,6 +50,10 @@ struct Waiting {
     payload: usize,
     reply: u32,
     is_of_keeper: bool,
+    /// For an answer of the API, the reviews that it may still wait for. Otherwise 0.
+    reviews_left: u8,
+    /// It promises nothing, so it needs no error in its place.
+    is_report: bool,
 }
 
 impl Answers {
@@ -64,8 +68,46 @@ impl Answers {
     pub fn mark_as_of_keeper(&mut self, reply: &[u8]) {
         let last = self.waiting.back_mut().expect("it has just been pushed");
         last.reply = u32::try_from(reply.len()).expect("it has come in a message");
-        last.is_of_keeper = true;
+        (last.is_of_keeper, last.reviews_left) = (true, 0);
         self.bytes.extend_from_slice(reply);
+    }
+
+    /// Lets the last answer wait for so many calls of [`Answers::review`] at most.
+    pub fn limit_wait(&mut self, reviews: u8, is_report: bool) {
+        let last = self.waiting.back_mut().expect("it has just been pushed");
+        (last.reviews_left, last.is_report) = (reviews, is_report);
+    }
+
+    /// Takes out the answers whose wait is over although they are not durable. `give_up` gets each,
+    /// and whether it is a report.
+    #[cold]
+    pub fn review(&mut self, durable: Position, mut give_up: impl FnMut(Answer<'_>, bool)) {
+        let (bytes, mut from, mut end) = (&mut self.bytes, self.left, self.left);
+        self.waiting.retain_mut(|one| {
+            let own = from..from + one.to + one.headers + one.payload + one.reply as usize;
+            from = own.end;
+            if one.reviews_left == 1 && one.rests_on > durable {
+                let (to, rest) = bytes[own].split_at(one.to);
+                let (headers, payload) = rest.split_at(one.headers);
+                give_up(
+                    Answer {
+                        to,
+                        headers,
+                        payload,
+                    },
+                    one.is_report,
+                );
+                return false;
+            }
+            one.reviews_left = one.reviews_left.saturating_sub(1);
+            let start = end;
+            end += own.len();
+            if start < own.start {
+                bytes.copy_within(own, start);
+            }
+            true
+        });
+        bytes.truncate(end);
     }
 
     /// As [`Answers::push`], for a payload that `write` appends.
@@ -95,6 +137,8 @@ impl Answers {
             payload: self.bytes.len() - before,
             reply: 0,
             is_of_keeper: false,
+            reviews_left: 0,
+            is_report: false,
         });
     }
 

@@ -3,7 +3,7 @@
 
 use super::usage::Counted;
 use crate::consumer::{Interest, Moment};
-use crate::store::FileOp;
+use crate::store::{FileError, FileOp};
 use crate::stream::Role;
 use crate::stream::{Quota, Rest, Stream};
 use std::time::Duration;
@@ -17,6 +17,8 @@ pub(super) struct Held {
     flush_at: Now,
     /// When the log tries again what has failed.
     retry_at: Now,
+    /// When the replies that the disk holds up are looked at, and what is wrong with it.
+    review: Option<(Now, FileError)>,
     /// Since when changes of many messages keep the log from beginning a wave.
     held_back_since: Now,
     pub(super) counted: Counted,
@@ -44,6 +46,7 @@ impl Held {
             stream,
             flush_at: Now::NEVER,
             retry_at: Now::NEVER,
+            review: None,
             held_back_since: Now::NEVER,
             counted: Counted::default(),
             cached: 0,
@@ -52,6 +55,9 @@ impl Held {
 
     /// Does one slice of work. Returns whether there is more that can be done now.
     pub(super) fn run(&mut self, room: &Quota, time: Moment, clients: &mut dyn Interest) -> bool {
+        if let Some((_, obstacle)) = self.review.take_if(|(at, _)| *at <= time.now) {
+            self.stream.review_replies(obstacle);
+        }
         if self.retry_at <= time.now {
             self.retry_at = Now::NEVER;
             self.stream.log_mut().retry();
@@ -95,6 +101,7 @@ impl Held {
             false => Now::ZERO,
         };
         let log = log
+            .min(self.review.map_or(Now::NEVER, |(at, _)| at))
             .min(self.stream.feeds_next_time())
             .min(self.stream.transfers_next_time())
             .min(self.stream.keeper_next_time(time))
@@ -153,6 +160,13 @@ impl Held {
         if self.retry_at == Now::NEVER && log.wants_retry() {
             self.retry_at = now.after(RETRY_AFTER);
             later = later.min(self.retry_at);
+        }
+        if self.review.is_none()
+            && let Some(obstacle) = self.stream.obstacle_of_replies()
+        {
+            let at = now.after(RETRY_AFTER);
+            self.review = Some((at, obstacle));
+            later = later.min(at);
         }
         (later < Now::NEVER).then_some(later)
     }

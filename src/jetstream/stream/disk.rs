@@ -7,8 +7,8 @@ use super::{Quota, Stream};
 use crate::config::Compression;
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
-use crate::errors::{ApiError, INSUFFICIENT_RESOURCES};
-use crate::store::Storage;
+use crate::errors::{ApiError, INSUFFICIENT_RESOURCES, STREAM_STORE_FAILED};
+use crate::store::{FileError, Storage};
 
 /// Bytes of messages that wait for the disk.
 const WAITING_BYTES_MAX: u64 = 64 << 20;
@@ -22,6 +22,9 @@ const WAITING_BYTES_MIN: u64 = 64 << 10;
 
 /// So many are written even if no client waits for them.
 const WAVE_DUE_BYTES: u64 = 1 << 20;
+
+const UNWRITTEN: &str =
+    "insufficient resources: the disk is full, and the request may still take effect";
 
 impl Stream {
     /// Whether the stream has files, and these are on a full disk.
@@ -43,6 +46,34 @@ impl Stream {
             || self.has_full_wave()
             || self.sourcing.as_ref().is_some_and(|own| own.awaits_log())
             || self.adapter().is_some_and(|own| own.awaits_log())
+    }
+
+    /// Why the replies that wait may not leave for a long time, if that is so.
+    #[inline]
+    pub fn obstacle_of_replies(&self) -> Option<FileError> {
+        if self.replies.bytes() == 0 {
+            return None;
+        }
+        // The replies of a replica wait for Raft logs, whose faults it does not see.
+        let is_full = || self.log.is_replicated() && self.is_disk_full();
+        self.log
+            .fault()
+            .or_else(|| is_full().then_some(FileError::Full))
+    }
+
+    /// Answers the requests that have waited too long because of `obstacle`. Their changes stay,
+    /// and are written when that is possible.
+    #[cold]
+    pub fn review_replies(&mut self, obstacle: FileError) {
+        let error = match obstacle {
+            FileError::Full => ApiError {
+                description: UNWRITTEN.into(),
+                ..INSUFFICIENT_RESOURCES
+            },
+            FileError::Failed | FileError::Closed => STREAM_STORE_FAILED
+                .with("the files cannot be written, and the request may still take effect"),
+        };
+        self.replies.review(self.log.durable(), &error);
     }
 
     /// Whether so much waits that it is written even if no client waits for it.

@@ -1,9 +1,13 @@
 //! What a stream says to the clients that publish to it or ask it something. *Hot path.*
 //!
 //! Invariant: a reply leaves when the log is durable up to what it states, and in order. Only those
-//! that state nothing which could be lost overtake the others.
+//! that state nothing which could be lost overtake the others. While the disk takes nothing, an
+//! error takes the place of an answer of the API after some seconds. Acks never get one: clients
+//! take any answer for a confirmation.
 
 use crate::answers::{Answer, Answers};
+use crate::errors::ApiError;
+use crate::json;
 use crate::store::{Log, Position, Sequence};
 
 /// The replies of one stream that have not left yet.
@@ -23,32 +27,66 @@ pub(super) struct Replies {
 /// Further gets wait until the first of so many copied bytes have left.
 const COPIED_BYTES_MAX: usize = 4 << 20;
 
+/// Each answer of the API begins with its type.
+const API_START: &[u8] = br#"{"type":"io.nats.jetstream.api."#;
+
+/// An answer of the API waits for so many calls of [`Replies::review`].
+const REVIEWS_MAX: u8 = 3;
+
 impl Replies {
     /// Says something to a client that rests on everything so far. A request that finds its change
     /// made already rests on the earlier one, so it waits too.
     pub(super) fn answer(&mut self, log: &Log, to: &[u8], headers: &[u8], payload: &[u8]) {
-        let answer = Answer {
-            to,
-            headers,
-            payload,
-        };
+        self.hold_back(
+            log,
+            Answer {
+                to,
+                headers,
+                payload,
+            },
+            false,
+        );
+    }
+
+    fn hold_back(&mut self, log: &Log, answer: Answer<'_>, is_report: bool) {
         log.meter.count(answer.price());
-        if !to.is_empty() {
+        if !answer.to.is_empty() {
             self.push(log, answer);
+            if answer.payload.starts_with(API_START) {
+                self.ordered.limit_wait(REVIEWS_MAX, is_report);
+            }
         }
+    }
+
+    /// The disk has taken nothing for a while. Of the answers of the API that have waited long
+    /// enough, reports leave, and `error` takes the place of the others.
+    pub(super) fn review(&mut self, durable: Position, error: &ApiError) {
+        let early = &mut self.early;
+        self.ordered.review(durable, |answer, is_report| {
+            if is_report {
+                return early.push(Position::default(), answer);
+            }
+            let kind = answer.payload.split(|byte| b",}".contains(byte)).next();
+            early.write(Position::default(), answer.to, b"", |bytes| {
+                bytes.extend_from_slice(kind.unwrap_or_default());
+                bytes.extend_from_slice(br#","error":"#);
+                bytes.extend_from_slice(&json::write(error));
+                bytes.push(b'}');
+            });
+        });
     }
 
     /// The same for a refusal or a report, which promises nothing. It does not wait for a disk that
     /// takes nothing: clients should learn of the fault, and see the stream.
     pub(super) fn inform(&mut self, log: &Log, to: &[u8], headers: &[u8], payload: &[u8]) {
-        if log.fault().is_none() || to.is_empty() {
-            return self.answer(log, to, headers, payload);
-        }
         let answer = Answer {
             to,
             headers,
             payload,
         };
+        if log.fault().is_none() || to.is_empty() {
+            return self.hold_back(log, answer, true);
+        }
         log.meter.count(answer.price());
         self.early.push(Position::default(), answer);
     }

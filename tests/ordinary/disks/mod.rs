@@ -19,4 +19,5 @@ mod repair;
 mod rig;
 mod slow_disk;
 mod tools;
+mod unwritable;
 mod workload;

@@ -1,7 +1,7 @@
 //! The fixed workload of the rig, with a model of what the server has acknowledged.
 //!
 //! A request may be refused while files fail, and is repeated then. But each one gets an answer,
-//! a refusal changes nothing, and no answer denies what is there.
+//! a refusal changes nothing unless it says that it may, and no answer denies what is there.
 
 use super::tools::{PATIENCE, await_health, await_shrinking, sequence_in, store_check};
 use crate::support::jetstream::ApiClient;
@@ -200,6 +200,12 @@ impl<'a> Workload<'a> {
             };
             let may_fail = code >= 500 && (self.faults)() > 0 && begun.elapsed() < PATIENCE;
             assert!(may_fail, "{subject}: {} {json}", answer.headers());
+            let text = json["error"]["description"].as_str().unwrap_or_default();
+            if text.contains("may still take effect") && subject.contains(".DELETE.") {
+                // A repeat would find nothing to delete.
+                await_health(self.server.as_ref().expect("the server runs"));
+                return answer;
+            }
             std::thread::sleep(Duration::from_millis(50));
         }
     }

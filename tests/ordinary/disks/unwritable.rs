@@ -1,0 +1,65 @@
+//! Requests whose changes the disk does not take get errors, and acks get no confirmation.
+
+use super::calls::{self, Call, Kind};
+use super::tools::{PATIENCE, await_health};
+use crate::support::jetstream::StoringServer;
+use crate::support::{Launch, wait_until};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+fn requests_get(code: u64, errno: i32) {
+    let is_failing = AtomicBool::new(false);
+    let decide = |call: &Call| {
+        let needs_space = matches!(call.kind, Kind::Write | Kind::MakeDirectory);
+        (needs_space && is_failing.load(SeqCst)).then_some(errno)
+    };
+    calls::watch(decide, || {
+        let mut server = StoringServer::start(Launch::trunkline(1));
+        let mut client = server.client();
+        client.add_stream("S", r#""subjects":["s"]"#);
+        client.add_consumer("S", "C", r#""ack_policy":"explicit""#);
+        for _ in 0..3 {
+            client.store("s", b"x");
+        }
+        let fetched = client.fetch("S", "C", 1, PATIENCE);
+        client.listen("answer");
+        is_failing.store(true, SeqCst);
+        let requests = [
+            ("STREAM.CREATE.N", r#"{"name":"N"}"#),
+            ("STREAM.MSG.DELETE.S", r#"{"seq":2}"#),
+            ("STREAM.PURGE.S", ""),
+            ("STREAM.UPDATE.S", r#"{"name":"S","subjects":["t"]}"#),
+        ];
+        client.send(&fetched[0].reply, "answer", &[], b"+ACK");
+        for (request, body) in requests {
+            client.send(
+                &format!("$JS.API.{request}"),
+                "answer",
+                &[],
+                body.as_bytes(),
+            );
+        }
+        for _ in requests {
+            let answer = client.next_within(Duration::from_secs(8));
+            let answer = answer.expect("each request gets an answer").json();
+            assert_eq!(answer["error"]["err_code"], code, "{answer}");
+        }
+        assert!(client.next_within(Duration::from_millis(200)).is_none());
+        is_failing.store(false, SeqCst);
+        assert!(client.next().payload().is_empty(), "the ack is confirmed");
+        assert!(wait_until(PATIENCE, || client.store("t", b"x")["seq"] == 4));
+        await_health(server.server());
+        server.restart("KILL");
+        assert_eq!(server.client().state("S")["messages"], 1);
+    });
+}
+
+#[test]
+fn requests_get_errors_when_not_even_the_reserve_helps() {
+    requests_get(10023, libc::ENOSPC);
+}
+
+#[test]
+fn requests_get_errors_while_writes_fail() {
+    requests_get(10077, libc::EIO);
+}
