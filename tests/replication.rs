@@ -45,6 +45,7 @@ mod cases {
     mod cut_off;
     mod definitions;
     mod erasures;
+    mod failing_disks;
     mod failover;
     mod features;
     mod files;

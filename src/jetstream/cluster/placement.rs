@@ -17,6 +17,8 @@ pub(super) struct Candidate<'a> {
     pub(super) load: Load,
     /// What its streams may reserve: in memory, and in files.
     pub(super) capacity: [u64; 2],
+    /// Its disk stands still, so a stream that it founds would wait.
+    pub(super) is_stalled: bool,
 }
 
 /// Where a stream may go, and what the configuration says.
@@ -139,6 +141,7 @@ fn choose_among<'a>(
         let replicated = if count > 1 { it.load.replicated } else { 0 };
         (
             !it.presence.is_up,
+            it.is_stalled,
             it.presence.is_leaving,
             replicated,
             it.load.streams,
@@ -174,7 +177,14 @@ fn choose_among<'a>(
     if kept.len() + chosen.len() < count {
         return None;
     }
-    chosen.sort_by_key(|it| (!it.presence.is_up, it.presence.is_leaving, it.load.first));
+    chosen.sort_by_key(|it| {
+        (
+            !it.presence.is_up,
+            it.is_stalled,
+            it.presence.is_leaving,
+            it.load.first,
+        )
+    });
     Some(
         kept.iter()
             .copied()

@@ -56,6 +56,7 @@ impl Placing {
             presence,
             load: *load,
             capacity: [100, 1000],
+            is_stalled: false,
         });
         let candidates: Vec<_> = candidates.collect();
         choose(&own.config, own.count, &own.kept, &candidates, &own.rules)

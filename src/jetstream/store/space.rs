@@ -14,6 +14,9 @@ pub struct DiskSpace {
     waiting: AtomicU64,
     /// The memory that they may take.
     waiting_max: AtomicU64,
+    /// How many waves the disk was given, and how many of them have ended.
+    waves_begun: AtomicU64,
+    waves_ended: AtomicU64,
 }
 
 impl Default for DiskSpace {
@@ -22,6 +25,8 @@ impl Default for DiskSpace {
             free: AtomicU64::new(u64::MAX),
             waiting: AtomicU64::new(0),
             waiting_max: AtomicU64::new(u64::MAX),
+            waves_begun: AtomicU64::new(0),
+            waves_ended: AtomicU64::new(0),
         }
     }
 }
@@ -45,6 +50,20 @@ impl DiskSpace {
     pub fn room(&self) -> u64 {
         let waiting = self.waiting.load(Relaxed);
         self.free.load(Relaxed).saturating_sub(waiting)
+    }
+
+    pub fn begin_wave(&self) {
+        self.waves_begun.fetch_add(1, Relaxed);
+    }
+
+    pub fn end_wave(&self) {
+        self.waves_ended.fetch_add(1, Relaxed);
+    }
+
+    /// A number that changes with each wave that ends, or `None` if the disk has none to write.
+    pub fn progress(&self) -> Option<u64> {
+        let ended = self.waves_ended.load(Relaxed);
+        (self.waves_begun.load(Relaxed) > ended).then_some(ended)
     }
 
     pub fn set_waiting_max(&self, bytes: u64) {

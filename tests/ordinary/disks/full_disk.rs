@@ -190,6 +190,37 @@ fn a_disk_that_others_fill_between_two_writes_is_not_healthy() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_start_on_a_full_disk_is_not_healthy() {
+    assert_root();
+    let mut volume = SmallVolume::start(8, NO_LIMIT);
+    assert_eq!(with_queue(&volume).store("jobs", b"x")["seq"], 1);
+    volume.server.stop("INT");
+    volume.fill_up();
+    volume.server.start_again();
+    let is_full = || health(volume.server.server())["status"] != "ok";
+    assert!(wait_until(Duration::from_secs(5), is_full));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_program_that_keeps_writing_gets_only_parts_of_the_reserve() {
+    assert_root();
+    let volume = SmallVolume::start(8, NO_LIMIT);
+    let mut client = with_queue(&volume);
+    let mut log = File::create(volume.server.store().join("log")).expect("a file");
+    for round in 0..16 {
+        while log.write_all(&[1; 4096]).is_ok() {}
+        let text = format!("{round}{}", "x".repeat(4000));
+        let config = format!(
+            r#"{{"name":"Q",{QUEUE},"metadata":{{"a":"{}"}}}}"#,
+            text.repeat(4)
+        );
+        client.must("STREAM.UPDATE.Q", &config);
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn acks_free_a_disk_that_others_have_filled() {
     frees_a_disk_that_others_have_filled(|client| {
         let count = client.state("Q")["messages"].as_u64().expect("a count");

@@ -32,12 +32,13 @@ impl Coordinator {
             .iter()
             .filter(|(peer, it)| it.dismissed.is_none() && !excluded.contains(peer));
         let all = admitted.filter_map(|(peer, _)| {
-            let heard = self.servers.heard.get(peer).map(|one| one.beat.capacity);
+            let heard = self.servers.heard.get(peer).map(|one| &one.beat);
             Some(Candidate {
                 peer: *peer,
                 presence: self.roster.servers.get(peer)?,
                 load: catalog.loads.get(peer).copied().unwrap_or_default(),
-                capacity: heard.unwrap_or_else(|| self.free_capacity()),
+                capacity: heard.map_or_else(|| self.free_capacity(), |beat| beat.capacity),
+                is_stalled: heard.map_or_else(|| self.is_disk_stalled(), |beat| beat.is_stalled),
             })
         });
         all.collect()

@@ -25,6 +25,8 @@ pub(super) struct Beat {
     tags: Vec<String>,
     is_leaving: bool,
     pub(super) capacity: [u64; 2],
+    /// Its disk has had something to write for [`STALL_MIN`], and has finished nothing.
+    pub(super) is_stalled: bool,
     /// The boots of the servers whose beats it gets.
     hears: Vec<u64>,
     /// 0: it is in none.
@@ -75,9 +77,12 @@ pub(super) struct Servers {
     beat_at: Option<Now>,
     /// No server counts as silent before.
     pub(super) patient_until: Now,
+    /// The progress of this server's disk while it has work, and the beat that has first seen it.
+    disk_progress: Option<(u64, Now)>,
 }
 
 const SILENCE_MAX: Duration = Duration::from_millis(1500);
+const STALL_MIN: Duration = Duration::from_secs(1);
 const SERVERS_MAX: usize = 2048;
 
 impl Servers {
@@ -286,6 +291,10 @@ impl Coordinator {
             return;
         }
         self.servers.beat_at = Some(now.after(BEAT_EVERY));
+        let progress = self.setup.server.capacity.disk.progress();
+        if progress != self.servers.disk_progress.map(|(seen, _)| seen) {
+            self.servers.disk_progress = progress.map(|progress| (progress, now));
+        }
         let heard = self.servers.heard.values().filter(|one| one.is_heard);
         let mut beat = Beat {
             name: self.setup.server.name.clone(),
@@ -294,6 +303,7 @@ impl Coordinator {
             tags: self.setup.tags.clone(),
             is_leaving: self.is_leaving(),
             capacity: self.free_capacity(),
+            is_stalled: self.is_disk_stalled(),
             hears: heard.map(|one| one.beat.boot).collect(),
             cluster: self.roster.cluster,
             offer: self.membership.offer(),
@@ -322,6 +332,11 @@ impl Coordinator {
         self.wire
             .messages
             .push_back((subjects::BEATS.to_owned(), messages::write(&beat)));
+    }
+
+    pub(super) fn is_disk_stalled(&self) -> bool {
+        let progress = self.servers.disk_progress;
+        progress.is_some_and(|(_, since)| self.time.now.since(since) >= STALL_MIN)
     }
 
     /// What streams may reserve here. A full disk has nothing.

@@ -242,8 +242,12 @@ fn disk(context: &MonitorContext) -> Option<Failure> {
     let (directory, why) = disk_fault(context)?;
     let names = [&*directory.account, &*directory.stream];
     let [account, stream] = names.map(go_quote);
-    let text = format!("JetStream stream {stream} on account {account} {why}");
     let code = StatusCode::SERVICE_UNAVAILABLE;
+    if directory.stream.is_empty() {
+        let text = format!("JetStream {why}");
+        return Some(Failure::of_jetstream(code, "JETSTREAM", text, &[]));
+    }
+    let text = format!("JetStream stream {stream} on account {account} {why}");
     Some(Failure::of_jetstream(code, "STREAM", text, &names))
 }
 

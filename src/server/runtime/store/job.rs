@@ -4,6 +4,7 @@
 
 use super::directory::StoreDirectory;
 use super::figures::{Kind, StoreFigures};
+use super::raft_logs;
 use super::reserve::Reserve;
 use super::work::{self, Syncs};
 use crate::logger::Logger;
@@ -15,7 +16,7 @@ use std::time::{Duration, Instant};
 use trunkline_configuration::base::ids::{ConnectionId, ShardId};
 use trunkline_configuration::base::log::{Level, Record};
 use trunkline_jetstream::home::StreamId;
-use trunkline_jetstream::store::{FileError, FileOp, Work};
+use trunkline_jetstream::store::{DiskSpace, FileError, FileOp, Work};
 use trunkline_shards::session::role::FileDone;
 
 /// What all jobs work with.
@@ -23,6 +24,7 @@ use trunkline_shards::session::role::FileDone;
 pub(super) struct Disk {
     pub(super) store: Arc<StoreDirectory>,
     pub(super) reserve: Reserve,
+    pub(super) space: Arc<DiskSpace>,
     pub(super) figures: Arc<StoreFigures>,
     pub(super) logger: Logger,
 }
@@ -64,16 +66,21 @@ impl Job {
         let (figures, reserve) = (&disk.figures, Some(&disk.reserve));
         let results = work::perform_with_reserve(&disk.store, syncs, reserve, self.orders, report);
         figures.count_done(kind, bytes, begun.elapsed());
+        if kind == Kind::Wave {
+            disk.space.end_wave();
+        }
         let error = results.iter().find_map(|(_, done)| done.as_ref().err());
         let error = error.filter(|error| **error != FileError::Closed);
+        let mut shown = Arc::clone(&directory);
         if error.is_some() {
             figures.count_failure();
+            shown = Arc::new(raft_logs::as_shown(&disk.store, &directory));
         }
         if kind == Kind::Read {
-            figures.note_read(directory, error.is_some());
+            figures.note_read(shown, error.is_some());
         } else {
             if is_write {
-                figures.faults.note(&directory, error.copied());
+                figures.faults.note(&shown, error.copied());
             }
             disk.reserve.note_work(&directory, is_large);
         }
@@ -90,6 +97,7 @@ impl Job {
     pub(super) fn finish_wave(self, disk: &Disk, took: Duration, results: &mut Vec<FileDone>) {
         let directory = &self.orders[0].directory;
         disk.figures.count_done(Kind::Wave, self.size().1, took);
+        disk.space.end_wave();
         disk.figures.faults.note(directory, None);
         disk.reserve.note_work(directory, self.allocates());
         results.extend(self.orders.iter().map(|order| FileDone {

@@ -5,6 +5,7 @@
 //! log of the directory with the number N has the number `!N`.
 
 use super::directory::{Found, StoreDirectory};
+use super::names;
 use super::recovery::{self, Recovered};
 use crate::logger::Logger;
 use std::collections::BTreeSet;
@@ -35,6 +36,34 @@ pub(super) fn without_orphans(
         removed.map_err(|error| format!("Could not remove {}: {error}", path.display()))?;
     }
     Ok(kept)
+}
+
+/// The names under which a fault of this directory is reported. A Raft log has the account of its
+/// stream. The catalog has no names, and neither has a log whose stream has no directory yet.
+pub(super) fn as_shown(store: &StoreDirectory, directory: &StreamDirectory) -> StreamDirectory {
+    if !store.is_internal(directory) {
+        return directory.clone();
+    }
+    let name = names::of_stream(&StreamDirectory {
+        number: !directory.number,
+        ..directory.clone()
+    });
+    let accounts = std::fs::read_dir(store.path())
+        .into_iter()
+        .flatten()
+        .flatten();
+    let paths = accounts.map(|account| account.path().join("streams").join(&name));
+    let mut owners = paths
+        .filter(|path| path.exists())
+        .filter_map(|path| store.owner_of(&path)?.1);
+    let owner = owners.find(|owner| !store.is_internal(owner));
+    let names = owner.map(|owner| (owner.account, directory.stream.clone()));
+    let (account, stream) = names.unwrap_or_default();
+    StreamDirectory {
+        account,
+        stream,
+        number: directory.number,
+    }
 }
 
 /// Reads one log.

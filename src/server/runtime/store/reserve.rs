@@ -2,13 +2,16 @@
 //! free space. *On threads that may wait.*
 //!
 //! An ack or a purge must be written before a file can go. So new messages stop before the disk is
-//! full. Other programs may fill it all the same, so the reserve is a file, which is emptied when a
-//! write finds no space. The file has no name: it is in no backup, and ends with the process.
+//! full. Other programs may fill it all the same, so the reserve is a file, which shrinks when a
+//! write finds no space. It goes in parts, because such a program takes what the write leaves. The
+//! file has no name: it is in no backup, and ends with the process.
 //!
 //! Invariant: the disk counts as full until the reserve is whole again, and some more is free.
 #![allow(clippy::disallowed_types, reason = "only threads that may wait use it")]
 
+use super::directory::StoreDirectory;
 use super::figures::StoreFigures;
+use super::raft_logs;
 use crate::logger::Logger;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
@@ -16,7 +19,6 @@ use rustix::process::{Resource, getrlimit};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use trunkline_configuration::base::log::{Level, Record};
@@ -24,7 +26,7 @@ use trunkline_jetstream::store::{DiskSpace, FileError, StreamDirectory};
 
 #[derive(Debug)]
 pub(super) struct Reserve {
-    store: PathBuf,
+    store: Arc<StoreDirectory>,
     space: Arc<DiskSpace>,
     figures: Arc<StoreFigures>,
     logger: Logger,
@@ -36,11 +38,13 @@ pub(super) struct Reserve {
 struct State {
     /// While the reserve is whole.
     file: Option<File>,
+    /// The file and its length, while a part of it is released.
+    rest: Option<(File, u64)>,
     /// So little is free that the disk is watched.
     is_low: bool,
     /// The fault that tells the monitor of the full disk.
     fault: Option<Arc<StreamDirectory>>,
-    /// The stream that has written last while space was low. The fault names it.
+    /// The stream that has written last while space was low. The fault names it, if there is one.
     writer: Option<StreamDirectory>,
     is_closed: bool,
 }
@@ -48,6 +52,9 @@ struct State {
 /// With more than this free, a message is not refused for lack of space: it is more than waits for
 /// the disk in a stream, and the largest message.
 const LOW_BYTES: u64 = 128 << 20;
+
+/// The reserve is released in parts of this size.
+const PART_BYTES: u64 = 64 << 10;
 
 /// How often a disk with little space is looked at. Others may free space, or take it.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -75,13 +82,13 @@ pub(super) fn is_lack_of_space(error: &io::Error) -> bool {
 impl Reserve {
     /// Takes the reserve, if there is room for it.
     pub(super) fn new(
-        store: &Path,
+        store: &Arc<StoreDirectory>,
         space: Arc<DiskSpace>,
         figures: Arc<StoreFigures>,
         logger: Logger,
     ) -> Reserve {
         let reserve = Reserve {
-            store: store.to_owned(),
+            store: Arc::clone(store),
             space,
             figures,
             logger,
@@ -97,13 +104,23 @@ impl Reserve {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A write has found no space: gives the reserve back to the disk. [`Reserve::note_work`] must
-    /// follow.
-    pub(super) fn release(&self) {
-        if let Some(file) = self.lock().file.take() {
-            // Closing it frees the space too, but perhaps not at once.
-            let _ = file.set_len(0);
+    /// A write has found no space: gives parts of the reserve back to the disk. Returns whether any
+    /// was left. [`Reserve::note_work`] must follow.
+    pub(super) fn release(&self, parts: u64) -> bool {
+        let mut state = self.lock();
+        let whole = state.file.take().map(|file| {
+            let bytes = file.metadata().map_or(0, |it| it.len());
+            (file, bytes)
+        });
+        let Some((file, bytes)) = whole.or_else(|| state.rest.take()) else {
+            return false;
+        };
+        let left = bytes.saturating_sub(PART_BYTES.saturating_mul(parts));
+        // Closing it frees the space too, but perhaps not at once.
+        if file.set_len(left).is_ok() && left > 0 {
+            state.rest = Some((file, left));
         }
+        true
     }
 
     /// A stream has written. `is_large`: the free space may have changed by much.
@@ -119,14 +136,15 @@ impl Reserve {
     }
 
     fn show_fault(&self, state: &mut State) {
-        if self.space.is_full()
-            && state.fault.is_none()
-            && let Some(stream) = &state.writer
-        {
+        if self.space.is_full() && state.fault.is_none() {
+            let writer = state.writer.as_ref();
+            let writer = writer.map(|it| raft_logs::as_shown(&self.store, it));
+            let (account, stream) = writer.map(|it| (it.account, it.stream)).unwrap_or_default();
             // The fault is the disk's: it outlasts further writes of the stream, and its deletion.
             let fault = Arc::new(StreamDirectory {
+                account,
+                stream,
                 number: 0,
-                ..stream.clone()
             });
             // A fault counts when it is repeated.
             for _ in 0..2 {
@@ -161,15 +179,22 @@ impl Reserve {
     /// Tells the streams what is free.
     fn measure(&self, state: &mut State) {
         // Some file systems do not tell their size.
-        let Some(disk) = statvfs(&self.store).ok().filter(|disk| disk.f_blocks > 0) else {
+        let Some(disk) = statvfs(self.store.path())
+            .ok()
+            .filter(|disk| disk.f_blocks > 0)
+        else {
             return;
         };
         let size = disk.f_blocks.saturating_mul(disk.f_frsize);
         let (reserve, spare) = (reserve_bytes(size), spare_bytes(size));
         let mut free = disk.f_bavail.saturating_mul(disk.f_frsize);
         if state.file.is_none() {
-            free = free.saturating_sub(reserve);
+            let held = state.rest.as_ref().map_or(0, |(_, bytes)| *bytes);
+            free = free.saturating_add(held).saturating_sub(reserve);
             if free >= spare {
+                if let Some((rest, _)) = state.rest.take() {
+                    let _ = rest.set_len(0);
+                }
                 match self.take(reserve) {
                     Ok(file) => state.file = Some(file),
                     // A quota does not show in the free space.
@@ -194,7 +219,7 @@ impl Reserve {
     }
 
     fn tell(&self, is_full: bool) {
-        let store = self.store.display();
+        let store = self.store.path().display();
         self.logger.log(match is_full {
             true => Record::new(
                 Level::Error,
@@ -216,10 +241,10 @@ impl Reserve {
         let nameless = options
             .clone()
             .custom_flags(libc::O_TMPFILE)
-            .open(&self.store);
+            .open(self.store.path());
         let file = match nameless {
             Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
-                let path = self.store.join("reserve");
+                let path = self.store.path().join("reserve");
                 let file = options.create(true).open(&path)?;
                 fs::remove_file(path)?;
                 file

@@ -167,20 +167,20 @@ impl Chain<'_> {
     }
 
     fn perform(&mut self, order: &FileOp) -> io::Result<Bytes> {
-        let (work, result) = (&order.work, self.attempt(order));
-        if let Some(reserve) = self.reserve
-            && !matches!(work, Work::WriteIndex { .. } | Work::Pack)
-            && result.as_ref().is_err_and(is_lack_of_space)
-        {
-            reserve.release();
-            // A flush that is repeated may succeed without writing anything.
-            let has_flush = matches!(
-                work,
-                Work::Sync | Work::SyncDirectory | Work::Replace { .. }
-            );
-            if !has_flush {
-                return self.attempt(order);
-            }
+        let (work, mut result) = (&order.work, self.attempt(order));
+        let is_optional = matches!(work, Work::WriteIndex { .. } | Work::Pack);
+        let Some(reserve) = self.reserve.filter(|_| !is_optional) else {
+            return result;
+        };
+        // A flush that is repeated may succeed without writing anything.
+        let has_flush = matches!(
+            work,
+            Work::Sync | Work::SyncDirectory | Work::Replace { .. }
+        );
+        let mut parts = if has_flush { u64::MAX } else { 1 };
+        while result.as_ref().is_err_and(is_lack_of_space) && reserve.release(parts) && !has_flush {
+            result = self.attempt(order);
+            parts = parts.saturating_mul(2);
         }
         result
     }

@@ -139,7 +139,13 @@ impl StoreWorkers {
         let shared = Arc::new(Shared {
             disk: Disk {
                 store: Arc::clone(store),
-                reserve: Reserve::new(store.path(), space, Arc::clone(&figures), logger.clone()),
+                reserve: Reserve::new(
+                    store,
+                    Arc::clone(&space),
+                    Arc::clone(&figures),
+                    logger.clone(),
+                ),
+                space,
                 figures,
                 logger: logger.clone(),
             },
@@ -202,6 +208,7 @@ impl Shared {
     fn add(&self, job: Job) {
         if let (Kind::Wave, bytes) = job.size() {
             self.disk.figures.waits(bytes);
+            self.disk.space.begin_wave();
         }
         if !self.journal.takes_waves() || SmallWave::of(&job.orders).is_none() {
             return self.give_to_worker(job);

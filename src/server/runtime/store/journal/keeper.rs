@@ -9,6 +9,7 @@ use super::{Half, Journal, JournalFile, NAME, held};
 use crate::logger::Logger;
 use crate::runtime::store::directory::StoreDirectory;
 use crate::runtime::store::figures::StoreFigures;
+use crate::runtime::store::raft_logs;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -194,6 +195,7 @@ impl Keeper {
     /// Lets `/healthz` name the stream of this file.
     fn report_fault(&self, path: &Path) -> Arc<StreamDirectory> {
         let owner = self.store.owner_of(path).and_then(|(_, stream)| stream);
+        let owner = owner.map(|owner| raft_logs::as_shown(&self.store, &owner));
         let names = owner.map(|owner| (owner.account, owner.stream));
         let (account, stream) = names.unwrap_or_default();
         let fault = Arc::new(StreamDirectory {

@@ -1,0 +1,61 @@
+//! The disk of one server stands still, or takes nothing.
+
+use super::calls::{self, Call, Kind};
+use crate::support::cluster::{Cluster, eventually, require};
+use crate::trunkline;
+use serde_json::json;
+use std::path::PathBuf;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+fn writes_in(call: &Call, store: &OnceLock<PathBuf>) -> bool {
+    let is_write = matches!(call.kind, Kind::Write | Kind::Flush);
+    is_write && store.get().is_some_and(|it| call.path.starts_with(it))
+}
+
+#[test]
+fn new_streams_avoid_a_server_whose_disk_stands_still() {
+    let store = OnceLock::new();
+    calls::stall(
+        |call| writes_in(call, &store),
+        || {
+            let cluster = Cluster::start(trunkline(), 3);
+            cluster.client().add_stream("S", json!({}));
+            let busy = [cluster.catalog_leader(), cluster.leader("S")];
+            let slow = (0..3).find(|it| !busy.contains(it)).expect("a third one");
+            let mut client = cluster[busy[0]].client();
+            store.get_or_init(|| cluster[slow].store().to_owned());
+            client.store("S.a", &[], "one");
+            std::thread::sleep(Duration::from_secs(2));
+            for (number, replicas) in [1, 1, 1, 3, 3, 3].into_iter().enumerate() {
+                let name = format!("N{number}");
+                client.add_stream(&name, json!({"num_replicas": replicas}));
+                assert_eq!(client.store(&format!("{name}.a"), &[], "one"), 1);
+            }
+        },
+    );
+}
+
+#[test]
+fn the_fault_of_a_raft_log_names_the_account_of_its_stream() {
+    let store = OnceLock::new();
+    let decide = |call: &Call| {
+        let is_of_stream = call.path.to_string_lossy().contains("$G");
+        (writes_in(call, &store) && !is_of_stream).then_some(libc::EIO)
+    };
+    calls::watch(decide, || {
+        let cluster = Cluster::start(trunkline(), 3);
+        let mut client = cluster.client();
+        client.add_stream("S", json!({}));
+        cluster.settled("S", 3);
+        let busy = [cluster.catalog_leader(), cluster.leader("S")];
+        let failing = (0..3).find(|it| !busy.contains(it)).expect("a third one");
+        store.get_or_init(|| cluster[failing].store().to_owned());
+        client.store("S.a", &[], "one");
+        let error = eventually("the fault is shown", || {
+            let error = cluster[failing].page("/healthz")["error"].to_string();
+            require(error.contains("cannot write"), error)
+        });
+        assert!(!error.contains("$RAFT"), "{error}");
+    });
+}
