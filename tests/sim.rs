@@ -71,7 +71,6 @@ use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant, SystemTime};
 use trunkline::base::rng::Rng;
-use trunkline::jetstream::store;
 use work::Work;
 use world::World;
 

@@ -26,10 +26,6 @@ mod client;
 mod consumer;
 #[path = "streams/devices.rs"]
 mod devices;
-// It uses `crate::store`, which `tests/sim.rs` imports for it.
-#[path = "../../src/jetstream/store/tests/disk.rs"]
-#[allow(dead_code, reason = "the tests of the store use the rest")]
-mod disk;
 #[path = "streams/disks.rs"]
 mod disks;
 #[path = "streams/flood.rs"]

@@ -3,6 +3,9 @@
 
 use std::fmt;
 
+/// The name under which the store of a cluster's server keeps the catalog and the Raft logs.
+pub const RAFT_ACCOUNT: &str = "$RAFT";
+
 /// A shard, counted from 0. Limited by [`super::limits::SHARDS_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u8);
@@ -59,9 +62,7 @@ impl fmt::Display for ClientNumber {
 }
 
 /// An account. It keeps its number until the process ends, even if other accounts are removed. An
-/// account of the configuration file has its position in [`Options::accounts`] as its number.
-///
-/// [`Options::accounts`]: crate::config::Options::accounts
+/// account of the configuration file has its position in `Options::accounts` as its number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AccountId(pub u32);
 

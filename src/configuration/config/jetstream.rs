@@ -11,8 +11,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The name under which the store of a cluster's server keeps the catalog and the Raft logs.
-pub const RAFT_ACCOUNT: &str = "$RAFT";
+pub use crate::base::ids::RAFT_ACCOUNT;
 
 /// The server's own settings of JetStream. Accounts have [`crate::model::JetstreamLimits`].
 #[derive(Clone, Debug, PartialEq, Eq)]

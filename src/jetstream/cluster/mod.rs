@@ -29,6 +29,7 @@ pub mod detach;
 pub(crate) mod messages;
 mod offers;
 mod placement;
+pub(crate) mod replica_report;
 pub mod report;
 mod restart;
 pub(crate) mod stepdown;

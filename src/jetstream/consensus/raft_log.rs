@@ -22,7 +22,7 @@ use raft::eraftpb::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::config::RAFT_ACCOUNT;
+use trunkline_configuration::base::ids::RAFT_ACCOUNT;
 
 #[derive(Debug)]
 pub struct RaftLog {

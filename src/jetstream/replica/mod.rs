@@ -9,12 +9,11 @@
 //! a rollback, its log is a follower's.
 
 mod receiving;
-mod report;
 mod sending;
 
 use crate::consensus::{Body, CopyStep, Frame, Group, Next, Peer, Roster};
+use crate::store::Rest;
 use crate::store::{Applied, Change, Forgotten, Log, Sequence};
-use crate::stream::Rest;
 use bytes::{Buf, Bytes};
 use receiving::Receiving;
 use sending::Sending;

@@ -16,8 +16,8 @@
 use super::{Machine, Replica};
 use crate::codec::Put;
 use crate::consensus::{Body, CopyStep, Group, Roster};
+use crate::store::Rest;
 use crate::store::{Copied, Log, Position, Sequence};
-use crate::stream::Rest;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::time::Duration;

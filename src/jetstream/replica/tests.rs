@@ -3,7 +3,7 @@
 mod trio;
 
 use super::Machine;
-use crate::store::tests::{Run, seeds};
+use crate::store::testing::{Run, seeds};
 use crate::store::{Change, Forgotten, Log, Storage};
 use std::time::Duration;
 use trio::{Owner, Trio};

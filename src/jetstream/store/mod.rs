@@ -67,6 +67,7 @@ mod ranges;
 mod reading;
 mod record;
 mod replication;
+mod rest;
 mod rollback;
 mod salvage;
 mod saving;
@@ -78,6 +79,7 @@ mod space;
 mod states;
 mod subjects;
 mod tally;
+pub mod testing;
 mod views;
 mod walking;
 mod waves;
@@ -96,6 +98,7 @@ pub use opening::{Opened, Opening, Report, SavedState, Step};
 pub use orders::{FileError, FileNumber, FileOp, FileResult, StreamDirectory, Ticket, Work};
 pub use record::refill_erased;
 pub use replication::{Applied, MARK_STATE};
+pub use rest::Rest;
 pub use rollback::Rollback;
 pub use salvage::Salvage;
 pub use search::Count;
@@ -262,4 +265,4 @@ impl Storage {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

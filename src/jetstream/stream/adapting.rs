@@ -1,7 +1,7 @@
 //! The stream of the clients of NATS Streaming runs their adapter while it serves. *Hot path* of
 //! these clients.
 
-use super::job::Rest;
+use super::Rest;
 use super::{Publication, Role, Stream, Want};
 use crate::consumer::{Interest, Moment};
 use crate::streaming::mapping::CLIENTS_STREAM;

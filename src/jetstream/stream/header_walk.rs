@@ -1,6 +1,6 @@
 //! Reads the headers of the stored messages in order, while the stream serves. *Control path.*
 
-use super::job::Rest;
+use super::Rest;
 use crate::store::{Found, Log, Lookup, Sequence};
 use trunkline_configuration::base::budget::price;
 

@@ -1,5 +1,6 @@
 //! Work that may take several slices: requests, and changes of many messages.
 
+use super::Rest;
 use super::Stream;
 use super::consumers::{Confirmation, ListConsumers, ResetConsumer, ShowConsumer};
 use super::readers::{DirectGet, Get, Show};
@@ -9,37 +10,6 @@ use crate::buffers::shrink;
 use crate::store::{Dropped, Log};
 use std::collections::VecDeque;
 use trunkline_configuration::base::budget::{Mark, price};
-
-/// Why a slice of work has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[must_use]
-pub enum Rest {
-    /// There is more to do: call again in a later turn.
-    More,
-    /// A message is being read from a file, or written to one: call again when that is done.
-    Reading,
-    /// Nothing to do before the next event, or [`Stream::next_time`].
-    Idle,
-}
-
-impl Rest {
-    /// Why a search of the log has ended without a result.
-    pub(crate) fn of_search(log: &Log) -> Rest {
-        match log.awaits_index() {
-            true => Rest::Reading,
-            false => Rest::More,
-        }
-    }
-
-    /// The more urgent of two.
-    pub fn or(self, other: Rest) -> Rest {
-        match (self, other) {
-            (Rest::More, _) | (_, Rest::More) => Rest::More,
-            (Rest::Reading, _) | (_, Rest::Reading) => Rest::Reading,
-            (Rest::Idle, Rest::Idle) => Rest::Idle,
-        }
-    }
-}
 
 /// Ends a loop after some rounds, or earlier if they have been expensive.
 #[derive(Debug)]

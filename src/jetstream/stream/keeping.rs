@@ -1,6 +1,6 @@
 //! The stream of an account's MQTT clients runs their keeper while it serves. *Hot path* of MQTT.
 
-use super::job::Rest;
+use super::Rest;
 use super::{Line, Quota, Role, Stream, Want};
 use crate::consumer::Moment;
 use crate::mqtt::channel::keeper_subject;

@@ -13,9 +13,9 @@
 //!
 //! The parts are written in different turns, and messages may have been removed since.
 
+use super::Rest;
 use super::Stream;
 use super::ids::MessageIds;
-use super::job::Rest;
 use super::timers::{Lifetime, Timers};
 use crate::store::{Count, Filter, Lookup, Memo, MemoPlace, Sequence};
 use std::collections::VecDeque;

@@ -83,10 +83,10 @@ use trunkline_configuration::base::clock::Now;
 use trunkline_configuration::base::secrets::Secrets;
 use trunkline_configuration::subject::Subject;
 
+pub use crate::store::Rest;
 pub use admission::{BATCHES_BYTES_MAX, Quota};
 pub use consumers::Consumers;
 pub use following::Role;
-pub use job::Rest;
 pub use mending::{Mended, States};
 pub use outgoing::Outgoing;
 pub use portable::{PortableConsumer, PortableStream, SourcePositions};

@@ -4,11 +4,12 @@
 //! Invariant: messages are stored in the order in which they come. While one waits for a read, the
 //! later ones wait behind it.
 
+use super::Rest;
 use super::admission::{
     Accepted, Batch, Checked, Declined, End, Name, Next, Notifier, Origin, Place, PublishHeaders,
     Quota, Rollup, Target, Verdict, reply_of, without_level,
 };
-use super::job::{Job, Rest};
+use super::job::Job;
 use super::request::TOO_MANY_REQUESTS;
 use super::retention::Purge;
 use super::{Publication, Stream};

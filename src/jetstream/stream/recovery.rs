@@ -4,10 +4,10 @@
 //! They come from the checkpoint (`memo.rs`), and from the headers of the messages behind it. Then
 //! the consumers count their messages. Long counts go on while the stream works.
 
+use super::Rest;
 use super::Stream;
 use super::admission::{Name, PublishHeaders};
 use super::header_walk::next_headed;
-use super::job::Rest;
 use super::memo::MemoReader;
 use super::timers::{Lifetime, Timers};
 use crate::store::{Filter, Found, Sequence};

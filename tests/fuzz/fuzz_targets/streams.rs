@@ -6,8 +6,6 @@
 
 #[path = "../../sim/chance.rs"]
 mod chance;
-#[path = "../../../src/jetstream/store/tests/disk.rs"]
-mod disk;
 #[path = "../../sim/streams/disks.rs"]
 mod disks;
 #[path = "../../sim/host.rs"]
@@ -33,7 +31,6 @@ use trunkline::base::clock::Now;
 use trunkline::base::ids::AccountId;
 use trunkline::config::{Jetstream, Options};
 use trunkline::model::JetstreamLimits;
-use trunkline::jetstream::store;
 use words::{Field, Value};
 
 #[derive(Arbitrary, Debug)]

@@ -5,7 +5,6 @@ mod recovery;
 #[path = "disks/spoiling.rs"]
 mod spoiling;
 
-use super::disk::Disk;
 use super::mutant::Mutant;
 use crate::chance::chance;
 use spoiling::Versions;
@@ -14,6 +13,7 @@ use std::sync::Arc;
 use trunkline::base::ids::ConnectionId;
 use trunkline::base::rng::Rng;
 use trunkline::jetstream::home::{Restored, StreamId};
+use trunkline::jetstream::store::testing::Disk;
 use trunkline::jetstream::store::{FileNumber, FileOp, Report, StreamDirectory, Work};
 use trunkline::session::role::{FileDone, FileWork};
 

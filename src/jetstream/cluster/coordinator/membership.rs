@@ -12,6 +12,7 @@
 
 use super::{Coordinator, FIRST_INBOX, Network, Seat};
 use crate::cluster::catalog::Catalog;
+use crate::cluster::replica_report::ReplicaView;
 use crate::cluster::report::{CatalogReport, ServerReport};
 use crate::cluster::subjects;
 use crate::codec::Put;
@@ -690,14 +691,15 @@ impl Coordinator {
             return report;
         };
         let (name, applied) = ("_meta_", catalog.log.applied().index);
-        report.cluster = replica.describe(name.to_owned(), &servers, roster, now);
+        report.cluster = ReplicaView(replica).describe(name.to_owned(), &servers, roster, now);
         report.leader_peer = replica
             .group
             .leader()
             .map(|it| it.to_string())
             .unwrap_or_default();
         let since = self.lead.as_ref().map(|lead| lead.since);
-        report.group = Some(replica.report(name.to_owned(), applied, since, roster, now));
+        report.group =
+            Some(ReplicaView(replica).report(name.to_owned(), applied, since, roster, now));
         report.is_current = self.is_current()
             && replica.group.is_voter()
             && self.membership.has_been_current

@@ -3,7 +3,7 @@
 
 use super::super::*;
 use super::{founder, members};
-use crate::store::tests::{Run, directory, seeds};
+use crate::store::testing::{Run, directory, seeds};
 use raft::eraftpb::{Entry, MessageType};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

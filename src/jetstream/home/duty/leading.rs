@@ -8,6 +8,7 @@
 use super::{Duty, Lead, NOTE_EVERY, Stage};
 use crate::advisory::ClusterEvent;
 use crate::cluster::messages::{News, Note, Report};
+use crate::cluster::replica_report::ReplicaView;
 use crate::cluster::{Assignment, Phase, subjects};
 use crate::consensus::{Peer, Reshaped, Roster, majority, voters_needed};
 use crate::consumer::{Interest, Status};
@@ -108,7 +109,9 @@ impl Host {
             group.ever_had_leader() && group.leader().is_none() && applied >= group.committed();
         duty.has_caught_up = applied > 0
             && !replica.is_receiving()
-            && (duty.has_caught_up || is_left_alone || replica.trouble(applied).is_none());
+            && (duty.has_caught_up
+                || is_left_alone
+                || ReplicaView(replica).trouble(applied).is_none());
         if !replica.group.can_propose() {
             return rest;
         }

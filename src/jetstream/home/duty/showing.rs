@@ -5,6 +5,7 @@ use crate::advisory::ClusterEvent;
 use crate::api::{Alternate, Cluster, StreamInfo};
 use crate::api::{Desired, DesiredPeer, DesiredStatus, Origin};
 use crate::catalog::reservation;
+use crate::cluster::replica_report::ReplicaView;
 use crate::cluster::report::ReplicaReport;
 use crate::cluster::{Assignment, Phase};
 use crate::config::Storage;
@@ -69,7 +70,7 @@ impl Host {
             .iter()
             .copied()
             .filter(|it| stream.wanted.contains(it) || is_member(*it));
-        let mut cluster = replica.describe_under(
+        let mut cluster = ReplicaView(replica).describe_under(
             replica.group.leader().filter(|_| names_leader),
             stream.group_name(),
             &servers.collect::<Vec<_>>(),
@@ -151,7 +152,7 @@ impl Host {
             }
             // One that is about to go holds up no upgrade.
             (_, Some(_), _) if !duty.assignment.wanted.contains(&self.roster().me) => None,
-            (_, Some(replica), Some(log)) => replica.trouble(log.applied().index),
+            (_, Some(replica), Some(log)) => ReplicaView(replica).trouble(log.applied().index),
             (_, None, _) => None,
         }
     }
@@ -239,10 +240,9 @@ impl Home {
                 consumers: slot.consumers(),
                 is_leader: slot.is_serving,
                 cluster: host.describe_at(duty, time.now),
-                group: duty
-                    .replica
-                    .as_ref()
-                    .map(|it| it.report(name, applied, since, host.roster(), time.now)),
+                group: duty.replica.as_ref().map(|it| {
+                    ReplicaView(it).report(name, applied, since, host.roster(), time.now)
+                }),
                 trouble: host.trouble(slot, duty).map(str::to_owned),
             })
         });

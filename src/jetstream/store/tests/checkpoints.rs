@@ -1,8 +1,8 @@
 //! A checkpoint that is written while the log goes on, and one that the log has left behind.
 
 use super::super::*;
-use super::crashes::Run;
-use super::model::Message;
+use crate::store::testing::model::Message;
+use crate::store::testing::run::{Run, write_memo};
 
 fn store(run: &mut Run, count: u32) {
     for number in 0..count {
@@ -36,13 +36,6 @@ fn write_slice(run: &mut Run) -> bool {
 /// Writes the checkpoint that is due.
 pub(super) fn write_whole(run: &mut Run) {
     while write_slice(run) {}
-}
-
-pub(super) fn write_memo(place: &mut MemoPlace, out: &mut Vec<u8>) {
-    if place.section < 2 {
-        out.push(place.section);
-        place.section += 1;
-    }
 }
 
 #[test]

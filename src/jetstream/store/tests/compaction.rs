@@ -1,7 +1,7 @@
 //! Files keep to what is in them, whatever a crash interrupts.
 
-use super::crashes::{Run, seeds};
-use super::model::Message;
+use crate::store::testing::model::Message;
+use crate::store::testing::run::{Run, seeds};
 
 /// Overwrites `keys` subjects again and again, as a bucket with history 1 does.
 fn overwrite(run: &mut Run, keys: u32, times: u32) {

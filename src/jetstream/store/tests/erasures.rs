@@ -1,8 +1,8 @@
 //! An erased message leaves the disk, also if it came with its removal, or a kill comes between.
 
 use super::super::Removal;
-use super::crashes::Run;
-use super::model::Message;
+use crate::store::testing::model::Message;
+use crate::store::testing::run::Run;
 
 const SECRET: &[u8] = b"a secret of some length";
 

@@ -2,9 +2,9 @@
 
 use super::super::*;
 use super::checkpoints::write_whole;
-use super::crashes::{Run, seeds};
-use super::model::{Message, filter};
 use super::{change, drop_leading};
+use crate::store::testing::model::{Message, filter};
+use crate::store::testing::run::{Run, seeds};
 use trunkline_configuration::subject::matches;
 
 const PATTERNS: &[&str] = &[">", "a.*", "a.1", "*.*.x", "b.4.x", "none"];
@@ -17,19 +17,6 @@ impl Run {
         run.log.pin_index(Pinned::Nothing);
         (run.cache_bytes_max, run.evicts) = (0, true);
         run
-    }
-
-    /// Asks until there is an answer. In between, the log must say that it waits.
-    pub(super) fn wait<T>(&mut self, mut ask: impl FnMut(&Log) -> Option<T>) -> T {
-        for _ in 0..1000 {
-            if let Some(answer) = ask(&self.log) {
-                return answer;
-            }
-            assert!(self.log.awaits_index());
-            self.log.retry();
-            self.settle();
-        }
-        panic!("no answer comes");
     }
 
     fn remove_when_indexed(&mut self, sequence: Sequence) {

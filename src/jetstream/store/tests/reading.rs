@@ -2,8 +2,8 @@
 
 use super::super::Lookup;
 use super::super::segment::Segment;
-use super::crashes::Run;
-use super::model::Message;
+use crate::store::testing::model::Message;
+use crate::store::testing::run::Run;
 
 /// A log of 2 MB that is not in memory.
 fn on_disk() -> Run {

@@ -4,8 +4,8 @@
 //! and it must know which one.
 
 use super::super::*;
-use super::crashes::{Run, seeds};
-use super::model::{Message, Model};
+use crate::store::testing::model::Model;
+use crate::store::testing::run::{Run, seeds};
 use std::collections::VecDeque;
 
 const FIRST: Applied = Applied {
@@ -13,84 +13,6 @@ const FIRST: Applied = Applied {
     index: 1,
     erased_at: 0,
 };
-
-/// What the tests of `replica` and `consensus` use too.
-impl Run {
-    /// A log that is no replica yet.
-    pub(crate) fn with_storage(storage: Storage, seed: u64) -> Run {
-        let mut run = Run::new(seed);
-        run.takes_checkpoints = seed.is_multiple_of(3);
-        if storage == Storage::Memory {
-            run.log = Log::in_memory(1, seed);
-            run.configure();
-        }
-        run
-    }
-
-    pub(crate) fn store_payload(&mut self, payload: &[u8]) -> Sequence {
-        let mut message = Message::random(&mut self.rng, self.model.last_time, 0);
-        message.payload = payload.to_vec();
-        self.store(message);
-        self.model.last
-    }
-
-    pub(crate) fn erase(&mut self, sequence: Sequence) {
-        let before = std::mem::replace(&mut self.how, Removal::Erase);
-        self.remove(sequence);
-        self.how = before;
-    }
-
-    /// Does one random step of the work on files.
-    pub(crate) fn work(&mut self) {
-        match self.rng.below(16) {
-            0..3 => self.log.flush(),
-            3..7 => self.give_orders(),
-            7 => self.log.retry(),
-            8 => {
-                if let Some(name) = self.log.outdated_state() {
-                    self.log.rewrite_state(&name);
-                }
-            }
-            _ => drop(self.one_result()),
-        }
-    }
-
-    /// All that replicas have in common.
-    pub(crate) fn contents(&mut self) -> Model {
-        let mut states = self.log.states().clone();
-        states.remove(MARK_STATE);
-        let model = self.read_all(states);
-        model.compare(&self.log, &mut self.rng);
-        model
-    }
-
-    /// The power goes, or the process dies, or only the log ends and its orders are still done.
-    pub(crate) fn interrupt(&mut self) {
-        match self.rng.below(4) {
-            0 => while self.disk.work().is_some() {},
-            1 => self.disk.kill(),
-            _ => self.disk.crash(),
-        }
-    }
-
-    /// Interrupts a replica in files, and opens it as a follower.
-    pub(crate) fn reopen(&mut self) {
-        let (stored, group) = (self.log.stored(), self.log.applied().group);
-        self.interrupt();
-        let opened = self.open();
-        assert_eq!(opened.log.states(), &opened.states);
-        // A crash may tear a record that is being overwritten.
-        let is_sound = self.how == Removal::Erase || !opened.report.is_lasting();
-        assert!(is_sound, "{:?}", opened.report);
-        let mark = Applied::among(&opened.states);
-        let applied = mark.unwrap_or(Applied { group, ..stored });
-        assert!(mark.unwrap_or_default().index >= stored.index, "{mark:?}");
-        self.log = opened.log;
-        self.log.replicate(applied, mark);
-        self.history.clear();
-        self.configure();
-    }
-}
 
 /// An entry, and the leader at its end.
 struct Entry {

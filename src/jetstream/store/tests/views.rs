@@ -1,8 +1,8 @@
 //! A view has the messages of its moment, whatever happens to the log and to its files meanwhile.
 
 use super::super::{InView, Log, Lookup, Removal};
-use super::crashes::{Run, seeds};
-use super::model::Message;
+use crate::store::testing::model::Message;
+use crate::store::testing::run::{Run, seeds};
 use trunkline_configuration::base::rng::Rng;
 
 /// Stores a message, removes one, or lets the disk work. `removals` of 12 steps remove.

@@ -12,7 +12,7 @@ mod patience;
 mod restore;
 mod snapshot;
 
-use super::job::Rest;
+use super::Rest;
 use super::{Line, Publication, Quota, Stream, Want};
 use crate::advisory::Transfer;
 use crate::consumer::config::ConsumerConfig;

@@ -20,8 +20,8 @@ use crate::foreign::{meta, progress};
 use crate::json::Time;
 use crate::replica::Machine;
 use crate::store::{Change, Forgotten, Sequence};
+use crate::stream::Rest;
 use crate::stream::Stream;
-use crate::stream::job::Rest;
 use trunkline_configuration::base::budget::price;
 
 #[derive(Debug, Default)]

@@ -15,7 +15,7 @@ use crate::errors::{self, ApiError};
 use crate::json::Time;
 use crate::replica::Machine;
 use crate::store::{CHOSEN_SEQUENCE_MAX, Change, MESSAGE_BYTES_MAX, NewMessage};
-use crate::stream::job::Rest;
+use crate::stream::Rest;
 use crate::stream::publish::STORED_TOKENS_MAX;
 use crate::stream::readers::Show;
 use crate::stream::saved::{STREAM, config_of};

@@ -11,7 +11,7 @@ use crate::consumer::{ArchivedProgress, ConsumerState, Interest};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
 use crate::store::{InView, Lookup, Position, Sequence, ViewId};
-use crate::stream::job::Rest;
+use crate::stream::Rest;
 use crate::stream::{Ask, Line, Quota, Request, Stream, Want};
 use std::time::Duration;
 use trunkline_configuration::base::budget::price;

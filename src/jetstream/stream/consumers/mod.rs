@@ -18,7 +18,7 @@ mod requests;
 mod showing;
 mod turns;
 
-use super::job::Rest;
+use super::Rest;
 use super::retention::Release;
 use crate::buffers::{KEPT_BYTES, shrink};
 use crate::consumer::{Action, Consumer, Event, Output, ReplySubject, Status};

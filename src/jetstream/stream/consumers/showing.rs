@@ -7,8 +7,8 @@ use crate::config::{Retention, add_server};
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::{self, ApiError};
 use crate::store::Sequence;
+use crate::stream::Rest;
 use crate::stream::admission::Declined;
-use crate::stream::job::Rest;
 use crate::stream::{Request, Stream};
 
 /// The answer to a request that has created, changed or asked for a consumer.

@@ -9,7 +9,8 @@ use crate::consumer::{
     self, Action, Consumer, Interest, LOOK_EVERY_MIN, Moment, Output, Status, Terms,
 };
 use crate::store::{Filter, Log};
-use crate::stream::job::{Rest, Slice};
+use crate::stream::Rest;
+use crate::stream::job::Slice;
 use crate::stream::retention::Release;
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,7 +5,7 @@ use crate::api::{self, MessageRequest, MessageShown};
 use crate::errors::{NO_MESSAGE_FOUND, STREAM_GENERAL, STREAM_STORE_FAILED};
 use crate::json::Time;
 use crate::store::{Filter, Found, Log, Lookup, Sequence, SubjectId};
-use crate::stream::job::Rest;
+use crate::stream::Rest;
 use crate::stream::subject_walk::still_matches;
 use trunkline_configuration::subject::Pattern;
 

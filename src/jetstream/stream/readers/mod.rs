@@ -4,7 +4,7 @@ mod direct;
 mod get;
 mod info;
 
-use super::job::Rest;
+use super::Rest;
 use super::replies::Replies;
 use super::retention::Expiry;
 use crate::store::Log;

@@ -12,8 +12,9 @@ mod expiry;
 mod limits;
 mod purge;
 
+use super::Rest;
 use super::Stream;
-use super::job::{Job, Rest, Slice};
+use super::job::{Job, Slice};
 use crate::consumer::Removal as Why;
 use crate::store::{Leading, Log, Removal, Sequence, SubjectId};
 

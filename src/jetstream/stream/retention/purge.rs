@@ -8,8 +8,8 @@ use crate::consumer::Removal as Why;
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::STREAM_MSG_DELETE_FAILED;
 use crate::store::{CHOSEN_SEQUENCE_MAX, Filter, Found, Log, LogState, Removal, Sequence};
+use crate::stream::Rest;
 use crate::stream::Stream;
-use crate::stream::job::Rest;
 use crate::stream::subject_walk::{SubjectWalk, Walked};
 
 /// Removes the matching messages of a range. Messages that are stored meanwhile stay.

@@ -25,7 +25,7 @@ mod positions;
 mod silence;
 mod taking;
 
-use super::job::Rest;
+use super::Rest;
 use super::{Ask, Line, Publication, Quota, Role, Stream, Want};
 use crate::api::SourceInfo;
 use crate::config::StreamSource;

@@ -4,7 +4,7 @@
 
 use super::*;
 use crate::consumer::ClientAck;
-use crate::store::tests::disk::Disk;
+use crate::store::testing::Disk;
 use crate::store::{FileError, FileOp, Shortage as CacheShortage, StreamDirectory, Work};
 use trunkline_configuration::base::rng::Rng;
 

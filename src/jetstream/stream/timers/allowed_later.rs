@@ -8,10 +8,10 @@
 use super::{Lifetime, Timers};
 use crate::config::StreamConfig;
 use crate::store::Sequence;
+use crate::stream::Rest;
 use crate::stream::Stream;
 use crate::stream::admission::{Name, PublishHeaders};
 use crate::stream::header_walk::next_headed;
-use crate::stream::job::Rest;
 
 /// For each kind of timer: the first message that may have one which the stream does not know.
 #[derive(Clone, Copy, Debug, Default)]

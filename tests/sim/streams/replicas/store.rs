@@ -1,6 +1,5 @@
 //! The files of one server. Each directory has a disk of its own, which outlives the server.
 
-use super::super::disk::Disk;
 use super::plan::Mutant;
 use crate::chance::{chance, pick};
 use std::collections::BTreeMap;
@@ -10,6 +9,7 @@ use trunkline::base::rng::Rng;
 use trunkline::config::RAFT_ACCOUNT;
 use trunkline::jetstream::catalog::Entry;
 use trunkline::jetstream::home::{Outage, Restored, StreamId, Unopened};
+use trunkline::jetstream::store::testing::Disk;
 use trunkline::jetstream::store::{
     Change, Checkpoint, Copied, FileNumber, FileOp, Fit, MARK_STATE, Opened, Opening, Report, Step,
     StreamDirectory, Work,

@@ -22,18 +22,18 @@ const FAILS: Work = Work::Read {
 };
 
 #[derive(Debug)]
-pub(crate) struct Disk {
-    pub(super) rng: Rng,
+pub struct Disk {
+    pub rng: Rng,
     files: BTreeMap<FileNumber, SimFile>,
     /// Index files, by their segment.
-    pub(super) indexes: BTreeMap<FileNumber, Vec<u8>>,
-    pub(super) quarantine: Vec<FileNumber>,
+    pub indexes: BTreeMap<FileNumber, Vec<u8>>,
+    pub quarantine: Vec<FileNumber>,
     /// Linked orders, one after the other.
     chains: Vec<VecDeque<FileOp>>,
     /// One order in so many fails. 0: none.
-    pub(crate) failures: u32,
+    pub failures: u32,
     /// One sync in so many does nothing and says that it has. 0: none.
-    pub(super) lies: u32,
+    pub lies: u32,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -49,7 +49,7 @@ struct SimFile {
 }
 
 impl Disk {
-    pub(crate) fn new(seed: u64) -> Disk {
+    pub fn new(seed: u64) -> Disk {
         Disk {
             rng: Rng::from_seed(seed),
             files: BTreeMap::new(),
@@ -61,14 +61,14 @@ impl Disk {
         }
     }
 
-    pub(super) fn list(&self) -> Vec<(FileNumber, u64)> {
+    pub fn list(&self) -> Vec<(FileNumber, u64)> {
         let there = self.files.iter().filter(|(_, file)| file.is_there);
         there
             .map(|(number, file)| (*number, file.content.len() as u64))
             .collect()
     }
 
-    pub(crate) fn submit(&mut self, orders: Vec<FileOp>) {
+    pub fn submit(&mut self, orders: Vec<FileOp>) {
         let mut chain = VecDeque::new();
         for order in orders {
             let is_linked = order.is_linked;
@@ -81,12 +81,12 @@ impl Disk {
     }
 
     /// Whether orders wait.
-    pub(crate) fn is_busy(&self) -> bool {
+    pub fn is_busy(&self) -> bool {
         !self.chains.is_empty()
     }
 
     /// Does one of the orders that may come next.
-    pub(crate) fn work(&mut self) -> Option<(Ticket, FileResult)> {
+    pub fn work(&mut self) -> Option<(Ticket, FileResult)> {
         let count = u32::try_from(self.chains.len()).expect("few chains");
         if count == 0 {
             return None;
@@ -241,7 +241,7 @@ impl Disk {
     }
 
     /// Removes an index file, cuts it, changes a bit of it, or gives it the content of another one.
-    pub(super) fn spoil_index(&mut self) {
+    pub fn spoil_index(&mut self) {
         let mut below = |end: usize| self.rng.below(u32::try_from(end).expect("few")) as usize;
         if self.indexes.is_empty() {
             return;
@@ -260,14 +260,14 @@ impl Disk {
 
     /// The bytes of a file, if it exists.
     #[allow(dead_code, reason = "for the simulator of the server")]
-    pub(super) fn content(&self, file: FileNumber) -> Option<&[u8]> {
+    pub fn content(&self, file: FileNumber) -> Option<&[u8]> {
         let file = self.files.get(&file).filter(|file| file.is_there)?;
         Some(&file.content)
     }
 
     /// Gives a file this content for good, or removes it.
     #[allow(dead_code, reason = "for the simulator of the server")]
-    pub(super) fn put(&mut self, file: FileNumber, content: Option<Vec<u8>>) {
+    pub fn put(&mut self, file: FileNumber, content: Option<Vec<u8>>) {
         self.files.remove(&file);
         if let Some(content) = content {
             let made = SimFile {
@@ -302,13 +302,13 @@ impl Disk {
     }
 
     /// The process dies. What the kernel has in memory stays.
-    pub(super) fn kill(&mut self) {
+    pub fn kill(&mut self) {
         self.chains.clear();
     }
 
     /// All that is written comes to the disk, as a start sees to.
     #[allow(dead_code, reason = "for the simulator of a cluster")]
-    pub(super) fn sync_all(&mut self) {
+    pub fn sync_all(&mut self) {
         self.files.retain(|_, file| file.is_there);
         for file in self.files.values_mut() {
             file.sync();
@@ -318,13 +318,13 @@ impl Disk {
 
     /// The power goes, and no sector that was not synced has come to the disk.
     #[allow(dead_code, reason = "for the simulator of a cluster")]
-    pub(super) fn lose_all_unsynced(&mut self) {
+    pub fn lose_all_unsynced(&mut self) {
         self.files.values_mut().for_each(|file| file.dirty.clear());
         self.crash();
     }
 
     /// The power goes.
-    pub(super) fn crash(&mut self) {
+    pub fn crash(&mut self) {
         self.chains.clear();
         self.spoil_index();
         let replaced = self
@@ -372,18 +372,18 @@ impl Disk {
     }
 
     /// The length of all files together.
-    pub(super) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.files.values().map(|file| file.content.len()).sum()
     }
 
     /// Whether these bytes are in any file.
-    pub(crate) fn has(&self, bytes: &[u8]) -> bool {
+    pub fn has(&self, bytes: &[u8]) -> bool {
         let mut files = self.files.values();
         files.any(|file| memchr::memmem::find(&file.content, bytes).is_some())
     }
 
     /// Changes a byte of a file. Returns whether there was one.
-    pub(super) fn flip(&mut self) -> bool {
+    pub fn flip(&mut self) -> bool {
         let files: Vec<FileNumber> = self.files.keys().copied().collect();
         if files.is_empty() {
             return false;
@@ -404,7 +404,7 @@ impl Disk {
 
     /// Changes a bit somewhere in what was written, and not in space that is only reserved. Returns
     /// where.
-    pub(super) fn flip_used(&mut self) -> Option<(FileNumber, usize)> {
+    pub fn flip_used(&mut self) -> Option<(FileNumber, usize)> {
         let is_used = |file: &SimFile| file.used() > 0;
         let used = self.files.iter().filter(|(_, file)| is_used(file));
         let used: Vec<FileNumber> = used.map(|(number, _)| *number).collect();
@@ -420,7 +420,7 @@ impl Disk {
 
     /// The first records of one file land at the same place of another one. With `fit`, they get
     /// the checksums that they would have there, as if the salt did not count.
-    pub(super) fn misdirect(&mut self, fit: bool) {
+    pub fn misdirect(&mut self, fit: bool) {
         let used = self.files.iter().filter(|(_, file)| file.used() > HEAD);
         let mut used: Vec<FileNumber> = used.map(|(number, _)| *number).collect();
         if used.len() < 2 {
@@ -443,7 +443,7 @@ impl Disk {
 
     /// Overwrites a part of a record, or of the head of a file, and makes the checksums fit. Heads
     /// and records of all files are counted in a circle.
-    pub(super) fn forge(&mut self, record: usize, at: usize, bytes: &[u8]) {
+    pub fn forge(&mut self, record: usize, at: usize, bytes: &[u8]) {
         let files = self.files.iter().filter(|(_, file)| file.used() > HEAD);
         let places = files.flat_map(|(number, file)| {
             let places = std::iter::once(0..HEAD).chain(records(&file.content));
@@ -466,7 +466,7 @@ impl Disk {
 
     /// Changes a bit of this byte.
     #[allow(dead_code, reason = "the simulator of the server has no use for it")]
-    pub(super) fn flip_at(&mut self, file: FileNumber, at: usize) {
+    pub fn flip_at(&mut self, file: FileNumber, at: usize) {
         if let Some(file) = self.files.get_mut(&file) {
             file.content[at] ^= 1 << self.rng.below(8);
             file.durable.clone_from(&file.content);
@@ -474,7 +474,7 @@ impl Disk {
     }
 
     /// A file ends here from now on.
-    pub(super) fn cut(&mut self, file: FileNumber, at: usize) {
+    pub fn cut(&mut self, file: FileNumber, at: usize) {
         if let Some(file) = self.files.get_mut(&file) {
             file.content.truncate(at);
             file.durable.clone_from(&file.content);

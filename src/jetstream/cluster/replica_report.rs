@@ -1,24 +1,33 @@
 //! A replica as requests and the monitor show it. *Control path.*
 
-use super::Replica;
 use crate::api::{Cluster, PeerInfo};
 use crate::cluster::report::{GroupReport, MemberReport};
 use crate::consensus::{Peer, Roster};
 use crate::json::{Nanos, Time};
+use crate::replica::Replica;
 use trunkline_configuration::base::clock::Now;
 
 /// A follower that lacks so many committed entries is current. Under load, some are always on
 /// their way.
-pub(crate) const LAG_MAX: u64 = 8;
+const LAG_MAX: u64 = 8;
 
-impl Replica {
+/// Makes the figures of a replica into the values of the API.
+pub(crate) struct ReplicaView<'a>(pub(crate) &'a Replica);
+
+impl ReplicaView<'_> {
     /// The `cluster` of a stream or of the catalog. `servers` have a replica, or are meant to.
-    pub fn describe(&self, name: String, servers: &[Peer], roster: &Roster, now: Now) -> Cluster {
-        self.describe_under(self.group.leader(), name, servers, roster, now)
+    pub(crate) fn describe(
+        &self,
+        name: String,
+        servers: &[Peer],
+        roster: &Roster,
+        now: Now,
+    ) -> Cluster {
+        self.describe_under(self.0.group.leader(), name, servers, roster, now)
     }
 
     /// The same with the leader that the caller vouches for. Without one, no replica is current.
-    pub fn describe_under(
+    pub(crate) fn describe_under(
         &self,
         leader: Option<Peer>,
         name: String,
@@ -26,7 +35,7 @@ impl Replica {
         roster: &Roster,
         now: Now,
     ) -> Cluster {
-        let group = &self.group;
+        let group = &self.0.group;
         let others = servers.iter().filter(|peer| Some(**peer) != leader);
         let others =
             others.filter(|peer| leader.is_none() || **peer != roster.me || !group.is_leader());
@@ -48,7 +57,7 @@ impl Replica {
     }
 
     fn describe_peer(&self, peer: Peer, has_leader: bool, roster: &Roster, now: Now) -> PeerInfo {
-        let (group, is_up) = (&self.group, roster.is_up(peer));
+        let (group, is_up) = (&self.0.group, roster.is_up(peer));
         let member = group.members().0.iter().rfind(|member| member.peer == peer);
         let progress = member.map(|member| group.progress(member.id, now));
         // Only the leader knows how far the others are.
@@ -83,11 +92,11 @@ impl Replica {
     }
 
     /// Why a log with the entries up to `applied` is not current.
-    pub fn trouble(&self, applied: u64) -> Option<&'static str> {
-        let group = &self.group;
+    pub(crate) fn trouble(&self, applied: u64) -> Option<&'static str> {
+        let group = &self.0.group;
         Some(if group.leader().is_none() {
             "its group has no leader"
-        } else if !group.is_voter() || self.is_receiving() {
+        } else if !group.is_voter() || self.0.is_receiving() {
             "it gets a copy from its leader"
         } else if !group.has_caught_up()
             || !group.is_leader() && applied + LAG_MAX < group.committed()
@@ -98,7 +107,7 @@ impl Replica {
         })
     }
 
-    pub fn report(
+    pub(crate) fn report(
         &self,
         name: String,
         applied: u64,
@@ -106,7 +115,7 @@ impl Replica {
         roster: &Roster,
         now: Now,
     ) -> GroupReport {
-        let group = &self.group;
+        let group = &self.0.group;
         let ((last_index, last_term), (base, bytes)) = (group.last(), group.window());
         let shown = |peer: Option<Peer>| peer.map(|peer| peer.to_string()).unwrap_or_default();
         let others = group
@@ -139,7 +148,7 @@ impl Replica {
             } else {
                 applied
             },
-            is_catching_up: !group.is_voter() || self.is_receiving(),
+            is_catching_up: !group.is_voter() || self.0.is_receiving(),
             is_resting: group.is_resting(),
             leader: shown(group.leader()),
             leader_since: since.filter(|_| group.is_leader()),

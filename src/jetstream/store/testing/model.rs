@@ -7,31 +7,31 @@ use trunkline_configuration::base::rng::Rng;
 use trunkline_configuration::subject::{Pattern, matches};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Model {
-    pub(super) messages: Vec<Rc<Message>>,
-    pub(super) last: Sequence,
-    pub(super) last_time: u64,
-    pub(super) states: BTreeMap<Box<[u8]>, SavedState>,
+pub struct Model {
+    pub messages: Vec<Rc<Message>>,
+    pub last: Sequence,
+    pub last_time: u64,
+    pub states: BTreeMap<Box<[u8]>, SavedState>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Message {
-    pub(super) sequence: Sequence,
-    pub(super) time: u64,
-    pub(super) subject: Vec<u8>,
-    pub(super) headers: Vec<u8>,
-    pub(super) payload: Vec<u8>,
+pub struct Message {
+    pub sequence: Sequence,
+    pub time: u64,
+    pub subject: Vec<u8>,
+    pub headers: Vec<u8>,
+    pub payload: Vec<u8>,
 }
 
 const PATTERNS: &[&str] = &[">", "a.*", "a.1", "*.*.x", "b.>", "*.2", "none"];
 
-pub(super) fn filter(pattern: &str) -> Filter {
+pub fn filter(pattern: &str) -> Filter {
     Filter::new(Pattern::new(pattern.as_bytes()))
 }
 
 impl Message {
     /// A message with a payload of `length` bytes. The subjects repeat often.
-    pub(super) fn random(rng: &mut Rng, time: u64, length: u32) -> Message {
+    pub fn random(rng: &mut Rng, time: u64, length: u32) -> Message {
         let first = if rng.below(3) == 0 { "b" } else { "a" };
         let end = if rng.below(4) == 0 { ".x" } else { "" };
         let headers: &[u8] = b"NATS/1.0\r\nA: b\r\n\r\n";
@@ -45,7 +45,7 @@ impl Message {
         }
     }
 
-    pub(super) fn as_new(&self) -> NewMessage<'_> {
+    pub fn as_new(&self) -> NewMessage<'_> {
         NewMessage {
             subject: Subject::new(&self.subject).expect("a subject"),
             headers: &self.headers,
@@ -54,7 +54,7 @@ impl Message {
         }
     }
 
-    pub(super) fn of(stored: Stored<'_>) -> Message {
+    pub fn of(stored: Stored<'_>) -> Message {
         let body = [stored.headers(), stored.payload(), b"\r\n"].concat();
         assert_eq!(stored.body(), body);
         Message {
@@ -68,7 +68,7 @@ impl Message {
 }
 
 impl Model {
-    pub(super) fn state(&self, storage: Storage) -> LogState {
+    pub fn state(&self, storage: Storage) -> LogState {
         let mut subjects: Vec<&[u8]> = self.messages.iter().map(|m| &m.subject[..]).collect();
         subjects.sort_unstable();
         subjects.dedup();
@@ -88,7 +88,7 @@ impl Model {
     }
 
     /// For people.
-    pub(crate) fn summary(&self) -> String {
+    pub fn summary(&self) -> String {
         let sequences: Vec<Sequence> = self.messages.iter().map(|m| m.sequence).collect();
         let states: Vec<_> = self
             .states
@@ -104,7 +104,7 @@ impl Model {
     }
 
     /// Compares everything that a log says without reading a message.
-    pub(super) fn compare(&self, log: &Log, rng: &mut Rng) {
+    pub fn compare(&self, log: &Log, rng: &mut Rng) {
         assert_eq!(log.state(), self.state(log.storage()));
         // Near a message, because nearly all sequences may have been skipped.
         let place = rng.below(u32::try_from(self.messages.len() + 1).expect("few"));

@@ -1,0 +1,424 @@
+//! A log in files on the simulated disk, with the model that it must agree with.
+
+use super::super::*;
+use super::disk::Disk;
+use super::model::{Message, Model};
+use super::operations::change;
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+use trunkline_configuration::base::rng::Rng;
+
+#[derive(Debug)]
+pub struct Run {
+    pub log: Log,
+    pub disk: Disk,
+    pub rng: Rng,
+    pub model: Model,
+    /// What the log was like after each change that may be the last one after a crash.
+    pub history: VecDeque<(Position, Model)>,
+    pub report: Report,
+    /// How messages are removed.
+    pub how: Removal,
+    pub cache_bytes_max: u64,
+    pub takes_checkpoints: bool,
+    /// Openings evict each segment that they have read.
+    pub evicts: bool,
+    /// How often the log was opened from a checkpoint.
+    pub resumed: u32,
+    /// Every message that was ever stored.
+    pub stored: BTreeMap<Sequence, Vec<Rc<Message>>>,
+}
+
+impl Run {
+    pub fn new(seed: u64) -> Run {
+        let mut run = Run {
+            log: Log::in_files(directory(), 1, seed),
+            disk: Disk::new(!seed),
+            rng: Rng::from_seed(seed),
+            model: Model::default(),
+            history: VecDeque::new(),
+            report: Report::default(),
+            how: [Removal::Plain, Removal::Erase][(seed % 2) as usize],
+            cache_bytes_max: 0,
+            takes_checkpoints: false,
+            evicts: false,
+            resumed: 0,
+            stored: BTreeMap::new(),
+        };
+        run.configure();
+        run
+    }
+
+    pub fn configure(&mut self) {
+        self.log
+            .set_segment_bytes_max(1000 + self.rng.below(20_000) as usize);
+        self.cache_bytes_max = u64::from(self.rng.below(10_000));
+        self.remember();
+    }
+
+    /// Keeps the present state, and forgets those that cannot come back.
+    pub fn remember(&mut self) {
+        self.history.push_back((self.log.end(), self.model.clone()));
+        self.forget_old();
+    }
+
+    fn forget_old(&mut self) {
+        let durable = self.log.durable();
+        while self.history.get(1).is_some_and(|(end, _)| *end <= durable) {
+            self.history.pop_front();
+        }
+    }
+
+    pub fn change(&mut self, removals: u32) {
+        let name = [b'a' + self.rng.next_u64().to_le_bytes()[0] % 3];
+        let value = self.rng.next_u64().to_le_bytes();
+        match self.rng.below(20) {
+            0 => self.put_state(&name, &value),
+            1 | 2 => {
+                if let Some(state) = self.model.states.get_mut(&name[..]) {
+                    state.changes.push(value.to_vec());
+                    self.log.change_state(&name, &value);
+                }
+            }
+            3 => self.remove_state(&name),
+            _ => {
+                let (log, model) = (&mut self.log, &mut self.model);
+                let before = model.last;
+                change(log, model, &mut self.rng, removals, self.how, 5000);
+                if let Some(message) = model.messages.last().filter(|m| m.sequence > before) {
+                    let stored = self.stored.entry(message.sequence).or_default();
+                    stored.push(message.clone());
+                }
+            }
+        }
+        self.remember();
+    }
+
+    /// Skips about as many sequences as 31 or 32 bits can count, or many more.
+    pub fn skip_far(&mut self) {
+        let bits = [31, 32, 50][self.rng.below(3) as usize];
+        self.model.last += (1 << bits) - u64::from(self.rng.below(30));
+        self.log.skip_to(self.model.last + 1);
+        self.remember();
+    }
+
+    pub fn store(&mut self, mut message: Message) {
+        message.sequence = self.log.append(&message.as_new());
+        self.model.last = message.sequence;
+        self.model.last_time = message.time;
+        self.model.messages.push(Rc::new(message));
+        self.remember();
+    }
+
+    pub fn store_any(&mut self) {
+        let message = Message::random(&mut self.rng, self.model.last_time, 10);
+        self.store(message);
+        let message = self.model.messages.last().expect("it is stored");
+        let stored = self.stored.entry(message.sequence).or_default();
+        stored.push(message.clone());
+    }
+
+    pub fn remove(&mut self, sequence: Sequence) {
+        self.model
+            .messages
+            .retain(|message| message.sequence != sequence);
+        let removed = self.log.remove(sequence, self.how);
+        assert!(removed.is_some(), "{sequence} is there");
+        self.remember();
+    }
+
+    pub fn put_state(&mut self, name: &[u8], value: &[u8]) {
+        self.log.put_state(name, value);
+        let state = self.model.states.entry(name.into()).or_default();
+        state.value = value.to_vec();
+        state.changes.clear();
+    }
+
+    pub fn remove_state(&mut self, name: &[u8]) {
+        if self.model.states.remove(name).is_some() {
+            self.log.remove_state(name);
+        }
+    }
+
+    /// Gives the orders to the disk.
+    pub fn give_orders(&mut self) {
+        let mut orders = Vec::new();
+        self.log.take_orders(&mut orders);
+        if self.takes_checkpoints {
+            self.log.checkpoint_eagerly();
+            self.log.write_checkpoint(&mut write_memo);
+            self.log.take_orders(&mut orders);
+        }
+        self.disk.submit(orders);
+        for _ in 0..3 {
+            let excess = self.log.cache_bytes().saturating_sub(self.cache_bytes_max);
+            if excess > 0 {
+                self.log.free_cache(Shortage::Bytes(excess));
+            }
+        }
+        self.log.set_cache_room(u64::MAX);
+    }
+
+    pub fn one_result(&mut self) -> bool {
+        let Some((ticket, result)) = self.disk.work() else {
+            return false;
+        };
+        self.log.completed(ticket, result);
+        true
+    }
+
+    pub fn settle(&mut self) {
+        self.give_orders();
+        while self.one_result() {
+            self.give_orders();
+        }
+    }
+
+    pub fn write_wave(&mut self, waves: &mut [Sequence; 3]) {
+        if self.log.durable() < self.log.end() {
+            *waves = [waves[1], waves[2], self.log.state().last];
+        }
+        self.log.flush();
+        self.settle();
+    }
+
+    pub fn message(&mut self, sequence: Sequence) -> Option<Message> {
+        for _ in 0..1000 {
+            match self.log.get(sequence) {
+                Lookup::Ready(stored) => return Some(Message::of(stored)),
+                Lookup::Gone => return None,
+                Lookup::Damaged => panic!("{sequence} is damaged"),
+                Lookup::Reading => {}
+            }
+            if self.log.is_unreadable(sequence) {
+                self.log.retry();
+            }
+            self.give_orders();
+            self.one_result();
+        }
+        panic!("message {sequence} never comes");
+    }
+
+    /// Opens the log from what is on the disk.
+    pub fn open(&mut self) -> Opened {
+        let seed = self.rng.next_u64();
+        let evicts = self.evicts;
+        let begin = |disk: &Disk| match Opening::new(directory(), disk.list(), 1, seed) {
+            opening if evicts => opening.evicting_eagerly(),
+            opening => opening,
+        };
+        let mut opening = begin(&self.disk);
+        for _ in 0..1_000_000 {
+            let mut orders = Vec::new();
+            opening.take_orders(&mut orders);
+            self.disk.submit(orders);
+            if let Some((ticket, result)) = self.disk.work() {
+                opening.completed(ticket, result);
+            }
+            match opening.step() {
+                Step::More | Step::Waiting => {}
+                Step::Done(opened) => return *opened,
+                Step::Failed(_) => {
+                    assert!(self.disk.failures > 0);
+                    self.disk.kill();
+                    opening = begin(&self.disk);
+                }
+            }
+        }
+        panic!("the log never opens");
+    }
+
+    /// After a crash: opens the log, and reads all of it.
+    fn recover(&mut self) -> Model {
+        let opened = self.open();
+        self.log = opened.log;
+        self.report = opened.report;
+        self.resumed += u32::from(
+            self.log
+                .take_memo()
+                .is_some_and(|memo| memo.parts == [[0], [1]].map(Vec::from)),
+        );
+        self.read_all(opened.states)
+    }
+
+    /// Reads all messages, and brings the whole index into memory.
+    pub fn read_all(&mut self, states: BTreeMap<Box<[u8]>, SavedState>) -> Model {
+        let state = self.log.state();
+        let mut model = Model {
+            last: state.last,
+            last_time: state.last_time,
+            states,
+            messages: Vec::new(),
+        };
+        let first_from = |from| self.log.segments.first_from(from);
+        let sequences = std::iter::successors(first_from(0), |at| first_from(at + 1));
+        for sequence in sequences.collect::<Vec<_>>() {
+            model
+                .messages
+                .extend(self.message(sequence).map(Into::into));
+        }
+        for message in &model.messages {
+            self.wait(|log| log.is_indexed(message.sequence).then_some(()));
+        }
+        model
+    }
+
+    /// Asks until there is an answer. In between, the log must say that it waits.
+    pub fn wait<T>(&mut self, mut ask: impl FnMut(&Log) -> Option<T>) -> T {
+        for _ in 0..1000 {
+            if let Some(answer) = ask(&self.log) {
+                return answer;
+            }
+            assert!(self.log.awaits_index());
+            self.log.retry();
+            self.settle();
+        }
+        panic!("no answer comes");
+    }
+
+    /// After damage: nothing that the log gives was never stored. Returns what is missing.
+    pub fn recover_what_is_there(&mut self) -> Vec<Sequence> {
+        let before = std::mem::take(&mut self.model);
+        self.model = self.recover();
+        for message in &self.model.messages {
+            let stored = self.stored.get(&message.sequence);
+            assert!(
+                stored.is_some_and(|stored| stored.contains(message)),
+                "{message:?}"
+            );
+        }
+        self.history.clear();
+        self.configure();
+        self.model.compare(&self.log, &mut self.rng);
+        let is_there = |sequence| self.model.messages.iter().any(|m| m.sequence == sequence);
+        let before = before.messages.iter().map(|message| message.sequence);
+        before.filter(|sequence| !is_there(*sequence)).collect()
+    }
+
+    /// The log must be as it was at one moment since the last change that was durable.
+    pub fn recover_and_compare(&mut self) {
+        self.forget_old();
+        let model = self.recover();
+        if !self.history.iter().any(|(_, before)| *before == model) {
+            let before: Vec<String> = self
+                .history
+                .iter()
+                .map(|(_, model)| model.summary())
+                .collect();
+            panic!("not {}\nbut {}", before.join("\nor  "), model.summary());
+        }
+        // A file whose first wave was torn may be in quarantine. And a crash may tear a record that
+        // is being overwritten.
+        if self.how == Removal::Plain {
+            assert_eq!(
+                (&self.report.lost[..], &self.report.damaged[..]),
+                (&[][..], &[][..])
+            );
+        }
+        self.model = model;
+        self.history.clear();
+        self.configure();
+        self.model.compare(&self.log, &mut self.rng);
+    }
+}
+
+pub fn directory() -> Arc<StreamDirectory> {
+    Arc::new(StreamDirectory {
+        account: "A".to_owned(),
+        stream: "S".to_owned(),
+        number: 7,
+    })
+}
+
+/// For the tests of replicas.
+impl Run {
+    /// A log that is no replica yet.
+    pub fn with_storage(storage: Storage, seed: u64) -> Run {
+        let mut run = Run::new(seed);
+        run.takes_checkpoints = seed.is_multiple_of(3);
+        if storage == Storage::Memory {
+            run.log = Log::in_memory(1, seed);
+            run.configure();
+        }
+        run
+    }
+
+    pub fn store_payload(&mut self, payload: &[u8]) -> Sequence {
+        let mut message = Message::random(&mut self.rng, self.model.last_time, 0);
+        message.payload = payload.to_vec();
+        self.store(message);
+        self.model.last
+    }
+
+    pub fn erase(&mut self, sequence: Sequence) {
+        let before = std::mem::replace(&mut self.how, Removal::Erase);
+        self.remove(sequence);
+        self.how = before;
+    }
+
+    /// Does one random step of the work on files.
+    pub fn work(&mut self) {
+        match self.rng.below(16) {
+            0..3 => self.log.flush(),
+            3..7 => self.give_orders(),
+            7 => self.log.retry(),
+            8 => {
+                if let Some(name) = self.log.outdated_state() {
+                    self.log.rewrite_state(&name);
+                }
+            }
+            _ => drop(self.one_result()),
+        }
+    }
+
+    /// All that replicas have in common.
+    pub fn contents(&mut self) -> Model {
+        let mut states = self.log.states().clone();
+        states.remove(MARK_STATE);
+        let model = self.read_all(states);
+        model.compare(&self.log, &mut self.rng);
+        model
+    }
+
+    /// The power goes, or the process dies, or only the log ends and its orders are still done.
+    pub fn interrupt(&mut self) {
+        match self.rng.below(4) {
+            0 => while self.disk.work().is_some() {},
+            1 => self.disk.kill(),
+            _ => self.disk.crash(),
+        }
+    }
+
+    /// Interrupts a replica in files, and opens it as a follower.
+    pub fn reopen(&mut self) {
+        let (stored, group) = (self.log.stored(), self.log.applied().group);
+        self.interrupt();
+        let opened = self.open();
+        assert_eq!(opened.log.states(), &opened.states);
+        // A crash may tear a record that is being overwritten.
+        let is_sound = self.how == Removal::Erase || !opened.report.is_lasting();
+        assert!(is_sound, "{:?}", opened.report);
+        let mark = Applied::among(&opened.states);
+        let applied = mark.unwrap_or(Applied { group, ..stored });
+        assert!(mark.unwrap_or_default().index >= stored.index, "{mark:?}");
+        self.log = opened.log;
+        self.log.replicate(applied, mark);
+        self.history.clear();
+        self.configure();
+    }
+}
+
+pub fn write_memo(place: &mut MemoPlace, out: &mut Vec<u8>) {
+    if place.section < 2 {
+        out.push(place.section);
+        place.section += 1;
+    }
+}
+
+/// More with `STORE_SEEDS=1000`, or some with `STORE_SEEDS=17..20`.
+pub fn seeds(usual: u64) -> std::ops::Range<u64> {
+    let wanted = std::env::var("STORE_SEEDS").unwrap_or_default();
+    let (first, end) = wanted.split_once("..").unwrap_or(("0", &wanted));
+    first.parse().unwrap_or(0)..end.parse().unwrap_or(usual)
+}
