@@ -1,18 +1,14 @@
-//! The broker's configuration, and what it stands on. It does no I/O.
+//! The broker's configuration. It does no I/O.
 //!
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
 //!
 //! | module | what is in it |
 //! |---|---|
-//! | [`base`] | identifiers, slab, time and chance as values, limits, log records |
-//! | [`subject`] | literal subjects and patterns: two checked types |
 //! | [`claims`] | signed tokens of operators, accounts and users |
 //! | [`model`] | accounts and users as plain values |
 //! | [`config`] | options, typed and checked; one table drives flags, defaults, help and reload |
 #![forbid(unsafe_code)]
 
-pub mod base;
 pub mod claims;
 pub mod config;
 pub mod model;
-pub mod subject;

@@ -7,7 +7,7 @@
 use super::buffers::{KEPT_BYTES, shrink};
 use super::store::Position;
 use std::collections::VecDeque;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 /// The answers of one stream that have not left yet.
 #[derive(Debug, Default)]

@@ -9,10 +9,10 @@
 use super::buffers::is_oversized;
 use super::errors::{ApiError, STREAM_INVALID_CONFIG};
 use hashbrown::HashMap;
-use trunkline_configuration::base::budget::{Mark, Meter, price};
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::base::slab::Slab;
-use trunkline_configuration::subject::tokens;
+use trunkline_base::budget::{Mark, Meter, price};
+use trunkline_base::keyed::Keyed;
+use trunkline_base::slab::Slab;
+use trunkline_base::subject::tokens;
 
 /// Tokens of all subjects of a stream, or of all filters of a consumer. Each may become a node of
 /// some 200 bytes. nats-server has no limit.
@@ -230,7 +230,7 @@ impl Patterns {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use trunkline_configuration::subject::{intersection, matches};
+    use trunkline_base::subject::{intersection, matches};
 
     const PATTERN: &str = "(a|b|\\*)(\\.(a|b|\\*)){0,2}(\\.>)?|>";
 

@@ -15,8 +15,8 @@ use dialogue::{Step, is_answer, is_expected, shown, shown_stored, steps};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::subject::{Subject, matches};
+use trunkline_base::clock::Now;
+use trunkline_base::subject::{Subject, matches};
 use trunkline_protocols::protocol::reply::no_responders_headers;
 
 /// One account with its subscriptions and clients.

@@ -7,7 +7,7 @@
 //! | [`account`] | accounts, compiled: what crosses between them |
 //! | [`auth`] | users, compiled: who a client is |
 //! | [`interest`] | who wants what, as one shard knows it, and the answers it remembers |
-//! | [`cluster`] | the other servers of the cluster, and which links lead to them |
+//! | [`links`] | other servers, and the routes, leaf nodes and gateways that lead to them |
 //! | [`lanes`] | lanes to the other shards, and the parcels that travel on them |
 //! | [`router`] | publish to fanout to deliveries; outboxes |
 //! | [`tracing`] | message traces: where a message went |
@@ -16,9 +16,9 @@
 
 pub mod account;
 pub mod auth;
-pub mod cluster;
 pub mod interest;
 pub mod lanes;
+pub mod links;
 pub mod router;
 pub mod services;
 pub mod tracing;

@@ -30,12 +30,14 @@ pub mod supervisor;
 pub mod system;
 pub mod top;
 
-pub use trunkline_configuration::{base, claims, config, model, subject};
+pub use trunkline_base as base;
+pub use trunkline_base::subject;
+pub use trunkline_configuration::{claims, config, model};
 pub use trunkline_jetstream as jetstream;
 pub use trunkline_protocols::{events, protocol, wire};
-pub use trunkline_routing::{account, auth, cluster, interest, lanes, router, services, tracing};
+pub use trunkline_routing::{account, auth, interest, lanes, links, router, services, tracing};
 pub use trunkline_shards::{account_loader, session, shard};
 
 // Other paths to the same modules, for code outside this repository.
 #[doc(hidden)]
-pub use self::{account_loader as registry, http as gateway, lanes as mesh};
+pub use self::{account_loader as registry, http as gateway, lanes as mesh, links as cluster};

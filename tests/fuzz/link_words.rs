@@ -10,7 +10,7 @@ use std::time::Duration;
 use trunkline::auth::NonceKey;
 use trunkline::base::ids::{ClientNumber, ConnectionId, ShardId};
 use trunkline::base::secrets::Secrets;
-use trunkline::cluster::{EdgeFacts, Link, LinkFacts, Share};
+use trunkline::links::{EdgeFacts, Link, LinkFacts, Share};
 use trunkline::config::Options;
 use trunkline::config::cluster::Compression;
 use trunkline::lanes;

@@ -6,12 +6,12 @@ use super::issues::Issues;
 use super::keys::is_public_key;
 use super::token::Signed;
 use super::user::{Rights, Rules};
-use crate::base::go_text::go_quote;
 use nkeys::KeyPairType;
 use serde::Deserialize;
 use serde::de::{Deserializer, Error};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use trunkline_base::go_text::go_quote;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]

@@ -9,9 +9,9 @@
 //! - The result has names in lower case, and no field with `null`.
 //! - Where this reading could differ from Go's, the token is refused.
 
-use crate::base::go_json::{Written, fold};
 use serde_json::{Map, Value};
 use std::mem::discriminant;
+use trunkline_base::go_json::{Written, fold};
 
 /// What a field of the claims holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 //! passes here may still be no pattern.
 
 use super::issues::Issues;
-use crate::base::go_text::go_quote;
+use trunkline_base::go_text::go_quote;
 
 /// Checks a subject: it is not empty, and has neither spaces nor empty tokens.
 pub(super) fn check_subject(subject: &str, issues: &mut Issues) {

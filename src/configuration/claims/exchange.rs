@@ -3,13 +3,13 @@
 use super::checks::{check_info, check_subject, has_wildcards, is_contained};
 use super::issues::Issues;
 use super::token::Token;
-use crate::base::go_text::go_quote;
-use crate::subject::{covers, unnumbered};
 use serde::Deserialize;
 use serde::de::{Deserializer, Error};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fmt;
+use trunkline_base::go_text::go_quote;
+use trunkline_base::subject::{covers, unnumbered};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "lowercase")]

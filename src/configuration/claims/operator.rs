@@ -3,11 +3,11 @@
 use super::issues::Issues;
 use super::keys::is_public_key;
 use super::token::{Base, Signed};
-use crate::base::go_text::go_quote;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use nkeys::KeyPairType;
 use serde::Deserialize;
+use trunkline_base::go_text::go_quote;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]

@@ -10,9 +10,9 @@ use super::operator::Operator;
 use super::template::{AccountNames, expand};
 use super::token::{Base, Body, Signed, Token, TokenError, payload};
 use super::user::User;
-use crate::base::go_text::go_quote;
 use jiff::Timestamp;
 use std::fmt::Write;
+use trunkline_base::go_text::go_quote;
 
 /// Describes tokens at `now`, in seconds since the Unix epoch. Returns the text, and whether all
 /// tokens are valid.

@@ -17,9 +17,9 @@
 
 use super::token::Signed;
 use super::user::{Rights, Rules, User};
-use crate::base::go_text::go_quote;
-use crate::subject::Pattern;
 use std::cell::Cell;
+use trunkline_base::go_text::go_quote;
+use trunkline_base::subject::Pattern;
 
 /// What templates may say about the user's account.
 #[derive(Clone, Copy, Debug)]

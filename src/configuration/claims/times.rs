@@ -1,12 +1,12 @@
 //! Times of the day when a user may be connected.
 
 use super::issues::Issues;
-use crate::base::go_text::go_quote;
 use jiff::civil::Time;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan, Zoned};
 use serde::Deserialize;
 use std::time::Duration;
+use trunkline_base::go_text::go_quote;
 
 /// A part of the day, such as from `08:00:00` to `17:30:00`. It may go beyond midnight.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]

@@ -10,7 +10,6 @@ use super::canonical::canonical;
 use super::issues::Issues;
 use super::operator::Operator;
 use super::user::User;
-use crate::base::go_json::Written;
 use data_encoding::{Encoding, Specification};
 use nkeys::{KeyPair, KeyPairType};
 use serde::Deserialize;
@@ -18,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use std::fmt;
 use std::sync::LazyLock;
+use trunkline_base::go_json::Written;
 
 /// Longer tokens are refused.
 pub const TOKEN_BYTES_MAX: usize = 1024 * 1024;

@@ -6,11 +6,11 @@ use super::keys::is_public_key;
 use super::sources::is_range;
 use super::times::{Window, has_zone};
 use super::token::{Signed, TokenError, read};
-use crate::base::go_text::go_quote;
 use nkeys::KeyPairType;
 use serde::Deserialize;
 use serde::de::Deserializer;
 use serde_json::Value;
+use trunkline_base::go_text::go_quote;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {

@@ -24,10 +24,10 @@ use super::pin::Pin;
 use super::table::{
     Draft, OptionKind, Options, Request, STREAMING, ValueError, find_flag, parse_switch, rows,
 };
-use crate::base::go_text::go_quote;
 use clap::{Arg, ArgAction, Command};
 use std::ffi::OsString;
 use std::fmt;
+use trunkline_base::go_text::go_quote;
 
 /// What the program should do.
 #[derive(Clone, Debug, PartialEq, Eq)]

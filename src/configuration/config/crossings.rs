@@ -15,12 +15,12 @@ mod patterns;
 
 use super::file::shown;
 use super::subjects;
-use crate::base::ids::AccountId;
 use crate::model::{Account, Export, ExportKind, Import, ImportKind, ResponseKind};
-use crate::subject::{Transform, numbered, tokens, unnumbered};
 use cycles::{Cycle, Cycles, Link};
 use patterns::{Effort, Exhausted, Patterns};
 use std::collections::{BTreeMap, BTreeSet};
+use trunkline_base::ids::AccountId;
+use trunkline_base::subject::{Transform, numbered, tokens, unnumbered};
 
 /// The exports of one account and kind, by subject. The values are positions in the account's list
 /// of exports.

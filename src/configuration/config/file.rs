@@ -53,10 +53,10 @@ use super::language::{
 use super::source::ConfigFile;
 use super::table::{Draft, OptionKind, Options, Row, Shape, Sort, find_key, is_section, rows};
 use super::{subjects, system_names};
-use crate::base::go_text::go_quote;
 use crate::model::{self, Account};
 use gathered::Gathered;
 use std::fmt;
+use trunkline_base::go_text::go_quote;
 use values::wrong_type;
 
 pub use store_keys::{StoreCipher, StoreKeys};

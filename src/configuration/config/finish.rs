@@ -10,12 +10,12 @@ use super::leafnodes::Leafnodes;
 use super::shown;
 use super::table::{Draft, Options, TlsFlags};
 use super::tls::{CertificateFiles, Tls, TlsVersion};
-use crate::base::go_text::go_quote;
-use crate::base::ids::AccountId;
 use crate::model::{Account, Auth, Credentials, DEFAULT_USER, JetstreamLimits, Secret, User};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_base::go_text::go_quote;
+use trunkline_base::ids::AccountId;
 
 impl Draft {
     /// The finished options.

@@ -6,12 +6,12 @@
 use super::StoreKeys;
 use super::duration::GoDuration;
 use crate::model::{Account, Destination, ImportKind, Mapping};
-use crate::subject::{intersection, unnumbered};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use trunkline_base::subject::{intersection, unnumbered};
 
-pub use crate::base::ids::RAFT_ACCOUNT;
+pub use trunkline_base::ids::RAFT_ACCOUNT;
 
 /// The server's own settings of JetStream. Accounts have [`crate::model::JetstreamLimits`].
 #[derive(Clone, Debug, PartialEq, Eq)]

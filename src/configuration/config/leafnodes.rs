@@ -6,11 +6,11 @@
 use super::cluster::{Compression, Login, split_url};
 use super::host_port::{HostPort, host_port};
 use super::tls::Tls;
-use crate::base::ids::AccountId;
 use crate::model::{Auth, Secret};
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
+use trunkline_base::ids::AccountId;
 
 /// The port of a remote whose URL has none.
 const LEAF_PORT: u16 = 7422;

@@ -6,7 +6,7 @@
 
 use super::jetstream::friendly_bytes;
 use super::table::Options;
-use crate::base::limits::CACHED_BYTES_MAX;
+use trunkline_base::limits::CACHED_BYTES_MAX;
 
 /// The limit that holds. Before the server has looked, there is none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

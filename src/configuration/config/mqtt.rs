@@ -4,9 +4,9 @@
 
 use super::table::Options;
 use super::tls::Tls;
-use crate::base::fnv::fnv_1a_64;
 use crate::model::Auth;
 use std::time::Duration;
+use trunkline_base::fnv::fnv_1a_64;
 
 /// Begins the subjects that MQTT clients cannot subscribe to. They carry all topics.
 pub const RESERVED_PREFIX: &str = "$MQTT.";

@@ -8,12 +8,12 @@ use super::jetstream::TEMPORARY_DIRECTORY;
 use super::leafnodes::Leafnodes;
 use super::table::{LAME_DUCK_DURATION_MIN, Options};
 use super::tls::Tls;
-use crate::base::go_text::go_quote;
-use crate::base::ids::AccountId;
 use crate::model::{
     Access, Auth, CertifiedWays, ConnectionType, Credentials, Trust, User, is_default_user,
 };
 use std::sync::Arc;
+use trunkline_base::go_text::go_quote;
+use trunkline_base::ids::AccountId;
 
 impl Options {
     /// Whether the server has JetStream and is in a cluster.

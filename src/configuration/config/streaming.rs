@@ -4,9 +4,9 @@
 
 pub(super) mod draft;
 
-use crate::subject::matches;
 use std::path::PathBuf;
 use std::time::Duration;
+use trunkline_base::subject::matches;
 
 /// The block `streaming`. Its defaults are those of nats-streaming-server.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 //! *Control path.* Pure. `subject` does not check for white space, because clients cannot send any
 //! in a subject.
 
-use crate::subject::{Pattern, has_white_space};
+use trunkline_base::subject::{Pattern, has_white_space};
 
 /// nats-server's `IsValidSubject`: no token is empty or has white space, and `>` is only at the
 /// end.

@@ -40,14 +40,14 @@ use super::source::ConfigFile;
 use super::streaming::Streaming;
 use super::tls::Tls;
 use super::websocket::{HttpGateway, Websocket};
-use crate::base::ids::AccountId;
-use crate::base::limits::{SHARDS_MAX, SUBJECT_BYTES_MAX};
 use crate::model::{Account, Auth, Callout, Secret};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_base::ids::AccountId;
+use trunkline_base::limits::{SHARDS_MAX, SUBJECT_BYTES_MAX};
 
 pub use draft::Draft;
 pub use row::{

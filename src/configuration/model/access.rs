@@ -3,7 +3,7 @@
 //! *Control path.* It borrows its parts from the options or claims that they come from.
 
 use super::{Account, Auth, ConnectionType, Credentials, User};
-use crate::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
 
 /// Who may connect, and what the server requires of clients besides their credentials.
 #[derive(Clone, Copy, Debug)]

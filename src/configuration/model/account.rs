@@ -5,9 +5,9 @@
 
 use super::JetstreamLimits;
 use super::{Permissions, TrustedAccount};
-use crate::base::ids::AccountId;
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_base::ids::AccountId;
 
 /// One account.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -7,11 +7,11 @@ use super::{AllowResponses, Permissions, Places, Secret, SubjectRules};
 use crate::claims::{
     Account, Base, Limits, Operator, Responses, Rights, Rules, Signed, Token, User,
 };
-use crate::subject::Pattern;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_base::subject::Pattern;
 
 /// The tokens that the server trusts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -4,9 +4,9 @@
 //! and `auth.go`.
 
 use super::{Permissions, Secret, Trust};
-use crate::base::ids::AccountId;
-use crate::base::peer_address::Peer;
 use std::sync::Arc;
+use trunkline_base::ids::AccountId;
+use trunkline_base::peer_address::Peer;
 
 /// Who may connect.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

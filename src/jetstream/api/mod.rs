@@ -15,8 +15,8 @@ use super::json::{self, UnknownFields};
 use crate::consumer::AckForm;
 use serde::Serialize;
 use std::sync::Arc;
+use trunkline_base::subject::tokens;
 use trunkline_configuration::config::streaming::Streaming;
-use trunkline_configuration::subject::tokens;
 
 pub use backups::{
     ArchivedState, CREATION_ANSWER, RESTORE_ANSWER, RestoreRequest, RestoreShown, SnapshotRequest,

@@ -25,7 +25,7 @@ pub(crate) use claims::Claims;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::{Meter, price};
+use trunkline_base::budget::{Meter, price};
 
 pub(crate) use placement::{Placed, Placement};
 

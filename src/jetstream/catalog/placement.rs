@@ -6,7 +6,7 @@
 
 use crate::home::StreamId;
 use std::collections::BTreeMap;
-use trunkline_configuration::base::ids::ShardId;
+use trunkline_base::ids::ShardId;
 
 /// The hosts of an account's streams.
 #[derive(Debug)]

@@ -49,11 +49,11 @@ use crate::store::{FileOp, StreamDirectory};
 use crate::stream::Publication;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{AccountId, ShardId};
-use trunkline_configuration::base::log::Level;
-use trunkline_configuration::base::rng::Rng;
-use trunkline_configuration::base::secrets::Secrets;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ShardId};
+use trunkline_base::log::Level;
+use trunkline_base::rng::Rng;
+use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::RAFT_ACCOUNT;
 use trunkline_protocols::protocol::info::Routed;
 

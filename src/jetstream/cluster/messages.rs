@@ -15,8 +15,8 @@ use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use trunkline_configuration::base::ids::{AccountId, ShardId};
-use trunkline_configuration::subject::Subject;
+use trunkline_base::ids::{AccountId, ShardId};
+use trunkline_base::subject::Subject;
 use trunkline_protocols::events::client_info::ClientInfo;
 
 /// Any bytes, as Base64.

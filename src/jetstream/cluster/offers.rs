@@ -8,7 +8,7 @@ use super::Assignment;
 use crate::consensus::Peer;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(60);
 /// A server repeats its offers with each beat, until they are taken or it withdraws them.

@@ -5,7 +5,7 @@ use crate::cluster::report::{GroupReport, MemberReport};
 use crate::consensus::{Peer, Roster};
 use crate::json::{Nanos, Time};
 use crate::replica::Replica;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// A follower that lacks so many committed entries is current. Under load, some are always on
 /// their way.

@@ -7,7 +7,7 @@ use crate::consensus::{Group, Peer, Roster};
 use crate::errors::{ApiError, CLUSTER_NO_PEERS};
 use crate::json;
 use serde::Deserialize;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename = "JSApiLeaderStepdownRequest")]

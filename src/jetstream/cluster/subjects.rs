@@ -4,7 +4,7 @@
 //! mistake do not act on each other's frames.
 
 use crate::consensus::Peer;
-use trunkline_configuration::base::fnv::fnv_1a_64;
+use trunkline_base::fnv::fnv_1a_64;
 
 /// All of them begin with this.
 pub const PREFIX: &str = "$NRG.TL.";

@@ -8,10 +8,10 @@ use crate::errors::{ApiError, REPLICAS_COUNT_CANNOT_BE_NEGATIVE, STREAM_INVALID_
 use crate::json::Nanos;
 use crate::patterns::{self, Comparison, Patterns};
 use crate::store::CHOSEN_SEQUENCE_MAX;
-use trunkline_configuration::base::budget::Meter;
-use trunkline_configuration::base::go_text::go_quote;
+use trunkline_base::budget::Meter;
+use trunkline_base::go_text::go_quote;
+use trunkline_base::subject::{Pattern, covers, has_white_space, intersection};
 use trunkline_configuration::config::duration::GoDuration;
-use trunkline_configuration::subject::{Pattern, covers, has_white_space, intersection};
 
 /// Bytes of a name.
 const NAME_BYTES_MAX: usize = 255;

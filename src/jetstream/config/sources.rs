@@ -7,8 +7,8 @@ use crate::json::{Nanos, Time, is_default};
 use crate::patterns;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
-use trunkline_configuration::base::go_text::go_quote;
-use trunkline_configuration::subject::{Transform, covers, is_pedantic_publish};
+use trunkline_base::go_text::go_quote;
+use trunkline_base::subject::{Transform, covers, is_pedantic_publish};
 use trunkline_protocols::events::server_hash;
 
 /// A stream whose messages are copied.

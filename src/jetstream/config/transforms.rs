@@ -9,7 +9,7 @@ use crate::errors::{
 };
 use crate::json::is_default;
 use serde::{Deserialize, Serialize};
-use trunkline_configuration::subject::Transform;
+use trunkline_base::subject::Transform;
 
 /// A transform of subjects. Without a destination it does nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::LazyLock;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// Which member of which group a replica is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

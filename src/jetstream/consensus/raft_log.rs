@@ -21,8 +21,8 @@ use crate::store::{
 use raft::eraftpb::Entry;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::RAFT_ACCOUNT;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::RAFT_ACCOUNT;
 
 #[derive(Debug)]
 pub struct RaftLog {

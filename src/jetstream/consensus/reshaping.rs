@@ -11,7 +11,7 @@ use super::window::MEMBERS;
 use super::{Body, Group, Member, Members, Peer, Roster, majority};
 use raft::eraftpb::{Entry, EntryType};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// How far a leader is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

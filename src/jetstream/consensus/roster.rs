@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use trunkline_configuration::base::fnv::fnv_1a_64;
+use trunkline_base::fnv::fnv_1a_64;
 
 /// Stands for the name of a server. A new machine under an old name is the same peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

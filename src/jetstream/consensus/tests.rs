@@ -6,7 +6,7 @@ use super::window::{LAST_PART, MEMBERS, NUMBER_MAX};
 use super::*;
 use crate::codec::Put;
 use raft::eraftpb::{ConfChangeType, Entry, Message, MessageType};
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 const GROUP: u64 = 7;
 

@@ -9,8 +9,8 @@
 use super::group::ELECTION_TICKS;
 use super::{Body, Group, Peer, Roster, majority};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::clock::Now;
+use trunkline_base::rng::Rng;
 
 #[derive(Debug)]
 pub(super) struct Timing {

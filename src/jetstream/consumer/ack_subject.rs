@@ -6,7 +6,7 @@
 //! tokens at its end. Both are always read.
 
 use crate::store::Sequence;
-use trunkline_configuration::base::bytes::write_decimal;
+use trunkline_base::bytes::write_decimal;
 use trunkline_protocols::events::server_hash;
 
 /// Which form a server writes, and what the newer one has before the name of a stream.

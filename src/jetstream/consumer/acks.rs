@@ -11,7 +11,7 @@ use super::output::{Event, Output};
 use super::pending::Unacked;
 use super::{Action, Consumer, DeliveryNumbers, Interest, Moment, Progress, say};
 use crate::store::Sequence;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// Messages that one ack takes out of the pending ones at once. [`Consumer::run`] does the rest.
 const SETTLED_AT_ONCE: usize = 1024;

@@ -5,7 +5,7 @@
 
 use super::Moment;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Activity {

@@ -1,7 +1,7 @@
 //! Doubly linked lists through the entries of a slab: an entry leaves the middle of a list at once,
 //! without a search. *Hot path.*
 
-use trunkline_configuration::base::slab::Slab;
+use trunkline_base::slab::Slab;
 
 /// The neighbours of an entry in one list.
 #[derive(Clone, Copy, Debug)]

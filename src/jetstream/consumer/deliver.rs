@@ -13,7 +13,7 @@ use super::{
 };
 use crate::store::{Log, Lookup, Sequence};
 use std::sync::Arc;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// Why a slice of work has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use super::output::{Event, Output, ReplySubject};
 use super::{
     Action, Consumer, Interest, Moment, Side, Status, ack_subject, say, say_ended, say_status,
 };
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// Messages whose wait for an ack can end in one slice.
 const EXPIRIES_A_SLICE: usize = 256;

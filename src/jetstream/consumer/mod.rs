@@ -81,8 +81,8 @@ use replay::Replay;
 use requests::Requests;
 use restart::EarlyAcks;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::clock::Now;
+use trunkline_base::subject::Pattern;
 
 /// The time of a turn on both clocks. Periods go by `now`, dates by `wall`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use super::{Consumer, Moment};
 use crate::config::Retention;
 use crate::store::{Log, Position};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(super) struct Notes {

@@ -12,10 +12,10 @@ use crate::store::Sequence;
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::key_table::KeyTable;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::base::slab::Slab;
+use trunkline_base::clock::Now;
+use trunkline_base::key_table::KeyTable;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::slab::Slab;
 
 /// A delivered message without its ack.
 #[derive(Clone, Copy, Debug)]

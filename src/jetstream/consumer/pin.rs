@@ -8,9 +8,9 @@ use super::output::Event;
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::base::secrets::Secrets;
+use trunkline_base::clock::Now;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::secrets::Secrets;
 
 #[derive(Debug)]
 pub(super) struct Pins {

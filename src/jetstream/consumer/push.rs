@@ -4,7 +4,7 @@
 use super::config::ConsumerConfig;
 use super::output::ReplySubject;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// The receiving side of a push consumer.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 
 use crate::store::Sequence;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Replay {

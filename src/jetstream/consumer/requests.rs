@@ -20,8 +20,8 @@ use super::{FEW, FEW_REPLY_BYTES, Moment, Rest};
 use crate::json::Nanos;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::slab::Slab;
+use trunkline_base::clock::Now;
+use trunkline_base::slab::Slab;
 use trunkline_protocols::events::client_info::ClientInfo;
 
 /// Tells which subjects of the account have a subscriber, on any shard.

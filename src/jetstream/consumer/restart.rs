@@ -7,8 +7,8 @@ use super::state::{ConsumerState, NotedWait};
 use super::{Consumer, DeliveryNumbers, Interest, Moment, Output, Rest};
 use crate::store::{Filter, Log, Sequence};
 use std::collections::VecDeque;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
 
 /// Deliveries that one ack can bring back. A client that gets no answer repeats its ack.
 const RECALLED_AT_ONCE: usize = 8192;

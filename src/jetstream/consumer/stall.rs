@@ -2,7 +2,7 @@
 
 use super::{Consumer, Side};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// A consumer that is short of clients or of acks for less than this is only busy.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -11,7 +11,7 @@
 use super::{CHECKSUM_BYTES, Checksum, take_array, unsigned_time};
 use crate::codec::Take;
 use crate::store::{NewMessage, Sequence};
-use trunkline_configuration::subject::{Subject, has_white_space};
+use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_protocols::wire::s2;
 
 /// No block is longer, packed or plain. nats-server closes one at 8 MiB, or after one message.

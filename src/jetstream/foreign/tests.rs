@@ -14,8 +14,8 @@ use crate::json::Nanos;
 use crate::store::NewMessage;
 use crate::stream::SourcePositions;
 use proptest::prelude::*;
+use trunkline_base::subject::Subject;
 use trunkline_configuration::config::{StoreCipher, StoreKeys};
-use trunkline_configuration::subject::Subject;
 use trunkline_protocols::wire::s2::S2;
 
 fn message(subject: &str) -> NewMessage<'_> {

@@ -2,7 +2,7 @@
 
 use crate::stream::Publication;
 use std::collections::VecDeque;
-use trunkline_configuration::subject::Subject;
+use trunkline_base::subject::Subject;
 
 /// A queue that knows the bytes of its items.
 #[derive(Debug)]

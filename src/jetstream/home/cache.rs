@@ -12,8 +12,8 @@ use super::slot::StreamSlot;
 use crate::capacity::Share;
 use crate::store::Shortage;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::slab::Slab;
+use trunkline_base::clock::Now;
+use trunkline_base::slab::Slab;
 
 #[derive(Debug)]
 pub(super) struct HomeCache {

@@ -7,7 +7,7 @@ use super::host::Host;
 use super::requests::REQUEST_BYTES_MAX;
 use crate::consumer::{ClientAck, Interest, read_ack, read_flow_control};
 use crate::stream::Publication;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 use trunkline_protocols::protocol::headers;
 
 /// The header of an answer to flow control that says what the client has handled.

@@ -10,7 +10,7 @@ use crate::consumer::Status;
 use crate::store::{FileOp, FileResult, Log, Storage, Ticket};
 use crate::stream::Consumers;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// A stream whose files are being removed.
 #[derive(Debug)]

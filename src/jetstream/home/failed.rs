@@ -20,7 +20,7 @@ use crate::store::StreamDirectory;
 use crate::stream::Publication;
 use serde::Serialize;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// Why a stream is offline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

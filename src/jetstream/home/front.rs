@@ -30,9 +30,9 @@ use crate::stream::{Publication, Request, refusal};
 use gathering::Gathering;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::ShardId;
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::budget::price;
+use trunkline_base::ids::ShardId;
+use trunkline_base::rng::Rng;
 
 #[derive(Debug)]
 pub(super) struct Front {

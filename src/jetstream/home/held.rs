@@ -7,7 +7,7 @@ use crate::store::{FileError, FileOp};
 use crate::stream::Role;
 use crate::stream::{Quota, Rest, Stream};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// A stream and what the host knows of it.
 #[derive(Debug)]

@@ -25,10 +25,10 @@ use crate::store::{FileOp, FileResult, Ticket};
 use crate::stream::{Ask, Outgoing, Publication};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::rng::Rng;
-use trunkline_configuration::base::slab::Slab;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::rng::Rng;
+use trunkline_base::slab::Slab;
 
 #[derive(Debug)]
 pub(super) struct Host {

@@ -8,7 +8,7 @@
 use crate::stream::Line;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};
-use trunkline_configuration::base::keyed::Keyed;
+use trunkline_base::keyed::Keyed;
 
 /// Names a subscription. It is never used for another pattern or purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

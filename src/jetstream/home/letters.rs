@@ -13,7 +13,7 @@ use crate::cluster::messages::Order;
 use crate::config::StreamConfig;
 use crate::stream::Publication;
 use std::sync::Arc;
-use trunkline_configuration::base::ids::ShardId;
+use trunkline_base::ids::ShardId;
 use trunkline_protocols::events::client_info::ClientInfo;
 
 /// A message for the home of the same account on another shard.

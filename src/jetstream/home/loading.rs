@@ -12,7 +12,7 @@ use crate::store::{Log, Opened, Opening, Report, SavedState, Step};
 use crate::stream::Stream;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 /// Streams of one host that load at once for the start. Clients' requests do not wait for a turn.
 const LOADS_MAX: usize = 8;

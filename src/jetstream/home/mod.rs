@@ -78,9 +78,9 @@ use restore::Part;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use streaming::{Founding, OF_FOUNDER};
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{AccountId, ShardId};
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ShardId};
+use trunkline_base::rng::Rng;
 
 pub use failed::{Outage, Unopened};
 pub use full::Limit;

@@ -29,8 +29,8 @@ use crate::stream::Publication;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::ShardId;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::ShardId;
 
 /// Decides which of two hosts gets a message for a moving stream, by the shard that it comes from.
 /// The shard keeps the gate, and says when all shards have switched ([`Letter::switched`]).

@@ -24,7 +24,7 @@ use crate::errors::{
 use crate::store::{Log, StreamDirectory};
 use crate::stream::{Publication, Request, Stream};
 use std::sync::Arc;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 use trunkline_protocols::events::client_info::ClientInfo;
 
 /// Bytes of a request. Reading, storing and showing a configuration of this size takes some 10 ms,

@@ -12,9 +12,9 @@ use crate::store::Position;
 use crate::stream::{Outgoing, Publication, refusal};
 use std::borrow::Cow;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::Meter;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::secrets::Secrets;
+use trunkline_base::budget::Meter;
+use trunkline_base::clock::Now;
+use trunkline_base::secrets::Secrets;
 use trunkline_protocols::protocol::reply::no_responders_headers;
 
 #[derive(Debug)]

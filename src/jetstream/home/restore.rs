@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use trunkline_configuration::base::ids::ShardId;
+use trunkline_base::ids::ShardId;
 
 /// What one shard gets of a stream at a start. The catalog and the host each get their part before
 /// any client is served.

@@ -4,7 +4,7 @@ use super::StreamId;
 use super::ready_queue::ReadyQueue;
 use crate::store::FileOp;
 use std::collections::{BTreeSet, VecDeque};
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(super) struct Scheduler {

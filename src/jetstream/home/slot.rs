@@ -22,7 +22,7 @@ use crate::catalog::Entry;
 use crate::config::StreamConfig;
 use crate::store::{Opening, StreamDirectory};
 use std::sync::Arc;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// A stream in any state.
 #[derive(Debug)]

@@ -13,7 +13,7 @@ use crate::json::Time;
 use crate::stream::Role;
 use std::iter::Sum;
 use std::ops::Bound;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 /// What all streams of some accounts hold together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::subject::{Subject, matches};
+use trunkline_base::budget::price;
+use trunkline_base::subject::{Subject, matches};
 
 /// Its names survive a restart, and all that was written.
 #[derive(Default)]

@@ -9,8 +9,8 @@ mod values;
 
 use serde::Serialize;
 use serde_json::Value;
-use trunkline_configuration::base::go_text::escape_html;
-use trunkline_configuration::base::json_errors;
+use trunkline_base::go_text::escape_html;
+use trunkline_base::json_errors;
 
 pub use read::{UnknownFields, read};
 pub use values::{Nanos, Time, base64, is_default, read_time};

@@ -14,8 +14,8 @@ use serde::de::{
 };
 use serde_json::{Map, Value};
 use std::fmt;
-use trunkline_configuration::base::go_text::go_quote;
-use trunkline_configuration::base::json_errors;
+use trunkline_base::go_text::go_quote;
+use trunkline_base::json_errors;
 
 /// What a field means that the type does not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

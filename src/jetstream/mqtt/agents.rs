@@ -7,8 +7,8 @@ use crate::store::MESSAGE_BYTES_MAX;
 use crate::stream::Rest;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
 use trunkline_protocols::protocol::mqtt::Reason;
 
 /// An agent counts as lost after this silence. With connections, it sends a frame each second.

@@ -9,7 +9,7 @@ use super::{Io, Keeper, Key, SECOND, state_of};
 use crate::stream::Rest;
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::BuildHasher;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::{Reason, sparkplug};
 

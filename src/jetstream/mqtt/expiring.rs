@@ -12,7 +12,7 @@ use crate::store::{Found, Log, Lookup, Sequence};
 use crate::stream::Rest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
 /// A stream up to this size is read at once.

@@ -13,7 +13,7 @@ use crate::store::{Log, NewMessage, Sequence};
 use crate::stream::{PortableConsumer, PortableStream};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use trunkline_configuration::subject::{self, Subject};
+use trunkline_base::subject::{self, Subject};
 use trunkline_protocols::events::server_hash;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::properties::Properties;

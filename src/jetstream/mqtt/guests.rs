@@ -11,7 +11,7 @@ use super::session::{Text, group_id};
 use super::sharing::ALL;
 use super::{Io, Keeper, Key};
 use std::collections::{BTreeMap, BTreeSet};
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 /// What an entry takes beside its two copies of the id.
 const ENTRY_BYTES: u64 = 128;

@@ -18,9 +18,9 @@ use crate::store::{NewMessage, Sequence};
 use crate::stream::{PortableConsumer, PortableStream};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
-use trunkline_configuration::base::budget::Meter;
+use trunkline_base::budget::Meter;
+use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_configuration::config::mqtt::Mqtt;
-use trunkline_configuration::subject::{Subject, has_white_space};
 use trunkline_protocols::events::server_hash;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::properties::Properties;
@@ -254,7 +254,7 @@ impl Import {
                 .pattern
                 .as_bytes()
                 .strip_suffix(b".>")
-                .is_some_and(|above| trunkline_configuration::subject::matches(above, subject));
+                .is_some_and(|above| trunkline_base::subject::matches(above, subject));
             let consumer = reader.consumers[usize::from(is_above)].as_ref();
             fate(consumer, sequence, message)
         };

@@ -7,8 +7,8 @@ use super::storing::{Needed, Removal};
 use super::{Io, Keeper, Key, QUEUED, number_in};
 use crate::store::{Filter, Found, Sequence};
 use crate::stream::Rest;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::budget::price;
+use trunkline_base::subject::Pattern;
 
 impl Keeper {
     /// Does one slice of the start.

@@ -69,10 +69,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use storing::{Needed, Removal};
 use takeovers::Takeovers;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::key_table::KeyTable;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::base::slab::Slab;
+use trunkline_base::clock::Now;
+use trunkline_base::key_table::KeyTable;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::slab::Slab;
 use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
 
 pub const STREAM: &str = "$MQTT_keeper";

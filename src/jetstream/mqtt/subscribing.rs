@@ -7,8 +7,8 @@
 use super::records::{NEVER, Note, Subscription};
 use super::session::{Kept, Subscribed, group_id};
 use super::{Io, Keeper, Key};
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::budget::price;
+use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::mqtt::{Reason, topic};
 
 /// Subscriptions of one connection whose retained messages are still to come.

@@ -11,8 +11,8 @@ use super::{Io, Keeper, Key};
 use crate::stream::Rest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
 use trunkline_protocols::protocol::mqtt::Reason;
 
 /// The server of the old connection may be gone. Its will is published after this time.

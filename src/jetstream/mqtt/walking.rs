@@ -9,8 +9,8 @@ use super::{Io, Keeper, Key, RETAINED};
 use crate::store::{Filter, Found, Log, Sequence, SubjectId};
 use crate::stream::Rest;
 use std::cmp::Reverse;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::budget::price;
+use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::mqtt::topic;
 
 #[derive(Debug)]

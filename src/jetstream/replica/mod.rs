@@ -18,9 +18,9 @@ use bytes::{Buf, Bytes};
 use receiving::Receiving;
 use sending::Sending;
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::rng::Rng;
 
 /// The owner of a log: a stream, or the catalog.
 pub trait Machine {

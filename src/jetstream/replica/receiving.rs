@@ -13,8 +13,8 @@ use crate::store::Rest;
 use crate::store::{Applied, Change, Forgotten, Log, MARK_STATE};
 use bytes::{Buf, Bytes};
 use std::collections::{BTreeSet, VecDeque};
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
 
 #[derive(Debug)]
 pub(super) struct Receiving {

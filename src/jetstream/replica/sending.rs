@@ -21,7 +21,7 @@ use crate::store::{Copied, Log, Position, Sequence};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// The first byte of a slice. Changes follow.
 pub(super) const CHANGES: u8 = 1;

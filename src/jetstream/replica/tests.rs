@@ -7,7 +7,7 @@ use crate::store::testing::{Run, seeds};
 use crate::store::{Change, Forgotten, Log, Storage};
 use std::time::Duration;
 use trio::{Owner, Trio};
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::rng::Rng;
 
 const ROUND: Duration = Duration::from_millis(20);
 

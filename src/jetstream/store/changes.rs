@@ -12,7 +12,7 @@ use super::{
     Forgotten, Log, MESSAGE_BYTES_MAX, NewMessage, Removal, SEQUENCE_MAX, Sequence, Stored,
 };
 use crate::codec::{Put, Take};
-use trunkline_configuration::subject::Subject;
+use trunkline_base::subject::Subject;
 
 /// One change.
 #[derive(Clone, Copy, Debug)]

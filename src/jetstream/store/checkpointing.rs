@@ -21,7 +21,7 @@ use super::segment::Segment;
 use super::{Log, Report, SavedState, Sequence};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 /// What a log keeps for its checkpoints.
 #[derive(Debug, Default)]

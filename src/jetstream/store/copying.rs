@@ -3,7 +3,7 @@
 use super::changes::Change;
 use super::replication::MARK_STATE;
 use super::{Log, Lookup, Sequence};
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 /// Why [`Log::copy_messages`] has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use super::segments::Segments;
 use super::subjects::{Subjects, Unknown};
 use super::{Log, Sequence};
 use std::ops::RangeInclusive;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 /// The oldest segment that has messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

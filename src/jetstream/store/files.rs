@@ -40,7 +40,7 @@ use super::waves::{Wave, Waves};
 use super::{Log, Report};
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::rng::Rng;
 
 #[derive(Debug)]
 pub(super) struct Files {

@@ -1,6 +1,6 @@
 //! The subjects that a reader of a log wants. *Both paths.*
 
-use trunkline_configuration::subject::{self, Pattern};
+use trunkline_base::subject::{self, Pattern};
 
 /// All subjects, or those that match one of some patterns.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -19,8 +19,8 @@ use super::{
 };
 use std::ops::Range;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::{Mark, Meter, price};
-use trunkline_configuration::subject::Subject;
+use trunkline_base::budget::{Mark, Meter, price};
+use trunkline_base::subject::Subject;
 
 /// The messages of one stream.
 #[derive(Debug)]

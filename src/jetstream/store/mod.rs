@@ -106,7 +106,7 @@ pub use space::DiskSpace;
 pub use subjects::{SubjectId, SubjectState};
 pub use views::{InView, ViewId};
 
-use trunkline_configuration::subject::Subject;
+use trunkline_base::subject::Subject;
 
 /// The number of a message in its stream. The first one is 1.
 pub type Sequence = u64;

@@ -8,7 +8,7 @@ use super::record::Record;
 use super::replication::Boundary;
 use super::{Log, Lookup, SavedState, Sequence};
 use std::collections::BTreeMap;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 /// What a change has taken away.
 #[derive(Debug)]

@@ -16,7 +16,7 @@ use super::segment::Entry;
 use super::subjects::{SubjectId, Subjects};
 use super::{Log, SEQUENCE_MAX, Storage};
 use std::collections::BTreeMap;
-use trunkline_configuration::subject::Subject;
+use trunkline_base::subject::Subject;
 
 const ENTRIES: u8 = 0;
 const SUMMARY: u8 = 1;

@@ -3,7 +3,7 @@
 use super::segment::Summary;
 use super::subjects::Subjects;
 use super::{Filter, Sequence, SubjectId, SubjectState};
-use trunkline_configuration::base::budget::{Meter, price};
+use trunkline_base::budget::{Meter, price};
 
 /// A count of the messages from a sequence on. [`super::Log::count`] works on it in slices.
 ///

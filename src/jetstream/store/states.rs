@@ -19,7 +19,7 @@ use super::segments::Segments;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
-use trunkline_configuration::base::keyed::Keyed;
+use trunkline_base::keyed::Keyed;
 
 #[derive(Debug, Default)]
 pub(super) struct States {

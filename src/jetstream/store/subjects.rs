@@ -22,11 +22,11 @@ use crate::buffers::is_oversized;
 use node::{Details, Holds, Node};
 use std::collections::VecDeque;
 use tokens::Tokens;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::key_table::KeyTable;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::base::slab::Slab;
-use trunkline_configuration::subject::{self, Subject};
+use trunkline_base::budget::price;
+use trunkline_base::key_table::KeyTable;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::slab::Slab;
+use trunkline_base::subject::{self, Subject};
 
 /// Stands for a subject as long as the log has messages of it. Then the number may be used again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -504,7 +504,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
-    use trunkline_configuration::subject::matches;
+    use trunkline_base::subject::matches;
 
     fn name(subjects: &Subjects, id: SubjectId) -> String {
         let mut name = Vec::new();

@@ -13,7 +13,7 @@ use super::*;
 use saving::{NamesRead, NamesWritten};
 use testing::model::{self, Message, Model};
 use testing::operations::{change, drop_leading};
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::rng::Rng;
 
 #[test]
 fn saved_messages_come_back() {
@@ -102,7 +102,7 @@ fn count_to_the_end(log: &Log, count: &mut Count, filter: &Filter) -> (u64, usiz
 
 #[test]
 fn a_long_count_compares_each_subject_once() {
-    let filter = Filter::new(trunkline_configuration::subject::Pattern::new(b"a.*"));
+    let filter = Filter::new(trunkline_base::subject::Pattern::new(b"a.*"));
     let mut log = Log::in_memory(1, 1);
     for number in 0..200_000 {
         let first = if number % 10 == 0 { "a" } else { "b" };
@@ -130,7 +130,7 @@ fn a_long_count_compares_each_subject_once() {
 /// Subjects beyond the limit of what a count remembers.
 #[test]
 fn a_count_of_very_many_subjects_is_exact() {
-    let filter = Filter::new(trunkline_configuration::subject::Pattern::new(b"a.*"));
+    let filter = Filter::new(trunkline_base::subject::Pattern::new(b"a.*"));
     let mut log = Log::in_memory(1, 1);
     for number in 0..270_000 {
         store_at(&mut log, &format!("{}.{number}", ["a", "b"][number % 2]));

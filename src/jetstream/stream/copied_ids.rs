@@ -17,8 +17,8 @@ use super::Stream;
 use super::ids::MessageIds;
 use crate::codec::{Put, Take};
 use crate::store::{Change, NewMessage, Sequence, Storage};
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::subject::Subject;
+use trunkline_base::budget::price;
+use trunkline_base::subject::Subject;
 
 pub(super) const NO_SEQUENCE: Sequence = 0;
 

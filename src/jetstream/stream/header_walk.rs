@@ -2,7 +2,7 @@
 
 use super::Rest;
 use crate::store::{Found, Log, Lookup, Sequence};
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 /// A stored message that has headers, without its payload.
 #[derive(Debug)]

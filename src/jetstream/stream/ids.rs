@@ -7,8 +7,8 @@
 use crate::json::Nanos;
 use crate::store::Sequence;
 use std::collections::VecDeque;
-use trunkline_configuration::base::key_table::KeyTable;
-use trunkline_configuration::base::keyed::Lasting;
+use trunkline_base::key_table::KeyTable;
+use trunkline_base::keyed::Lasting;
 
 #[derive(Debug)]
 pub(super) struct MessageIds {
@@ -291,7 +291,7 @@ fn length(window: Nanos) -> u64 {
 mod tests {
     use super::*;
     use std::collections::BTreeMap;
-    use trunkline_configuration::base::rng::Rng;
+    use trunkline_base::rng::Rng;
 
     #[test]
     fn ids_are_known_as_long_as_the_window() {

@@ -9,7 +9,7 @@ use super::retention::{Delete, Purge, Release, TrimSubjects};
 use crate::buffers::shrink;
 use crate::store::{Dropped, Log};
 use std::collections::VecDeque;
-use trunkline_configuration::base::budget::{Mark, price};
+use trunkline_base::budget::{Mark, price};
 
 /// Ends a loop after some rounds, or earlier if they have been expensive.
 #[derive(Debug)]

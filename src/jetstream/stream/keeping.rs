@@ -8,7 +8,7 @@ use crate::mqtt::records::Content;
 use crate::mqtt::{Io, Keeper, PEERS, STREAM, peer_subject};
 use crate::store::{Log, Storage};
 use std::collections::VecDeque;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 use trunkline_configuration::config::mqtt::COPY_PREFIXES;
 
 #[derive(Debug, Default)]

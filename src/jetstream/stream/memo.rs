@@ -19,7 +19,7 @@ use super::ids::MessageIds;
 use super::timers::{Lifetime, Timers};
 use crate::store::{Count, Filter, Lookup, Memo, MemoPlace, Sequence};
 use std::collections::VecDeque;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 const KEYS: u8 = 0;
 const IDS: u8 = 1;

@@ -78,10 +78,10 @@ use retention::Ageing;
 use sourcing::Sourcing;
 use std::sync::Arc;
 use timers::{Schedules, Timers};
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::secrets::Secrets;
-use trunkline_configuration::subject::Subject;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::secrets::Secrets;
+use trunkline_base::subject::Subject;
 
 pub use crate::store::Rest;
 pub use admission::{BATCHES_BYTES_MAX, Quota};

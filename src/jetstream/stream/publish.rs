@@ -17,7 +17,7 @@ use crate::advisory::Abandonment;
 use crate::consumer::Moment;
 use crate::errors::{self, ApiError};
 use crate::store::{Filter, Removal, Sequence};
-use trunkline_configuration::subject::Subject;
+use trunkline_base::subject::Subject;
 
 /// Tokens of a stored subject. Each may take a node of 64 bytes. nats-server has no limit.
 pub(super) const STORED_TOKENS_MAX: usize = 256;

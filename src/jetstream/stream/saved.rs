@@ -28,7 +28,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 /// A configuration, and when its stream or consumer was created.
 #[derive(Default, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use super::admission::{Accepted, Declined, Name, Origin, PublishHeaders, Quota};
 use super::{Publication, Stream};
 use crate::consumer::Moment;
 use crate::errors::{self, ApiError};
-use trunkline_configuration::base::go_text::go_quote;
+use trunkline_base::go_text::go_quote;
 use trunkline_protocols::events::trace::StreamStep;
 
 impl Stream {

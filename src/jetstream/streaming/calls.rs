@@ -12,8 +12,8 @@ use crate::stream::{Ask, Publication, Want};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
 
 pub(super) const STREAM_NOT_FOUND: u16 = errors::STREAM_NOT_FOUND.err_code;
 pub(super) const CONSUMER_NOT_FOUND: u16 = errors::CONSUMER_NOT_FOUND.err_code;

@@ -16,8 +16,8 @@ use crate::stream::Rest;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
 
 pub(super) const TOO_MANY_CHANNELS: &str = "too many channels";
 

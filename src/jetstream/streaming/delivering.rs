@@ -13,8 +13,8 @@ use crate::consumer::{Bulk, DeliveryNumbers, read_ack};
 use crate::store::Sequence;
 use crate::stream::{self, Ask, Publication, Want};
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::streaming::{Ack, Delivery, Message};
 

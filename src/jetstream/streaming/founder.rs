@@ -9,7 +9,7 @@ use crate::consumer::Interest;
 use crate::json;
 use crate::stream::{Ask, Publication};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// How soon it looks for the adapter, at first and at last.
 const LOOK_SOON: Duration = Duration::from_millis(2);

@@ -18,7 +18,7 @@ use crate::store::Sequence;
 use crate::stream::Rest;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 use trunkline_protocols::protocol::streaming::{
     Message, SubscriptionRequest, SubscriptionResponse, start,
 };

@@ -6,7 +6,7 @@
 
 use crate::store::{Log, Position};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// A third of the time after which a silent leader is replaced.
 const TERM: Duration = Duration::from_millis(500);

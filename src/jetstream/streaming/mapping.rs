@@ -7,8 +7,8 @@ use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
 use std::fmt::Write;
 use std::time::Duration;
+use trunkline_base::subject::{Pattern, is_short_enough};
 use trunkline_configuration::config::streaming::Streaming;
-use trunkline_configuration::subject::{Pattern, is_short_enough};
 
 /// The stream whose messages are the clients and their subscriptions.
 pub const CLIENTS_STREAM: &str = "$STAN_clients";

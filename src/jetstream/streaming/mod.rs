@@ -60,9 +60,9 @@ use subjects::Subjects;
 pub use subjects::{Line, OWN_PREFIX};
 use subscribing::Departures;
 use timers::{Timer, Timers};
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::secrets::Secrets;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::streaming::Streaming;
 use trunkline_protocols::protocol::streaming::Message;
 

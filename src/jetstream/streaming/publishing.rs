@@ -14,8 +14,8 @@ use crate::errors::{CLUSTER_NOT_AVAILABLE, STREAM_TOO_MANY_REQUESTS};
 use crate::stream::{Ask, Publication, Want};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
 use trunkline_protocols::protocol::streaming::{Message, Publish, PublishAck};
 
 const INVALID: &str = "stan: invalid publish request";

@@ -8,8 +8,8 @@ use crate::stream::Rest;
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::subject::Subject;
+use trunkline_base::budget::price;
+use trunkline_base::subject::Subject;
 
 const CLIENT: &[u8] = b"$STAN.client";
 const SUBSCRIPTION: &[u8] = b"$STAN.subscription";

@@ -2,8 +2,8 @@
 
 use super::TEXT_BYTES_MAX;
 use data_encoding::HEXLOWER;
+use trunkline_base::subject::Subject;
 use trunkline_configuration::config::streaming::Streaming;
-use trunkline_configuration::subject::Subject;
 
 /// What a subscription of the adapter is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

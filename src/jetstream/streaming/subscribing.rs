@@ -16,7 +16,7 @@ use crate::stream::{Publication, Rest};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 use trunkline_protocols::protocol::streaming::{
     Message, SubscriptionRequest, SubscriptionResponse, UnsubscribeRequest, start,
 };

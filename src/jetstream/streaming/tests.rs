@@ -9,10 +9,10 @@ use crate::stream::Publication;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::clock::Now;
+use trunkline_base::rng::Rng;
+use trunkline_base::subject::{Subject, matches};
 use trunkline_configuration::config::streaming::Streaming;
-use trunkline_configuration::subject::{Subject, matches};
 use trunkline_protocols::protocol::streaming::*;
 
 const ACK_WAIT: Duration = Duration::from_secs(2);

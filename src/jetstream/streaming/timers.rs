@@ -2,7 +2,7 @@
 
 use crate::store::Sequence;
 use std::collections::{BTreeMap, BTreeSet};
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {

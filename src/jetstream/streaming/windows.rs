@@ -9,7 +9,7 @@ use super::subscribing::Terms;
 use super::unacked::{OWN_BYTES, Unacked};
 use crate::store::Sequence;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 #[derive(Debug)]
 pub(super) struct Member {

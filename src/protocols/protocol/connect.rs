@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::error::Category;
 use std::fmt;
-use trunkline_configuration::base::go_json::fold;
+use trunkline_base::go_json::fold;
 use trunkline_configuration::config::websocket::CookieCredentials;
 use trunkline_configuration::model::Secret;
 

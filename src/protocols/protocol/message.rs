@@ -11,7 +11,7 @@
 //! So the router copies the tail unchanged, after a head that `interest` keeps.
 
 use std::ops::Range;
-use trunkline_configuration::base::bytes::write_decimal;
+use trunkline_base::bytes::write_decimal;
 
 /// A message in the usual form: single blanks and CRLF. Its tail can be copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

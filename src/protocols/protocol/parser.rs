@@ -15,8 +15,8 @@
 
 use super::message::{LooseMessage, Message, Run, narrow};
 use super::op::Op;
-use trunkline_configuration::base::bytes::same;
-use trunkline_configuration::base::limits::SHARED_TAIL_BYTES;
+use trunkline_base::bytes::same;
+use trunkline_base::limits::SHARED_TAIL_BYTES;
 
 /// What a client may send.
 #[derive(Clone, Copy, Debug)]

@@ -27,7 +27,7 @@ use super::websocket::upgrade::Introduction;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 use trunkline_configuration::config::tls::HandshakeFirst;
 use websocket::Upgrade;
 

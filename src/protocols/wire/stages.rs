@@ -28,7 +28,7 @@ use super::tls::stream::{Ending, Opened, Stream, WornOut};
 use super::websocket::codec::Codec;
 use super::websocket::framing::Framing;
 use std::sync::Arc;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// The stages of one connection.
 #[derive(Debug, Default)]

@@ -17,9 +17,9 @@ use super::system_services::SystemServices;
 use super::{Account, Accounts, Routes};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
+use trunkline_base::subject::{Destination, Mappings};
 use trunkline_configuration::model::{self, ImportKind};
-use trunkline_configuration::subject::{Destination, Mappings};
 
 impl Accounts {
     /// Compiles all accounts of a server. The index of an account is its [`AccountId`].

@@ -2,7 +2,7 @@
 //! client logs in or leaves.
 
 use std::sync::atomic::{AtomicU32, Ordering};
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
 
 /// A client has logged in to an account, or has left it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,9 +1,9 @@
 //! The exports of an account, and the accounts that may import them.
 
 use std::time::Duration;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
+use trunkline_base::subject::{covers, tokens};
 use trunkline_configuration::model::{self, Export, ExportKind, ResponseKind, ServiceLatency};
-use trunkline_configuration::subject::{covers, tokens};
 
 /// The exports of one account.
 #[derive(Clone, Debug, Default)]

@@ -8,9 +8,9 @@
 use super::export::{ExportId, Exports, ServiceExport};
 use super::service::{ServiceImport, ServiceImports};
 use super::{Account, Accounts, Routes};
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
+use trunkline_base::subject::matches;
 use trunkline_configuration::model::{self, RESPONSE_THRESHOLD, ResponseKind};
-use trunkline_configuration::subject::matches;
 
 const API: &str = "$JS.API.>";
 const ACCOUNT_INFO: &[u8] = b"$JS.API.INFO";

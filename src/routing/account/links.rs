@@ -4,7 +4,7 @@
 use super::Account;
 use super::pages::Pages;
 use std::collections::{BTreeMap, BTreeSet};
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
 
 /// The accounts that import from one account. The lists are sorted, so they do not depend on the
 /// order of changes.

@@ -40,9 +40,9 @@ use rpds::RedBlackTreeMapSync;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use system_services::SystemServices;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
+use trunkline_base::subject::Mappings;
 use trunkline_configuration::model::{self, AccountLimits, JetstreamLimits, MessageTrace};
-use trunkline_configuration::subject::Mappings;
 
 pub use connections::Change;
 pub use error::AccountError;

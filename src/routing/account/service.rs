@@ -4,13 +4,13 @@ use super::export::ExportId;
 use super::stream::{no_random, reversed};
 use hashbrown::HashMap;
 use std::borrow::Cow;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::model::Import;
-use trunkline_configuration::subject::{
+use trunkline_base::budget::price;
+use trunkline_base::ids::AccountId;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::subject::{
     Pattern, Transform, TransformError, matches, numbered, tokens, unnumbered,
 };
+use trunkline_configuration::model::Import;
 
 /// The service imports of one account.
 #[derive(Debug, Default)]

@@ -1,11 +1,11 @@
 //! Stream imports. They let the subscriptions of an account get messages of another account.
 
 use std::borrow::Cow;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::model::Import;
-use trunkline_configuration::subject::{
+use trunkline_base::ids::AccountId;
+use trunkline_base::subject::{
     Pattern, Reason, Transform, TransformError, intersection, matches, numbered, unnumbered,
 };
+use trunkline_configuration::model::Import;
 
 /// One import of a stream.
 #[derive(Debug)]

@@ -12,9 +12,9 @@ use super::export::{ExportId, Exports, ServiceExport};
 use super::service::ServiceImport;
 use super::{Account, Accounts};
 use std::sync::Arc;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
+use trunkline_base::subject::Pattern;
 use trunkline_configuration::model::{self, RESPONSE_THRESHOLD, ResponseKind};
-use trunkline_configuration::subject::Pattern;
 
 /// The imports that all accounts have. Their numbers begin at [`FIRST`], after all numbers of an
 /// account's own imports.

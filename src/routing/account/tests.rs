@@ -2,10 +2,10 @@
 
 use super::*;
 use std::time::Duration;
+use trunkline_base::subject::Pattern;
 use trunkline_configuration::model::{
     Export, ExportKind, Import, ImportKind, Mapping, ResponseKind,
 };
-use trunkline_configuration::subject::Pattern;
 
 mod versions;
 

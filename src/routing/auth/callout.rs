@@ -11,7 +11,7 @@ use super::tokens::{KnownAccount, admit};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
 use trunkline_configuration::claims::authorization::{Grant, SUBJECT};
 use trunkline_configuration::model::{self, Callout, Credentials, Secret};
 use trunkline_protocols::protocol::connect::ConnectOptions;

@@ -12,7 +12,7 @@
 
 use super::distinguished_name::{Attribute, DOMAIN_COMPONENT, DistinguishedName};
 use std::fmt::Write;
-use trunkline_configuration::base::go_text::go_quote;
+use trunkline_base::go_text::go_quote;
 use trunkline_protocols::wire::tls::peer::{self, PeerCertificate};
 use trunkline_protocols::wire::tls::peer::{KNOWN_ATTRIBUTES, escaped};
 

@@ -18,8 +18,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use subtle::ConstantTimeEq;
-use trunkline_configuration::base::ids::{AccountId, ClientNumber};
-use trunkline_configuration::base::peer_address::Peer;
+use trunkline_base::ids::{AccountId, ClientNumber};
+use trunkline_base::peer_address::Peer;
 use trunkline_configuration::claims::Token;
 use trunkline_configuration::claims::authorization::Grant;
 use trunkline_configuration::model::{

@@ -6,9 +6,9 @@ use super::identity::{Identity, Name, PermissionSource};
 use super::permissions::{Permissions, set};
 use serde::Serialize;
 use std::fmt;
+use trunkline_base::subject::{Pattern, PatternSet, intersection};
 use trunkline_configuration::claims::authorization;
 use trunkline_configuration::model::{Account, Auth};
-use trunkline_configuration::subject::{Pattern, PatternSet, intersection};
 
 /// A publish or a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]

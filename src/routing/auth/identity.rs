@@ -3,7 +3,7 @@
 use super::permissions::Permissions;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
 
 /// What a client may do, and as which user.
 #[derive(Clone, Debug, Default)]

@@ -7,7 +7,7 @@
 use data_encoding::BASE64URL_NOPAD;
 use sha2::{Digest, Sha256};
 use std::fmt;
-use trunkline_configuration::base::ids::ClientNumber;
+use trunkline_base::ids::ClientNumber;
 
 /// 15 characters of base64 carry 11 bytes.
 const RAW_BYTES: usize = 11;

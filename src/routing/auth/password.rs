@@ -3,7 +3,7 @@
 use std::hint::black_box;
 use std::sync::{Arc, Weak};
 use subtle::ConstantTimeEq;
-use trunkline_configuration::base::peer_address::Source;
+use trunkline_base::peer_address::Source;
 use trunkline_configuration::model::Secret;
 
 /// A configured password or token.

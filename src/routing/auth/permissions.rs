@@ -1,10 +1,10 @@
 //! Permissions of a user, compiled.
 
 use std::sync::Arc;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
+use trunkline_base::subject::{Pattern, PatternSet, intersection};
 use trunkline_configuration::model;
 use trunkline_configuration::model::{AllowResponses, SubjectRules};
-use trunkline_configuration::subject::{Pattern, PatternSet, intersection};
 
 /// The subjects that a user may publish and subscribe to. A denied subject stays denied if `allow`
 /// has it too.

@@ -15,7 +15,7 @@ use super::directory::{Claim, Directory, LoginRules, User};
 use super::identity::{Identity, Name};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
 
 /// What becomes of a client.
 #[derive(Debug)]

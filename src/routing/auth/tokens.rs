@@ -13,7 +13,7 @@ use rpds::HashTrieMapSync;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
 use trunkline_configuration::claims::authorization::Grant;
 use trunkline_configuration::claims::{
     AccountNames, Rights, Signed, Token, User, expand, is_from, time_left,

@@ -15,11 +15,11 @@ use super::trie::Walk;
 use super::{Detour, Interest, Memo, NONE, PatternId, SubscriptionId};
 use crate::account::Accounts;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::{Budget, price};
-use trunkline_configuration::base::ids::{ShardSet, Slot};
-use trunkline_configuration::base::limits::{SCRATCH_KEPT, SHARDS_MAX};
+use trunkline_base::budget::{Budget, price};
+use trunkline_base::ids::{ShardSet, Slot};
+use trunkline_base::limits::{SCRATCH_KEPT, SHARDS_MAX};
+use trunkline_base::subject::Subject;
 use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, is_copy};
-use trunkline_configuration::subject::Subject;
 
 /// An answer, with what delivering needs beside it.
 #[derive(Debug)]

@@ -24,10 +24,10 @@ use super::fanout::Answer;
 use super::sketch::Sketch;
 use super::space::{Audience, Scope};
 use hashbrown::HashTable;
-use trunkline_configuration::base::bytes::same;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::base::limits::{
+use trunkline_base::bytes::same;
+use trunkline_base::ids::AccountId;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::limits::{
     CACHED_AT_ONCE, CACHED_BYTES_MAX, CACHED_SUBJECT_BYTES_MAX, CACHED_SUBJECTS_MAX,
 };
 

@@ -18,13 +18,13 @@ use super::subscribers::{Place, Subscription};
 use super::{Interest, NONE, PatternId, SubscriptionId};
 use crate::account::{Accounts, StreamImport};
 use std::sync::Arc;
-use trunkline_configuration::base::budget::Budget;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::{AccountId, ShardId, Slot};
-use trunkline_configuration::base::limits::{QUEUE_GROUPS_MAX, TWINS_MAX, WALK_NODES_MAX};
-use trunkline_configuration::base::slab::Slab;
-use trunkline_configuration::base::small_bytes::SmallBytes;
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::budget::Budget;
+use trunkline_base::budget::price;
+use trunkline_base::ids::{AccountId, ShardId, Slot};
+use trunkline_base::limits::{QUEUE_GROUPS_MAX, TWINS_MAX, WALK_NODES_MAX};
+use trunkline_base::slab::Slab;
+use trunkline_base::small_bytes::SmallBytes;
+use trunkline_base::subject::Pattern;
 
 /// A change that the other shards must know: this shard now has `weight` such subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,9 +7,9 @@
 use super::Interest;
 use super::space::Scope;
 use std::collections::BTreeMap;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::{AccountId, ShardId, Slot};
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::budget::price;
+use trunkline_base::ids::{AccountId, ShardId, Slot};
+use trunkline_base::subject::Pattern;
 
 /// The only recipient of a subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,10 +13,10 @@
 
 use super::prefixed::{Depths, Prefixed};
 use super::space::Layer;
-use trunkline_configuration::base::ids::{ShardId, ShardSet};
-use trunkline_configuration::base::key_table::KeyTable;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::base::limits::SHARDS_MAX;
+use trunkline_base::ids::{ShardId, ShardSet};
+use trunkline_base::key_table::KeyTable;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::limits::SHARDS_MAX;
 
 /// The lowest bits of an entry's key are its shard. The others are more bits of its hash.
 const SHARD_BITS: u32 = SHARDS_MAX.next_power_of_two().ilog2();
@@ -127,9 +127,9 @@ impl Digest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trunkline_configuration::base::ids::AccountId;
-    use trunkline_configuration::base::rng::Rng;
-    use trunkline_configuration::subject::{Pattern, matches};
+    use trunkline_base::ids::AccountId;
+    use trunkline_base::rng::Rng;
+    use trunkline_base::subject::{Pattern, matches};
 
     fn prefixed(text: &str) -> Option<Prefixed<'_>> {
         Prefixed::new(Pattern::new(text.as_bytes()).unwrap())

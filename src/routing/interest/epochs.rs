@@ -16,9 +16,9 @@
 //! the time has no cache.
 
 use super::space::{SCOPE_BITS, Scope};
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::subject::{self, Pattern};
+use trunkline_base::ids::AccountId;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::subject::{self, Pattern};
 
 const ACCOUNTS: usize = 1 << 10;
 const FIRST: usize = 1 << 10;

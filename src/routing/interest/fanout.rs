@@ -17,10 +17,10 @@ use super::groups::GroupId;
 use super::popularity::FEW;
 use std::ops::Range;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::{ShardId, ShardSet, Slot};
-use trunkline_configuration::base::key_table::KeyTable;
-use trunkline_configuration::base::limits::SHARED_TAIL_BYTES;
+use trunkline_base::budget::price;
+use trunkline_base::ids::{ShardId, ShardSet, Slot};
+use trunkline_base::key_table::KeyTable;
+use trunkline_base::limits::SHARED_TAIL_BYTES;
 use trunkline_protocols::protocol::dialect::client;
 
 /// The recipients of the messages of one subject, with the head of their deliveries.
@@ -150,7 +150,7 @@ impl Answer {
     /// for writing the head.
     ///
     /// # Panics
-    /// When the subject is longer than a [`Subject`](trunkline_configuration::subject::Subject) can
+    /// When the subject is longer than a [`Subject`](trunkline_base::subject::Subject) can
     /// be.
     pub(super) fn new(
         subject: &[u8],

@@ -7,11 +7,11 @@
 use super::FAR;
 use super::{PatternId, SubscriptionId};
 use std::hash::BuildHasher;
-use trunkline_configuration::base::ids::{ShardId, Slot};
-use trunkline_configuration::base::key_map::KeyMap;
-use trunkline_configuration::base::key_table::KeyTable;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::base::slab::Slab;
+use trunkline_base::ids::{ShardId, Slot};
+use trunkline_base::key_map::KeyMap;
+use trunkline_base::key_table::KeyTable;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::slab::Slab;
 
 /// Names a queue group of one pattern while it has members.
 pub(super) type GroupId = u32;

@@ -5,8 +5,8 @@
 
 use super::groups::sum;
 use super::{Interest, Layer, NONE, PatternId};
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::ids::AccountId;
+use trunkline_base::subject::Pattern;
 
 /// Subscriptions of one kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 
 use super::{Interest, SubscriptionId};
 use std::ops::Range;
-use trunkline_configuration::base::ids::{AccountId, Slot};
+use trunkline_base::ids::{AccountId, Slot};
 
 /// A subscription for display.
 #[derive(Debug)]

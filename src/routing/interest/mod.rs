@@ -61,11 +61,11 @@ use patterns::Patterns;
 use popularity::Popularity;
 use remote::Remote;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::Budget;
-use trunkline_configuration::base::ids::{AccountId, Slot};
-use trunkline_configuration::base::key_map::KeyMap;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::subject::PatternSet;
+use trunkline_base::budget::Budget;
+use trunkline_base::ids::{AccountId, Slot};
+use trunkline_base::key_map::KeyMap;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::subject::PatternSet;
 
 pub use answering::Known;
 pub use cache::Memo;
@@ -167,7 +167,7 @@ impl Interest {
     /// Gives back some memory that is not needed any more. The shard calls it every
     /// [`GIVE_BACK_EVERY`] while [`Interest::has_to_give_back`].
     ///
-    /// [`GIVE_BACK_EVERY`]: trunkline_configuration::base::limits::GIVE_BACK_EVERY
+    /// [`GIVE_BACK_EVERY`]: trunkline_base::limits::GIVE_BACK_EVERY
     pub fn give_back(&mut self) {
         self.cache.age();
         self.once = Answer::empty();

@@ -16,8 +16,8 @@ use super::digest::Hashes;
 use super::once::INBOX;
 use super::patterns::{Key, Text};
 use super::space::Layer;
-use trunkline_configuration::base::ids::{ShardId, ShardSet};
-use trunkline_configuration::base::keyed::Keyed;
+use trunkline_base::ids::{ShardId, ShardSet};
+use trunkline_base::keyed::Keyed;
 
 #[derive(Debug)]
 pub(super) struct Nameless {

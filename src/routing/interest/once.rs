@@ -19,8 +19,8 @@ use super::cache::Found;
 use super::fanout::{AnswerKind, Recipients};
 use super::space::{Layer, Scope};
 use super::{Interest, Memo};
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::subject::Subject;
+use trunkline_base::budget::price;
+use trunkline_base::subject::Subject;
 
 const ACK: &[u8] = b"$JS.ACK.";
 pub(super) const INBOX: &[u8] = b"_INBOX.";

@@ -8,13 +8,13 @@ use super::space::Layer;
 use super::trie::{Trie, Walk};
 use super::{NONE, PatternId, SubscriptionId};
 use std::ops::{Index, IndexMut};
-use trunkline_configuration::base::bytes::same;
-use trunkline_configuration::base::ids::ShardSet;
-use trunkline_configuration::base::key_table::KeyTable;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::base::slab::Slab;
-use trunkline_configuration::base::small_bytes::SmallBytes;
-use trunkline_configuration::subject::{Pattern, Subject};
+use trunkline_base::bytes::same;
+use trunkline_base::ids::ShardSet;
+use trunkline_base::key_table::KeyTable;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::slab::Slab;
+use trunkline_base::small_bytes::SmallBytes;
+use trunkline_base::subject::{Pattern, Subject};
 
 /// The patterns of all accounts.
 #[derive(Debug)]

@@ -18,8 +18,8 @@
 //! - The number of a connection's twins is exact.
 
 use super::PatternId;
-use trunkline_configuration::base::ids::{ShardId, Slot};
-use trunkline_configuration::base::key_map::KeyMap;
+use trunkline_base::ids::{ShardId, Slot};
+use trunkline_base::key_map::KeyMap;
 
 /// So many plain subscriptions of a pattern are compared one by one, and count as one for other
 /// shards.

@@ -5,8 +5,8 @@
 
 use super::space::Layer;
 use std::hash::BuildHasher;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::subject::Pattern;
 
 /// Literal tokens before a `>`. A look-up tries each length that some pattern has.
 const DEPTH_MAX: usize = 8;

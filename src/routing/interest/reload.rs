@@ -11,9 +11,9 @@ use super::{Interest, SubscriptionId, Wants, Wish};
 use crate::account::Accounts;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::budget::price;
+use trunkline_base::ids::AccountId;
+use trunkline_base::subject::Pattern;
 
 impl Interest {
     /// Takes new accounts. Returns those that have other stream imports than before. The caller

@@ -14,13 +14,13 @@ use super::groups::{Group, GroupId};
 use super::patterns::Key;
 use super::{Interest, Layer, NONE, PatternId, TooMuch, Wants};
 use std::hash::BuildHasher;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::{AccountId, Slot};
-use trunkline_configuration::base::key_map::KeyMap;
-use trunkline_configuration::base::key_table::KeyTable;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::base::slab::Slab;
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::budget::price;
+use trunkline_base::ids::{AccountId, Slot};
+use trunkline_base::key_map::KeyMap;
+use trunkline_base::key_table::KeyTable;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::slab::Slab;
+use trunkline_base::subject::Pattern;
 
 /// In the weight of a link: its members are leaf nodes or in other clusters. They get a message
 /// only if no member in this cluster does.

@@ -9,9 +9,9 @@ use super::SubscriptionId;
 use crate::account::StreamImport;
 use hashbrown::HashMap;
 use std::sync::Arc;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::key_map::KeyMap;
-use trunkline_configuration::base::keyed::Keyed;
+use trunkline_base::ids::AccountId;
+use trunkline_base::key_map::KeyMap;
+use trunkline_base::keyed::Keyed;
 
 /// The shadows of one shard.
 #[derive(Debug)]

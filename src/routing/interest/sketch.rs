@@ -5,7 +5,7 @@
 //! same tag are taken for one, and that costs nothing but room for an answer.
 
 use super::cache::Tag;
-use trunkline_configuration::base::limits::CACHED_SUBJECTS_MAX;
+use trunkline_base::limits::CACHED_SUBJECTS_MAX;
 
 /// As many marks as there are answers at most.
 const MARKS: usize = CACHED_SUBJECTS_MAX;

@@ -18,7 +18,7 @@
 //! All kinds of links share one layer. Which of them gets a message is decided on their shard
 //! (`router::relay`). There, a routed message looks into this layer too.
 
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
 
 /// The patterns of one kind of recipient in an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,15 +10,15 @@ use crate::account::{Accounts, StreamImport};
 use hashbrown::HashMap;
 use std::borrow::Cow;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::Meter;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::{AccountId, ShardSet, Slot};
-use trunkline_configuration::base::key_table::KeyTable;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::base::limits::{GROUP_MEMBERS_LISTED, RENDERED_HEADS_BYTES_MAX};
-use trunkline_configuration::base::slab::Slab;
-use trunkline_configuration::base::small_bytes::SmallBytes;
-use trunkline_configuration::subject::PatternSet;
+use trunkline_base::budget::Meter;
+use trunkline_base::budget::price;
+use trunkline_base::ids::{AccountId, ShardSet, Slot};
+use trunkline_base::key_table::KeyTable;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::limits::{GROUP_MEMBERS_LISTED, RENDERED_HEADS_BYTES_MAX};
+use trunkline_base::slab::Slab;
+use trunkline_base::small_bytes::SmallBytes;
+use trunkline_base::subject::PatternSet;
 use trunkline_protocols::protocol::dialect::client;
 
 /// The subscriptions of one shard.

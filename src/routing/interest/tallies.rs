@@ -4,7 +4,7 @@
 //! counts are apart from the other data of a subscription, and eight of them share a cache line.
 
 use super::SubscriptionId;
-use trunkline_configuration::base::key_map::KeyMap;
+use trunkline_base::key_map::KeyMap;
 
 /// Deliveries per subscription of a shard.
 #[derive(Debug, Default)]

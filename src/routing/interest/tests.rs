@@ -5,10 +5,10 @@ use super::popularity::announced;
 use super::*;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
-use trunkline_configuration::base::ids::ShardId;
+use trunkline_base::ids::ShardId;
+use trunkline_base::subject::{Pattern, Subject};
 use trunkline_configuration::model;
 use trunkline_configuration::model::{Export, ExportKind, Import, ImportKind};
-use trunkline_configuration::subject::{Pattern, Subject};
 
 mod crowds;
 mod nameless;

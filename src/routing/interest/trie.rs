@@ -17,11 +17,11 @@
 use super::PatternId;
 use super::space::{LAYERS, Layer};
 use std::collections::BTreeMap;
-use trunkline_configuration::base::key_table::KeyTable;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::base::slab::Slab;
-use trunkline_configuration::base::small_bytes::SmallBytes;
-use trunkline_configuration::subject::{Pattern, Subject};
+use trunkline_base::key_table::KeyTable;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::slab::Slab;
+use trunkline_base::small_bytes::SmallBytes;
+use trunkline_base::subject::{Pattern, Subject};
 
 const NONE: u32 = u32::MAX;
 

@@ -4,8 +4,8 @@
 use super::prefixed::Prefixed;
 use super::{Interest, Layer, NONE};
 use std::collections::BTreeSet;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::ids::AccountId;
+use trunkline_base::subject::Pattern;
 
 #[derive(Debug, Default)]
 pub struct Watches {

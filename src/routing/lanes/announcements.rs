@@ -10,8 +10,8 @@ use crate::interest::Wants;
 use hashbrown::HashTable;
 use std::hash::BuildHasher;
 use std::sync::Arc;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::keyed::Keyed;
+use trunkline_base::clock::Now;
+use trunkline_base::keyed::Keyed;
 
 /// A table with room for more than twice as many entries is given back after a push.
 const KEPT: usize = 4096;

@@ -7,7 +7,7 @@
 //! that is neither posted nor watched has no parcel that any shard or client has acted on.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use trunkline_configuration::base::ids::{ShardId, ShardSet};
+use trunkline_base::ids::{ShardId, ShardSet};
 
 /// One bit for each sender.
 #[derive(Debug, Default)]

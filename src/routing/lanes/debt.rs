@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// The stamp of the oldest parcel that is owed, or [`Now::NEVER`].
 #[derive(Debug)]

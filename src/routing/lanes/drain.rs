@@ -8,8 +8,8 @@
 //! - A drain that a debt has held is repeated with its old clock. Later debts cannot hold it again.
 
 use super::{Incoming, Lanes, Parcel};
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{ShardId, ShardSet};
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{ShardId, ShardSet};
 
 /// What the current drain has noted and not taken yet.
 #[derive(Debug)]

@@ -84,9 +84,9 @@ use std::any::Any;
 use std::collections::VecDeque;
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{AccountId, ConnectionId, ShardId, ShardSet};
-use trunkline_configuration::base::limits::{LANE_PARCELS, PARCEL_BYTES};
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ConnectionId, ShardId, ShardSet};
+use trunkline_base::limits::{LANE_PARCELS, PARCEL_BYTES};
 use trunkline_protocols::protocol::message::Run;
 
 pub use drain::Fed;
@@ -374,7 +374,7 @@ impl Lanes {
     /// clients again. To pack more messages and let them wait would be no better, because a reader
     /// that is owed a parcel does not read its clients either.
     ///
-    /// [`PARCEL_STEPS`]: trunkline_configuration::base::limits::PARCEL_STEPS
+    /// [`PARCEL_STEPS`]: trunkline_base::limits::PARCEL_STEPS
     #[inline]
     pub fn is_burdening(&self) -> bool {
         self.burdened

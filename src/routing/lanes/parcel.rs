@@ -30,9 +30,9 @@ use crate::interest::{Scope, Wants};
 use bytes::Bytes;
 use std::any::Any;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{AccountId, ConnectionId, ShardId};
-use trunkline_configuration::base::limits;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
+use trunkline_base::limits;
 use trunkline_protocols::protocol::message::Run;
 
 pub use unpacking::{Items, Left};

@@ -7,9 +7,9 @@ use super::{Announced, Incoming, Lanes, Outgoing, Parcel, Peer};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{ShardId, ShardSet};
-use trunkline_configuration::base::limits::{PARCEL_BYTES, PARCEL_STEPS};
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{ShardId, ShardSet};
+use trunkline_base::limits::{PARCEL_BYTES, PARCEL_STEPS};
 
 /// Announcements of fewer bytes may stay on their lane while its reader sleeps.
 const UNHURRIED_BYTES: usize = PARCEL_BYTES / 4;

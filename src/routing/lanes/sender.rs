@@ -1,7 +1,7 @@
 //! Who has published a message. *Hot path.*
 
 use std::cmp::Ordering;
-use trunkline_configuration::base::ids::{ConnectionId, ShardId, Slot};
+use trunkline_base::ids::{ConnectionId, ShardId, Slot};
 
 /// The publisher of a message, on any shard: a session, or the server itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

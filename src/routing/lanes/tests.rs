@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use trunkline_configuration::base::ids::Slot;
+use trunkline_base::ids::Slot;
 use trunkline_protocols::protocol::message::Message;
 
 fn at(nanos: u64) -> Now {

@@ -1,7 +1,7 @@
 //! The bytes of one send: copied bytes, with shared tails between them. *Hot path.*
 
 use bytes::Bytes;
-use trunkline_configuration::base::limits::{BATCH_BYTES, BATCH_SPLICES};
+use trunkline_base::limits::{BATCH_BYTES, BATCH_SPLICES};
 
 /// One send. The runtime owns it until the kernel has taken the last byte.
 #[derive(Debug, Default)]

@@ -6,7 +6,7 @@ use super::Router;
 use super::delivering::{Copy, Delivering};
 use super::watch::Watch;
 use crate::interest::{Answer, Fanout, Recipients};
-use trunkline_configuration::base::budget::{Budget, price};
+use trunkline_base::budget::{Budget, price};
 use trunkline_protocols::protocol::message::Run;
 
 impl Router {

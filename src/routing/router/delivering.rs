@@ -18,10 +18,10 @@ use crate::interest::{
 };
 use crate::lanes::{Lanes, Routing};
 use bytes::Bytes;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::{ShardId, ShardSet, Slot};
-use trunkline_configuration::base::limits::{BATCH_BYTES, SHARED_TAIL_BYTES};
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::budget::price;
+use trunkline_base::ids::{ShardId, ShardSet, Slot};
+use trunkline_base::limits::{BATCH_BYTES, SHARED_TAIL_BYTES};
+use trunkline_base::rng::Rng;
 use trunkline_protocols::protocol::dialect::{Dialect, client};
 use trunkline_protocols::protocol::message::Run;
 use trunkline_protocols::protocol::mqtt::window::Taken;

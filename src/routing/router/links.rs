@@ -12,12 +12,12 @@
 use super::relay::{Edge, Relay};
 use super::{LinkTerms, Outboxes, Router, Traffic};
 use crate::account::Accounts;
-use crate::cluster::{Family, LinkKind, Share};
 use crate::interest::{Cursor, Entry, LinkInterest, RemoteWish, TooMuch, Wants};
+use crate::links::{Family, LinkKind, Share};
 use std::collections::{BTreeMap, BTreeSet};
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId, Slot};
-use trunkline_configuration::base::key_map::KeyMap;
+use trunkline_base::budget::price;
+use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, Slot};
+use trunkline_base::key_map::KeyMap;
 use trunkline_protocols::protocol::route::marks::NameHash;
 use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, writer};
 

@@ -28,7 +28,7 @@
 //!   delivers anything ([`Published::Imported`], [`Router::receive`]), and `services` goes on.
 //! - Each message that is dropped is counted, by reason ([`Counters`]).
 //!
-//! [`QUEUE_HOPS_MAX`]: trunkline_configuration::base::limits::QUEUE_HOPS_MAX
+//! [`QUEUE_HOPS_MAX`]: trunkline_base::limits::QUEUE_HOPS_MAX
 
 mod batch;
 mod budget;
@@ -61,12 +61,12 @@ use observed::Observed;
 use receivers::Pulls;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{AccountId, ShardId, ShardSet, Slot};
-use trunkline_configuration::base::limits::GIVE_BACK_EVERY;
-use trunkline_configuration::base::rng::Rng;
-use trunkline_configuration::base::secrets::Secrets;
-use trunkline_configuration::subject::PatternSet;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
+use trunkline_base::limits::GIVE_BACK_EVERY;
+use trunkline_base::rng::Rng;
+use trunkline_base::secrets::Secrets;
+use trunkline_base::subject::PatternSet;
 
 pub use crate::lanes::{Origin, Sender};
 pub use batch::Batch;

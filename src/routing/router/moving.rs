@@ -4,7 +4,7 @@
 use super::outbox::Passage;
 use super::{Outboxes, Router, SubscriptionId, Wish};
 use crate::interest::{Answer, Recipients};
-use trunkline_configuration::base::ids::Slot;
+use trunkline_base::ids::Slot;
 
 impl Router {
     /// Adds a subscription that comes with its connection from another shard.

@@ -1,7 +1,7 @@
 //! Deliveries that are reported: to the log with `-V`, and to sessions whose clients may answer
 //! what they get. *Hot path* for these deliveries. A shard without them keeps nothing.
 
-use trunkline_configuration::base::ids::Slot;
+use trunkline_base::ids::Slot;
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::message::Message;
 

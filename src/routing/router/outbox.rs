@@ -29,9 +29,9 @@ use queue::SendQueue;
 use shelf::Shelves;
 use sink::Sinks;
 use std::collections::VecDeque;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{ShardId, Slot};
-use trunkline_configuration::base::limits::{
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{ShardId, Slot};
+use trunkline_base::limits::{
     BATCH_BYTES, BATCH_START_BYTES, BATCHES_SPARE, OUTBOX_FLUSH_BYTES, OUTBOX_SHARE_BYTES, PAUSE,
     PAUSE_CREDIT_MAX, PAUSE_EARNED_BY_BYTES, SHARED_TAIL_BYTES,
 };
@@ -664,7 +664,7 @@ mod tests {
     use super::pausing::STUCK_AFTER;
     use super::*;
     use proptest::prelude::*;
-    use trunkline_configuration::base::ids::{ConnectionId, ShardId, Slot};
+    use trunkline_base::ids::{ConnectionId, ShardId, Slot};
 
     const LIMITS: OutboxLimits = OutboxLimits {
         pending: 8 << 20,

@@ -11,9 +11,9 @@ use super::Router;
 use crate::interest::{Hop, Layer, Memo, Recipients, Scope, Wants};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::{AccountId, Slot};
-use trunkline_configuration::subject::{has_white_space, tokens};
+use trunkline_base::budget::price;
+use trunkline_base::ids::{AccountId, Slot};
+use trunkline_base::subject::{has_white_space, tokens};
 
 /// Ends the third token of the reply subjects that are announced.
 pub const PULL_MARK: u8 = b'_';

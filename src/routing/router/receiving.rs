@@ -7,7 +7,7 @@ use super::moving::is_for_moving;
 use super::watch::{Unwatched, Watch};
 use crate::interest::{Answer, Fanout, GroupFanout, Hop, Known, Memo, Recipients};
 use crate::lanes::{Carried, Routing};
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 /// What became of messages from another shard.
 struct Received {

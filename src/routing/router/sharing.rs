@@ -12,9 +12,9 @@ use super::forwarding::HOPS_PER_SERVER;
 use super::watch::Watch;
 use crate::interest::{Fanout, GroupFanout};
 use crate::lanes::Routing;
-use trunkline_configuration::base::ids::ShardId;
-use trunkline_configuration::base::limits::QUEUE_HOPS_MAX;
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::ids::ShardId;
+use trunkline_base::limits::QUEUE_HOPS_MAX;
+use trunkline_base::rng::Rng;
 use trunkline_protocols::protocol::message::{Message, Run};
 
 /// The messages of a run, sorted by their shares: one for each member here, then one for each other

@@ -11,7 +11,7 @@
 use super::Router;
 use super::delivering::{Copy, delivering};
 use super::watch::Watch;
-use trunkline_configuration::base::ids::Slot;
+use trunkline_base::ids::Slot;
 
 impl Router {
     /// Ends the delivery of a message to the recipients of its answer. `is_filtered`: the message

@@ -2,11 +2,11 @@
 
 use super::relay::LOOP_PREFIX;
 use crate::auth::Permissions;
-use crate::cluster::SizeLimit;
+use crate::links::SizeLimit;
 use std::sync::Arc;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
+use trunkline_base::subject::{Pattern, covers, intersection};
 use trunkline_configuration::model::SubjectRules;
-use trunkline_configuration::subject::{Pattern, covers, intersection};
 use trunkline_protocols::protocol::route::delivery::is_ack;
 
 /// Begins the subjects of replication. The permissions of routes do not apply to them.

@@ -5,10 +5,10 @@ use super::delivering::pick_shard;
 use super::*;
 use crate::interest::GroupFanout;
 use crate::lanes;
-use trunkline_configuration::base::ids::ConnectionId;
-use trunkline_configuration::base::limits::{GROUP_MEMBERS_LISTED, QUEUE_HOPS_MAX};
-use trunkline_configuration::base::secrets::Secrets;
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::ids::ConnectionId;
+use trunkline_base::limits::{GROUP_MEMBERS_LISTED, QUEUE_HOPS_MAX};
+use trunkline_base::secrets::Secrets;
+use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::message::{Message, Run, write_tail};
 

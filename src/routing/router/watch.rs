@@ -6,7 +6,7 @@
 use super::{Copy, OpenLink, StreamTicket};
 use crate::interest::{Interest, SubscriptionId};
 use crate::lanes::Lanes;
-use trunkline_configuration::base::ids::{ShardId, Slot};
+use trunkline_base::ids::{ShardId, Slot};
 
 /// Observes the deliveries of one message.
 pub trait Watch {

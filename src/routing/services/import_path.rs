@@ -5,7 +5,7 @@ use crate::lanes::Sender;
 use crate::router::Watch as _;
 use crate::tracing::Journal;
 use crate::tracing::request::{DESTINATION, DISABLED};
-use trunkline_configuration::base::ids::{AccountId, ShardId};
+use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_protocols::events::client_info::{ClientInfo, Describe};
 use trunkline_protocols::protocol::headers;
 

@@ -36,7 +36,7 @@
 //! - Accounts that import streams of the exporting account get the message too, but not the
 //!   accounts that it has come from.
 //!
-//! [`RELAYED_PARCELS_MAX`]: trunkline_configuration::base::limits::RELAYED_PARCELS_MAX
+//! [`RELAYED_PARCELS_MAX`]: trunkline_base::limits::RELAYED_PARCELS_MAX
 
 mod import_path;
 mod latency;
@@ -72,14 +72,14 @@ pub use requests::is_for_jetstream;
 use server_quota::ServerQuota;
 use std::borrow::Cow;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::{Now, WallClock};
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::base::limits::{CROSSINGS_NESTED_MAX, CROSSINGS_STEPS_MAX};
-use trunkline_configuration::base::rng::Rng;
-use trunkline_configuration::base::secrets::Secrets;
-use trunkline_configuration::subject::{self, Mapped, Pattern};
+use trunkline_base::budget::price;
+use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::ids::AccountId;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::limits::{CROSSINGS_NESTED_MAX, CROSSINGS_STEPS_MAX};
+use trunkline_base::rng::Rng;
+use trunkline_base::secrets::Secrets;
+use trunkline_base::subject::{self, Mapped, Pattern};
 use trunkline_protocols::events::client_info::{ClientInfo, Describe};
 use trunkline_protocols::protocol::message::{Message, Run};
 

@@ -5,7 +5,7 @@
 //! young one is full, the old one is dropped. So entries that are never taken need no timer.
 
 use std::collections::BTreeMap;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
 
 const GENERATION_BYTES_MAX: usize = 2 << 20;
 /// Bytes that an entry counts beside its subject and what its value refers to.

@@ -11,8 +11,8 @@ use super::Services;
 use crate::interest::Scope;
 use crate::router::{OtherResponders, Router, Sender};
 use crate::services::is_for_jetstream;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::{AccountId, Slot};
+use trunkline_base::budget::price;
+use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::reply::{no_responders_headers, unanswered_subject};
 

@@ -16,9 +16,9 @@ use super::{Services, is_measured};
 use crate::interest::Scope;
 use crate::router::Router;
 use serde::{Deserialize, Serialize};
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
 use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_protocols::events::{MEASUREMENTS, rfc3339, server_hash};
 

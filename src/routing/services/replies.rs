@@ -17,18 +17,18 @@ use crate::account::ExportId;
 use crate::router::PULL_MARK;
 use std::hash::BuildHasher;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::key_table::KeyTable;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::base::limits::{
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
+use trunkline_base::key_table::KeyTable;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::limits::{
     RESPONSE_BYTES, RESPONSES_AWAITED_MAX, RESPONSES_BYTES_MAX, RESPONSES_OF_ACCOUNT_BYTES_MAX,
     RESPONSES_SEARCHED_MAX,
 };
-use trunkline_configuration::base::secrets::Secrets;
-use trunkline_configuration::base::slab::Slab;
+use trunkline_base::secrets::Secrets;
+use trunkline_base::slab::Slab;
+use trunkline_base::subject::{Pattern, matches};
 use trunkline_configuration::model::ResponseKind;
-use trunkline_configuration::subject::{Pattern, matches};
 
 const NONE: u32 = u32::MAX;
 

@@ -6,8 +6,8 @@
 use super::Services;
 use crate::interest::Scope;
 use crate::router::{Router, Sender};
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::budget::price;
+use trunkline_base::ids::AccountId;
 use trunkline_protocols::events::client_info::ClientInfo;
 
 /// A client that is about to make a request.

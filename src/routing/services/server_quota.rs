@@ -8,9 +8,9 @@
 //!   with a burst of one second.
 //! - The requester's own shard refuses a request beyond the quota at once.
 
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::limits::{
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
+use trunkline_base::limits::{
     SYSTEM_REQUEST_BYTES, SYSTEM_REQUESTS_BYTES_MAX, SYSTEM_REQUESTS_OF_ACCOUNT_BYTES_MAX,
 };
 

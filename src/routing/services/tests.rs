@@ -6,11 +6,11 @@ use crate::interest::{Layer, Wants, Wish};
 use crate::lanes::{self, Item, Lanes, Sender};
 use crate::router::{OutboxLimits, Published};
 use std::time::Duration;
-use trunkline_configuration::base::ids::{ConnectionId, ShardId, Slot};
-use trunkline_configuration::base::limits::{
+use trunkline_base::ids::{ConnectionId, ShardId, Slot};
+use trunkline_base::limits::{
     IMPORT_CHAIN_MAX, RELAYED_PARCELS_MAX, RESPONSES_OF_ACCOUNT_BYTES_MAX,
 };
-use trunkline_configuration::base::secrets::Secrets;
+use trunkline_base::secrets::Secrets;
 use trunkline_configuration::model;
 use trunkline_configuration::model::{Export, ExportKind, Import, ImportKind, ResponseKind};
 use trunkline_protocols::protocol::dialect::Dialect;

@@ -11,13 +11,13 @@ use super::StreamStep;
 use super::event::{ConnectionKind, TraceStep};
 use super::request::with_hop;
 use crate::account::Accounts;
-use crate::cluster::Family;
 use crate::interest::{Interest, SubscriptionId};
 use crate::lanes::{Lanes, Report, Ticket};
+use crate::links::Family;
 use crate::router::{Copy, Miss, Onward, OpenLink, StreamTicket, Watch};
 use std::time::Duration;
-use trunkline_configuration::base::ids::{AccountId, ShardId, Slot};
-use trunkline_configuration::base::limits::TRACE_PART_BYTES_MAX;
+use trunkline_base::ids::{AccountId, ShardId, Slot};
+use trunkline_base::limits::TRACE_PART_BYTES_MAX;
 use trunkline_protocols::events::rfc3339;
 
 /// What happened to one traced message on this shard.

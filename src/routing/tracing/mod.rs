@@ -48,15 +48,15 @@ use event::TraceStep;
 pub use journal::{Connection, Journal};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::{Now, WallClock};
-use trunkline_configuration::base::encoding::{CONTENT_ENCODING, Encoding};
-use trunkline_configuration::base::ids::{AccountId, ShardId, Slot};
-use trunkline_configuration::base::limits::{
+use trunkline_base::budget::price;
+use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::encoding::{CONTENT_ENCODING, Encoding};
+use trunkline_base::ids::{AccountId, ShardId, Slot};
+use trunkline_base::limits::{
     TRACE_BYTES_MAX, TRACE_COMPRESSED_BYTES_MAX, TRACES_WAITING_BYTES_MAX, TRACES_WAITING_MAX,
 };
-use trunkline_configuration::base::sequence::Sequence;
-use trunkline_configuration::base::slab::Slab;
+use trunkline_base::sequence::Sequence;
+use trunkline_base::slab::Slab;
 pub use trunkline_protocols::events::trace::StreamStep;
 use trunkline_protocols::events::{EventServer, rfc3339};
 use trunkline_protocols::protocol::headers;

@@ -14,8 +14,8 @@
 use memchr::memmem::Finder;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
-use trunkline_configuration::base::encoding::{ACCEPT_ENCODING, Encoding};
-use trunkline_configuration::base::limits::TRACE_HEADERS_BYTES_MAX;
+use trunkline_base::encoding::{ACCEPT_ENCODING, Encoding};
+use trunkline_base::limits::TRACE_HEADERS_BYTES_MAX;
 use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
 pub use trunkline_protocols::events::trace::{DESTINATION, DISABLED};
 

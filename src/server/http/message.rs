@@ -12,7 +12,7 @@ use hyper::{HeaderMap, StatusCode};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::time::Duration;
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::headers;
 
 const OWN: &str = "nats-";

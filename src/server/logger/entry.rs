@@ -1,8 +1,8 @@
 //! A record on its way to the log.
 
 use std::time::SystemTime;
-use trunkline_configuration::base::ids::ShardId;
-use trunkline_configuration::base::log::Record;
+use trunkline_base::ids::ShardId;
+use trunkline_base::log::Record;
 
 /// A record that waits to be written.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
-use trunkline_configuration::base::go_text::{go_error, go_quote};
+use trunkline_base::go_text::{go_error, go_quote};
 
 /// Why the log could not be started.
 #[derive(Debug)]

@@ -12,8 +12,8 @@ use std::borrow::Cow;
 use std::fmt::Write;
 use std::io::IsTerminal;
 use std::time::SystemTime;
-use trunkline_configuration::base::log::{Level, Record};
-use trunkline_configuration::base::visible::is_hidden;
+use trunkline_base::log::{Level, Record};
+use trunkline_base::visible::is_hidden;
 use trunkline_configuration::config::{LogFormat, Options};
 
 /// The form of the lines.

@@ -18,8 +18,8 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use trunkline_configuration::base::go_text::{go_error, go_quote};
-use trunkline_configuration::base::log::Level;
+use trunkline_base::go_text::{go_error, go_quote};
+use trunkline_base::log::Level;
 
 /// A log file. It knows its size, and moves itself aside when it has grown over its limit.
 #[derive(Debug)]

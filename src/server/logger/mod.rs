@@ -34,8 +34,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
-use trunkline_configuration::base::ids::ShardId;
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::ids::ShardId;
+use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::Options;
 use writer::Writer;
 

@@ -25,8 +25,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs, UdpSock
 use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use trunkline_configuration::base::go_text::go_error;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::go_text::go_error;
+use trunkline_base::log::Level;
 use trunkline_configuration::config::RemoteSyslog;
 
 /// How long connecting or sending may take.

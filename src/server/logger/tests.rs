@@ -5,9 +5,9 @@ use super::log_file::LogFile;
 use super::*;
 use std::fs;
 use std::path::{Path, PathBuf};
-use trunkline_configuration::base::ids::ClientNumber;
-use trunkline_configuration::base::log::{About, Line, Party};
-use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_base::ids::ClientNumber;
+use trunkline_base::log::{About, Line, Party};
+use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::config::LogFormat;
 
 fn directory(name: &str) -> PathBuf {

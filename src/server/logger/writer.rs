@@ -22,8 +22,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::SystemTime;
-use trunkline_configuration::base::go_text::go_error;
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::go_text::go_error;
+use trunkline_base::log::{Level, Record};
 
 /// The state of the thread.
 pub(super) struct Writer {

@@ -31,8 +31,8 @@ use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{Receiver, UnboundedSender, unbounded_channel};
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::timeout;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::secrets::Secrets;
+use trunkline_base::ids::AccountId;
+use trunkline_base::secrets::Secrets;
 use trunkline_configuration::claims::authorization::{
     Exchange, Grant, SUBJECT, ServerKeys, XKEY_HEADER,
 };

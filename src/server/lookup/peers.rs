@@ -12,7 +12,7 @@ use crate::runtime::files::token_files::NOT_FOUND;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::oneshot;
-use trunkline_configuration::base::ids::ShardId;
+use trunkline_base::ids::ShardId;
 use trunkline_configuration::model::TrustedAccount;
 use trunkline_shards::shard::command::{Command, Outcome};
 

@@ -18,8 +18,8 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{spawn_local, yield_now};
 use tokio::time::timeout;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::secrets::Secrets;
+use trunkline_base::ids::AccountId;
+use trunkline_base::secrets::Secrets;
 
 /// Requests of one account that wait. Each holds little more than one `CONNECT`.
 const WAITING_MAX: usize = 4096;

@@ -12,11 +12,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
-use trunkline_configuration::base::clock::{Now, WallClock};
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::ids::AccountId;
 use trunkline_configuration::model::Account;
 use trunkline_jetstream::cluster::report::CatalogReport;
-use trunkline_routing::cluster::Family;
+use trunkline_routing::links::Family;
 use trunkline_shards::session::route::RouteRecord;
 use trunkline_shards::shard::survey::WantedEdges;
 

@@ -6,7 +6,7 @@
 use super::reply::Reply;
 use hyper::HeaderMap;
 use hyper::header::{ACCEPT, ACCEPT_ENCODING, HeaderName};
-use trunkline_configuration::base::encoding::Encoding;
+use trunkline_base::encoding::Encoding;
 
 pub(super) const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";

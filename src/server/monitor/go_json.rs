@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde::{Serialize, Serializer};
 use std::time::{Duration, SystemTime};
-use trunkline_configuration::base::go_text::escape_html;
+use trunkline_base::go_text::escape_html;
 use trunkline_configuration::config::duration::GoDuration;
 
 /// JSON with an indentation of two.

@@ -59,12 +59,12 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
-use trunkline_configuration::base::go_text::go_error;
+use trunkline_base::go_text::go_error;
 use trunkline_configuration::config::{Options, host_port};
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::tls::{Acceptor, HTTP1, HTTP2};
 use trunkline_routing::account::Accounts;
-use trunkline_routing::cluster::MeshStatus;
+use trunkline_routing::links::MeshStatus;
 
 pub use answers::Page;
 pub use console::SUBJECT as CONSOLE_SUBJECT;

@@ -4,7 +4,7 @@ use super::path::unescaped;
 use super::reply::Refusal;
 use std::collections::BTreeMap;
 use std::num::IntErrorKind;
-use trunkline_configuration::base::go_text::go_quote;
+use trunkline_base::go_text::go_quote;
 
 /// Names and values, in the order of the request.
 #[derive(Debug, Default)]

@@ -36,7 +36,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 use tokio_io_timeout::TimeoutStream;
 use tokio_rustls::TlsAcceptor;
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::log::{Level, Record};
 use trunkline_protocols::wire::websocket::upgrade::HEADERS_MAX;
 
 const CONNECTIONS_MAX: usize = 256;

@@ -7,12 +7,12 @@ use crate::runtime::machine::cores::ThreadId;
 use crate::runtime::store::figures::StoreFigures;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 use trunkline_configuration::config::{Io, Options};
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::tls::Acceptor;
 use trunkline_routing::account::Accounts;
-use trunkline_routing::cluster::MeshStatus;
+use trunkline_routing::links::MeshStatus;
 
 /// The state of the server that the shards do not know.
 #[derive(Clone, Debug)]

@@ -24,10 +24,8 @@ pub(super) use streaming::Adapter;
 pub(super) use streams::StreamsOfAccount;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{sleep, timeout};
-use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
-use trunkline_configuration::base::limits::{
-    SURVEYED_ACCOUNTS, SURVEYED_CONNECTIONS, SURVEYED_RECORDS,
-};
+use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
+use trunkline_base::limits::{SURVEYED_ACCOUNTS, SURVEYED_CONNECTIONS, SURVEYED_RECORDS};
 use trunkline_routing::router::LinkTraffic;
 use trunkline_routing::router::Traffic;
 use trunkline_shards::session::moving::Immovable;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::task::{spawn_blocking, spawn_local};
 use trunkline_configuration::config::Cluster;
 use trunkline_routing::auth::{ServerCredentials, judges_servers_alike};
-use trunkline_routing::cluster::{Dismissal, Family};
+use trunkline_routing::links::{Dismissal, Family};
 
 /// The rules of each port that the server has.
 pub(super) type Rules = Vec<(Family, Cluster)>;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use trunkline_configuration::base::go_text::go_error;
+use trunkline_base::go_text::go_error;
 use trunkline_protocols::protocol::reply;
 use trunkline_protocols::protocol::route::RouteOp;
 use trunkline_protocols::protocol::route::greeting::{RouteConnect, RouteInfo};
@@ -23,7 +23,7 @@ use trunkline_protocols::wire::websocket::codec::Codec;
 use trunkline_protocols::wire::websocket::{
     dial::head_len, framing::Framing, upgrade::REQUEST_BYTES_MAX,
 };
-use trunkline_routing::cluster::LinkFacts;
+use trunkline_routing::links::LinkFacts;
 
 const READ_BYTES: usize = 4096;
 /// Opened bytes that may wait: the largest block of S2, and the lines before it.

@@ -17,12 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::log::Level;
 use trunkline_configuration::config::cluster::{Compression, Login, RouteUrl};
 use trunkline_configuration::model::Secret;
 use trunkline_protocols::protocol::route::greeting::{RouteConnect, RouteInfo};
 use trunkline_routing::auth::ServerCredentials;
-use trunkline_routing::cluster::{DUPLICATE_NAME, GatewayDial, Introduction, LinkFacts};
+use trunkline_routing::links::{DUPLICATE_NAME, GatewayDial, Introduction, LinkFacts};
 
 const WHAT: &str = "gateway";
 

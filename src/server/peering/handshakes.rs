@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::log::Level;
 use trunkline_configuration::config::cluster::{Compression, Login};
 use trunkline_configuration::model::Secret;
 use trunkline_protocols::protocol::reply;
@@ -26,7 +26,7 @@ use trunkline_protocols::protocol::route::greeting::{PortKind, RouteConnect, Rou
 use trunkline_protocols::wire::s2::S2;
 use trunkline_protocols::wire::tls::peer::PeerCertificate;
 use trunkline_routing::auth::ServerCredentials;
-use trunkline_routing::cluster::{Dial, DialFailure, Introduction, LinkFacts, Refusal};
+use trunkline_routing::links::{Dial, DialFailure, Introduction, LinkFacts, Refusal};
 
 /// For connecting to one address.
 pub(super) const CONNECT_WITHIN: Duration = Duration::from_secs(2);

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::log::Level;
 use trunkline_configuration::claims::{seed_in, token_in};
 use trunkline_configuration::config::Tls;
 use trunkline_configuration::config::cluster::Compression;
@@ -35,7 +35,7 @@ use trunkline_protocols::wire::tls::acceptor::World;
 use trunkline_protocols::wire::websocket::dial::UpgradeRequest;
 use trunkline_protocols::wire::websocket::framing::Framing;
 use trunkline_routing::auth::ServerCredentials;
-use trunkline_routing::cluster::{HubDial, Introduction};
+use trunkline_routing::links::{HubDial, Introduction};
 
 /// Makes the link of a remote.
 pub(super) fn dial(shared: Rc<Shared>, dial: HubDial) -> impl Future<Output = ()> {

@@ -52,15 +52,15 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{sleep, timeout};
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{ClientNumber, ShardId};
-use trunkline_configuration::base::log::{Level, Record};
-use trunkline_configuration::base::secrets::Secrets;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{ClientNumber, ShardId};
+use trunkline_base::log::{Level, Record};
+use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::Leafnodes;
 use trunkline_protocols::protocol::info::Topology;
 use trunkline_protocols::protocol::route::greeting::{GATEWAY_GOSSIP, RouteInfo};
-use trunkline_routing::cluster::{self, Effect, GatewaySetup, Gateways, Hubs, LinkFacts, LinkKind};
-use trunkline_routing::cluster::{LinkNews, LinkOrder, Membership, MeshStatus, RouteSlot};
+use trunkline_routing::links::{self, Effect, GatewaySetup, Gateways, Hubs, LinkFacts, LinkKind};
+use trunkline_routing::links::{LinkNews, LinkOrder, Membership, MeshStatus, RouteSlot};
 
 pub use certificates::Certificates;
 

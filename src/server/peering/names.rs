@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// How long a dial waits for an answer. Then it fails, and makes room for other dials.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);

@@ -18,7 +18,7 @@ use tokio_rustls::TlsConnector;
 use trunkline_configuration::config::leafnodes::HttpProxy;
 use trunkline_protocols::wire::tls::Connector;
 use trunkline_protocols::wire::websocket::dial::{check_tunnel, tunnel_request};
-use trunkline_routing::cluster::HubDial;
+use trunkline_routing::links::HubDial;
 
 /// A connection to the URL of the dial, and the time that the proxy took to make it.
 pub(super) async fn open(

@@ -14,13 +14,13 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{ClientNumber, ShardId};
-use trunkline_configuration::base::limits::DESCRIPTORS_RESERVED;
-use trunkline_configuration::base::log::{Level, Record};
-use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{ClientNumber, ShardId};
+use trunkline_base::limits::DESCRIPTORS_RESERVED;
+use trunkline_base::log::{Level, Record};
+use trunkline_base::peer_address::PeerAddress;
 use trunkline_protocols::wire::listener::ListenerId;
-use trunkline_routing::cluster::EDGE_SHARD;
+use trunkline_routing::links::EDGE_SHARD;
 
 /// How long to stop accepting after an error. It doubles up to the maximum (nats-server: 10 ms to 1
 /// s).

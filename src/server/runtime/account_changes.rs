@@ -15,9 +15,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::key_map::KeyMap;
-use trunkline_configuration::base::limits::ACCOUNT_CHANGES_MAX;
+use trunkline_base::ids::AccountId;
+use trunkline_base::key_map::KeyMap;
+use trunkline_base::limits::ACCOUNT_CHANGES_MAX;
 use trunkline_routing::account::Change;
 
 /// The changes that the system services have not taken yet. Clones share them.

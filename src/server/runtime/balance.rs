@@ -26,8 +26,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use streams::StreamBalance;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{ConnectionId, ShardId};
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{ConnectionId, ShardId};
 
 /// How long a shard measures its load.
 const WINDOW: Duration = Duration::from_millis(20);
@@ -313,7 +313,7 @@ mod tests {
     use super::*;
     use crate::runtime::machine::cores::Core;
     use std::cell::Cell;
-    use trunkline_configuration::base::ids::Slot;
+    use trunkline_base::ids::Slot;
 
     thread_local! {
         /// How long the other core has been idle, in steps of 10 ms.

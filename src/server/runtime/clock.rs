@@ -3,7 +3,7 @@
 
 use rustix::time::ClockId;
 use std::time::{Duration, Instant, SystemTime};
-use trunkline_configuration::base::clock::{Now, WallClock};
+use trunkline_base::clock::{Now, WallClock};
 
 /// If a spinning thread has not run for so long, another thread had its core.
 const TAKEN_BY_OTHERS: Duration = Duration::from_micros(20);

@@ -13,7 +13,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use tokio::io::Interest;
 use tokio::net::UnixStream;
-use trunkline_configuration::base::ids::{AccountId, ShardId};
+use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_protocols::protocol::dialect::client::read_line;
 use trunkline_protocols::protocol::message::write_tail;
 use trunkline_protocols::protocol::reply::{PING, PONG};

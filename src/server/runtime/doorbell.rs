@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread;
 use std::time::Duration;
-use trunkline_configuration::base::ids::{ShardId, ShardSet};
+use trunkline_base::ids::{ShardId, ShardSet};
 
 /// Directives that may wait for one shard. Only a burst of new connections comes close to it.
 const DIRECTIVES_MAX: usize = 4096;

@@ -12,8 +12,8 @@ use super::probe;
 use crate::logger::Logger;
 use std::sync::{Arc, Barrier, OnceLock};
 use std::time::Instant;
-use trunkline_configuration::base::ids::ShardId;
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::ids::ShardId;
+use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::Io;
 
 /// What the shards agree on.

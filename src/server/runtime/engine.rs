@@ -11,7 +11,7 @@ use std::io;
 use std::sync::PoisonError;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
-use trunkline_configuration::base::ids::ShardId;
+use trunkline_base::ids::ShardId;
 use trunkline_configuration::config::Io;
 
 /// The period of glommio's preemption timer: as good as off. glommio 0.9 has a fault when the timer

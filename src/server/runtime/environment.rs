@@ -11,9 +11,9 @@ use super::password_worker::PasswordWorkers;
 use super::store::workers::StoreWorkers;
 use crate::logger::Logger;
 use tokio::sync::mpsc::UnboundedSender;
-use trunkline_configuration::base::ids::ClientNumber;
+use trunkline_base::ids::ClientNumber;
 use trunkline_protocols::wire::listener::ListenerPolicies;
-use trunkline_routing::cluster::LinkNews;
+use trunkline_routing::links::LinkNews;
 
 /// The same for all shards.
 #[derive(Clone, Debug)]

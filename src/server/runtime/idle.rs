@@ -19,8 +19,8 @@
 
 use super::clock::Clock;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::ConnectionId;
 use trunkline_routing::lanes::Fed;
 
 /// Arrivals from so many connections end the lingering: there is enough work for a turn.
@@ -266,7 +266,7 @@ impl Idle {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trunkline_configuration::base::ids::Slot;
+    use trunkline_base::ids::Slot;
 
     const BUDGET: Duration = Duration::from_micros(40);
     const POLICY: IdlePolicy = IdlePolicy {

@@ -1,7 +1,7 @@
 //! Received bytes that sessions have not taken in yet, and which connection is next. *Hot path.*
 //!
 //! The shard takes in bytes of a connection until the connection has used up its share of the turn
-//! ([`trunkline_configuration::base::limits::HELPING_STEPS`]); the rest of its bytes waits.
+//! ([`trunkline_base::limits::HELPING_STEPS`]); the rest of its bytes waits.
 //! Connections that have had no share since their bytes came go before those that want another one.
 //! So a flooding client waits for the others, and they do not wait for it.
 //!
@@ -17,7 +17,7 @@
 use super::driver::buffers::Lent;
 use rustix::io::Errno;
 use std::collections::VecDeque;
-use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_base::ids::ConnectionId;
 use trunkline_shards::session::close::CloseReason;
 
 /// Empty queues that a shard keeps for their memory.
@@ -302,7 +302,7 @@ impl Inbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trunkline_configuration::base::ids::Slot;
+    use trunkline_base::ids::Slot;
 
     fn id(slot: u32) -> ConnectionId {
         let slot = Slot(slot);

@@ -23,9 +23,9 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::thread;
-use trunkline_configuration::base::ids::{ConnectionId, ShardId};
-use trunkline_configuration::base::limits::PASSWORD_CHECKS_MAX;
-use trunkline_configuration::base::peer_address::Source;
+use trunkline_base::ids::{ConnectionId, ShardId};
+use trunkline_base::limits::PASSWORD_CHECKS_MAX;
+use trunkline_base::peer_address::Source;
 use trunkline_routing::auth::{CheckResult, PasswordCheck};
 
 /// The priority of the workers. Where a shard and a worker want the same core, the worker gets a
@@ -239,7 +239,7 @@ fn report(bells: &Doorbells, job: &Job, is_right: bool) {
 mod tests {
     use super::*;
     use std::time::Duration;
-    use trunkline_configuration::base::ids::Slot;
+    use trunkline_base::ids::Slot;
     use trunkline_configuration::config::Options;
     use trunkline_configuration::model::{Auth, ConnectionType, Secret};
     use trunkline_protocols::protocol::connect::ConnectOptions;

@@ -7,7 +7,7 @@
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, BorrowedFd};
-use trunkline_configuration::base::peer_address::Peer;
+use trunkline_base::peer_address::Peer;
 
 /// Groups that fit into the first answer. Few processes are in more.
 const GROUPS_AT_ONCE: usize = 32;

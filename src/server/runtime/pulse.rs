@@ -2,8 +2,8 @@
 //!
 //! This reads no clock. A turn with work lasts until the next one begins or the shard rests.
 
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::histogram::Histogram;
+use trunkline_base::clock::Now;
+use trunkline_base::histogram::Histogram;
 
 /// Counts since the start of the shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

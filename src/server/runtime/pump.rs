@@ -48,13 +48,13 @@ use std::os::fd::OwnedFd;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 use tokio::sync::mpsc::UnboundedSender;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{ClientNumber, ConnectionId};
-use trunkline_configuration::base::limits::{CHORE_STEPS, DRAIN_STEPS};
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{ClientNumber, ConnectionId};
+use trunkline_base::limits::{CHORE_STEPS, DRAIN_STEPS};
+use trunkline_base::log::{Level, Record};
 use trunkline_protocols::wire::listener::ListenerId;
 use trunkline_routing::auth::Check;
-use trunkline_routing::cluster::LinkNews;
+use trunkline_routing::links::LinkNews;
 use trunkline_shards::shard::{Effect, Shard};
 
 /// Accepted connections that one turn begins.

@@ -10,8 +10,8 @@ use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::ConnectionId;
 use trunkline_protocols::wire::handshake::Handshake;
 use trunkline_protocols::wire::stages::Stages;
 use trunkline_routing::router::Batch;
@@ -370,7 +370,7 @@ impl Socket {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trunkline_configuration::base::ids::Slot;
+    use trunkline_base::ids::Slot;
     use trunkline_routing::router::{OutboxLimits, Outboxes};
 
     fn batch(bytes: usize) -> Batch {

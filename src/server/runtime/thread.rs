@@ -10,8 +10,8 @@ use super::pump::Pump;
 use std::io;
 use std::sync::mpsc::Receiver;
 use std::thread::JoinHandle;
-use trunkline_configuration::base::ids::ShardId;
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::ids::ShardId;
+use trunkline_base::log::{Level, Record};
 use trunkline_shards::shard::Shard;
 
 /// Starts the thread of a shard, pinned to `core` if there is one for it alone. `begin` makes the

@@ -4,7 +4,7 @@
 //! cache of its streams has given up, the backlogs of its clients, and the old copies of tables.
 
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// A shard trims when it has slept for so long. A busy one with streams trims before a sleep, but
 /// seldom: it may take milliseconds, and the memory is soon needed again.

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot::Sender;
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::log::{Level, Record};
 use trunkline_configuration::claims::{Body, Token, is_public_key};
 use trunkline_configuration::config::Options;
 use trunkline_configuration::model::Resolver;

@@ -13,12 +13,12 @@ use std::os::fd::OwnedFd;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
-use trunkline_configuration::base::go_text::go_error;
-use trunkline_configuration::base::ids::ClientNumber;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::go_text::go_error;
+use trunkline_base::ids::ClientNumber;
+use trunkline_base::log::Level;
 use trunkline_configuration::config::{Options, host_port, listening_host};
 use trunkline_protocols::protocol::info::{Routed, Topology};
-use trunkline_routing::cluster::{LinkNews, MeshStatus};
+use trunkline_routing::links::{LinkNews, MeshStatus};
 
 /// How long clients wait with `accept_clients_after: synced`.
 const SYNC_WITHIN: Duration = Duration::from_secs(5);

@@ -5,7 +5,7 @@
 use crate::runtime::files::regular_file;
 use std::io::{Error, Read};
 use std::path::Path;
-use trunkline_configuration::base::go_text::go_error;
+use trunkline_base::go_text::go_error;
 use trunkline_configuration::config::language::{FILES_BYTES_MAX, Fault, Surroundings};
 
 /// The process's own files and environment.

@@ -7,7 +7,7 @@ use trunkline_configuration::config::{Cluster, Gateway, HostPort, Leafnodes, Opt
 use trunkline_configuration::config::{host_port, listening_host};
 use trunkline_protocols::protocol::info::Topology;
 use trunkline_protocols::protocol::route::greeting::{ROUTE_PROTOCOL, RouteInfo, Rules};
-use trunkline_routing::cluster::{self, GatewaySetup};
+use trunkline_routing::links::{self, GatewaySetup};
 use trunkline_shards::session::settings::Settings;
 
 /// The addresses of the open ports.

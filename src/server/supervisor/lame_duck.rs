@@ -3,7 +3,7 @@
 //! Invariant: the shards enter lame duck mode after shard 0 has accepted the last connection. A
 //! shard without clients reports that it is deserted, and no client may reach it afterwards.
 
-use trunkline_configuration::base::ids::{ShardId, ShardSet};
+use trunkline_base::ids::{ShardId, ShardSet};
 
 #[derive(Debug, Default)]
 pub(super) enum LameDuck {

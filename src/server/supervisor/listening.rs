@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
-use trunkline_configuration::base::go_text::go_error;
+use trunkline_base::go_text::go_error;
 use trunkline_configuration::config::listening_host;
 use trunkline_configuration::config::{Options, Tls, host_port};
 use trunkline_configuration::model::ConnectionType;

@@ -13,7 +13,7 @@
 use crate::runtime::machine::cores::{self, Scheduled, ThreadId};
 use crate::runtime::machine::usage;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 

@@ -5,8 +5,8 @@ use rustix::io::fcntl_dupfd_cloexec;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::rand::{GetRandomFlags, getrandom};
 use std::os::fd::RawFd;
-use trunkline_configuration::base::log::{Level, Record};
-use trunkline_configuration::base::secrets::Secrets;
+use trunkline_base::log::{Level, Record};
+use trunkline_base::secrets::Secrets;
 use trunkline_routing::auth::NonceKey;
 
 /// Descriptors for which there is room from the start: the default of `max_connections`. They take

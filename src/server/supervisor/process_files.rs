@@ -18,7 +18,7 @@ use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use trunkline_configuration::base::go_text::go_error;
+use trunkline_base::go_text::go_error;
 use trunkline_configuration::config::Identity;
 
 /// Writes the pid of this process to `path`: digits without a line end, readable by the owner only.

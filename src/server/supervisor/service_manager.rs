@@ -14,7 +14,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::log::{Level, Record};
 
 /// Time that lame duck mode may take beyond its duration before the service manager gives up.
 const LAME_DUCK_GRACE: Duration = Duration::from_secs(30);

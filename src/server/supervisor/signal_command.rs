@@ -16,7 +16,7 @@ use std::fmt;
 use std::fs;
 use std::io::{self, Read};
 use std::path::Path;
-use trunkline_configuration::base::go_text::{go_error, go_quote};
+use trunkline_base::go_text::{go_error, go_quote};
 use trunkline_configuration::config::{Identity, SignalCommand, SignalRequest};
 
 /// Sends the signal of `request`. The caller exits with 0, or prints the error and exits with 1.

@@ -22,7 +22,7 @@ use signal_hook::iterator::Signals;
 use std::io;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::log::{Level, Record};
 
 /// Signals that the main thread handles.
 const HEEDED: [i32; 5] = [SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2];

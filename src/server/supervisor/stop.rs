@@ -10,7 +10,7 @@ use crate::system::Departure;
 use signal_hook::consts::SIGINT;
 use std::thread::JoinHandle;
 use std::time::Duration;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::log::Level;
 
 /// How long the shards may take to close their connections.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(5);

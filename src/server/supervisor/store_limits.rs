@@ -4,7 +4,7 @@
 use crate::runtime::machine::{capacity, memory};
 use crate::runtime::store::directory::is_store;
 use std::path::{Path, PathBuf};
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::jetstream::FoundStores;
 use trunkline_configuration::config::memory::{MemoryBudget, MemorySource, Part};
 use trunkline_configuration::config::{Jetstream, Options};

@@ -30,14 +30,14 @@ use std::sync::mpsc::Sender;
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
-use trunkline_configuration::base::ids::ClientNumber;
-use trunkline_configuration::base::log::Record;
-use trunkline_configuration::base::sequence::Sequence;
+use trunkline_base::ids::ClientNumber;
+use trunkline_base::log::Record;
+use trunkline_base::sequence::Sequence;
 use trunkline_configuration::config::{Jetstream, Options, Placement};
 use trunkline_jetstream::home::Restored;
 use trunkline_protocols::wire::listener::ListenerPolicies;
-use trunkline_routing::cluster::LinkNews;
 use trunkline_routing::lanes;
+use trunkline_routing::links::LinkNews;
 use trunkline_shards::session::settings::Settings;
 use trunkline_shards::shard::{Shard, place};
 

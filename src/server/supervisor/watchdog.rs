@@ -12,7 +12,7 @@ use std::io;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use trunkline_configuration::base::ids::{ShardId, ShardSet};
+use trunkline_base::ids::{ShardId, ShardSet};
 
 /// The shards that were asked and have not answered yet.
 #[derive(Debug, Default)]

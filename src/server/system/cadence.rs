@@ -2,7 +2,7 @@
 //! (nats-server `heartbeatStatsz`, `limitStatsz`).
 
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 const FIRST: Duration = Duration::from_millis(250);
 const LAST: Duration = Duration::from_secs(10);

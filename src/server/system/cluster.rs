@@ -15,8 +15,8 @@ use crate::runtime::conversation::{Conversation, ReceivedMessage};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
 use trunkline_protocols::events::LeafConnected;
 use trunkline_routing::account::{Account, Accounts};
 

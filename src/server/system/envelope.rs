@@ -5,8 +5,8 @@ use crate::monitor::MonitorContext;
 use serde::Serialize;
 use std::cell::RefCell;
 use std::time::SystemTime;
-use trunkline_configuration::base::secrets::Secrets;
-use trunkline_configuration::base::sequence::Sequence;
+use trunkline_base::secrets::Secrets;
+use trunkline_base::sequence::Sequence;
 use trunkline_protocols::events::{EventServer, rfc3339};
 
 /// Writes envelopes. Each describes the current state of the server.

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
 
 const INTERVAL: Duration = Duration::from_secs(30);
 

@@ -68,10 +68,10 @@ use token_sync::TokenSync;
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::secrets::Secrets;
-use trunkline_configuration::base::sequence::Sequence;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
+use trunkline_base::secrets::Secrets;
+use trunkline_base::sequence::Sequence;
 use waiting::{Request, RequestQueues};
 
 /// How long the supervisor waits for the services to start. The machine may be busy, and their

@@ -5,8 +5,8 @@
 
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
-use trunkline_configuration::base::go_json::{Written, fold};
-use trunkline_configuration::base::json_errors;
+use trunkline_base::go_json::{Written, fold};
+use trunkline_base::json_errors;
 use trunkline_protocols::protocol::info::ServerInfo;
 
 /// The options of one kind of request, in addition to those of [`Filter`].

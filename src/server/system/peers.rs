@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
 
 /// Servers without a route that are remembered. Each leaf node may share the system account.
 const SERVERS_MAX: usize = 1 << 15;

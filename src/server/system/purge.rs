@@ -8,7 +8,7 @@ use serde::Serialize;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::api;
 use trunkline_jetstream::errors::{ApiError, STREAM_DELETE, STREAM_GENERAL};
 use trunkline_jetstream::home::Purging;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// After this time a sum is sent without the counts that are missing.
 const WAIT_MAX: Duration = Duration::from_millis(500);

@@ -13,7 +13,7 @@ use super::handler::{Publication, RequestHandler};
 use crate::runtime::files::token_files;
 use nkeys::KeyPairType;
 use std::collections::BTreeSet;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 use trunkline_configuration::claims::is_public_key;
 use trunkline_configuration::model::{Resolver, TokenDirectory};
 

@@ -6,7 +6,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
+use trunkline_base::subject::{self, Mappings};
 use trunkline_configuration::claims::{self, Activation, Kind, ResponseType, Signed, Token};
 use trunkline_configuration::config::crossings::{Crossings, Imports, Resolved, Wanted};
 use trunkline_configuration::config::jetstream::map_default_domain;
@@ -16,7 +17,6 @@ use trunkline_configuration::model::{
     MessageTrace, Permissions, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency,
     TrustedAccount,
 };
-use trunkline_configuration::subject::{self, Mappings};
 use trunkline_routing::account::importable_system_services;
 
 /// Makes one account. The others stay as they are.

@@ -7,7 +7,7 @@ use super::account::Maker;
 use super::promised::Promised;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::config::crossings::{Crossings, Imports};
 use trunkline_configuration::model::{Account, TrustedAccount};

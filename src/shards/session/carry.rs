@@ -9,7 +9,7 @@
 use super::close::CloseReason;
 use super::role::{Context, Handled};
 use bytes::Bytes;
-use trunkline_configuration::base::limits::SHARED_TAIL_BYTES;
+use trunkline_base::limits::SHARED_TAIL_BYTES;
 use trunkline_protocols::protocol::parser;
 
 /// Carried bytes for which room is made at once. Beyond that, the buffer grows with what arrives.

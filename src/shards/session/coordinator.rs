@@ -12,14 +12,14 @@ use super::port::{Arrival, Port, Receiver};
 use super::role::{Context, Ending, FileDone, FileWork, Handled, Role};
 use super::settings::Settings;
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{AccountId, ConnectionId};
-use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ConnectionId};
+use trunkline_base::peer_address::PeerAddress;
 use trunkline_jetstream::cluster::{Coordinator, Network};
 use trunkline_jetstream::home::InterestId;
-use trunkline_routing::cluster::LinkKind;
 use trunkline_routing::interest::SubscriptionId;
+use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::Origin;
 
 #[derive(Debug)]

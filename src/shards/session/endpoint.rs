@@ -6,15 +6,15 @@ use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
-use trunkline_configuration::base::log::{About, Level, Line, Party};
-use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_base::log::{About, Level, Line, Party};
+use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::protocol::reply::ErrorReply;
 use trunkline_protocols::wire::websocket::upgrade::Introduction;
-use trunkline_routing::cluster::Family;
+use trunkline_routing::links::Family;
 
 #[derive(Debug)]
 pub struct Endpoint {

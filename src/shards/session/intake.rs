@@ -6,7 +6,7 @@
 //! [`Role::resume`]: super::role::Role::resume
 
 use super::close::CloseReason;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub struct Intake {

@@ -1,7 +1,7 @@
 //! Pings: whether the peer is still there, and how long a message takes to it and back.
 
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// How often the round trip is measured even on a busy connection.
 const ROUND_TRIP_EVERY: Duration = Duration::from_secs(3600);

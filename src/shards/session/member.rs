@@ -3,7 +3,7 @@
 use super::endpoint::Endpoint;
 use super::settings::Settings;
 use super::subscriptions::Subscriptions;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
 use trunkline_routing::account::Account;
 use trunkline_routing::auth::TokenUser;
 use trunkline_routing::interest::{Memo, Scope};

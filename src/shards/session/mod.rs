@@ -69,13 +69,13 @@ use internal_client::InternalClient;
 use role::{Context, Role};
 use route::Route;
 use std::ops::{Deref, DerefMut};
-use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
-use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_jetstream::cluster::Coordinator;
 use trunkline_jetstream::home::Home;
 use trunkline_protocols::wire::handshake::Greeting;
-use trunkline_routing::cluster::LinkFacts;
+use trunkline_routing::links::LinkFacts;
 
 /// The protocol state of one peer.
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! Why a session cannot move to another shard. *Per move.*
 
 use std::fmt;
-use trunkline_configuration::base::limits::MOVED_SUBSCRIPTIONS_MAX;
+use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 
 /// Why a connection does not move to another shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,10 +11,10 @@
 
 use hashbrown::HashMap;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::base::limits::{
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::limits::{
     REMEMBERED_REPLIES_BYTES_MAX, REMEMBERED_REPLIES_MAX, REMEMBERED_REPLY_BYTES,
     REMEMBERED_SUBJECTS_BYTES_MAX, REMEMBERED_SUBJECTS_MAX,
 };
@@ -225,7 +225,7 @@ mod tests {
                 name: "ann".to_owned(),
                 password: Secret::default(),
             },
-            account: trunkline_configuration::base::ids::AccountId::GLOBAL,
+            account: trunkline_base::ids::AccountId::GLOBAL,
             permissions: Some(permissions),
             connection_types: None,
             proxy_required: false,

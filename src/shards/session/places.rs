@@ -1,7 +1,7 @@
 //! The shards on which the parts of JetStream live.
 
-use trunkline_configuration::base::fnv::fnv_1a_64;
-use trunkline_configuration::base::ids::ShardId;
+use trunkline_base::fnv::fnv_1a_64;
+use trunkline_base::ids::ShardId;
 
 /// The shard of the coordinator.
 pub(crate) const COORDINATOR_SHARD: ShardId = ShardId(0);

@@ -4,8 +4,8 @@
 use super::endpoint::Endpoint;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::log::Party;
-use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_base::log::Party;
+use trunkline_base::peer_address::PeerAddress;
 use trunkline_protocols::protocol::connect::ConnectOptions;
 use trunkline_protocols::protocol::reply::quoted;
 use trunkline_protocols::wire::tls::Secured;

@@ -6,9 +6,9 @@
 use super::close::CloseReason;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
-use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_base::peer_address::PeerAddress;
 use trunkline_protocols::wire::tls::Secured;
 use trunkline_routing::auth::TokenUser;
 use trunkline_routing::router::Traffic;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
 use trunkline_configuration::config::memory::Part;
 use trunkline_configuration::config::reload::changes_accounts_only;
 use trunkline_configuration::config::{Options, Websocket};
@@ -17,7 +17,7 @@ use trunkline_jetstream::capacity::Capacity;
 use trunkline_protocols::protocol::info::{ServerInfo, Topology};
 use trunkline_routing::account::{AccountError, Accounts, Routes};
 use trunkline_routing::auth::{Directory, NonceKey, Permissions};
-use trunkline_routing::cluster::{Family, LinkFacts};
+use trunkline_routing::links::{Family, LinkFacts};
 use trunkline_routing::router::{LinkTerms, OutboxLimits};
 
 #[derive(Clone, Debug)]

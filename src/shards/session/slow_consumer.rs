@@ -5,9 +5,9 @@ use super::client_event;
 use super::close::CloseReason;
 use super::description::Description;
 use std::fmt;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{AccountId, ClientNumber};
-use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ClientNumber};
+use trunkline_base::peer_address::PeerAddress;
 use trunkline_protocols::protocol::reply::quoted;
 use trunkline_routing::router::{Filler, Router};
 

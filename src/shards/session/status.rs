@@ -1,7 +1,7 @@
 //! What changes while the server runs, and no configuration decides. *Off the hot path.*
 
-use trunkline_configuration::base::clock::WallClock;
-use trunkline_configuration::base::sequence::Sequence;
+use trunkline_base::clock::WallClock;
+use trunkline_base::sequence::Sequence;
 
 /// Known to every session of a shard.
 #[derive(Clone, Debug, Default)]

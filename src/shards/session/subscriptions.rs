@@ -2,10 +2,10 @@
 
 use super::endpoint::Endpoint;
 use super::role::Context;
-use trunkline_configuration::base::ids::{AccountId, Slot};
-use trunkline_configuration::base::key_table::KeyTable;
-use trunkline_configuration::base::limits::{DEEP_FROM, DEEP_TOKENS_MAX};
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::ids::{AccountId, Slot};
+use trunkline_base::key_table::KeyTable;
+use trunkline_base::limits::{DEEP_FROM, DEEP_TOKENS_MAX};
+use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::reply::ErrorReply;
 use trunkline_routing::interest::{Interest, SubscriptionId, TooMuch, Wish};
 use trunkline_routing::router::Router;

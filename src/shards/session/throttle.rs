@@ -11,7 +11,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 use trunkline_configuration::config::flow::{Rate, RateLimits};
 
 const NANOS_A_SECOND: u64 = 1_000_000_000;

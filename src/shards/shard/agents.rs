@@ -7,8 +7,8 @@ use crate::session::agent::Uplink;
 use crate::session::settings::Concerned;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::{AccountId, ConnectionId, Slot};
+use trunkline_base::budget::price;
+use trunkline_base::ids::{AccountId, ConnectionId, Slot};
 use trunkline_jetstream::mqtt::records::{News, Record};
 
 impl Sessions {

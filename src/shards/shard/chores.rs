@@ -24,7 +24,7 @@ use super::lame_duck::LameDuck;
 use super::reload::Reloading;
 use super::sessions::Sessions;
 use super::surplus::Surplus;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 /// Long work for all sessions, as far as any is unfinished.
 #[derive(Debug, Default)]

@@ -12,9 +12,9 @@ use crate::session::description::Description;
 use crate::session::record::{ClosedConnection, SubscriptionRecord};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::ConnectionId;
-use trunkline_configuration::base::limits::{
+use trunkline_base::budget::price;
+use trunkline_base::ids::ConnectionId;
+use trunkline_base::limits::{
     CLOSED_CONNECTION_BYTES, CLOSED_SUBSCRIPTIONS_BYTES_MAX, CLOSED_SUBSCRIPTIONS_MAX,
     CLOSED_SUBSCRIPTIONS_OF_ALL_BYTES_MAX,
 };
@@ -207,8 +207,8 @@ mod tests {
     use crate::session::record::ConnectionRecord;
     use std::net::SocketAddr;
     use std::time::Duration;
-    use trunkline_configuration::base::clock::Now;
-    use trunkline_configuration::base::ids::{AccountId, ClientNumber, Slot};
+    use trunkline_base::clock::Now;
+    use trunkline_base::ids::{AccountId, ClientNumber, Slot};
 
     fn ended(number: u64, subscriptions: usize) -> ClosedConnection {
         let subscription = SubscriptionRecord {

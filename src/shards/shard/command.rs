@@ -8,8 +8,8 @@ use crate::session::description::Description;
 use crate::session::route::{RemoteSubscription, RouteRecord};
 use crate::session::settings::Settings;
 use std::time::Duration;
-use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
-use trunkline_configuration::base::log::Level;
+use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_base::log::Level;
 use trunkline_configuration::model;
 use trunkline_routing::auth::{Explanation, Operation, explain};
 

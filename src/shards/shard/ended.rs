@@ -3,8 +3,8 @@
 //!
 //! A connection that has moved from one account to another counts for the last one.
 
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::key_map::KeyMap;
+use trunkline_base::ids::AccountId;
+use trunkline_base::key_map::KeyMap;
 use trunkline_routing::router::Traffic;
 
 /// The ended connections of one account.

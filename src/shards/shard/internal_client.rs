@@ -5,7 +5,7 @@
 use super::sessions::Sessions;
 use crate::session::Session;
 use std::ops::RangeBounds;
-use trunkline_configuration::base::ids::{AccountId, ConnectionId};
+use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_routing::router::{Counters, Traffic};
 
 impl Sessions {

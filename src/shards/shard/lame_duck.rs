@@ -8,9 +8,9 @@ use super::chores::inform_some;
 use super::sessions::Sessions;
 use crate::session::close::CloseReason;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{ConnectionId, Slot};
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{ConnectionId, Slot};
+use trunkline_base::rng::Rng;
 
 /// The longest time between two clients that a shard closes.
 const STEP_MAX: Duration = Duration::from_secs(1);

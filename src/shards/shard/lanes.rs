@@ -14,10 +14,10 @@
 
 use super::Shard;
 use super::sessions::Sessions;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::histogram::Histogram;
-use trunkline_configuration::base::ids::{ShardId, ShardSet};
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::histogram::Histogram;
+use trunkline_base::ids::{ShardId, ShardSet};
 use trunkline_routing::interest::Lookahead;
 use trunkline_routing::lanes::{Carried, Fed, Item, Left, Parcel};
 use trunkline_routing::services::Requester;

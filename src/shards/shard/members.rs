@@ -4,7 +4,7 @@
 
 use super::homes::Homes;
 use std::collections::BTreeSet;
-use trunkline_configuration::base::ids::{AccountId, Slot};
+use trunkline_base::ids::{AccountId, Slot};
 
 /// A session, by its account and its slot. The order is that in which a reload visits sessions.
 pub(super) type Member = (AccountId, Slot);

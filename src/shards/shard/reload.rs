@@ -27,7 +27,7 @@ use super::members::Member;
 use super::sessions::Sessions;
 use crate::session::settings::{Concerned, Settings};
 use std::sync::Arc;
-use trunkline_configuration::base::ids::{AccountId, ConnectionId};
+use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_routing::interest::SubscriptionId;
 
 /// A configuration that has not reached all sessions and subscriptions that it concerns.

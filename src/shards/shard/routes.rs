@@ -8,11 +8,11 @@ use crate::session::role::{Context, Handled};
 use crate::session::route::{RemoteSubscription, Route, RouteRecord, SendQueue};
 use crate::session::settings::Settings;
 use std::collections::BTreeSet;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::Slot;
-use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
-use trunkline_routing::cluster::EDGE_SHARD;
-use trunkline_routing::cluster::{LinkFacts, LinkOrder};
+use trunkline_base::budget::price;
+use trunkline_base::ids::Slot;
+use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_routing::links::EDGE_SHARD;
+use trunkline_routing::links::{LinkFacts, LinkOrder};
 use trunkline_routing::router::{Edge, Router};
 
 /// Patterns that one page of a link's subscriptions looks at.

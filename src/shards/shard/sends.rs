@@ -5,8 +5,8 @@
 
 use super::Shard;
 use bytes::Bytes;
-use trunkline_configuration::base::budget::{Budget, price};
-use trunkline_configuration::base::ids::{ConnectionId, Slot};
+use trunkline_base::budget::{Budget, price};
+use trunkline_base::ids::{ConnectionId, Slot};
 use trunkline_routing::router::Batch;
 
 impl Shard {

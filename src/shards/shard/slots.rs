@@ -8,8 +8,8 @@
 
 use crate::session::Session;
 use crate::session::description::Description;
-use trunkline_configuration::base::ids::{ConnectionId, Slot};
-use trunkline_configuration::base::slab::Slab;
+use trunkline_base::ids::{ConnectionId, Slot};
+use trunkline_base::slab::Slab;
 
 /// The connections of a shard, by slot.
 #[derive(Debug, Default)]

@@ -8,10 +8,10 @@ use crate::session::close::CloseReason;
 use crate::session::role::Ending;
 use crate::session::slow_consumer::SlowConsumer;
 use std::collections::VecDeque;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::Slot;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::Slot;
+use trunkline_base::log::Level;
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_routing::router::{BacklogLimits, Shelved};
 

@@ -4,8 +4,8 @@
 use super::sessions::Sessions;
 use crate::session::close::CloseReason;
 use std::collections::BinaryHeap;
-use trunkline_configuration::base::ids::{ClientNumber, ConnectionId, Slot};
-use trunkline_configuration::base::log::Level;
+use trunkline_base::ids::{ClientNumber, ConnectionId, Slot};
+use trunkline_base::log::Level;
 
 #[derive(Debug)]
 pub(super) struct Surplus {

@@ -27,20 +27,20 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 pub use streams::{AccountStreams, StreamCursor};
 pub use subjects::{Below, Branch};
-use trunkline_configuration::base::histogram::Histogram;
-use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
-use trunkline_configuration::base::limits::SURVEYED_COMPARED_BYTES;
-use trunkline_configuration::base::limits::{
+use trunkline_base::histogram::Histogram;
+use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
+use trunkline_base::limits::SURVEYED_COMPARED_BYTES;
+use trunkline_base::limits::{
     SURVEYED_ACCOUNTS, SURVEYED_CONNECTIONS, SURVEYED_RECORDS, SURVEYED_SUBSCRIPTION_BYTES,
     SURVEYED_SUBSCRIPTION_RECORDS, SURVEYED_SUBSCRIPTIONS,
 };
-use trunkline_configuration::subject::{Pattern, Subject, covers, intersection};
+use trunkline_base::subject::{Pattern, Subject, covers, intersection};
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
 use trunkline_jetstream::cluster::report::{CatalogReport, ReplicaReport};
 use trunkline_jetstream::home::StreamTotals;
 use trunkline_jetstream::streaming::report as streaming;
-use trunkline_routing::cluster::Family;
 use trunkline_routing::interest::{Listed, SubscriptionId};
+use trunkline_routing::links::Family;
 use trunkline_routing::router::LinkTraffic;
 use trunkline_routing::router::Traffic;
 

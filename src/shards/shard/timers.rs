@@ -5,8 +5,8 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{ConnectionId, Slot};
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{ConnectionId, Slot};
 
 #[derive(Debug, Default)]
 pub(super) struct Timers {

@@ -7,8 +7,8 @@ use super::sessions::Sessions;
 use crate::session::Session;
 use crate::session::intake::Intake;
 use std::collections::VecDeque;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::ConnectionId;
 use trunkline_routing::lanes::Pause;
 
 /// Queues of sessions, oldest first.

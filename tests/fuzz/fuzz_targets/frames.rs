@@ -100,7 +100,7 @@ fn perform(trio: &mut Trio<InMemory>, operation: Operation<'_>) {
         }
         Operation::Publish(payload) => change_leader(trio, |log| {
             log.append(&store::NewMessage {
-                subject: trunkline_configuration::subject::Subject::new(b"a").expect("a subject"),
+                subject: trunkline::subject::Subject::new(b"a").expect("a subject"),
                 headers: b"",
                 payload,
                 time: 1,

@@ -8,7 +8,7 @@ mod link_words;
 
 use libfuzzer_sys::fuzz_target;
 use link_words::{Part, SERVER_ID, Server};
-use trunkline::cluster::{EdgeFacts, LinkKind, Share};
+use trunkline::links::{EdgeFacts, LinkKind, Share};
 use trunkline::config::Options;
 use trunkline::config::gateway::Gateway;
 use trunkline::protocol::route::marks::{Mark, may_be_marked};

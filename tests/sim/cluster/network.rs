@@ -13,7 +13,7 @@ use crate::sockets::some_of;
 use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::base::ids::{ClientNumber, ShardId};
-use trunkline::cluster::{EDGE_SHARD, Link, LinkFacts, LinkKind, RouteSlot, Share};
+use trunkline::links::{EDGE_SHARD, Link, LinkFacts, LinkKind, RouteSlot, Share};
 use trunkline::protocol::route::greeting::RouteInfo;
 use trunkline::shard::command::{Command, Outcome};
 

@@ -14,10 +14,10 @@ use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::base::ids::ClientNumber;
 use trunkline::base::keyed;
-use trunkline::cluster::{EDGE_SHARD, EdgeFacts, Link, LinkFacts, LinkKind, Share};
 use trunkline::config::FileRequest;
 use trunkline::config::cluster::Compression;
 use trunkline::config::language::Surroundings;
+use trunkline::links::{EDGE_SHARD, EdgeFacts, Link, LinkFacts, LinkKind, Share};
 use trunkline::protocol::route::greeting::{LeafConnect, ROUTE_PROTOCOL};
 use trunkline::shard::Shard;
 

@@ -9,9 +9,9 @@
 //!   subjects are.
 
 use super::patterns::{Effort, Exhausted, Patterns};
-use crate::base::ids::AccountId;
-use crate::subject::intersection;
 use std::collections::{BTreeMap, BTreeSet};
+use trunkline_base::ids::AccountId;
+use trunkline_base::subject::intersection;
 
 /// The part of an import that matters for cycles.
 #[derive(Clone, Debug)]

@@ -7,8 +7,8 @@
 //! - A pattern with many wildcards may need to be compared with many others. [`Effort`] bounds the
 //!   cost of all searches together.
 
-use crate::subject::tokens;
 use std::collections::BTreeMap;
+use trunkline_base::subject::tokens;
 
 /// Values by pattern.
 #[derive(Debug)]
@@ -175,7 +175,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::subject::{covers, intersection};
+    use trunkline_base::subject::{covers, intersection};
 
     fn pattern() -> impl Strategy<Value = String> {
         let token = prop::sample::select(&["a", "b", "*"][..]);

@@ -7,11 +7,11 @@ use super::values::{shown, wrong_type};
 use super::{
     Field, Placed, Reader, exports, imports, jetstream, mappings, permissions, subjects, users,
 };
-use crate::base::ids::AccountId;
 use crate::claims::is_public_key;
 use crate::config::language::{List, Map, Position, Value};
 use crate::model::{Account, AccountLimits, MessageTrace, User};
 use nkeys::KeyPairType;
+use trunkline_base::ids::AccountId;
 
 /// What belongs to an account of the file and is settled later.
 #[derive(Debug)]

@@ -4,10 +4,10 @@
 
 use super::gathered::GLOBAL;
 use super::{Field, Placed, Reader, shown};
-use crate::base::ids::AccountId;
 use crate::claims::is_public_key;
 use crate::model::Callout;
 use nkeys::{KeyPairType, XKey};
+use trunkline_base::ids::AccountId;
 
 /// Names of accounts, which the file may define later.
 #[derive(Debug, Default)]

@@ -5,9 +5,9 @@
 
 use super::values::shown;
 use super::{Reader, exports, imports};
-use crate::base::ids::AccountId;
 use crate::config::crossings::{Crossings, Resolved, Wanted, add_imports, what};
 use crate::model::{Export, ExportKind};
+use trunkline_base::ids::AccountId;
 
 impl Reader<'_> {
     /// Checks the exports and imports of the file, and stores them.

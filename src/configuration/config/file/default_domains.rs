@@ -5,10 +5,10 @@
 use super::gathered::GLOBAL;
 use super::values::{shown, wrong_type};
 use super::{Field, Reader, subjects};
-use crate::base::ids::AccountId;
 use crate::claims::is_public_key;
 use crate::config::language::Value;
 use nkeys::KeyPairType;
+use trunkline_base::ids::AccountId;
 
 /// `default_js_domain`.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {

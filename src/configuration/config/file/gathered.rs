@@ -9,10 +9,10 @@
 use super::accounts::Defined;
 use super::values::shown;
 use super::{Placed, Reader, callout, leafnodes, operators};
-use crate::base::ids::AccountId;
 use crate::config::language::Position;
 use crate::model::{Account, Credentials, Permissions, User};
 use std::collections::{BTreeMap, BTreeSet};
+use trunkline_base::ids::AccountId;
 
 #[derive(Debug)]
 pub(super) struct Gathered {

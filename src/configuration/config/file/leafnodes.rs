@@ -8,7 +8,6 @@ use super::gathered::{GLOBAL, SYSTEM};
 use super::unused::why_without_effect;
 use super::values::shown;
 use super::{Field, Placed, Reader, leaf_remotes, tls};
-use crate::base::ids::AccountId;
 use crate::claims::is_public_key;
 use crate::config::cluster::Compression;
 use crate::config::language::{Map, Position};
@@ -17,6 +16,7 @@ use crate::model::{Auth, Credentials, Secret, User};
 use nkeys::KeyPairType;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use trunkline_base::ids::AccountId;
 
 /// Older versions do not tell their version.
 const MIN_VERSION_MIN: [u32; 3] = [2, 8, 0];

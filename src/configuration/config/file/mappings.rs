@@ -4,10 +4,10 @@
 
 use super::values::{shown, wrong_type};
 use super::{Field, Reader};
-use crate::base::ids::AccountId;
 use crate::config::language::{Map, Position, Value};
 use crate::model::{Destination, Mapping};
-use crate::subject::{self, Mappings};
+use trunkline_base::ids::AccountId;
+use trunkline_base::subject::{self, Mappings};
 
 /// `mappings` of the server: they belong to `$G`.
 pub(super) fn of_server<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {

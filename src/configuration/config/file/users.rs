@@ -3,12 +3,12 @@
 //! *Control path.* Pure. `gathered` checks later that names and keys are unique.
 
 use super::{Field, Placed, Reader, permissions};
-use crate::base::ids::AccountId;
 use crate::claims::is_public_key;
 use crate::config::language::{Map, Position, Value};
 use crate::config::system_names::{GROUPS_FILE, USERS_FILE};
 use crate::model::{ConnectionType, Credentials, PeerRule, Permissions, Secret, User};
 use nkeys::KeyPairType;
+use trunkline_base::ids::AccountId;
 
 /// `authorization { users }`.
 pub(super) fn of_authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {

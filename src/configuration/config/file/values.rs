@@ -4,7 +4,6 @@
 
 use super::unused::why_without_effect;
 use super::{Field, Reader};
-use crate::base::go_text::go_quote;
 use crate::config::duration::{GoDuration, parse_duration};
 use crate::config::finish::UNIX_PREFIX;
 use crate::config::language::{MapEntry, Value};
@@ -13,6 +12,7 @@ use crate::config::table::{
     Expected, OptionKind, Row, Seconds, ValueError, shown_range, shown_span,
 };
 use std::time::Duration;
+use trunkline_base::go_text::go_quote;
 
 impl Reader<'_> {
     /// Reads one value of the option `row`. `key` is as the operator wrote it.

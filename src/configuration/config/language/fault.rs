@@ -5,8 +5,8 @@
 
 use super::quotable::{Shown, hidden_at, shown_line, without_content};
 use super::value::Position;
-use crate::base::visible::is_hidden;
 use std::fmt;
+use trunkline_base::visible::is_hidden;
 
 /// One mistake. Like nats-server's, its text begins with `file:line:column: reason`. The line and a
 /// caret follow.

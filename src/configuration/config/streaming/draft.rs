@@ -3,14 +3,14 @@
 //! *Control path.* Pure.
 
 use super::{ChannelLimits, Streaming};
-use crate::base::ids::AccountId;
 use crate::config::jetstream::Jetstream;
 use crate::config::language::Surroundings;
 use crate::config::{Options, StoreCipher, StoreKeys, shown};
 use crate::model::{Auth, Secret};
-use crate::subject::covers;
 use std::path::PathBuf;
 use std::time::Duration;
+use trunkline_base::ids::AccountId;
+use trunkline_base::subject::covers;
 
 /// The variable of the environment that wins over `encryption_key`.
 const KEY_VARIABLE: &str = "NATS_STREAMING_ENCRYPTION_KEY";

@@ -8,8 +8,6 @@
 use super::Options;
 use super::row::not_supported;
 use super::value::Shown;
-use crate::base::go_text::go_quote;
-use crate::base::ids::AccountId;
 use crate::claims::{Operator, Signed};
 use crate::config::cluster::Cluster;
 use crate::config::duration::GoDuration;
@@ -20,6 +18,8 @@ use crate::config::tls::{HandshakeFirst, Tls};
 use crate::model::{Auth, Credentials, User, is_default_user};
 use std::fmt::Display;
 use std::time::Duration;
+use trunkline_base::go_text::go_quote;
+use trunkline_base::ids::AccountId;
 
 type Lines = Result<Vec<String>, String>;
 

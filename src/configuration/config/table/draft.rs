@@ -3,13 +3,13 @@
 //! *Control path.* Pure. `config::finish` makes checked options of a draft.
 
 use super::{Options, TABLE};
-use crate::base::ids::AccountId;
 use crate::config::cluster::{Cluster, split_url};
 use crate::config::jetstream::Jetstream;
 use crate::config::streaming::draft::StreamingDraft;
 use crate::model::{self, Secret, Trust, User};
 use std::path::PathBuf;
 use std::time::Duration;
+use trunkline_base::ids::AccountId;
 
 /// Options before the checks that look at more than one of them.
 #[derive(Debug)]

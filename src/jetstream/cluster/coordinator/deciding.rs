@@ -24,8 +24,8 @@ use crate::patterns::Comparison;
 use crate::stream::Request;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-use trunkline_configuration::base::budget::Meter;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::budget::Meter;
+use trunkline_base::clock::Now;
 
 /// What only the catalog's leader has.
 #[derive(Debug, Default)]

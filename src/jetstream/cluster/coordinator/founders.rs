@@ -18,8 +18,8 @@ use super::{Coordinator, Network};
 use crate::consensus::{Peer, majority};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::clock::Now;
+use trunkline_base::log::Level;
 
 #[derive(Debug, Default)]
 pub(super) struct Founders {

@@ -17,10 +17,10 @@ use crate::store::{FileResult, Log, StreamDirectory, Ticket};
 use crate::stream::has_been_in_cluster;
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::sync::Arc;
-use trunkline_configuration::base::budget::Meter;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{AccountId, ShardId};
-use trunkline_configuration::base::log::Level;
+use trunkline_base::budget::Meter;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ShardId};
+use trunkline_base::log::Level;
 use trunkline_configuration::config::RAFT_ACCOUNT;
 
 /// A home on this server.

@@ -14,8 +14,8 @@ use crate::cluster::report::LeftOutReport;
 use crate::errors::{self, ApiError};
 use crate::json::Time;
 use serde::{Deserialize, Serialize};
-use trunkline_configuration::base::fnv::fnv_1a_64;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::fnv::fnv_1a_64;
+use trunkline_base::log::Level;
 
 #[derive(Debug)]
 pub(super) struct LeftOut {

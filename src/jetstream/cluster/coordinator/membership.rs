@@ -24,9 +24,9 @@ use crate::stream::Rest;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::fnv::fnv_1a_64;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::clock::Now;
+use trunkline_base::fnv::fnv_1a_64;
+use trunkline_base::log::Level;
 use trunkline_configuration::config::RAFT_ACCOUNT;
 
 #[derive(Debug)]

@@ -18,7 +18,7 @@ use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
 use crate::stream::{self, Publication};
 use serde::{Deserialize, Serialize};
-use trunkline_configuration::base::log::Level;
+use trunkline_base::log::Level;
 use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
 use trunkline_protocols::protocol::headers;
 

@@ -16,7 +16,7 @@ use crate::errors::{self, ApiError};
 use crate::stream::refusal;
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// Requests that wait for a leader.
 #[derive(Debug, Default)]

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::clock::Now;
+use trunkline_base::log::Level;
 
 /// What a server tells all others, four times a second.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

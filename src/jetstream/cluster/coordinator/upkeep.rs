@@ -10,8 +10,8 @@ use crate::consensus::Peer;
 use crate::patterns::Comparison;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trunkline_configuration::base::budget::Meter;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::budget::Meter;
+use trunkline_base::log::Level;
 
 /// Notes that wait. Servers repeat those that are dropped.
 const NOTES_MAX: usize = 1 << 16;

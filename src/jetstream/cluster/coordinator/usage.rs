@@ -15,7 +15,7 @@ use crate::consensus::Peer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(super) struct Usage {

@@ -7,8 +7,8 @@ use crate::store::testing::{Run, directory, seeds};
 use raft::eraftpb::{Entry, MessageType};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::clock::Now;
+use trunkline_base::rng::Rng;
 
 const PEERS: [Peer; 3] = [Peer(1), Peer(2), Peer(3)];
 

@@ -7,9 +7,9 @@ use crate::config::{Retention, is_asset_name};
 use crate::errors::{self, ApiError};
 use crate::json::Nanos;
 use crate::patterns::{self, Comparison, Patterns};
-use trunkline_configuration::base::budget::Meter;
+use trunkline_base::budget::Meter;
+use trunkline_base::subject::{Pattern, covers, has_white_space};
 use trunkline_configuration::config::duration::GoDuration;
-use trunkline_configuration::subject::{Pattern, covers, has_white_space};
 
 const DESCRIPTION_BYTES_MAX: usize = 4 * 1024;
 const METADATA_BYTES_MAX: usize = 128 * 1024;

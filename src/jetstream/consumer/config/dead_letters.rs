@@ -4,7 +4,7 @@
 use super::{AckPolicy, ConsumerConfig};
 use crate::config::StreamConfig;
 use crate::errors::{ApiError, CONSUMER_INVALID_POLICY};
-use trunkline_configuration::subject::{self, Pattern};
+use trunkline_base::subject::{self, Pattern};
 
 pub const DEAD_LETTER_KEY: &str = "trunkline.dead_letter_subject";
 

@@ -3,7 +3,7 @@
 use super::*;
 use crate::config::ConsumerLimits;
 use crate::json::{self, UnknownFields};
-use trunkline_configuration::base::budget::Meter;
+use trunkline_base::budget::Meter;
 
 const NONE: ConsumerLimits = ConsumerLimits {
     max_ack_pending: 0,

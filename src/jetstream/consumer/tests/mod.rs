@@ -11,7 +11,7 @@ use crate::store::{self, NewMessage};
 use model::{Model, Request, Seen, Settings, place};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
-use trunkline_configuration::subject::Subject;
+use trunkline_base::subject::Subject;
 
 /// What happens next. Numbers choose among what there is.
 #[derive(Clone, Debug)]

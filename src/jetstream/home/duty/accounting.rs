@@ -11,7 +11,7 @@ use crate::home::StreamId;
 use crate::home::host::Host;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(super) struct Accounts {

@@ -24,8 +24,8 @@ use crate::stream::{Publication, refusal};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
 
 /// Requests that wait at their leader: for a reply subject, or for a revision of the catalog.
 #[derive(Debug, Default)]

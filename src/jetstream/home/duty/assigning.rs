@@ -19,7 +19,7 @@ use crate::json::Time;
 use crate::replica::Replica;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// How often a replica that could not be created is tried again.
 const CREATE_EVERY: Duration = Duration::from_secs(1);

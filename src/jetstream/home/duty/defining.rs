@@ -14,7 +14,7 @@ use crate::stream::Role;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// What the catalog has of the consumers of one stream.
 #[derive(Debug, Default)]

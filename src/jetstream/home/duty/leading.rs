@@ -23,7 +23,7 @@ use crate::store::{Log, Rollback};
 use crate::stream::{Rest, Role};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// How long a leader that hands over waits for its last commit.
 const HANDOVER_MAX: Duration = Duration::from_secs(1);

@@ -42,7 +42,7 @@ use crate::stream::{Recollection, Rest, Stream};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// What a host has in a cluster.
 #[derive(Debug)]

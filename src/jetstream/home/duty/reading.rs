@@ -9,8 +9,8 @@ use crate::home::host::Host;
 use crate::stream::{Publication, Role};
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(super) struct Reads {

@@ -8,7 +8,7 @@ use crate::home::host::Host;
 use crate::store::{Copied, Sequence, Storage};
 use std::ops::Bound;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(super) struct Scrub {

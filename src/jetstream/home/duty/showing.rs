@@ -16,7 +16,7 @@ use crate::home::slot::StreamSlot;
 use crate::home::{Home, StreamTotals};
 use std::ops::Bound;
 use std::sync::Arc;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 impl Host {
     pub(super) fn describe(&self, duty: &Duty) -> Cluster {

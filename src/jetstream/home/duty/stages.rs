@@ -24,7 +24,7 @@ use crate::store::Report;
 use crate::stream::{Rest, Role};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// How long a member waits for an election before it tells the catalog what it has, and how often
 /// it repeats that.

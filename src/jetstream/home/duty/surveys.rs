@@ -9,7 +9,7 @@ use crate::consensus::Peer;
 use crate::home::host::Host;
 use crate::store::Position;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// A question that waits at a leader.
 #[derive(Debug)]

@@ -7,7 +7,7 @@ use crate::config::API_LEVEL;
 use crate::home::StreamId;
 use crate::home::letters::{Figures, Forwarded, ToHost};
 use std::collections::BTreeMap;
-use trunkline_configuration::base::ids::ShardId;
+use trunkline_base::ids::ShardId;
 
 /// A request that waits for figures.
 #[derive(Debug)]

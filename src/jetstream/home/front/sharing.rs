@@ -8,7 +8,7 @@ use super::{Front, Unconfirmed};
 use crate::home::StreamId;
 use crate::home::letters::ToHost;
 use crate::home::moving::MoveStep;
-use trunkline_configuration::base::ids::ShardId;
+use trunkline_base::ids::ShardId;
 
 impl Front {
     /// A mirror on this host begins or ceases to answer for an external origin.

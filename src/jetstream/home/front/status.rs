@@ -7,7 +7,7 @@ use crate::home::interests::api_patterns;
 use crate::home::letters::{Status, ToHost};
 use crate::home::restore::Listed;
 use crate::home::{Purging, StreamId};
-use trunkline_configuration::base::ids::ShardId;
+use trunkline_base::ids::ShardId;
 
 impl Front {
     /// Takes in a stream that was there before a restart.

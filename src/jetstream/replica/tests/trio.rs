@@ -6,7 +6,7 @@ use crate::replica::{Machine, Replica};
 use crate::store::{Applied, Log, Rollback, Storage};
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 const PEERS: [Peer; 3] = [Peer(1), Peer(2), Peer(3)];
 

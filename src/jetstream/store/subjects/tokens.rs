@@ -1,7 +1,7 @@
 //! The tokens of a log's subjects. A short one is in its node. *Hot path.*
 
-use trunkline_configuration::base::slab::Slab;
-use trunkline_configuration::base::small_bytes::SmallBytes;
+use trunkline_base::slab::Slab;
+use trunkline_base::small_bytes::SmallBytes;
 
 /// A token, or its key in [`Tokens`]. 12 bytes.
 #[derive(Debug)]

@@ -6,7 +6,7 @@
 use crate::store::{FileError, FileNumber, FileOp, FileResult, Ticket, Work};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::rng::Rng;
 
 const SECTOR: usize = 512;
 

@@ -3,8 +3,8 @@
 use super::super::*;
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use trunkline_configuration::base::rng::Rng;
-use trunkline_configuration::subject::{Pattern, matches};
+use trunkline_base::rng::Rng;
+use trunkline_base::subject::{Pattern, matches};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Model {

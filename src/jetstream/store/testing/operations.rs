@@ -3,7 +3,7 @@
 use super::model::{Message, Model};
 use crate::store::{Log, Removal};
 use std::rc::Rc;
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::rng::Rng;
 
 /// Does a random operation that needs no file, on both.
 pub(crate) fn change(

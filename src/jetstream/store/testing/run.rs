@@ -7,7 +7,7 @@ use super::operations::change;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::rng::Rng;
 
 #[derive(Debug)]
 pub struct Run {

@@ -7,7 +7,7 @@
 use super::super::*;
 use crate::store::testing::model::Message;
 use crate::store::testing::run::{Run, seeds};
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::rng::Rng;
 
 #[test]
 fn nothing_durable_is_lost_in_a_crash() {

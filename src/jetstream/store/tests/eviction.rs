@@ -5,7 +5,7 @@ use super::checkpoints::write_whole;
 use super::{change, drop_leading};
 use crate::store::testing::model::{Message, filter};
 use crate::store::testing::run::{Run, seeds};
-use trunkline_configuration::subject::matches;
+use trunkline_base::subject::matches;
 
 const PATTERNS: &[&str] = &[">", "a.*", "a.1", "*.*.x", "b.4.x", "none"];
 

@@ -3,7 +3,7 @@
 use super::super::{InView, Log, Lookup, Removal};
 use crate::store::testing::model::Message;
 use crate::store::testing::run::{Run, seeds};
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::rng::Rng;
 
 /// Stores a message, removes one, or lets the disk work. `removals` of 12 steps remove.
 fn step(run: &mut Run, removals: u32) {

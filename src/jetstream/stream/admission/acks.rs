@@ -4,7 +4,7 @@ use crate::errors::ApiError;
 use crate::json;
 use crate::store::Sequence;
 use serde::Serialize;
-use trunkline_configuration::base::bytes::write_decimal;
+use trunkline_base::bytes::write_decimal;
 
 /// What has become of a message that was not refused.
 #[derive(Clone, Debug, PartialEq, Eq)]

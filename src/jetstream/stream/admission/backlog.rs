@@ -5,7 +5,7 @@ use super::Quota;
 use crate::buffers::shrink;
 use crate::stream::Publication;
 use std::collections::VecDeque;
-use trunkline_configuration::subject::Subject;
+use trunkline_base::subject::Subject;
 
 #[derive(Debug)]
 pub(in crate::stream) struct Backlog {

@@ -9,8 +9,8 @@ use crate::store::{NewMessage, Storage};
 use crate::stream::Publication;
 use crate::stream::timers::Lifetime;
 use std::borrow::Cow;
-use trunkline_configuration::base::budget::{Meter, price};
-use trunkline_configuration::subject::Subject;
+use trunkline_base::budget::{Meter, price};
+use trunkline_base::subject::Subject;
 use trunkline_protocols::protocol::headers as block;
 
 /// A message that the stream takes.

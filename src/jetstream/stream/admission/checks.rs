@@ -9,9 +9,9 @@ use crate::store::{Filter, Log, Sequence};
 use crate::stream::Publication;
 use crate::stream::subject_walk::still_matches;
 use crate::stream::timers::{Lifetime, Schedules, check_schedule};
-use trunkline_configuration::base::budget::{Mark, price};
-use trunkline_configuration::base::go_text::go_quote;
-use trunkline_configuration::subject::{Pattern, is_pedantic_publish};
+use trunkline_base::budget::{Mark, price};
+use trunkline_base::go_text::go_quote;
+use trunkline_base::subject::{Pattern, is_pedantic_publish};
 
 /// A message that is being checked, and what it is compared with.
 #[derive(Clone, Copy, Debug)]

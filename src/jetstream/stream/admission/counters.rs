@@ -14,7 +14,7 @@ use crate::stream::retention::Unread;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 use trunkline_protocols::protocol::headers;
 
 /// The values that were read for the present message, or for its batch. They are kept here,

@@ -13,7 +13,7 @@ use crate::config::{Discard, StreamConfig};
 use crate::errors::{self, ApiError};
 use crate::store::{FileError, Log, Sequence, Storage, SubjectId, SubjectState};
 use std::collections::BTreeMap;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 /// Bytes of the open atomic batches of one account. nats-server has them on the disk.
 pub const BATCHES_BYTES_MAX: usize = 64 << 20;

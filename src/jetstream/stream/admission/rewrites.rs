@@ -7,9 +7,9 @@ use crate::config::StreamConfig;
 use crate::json::Time;
 use crate::store::{Log, NewMessage, Sequence};
 use crate::stream::replies::Replies;
-use trunkline_configuration::base::budget::Meter;
-use trunkline_configuration::base::secrets::Secrets;
-use trunkline_configuration::subject::{Subject, Transform, is_publishable};
+use trunkline_base::budget::Meter;
+use trunkline_base::secrets::Secrets;
+use trunkline_base::subject::{Subject, Transform, is_publishable};
 
 /// The transforms of a stream.
 #[derive(Debug, Default)]

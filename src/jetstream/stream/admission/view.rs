@@ -9,7 +9,7 @@ use crate::errors::{self, ApiError};
 use crate::store::{NewMessage, Storage};
 use crate::stream::timers::Lifetime;
 use std::collections::{BTreeMap, BTreeSet};
-use trunkline_configuration::base::budget::Mark;
+use trunkline_base::budget::Mark;
 
 #[derive(Debug, Default)]
 pub(super) struct View {

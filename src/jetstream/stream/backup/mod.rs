@@ -21,7 +21,7 @@ use restore::Restore;
 use serde::{Deserialize, Serialize};
 use snapshot::Snapshot;
 use std::collections::{BTreeMap, VecDeque};
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// What a stream has while a snapshot or its restore is under way.
 #[derive(Debug, Default)]

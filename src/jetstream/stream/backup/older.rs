@@ -22,7 +22,7 @@ use crate::replica::Machine;
 use crate::store::{Change, Forgotten, Sequence};
 use crate::stream::Rest;
 use crate::stream::Stream;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 #[derive(Debug, Default)]
 pub(super) struct Older {

@@ -22,9 +22,9 @@ use crate::stream::saved::{STREAM, config_of};
 use crate::stream::sourcing::Learned;
 use crate::stream::{Ask, Line, Publication, Quota, Stream, Want};
 use std::collections::BTreeMap;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::subject::{Subject, has_white_space};
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::subject::{Subject, has_white_space};
 
 #[derive(Debug)]
 pub(super) struct Restore {

@@ -14,9 +14,9 @@ use crate::store::{InView, Lookup, Position, Sequence, ViewId};
 use crate::stream::Rest;
 use crate::stream::{Ask, Line, Quota, Request, Stream, Want};
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::subject::{is_pedantic_publish, is_publishable};
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::subject::{is_pedantic_publish, is_publishable};
 
 #[derive(Debug)]
 pub(super) struct Snapshot {

@@ -7,7 +7,7 @@ use super::outputs::FromConsumer;
 use crate::consumer::{Action, DeadLetter, Moment, UNANSWERED_LETTERS};
 use crate::stream::{Line, Publication, Stream, Want};
 use serde::Deserialize;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 /// An acknowledgement is much shorter.
 const ANSWER_BYTES_MAX: usize = 4096;

@@ -6,9 +6,9 @@ use crate::buffers::is_oversized;
 use crate::patterns::Patterns;
 use crate::store::Filter;
 use hashbrown::HashMap;
-use trunkline_configuration::base::budget::Meter;
-use trunkline_configuration::base::keyed::Keyed;
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::budget::Meter;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::subject::Pattern;
 
 /// Numbers of consumers, by what they want.
 #[derive(Debug, Default)]

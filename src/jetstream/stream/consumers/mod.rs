@@ -29,9 +29,9 @@ use outputs::Outputs;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::Meter;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::slab::Slab;
+use trunkline_base::budget::Meter;
+use trunkline_base::clock::Now;
+use trunkline_base::slab::Slab;
 
 pub(super) use dead_letters::LetterInbox;
 pub(super) use definitions::Confirmation;

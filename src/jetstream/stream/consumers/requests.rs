@@ -15,7 +15,7 @@ use crate::stream::job::Job;
 use crate::stream::request::check_level;
 use crate::stream::{Request, Stream};
 use crate::streaming::mapping::channel_of;
-use trunkline_configuration::base::secrets::Secrets;
+use trunkline_base::secrets::Secrets;
 
 /// Names in one answer.
 const NAMES_SHOWN: usize = 1024;

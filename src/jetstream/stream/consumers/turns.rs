@@ -14,8 +14,8 @@ use crate::stream::job::Slice;
 use crate::stream::retention::Release;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
 
 /// Consumers that are run in one slice.
 const CONSUMERS_A_SLICE: usize = 8;

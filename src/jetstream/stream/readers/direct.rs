@@ -10,8 +10,8 @@ use crate::stream::job::Slice;
 use crate::stream::subject_walk::{SubjectWalk, Walked};
 use std::collections::VecDeque;
 use std::io::Write as _;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::budget::price;
+use trunkline_base::subject::Pattern;
 
 #[derive(Debug)]
 pub(in crate::stream) struct DirectGet {

@@ -7,7 +7,7 @@ use crate::json::Time;
 use crate::store::{Filter, Found, Log, Lookup, Sequence, SubjectId};
 use crate::stream::Rest;
 use crate::stream::subject_walk::still_matches;
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::subject::Pattern;
 
 /// The search for the message that a request means.
 #[derive(Debug)]

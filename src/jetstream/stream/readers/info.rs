@@ -10,7 +10,7 @@ use crate::stream::Rest;
 use crate::stream::Stream;
 use crate::stream::subject_walk::{SubjectWalk, Walked};
 use std::collections::BTreeMap;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 /// The answer to a request that shows the stream: it was created or updated, or only asked for.
 #[derive(Debug)]

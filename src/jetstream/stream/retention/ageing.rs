@@ -13,8 +13,8 @@ use crate::stream::Rest;
 use crate::stream::admission::{Origin, Quota};
 use crate::stream::{Publication, Stream};
 use std::time::Duration;
+use trunkline_base::subject::Subject;
 use trunkline_configuration::config::duration::GoDuration;
-use trunkline_configuration::subject::Subject;
 use trunkline_protocols::protocol::headers;
 
 /// How far the age limit has come.

@@ -14,9 +14,9 @@ use crate::stream::admission::Backlog;
 use crate::stream::{Ask, Line, Publication, Stream, Want};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::subject::{Pattern, has_white_space, is_pedantic_publish};
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::subject::{Pattern, has_white_space, is_pedantic_publish};
 use trunkline_protocols::events::server_hash;
 use trunkline_protocols::protocol::headers;
 

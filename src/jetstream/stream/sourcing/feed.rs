@@ -8,8 +8,8 @@ use crate::json::{Nanos, Time};
 use crate::store::Sequence;
 use crate::stream::admission::Backlog;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::subject::Transform;
+use trunkline_base::clock::Now;
+use trunkline_base::subject::Transform;
 
 #[derive(Debug)]
 pub(super) struct Feed {

@@ -36,8 +36,8 @@ use feed::{Feed, Phase};
 use positions::Positions;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
 
 pub(super) use asking::{IDENTITY, SOURCE_PREFIX, identity_of};
 pub(super) use history::Mark;

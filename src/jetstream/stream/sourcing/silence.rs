@@ -17,7 +17,7 @@ use super::feed::{Feed, Phase};
 use super::{FeedId, Sourcing};
 use crate::stream::{Ask, Line, Stream, Want};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// Five heartbeats.
 const SILENCE_FIRST: Duration = Duration::from_secs(5);

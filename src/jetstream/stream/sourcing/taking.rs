@@ -15,10 +15,10 @@ use crate::stream::admission::{Declined, Origin, below, copy_for_origin};
 use crate::stream::job::Slice;
 use crate::stream::{Ask, Publication, Quota, Stream};
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::bytes::write_decimal;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::subject::is_publishable;
+use trunkline_base::budget::price;
+use trunkline_base::bytes::write_decimal;
+use trunkline_base::clock::Now;
+use trunkline_base::subject::is_publishable;
 use trunkline_protocols::protocol::headers;
 
 /// What has become of something that an origin has sent.

@@ -6,7 +6,7 @@ use super::*;
 use crate::consumer::ClientAck;
 use crate::store::testing::Disk;
 use crate::store::{FileError, FileOp, Shortage as CacheShortage, StreamDirectory, Work};
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::rng::Rng;
 
 const SECOND: u64 = 1_000_000_000;
 const SEEDS: u64 = 40;

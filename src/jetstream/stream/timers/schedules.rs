@@ -18,8 +18,8 @@ use crate::stream::retention::Unread;
 use crate::stream::{Publication, Stream};
 use jiff::tz::TimeZone;
 use std::collections::BTreeMap;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::subject::{Subject, is_publishable};
+use trunkline_base::budget::price;
+use trunkline_base::subject::{Subject, is_publishable};
 use trunkline_protocols::protocol::headers;
 
 /// What the headers of a scheduled message say.

@@ -20,8 +20,8 @@
 use super::properties::{self, FORWARDED, Properties, Value, as_text};
 use crate::protocol::headers;
 use data_encoding::BASE64;
-use trunkline_configuration::base::bytes::write_decimal;
-use trunkline_configuration::base::fnv::fnv_1a_32;
+use trunkline_base::bytes::write_decimal;
+use trunkline_base::fnv::fnv_1a_32;
 
 /// The headers of most messages.
 pub const OF_QOS_0: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:0\r\n\r\n";

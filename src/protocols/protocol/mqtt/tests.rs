@@ -11,7 +11,7 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use trunkline_configuration::subject::{Pattern, Subject, has_white_space};
+use trunkline_base::subject::{Pattern, Subject, has_white_space};
 
 /// Mostly characters that mean something in a subject or behind a slash.
 const TOPIC: &str = "([/. *>$_trnvfd\t\r\n\x0b\x0c\x7f]|[/.*>a]|[^\0+#]){1,24}";

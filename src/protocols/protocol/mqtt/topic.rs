@@ -7,8 +7,8 @@
 
 use super::properties::as_text;
 use super::{Fault, Reason};
-use trunkline_configuration::base::fnv::fnv_1a_64;
-use trunkline_configuration::subject::{Pattern, SHARE_PREFIX};
+use trunkline_base::fnv::fnv_1a_64;
+use trunkline_base::subject::{Pattern, SHARE_PREFIX};
 
 /// The longest subject. With its prefix and a reply subject, it must fit into a line between
 /// servers.
@@ -189,6 +189,5 @@ pub fn begins_with_wildcard(pattern: &[u8]) -> bool {
 /// Whether the filter with this pattern matches a subject.
 pub fn matches(pattern: &[u8], subject: &[u8]) -> bool {
     let is_hidden = subject.starts_with(b"$") && begins_with_wildcard(pattern);
-    !is_hidden
-        && patterns(pattern).any(|one| trunkline_configuration::subject::matches(one, subject))
+    !is_hidden && patterns(pattern).any(|one| trunkline_base::subject::matches(one, subject))
 }

@@ -19,7 +19,7 @@ use crate::protocol::message::Message;
 use crate::protocol::route::delivery::is_ack;
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 pub const KEPT_ID_MAX: u16 = 0x7fff;
 

@@ -11,7 +11,7 @@ use crate::protocol::message::{LooseMessage, Message, Run, narrow};
 use crate::protocol::parser::repetitions;
 use crate::protocol::parser::{is_blank, parse_number};
 use std::fmt;
-use trunkline_configuration::base::limits::SHARED_TAIL_BYTES;
+use trunkline_base::limits::SHARED_TAIL_BYTES;
 
 /// What a connection may carry.
 #[derive(Clone, Copy, Debug)]

@@ -6,7 +6,7 @@ use crate::wire::tls::stream::{Opened, Stream, WornOut};
 use crate::wire::websocket::framing::Framing;
 use crate::wire::websocket::upgrade::{self, REQUEST_BYTES_MAX};
 use std::sync::Arc;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// The request, as far as it has come.
 #[derive(Debug)]

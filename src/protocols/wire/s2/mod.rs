@@ -15,7 +15,7 @@
 mod block;
 
 use super::stages::{Intake, Reader, StreamEnd};
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 const IDENTIFIER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
 const COMPRESSED: u8 = 0;

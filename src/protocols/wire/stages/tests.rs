@@ -131,7 +131,7 @@ fn a_connection_without_tls_has_no_stages_after_its_proxy_header() {
 #[test]
 fn masked_frames_pass_s2_in_any_pieces_and_with_any_budget() {
     use crate::wire::websocket::Policy;
-    use trunkline_configuration::base::secrets::Secrets;
+    use trunkline_base::secrets::Secrets;
     let batches = [b"LMSG a 1\r\nx\r\n".repeat(9000), b"PING\r\n".to_vec()];
     for (piece, budget) in [(1, 70_000), (7, 1000), (1 << 20, 5), (1 << 20, 1 << 20)] {
         let policy = Policy {

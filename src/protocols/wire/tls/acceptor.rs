@@ -32,7 +32,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 use trunkline_configuration::config::Tls;
 use trunkline_configuration::config::tls::{HandshakeFirst, TlsVersion};
 

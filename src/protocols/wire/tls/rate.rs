@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 const WINDOW: Duration = Duration::from_secs(1);
 /// The low bits of the state are the count. The others are the end of the window in milliseconds.

@@ -13,7 +13,7 @@ use super::fault::alert_text;
 use super::record::{Content, HEADER_BYTES, Opener, RecordError, Sealer, whole_len};
 use super::side::Keys;
 use rustls::{AlertDescription, ExtractedSecrets, ProtocolVersion};
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 
 /// Records without data that may come in a row. A peer that sends more only costs time.
 const USELESS_MAX: u8 = 32;

@@ -16,9 +16,9 @@ use rustls::crypto::aws_lc_rs;
 use rustls::{AlertDescription, ClientConfig, HandshakeKind};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::Budget;
-use trunkline_configuration::base::limits::HELPING_STEPS;
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::budget::Budget;
+use trunkline_base::limits::HELPING_STEPS;
+use trunkline_base::rng::Rng;
 use trunkline_configuration::config::Tls;
 use trunkline_configuration::config::tls::{CURVES, CertificateFiles, TlsVersion, available};
 

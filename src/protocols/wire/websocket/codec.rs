@@ -7,7 +7,7 @@
 //! compressed copy. So the codec has a budget for each turn of the shard.
 
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
-use trunkline_configuration::base::budget::{Budget, price};
+use trunkline_base::budget::{Budget, price};
 
 /// What every compressed message ends with. It is left out on the wire.
 const TAIL: &[u8] = &[0, 0, 0xff, 0xff];

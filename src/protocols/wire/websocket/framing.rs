@@ -17,8 +17,8 @@ use super::codec::{Codec, Inflation, Unreadable};
 use super::head::{CONTROL_BYTES_MAX, Head, Opcode, PartialHead, Violation, unmask};
 use crate::wire::stages::{Intake, Reader, StreamEnd};
 use std::sync::Arc;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::secrets::Secrets;
+use trunkline_base::budget::price;
+use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::Websocket;
 
 /// Batches up to this size are not worth the compression (nats-server).

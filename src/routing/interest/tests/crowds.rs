@@ -2,10 +2,10 @@
 
 use super::*;
 use std::collections::HashMap;
-use trunkline_configuration::base::limits::{
+use trunkline_base::limits::{
     GROUP_MEMBERS_LISTED, QUEUE_GROUPS_MAX, RENDERED_HEADS_BYTES_MAX, TWINS_MAX, WALK_NODES_MAX,
 };
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::rng::Rng;
 
 fn ask(interest: &mut Interest, text: &str, queue: &str) -> Result<SubscriptionId, TooMuch> {
     let wish = Wish {

@@ -1,7 +1,7 @@
 //! Remembered answers: which ones, how much memory they take, and that it is given back.
 
 use super::*;
-use trunkline_configuration::base::limits::{
+use trunkline_base::limits::{
     CACHED_AT_ONCE, CACHED_BYTES_MAX, CACHED_SUBJECT_BYTES_MAX, CACHED_SUBJECTS_MAX, SCRATCH_KEPT,
 };
 

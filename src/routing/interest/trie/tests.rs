@@ -4,7 +4,7 @@
 use super::*;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
 
 const LAYER: Layer = Layer::own(AccountId::GLOBAL);
 

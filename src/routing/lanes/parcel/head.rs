@@ -5,7 +5,7 @@
 
 use super::{MESSAGES, Routing, Sender, narrow};
 use crate::interest::{Audience, Scope};
-use trunkline_configuration::base::ids::{AccountId, ConnectionId, ShardId, Slot};
+use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_protocols::protocol::message::Run;
 
 pub(super) struct MessageHead {

@@ -8,7 +8,7 @@ use super::{
 use crate::interest::{Layer, Wants};
 use bytes::Bytes;
 use std::any::Any;
-use trunkline_configuration::base::ids::{AccountId, ConnectionId};
+use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_protocols::protocol::message::Run;
 
 impl Parcel {

@@ -4,8 +4,8 @@ use super::head::{COUNT_MAX, NO_HEADERS, PICKS_MAX};
 use super::*;
 use crate::interest::Layer;
 use proptest::prelude::*;
-use trunkline_configuration::base::ids::{ShardId, Slot};
-use trunkline_configuration::base::limits::SUBJECT_BYTES_MAX;
+use trunkline_base::ids::{ShardId, Slot};
+use trunkline_base::limits::SUBJECT_BYTES_MAX;
 use trunkline_protocols::protocol::message::Message;
 
 /// The parts of a message, copied.

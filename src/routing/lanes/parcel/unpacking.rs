@@ -7,7 +7,7 @@ use super::{
 };
 use crate::interest::{Layer, Scope, Wants};
 use bytes::Bytes;
-use trunkline_configuration::base::ids::{AccountId, ConnectionId, ShardId, Slot};
+use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_protocols::protocol::message::{Message, Run};
 
 /// The items of a parcel, in order.

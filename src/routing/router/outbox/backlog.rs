@@ -16,7 +16,7 @@ use crate::router::Batch;
 use hashbrown::HashMap;
 use std::cmp::Reverse;
 use std::collections::hash_map::RandomState;
-use trunkline_configuration::base::ids::Slot;
+use trunkline_base::ids::Slot;
 use trunkline_protocols::protocol::dialect::Dialect;
 
 /// The most batches in the sample. They are spread evenly over all batches.

@@ -8,7 +8,7 @@
 
 use super::{Outbox, Outboxes};
 use bytes::Bytes;
-use trunkline_configuration::base::ids::Slot;
+use trunkline_base::ids::Slot;
 
 /// What outboxes may refer to, and which ones do.
 #[derive(Debug, Default)]
@@ -61,7 +61,7 @@ fn contains(whole: &[u8], part: &[u8]) -> bool {
 mod tests {
     use super::super::OutboxLimits;
     use super::*;
-    use trunkline_configuration::base::limits::SHARED_TAIL_BYTES;
+    use trunkline_base::limits::SHARED_TAIL_BYTES;
 
     const SLOT: Slot = Slot(0);
 

@@ -11,7 +11,7 @@
 //!   is: on the new shard, what the old one still has comes first.
 
 use super::{Outbox, Outboxes};
-use trunkline_configuration::base::ids::{ConnectionId, ShardId, ShardSet, Slot};
+use trunkline_base::ids::{ConnectionId, ShardId, ShardSet, Slot};
 
 /// Which messages an outbox takes during a move.
 #[derive(Debug)]

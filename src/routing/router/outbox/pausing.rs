@@ -10,9 +10,9 @@
 use super::{Outbox, Outboxes};
 use crate::lanes::{Pause, Sender};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::Slot;
-use trunkline_configuration::base::limits::{
+use trunkline_base::clock::Now;
+use trunkline_base::ids::Slot;
+use trunkline_base::limits::{
     FEEDERS_MAX, PAUSE, PAUSE_EARNED_BY_BYTES, STALL_BYTES_A_MILLI, STALL_MILLIS_MAX,
 };
 

@@ -12,8 +12,8 @@
 use super::{Outbox, Outboxes};
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use trunkline_configuration::base::ids::Slot;
-use trunkline_configuration::base::limits::BATCH_BYTES;
+use trunkline_base::ids::Slot;
+use trunkline_base::limits::BATCH_BYTES;
 
 /// A shard counts again when it has queued this part of the limit.
 const STEP_PART: u64 = 32;

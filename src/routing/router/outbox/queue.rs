@@ -19,9 +19,9 @@
 use super::{Outbox, Outboxes};
 use crate::lanes::{Pause, Sender};
 use std::collections::VecDeque;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::Slot;
-use trunkline_configuration::base::limits::SEND_HELPING_BYTES;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::Slot;
+use trunkline_base::limits::SEND_HELPING_BYTES;
 
 /// Twice what a lane holds of the largest usual messages. The outboxes share this memory.
 const EXCUSED_BYTES_MAX: usize = 32 << 20;
@@ -205,8 +205,8 @@ mod tests {
     use super::super::{Delivered, OutboxLimits};
     use super::*;
     use bytes::Bytes;
-    use trunkline_configuration::base::ids::{ConnectionId, ShardId};
-    use trunkline_configuration::base::limits::{BATCH_BYTES, OUTBOX_SHARE_BYTES};
+    use trunkline_base::ids::{ConnectionId, ShardId};
+    use trunkline_base::limits::{BATCH_BYTES, OUTBOX_SHARE_BYTES};
 
     const LARGE: usize = OUTBOX_SHARE_BYTES + 1;
     const LIMIT: usize = 8 * LARGE;

@@ -16,9 +16,9 @@ use crate::lanes::{Pause, Sender};
 use crate::router::Batch;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::Slot;
-use trunkline_configuration::base::keyed::Keyed;
+use trunkline_base::budget::price;
+use trunkline_base::ids::Slot;
+use trunkline_base::keyed::Keyed;
 use trunkline_configuration::config::flow::SlowPolicy;
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::dialect::client::Line;
@@ -252,7 +252,7 @@ mod tests {
     use super::super::{Delivered, OutboxLimits};
     use super::*;
     use proptest::prelude::*;
-    use trunkline_configuration::base::ids::ShardId;
+    use trunkline_base::ids::ShardId;
 
     const SLOT: Slot = Slot(0);
     const LIMIT: usize = 512 << 10;

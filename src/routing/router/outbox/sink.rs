@@ -20,9 +20,9 @@ mod messages;
 use super::Outboxes;
 use crate::lanes::{Pause, Sender};
 use std::collections::VecDeque;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::Slot;
-use trunkline_configuration::base::limits::{BATCH_BYTES, OUTBOX_SHARE_BYTES};
+use trunkline_base::budget::price;
+use trunkline_base::ids::Slot;
+use trunkline_base::limits::{BATCH_BYTES, OUTBOX_SHARE_BYTES};
 use trunkline_protocols::protocol::dialect::Dialect;
 
 pub use feeders::Feeders;

@@ -3,7 +3,7 @@
 //! Invariant: what waits in a window counts towards the share and the limit of its outbox.
 
 use super::{Delivered, Outboxes};
-use trunkline_configuration::base::ids::Slot;
+use trunkline_base::ids::Slot;
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::mqtt::delivery::Scratch;

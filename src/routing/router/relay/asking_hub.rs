@@ -8,11 +8,11 @@
 
 use super::{Edge, Links, OpenLink};
 use crate::account::Accounts;
-use crate::cluster::LinkKind;
 use crate::interest::Audience;
+use crate::links::LinkKind;
 use crate::router::Watch;
 use crate::router::delivering::{Copy, Delivering};
-use trunkline_configuration::base::ids::{AccountId, Slot};
+use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::message::{Message, Run};

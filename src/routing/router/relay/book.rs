@@ -4,7 +4,7 @@
 //! What a link is told is a sum over the sources that it hears of, without its own origin. So the
 //! book has no copy for each link.
 
-use crate::cluster::{LinkKind, Source};
+use crate::links::{LinkKind, Source};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;

@@ -22,15 +22,15 @@ mod telling;
 mod ways_back;
 
 use super::{Links, OpenLink, Router};
-use crate::cluster::LinkKind;
 use crate::interest::Cursor;
+use crate::links::LinkKind;
 use book::{Book, Listener};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use telling::Standing;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{AccountId, Slot};
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::route::marks::Mark;
 use ways_back::WaysBack;
 

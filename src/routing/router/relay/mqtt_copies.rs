@@ -8,9 +8,9 @@ use crate::account::Accounts;
 use crate::router::delivering::{Copy, Delivering};
 use crate::router::terms::LinkTerms;
 use crate::router::watch::Watch;
-use trunkline_configuration::base::ids::{AccountId, Slot};
+use trunkline_base::ids::{AccountId, Slot};
+use trunkline_base::subject::Pattern;
 use trunkline_configuration::config::mqtt::is_copy;
-use trunkline_configuration::subject::Pattern;
 use trunkline_protocols::protocol::message::Run;
 use trunkline_protocols::protocol::mqtt::copies::{Copied, subject_of_copy};
 

@@ -3,15 +3,15 @@
 
 use super::{ApiTurn, Links, OpenLink, imports_copy};
 use crate::account::Accounts;
-use crate::cluster::{Family, LinkKind};
 use crate::interest::{Audience, Fanout, GroupFanout, sum_of_weights};
 use crate::lanes::{Origin, Routing};
+use crate::links::{Family, LinkKind};
 use crate::router::delivering::{Copy, Delivering};
 use crate::router::forwarding::{HANDED_ON, from_number};
 use crate::router::{Outboxes, SystemApi, Watch};
 use std::borrow::Cow;
 use std::time::Duration;
-use trunkline_configuration::base::ids::{AccountId, Slot};
+use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::mqtt::copies::{Copied, may_have_copies};
 use trunkline_protocols::protocol::route::delivery::is_ack;

@@ -6,14 +6,14 @@
 use super::book::{self, Book, Place, Shift};
 use super::{Links, OpenLink, Router};
 use crate::account::{Accounts, ServiceImports};
-use crate::cluster::{LinkKind, Source};
 use crate::interest::Entry;
+use crate::links::{LinkKind, Source};
 use crate::router::{LinkTerms, Outboxes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::{AccountId, Slot};
-use trunkline_configuration::subject::Mappings;
+use trunkline_base::budget::price;
+use trunkline_base::ids::{AccountId, Slot};
+use trunkline_base::subject::Mappings;
 use trunkline_protocols::protocol::route::writer;
 
 /// What one link has put into the books, so that it can be taken out.

@@ -11,13 +11,13 @@
 
 use super::passing::UNKNOWN_FOR;
 use super::{Links, OpenLink, Router};
-use crate::cluster::{LinkKind, Source};
 use crate::interest::{Detour, Layer, LinkInterest, Memo, Recipients, RemoteWish, Scope, Wants};
+use crate::links::{LinkKind, Source};
 use std::collections::{BTreeMap, VecDeque};
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{AccountId, Slot};
-use trunkline_configuration::subject::{Pattern, matches};
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, Slot};
+use trunkline_base::subject::{Pattern, matches};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::route::marks::Mark;
 use trunkline_protocols::protocol::route::writer;

@@ -2,7 +2,7 @@
 
 use super::*;
 use proptest::prelude::*;
-use trunkline_configuration::base::secrets::Secrets;
+use trunkline_base::secrets::Secrets;
 
 fn awaited(importer: u32, reply: &str, threshold: u64) -> Awaited {
     Awaited {

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::os::unix::net::UnixListener;
 use std::time::SystemTime;
-use trunkline_configuration::base::log::Record;
+use trunkline_base::log::Record;
 
 fn entry(level: Level, text: &str) -> Entry {
     Entry {

@@ -11,7 +11,7 @@ use serde::Serialize;
 use std::collections::{HashMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
 use trunkline_jetstream::config::{Retention, Storage};
 use trunkline_jetstream::consumer::config::dead_letter_subject;

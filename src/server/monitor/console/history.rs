@@ -8,7 +8,7 @@ use crate::runtime::machine::usage;
 use serde::Serialize;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 pub(super) const STEP_SECONDS: u64 = 5;
 const SAMPLES_MAX: usize = 720;

@@ -14,7 +14,7 @@ use crate::monitor::query::Query;
 use crate::monitor::reply::Refusal;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 pub(super) async fn own(
     context: &MonitorContext,

@@ -13,8 +13,8 @@ use crate::monitor::reply::{JSON, Refusal, Reply};
 use crate::monitor::surveyor::{InAccount, PerAccount};
 use detail::AccountDetail;
 use serde::Serialize;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_routing::cluster::Family;
+use trunkline_base::ids::AccountId;
+use trunkline_routing::links::Family;
 use trunkline_routing::router::Traffic;
 
 pub(super) async fn accountz(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {

@@ -3,7 +3,7 @@
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::Time;
 use serde::Serialize;
-use trunkline_routing::cluster::DialStatus;
+use trunkline_routing::links::DialStatus;
 
 /// A remote of a leaf node, which has an account, or a gateway, which has a name.
 #[derive(Debug, Serialize)]

@@ -11,7 +11,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use trunkline_configuration::config::listening_host;
-use trunkline_routing::cluster::{Family, LinkKind};
+use trunkline_routing::links::{Family, LinkKind};
 use trunkline_shards::session::route::RouteRecord;
 use trunkline_shards::shard::survey::{EdgeDetail, EdgeRecord, WantedEdges};
 

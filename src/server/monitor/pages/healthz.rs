@@ -9,8 +9,8 @@ use crate::monitor::reply::{JSON, Refusal, Reply};
 use hyper::StatusCode;
 use serde::Serialize;
 use std::sync::Arc;
-use trunkline_configuration::base::go_text::go_quote;
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::go_text::go_quote;
+use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_jetstream::store::{FileError, StreamDirectory};
 

@@ -8,7 +8,7 @@ use crate::monitor::reply::{JSON, Refusal, Reply};
 use serde::Serialize;
 use std::net::IpAddr;
 use std::ops::Not;
-use trunkline_routing::cluster::{Family, LinkKind};
+use trunkline_routing::links::{Family, LinkKind};
 use trunkline_shards::shard::survey::{EdgeDetail, EdgeRecord, WantedEdges};
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {

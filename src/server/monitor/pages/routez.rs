@@ -8,7 +8,7 @@ use crate::monitor::query::{Query, Subscriptions};
 use crate::monitor::reply::{JSON, Refusal, Reply};
 use serde::Serialize;
 use std::net::IpAddr;
-use trunkline_configuration::base::ids::ShardId;
+use trunkline_base::ids::ShardId;
 use trunkline_protocols::protocol::route::greeting::Rules;
 use trunkline_shards::session::route::RouteRecord;
 

@@ -14,7 +14,7 @@ use census::{Census, Channel, Client};
 use hyper::StatusCode;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 use trunkline_configuration::config::streaming::{ChannelLimits, Streaming};
 use trunkline_jetstream::json::is_default;
 

@@ -3,7 +3,7 @@
 use crate::monitor::go_json::Float;
 use crate::monitor::surveyor::ShardCounts;
 use serde::Serialize;
-use trunkline_routing::cluster::Family;
+use trunkline_routing::links::Family;
 use trunkline_routing::router::Traffic;
 use trunkline_shards::shard::survey::Counts;
 

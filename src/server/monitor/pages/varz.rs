@@ -17,7 +17,7 @@ use mqtt::Mqtt;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 use trunkline_configuration::claims::unverified_claims;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::config::listening_host;

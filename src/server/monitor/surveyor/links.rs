@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
-use trunkline_routing::cluster::{EDGE_SHARD, Link};
+use trunkline_routing::links::{EDGE_SHARD, Link};
 use trunkline_shards::session::route::{RemoteSubscription, RouteRecord};
 use trunkline_shards::shard::command::{Command, Outcome};
 use trunkline_shards::shard::survey::{

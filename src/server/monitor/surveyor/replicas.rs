@@ -2,7 +2,7 @@
 
 use super::{Scan, Surveyor};
 use crate::monitor::reply::Refusal;
-use trunkline_configuration::base::ids::{AccountId, ShardId};
+use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_jetstream::cluster::report::{CatalogReport, ReplicaReport};
 use trunkline_shards::shard::survey::{StreamCursor, SurveyPage, SurveyQuery};
 

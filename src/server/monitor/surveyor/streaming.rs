@@ -3,8 +3,8 @@
 use super::Scan;
 use crate::monitor::reply::Refusal;
 use std::ops::ControlFlow;
-use trunkline_configuration::base::ids::{AccountId, ShardId};
-use trunkline_configuration::base::limits::SURVEYED_RECORDS;
+use trunkline_base::ids::{AccountId, ShardId};
+use trunkline_base::limits::SURVEYED_RECORDS;
 use trunkline_jetstream::streaming::report::{ClientReport, Counts};
 use trunkline_shards::shard::survey::{SurveyPage, SurveyQuery};
 

@@ -4,7 +4,7 @@ use super::Scan;
 use crate::monitor::reply::Refusal;
 use std::collections::HashMap;
 use std::sync::Arc;
-use trunkline_configuration::base::limits::SURVEYED_SUBSCRIBERS;
+use trunkline_base::limits::SURVEYED_SUBSCRIBERS;
 use trunkline_shards::session::record::SubscriptionRecord;
 use trunkline_shards::shard::survey::{Below, Branch, SurveyPage, SurveyQuery};
 

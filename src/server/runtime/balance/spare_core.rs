@@ -5,7 +5,7 @@
 
 use crate::runtime::machine::idle_times::IdleTimes;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// How long the cores are watched: six of the kernel's steps.
 const WATCHED: Duration = Duration::from_millis(60);

@@ -10,8 +10,8 @@
 use super::{FULL, GAIN_MIN, Loads, successor};
 use std::cmp::Reverse;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::ShardId;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::ShardId;
 
 /// How long a shard measures its streams.
 const WINDOW: Duration = Duration::from_millis(100);

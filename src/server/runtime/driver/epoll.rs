@@ -24,7 +24,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
-use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_base::ids::ConnectionId;
 use trunkline_protocols::wire::listener::ListenerId;
 
 /// Ready descriptors that one look finds.

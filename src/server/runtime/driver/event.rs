@@ -3,7 +3,7 @@
 use super::buffers::Lent;
 use rustix::io::Errno;
 use std::os::fd::OwnedFd;
-use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_base::ids::ConnectionId;
 use trunkline_protocols::wire::listener::ListenerId;
 
 /// What the kernel has done.

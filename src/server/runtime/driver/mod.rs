@@ -28,7 +28,7 @@ use rustix::io::Errno;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
-use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_base::ids::ConnectionId;
 use trunkline_protocols::wire::listener::ListenerId;
 
 /// The sockets' side of one shard. The order of the fields matters: a ring must be dropped before

@@ -28,7 +28,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
-use trunkline_configuration::base::ids::{ConnectionId, Slot};
+use trunkline_base::ids::{ConnectionId, Slot};
 use trunkline_protocols::wire::listener::ListenerId;
 
 const SUBMISSIONS: u32 = 1024;
@@ -396,7 +396,7 @@ mod tests {
     use rustix::fs::fstat;
     use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
     use std::os::fd::{AsFd, RawFd};
-    use trunkline_configuration::base::clock::Now;
+    use trunkline_base::clock::Now;
 
     fn id(slot: u32) -> ConnectionId {
         let slot = Slot(slot);

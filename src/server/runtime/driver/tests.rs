@@ -3,7 +3,7 @@
 use super::buffers::{BUFFER_BYTES, BUFFERS};
 use super::*;
 use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, send, socketpair};
-use trunkline_configuration::base::ids::Slot;
+use trunkline_base::ids::Slot;
 
 const ID: ConnectionId = ConnectionId {
     slot: Slot(3),

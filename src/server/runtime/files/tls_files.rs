@@ -10,7 +10,7 @@ use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
-use trunkline_configuration::base::go_text::go_error;
+use trunkline_base::go_text::go_error;
 use trunkline_configuration::config::Tls;
 use trunkline_configuration::config::language::as_utf8;
 use trunkline_protocols::wire::tls::Acceptor;

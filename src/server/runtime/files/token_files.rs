@@ -17,7 +17,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
-use trunkline_configuration::base::go_text::go_error;
+use trunkline_base::go_text::go_error;
 use trunkline_configuration::claims::{TOKEN_BYTES_MAX, is_public_key};
 use trunkline_configuration::model::{Deletion, TokenDirectory};
 

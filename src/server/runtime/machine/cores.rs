@@ -12,8 +12,8 @@ use std::fmt;
 use std::fs;
 use std::io;
 use std::time::Duration;
-use trunkline_configuration::base::limits::SHARDS_MAX;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::limits::SHARDS_MAX;
+use trunkline_base::log::Level;
 use trunkline_configuration::config::Pin;
 
 /// A core, by the number of the kernel.

@@ -7,7 +7,7 @@ use super::shard_io::{ShardIo, socket_of};
 use crate::runtime::socket::{CLOSING_STALL_MAX, CloseDeadline};
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_base::ids::ConnectionId;
 use trunkline_shards::session::close::CloseReason;
 
 /// Connections that one turn looks at.

@@ -8,8 +8,8 @@ use crate::runtime::directive::{Directive, Reload, Report};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
-use trunkline_configuration::base::ids::ShardId;
-use trunkline_configuration::base::limits::BUDGET_UNLIMITED;
+use trunkline_base::ids::ShardId;
+use trunkline_base::limits::BUDGET_UNLIMITED;
 
 /// Directives that one turn follows.
 const DIRECTIVES_MAX: usize = 16;

@@ -11,7 +11,7 @@ use crate::runtime::trimming::trim;
 use glommio::timer::Timer;
 use std::io;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// How long glommio's own timers and files wait at most on a busy shard. To let them run costs some
 /// 10 µs.

@@ -12,9 +12,9 @@ use crate::runtime::inbox::Waiting;
 use crate::runtime::socket::Transport;
 use std::collections::VecDeque;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{ConnectionId, ShardId};
-use trunkline_configuration::base::limits::MOVED_SUBSCRIPTIONS_MAX;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{ConnectionId, ShardId};
+use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 use trunkline_shards::session::moving::Immovable;
 use trunkline_shards::shard::moving::MovedSession;
 

@@ -16,11 +16,9 @@ use crate::runtime::driver::buffers::{BUFFERS, Lent};
 use crate::runtime::inbox::{Kept, Part, Received, SocketEnd};
 use crate::runtime::socket::Socket;
 use rustix::io::Errno;
-use trunkline_configuration::base::ids::ConnectionId;
-use trunkline_configuration::base::limits::{
-    HELPING_STEPS, INGEST_STEPS, LONG_HELPING_STEPS, SHARED_TAIL_BYTES,
-};
-use trunkline_configuration::base::log::Level;
+use trunkline_base::ids::ConnectionId;
+use trunkline_base::limits::{HELPING_STEPS, INGEST_STEPS, LONG_HELPING_STEPS, SHARED_TAIL_BYTES};
+use trunkline_base::log::Level;
 use trunkline_protocols::wire::stages::{Intake, Reader, StreamEnd};
 use trunkline_shards::session::close::CloseReason;
 use trunkline_shards::session::endpoint::Endpoint;

@@ -11,8 +11,8 @@ use super::shard_io::{ShardIo, socket_of};
 use crate::runtime::send_queue;
 use crate::runtime::socket::{InFlight, Load};
 use rustix::io::Errno;
-use trunkline_configuration::base::ids::ConnectionId;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::ids::ConnectionId;
+use trunkline_base::log::Level;
 use trunkline_routing::router::Batch;
 use trunkline_shards::session::close::CloseReason;
 

@@ -1,7 +1,7 @@
 //! The order in which receives are armed again. *Hot path.*
 
 use std::collections::VecDeque;
-use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_base::ids::ConnectionId;
 
 /// Connections whose receives have ended and have to be armed again.
 ///
@@ -50,7 +50,7 @@ impl Unarmed {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trunkline_configuration::base::ids::Slot;
+    use trunkline_base::ids::Slot;
 
     fn id(slot: u32) -> ConnectionId {
         let slot = Slot(slot);

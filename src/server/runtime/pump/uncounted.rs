@@ -5,7 +5,7 @@ use crate::runtime::directive::NewLink;
 use crate::runtime::inbox::{Kept, Part};
 use crate::runtime::socket::Transport;
 use std::os::fd::OwnedFd;
-use trunkline_configuration::base::ids::{AccountId, ConnectionId};
+use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_protocols::wire::s2::S2;
 

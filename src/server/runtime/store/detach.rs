@@ -19,7 +19,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
 use trunkline_jetstream::cluster::detach::{self, Detached};
 use trunkline_jetstream::store::{FileNumber, Log, Opened, Opening};

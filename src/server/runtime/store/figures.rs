@@ -9,8 +9,8 @@ use super::faults::StoreFaults;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::histogram::Histogram;
+use trunkline_base::clock::Now;
+use trunkline_base::histogram::Histogram;
 use trunkline_jetstream::store::StreamDirectory;
 
 /// Shared by the workers and the monitor.

@@ -10,7 +10,7 @@ use super::recovery::{self, Recovered};
 use crate::logger::Logger;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::home::{Outage, Restored, Unopened};
 use trunkline_jetstream::store::{Opening, StreamDirectory};
 

@@ -33,8 +33,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
-use trunkline_configuration::base::log::{Level, Record};
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::log::{Level, Record};
+use trunkline_base::rng::Rng;
 use trunkline_jetstream::catalog::Entry;
 use trunkline_jetstream::home::{Outage, Restored, Unopened, superseded};
 use trunkline_jetstream::store::{

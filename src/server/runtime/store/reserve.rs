@@ -21,7 +21,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::OpenOptionsExt;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::store::{DiskSpace, FileError, StreamDirectory};
 
 #[derive(Debug)]

@@ -14,9 +14,9 @@ use crate::runtime::doorbell::Doorbells;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use std::{io, thread};
-use trunkline_configuration::base::ids::ShardId;
-use trunkline_configuration::base::log::{Level, Record};
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::ids::ShardId;
+use trunkline_base::log::{Level, Record};
+use trunkline_base::rng::Rng;
 use trunkline_jetstream::home::Inherited;
 use trunkline_shards::shard::{home_of, place};
 

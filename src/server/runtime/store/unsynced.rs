@@ -21,7 +21,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::log::{Level, Record};
 
 /// The files that wait for a sync.
 #[derive(Debug, Default)]

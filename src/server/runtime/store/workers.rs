@@ -31,8 +31,8 @@ use std::io;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Instant;
-use trunkline_configuration::base::ids::ShardId;
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::ids::ShardId;
+use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::jetstream::SyncInterval;
 use trunkline_jetstream::store::{DiskSpace, FileOp};
 use trunkline_shards::session::role::{FileDone, FileWork};
@@ -311,9 +311,9 @@ mod tests {
     use crate::runtime::store::recovery::recover;
     use std::sync::mpsc::{Receiver, channel};
     use std::time::Duration;
-    use trunkline_configuration::base::ids::{ConnectionId, Slot};
+    use trunkline_base::ids::{ConnectionId, Slot};
+    use trunkline_base::subject::Subject;
     use trunkline_configuration::config::Options;
-    use trunkline_configuration::subject::Subject;
     use trunkline_jetstream::home::{Restored, StreamId};
     use trunkline_jetstream::store::{Log, Lookup, NewMessage, StreamDirectory};
 

@@ -8,7 +8,7 @@ use super::Client;
 use super::login::Stage;
 use crate::session::role::Context;
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 use trunkline_configuration::config::flow::SlowPolicy;
 use trunkline_protocols::protocol::op::Op;
 use trunkline_protocols::protocol::parser::{self, LineMemo, Step};

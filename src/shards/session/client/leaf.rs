@@ -19,16 +19,16 @@ use crate::session::liveness::round_trip;
 use crate::session::role::{Context, Handled};
 use crate::session::settings::Settings;
 use std::sync::Arc;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::{AccountId, ConnectionId};
-use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ConnectionId};
+use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::config::cluster::Compression;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::protocol::route::greeting::{LeafConnect, ROUTE_PROTOCOL, RouteInfo};
 use trunkline_protocols::protocol::route::writer::are_words;
 use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_routing::auth::{Identity, Nonce, Refusal};
-use trunkline_routing::cluster::{
+use trunkline_routing::links::{
     EDGE_SHARD, EdgeFacts, Link, LinkFacts, LinkKind, Share, SizeLimit,
 };
 

@@ -14,7 +14,7 @@ use crate::session::client_event::{Amount, CONNECT, ClientEvent, DISCONNECT, Far
 use crate::session::close::CloseReason;
 use crate::session::role::{Context, Ending};
 use crate::session::slow_consumer::SlowConsumer;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
 use trunkline_protocols::events::client_info::Detail;
 use trunkline_protocols::events::{EventServer, Heading, LeafConnected, rfc3339};
 use trunkline_routing::account::Change;

@@ -7,10 +7,10 @@
 use super::ConnectedUser;
 use crate::session::role::Context;
 use bytes::Bytes;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::limits::TRACE_HEADERS_BYTES_MAX;
-use trunkline_configuration::subject::is_publishable;
+use trunkline_base::budget::price;
+use trunkline_base::ids::AccountId;
+use trunkline_base::limits::TRACE_HEADERS_BYTES_MAX;
+use trunkline_base::subject::is_publishable;
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::reply::{ErrorReply, quoted};

@@ -3,8 +3,8 @@
 use super::ConnectedUser;
 use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
+use trunkline_base::subject;
 use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
-use trunkline_configuration::subject;
 use trunkline_protocols::protocol::reply::{self, ErrorReply, quoted};
 use trunkline_routing::auth::Permissions;
 use trunkline_routing::interest::SYSTEM_QUEUE;

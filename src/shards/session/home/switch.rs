@@ -7,7 +7,7 @@
 
 use super::AccountHome;
 use crate::session::role::Context;
-use trunkline_configuration::base::ids::{ShardId, ShardSet};
+use trunkline_base::ids::{ShardId, ShardSet};
 use trunkline_jetstream::home::{Gate, InterestId, Letter, StreamId};
 use trunkline_routing::lanes::Lanes;
 use trunkline_routing::router::SinkGate;

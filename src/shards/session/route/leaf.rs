@@ -14,12 +14,12 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
+use trunkline_base::log::Level;
+use trunkline_base::subject::{Mapped, Pattern};
 use trunkline_configuration::model::{self, SubjectRules};
-use trunkline_configuration::subject::{Mapped, Pattern};
 use trunkline_protocols::events::server_hash;
 use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::reply::quoted;
@@ -27,7 +27,7 @@ use trunkline_protocols::protocol::route::greeting::{RouteInfo, Rules};
 use trunkline_protocols::protocol::route::parser::RouteError;
 use trunkline_protocols::protocol::route::{Announced, Groups, marks};
 use trunkline_routing::auth::Permissions;
-use trunkline_routing::cluster::{LinkKind, LinkNews};
+use trunkline_routing::links::{LinkKind, LinkNews};
 use trunkline_routing::router::{
     API_GROUP_PREFIX, ApiTurn, Border, LOOP_PREFIX, LinkTerms, SystemApi,
 };

@@ -3,13 +3,13 @@
 //! A new link gets all of them. After a change of permissions on either server, it gets those that
 //! the other server may lack.
 
-use trunkline_configuration::base::ids::Slot;
+use trunkline_base::ids::Slot;
+use trunkline_base::subject::Pattern;
 use trunkline_configuration::model::{self, SubjectRules};
-use trunkline_configuration::subject::Pattern;
 use trunkline_protocols::protocol::route::greeting::Rules;
 use trunkline_routing::auth::Permissions;
-use trunkline_routing::cluster::LinkKind;
 use trunkline_routing::interest::{Cursor, Entry};
+use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::RelayCursor;
 use trunkline_routing::router::{LinkTerms, Router};
 

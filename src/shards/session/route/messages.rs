@@ -3,17 +3,17 @@
 use super::{Route, traces};
 use crate::session::role::Context;
 use bytes::Bytes;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::budget::price;
+use trunkline_base::ids::AccountId;
+use trunkline_base::log::Level;
 use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::mqtt::copies::{Copied, may_have_copies};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::reply::quoted;
 use trunkline_protocols::protocol::route::marks::{Mark, may_be_marked};
 use trunkline_protocols::protocol::route::{Groups, delivery};
-use trunkline_routing::cluster::LinkKind;
 use trunkline_routing::interest::{Audience, Memo, Scope};
+use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::{Published, Publisher, Router, Sender, Shown, Unwatched};
 use trunkline_routing::services::is_measured;
 

@@ -13,14 +13,14 @@ use crate::session::role::{Context, Handled};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::ids::ConnectionId;
-use trunkline_configuration::base::log::Level;
-use trunkline_configuration::base::peer_address::PeerAddress;
+use trunkline_base::ids::ConnectionId;
+use trunkline_base::log::Level;
+use trunkline_base::peer_address::PeerAddress;
 use trunkline_protocols::events::server_hash;
 use trunkline_protocols::protocol::route::marks::hash_of;
 use trunkline_protocols::protocol::route::writer::are_words;
-use trunkline_routing::cluster::{EdgeFacts, LinkFacts, LinkKind};
 use trunkline_routing::interest::Memo;
+use trunkline_routing::links::{EdgeFacts, LinkFacts, LinkKind};
 use trunkline_routing::router::{Edge, OpenLink, Traffic};
 
 impl Route {

@@ -4,7 +4,7 @@
 //! A **flush** takes two round trips. The first `PONG` is handled after a drain, so by then the
 //! link has announced every subscription that any shard had when the flush began.
 
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 /// What the kernel says of the bytes that it has taken for a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

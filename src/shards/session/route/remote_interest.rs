@@ -13,13 +13,13 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::ids::{AccountId, Slot};
-use trunkline_configuration::subject::Pattern;
+use trunkline_base::budget::price;
+use trunkline_base::ids::{AccountId, Slot};
+use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::route::{Announced, WEIGHT_MAX};
-use trunkline_routing::cluster::LinkKind;
 use trunkline_routing::interest::{Entry, FAR};
 use trunkline_routing::interest::{Interest, LinkInterest, RemoteWish};
+use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::Relayed;
 use trunkline_routing::router::Router;
 

@@ -9,12 +9,12 @@ use crate::session::endpoint::Endpoint;
 use crate::session::role::{Context, Ending, Handled, Role};
 use crate::session::settings::Settings;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
+use trunkline_base::log::Level;
 use trunkline_protocols::protocol::info::ServerInfo;
-use trunkline_routing::cluster::LinkKind;
-use trunkline_routing::cluster::LinkNews;
+use trunkline_routing::links::LinkKind;
+use trunkline_routing::links::LinkNews;
 
 impl Route {
     /// Sends a ping. Any byte of the other server counts as an answer: a `PONG` may wait behind

@@ -9,11 +9,11 @@
 use super::Route;
 use crate::session::role::Context;
 use crate::session::settings::Settings;
-use trunkline_configuration::base::budget::price;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::budget::price;
+use trunkline_base::log::Level;
 use trunkline_protocols::protocol::reply::quoted;
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
-use trunkline_routing::cluster::SizeLimit;
+use trunkline_routing::links::SizeLimit;
 use trunkline_routing::router::Oversized;
 
 impl Route {

@@ -6,13 +6,13 @@
 use super::Route;
 use crate::session::role::Context;
 use crate::session::settings::Settings;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 use trunkline_jetstream::api::Call;
 use trunkline_jetstream::errors::{CLUSTER_NOT_AVAILABLE, NOT_ENABLED_FOR_ACCOUNT};
 use trunkline_jetstream::stream::refusal;
 use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::route::Groups;
-use trunkline_routing::cluster::LinkKind;
+use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::{Sender, SystemApi};
 use trunkline_routing::services::{NamedAccount, is_for_jetstream};
 

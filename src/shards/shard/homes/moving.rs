@@ -3,7 +3,7 @@
 use crate::session::home::Switch;
 use crate::shard::Shard;
 use crate::shard::sessions::Sessions;
-use trunkline_configuration::base::ids::{AccountId, ShardId};
+use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_jetstream::home::StreamId;
 
 /// A stream on this shard.

@@ -4,12 +4,12 @@
 use super::{Survey, SurveyPage};
 use crate::session::route::{RemoteSubscription, Route, RouteRecord};
 use std::collections::{BTreeMap, HashSet};
-use trunkline_configuration::base::ids::{AccountId, ClientNumber, Slot};
-use trunkline_configuration::base::limits::{
+use trunkline_base::ids::{AccountId, ClientNumber, Slot};
+use trunkline_base::limits::{
     SURVEYED_CONNECTIONS, SURVEYED_RECORDS, SURVEYED_SUBSCRIPTION_BYTES, SURVEYED_SUBSCRIPTIONS,
 };
-use trunkline_routing::cluster::Family;
 use trunkline_routing::interest::Entry;
+use trunkline_routing::links::Family;
 use trunkline_routing::router::OpenLink;
 
 /// The work of a page, counted in subscriptions that it passes, and what other steps cost.

@@ -1,7 +1,7 @@
 //! The replicas that live on a shard, some at a time. *Control path, between the steps of a turn.*
 
 use super::{StreamCursor, Survey, SurveyPage};
-use trunkline_configuration::base::limits::SURVEYED_STREAMS;
+use trunkline_base::limits::SURVEYED_STREAMS;
 
 impl Survey<'_> {
     /// An account without replicas counts as one, so that the page stays short.

@@ -2,8 +2,8 @@
 //! of a turn.*
 
 use super::{Survey, SurveyPage};
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::limits::{
+use trunkline_base::ids::AccountId;
+use trunkline_base::limits::{
     SURVEYED_ACCOUNTS, SURVEYED_CONSUMERS, SURVEYED_ENTRIES, SURVEYED_RECORDS, SURVEYED_STREAMS,
 };
 use trunkline_jetstream::api::{ApiCounts, StreamInfo};

@@ -5,8 +5,8 @@
 
 use super::{Survey, SurveyPage};
 use std::collections::BTreeMap;
-use trunkline_configuration::base::ids::AccountId;
-use trunkline_configuration::base::limits::{SURVEYED_SUBJECTS, SURVEYED_SUBSCRIBERS};
+use trunkline_base::ids::AccountId;
+use trunkline_base::limits::{SURVEYED_SUBJECTS, SURVEYED_SUBSCRIBERS};
 use trunkline_routing::interest::SubscriptionId;
 
 /// Which level of the tree is wanted.

@@ -6,11 +6,9 @@ use crate::session::settings::Settings;
 use crate::shard::Effect;
 use std::net::SocketAddr;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::limits::{
-    CLOSED_SUBSCRIPTIONS_MAX, SURVEYED_SUBJECTS, SURVEYED_SUBSCRIBERS,
-};
-use trunkline_configuration::base::secrets::Secrets;
+use trunkline_base::clock::Now;
+use trunkline_base::limits::{CLOSED_SUBSCRIPTIONS_MAX, SURVEYED_SUBJECTS, SURVEYED_SUBSCRIBERS};
+use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::Options;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_configuration::model::{self, Account, Auth, Credentials, Secret, User};

@@ -1,7 +1,7 @@
 //! Messages that were published before an `UNSUB` are delivered. Clients drain that way.
 
 use super::{Driven, QUIET};
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 #[test]
 fn pong_waits_until_earlier_messages_are_on_their_lane() {

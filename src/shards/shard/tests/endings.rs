@@ -3,7 +3,7 @@
 use super::{Driven, QUIET};
 use crate::session::close::CloseReason;
 use crate::session::record::SubscriptionRecord;
-use trunkline_configuration::base::limits::CLOSED_SUBSCRIPTIONS_BYTES_MAX;
+use trunkline_base::limits::CLOSED_SUBSCRIPTIONS_BYTES_MAX;
 use trunkline_configuration::config::Options;
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::Driven;
 use std::net::SocketAddr;
-use trunkline_configuration::base::ids::ClientNumber;
+use trunkline_base::ids::ClientNumber;
 use trunkline_configuration::config::{Options, Tls};
 use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::wire::handshake::ClientFacts;

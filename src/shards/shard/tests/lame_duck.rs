@@ -3,7 +3,7 @@
 use super::{Driven, QUIET};
 use crate::shard::Effect;
 use std::time::Duration;
-use trunkline_configuration::base::limits::CHORE_STEPS;
+use trunkline_base::limits::CHORE_STEPS;
 use trunkline_configuration::config::Options;
 
 fn is_deserted(driven: &mut Driven) -> bool {
@@ -58,12 +58,7 @@ fn many_clients_are_told_in_slices_and_closed_one_by_one() {
         last = now;
     }
     assert!(driven.shard.sessions.slots.client(late).is_none() && is_deserted(&mut driven));
-    assert!(
-        driven
-            .now
-            .since(trunkline_configuration::base::clock::Now::ZERO)
-            <= Duration::from_secs(31)
-    );
+    assert!(driven.now.since(trunkline_base::clock::Now::ZERO) <= Duration::from_secs(31));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::{Driven, QUIET};
 use std::time::Duration;
-use trunkline_configuration::base::ids::ConnectionId;
+use trunkline_base::ids::ConnectionId;
 use trunkline_configuration::config::Options;
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -4,8 +4,8 @@ use super::{Driven, QUIET};
 use crate::session::close::CloseReason;
 use std::net::SocketAddr;
 use std::time::Duration;
-use trunkline_configuration::base::ids::{AccountId, ClientNumber, ConnectionId};
-use trunkline_configuration::base::limits::CHORE_STEPS;
+use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_base::limits::CHORE_STEPS;
 use trunkline_configuration::config::{Options, Tls};
 use trunkline_configuration::model::ConnectionType;
 use trunkline_configuration::model::{

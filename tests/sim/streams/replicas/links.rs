@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::base::ids::{ClientNumber, ShardId};
-use trunkline::cluster::{Link, LinkFacts, RouteSlot, Share};
 use trunkline::config::cluster::Compression;
+use trunkline::links::{Link, LinkFacts, RouteSlot, Share};
 
 #[derive(Debug)]
 pub(super) struct Links {

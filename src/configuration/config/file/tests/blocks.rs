@@ -1,7 +1,6 @@
 //! Blocks of users, permissions, accounts and proxies.
 
 use super::{OneFile, configure, noted, options, refused};
-use crate::base::ids::AccountId;
 use crate::config::file::FileRequest;
 use crate::config::table::{OptionKind, rows};
 use crate::config::{Action, Identity, Options, parse_command_line};
@@ -10,6 +9,7 @@ use crate::model::{
     Secret, SubjectRules, User, predefined,
 };
 use std::time::Duration;
+use trunkline_base::ids::AccountId;
 
 const USER_KEY: &str = "UADXL4744KR3YMXOJAT5T6KZ256C62ULWMSNVNQMP23FBCQ5HIM3CVEW";
 const ACCOUNT_KEY: &str = "ACUNNH6S3DZLTA4V5FLDZ6EGHK6MWDPE6S2XD7JN65IKDIBD2MGOKMT3";

@@ -1,12 +1,12 @@
 //! Exports, imports and mappings.
 
 use super::{options, refused};
-use crate::base::ids::AccountId;
 use crate::model::{
     Account, Destination, Export, ExportKind, Import, ImportKind, Mapping, ResponseKind, Sampling,
     ServiceLatency,
 };
 use std::time::Duration;
+use trunkline_base::ids::AccountId;
 
 const A: AccountId = AccountId(2);
 const B: AccountId = AccountId(3);

@@ -4,7 +4,7 @@
 //! two more letters. Between straight quotes, and in the environment, any character is a letter.
 
 use super::{Lexed, Lexer, Mistake, Position, mistake_at};
-use crate::base::visible::is_hidden;
+use trunkline_base::visible::is_hidden;
 
 impl Lexer<'_> {
     /// Checks a key or a value that has no quotes.

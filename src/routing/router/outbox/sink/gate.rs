@@ -4,7 +4,7 @@
 //! come from some shards, and the other gate lets in the rest.
 
 use crate::router::Outboxes;
-use trunkline_configuration::base::ids::{ShardId, ShardSet, Slot};
+use trunkline_base::ids::{ShardId, ShardSet, Slot};
 
 /// Which messages some subscriptions of a sink take.
 #[derive(Debug)]

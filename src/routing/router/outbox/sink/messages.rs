@@ -2,8 +2,8 @@
 
 use crate::lanes::{Sender, Ticket};
 use bytes::Bytes;
-use trunkline_configuration::base::ids::ShardId;
-use trunkline_configuration::base::limits::BATCH_BYTES;
+use trunkline_base::ids::ShardId;
+use trunkline_base::limits::BATCH_BYTES;
 use trunkline_protocols::protocol::message::Message;
 
 /// Says that a message for a sink is traced. Only the session knows what becomes of the message, in

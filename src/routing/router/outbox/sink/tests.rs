@@ -3,7 +3,7 @@
 use super::super::OutboxLimits;
 use super::*;
 use bytes::Bytes;
-use trunkline_configuration::base::ids::{ConnectionId, ShardId};
+use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_protocols::protocol::message::Message;
 
 const SLOT: Slot = Slot(0);

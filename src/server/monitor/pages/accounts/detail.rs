@@ -11,7 +11,7 @@ use serde::Serialize;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::ids::AccountId;
 use trunkline_configuration::claims::unverified_claims;
 use trunkline_configuration::model::{
     Account, Export, ExportKind, Import, ImportKind, ResponseKind,

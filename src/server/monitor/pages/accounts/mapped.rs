@@ -2,8 +2,8 @@
 //! destinations by weight and shows running totals: the thresholds for its random numbers.
 
 use serde::Serialize;
+use trunkline_base::subject::numbered;
 use trunkline_configuration::model::Mapping;
-use trunkline_configuration::subject::numbered;
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Destination<'a> {

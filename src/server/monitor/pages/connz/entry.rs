@@ -8,8 +8,8 @@ use crate::monitor::go_json::{Time, rtt, text, uptime};
 use crate::monitor::pages::subsz::SubscriptionDetail;
 use crate::monitor::query::Subscriptions;
 use serde::Serialize;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::AccountId;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
 use trunkline_protocols::wire::tls::peer::{PeerCertificate, hex};
 use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord};
 

@@ -8,7 +8,7 @@ use crate::monitor::reply::{JSON, Refusal, Reply};
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::net::IpAddr;
-use trunkline_routing::cluster::LinkKind;
+use trunkline_routing::links::LinkKind;
 use trunkline_shards::session::route::RouteRecord;
 
 /// Leaf nodes, links of gateways, and those that are down: so many of each are listed.

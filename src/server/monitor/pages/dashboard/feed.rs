@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::mpsc::channel;
 use tokio::time::timeout;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 
 const EVERY: Duration = Duration::from_secs(1);
 
@@ -94,7 +94,7 @@ struct Shard {
     /// The time in which the shard had work, but no core. Not known without `/proc`.
     waited_us: Option<u64>,
     turns: u64,
-    /// In classes, see [`trunkline_configuration::base::histogram::Histogram::steps`].
+    /// In classes, see [`trunkline_base::histogram::Histogram::steps`].
     turn_times: Vec<u64>,
     lane_times: Vec<u64>,
     /// Parcels that wait because their lane is full.

@@ -2,7 +2,7 @@
 
 use super::family::{Families, Value, figure};
 use crate::monitor::server_state::ServerState;
-use trunkline_routing::cluster::RouteSlot;
+use trunkline_routing::links::RouteSlot;
 use trunkline_shards::session::route::RouteRecord;
 
 pub(super) fn add(families: &mut Families, state: &ServerState, links: &[RouteRecord]) {

@@ -4,7 +4,7 @@ use super::family::{Families, Labels, Value, classes, figure};
 use crate::monitor::surveyor::ShardCounts;
 use crate::runtime::machine::cores::ThreadId;
 use crate::runtime::store::figures::{Figures, WAVE_STEPS};
-use trunkline_configuration::base::histogram::Histogram;
+use trunkline_base::histogram::Histogram;
 use trunkline_configuration::config::memory::MemoryBudget;
 use trunkline_configuration::config::{Io, Jetstream};
 use trunkline_jetstream::home::{Limit, StreamTotals};

@@ -10,7 +10,7 @@ use crate::monitor::surveyor::{Adapter, Scan};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use trunkline_configuration::base::ids::{AccountId, ShardId};
+use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_configuration::config::streaming::Streaming;
 use trunkline_jetstream::api::ConsumerInfo;
 use trunkline_jetstream::streaming::mapping::{

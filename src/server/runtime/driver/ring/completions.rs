@@ -6,7 +6,7 @@ use crate::runtime::driver::buffers::Buffers;
 use io_uring::cqueue;
 use rustix::io::Errno;
 use std::os::fd::{FromRawFd, OwnedFd};
-use trunkline_configuration::base::ids::{ConnectionId, Slot};
+use trunkline_base::ids::{ConnectionId, Slot};
 use trunkline_protocols::wire::listener::ListenerId;
 
 #[derive(Clone, Copy)]

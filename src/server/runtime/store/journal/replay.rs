@@ -11,7 +11,7 @@ use crate::runtime::store::{removal, work};
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Component, Path, PathBuf};
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::store::FileNumber;
 
 /// What the journal of a server that has crashed adds to the segments.

@@ -18,7 +18,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use trunkline_configuration::base::log::{Level, Record};
+use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::store::FileNumber;
 
 /// While a store is encrypted, the log has a line for so many bytes.

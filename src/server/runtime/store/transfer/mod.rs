@@ -49,10 +49,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use streaming_reader::ChannelReader;
 use streaming_store::StreamingStore;
-use trunkline_configuration::base::keyed::Keyed;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_configuration::config::streaming::Streaming;
 use trunkline_configuration::config::{Options, StoreKeys};
-use trunkline_configuration::subject::{Subject, has_white_space};
 use trunkline_jetstream::store::{NewMessage, Sequence, Storage};
 use trunkline_jetstream::stream::PortableStream;
 

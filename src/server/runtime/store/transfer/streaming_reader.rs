@@ -12,8 +12,8 @@ use super::{EachMessage, Entry, Failure, Findings, Reader, Tally, Transfer, fail
 use crate::runtime::clock::unix_seconds;
 use crate::runtime::store::old_channels::SUBSCRIPTIONS_FILE;
 use std::path::Path;
+use trunkline_base::subject::Subject;
 use trunkline_configuration::config::streaming::ChannelLimits;
-use trunkline_configuration::subject::Subject;
 use trunkline_jetstream::config::{self, AccountLimits, ServerLimits};
 use trunkline_jetstream::foreign::streaming::durables::Durables;
 use trunkline_jetstream::foreign::streaming::sealing::{ChannelKey, seems_sealed};

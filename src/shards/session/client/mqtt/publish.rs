@@ -14,7 +14,7 @@ use crate::session::connected_user::{Withheld, is_reserved_reply};
 use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
 use std::borrow::Cow;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 use trunkline_jetstream::mqtt::from_of;
 use trunkline_jetstream::mqtt::records::{Added, Content, Request};
 use trunkline_protocols::protocol::message::{Message, Run};

@@ -16,7 +16,7 @@ use super::{Device, options_of};
 use crate::session::client::Client;
 use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
-use trunkline_configuration::base::budget::price;
+use trunkline_base::budget::price;
 use trunkline_configuration::config::mqtt::RESERVED_PREFIX;
 use trunkline_jetstream::mqtt::records::{Record, Request, Subscription, packed};
 use trunkline_protocols::protocol::mqtt::delivery::{self, Queued};

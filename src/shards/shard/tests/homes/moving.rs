@@ -3,8 +3,8 @@
 use super::{Driven, QUIET, publish, run, settings, shards};
 use crate::shard::HostedStream;
 use std::time::Duration;
-use trunkline_configuration::base::ids::{ConnectionId, ShardId};
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::ids::{ConnectionId, ShardId};
+use trunkline_base::rng::Rng;
 
 /// Shards with one client each, which subscribes to `in.<shard>`, and the stream `S`.
 struct World {

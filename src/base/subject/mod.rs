@@ -13,7 +13,7 @@ mod pattern_set;
 mod relation;
 mod transform;
 
-use crate::base::limits::SUBJECT_BYTES_MAX;
+use crate::limits::SUBJECT_BYTES_MAX;
 use std::fmt;
 
 pub use mappings::{Destination, Mapped, Mapping, MappingError, Mappings};

@@ -2,9 +2,9 @@
 
 use super::link::Link;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::ClientNumber;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::ClientNumber;
+use trunkline_base::log::Level;
 
 /// The log repeats a failure so seldom.
 const LOGGED_EVERY: Duration = Duration::from_secs(60);

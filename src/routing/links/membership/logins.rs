@@ -5,9 +5,9 @@
 
 use super::Membership;
 use crate::auth::ServerCredentials;
-use crate::cluster::dials::Origin;
-use crate::cluster::link::{Dismissal, LinkNews, LinkOrder};
-use trunkline_configuration::base::clock::Now;
+use crate::links::dials::Origin;
+use crate::links::link::{Dismissal, LinkNews, LinkOrder};
+use trunkline_base::clock::Now;
 use trunkline_configuration::config::cluster::Login;
 
 impl Membership {

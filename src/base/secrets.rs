@@ -88,7 +88,7 @@ impl fmt::Debug for Secrets {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::rng::Rng;
+    use crate::rng::Rng;
     use std::collections::HashSet;
 
     /// The difference between two states of SplitMix64.

@@ -5,9 +5,9 @@
 
 mod repeats;
 
-use crate::base::clock::Now;
-use crate::base::ids::ClientNumber;
-use crate::base::peer_address::PeerAddress;
+use crate::clock::Now;
+use crate::ids::ClientNumber;
+use crate::peer_address::PeerAddress;
 use repeats::Repeats;
 use std::sync::Arc;
 

@@ -20,7 +20,7 @@ mod step;
 mod tests;
 
 use super::{is_short_enough, tokens};
-use crate::base::budget::price;
+use crate::budget::price;
 use function::Function;
 use source::{Piece, Shape};
 use step::Step;

@@ -9,8 +9,8 @@
 //! A set does not know whether its members allow or deny.
 
 use super::covers;
-use crate::base::budget::price;
-use crate::base::keyed::Keyed;
+use crate::budget::price;
+use crate::keyed::Keyed;
 use hashbrown::HashTable;
 use std::hash::BuildHasher;
 

@@ -12,9 +12,9 @@
 use super::link::RouteSlot;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::log::{Level, Record};
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::clock::Now;
+use trunkline_base::log::{Level, Record};
+use trunkline_base::rng::Rng;
 use trunkline_configuration::config::cluster::{Cluster, Login, RouteUrl};
 use trunkline_protocols::protocol::route::greeting::GossipMode;
 

@@ -74,7 +74,7 @@ impl Encoding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::limits::TRACE_COMPRESSED_BYTES_MAX as SIZE_MAX;
+    use crate::limits::TRACE_COMPRESSED_BYTES_MAX as SIZE_MAX;
     use std::io::Read as _;
 
     #[test]

@@ -1,7 +1,7 @@
 //! The gateways of a server in the cluster `east`.
 
 use super::*;
-use crate::cluster::tests::met;
+use crate::links::tests::met;
 use trunkline_configuration::config::gateway::RemoteGateway;
 
 const NOW: Now = Now::ZERO;

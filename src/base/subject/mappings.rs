@@ -13,8 +13,8 @@
 
 use super::transform::{SPACE, Source, Transform, TransformError, numbered};
 use super::{Pattern, is_short_enough, tokens};
-use crate::base::budget::price;
-use crate::base::keyed::Keyed;
+use crate::budget::price;
+use crate::keyed::Keyed;
 use hashbrown::HashMap;
 use std::fmt;
 
@@ -257,8 +257,8 @@ impl std::error::Error for MappingError {}
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::limits::SUBJECT_BYTES_MAX;
-    use crate::base::rng::Rng;
+    use crate::limits::SUBJECT_BYTES_MAX;
+    use crate::rng::Rng;
 
     fn to(subject: &str, weight: u8) -> Destination<'_> {
         Destination {

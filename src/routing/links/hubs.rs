@@ -14,10 +14,10 @@ use super::retries::{DialStatus, Phase, Retries};
 use super::{LinkKind, shuffle};
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
-use trunkline_configuration::base::ids::ClientNumber;
-use trunkline_configuration::base::log::Record;
-use trunkline_configuration::base::rng::Rng;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::ClientNumber;
+use trunkline_base::log::Record;
+use trunkline_base::rng::Rng;
 use trunkline_configuration::config::leafnodes::{LeafRemote, LeafUrl, Leafnodes};
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
@@ -331,7 +331,7 @@ fn dialling<'a>(remotes: &'a mut [Remote], dial: &HubDial) -> Option<&'a mut Rem
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::tests::met;
+    use crate::links::tests::met;
 
     const SECOND: Duration = Duration::from_secs(1);
     const ENDED: LinkNews = LinkNews::Ended { was_silent: false };
@@ -430,7 +430,7 @@ mod tests {
 
     #[test]
     fn each_new_reason_for_a_failure_is_logged() {
-        use trunkline_configuration::base::log::Level;
+        use trunkline_base::log::Level;
         let mut hubs = hubs(&["nats://a"]);
         let logged = ["timeout", "timeout", "untrusted", "timeout"].map(|why| {
             let (dial, _) = next(&mut hubs);

@@ -6,7 +6,7 @@ use super::membership::{REMOTES_MAX, REPLACEABLE_AFTER};
 use super::*;
 use crate::auth::ServerCredentials;
 use std::time::Duration;
-use trunkline_configuration::base::clock::Now;
+use trunkline_base::clock::Now;
 use trunkline_configuration::config::cluster::{Cluster, Compression, RouteUrl};
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 

@@ -3,8 +3,8 @@
 //! A step reads the tokens of the subject and never fails. A missing token counts as empty.
 
 use super::function::End;
-use crate::base::bytes::write_decimal;
-use crate::base::fnv::fnv_1a_32;
+use crate::bytes::write_decimal;
+use crate::fnv::fnv_1a_32;
 
 /// One token of the destination. Positions are indices of the subject's tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]

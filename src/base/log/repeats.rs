@@ -12,8 +12,8 @@
 //! - A second begins with its first line, so that no timer runs while there are none.
 
 use super::{About, Level, Line, Record};
-use crate::base::clock::Now;
-use crate::base::ids::ClientNumber;
+use crate::clock::Now;
+use crate::ids::ClientNumber;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -8,16 +8,16 @@
 //! Invariant: the links of a remote fit each other, so no account is on two of them.
 
 use super::{Membership, Refusal};
-use crate::cluster::dials::State;
-use crate::cluster::link::{Dismissal, Link, LinkOrder, RouteSlot, Share, pool_index};
+use crate::links::dials::State;
+use crate::links::link::{Dismissal, Link, LinkOrder, RouteSlot, Share, pool_index};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use trunkline_configuration::base::go_text::go_quote;
-use trunkline_configuration::base::log::Level;
+use trunkline_base::go_text::go_quote;
+use trunkline_base::log::Level;
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
 /// Accounts that other servers may pin, and the bytes of such a name.
-pub(in crate::cluster) const ADOPTED_MAX: usize = 256;
+pub(in crate::links) const ADOPTED_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 256;
 
 /// The accounts with links of their own.

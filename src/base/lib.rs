@@ -1,5 +1,8 @@
-//! What all other folders build on: identifiers, time, random numbers, limits, log records. Nothing
-//! here knows NATS.
+//! The values that all other crates build on: identifiers, time, random numbers, limits, records
+//! for the server's log, and subjects. It does no I/O, and only [`subject`] knows NATS.
+//!
+//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+#![forbid(unsafe_code)]
 
 pub mod budget;
 pub mod bytes;
@@ -22,4 +25,5 @@ pub mod secrets;
 pub mod sequence;
 pub mod slab;
 pub mod small_bytes;
+pub mod subject;
 pub mod visible;
