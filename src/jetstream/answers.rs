@@ -4,10 +4,10 @@
 //! Answers leave in the order in which they were made, and positions ascend. So a single queue
 //! holds them, in one buffer: an acknowledgement costs no allocation.
 
-use super::buffers::{KEPT_BYTES, shrink};
-use super::store::Position;
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
+use trunkline_log::Position;
+use trunkline_log::buffers::{KEPT_BYTES, shrink};
 
 /// The answers of one stream that have not left yet.
 #[derive(Debug, Default)]
@@ -216,7 +216,7 @@ impl Answers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::Log;
+    use trunkline_log::Log;
 
     #[test]
     fn memory_is_given_back_when_all_have_left() {

@@ -10,8 +10,8 @@
 //!
 //! Invariant: a reader keeps only bytes that have come. No length makes it allocate.
 
-use crate::codec::{Put, Take};
 use crate::foreign::block;
+use trunkline_log::codec::{Put, Take};
 use trunkline_protocols::wire::s2::S2;
 use trunkline_protocols::wire::stages::{self, StreamEnd};
 

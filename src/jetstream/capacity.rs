@@ -10,10 +10,10 @@
 //! learns whether that is too much. Then it frees its cache, or refuses what would take more.
 
 use super::config::Storage;
-use super::store::{DiskSpace, Log};
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
+use trunkline_log::{DiskSpace, Log};
 
 /// What the server may store in memory and in files.
 #[derive(Debug)]

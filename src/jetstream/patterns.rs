@@ -6,13 +6,13 @@
 //! Patterns with `*` in many places can make every comparison visit every node, and no structure
 //! avoids that. So a [`Comparison`] has a limit, and the configuration that needs more is refused.
 
-use super::buffers::is_oversized;
 use super::errors::{ApiError, STREAM_INVALID_CONFIG};
 use hashbrown::HashMap;
 use trunkline_base::budget::{Mark, Meter, price};
 use trunkline_base::keyed::Keyed;
 use trunkline_base::slab::Slab;
 use trunkline_base::subject::tokens;
+use trunkline_log::buffers::is_oversized;
 
 /// Tokens of all subjects of a stream, or of all filters of a consumer. Each may become a node of
 /// some 200 bytes. nats-server has no limit.

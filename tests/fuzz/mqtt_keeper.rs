@@ -10,8 +10,8 @@ use trunkline::jetstream::mqtt::records::{
     Added, Claim, Content, News, Note, Record, Request, Subscription, Terms, Will, packed,
 };
 use trunkline::jetstream::mqtt::{Io, Keeper, is_readable};
-use trunkline::jetstream::store::Log;
 use trunkline::jetstream::stream::Rest;
+use trunkline::log::Log;
 
 const RUNS_MAX: usize = 10_000;
 

@@ -163,7 +163,9 @@ pub(crate) fn shake_hands(is_1_3: bool, damage: Option<&Damage>, pieces: &[Size]
 fn sends(client: &mut ClientConnection) -> Vec<u8> {
     let mut sent = Vec::new();
     while client.wants_write() {
-        client.write_tls(&mut sent).expect("writing to memory works");
+        client
+            .write_tls(&mut sent)
+            .expect("writing to memory works");
     }
     sent
 }

@@ -1,8 +1,8 @@
 //! Requests about messages, and the answers.
 
 use crate::json::{Time, base64, is_default};
-use crate::store::Stored;
 use serde::{Deserialize, Serialize};
+use trunkline_log::Stored;
 
 /// The body of `STREAM.MSG.GET` and `DIRECT.GET`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]

@@ -4,9 +4,9 @@ use crate::config::{AccountLimits, External, StreamConfig, StreamSource, Subject
 use crate::errors::ApiError;
 use crate::json::Nanos;
 use crate::json::{Time, is_default};
-use crate::store::{LogState, Report};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use trunkline_log::{LogState, Report};
 
 /// The body of `STREAM.INFO`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]

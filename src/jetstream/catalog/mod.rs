@@ -18,7 +18,6 @@ use super::config::{self, AccountLimits, Storage, StreamConfig};
 use super::errors::{self, ApiError};
 use super::json::{self, Time};
 use super::patterns::Comparison;
-use super::store::SavedState;
 use super::stream::{Request, Resting};
 use crate::streaming::mapping::channel_of;
 pub(crate) use claims::Claims;
@@ -26,6 +25,7 @@ use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::budget::{Meter, price};
+use trunkline_log::SavedState;
 
 pub(crate) use placement::{Placed, Placement};
 

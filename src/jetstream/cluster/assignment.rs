@@ -7,9 +7,9 @@
 use super::messages::{Blob, Report};
 use crate::catalog::Entry;
 use crate::config::{Storage, StreamConfig};
-use crate::consensus::Peer;
 use crate::json::Time;
 use serde::{Deserialize, Serialize};
+use trunkline_consensus::Peer;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]

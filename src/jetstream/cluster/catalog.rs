@@ -11,12 +11,12 @@ use super::messages;
 use super::{Assignment, Phase};
 use crate::catalog::{Claims, reservation};
 use crate::config::Storage;
-use crate::consensus::Peer;
-use crate::replica::Machine;
-use crate::store::{Change, Forgotten, Log};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use trunkline_consensus::Peer;
+use trunkline_consensus::replica::Machine;
+use trunkline_log::{Change, Forgotten, Log};
 
 #[derive(Debug)]
 pub(super) struct Catalog {

@@ -41,11 +41,8 @@ use super::catalog::Catalog;
 use super::messages::{self, Control, News, Order, ToCoordinator};
 use super::subjects;
 use crate::api::Server;
-use crate::consensus::{Frame, Peer, Roster, VERSION};
 use crate::consumer::Moment;
 use crate::home::{InterestChange, InterestId, Letter, Restored, StreamId};
-use crate::replica::Replica;
-use crate::store::{FileOp, StreamDirectory};
 use crate::stream::Publication;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -55,6 +52,9 @@ use trunkline_base::log::Level;
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::RAFT_ACCOUNT;
+use trunkline_consensus::replica::Replica;
+use trunkline_consensus::{Frame, Peer, Roster, VERSION};
+use trunkline_log::{FileOp, StreamDirectory};
 use trunkline_protocols::protocol::info::Routed;
 
 /// What the configuration says.

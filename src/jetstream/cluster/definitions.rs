@@ -7,9 +7,9 @@
 //! Each definition is a state of its own: `c`, the number of the stream in hexadecimal, a dot, and
 //! the name of the consumer. Earlier versions keep such states without reading them.
 
-use crate::store::Log;
 use std::collections::BTreeSet;
 use std::ops::Bound;
+use trunkline_log::Log;
 
 /// The catalog derives these sets from the states that hold definitions.
 #[derive(Debug, Default)]

@@ -5,9 +5,9 @@
 //!
 //! Invariant: the log keeps its mark until it has all entries, so no attempt applies one twice.
 
-use crate::consensus::{Next, RaftLog, Saved};
-use crate::store::{Applied, Change, Forgotten, Log, MARK_STATE, Opened};
 use crate::stream::save_as_single;
+use trunkline_consensus::{Next, RaftLog, Saved};
+use trunkline_log::{Applied, Change, Forgotten, Log, MARK_STATE, Opened};
 
 /// What a replica has become.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,10 +6,8 @@
 use super::Assignment;
 use crate::api::ApiCounts;
 use crate::capacity::AccountCapacity;
-use crate::consensus::{Members, Peer, Roster};
 use crate::errors::ApiError;
 use crate::home::Restored;
-use crate::store::StreamDirectory;
 use crate::stream::Publication;
 use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -17,6 +15,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::subject::Subject;
+use trunkline_consensus::{Members, Peer, Roster};
+use trunkline_log::StreamDirectory;
 use trunkline_protocols::events::client_info::ClientInfo;
 
 /// Any bytes, as Base64.

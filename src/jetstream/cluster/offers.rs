@@ -5,10 +5,10 @@
 //! Then the copy with the highest last sequence wins.
 
 use super::Assignment;
-use crate::consensus::Peer;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_consensus::Peer;
 
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(60);
 /// A server repeats its offers with each beat, until they are taken or it withdraws them.

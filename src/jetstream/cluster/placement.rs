@@ -5,9 +5,9 @@
 use super::catalog::{Load, place_of};
 use crate::catalog::reservation;
 use crate::config::StreamConfig;
-use crate::consensus::{Peer, Presence, majority};
 use crate::errors::{ApiError, CLUSTER_NO_PEERS};
 use std::collections::BTreeSet;
+use trunkline_consensus::{Peer, Presence, majority};
 
 /// A server that could get a replica.
 #[derive(Clone, Copy, Debug)]

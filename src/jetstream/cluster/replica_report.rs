@@ -2,10 +2,10 @@
 
 use crate::api::{Cluster, PeerInfo};
 use crate::cluster::report::{GroupReport, MemberReport};
-use crate::consensus::{Peer, Roster};
 use crate::json::{Nanos, Time};
-use crate::replica::Replica;
 use trunkline_base::clock::Now;
+use trunkline_consensus::replica::Replica;
+use trunkline_consensus::{Peer, Roster};
 
 /// A follower that lacks so many committed entries is current. Under load, some are always on
 /// their way.

@@ -7,8 +7,8 @@
 use super::Assignment;
 use super::messages::Standing;
 use crate::config::Storage;
-use crate::consensus::{Members, Peer, majority};
 use std::collections::BTreeMap;
+use trunkline_consensus::{Members, Peer, majority};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {

@@ -3,11 +3,11 @@
 use crate::api::Server;
 use crate::catalog::read;
 use crate::config::Placement;
-use crate::consensus::{Group, Peer, Roster};
 use crate::errors::{ApiError, CLUSTER_NO_PEERS};
 use crate::json;
 use serde::Deserialize;
 use trunkline_base::clock::Now;
+use trunkline_consensus::{Group, Peer, Roster};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename = "JSApiLeaderStepdownRequest")]

@@ -3,8 +3,8 @@
 //! All but those of beats have the id of the cluster. So two clusters that are routed together by
 //! mistake do not act on each other's frames.
 
-use crate::consensus::Peer;
 use trunkline_base::fnv::fnv_1a_64;
+use trunkline_consensus::Peer;
 
 /// All of them begin with this.
 pub const PREFIX: &str = "$NRG.TL.";

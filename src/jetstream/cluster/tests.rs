@@ -6,8 +6,8 @@ use super::placement::{Candidate, Rules, choose};
 use super::restart::{Step, Verdict, judge, without_absent};
 use super::{Assignment, Phase};
 use crate::config::{Placement, Storage, StreamConfig};
-use crate::consensus::{Member, Members, Peer, Presence};
 use crate::errors::CLUSTER_NOT_AVAILABLE;
+use trunkline_consensus::{Member, Members, Peer, Presence};
 
 fn peers(numbers: &[u64]) -> Vec<Peer> {
     numbers.iter().copied().map(Peer).collect()

@@ -7,11 +7,11 @@ use super::{
 use crate::errors::{ApiError, REPLICAS_COUNT_CANNOT_BE_NEGATIVE, STREAM_INVALID_CONFIG};
 use crate::json::Nanos;
 use crate::patterns::{self, Comparison, Patterns};
-use crate::store::CHOSEN_SEQUENCE_MAX;
 use trunkline_base::budget::Meter;
 use trunkline_base::go_text::go_quote;
 use trunkline_base::subject::{Pattern, covers, has_white_space, intersection};
 use trunkline_configuration::config::duration::GoDuration;
+use trunkline_log::CHOSEN_SEQUENCE_MAX;
 
 /// Bytes of a name.
 const NAME_BYTES_MAX: usize = 255;

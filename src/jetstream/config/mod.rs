@@ -16,9 +16,9 @@ mod transforms;
 mod update;
 
 use super::json::{Nanos, is_default};
-use super::store::Storage as Store;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use trunkline_log::Storage as Store;
 
 pub use checks::{check, is_asset_name, overlap};
 pub use limits::{AccountLimits, ServerLimits, check_reservation};

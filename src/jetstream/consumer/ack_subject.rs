@@ -5,8 +5,8 @@
 //! we. The newer one (`js_ack_fc_v2`) also names the domain and the account, and may get further
 //! tokens at its end. Both are always read.
 
-use crate::store::Sequence;
 use trunkline_base::bytes::write_decimal;
+use trunkline_log::Sequence;
 use trunkline_protocols::events::server_hash;
 
 /// Which form a server writes, and what the newer one has before the name of a stream.

@@ -10,8 +10,8 @@ use super::dead_letters::Cause;
 use super::output::{Event, Output};
 use super::pending::Unacked;
 use super::{Action, Consumer, DeliveryNumbers, Interest, Moment, Progress, say};
-use crate::store::Sequence;
 use trunkline_base::clock::Now;
+use trunkline_log::Sequence;
 
 /// Messages that one ack takes out of the pending ones at once. [`Consumer::run`] does the rest.
 const SETTLED_AT_ONCE: usize = 1024;

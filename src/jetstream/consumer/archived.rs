@@ -4,9 +4,9 @@ use super::config::ConsumerConfig;
 use super::portable::{PortablePending, PortableProgress};
 use super::state::{ConsumerState, Progress};
 use crate::json::is_default;
-use crate::store::Sequence;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use trunkline_log::Sequence;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -2,9 +2,9 @@
 
 use super::output::Output;
 use super::{Consumer, DeliveryNumbers, Side};
-use crate::store::Sequence;
 use crate::streaming::OWN_PREFIX;
 use trunkline_base::clock::Now;
+use trunkline_log::Sequence;
 
 /// The kind of a bulk ack. Its body has `$STAN`, this byte, and the sequences in 8 bytes each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,8 +8,8 @@ use super::{Action, Consumer, Moment, Progress, Side, filter_of, say};
 use crate::config::memory_of;
 use crate::errors::{ApiError, CONSUMER_INVALID_RESET};
 use crate::json::Time;
-use crate::store::{Leading, Log, Sequence};
 use std::time::Duration;
+use trunkline_log::{Leading, Log, Sequence};
 
 /// Why a message is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,9 +5,9 @@ use super::output::{Output, ReplySubject};
 use super::pull_request::PullRequest;
 use super::requests::Requests;
 use super::{Action, Consumer, Interest, Moment, Side, Status, say, say_status};
-use crate::store::Sequence;
 use crate::streaming::OWN_PREFIX;
 use std::sync::Arc;
+use trunkline_log::Sequence;
 
 impl Consumer {
     /// A pull request. The messages go to `reply`.

@@ -8,7 +8,7 @@
 
 use super::Rest;
 use super::config::DeliverPolicy;
-use crate::store::{Count, Filter, Found, Leading, Log, Sequence, SubjectId};
+use trunkline_log::{Count, Filter, Found, Leading, Log, Sequence, SubjectId};
 
 #[derive(Debug)]
 pub(super) struct Cursor {

@@ -9,11 +9,11 @@
 
 use super::config::dead_letter_subject;
 use super::{Action, Consumer, Event, Output, Rest, say};
-use crate::store::{Log, Lookup, Sequence, Stored};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_log::{Log, Lookup, Sequence, Stored};
 use trunkline_protocols::events::rfc3339;
 use trunkline_protocols::protocol::headers;
 

@@ -11,9 +11,9 @@ use super::{
     Action, Consumer, DeliveryNumbers, FEW, Interest, Moment, Progress, Side, Status, ack_subject,
     say, say_ended,
 };
-use crate::store::{Log, Lookup, Sequence};
 use std::sync::Arc;
 use trunkline_base::clock::Now;
+use trunkline_log::{Log, Lookup, Sequence};
 
 /// Why a slice of work has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,9 +12,9 @@
 //! - A copy is never pending: it cannot be delivered again.
 
 use super::{Consumer, Side};
-use crate::store::{Position, Sequence, Stored};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use trunkline_log::{Position, Sequence, Stored};
 
 /// A message that is no longer in the log.
 #[derive(Debug, PartialEq, Eq)]

@@ -69,7 +69,6 @@ pub use stall::Stall;
 pub use state::{ConsumerState, Malformed, Progress};
 pub use status::{Status, Unfilled};
 
-use crate::store::{Filter, Log, Position, Sequence};
 use activity::Activity;
 use config::{AckPolicy, ConsumerConfig, DeliverPolicy, ReplayPolicy};
 use cursor::Cursor;
@@ -83,6 +82,7 @@ use restart::EarlyAcks;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::subject::Pattern;
+use trunkline_log::{Filter, Log, Position, Sequence};
 
 /// The time of a turn on both clocks. Periods go by `now`, dates by `wall`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

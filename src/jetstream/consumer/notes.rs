@@ -9,9 +9,9 @@ use super::pending::{Unacked, Wait};
 use super::state::{self, Changes, Delivered, Marks, NotedWait};
 use super::{Consumer, Moment};
 use crate::config::Retention;
-use crate::store::{Log, Position};
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_log::{Log, Position};
 
 #[derive(Debug, Default)]
 pub(super) struct Notes {

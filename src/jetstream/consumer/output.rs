@@ -3,8 +3,8 @@
 use super::ack_subject::DeliveryNumbers;
 use super::displaced::MessageCopy;
 use super::status::Status;
-use crate::store::{Position, Sequence};
 use std::sync::Arc;
+use trunkline_log::{Position, Sequence};
 
 /// A subject that a client has chosen for answers. Many outputs go to the same one.
 pub type ReplySubject = Arc<[u8]>;

@@ -8,7 +8,6 @@
 //! - No operation looks at messages that it does not return.
 
 use super::chain::{Chain, Linked, Links};
-use crate::store::Sequence;
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::time::Duration;
@@ -16,6 +15,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::Keyed;
 use trunkline_base::slab::Slab;
+use trunkline_log::Sequence;
 
 /// A delivered message without its ack.
 #[derive(Clone, Copy, Debug)]

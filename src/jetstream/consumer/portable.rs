@@ -3,8 +3,8 @@
 
 use super::config::ConsumerConfig;
 use super::state::{self, Changes, ConsumerState, Delivered, Marks, NotedWait, Progress};
-use crate::store::Sequence;
 use std::collections::{BTreeMap, BTreeSet};
+use trunkline_log::Sequence;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortableProgress {

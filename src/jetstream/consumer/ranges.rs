@@ -1,7 +1,7 @@
 //! A set of sequences. Neighbours cost one entry together. *Off the hot path.*
 
-use crate::store::Sequence;
 use std::collections::BTreeMap;
+use trunkline_log::Sequence;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SequenceSet {

@@ -1,9 +1,9 @@
 //! Replay with the pauses of the original: messages that were stored before the consumer began come
 //! no faster than they were published. *Off the hot path.*
 
-use crate::store::Sequence;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_log::Sequence;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Replay {

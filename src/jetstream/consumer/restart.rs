@@ -5,10 +5,10 @@ use super::cursor::Next;
 use super::pending::{Wait, nanos};
 use super::state::{ConsumerState, NotedWait};
 use super::{Consumer, DeliveryNumbers, Interest, Moment, Output, Rest};
-use crate::store::{Filter, Log, Sequence};
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_log::{Filter, Log, Sequence};
 
 /// Deliveries that one ack can bring back. A client that gets no answer repeats its ack.
 const RECALLED_AT_ONCE: usize = 8192;

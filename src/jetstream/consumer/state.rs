@@ -8,9 +8,9 @@
 //! promises.
 
 use super::ranges::SequenceSet;
-use crate::store::{LogState, Sequence};
 use std::collections::BTreeMap;
 use std::fmt;
+use trunkline_log::{LogState, Sequence};
 
 /// A point in the messages, and in the deliveries of the consumer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -2,9 +2,9 @@
 //! texts, so they are nats-server's. *Both paths.*
 
 use crate::json::Nanos;
-use crate::store::Sequence;
 use std::fmt;
 use trunkline_configuration::config::duration::GoDuration;
+use trunkline_log::Sequence;
 
 /// What a pull request has not got yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

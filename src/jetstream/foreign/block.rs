@@ -9,9 +9,9 @@
 //! bytes, and those bytes. The length is not used: nats-server 2.11 writes the packed one there.
 
 use super::{CHECKSUM_BYTES, Checksum, take_array, unsigned_time};
-use crate::codec::Take;
-use crate::store::{NewMessage, Sequence};
 use trunkline_base::subject::{Subject, has_white_space};
+use trunkline_log::codec::Take;
+use trunkline_log::{NewMessage, Sequence};
 use trunkline_protocols::wire::s2;
 
 /// No block is longer, packed or plain. nats-server closes one at 8 MiB, or after one message.

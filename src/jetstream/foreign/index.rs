@@ -3,9 +3,9 @@
 
 use super::sealing::Seed;
 use super::{CHECKSUM_BYTES, Checksum, take_array, take_signed, unsigned_time};
-use crate::codec::Take;
-use crate::store::Sequence;
 use std::collections::BTreeMap;
+use trunkline_log::Sequence;
+use trunkline_log::codec::Take;
 
 #[derive(Debug)]
 pub struct Index {

@@ -25,9 +25,9 @@ pub mod sources;
 pub mod streaming;
 pub mod survey;
 
-use crate::codec::{Put, Take};
 use highway::{HighwayHash, HighwayHasher, Key};
 use sha2::{Digest, Sha256};
+use trunkline_log::codec::{Put, Take};
 
 /// The checksum of these files: HighwayHash-64, with the SHA-256 of a name as its key.
 #[derive(Clone, Debug)]

@@ -12,13 +12,13 @@
 
 use super::meta;
 use crate::json::{self, Time};
-use crate::store::NewMessage;
 use crate::stream::PortableStream;
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use trunkline_log::NewMessage;
 use trunkline_protocols::protocol::headers;
 
 pub const RELEASE_HEADER: &str = "Nmqtt-PubRel";

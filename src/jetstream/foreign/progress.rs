@@ -10,8 +10,8 @@
 //! message in the second one alone was given up. Differences wrap around.
 
 use super::{put_signed, take_signed, unsigned_time};
-use crate::codec::{Put, Take};
 use crate::consumer::{PortablePending, PortableProgress, Progress};
+use trunkline_log::codec::{Put, Take};
 
 const START: &[u8] = &[22, 2];
 

@@ -6,8 +6,8 @@
 //! ```
 
 use super::take_array;
-use crate::store::Sequence;
 use crate::stream::SourcePositions;
+use trunkline_log::Sequence;
 use trunkline_protocols::protocol::headers;
 
 const VERSION: u8 = 1;

@@ -8,8 +8,8 @@
 use super::block::{Content, Record};
 use crate::config::{Discard, StreamConfig};
 use crate::consumer::SequenceSet;
-use crate::store::{NewMessage, Sequence, Storage};
 use std::collections::{BTreeMap, BTreeSet};
+use trunkline_log::{NewMessage, Sequence, Storage};
 use trunkline_protocols::protocol::headers;
 
 #[derive(Debug)]

@@ -6,16 +6,16 @@ use super::index::Index;
 use super::sealing::{Owner, Seed};
 use super::survey::Survey;
 use super::{Checksum, meta, progress, sources};
-use crate::codec::Put;
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{ConsumerState, PortableProgress};
 use crate::json::Nanos;
-use crate::store::NewMessage;
 use crate::stream::SourcePositions;
 use proptest::prelude::*;
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::{StoreCipher, StoreKeys};
+use trunkline_log::NewMessage;
+use trunkline_log::codec::Put;
 use trunkline_protocols::wire::s2::S2;
 
 fn message(subject: &str) -> NewMessage<'_> {

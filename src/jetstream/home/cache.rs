@@ -10,10 +10,10 @@ use super::held::Held;
 use super::ready_queue::ReadyQueue;
 use super::slot::StreamSlot;
 use crate::capacity::Share;
-use crate::store::Shortage;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::slab::Slab;
+use trunkline_log::Shortage;
 
 #[derive(Debug)]
 pub(super) struct HomeCache {

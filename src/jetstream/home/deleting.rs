@@ -7,10 +7,10 @@ use super::slot::{State, StreamSlot};
 use super::{Purging, StreamId};
 use crate::answers::Answers;
 use crate::consumer::Status;
-use crate::store::{FileOp, FileResult, Log, Storage, Ticket};
 use crate::stream::Consumers;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_log::{FileOp, FileResult, Log, Storage, Ticket};
 
 /// A stream whose files are being removed.
 #[derive(Debug)]

@@ -16,11 +16,11 @@ use crate::catalog::Entry;
 use crate::config::StreamConfig;
 use crate::errors::{ApiError, STREAM_OFFLINE};
 use crate::json::{self, Time};
-use crate::store::StreamDirectory;
 use crate::stream::Publication;
 use serde::Serialize;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_log::StreamDirectory;
 
 /// Why a stream is offline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

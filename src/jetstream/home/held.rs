@@ -3,11 +3,11 @@
 
 use super::usage::Counted;
 use crate::consumer::{Interest, Moment};
-use crate::store::{FileError, FileOp};
 use crate::stream::Role;
 use crate::stream::{Quota, Rest, Stream};
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_log::{FileError, FileOp};
 
 /// A stream and what the host knows of it.
 #[derive(Debug)]

@@ -21,7 +21,6 @@ use super::{FIRST_OF_HOST, StreamId, audit};
 use crate::api::{Call, Server};
 use crate::config::AccountLimits;
 use crate::consumer::{Interest, read_ack};
-use crate::store::{FileOp, FileResult, Ticket};
 use crate::stream::{Ask, Outgoing, Publication};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -29,6 +28,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
 use trunkline_base::slab::Slab;
+use trunkline_log::{FileOp, FileResult, Ticket};
 
 #[derive(Debug)]
 pub(super) struct Host {

@@ -8,11 +8,11 @@ use super::interests::Role;
 use super::letters::{Status, ToFront};
 use super::slot::{Cause, Closed, State};
 use crate::catalog::Entry;
-use crate::store::{Log, Opened, Opening, Report, SavedState, Step};
 use crate::stream::Stream;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::budget::price;
+use trunkline_log::{Log, Opened, Opening, Report, SavedState, Step};
 
 /// Streams of one host that load at once for the start. Clients' requests do not wait for a turn.
 const LOADS_MAX: usize = 8;

@@ -67,7 +67,6 @@ use super::catalog::Claimed;
 use super::cluster::ToCoordinator;
 use super::config::AccountLimits;
 use super::consumer::{Interest, Moment};
-use super::store::{Checkpoint, FileOp, FileResult, Opened, Ticket};
 use super::stream::{Outgoing, Publication, Resting};
 use crate::stream::Line;
 use front::Front;
@@ -81,6 +80,7 @@ use streaming::{Founding, OF_FOUNDER};
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::rng::Rng;
+use trunkline_log::{Checkpoint, FileOp, FileResult, Opened, Ticket};
 
 pub use failed::{Outage, Unopened};
 pub use full::Limit;

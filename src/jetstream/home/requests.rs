@@ -21,10 +21,10 @@ use crate::errors::{
     ApiError, INSUFFICIENT_RESOURCES, STREAM_CREATE, STREAM_NAME_IN_USE, STREAM_NOT_FOUND,
     STREAM_TOO_MANY_REQUESTS,
 };
-use crate::store::{Log, StreamDirectory};
 use crate::stream::{Publication, Request, Stream};
 use std::sync::Arc;
 use trunkline_base::budget::price;
+use trunkline_log::{Log, StreamDirectory};
 use trunkline_protocols::events::client_info::ClientInfo;
 
 /// Bytes of a request. Reading, storing and showing a configuration of this size takes some 10 ms,

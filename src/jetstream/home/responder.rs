@@ -8,13 +8,13 @@ use crate::api::{ApiCounts, Call, Kind, Server};
 use crate::consumer::{Interest, Moment};
 use crate::errors::ApiError;
 use crate::json::Time;
-use crate::store::Position;
 use crate::stream::{Outgoing, Publication, refusal};
 use std::borrow::Cow;
 use std::sync::Arc;
 use trunkline_base::budget::Meter;
 use trunkline_base::clock::Now;
 use trunkline_base::secrets::Secrets;
+use trunkline_log::Position;
 use trunkline_protocols::protocol::reply::no_responders_headers;
 
 #[derive(Debug)]

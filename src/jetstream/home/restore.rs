@@ -9,12 +9,12 @@ use super::unloaded::Unloaded;
 use super::{Restored, StreamId, Unopened};
 use crate::capacity::AccountCapacity;
 use crate::catalog::{Entry, Placement};
-use crate::store::{Opened, StreamDirectory};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use trunkline_base::ids::ShardId;
+use trunkline_log::{Opened, StreamDirectory};
 
 /// What one shard gets of a stream at a start. The catalog and the host each get their part before
 /// any client is served.

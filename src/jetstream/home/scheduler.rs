@@ -2,9 +2,9 @@
 
 use super::StreamId;
 use super::ready_queue::ReadyQueue;
-use crate::store::FileOp;
 use std::collections::{BTreeSet, VecDeque};
 use trunkline_base::clock::Now;
+use trunkline_log::FileOp;
 
 #[derive(Debug, Default)]
 pub(super) struct Scheduler {

@@ -20,9 +20,9 @@ use super::unloaded::Unloaded;
 use super::{InterestId, StreamId};
 use crate::catalog::Entry;
 use crate::config::StreamConfig;
-use crate::store::{Opening, StreamDirectory};
 use std::sync::Arc;
 use trunkline_base::clock::Now;
+use trunkline_log::{Opening, StreamDirectory};
 
 /// A stream in any state.
 #[derive(Debug)]

@@ -8,8 +8,6 @@ use crate::api::ConsumerInfo;
 use crate::capacity::Capacity;
 use crate::config::ServerLimits;
 use crate::json::UnknownFields;
-use crate::store::FileError;
-use crate::store::{Checkpoint, FileNumber, Opened, Opening, Step, StreamDirectory, Work};
 use crate::stream::Resting;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::subject::{Subject, matches};
+use trunkline_log::FileError;
+use trunkline_log::{Checkpoint, FileNumber, Opened, Opening, Step, StreamDirectory, Work};
 
 /// Its names survive a restart, and all that was written.
 #[derive(Default)]

@@ -5,9 +5,9 @@ use crate::api::{ConsumerInfo, Server, StreamState};
 use crate::catalog::Entry;
 use crate::consumer::Moment;
 use crate::consumer::Stall;
-use crate::store::{Checkpoint, Fit, Log, Opening, StreamDirectory};
 use crate::stream::{Resting, Stream};
 use std::sync::Arc;
+use trunkline_log::{Checkpoint, Fit, Log, Opening, StreamDirectory};
 
 #[derive(Debug)]
 pub(super) struct Unloaded {

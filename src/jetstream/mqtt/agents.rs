@@ -3,12 +3,12 @@
 use super::channel::{Channel, Frame, Kind, agent_subject};
 use super::records::{News, Record, Request};
 use super::{Io, Keeper, Key};
-use crate::store::MESSAGE_BYTES_MAX;
 use crate::stream::Rest;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_log::MESSAGE_BYTES_MAX;
 use trunkline_protocols::protocol::mqtt::Reason;
 
 /// An agent counts as lost after this silence. With connections, it sends a frame each second.

@@ -10,8 +10,8 @@
 //! next *generation*, and its connections claim their sessions again.
 
 use super::records::Record;
-use crate::codec::{Put, Take};
 use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
+use trunkline_log::codec::{Put, Take};
 
 /// A side begins no new work while the other side has not taken this many of its bytes.
 const CREDIT_BYTES: u64 = 2 << 20;

@@ -8,11 +8,11 @@
 
 use super::storing::Removal;
 use super::{Io, Keeper, QUEUED, RETAINED, SECOND};
-use crate::store::{Found, Log, Lookup, Sequence};
 use crate::stream::Rest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use trunkline_base::budget::price;
+use trunkline_log::{Found, Log, Lookup, Sequence};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
 /// A stream up to this size is read at once.

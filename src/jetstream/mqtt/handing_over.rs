@@ -15,11 +15,11 @@ use super::records::{Content, Note, Offer, Record, Word, packed};
 use super::session::Kept;
 use super::sharing::{ALL, GROUPS, mark_of};
 use super::{Io, Keeper, Key, QUEUED, SECOND};
-use crate::store::{Lookup, MESSAGE_BYTES_MAX, Sequence};
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_base::subject::{Subject, has_white_space};
+use trunkline_log::{Lookup, MESSAGE_BYTES_MAX, Sequence};
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 

@@ -5,10 +5,10 @@
 use super::session::{Session, Text};
 use super::storing::{Needed, Removal};
 use super::{Io, Keeper, Key, QUEUED, number_in};
-use crate::store::{Filter, Found, Sequence};
 use crate::stream::Rest;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;
+use trunkline_log::{Filter, Found, Sequence};
 
 impl Keeper {
     /// Does one slice of the start.

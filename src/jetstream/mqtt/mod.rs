@@ -51,7 +51,6 @@ mod walking;
 
 use crate::consumer::Moment;
 use crate::patterns::Patterns;
-use crate::store::{Log, SavedState, Sequence};
 use crate::stream::Rest;
 use agents::Agent;
 use claims::Mourned;
@@ -74,6 +73,7 @@ use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::Keyed;
 use trunkline_base::slab::Slab;
 use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
+use trunkline_log::{Log, SavedState, Sequence};
 
 pub const STREAM: &str = "$MQTT_keeper";
 

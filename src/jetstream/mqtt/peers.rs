@@ -9,7 +9,7 @@ use super::records::Content;
 use super::sharing::PEERS;
 use super::storing::fits;
 use super::{Io, Keeper, QUEUED, RETAINED};
-use crate::store::MESSAGE_BYTES_MAX;
+use trunkline_log::MESSAGE_BYTES_MAX;
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::{self, Envelope};
 use trunkline_protocols::protocol::mqtt::properties::Properties;

@@ -9,8 +9,8 @@ use super::records::{
     ADDITION, Addition, NEVER, Note, Record, Sent, Subscription, Terms, Will, packed,
 };
 use super::walking::Walk;
-use crate::store::{SavedState, Sequence};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use trunkline_log::{SavedState, Sequence};
 use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
 use trunkline_protocols::protocol::mqtt::{SubscriptionOptions, topic};
 

@@ -12,10 +12,10 @@ use super::records::{Part, Record, Word, packed};
 use super::session::group_id;
 use super::storing::fits;
 use super::{Io, Keeper, Key, SECOND};
-use crate::store::MESSAGE_BYTES_MAX;
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_base::fnv::fnv_1a_64;
+use trunkline_log::MESSAGE_BYTES_MAX;
 use trunkline_protocols::protocol::headers;
 
 /// All keepers listen to this subject, and each to its own [`peer_subject`].

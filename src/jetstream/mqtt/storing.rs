@@ -10,11 +10,11 @@
 use super::records::{Content, News, Note, Sent};
 use super::sharing::GROUPS;
 use super::{Io, Keeper, Key, QUEUED, RETAINED, STREAM};
-use crate::store::{self, MESSAGE_BYTES_MAX, NewMessage, Sequence, SubjectState};
 use crate::stream::Rest;
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_base::subject::{Subject, has_white_space};
+use trunkline_log::{MESSAGE_BYTES_MAX, NewMessage, Sequence, SubjectState};
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::{self, Envelope};
 use trunkline_protocols::protocol::mqtt::{Reason, sparkplug};
@@ -380,7 +380,7 @@ impl Keeper {
             match next {
                 Some(sequence) if !io.log.is_indexed(sequence) => return Rest::Reading,
                 Some(sequence) => {
-                    io.log.remove(sequence, store::Removal::Plain);
+                    io.log.remove(sequence, trunkline_log::Removal::Plain);
                     self.expiries.forget(sequence);
                 }
                 None => drop(self.removals.pop_front()),

@@ -6,11 +6,11 @@
 use super::records::{Addition, News, Subscription};
 use super::session::{Flow, Subscribed};
 use super::{Io, Keeper, Key, RETAINED};
-use crate::store::{Filter, Found, Log, Sequence, SubjectId};
 use crate::stream::Rest;
 use std::cmp::Reverse;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;
+use trunkline_log::{Filter, Found, Log, Sequence, SubjectId};
 use trunkline_protocols::protocol::mqtt::topic;
 
 #[derive(Debug)]

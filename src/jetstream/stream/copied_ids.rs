@@ -15,10 +15,10 @@
 
 use super::Stream;
 use super::ids::MessageIds;
-use crate::codec::{Put, Take};
-use crate::store::{Change, NewMessage, Sequence, Storage};
 use trunkline_base::budget::price;
 use trunkline_base::subject::Subject;
+use trunkline_log::codec::{Put, Take};
+use trunkline_log::{Change, NewMessage, Sequence, Storage};
 
 pub(super) const NO_SEQUENCE: Sequence = 0;
 
@@ -27,7 +27,7 @@ const RUN: &[u8] = b"run";
 const END: &[u8] = b"end";
 
 impl Stream {
-    /// See [`crate::replica::Machine::copy_knowledge`].
+    /// See [`trunkline_consensus::replica::Machine::copy_knowledge`].
     pub(super) fn copy_ids(
         &self,
         from: &mut Sequence,

@@ -16,9 +16,9 @@ use super::retention::TrimSubjects;
 use super::saved::{STREAM, config_of};
 use crate::config::Retention;
 use crate::consumer::ConsumerState;
-use crate::store::{Doubt, Filter, Place, Report, SavedState};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use trunkline_log::{Doubt, Filter, Place, Report, SavedState};
 
 /// What damage has left for a user to decide. It is saved with the stream's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

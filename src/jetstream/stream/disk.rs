@@ -8,7 +8,7 @@ use crate::config::Compression;
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::{ApiError, INSUFFICIENT_RESOURCES, STREAM_STORE_FAILED};
-use crate::store::{FileError, Storage};
+use trunkline_log::{FileError, Storage};
 
 /// Bytes of messages that wait for the disk.
 const WAITING_BYTES_MAX: u64 = 64 << 20;

@@ -18,9 +18,9 @@ use crate::api::Cluster;
 use crate::config::{StreamConfig, memory_of};
 use crate::consumer::{ReplySubject, Status};
 use crate::json::{self, Nanos, UnknownFields};
-use crate::replica::Machine;
-use crate::store::{Applied, Change, Forgotten, Log, NewMessage, Sequence};
 use std::collections::BTreeMap;
+use trunkline_consensus::replica::Machine;
+use trunkline_log::{Applied, Change, Forgotten, Log, NewMessage, Sequence};
 
 /// What a stream does among its replicas. Without any it leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! Reads the headers of the stored messages in order, while the stream serves. *Control path.*
 
 use super::Rest;
-use crate::store::{Found, Log, Lookup, Sequence};
 use trunkline_base::budget::price;
+use trunkline_log::{Found, Log, Lookup, Sequence};
 
 /// A stored message that has headers, without its payload.
 #[derive(Debug)]

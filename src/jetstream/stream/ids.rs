@@ -5,10 +5,10 @@
 //! messages, in *runs*, where sequence and time are short distances.
 
 use crate::json::Nanos;
-use crate::store::Sequence;
 use std::collections::VecDeque;
 use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::Lasting;
+use trunkline_log::Sequence;
 
 #[derive(Debug)]
 pub(super) struct MessageIds {

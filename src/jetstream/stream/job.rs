@@ -6,10 +6,10 @@ use super::consumers::{Confirmation, ListConsumers, ResetConsumer, ShowConsumer}
 use super::readers::{DirectGet, Get, Show};
 use super::recovery::Recovery;
 use super::retention::{Delete, Purge, Release, TrimSubjects};
-use crate::buffers::shrink;
-use crate::store::{Dropped, Log};
 use std::collections::VecDeque;
 use trunkline_base::budget::{Mark, price};
+use trunkline_log::buffers::shrink;
+use trunkline_log::{Dropped, Log};
 
 /// Ends a loop after some rounds, or earlier if they have been expensive.
 #[derive(Debug)]

@@ -6,10 +6,10 @@ use crate::consumer::Moment;
 use crate::mqtt::channel::keeper_subject;
 use crate::mqtt::records::Content;
 use crate::mqtt::{Io, Keeper, PEERS, STREAM, peer_subject};
-use crate::store::{Log, Storage};
 use std::collections::VecDeque;
 use trunkline_base::clock::Now;
 use trunkline_configuration::config::mqtt::COPY_PREFIXES;
+use trunkline_log::{Log, Storage};
 
 #[derive(Debug, Default)]
 pub(super) struct Keeping {

@@ -17,9 +17,9 @@ use super::Rest;
 use super::Stream;
 use super::ids::MessageIds;
 use super::timers::{Lifetime, Timers};
-use crate::store::{Count, Filter, Lookup, Memo, MemoPlace, Sequence};
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
+use trunkline_log::{Count, Filter, Lookup, Memo, MemoPlace, Sequence};
 
 const KEYS: u8 = 0;
 const IDS: u8 = 1;

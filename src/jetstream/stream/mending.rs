@@ -11,8 +11,8 @@ use crate::consumer::PortableProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::{self, Time};
 use crate::mqtt;
-use crate::store::{Doubt, Log, Report, SavedState};
 use std::collections::{BTreeMap, BTreeSet};
+use trunkline_log::{Doubt, Log, Report, SavedState};
 
 pub type States = BTreeMap<Box<[u8]>, SavedState>;
 

@@ -65,7 +65,6 @@ use super::config::{AccountLimits, StreamConfig, memory_of};
 use super::consumer::{Moment, ReplySubject};
 use super::errors::{ApiError, INSUFFICIENT_RESOURCES, STREAM_TOO_MANY_REQUESTS};
 use super::json::Time;
-use super::store::{Log, LogState};
 use adapting::Adapting;
 use admission::Admission;
 use backup::Backups;
@@ -82,8 +81,8 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::Subject;
+use trunkline_log::{Log, LogState};
 
-pub use crate::store::Rest;
 pub use admission::{BATCHES_BYTES_MAX, Quota};
 pub use consumers::Consumers;
 pub use following::Role;
@@ -95,6 +94,7 @@ pub use request::{Request, refusal};
 pub use resting::Resting;
 pub(crate) use saved::save_as_single;
 pub use saved::{has_been_in_cluster, has_open_damage, is_readable};
+pub use trunkline_log::Rest;
 pub use wants::{Ask, Line, Want};
 
 /// A message for a stream. Without a reply subject nothing is ever answered.

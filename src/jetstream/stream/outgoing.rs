@@ -3,8 +3,8 @@
 use super::Stream;
 use crate::answers::Answer;
 use crate::consumer::Event;
-use crate::store::Filter;
 use std::sync::Arc;
+use trunkline_log::Filter;
 
 /// A message for the clients of an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

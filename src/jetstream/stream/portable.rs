@@ -4,14 +4,14 @@
 use super::damage::safe_progress;
 use super::saved::{Created, STREAM, config_of, read};
 use super::sourcing::{MARK_KEY, POSITIONS};
-use crate::codec::{Put, Take};
 use crate::config::StreamConfig;
 use crate::consumer::PortableProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::{self, Time};
 use crate::mqtt;
-use crate::store::{Change, Log, Sequence};
 use std::collections::BTreeMap;
+use trunkline_log::codec::{Put, Take};
+use trunkline_log::{Change, Log, Sequence};
 
 #[derive(Clone, Debug)]
 pub struct PortableStream {

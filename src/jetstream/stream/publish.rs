@@ -16,8 +16,8 @@ use super::{Publication, Stream};
 use crate::advisory::Abandonment;
 use crate::consumer::Moment;
 use crate::errors::{self, ApiError};
-use crate::store::{Filter, Removal, Sequence};
 use trunkline_base::subject::Subject;
+use trunkline_log::{Filter, Removal, Sequence};
 
 /// Tokens of a stored subject. Each may take a node of 64 bytes. nats-server has no limit.
 pub(super) const STORED_TOKENS_MAX: usize = 256;

@@ -10,7 +10,7 @@ use super::admission::{Name, PublishHeaders};
 use super::header_walk::next_headed;
 use super::memo::MemoReader;
 use super::timers::{Lifetime, Timers};
-use crate::store::{Filter, Found, Sequence};
+use trunkline_log::{Filter, Found, Sequence};
 
 #[derive(Debug)]
 pub(super) struct Recovery {

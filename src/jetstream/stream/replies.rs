@@ -8,7 +8,7 @@
 use crate::answers::{Answer, Answers};
 use crate::errors::ApiError;
 use crate::json;
-use crate::store::{Log, Position, Sequence};
+use trunkline_log::{Log, Position, Sequence};
 
 /// The replies of one stream that have not left yet.
 #[derive(Debug, Default)]

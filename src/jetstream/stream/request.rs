@@ -12,8 +12,8 @@ use crate::config::Storage;
 use crate::consumer::{Consumer, Interest, Moment};
 use crate::errors::{self, ApiError};
 use crate::json::{self, UnknownFields};
-use crate::store::{Filter, Removal, Sequence};
 use serde::de::DeserializeOwned;
+use trunkline_log::{Filter, Removal, Sequence};
 
 pub(super) const TOO_MANY_REQUESTS: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
 

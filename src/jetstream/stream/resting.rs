@@ -4,8 +4,8 @@ use super::saved::{Created, STREAM, config_of, has_open_damage, listed_consumers
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::Time;
-use crate::store::{Checkpoint, Fit, LogState, SavedState};
 use std::collections::BTreeMap;
+use trunkline_log::{Checkpoint, Fit, LogState, SavedState};
 
 /// A stream of which only the checkpoint is read.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub struct Resting {
 
 impl Resting {
     /// `None` if the stream must be read before clients come, because the checkpoint may not have
-    /// its subjects. `is_large`: its segments are longer than [`crate::store::SMALL_LOG_BYTES`].
+    /// its subjects. `is_large`: its segments are longer than [`trunkline_log::SMALL_LOG_BYTES`].
     pub fn at_start(checkpoint: &Checkpoint, fit: Fit, is_large: bool) -> Option<Resting> {
         let has_subjects = match fit {
             Fit::Exact => true,

@@ -23,12 +23,12 @@ use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, ConsumerState};
 use crate::json::{self, Time, UnknownFields};
 use crate::mqtt;
-use crate::store::{Applied, CONFIG_STATE, Doubt, FileOp, Log, MARK_STATE, SavedState};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline_base::budget::price;
+use trunkline_log::{Applied, CONFIG_STATE, Doubt, FileOp, Log, MARK_STATE, SavedState};
 
 /// A configuration, and when its stream or consumer was created.
 #[derive(Default, Serialize, Deserialize)]

@@ -2,8 +2,8 @@
 //!
 //! Between two slices, a subject may lose its last message, and another one may get its id.
 
-use crate::store::{Filter, Log, Position, SubjectId, SubjectState};
 use trunkline_base::budget::price;
+use trunkline_log::{Filter, Log, Position, SubjectId, SubjectState};
 
 /// Visits the subjects that match a filter. Those that come or go meanwhile may be missing.
 #[derive(Debug, Default)]

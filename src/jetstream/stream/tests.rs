@@ -7,10 +7,10 @@ use crate::api::Call;
 use crate::config::{self, AccountLimits, ServerLimits};
 use crate::consumer::{DeliveryNumbers, Event, Interest, read_ack};
 use crate::json::{self, UnknownFields};
-use crate::store::SavedState;
 use proptest::prelude::*;
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_log::SavedState;
 
 fn stream(fields: &str) -> Stream {
     stream_in(Log::in_memory(1, 1), "memory", fields)

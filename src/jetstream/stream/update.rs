@@ -6,8 +6,8 @@ use super::Stream;
 use super::job::Job;
 use super::retention::{Release, TrimSubjects};
 use crate::config::StreamConfig;
-use crate::store::Filter;
 use std::collections::BTreeMap;
+use trunkline_log::Filter;
 
 impl Stream {
     /// Applies the configuration that has replaced `old`. The answer waits for the jobs.

@@ -6,10 +6,10 @@ use super::records::{self, Effect};
 use super::subjects::{HEARTBEAT, Line};
 use super::timers::Timer;
 use super::{Adapter, Io, NO_RESOURCES, TEXT_BYTES_MAX};
-use crate::store::Sequence;
 use crate::stream::{Ask, Publication, Want};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use trunkline_log::Sequence;
 use trunkline_protocols::protocol::streaming::{
     CloseRequest, ConnectRequest, ConnectResponse, Message, Outcome, Ping,
 };

@@ -10,11 +10,11 @@ use super::timers::Timer;
 use super::{Adapter, Io};
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Bulk, DeliveryNumbers, read_ack};
-use crate::store::Sequence;
 use crate::stream::{self, Ask, Publication, Want};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_log::Sequence;
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::streaming::{Ack, Delivery, Message};
 

@@ -14,11 +14,11 @@ use super::{Adapter, Io};
 use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::consumer::{Bulk, Moment};
 use crate::json::{self, Time};
-use crate::store::Sequence;
 use crate::stream::Rest;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::budget::price;
+use trunkline_log::Sequence;
 use trunkline_protocols::protocol::streaming::{
     Message, SubscriptionRequest, SubscriptionResponse, start,
 };

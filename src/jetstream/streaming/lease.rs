@@ -4,9 +4,9 @@
 //! another one has served them. So the adapter of a replicated stream sends nothing unless its
 //! group has lately confirmed that it leads.
 
-use crate::store::{Log, Position};
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_log::{Log, Position};
 
 /// A third of the time after which a silent leader is replaced.
 const TERM: Duration = Duration::from_millis(500);

@@ -42,7 +42,6 @@ mod unacked;
 mod windows;
 
 use crate::consumer::{Interest, Moment};
-use crate::store::{Log, Sequence};
 use crate::stream::{self, Ask, Publication, Rest, Want};
 use calls::Call;
 use channels::Channels;
@@ -64,6 +63,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::streaming::Streaming;
+use trunkline_log::{Log, Sequence};
 use trunkline_protocols::protocol::streaming::Message;
 
 /// Bytes of a name, an id or an inbox.

@@ -3,13 +3,13 @@
 use super::subscribing::Terms;
 use super::{Adapter, Io, Stage};
 use crate::json;
-use crate::store::{Filter, Found, Log, Lookup, NewMessage, Position, Removal, Sequence};
 use crate::stream::Rest;
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Subject;
+use trunkline_log::{Filter, Found, Log, Lookup, NewMessage, Position, Removal, Sequence};
 
 const CLIENT: &[u8] = b"$STAN.client";
 const SUBSCRIPTION: &[u8] = b"$STAN.subscription";

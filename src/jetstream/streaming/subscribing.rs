@@ -11,12 +11,12 @@ use super::subjects::ACK;
 use super::windows::{Member, Presence};
 use super::{Adapter, Io, NO_RESOURCES, TEXT_BYTES_MAX};
 use crate::consumer::Bulk;
-use crate::store::Sequence;
 use crate::stream::{Publication, Rest};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
+use trunkline_log::Sequence;
 use trunkline_protocols::protocol::streaming::{
     Message, SubscriptionRequest, SubscriptionResponse, UnsubscribeRequest, start,
 };

@@ -1,8 +1,8 @@
 //! When the parts of the adapter have something to do.
 
-use crate::store::Sequence;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::clock::Now;
+use trunkline_log::Sequence;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {

@@ -6,8 +6,8 @@
 //! Invariant: a member is held back only while it has messages to acknowledge. So no subscription
 //! starves another one, and a member that is held back needs no news of the others.
 
-use crate::store::Sequence;
 use std::collections::BTreeMap;
+use trunkline_log::Sequence;
 
 /// What a member may have whatever the others have. Only the bytes beyond it are counted, so small
 /// messages cost nothing here.

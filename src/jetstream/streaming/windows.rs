@@ -7,9 +7,9 @@
 
 use super::subscribing::Terms;
 use super::unacked::{OWN_BYTES, Unacked};
-use crate::store::Sequence;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use trunkline_base::clock::Now;
+use trunkline_log::Sequence;
 
 #[derive(Debug)]
 pub(super) struct Member {

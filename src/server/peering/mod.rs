@@ -79,7 +79,7 @@ const STRANGERS_LOGGED_EVERY: Duration = Duration::from_millis(100);
 pub struct Setup {
     /// What this server says of itself on every kind of link.
     pub own: RouteInfo,
-    pub cluster: Option<cluster::Setup>,
+    pub cluster: Option<links::Setup>,
     pub gateway: Option<GatewaySetup>,
     pub leafnodes: Leafnodes,
     /// What the shards are told without `cluster`.

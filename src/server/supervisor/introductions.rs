@@ -34,7 +34,7 @@ pub(super) fn setup(settings: &Settings, ports: &Ports, shards: usize, tls: Cert
         let system = system.map(str::to_owned);
         let system = system.filter(|name| !cluster.accounts.contains(name));
         let gateway_url = gateway.as_ref().map(|it| it.own.gateway_url.clone());
-        cluster::Setup {
+        links::Setup {
             own: RouteInfo {
                 gateway_url: gateway_url.unwrap_or_default(),
                 ..route_info(settings, cluster, address, ports)

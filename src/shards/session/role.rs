@@ -24,7 +24,7 @@ use trunkline_base::log::Log;
 use trunkline_configuration::model::JetstreamLimits;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::home::StreamId;
-use trunkline_jetstream::store::{FileOp, FileResult, Ticket};
+use trunkline_log::{FileOp, FileResult, Ticket};
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::handshake::{ClientFacts, Greeting};
 use trunkline_routing::account::Change;

@@ -28,7 +28,7 @@ use trunkline_jetstream::home::{
     Home, Inherited, Letter, Location, Purging, Restored, StreamId, spread,
 };
 use trunkline_jetstream::json::{Nanos, UnknownFields};
-use trunkline_jetstream::store::{Log, StreamDirectory};
+use trunkline_log::{Log, StreamDirectory};
 
 pub use crate::session::places::home_of;
 pub use moving::HostedStream;

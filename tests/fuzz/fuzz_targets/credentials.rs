@@ -6,9 +6,9 @@ use arbitrary::Arbitrary;
 use libfuzzer_sys::fuzz_target;
 use trunkline::auth::{Attribute, CertificateFacts, Claim, Directory, Name, NonceKey, Verdict};
 use trunkline::base::ids::{AccountId, ClientNumber};
-use trunkline::model::{Auth, ConnectionType, Credentials, Secret, User};
 use trunkline::config::tls::{HandshakeFirst, TlsVersion};
 use trunkline::config::{Options, Tls};
+use trunkline::model::{Auth, ConnectionType, Credentials, Secret, User};
 use trunkline::protocol::connect::ConnectOptions;
 
 #[derive(Arbitrary, Debug)]

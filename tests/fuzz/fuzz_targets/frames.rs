@@ -2,16 +2,18 @@
 //! There is no panic and no endless turn.
 #![no_main]
 
-#[path = "../../../src/jetstream/replica/tests/trio.rs"]
+#[path = "../../../src/consensus/replica/tests/trio.rs"]
 mod trio;
 
 use arbitrary::Arbitrary;
 use libfuzzer_sys::fuzz_target;
 use replica::Machine;
 use std::time::Duration;
-use store::{Change, Forgotten, Log};
 use trio::{Owner, Trio};
-use trunkline::jetstream::{consensus, replica, store};
+use trunkline::consensus::{
+    Frame, Group, Identity, Member, Members, Peer, Presence, Roster, replica,
+};
+use trunkline_log::{Change, Forgotten, Log};
 
 #[derive(Arbitrary, Debug)]
 enum Operation<'a> {
@@ -99,7 +101,7 @@ fn perform(trio: &mut Trio<InMemory>, operation: Operation<'_>) {
             trio.cut_off(Some(usize::from(place % 6)).filter(|place| *place < 3));
         }
         Operation::Publish(payload) => change_leader(trio, |log| {
-            log.append(&store::NewMessage {
+            log.append(&trunkline_log::NewMessage {
                 subject: trunkline::subject::Subject::new(b"a").expect("a subject"),
                 headers: b"",
                 payload,
@@ -107,7 +109,8 @@ fn perform(trio: &mut Trio<InMemory>, operation: Operation<'_>) {
             });
         }),
         Operation::Remove { sequence, erases } => change_leader(trio, |log| {
-            let how = [store::Removal::Plain, store::Removal::Erase][usize::from(erases)];
+            let how =
+                [trunkline_log::Removal::Plain, trunkline_log::Removal::Erase][usize::from(erases)];
             log.remove(sequence.into(), how);
         }),
         Operation::PutState(name, value) => {

@@ -8,9 +8,9 @@ mod link_words;
 
 use libfuzzer_sys::fuzz_target;
 use link_words::{Part, SERVER_ID, Server};
-use trunkline::links::{EdgeFacts, LinkKind, Share};
 use trunkline::config::Options;
 use trunkline::config::gateway::Gateway;
+use trunkline::links::{EdgeFacts, LinkKind, Share};
 use trunkline::protocol::route::marks::{Mark, may_be_marked};
 
 const VERBS: [&str; 9] = [

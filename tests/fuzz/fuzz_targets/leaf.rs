@@ -9,9 +9,9 @@ mod link_words;
 use libfuzzer_sys::fuzz_target;
 use link_words::{Part, Server, address};
 use trunkline::base::ids::{AccountId, ClientNumber, ConnectionId};
-use trunkline::links::{EdgeFacts, LinkKind, Share};
 use trunkline::config::Options;
 use trunkline::config::leafnodes::Leafnodes;
+use trunkline::links::{EdgeFacts, LinkKind, Share};
 use trunkline::model::{Auth, ConnectionType, Credentials, Permissions, Secret, User};
 use trunkline::wire::handshake::{ClientFacts, Greeting};
 

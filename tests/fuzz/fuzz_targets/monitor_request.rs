@@ -61,14 +61,21 @@ fuzz_target!(|input: (Vec<Part<'_>>, Vec<Part<'_>>, &str, i64, bool)| {
             assert!(!matches!(bytes.next(), Some(b'/' | b'\\')), "{there}");
             assert!(there.bytes().all(|byte| byte.is_ascii_graphic()), "{there}");
             let then = resolve(&there, &base, page);
-            assert!(!matches!(then, PathMatch::Redirect(_) | PathMatch::Invalid), "{there}");
+            assert!(
+                !matches!(then, PathMatch::Redirect(_) | PathMatch::Invalid),
+                "{there}"
+            );
         }
         PathMatch::NotFound | PathMatch::Invalid => {}
     }
 
     let query = Query::parse(arguments);
     for name in NAMES {
-        let _ = (query.boolean(name), query.integer(name), query.unsigned(name));
+        let _ = (
+            query.boolean(name),
+            query.integer(name),
+            query.unsigned(name),
+        );
     }
     let _ = query.subscriptions();
     if let Ok(page) = query.page() {

@@ -4,9 +4,9 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use trunkline::model::{Auth, ImportKind};
 use trunkline::config::language::Surroundings;
 use trunkline::config::{Action, FileRequest, Identity, Options, parse_command_line};
+use trunkline::model::{Auth, ImportKind};
 use trunkline::subject::Pattern;
 
 struct OneFile<'a>(&'a [u8]);

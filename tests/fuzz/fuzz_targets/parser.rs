@@ -142,7 +142,11 @@ fn run<'a>(pieces: impl Iterator<Item = &'a [u8]>, limits: &Limits) -> Outcome {
                     // Counting them takes long, so it comes last.
                     let blanks = || left.iter().filter(is_blank).count();
                     let longest = 6 + limits.control_line + 2 + limits.payload + 2;
-                    assert!(wanted <= longest || wanted == left.len() + 1 || wanted <= longest + blanks());
+                    assert!(
+                        wanted <= longest
+                            || wanted == left.len() + 1
+                            || wanted <= longest + blanks()
+                    );
                     break;
                 }
                 Err(error) => return (found, Some(error)),

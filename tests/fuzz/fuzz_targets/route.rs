@@ -7,8 +7,8 @@ mod link_words;
 
 use libfuzzer_sys::fuzz_target;
 use link_words::{Part, Server};
-use trunkline::links::Share;
 use trunkline::config::Options;
+use trunkline::links::Share;
 use trunkline::wire::s2::S2;
 use trunkline::wire::stages::Reader;
 

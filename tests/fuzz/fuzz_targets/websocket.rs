@@ -7,9 +7,9 @@ use libfuzzer_sys::fuzz_target;
 use std::sync::Arc;
 use trunkline::config::Websocket;
 use trunkline::wire::stages::{Reader, StreamEnd};
-use trunkline::wire::websocket::dial;
 use trunkline::wire::websocket::Policy;
 use trunkline::wire::websocket::codec::Codec;
+use trunkline::wire::websocket::dial;
 use trunkline::wire::websocket::framing::{Agreement, Framing};
 use trunkline::wire::websocket::head::{Head, Opcode};
 use trunkline::wire::websocket::upgrade;
@@ -55,7 +55,8 @@ fuzz_target!(|input: (&[u8], bool, Vec<Part<'_>>, Vec<u8>)| {
             ..Websocket::default()
         },
         payload_max: 1 << 16,
-        takes_leafs: true, takes_mqtt: false,
+        takes_leafs: true,
+        takes_mqtt: false,
     };
     let _ = upgrade::answer(request, false, &policy);
     let _ = dial::check_tunnel(&request[..dial::head_len(request).unwrap_or(0)]);

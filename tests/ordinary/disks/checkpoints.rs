@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use trunkline::jetstream::store::Checkpoint;
+use trunkline::log::Checkpoint;
 
 const MESSAGES: u64 = 100;
 

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use trunkline::base::ids::ConnectionId;
 use trunkline::base::rng::Rng;
 use trunkline::jetstream::home::{Restored, StreamId};
-use trunkline::jetstream::store::testing::Disk;
-use trunkline::jetstream::store::{FileNumber, FileOp, Report, StreamDirectory, Work};
+use trunkline::log::testing::Disk;
+use trunkline::log::{FileNumber, FileOp, Report, StreamDirectory, Work};
 use trunkline::session::role::{FileDone, FileWork};
 
 #[derive(Debug)]

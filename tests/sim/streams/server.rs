@@ -14,7 +14,7 @@ use trunkline::base::rng::Rng;
 use trunkline::config::Options;
 use trunkline::jetstream::capacity::Tuning;
 use trunkline::jetstream::home::superseded;
-use trunkline::jetstream::store::Log;
+use trunkline::log::Log;
 use trunkline::protocol::info::ServerInfo;
 use trunkline::session::settings::Settings;
 use trunkline::shard::{Shard, place};

@@ -17,7 +17,6 @@ use crate::cluster::messages::{Asked, Note, Standing};
 use crate::cluster::offers::Offers;
 use crate::cluster::{Assignment, Phase, subjects};
 use crate::config::{self, AccountLimits, StreamConfig};
-use crate::consensus::{Peer, majority};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
 use crate::patterns::Comparison;
@@ -26,6 +25,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::Meter;
 use trunkline_base::clock::Now;
+use trunkline_consensus::{Peer, majority};
 
 /// What only the catalog's leader has.
 #[derive(Debug, Default)]

@@ -8,10 +8,10 @@ use crate::catalog::{NAMES_SHOWN, read};
 use crate::cluster::catalog::Draft;
 use crate::cluster::messages::{Blob, Control, Order, Redefined};
 use crate::cluster::{Assignment, definitions};
-use crate::consensus::Peer;
 use crate::json;
 use serde::Serialize;
 use std::collections::BTreeMap;
+use trunkline_consensus::Peer;
 
 /// The catalog's leader keeps the last message of each stream here until it commits the changes.
 #[derive(Debug, Default)]

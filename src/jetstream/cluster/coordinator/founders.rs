@@ -15,11 +15,11 @@
 
 use super::servers::Beat;
 use super::{Coordinator, Network};
-use crate::consensus::{Peer, majority};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::log::Level;
+use trunkline_consensus::{Peer, majority};
 
 #[derive(Debug, Default)]
 pub(super) struct Founders {

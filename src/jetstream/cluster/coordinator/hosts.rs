@@ -13,7 +13,6 @@ use crate::cluster::messages::{Control, Found, Note, Order};
 use crate::cluster::{Assignment, BEAT_EVERY, Phase};
 use crate::home::{Restored, StreamId};
 use crate::patterns::Comparison;
-use crate::store::{FileResult, Log, StreamDirectory, Ticket};
 use crate::stream::has_been_in_cluster;
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::sync::Arc;
@@ -22,6 +21,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::log::Level;
 use trunkline_configuration::config::RAFT_ACCOUNT;
+use trunkline_log::{FileResult, Log, StreamDirectory, Ticket};
 
 /// A home on this server.
 pub(super) type HomeId = (AccountId, ShardId);

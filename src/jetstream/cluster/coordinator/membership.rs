@@ -15,11 +15,7 @@ use crate::cluster::catalog::Catalog;
 use crate::cluster::replica_report::ReplicaView;
 use crate::cluster::report::{CatalogReport, ServerReport};
 use crate::cluster::subjects;
-use crate::codec::Put;
-use crate::consensus::{Group, Identity, Member, Members, Peer, RaftLog, Reshaped};
 use crate::home::{InterestChange, InterestId, Restored, StreamId};
-use crate::replica::Replica;
-use crate::store::{Applied, FileResult, Log, Report, Shortage, StreamDirectory, Ticket};
 use crate::stream::Rest;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,6 +24,10 @@ use trunkline_base::clock::Now;
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::RAFT_ACCOUNT;
+use trunkline_consensus::replica::Replica;
+use trunkline_consensus::{Group, Identity, Member, Members, Peer, RaftLog, Reshaped};
+use trunkline_log::codec::Put;
+use trunkline_log::{Applied, FileResult, Log, Report, Shortage, StreamDirectory, Ticket};
 
 #[derive(Debug)]
 pub(super) struct Membership {

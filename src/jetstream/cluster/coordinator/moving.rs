@@ -11,11 +11,11 @@ use crate::cluster::catalog::{Draft, place_of};
 use crate::cluster::placement::{self, Candidate, Rules};
 use crate::cluster::{Assignment, Phase};
 use crate::config::{Storage, StreamConfig};
-use crate::consensus::Peer;
 use crate::errors::{self, ApiError};
 use crate::json;
 use crate::stream::Request;
 use serde::Deserialize;
+use trunkline_consensus::Peer;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename = "JSApiStreamRemovePeerRequest")]

@@ -13,12 +13,12 @@ use crate::cluster::messages::{Asked, Blob};
 use crate::cluster::placement::unmet_tags;
 use crate::cluster::stepdown::successor;
 use crate::cluster::{Assignment, Phase};
-use crate::consensus::{Peer, majority};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
 use crate::stream::{self, Publication};
 use serde::{Deserialize, Serialize};
 use trunkline_base::log::Level;
+use trunkline_consensus::{Peer, majority};
 use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
 use trunkline_protocols::protocol::headers;
 

@@ -11,12 +11,12 @@ use super::{Coordinator, Network};
 use crate::api::{Call, Kind, Place};
 use crate::cluster::messages::{self, Asked, Blob, Control, Order, ToReplica};
 use crate::cluster::subjects;
-use crate::consensus::majority;
 use crate::errors::{self, ApiError};
 use crate::stream::refusal;
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_consensus::majority;
 
 /// Requests that wait for a leader.
 #[derive(Debug, Default)]

@@ -7,13 +7,13 @@ use super::Network;
 use super::left_out::Declined;
 use crate::cluster::messages::{self, Figures};
 use crate::cluster::{BEAT_EVERY, subjects};
-use crate::consensus::{Members, Peer, Presence, Roster};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::log::Level;
+use trunkline_consensus::{Members, Peer, Presence, Roster};
 
 /// What a server tells all others, four times a second.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -6,12 +6,12 @@ use crate::cluster::catalog::{Draft, ServerRecord};
 use crate::cluster::messages::{Note, Standing};
 use crate::cluster::restart::{self, Step, Verdict};
 use crate::cluster::{Assignment, Phase, offers};
-use crate::consensus::Peer;
 use crate::patterns::Comparison;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::budget::Meter;
 use trunkline_base::log::Level;
+use trunkline_consensus::Peer;
 
 /// Notes that wait. Servers repeat those that are dropped.
 const NOTES_MAX: usize = 1 << 16;

@@ -11,11 +11,11 @@ use super::hosts::HomeId;
 use crate::cluster::catalog::{Catalog, place_of};
 use crate::cluster::messages::{Figures, Order, Tally};
 use crate::cluster::{BEAT_EVERY, Phase};
-use crate::consensus::Peer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_consensus::Peer;
 
 #[derive(Debug, Default)]
 pub(super) struct Usage {

@@ -7,11 +7,11 @@ use super::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use super::notes::Record;
 use super::*;
 use crate::json::{Nanos, Time};
-use crate::store::{self, NewMessage};
 use model::{Model, Request, Seen, Settings, place};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::subject::Subject;
+use trunkline_log::NewMessage;
 
 /// What happens next. Numbers choose among what there is.
 #[derive(Clone, Debug)]
@@ -300,7 +300,11 @@ fn apply(world: &mut World, model: &mut Model, operation: &Operation) {
         }
         Operation::Remove(index) => {
             let sequence = index.index(model.messages.len() + 1) as u64 + 1;
-            if world.log.remove(sequence, store::Removal::Plain).is_some() {
+            if world
+                .log
+                .remove(sequence, trunkline_log::Removal::Plain)
+                .is_some()
+            {
                 let letter = model.messages[place(sequence)].expect("it exists");
                 if model.settings.filter.contains(&letter) {
                     let outputs = &mut world.outputs;

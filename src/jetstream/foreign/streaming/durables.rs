@@ -7,7 +7,6 @@ use super::slice::Rest;
 use crate::config::StreamConfig;
 use crate::consumer::{PortablePending, PortableProgress, Progress};
 use crate::json::Time;
-use crate::store::{CHOSEN_SEQUENCE_MAX, Sequence};
 use crate::stream::PortableConsumer;
 use crate::streaming::mapping::Identity;
 use prost::Message;
@@ -15,6 +14,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Seek};
 use std::time::Duration;
+use trunkline_log::{CHOSEN_SEQUENCE_MAX, Sequence};
 
 const NEW: u8 = 1;
 const CHANGED: u8 = 2;

@@ -6,10 +6,10 @@
 //!
 //! The server writes a checksum even if it is told not to check any.
 
-use crate::store::MESSAGE_BYTES_MAX;
 use prost::Message;
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
+use trunkline_log::MESSAGE_BYTES_MAX;
 
 /// How each file begins.
 pub const VERSION: [u8; 4] = 1_u32.to_le_bytes();

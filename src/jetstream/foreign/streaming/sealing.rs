@@ -7,11 +7,11 @@
 //! The counter is big endian. It begins with the channel's next sequence at each start. A store may
 //! have both ciphers, and plain payloads from the time before its key.
 
-use crate::store::Sequence;
 use aws_lc_rs::aead::{
     AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey,
 };
 use sha2::{Digest, Sha256};
+use trunkline_log::Sequence;
 
 const TAG_BYTES: usize = 16;
 /// A write that fails uses a nonce, and no sequence.

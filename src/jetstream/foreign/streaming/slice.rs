@@ -10,8 +10,8 @@
 
 use super::super::take_array;
 use super::records::{BUFFER_BYTES, Crc, Flaw, Framing, HEAD_BYTES, Record, Records, VERSION};
-use crate::store::{CHOSEN_SEQUENCE_MAX, Sequence};
 use std::io::{self, BufReader, ErrorKind, Read, Seek};
+use trunkline_log::{CHOSEN_SEQUENCE_MAX, Sequence};
 use trunkline_protocols::protocol::streaming::Delivery;
 
 const ENTRY_BYTES: usize = 32;

@@ -7,7 +7,6 @@ use crate::capacity::AccountCapacity;
 use crate::cluster::messages::{Found, News, Note, Order, Report};
 use crate::cluster::{Assignment, Phase, subjects};
 use crate::config::{AccountLimits, Storage};
-use crate::consensus::{Group, Identity, Members, RaftLog};
 use crate::consumer::Interest;
 use crate::errors::{ApiError, STREAM_OFFLINE};
 use crate::home::deleting::Farewell;
@@ -16,10 +15,11 @@ use crate::home::interests::{Place, Role};
 use crate::home::slot::State;
 use crate::home::{Restored, StreamId};
 use crate::json::Time;
-use crate::replica::Replica;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_consensus::replica::Replica;
+use trunkline_consensus::{Group, Identity, Members, RaftLog};
 
 /// How often a replica that could not be created is tried again.
 const CREATE_EVERY: Duration = Duration::from_secs(1);

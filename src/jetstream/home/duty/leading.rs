@@ -10,7 +10,6 @@ use crate::advisory::ClusterEvent;
 use crate::cluster::messages::{News, Note, Report};
 use crate::cluster::replica_report::ReplicaView;
 use crate::cluster::{Assignment, Phase, subjects};
-use crate::consensus::{Peer, Reshaped, Roster, majority, voters_needed};
 use crate::consumer::{Interest, Status};
 use crate::errors::ApiError;
 use crate::home::held::Held;
@@ -18,12 +17,13 @@ use crate::home::host::Host;
 use crate::home::interests::{Place, Role as Purpose};
 use crate::home::slot::{Cause, Closed, State};
 use crate::json::Time;
-use crate::replica::Replica;
-use crate::store::{Log, Rollback};
 use crate::stream::{Rest, Role};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_consensus::replica::Replica;
+use trunkline_consensus::{Peer, Reshaped, Roster, majority, voters_needed};
+use trunkline_log::{Log, Rollback};
 
 /// How long a leader that hands over waits for its last commit.
 const HANDOVER_MAX: Duration = Duration::from_secs(1);

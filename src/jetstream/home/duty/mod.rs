@@ -32,17 +32,17 @@ use super::interests::{InterestId, Role};
 use super::slot::{State, StreamSlot};
 use crate::cluster::messages::{Figures, News, Standing};
 use crate::cluster::{Assignment, subjects};
-use crate::consensus::{Frame, RaftLog, Roster, Saved};
 use crate::consumer::Interest;
 use crate::errors::ApiError;
 use crate::json::Time;
-use crate::replica::Replica;
-use crate::store::{FileOp, FileResult, Position, Rollback, Ticket};
 use crate::stream::{Recollection, Rest, Stream};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_consensus::replica::Replica;
+use trunkline_consensus::{Frame, RaftLog, Roster, Saved};
+use trunkline_log::{FileOp, FileResult, Position, Rollback, Ticket};
 
 /// What a host has in a cluster.
 #[derive(Debug)]

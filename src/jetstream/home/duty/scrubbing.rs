@@ -5,10 +5,10 @@
 
 use crate::home::StreamId;
 use crate::home::host::Host;
-use crate::store::{Copied, Sequence, Storage};
 use std::ops::Bound;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_log::{Copied, Sequence, Storage};
 
 #[derive(Debug, Default)]
 pub(super) struct Scrub {

@@ -9,7 +9,6 @@ use crate::cluster::replica_report::ReplicaView;
 use crate::cluster::report::ReplicaReport;
 use crate::cluster::{Assignment, Phase};
 use crate::config::Storage;
-use crate::consensus::Peer;
 use crate::consumer::{Interest, Moment};
 use crate::home::host::Host;
 use crate::home::slot::StreamSlot;
@@ -17,6 +16,7 @@ use crate::home::{Home, StreamTotals};
 use std::ops::Bound;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
+use trunkline_consensus::Peer;
 
 impl Host {
     pub(super) fn describe(&self, duty: &Duty) -> Cluster {

@@ -14,17 +14,17 @@ use super::{Duty, NOTE_EVERY, Stage};
 use crate::advisory::ClusterEvent;
 use crate::cluster::Phase;
 use crate::cluster::messages::{News, Note, Standing};
-use crate::consensus::{Group, Identity, Member, Members, Saved};
 use crate::consumer::Interest;
 use crate::home::host::Host;
 use crate::home::slot::State;
-use crate::replica::Replica;
-use crate::store::Applied;
-use crate::store::Report;
 use crate::stream::{Rest, Role};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_consensus::replica::Replica;
+use trunkline_consensus::{Group, Identity, Member, Members, Saved};
+use trunkline_log::Applied;
+use trunkline_log::Report;
 
 /// How long a member waits for an election before it tells the catalog what it has, and how often
 /// it repeats that.

@@ -5,11 +5,11 @@
 
 use crate::cluster::messages::{self, Control};
 use crate::cluster::subjects;
-use crate::consensus::Peer;
 use crate::home::host::Host;
-use crate::store::Position;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_consensus::Peer;
+use trunkline_log::Position;
 
 /// A question that waits at a leader.
 #[derive(Debug)]

@@ -2,9 +2,9 @@
 
 use crate::errors::ApiError;
 use crate::json;
-use crate::store::Sequence;
 use serde::Serialize;
 use trunkline_base::bytes::write_decimal;
+use trunkline_log::Sequence;
 
 /// What has become of a message that was not refused.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,10 +2,10 @@
 //! the index entry of a message that an earlier one displaces. *Off the hot path.*
 
 use super::Quota;
-use crate::buffers::shrink;
 use crate::stream::Publication;
 use std::collections::VecDeque;
 use trunkline_base::subject::Subject;
+use trunkline_log::buffers::shrink;
 
 #[derive(Debug)]
 pub(in crate::stream) struct Backlog {

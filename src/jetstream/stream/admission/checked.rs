@@ -5,12 +5,12 @@ use super::checks::Rollup;
 use super::counters::SOURCES;
 use super::headers::{self, Name, PublishHeaders};
 use super::quota::Arrival;
-use crate::store::{NewMessage, Storage};
 use crate::stream::Publication;
 use crate::stream::timers::Lifetime;
 use std::borrow::Cow;
 use trunkline_base::budget::{Meter, price};
 use trunkline_base::subject::Subject;
+use trunkline_log::{NewMessage, Storage};
 use trunkline_protocols::protocol::headers as block;
 
 /// A message that the stream takes.

@@ -5,13 +5,13 @@ use super::counters::Number;
 use super::headers::{Name, PublishHeaders};
 use crate::config::StreamConfig;
 use crate::errors::{self, ApiError};
-use crate::store::{Filter, Log, Sequence};
 use crate::stream::Publication;
 use crate::stream::subject_walk::still_matches;
 use crate::stream::timers::{Lifetime, Schedules, check_schedule};
 use trunkline_base::budget::{Mark, price};
 use trunkline_base::go_text::go_quote;
 use trunkline_base::subject::{Pattern, is_pedantic_publish};
+use trunkline_log::{Filter, Log, Sequence};
 
 /// A message that is being checked, and what it is compared with.
 #[derive(Clone, Copy, Debug)]

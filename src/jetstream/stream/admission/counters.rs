@@ -8,13 +8,13 @@ use super::headers::{Name, PublishHeaders};
 use super::{Declined, Target};
 use crate::errors::{self, ApiError};
 use crate::json::{self, UnknownFields};
-use crate::store::{Log, Lookup, Sequence};
 use crate::stream::Publication;
 use crate::stream::retention::Unread;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use trunkline_base::budget::price;
+use trunkline_log::{Log, Lookup, Sequence};
 use trunkline_protocols::protocol::headers;
 
 /// The values that were read for the present message, or for its batch. They are kept here,

@@ -13,12 +13,12 @@ use crate::api::{Server, needs_higher_level};
 use crate::capacity::BatchPermit;
 use crate::errors::{self, ApiError};
 use crate::json;
-use crate::store::{Log, Sequence};
 use crate::stream::Publication;
 use crate::stream::replies::Replies;
 use serde::Serialize;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use trunkline_log::{Log, Sequence};
 use trunkline_protocols::events::client_info::{ClientInfo, FAST_BATCH_SUFFIX as SUFFIX};
 
 /// The batches of a stream that are open, by their ids.

@@ -11,9 +11,9 @@ use super::{Declined, Target};
 use crate::capacity::Shortage;
 use crate::config::{Discard, StreamConfig};
 use crate::errors::{self, ApiError};
-use crate::store::{FileError, Log, Sequence, Storage, SubjectId, SubjectState};
 use std::collections::BTreeMap;
 use trunkline_base::budget::price;
+use trunkline_log::{FileError, Log, Sequence, Storage, SubjectId, SubjectState};
 
 /// Bytes of the open atomic batches of one account. nats-server has them on the disk.
 pub const BATCHES_BYTES_MAX: usize = 64 << 20;

@@ -5,11 +5,11 @@ use super::headers;
 use crate::answers::Answer;
 use crate::config::StreamConfig;
 use crate::json::Time;
-use crate::store::{Log, NewMessage, Sequence};
 use crate::stream::replies::Replies;
 use trunkline_base::budget::Meter;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::{Subject, Transform, is_publishable};
+use trunkline_log::{Log, NewMessage, Sequence};
 
 /// The transforms of a stream.
 #[derive(Debug, Default)]

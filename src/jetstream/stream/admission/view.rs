@@ -6,10 +6,10 @@ use super::counters::Number;
 use super::headers::Name;
 use crate::config::{Discard, StreamConfig};
 use crate::errors::{self, ApiError};
-use crate::store::{NewMessage, Storage};
 use crate::stream::timers::Lifetime;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::Mark;
+use trunkline_log::{NewMessage, Storage};
 
 #[derive(Debug, Default)]
 pub(super) struct View {

@@ -18,11 +18,11 @@ use crate::foreign::block::{self, Records};
 use crate::foreign::index::Index;
 use crate::foreign::{meta, progress};
 use crate::json::Time;
-use crate::replica::Machine;
-use crate::store::{Change, Forgotten, Sequence};
 use crate::stream::Rest;
 use crate::stream::Stream;
 use trunkline_base::budget::price;
+use trunkline_consensus::replica::Machine;
+use trunkline_log::{Change, Forgotten, Sequence};
 
 #[derive(Debug, Default)]
 pub(super) struct Older {

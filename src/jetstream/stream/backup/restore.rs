@@ -13,8 +13,6 @@ use crate::config::{Storage, is_asset_name, memory_of};
 use crate::consumer::{Consumer, Moment, OWN_BYTES, config};
 use crate::errors::{self, ApiError};
 use crate::json::Time;
-use crate::replica::Machine;
-use crate::store::{CHOSEN_SEQUENCE_MAX, Change, MESSAGE_BYTES_MAX, NewMessage};
 use crate::stream::Rest;
 use crate::stream::publish::STORED_TOKENS_MAX;
 use crate::stream::readers::Show;
@@ -25,6 +23,8 @@ use std::collections::BTreeMap;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::subject::{Subject, has_white_space};
+use trunkline_consensus::replica::Machine;
+use trunkline_log::{CHOSEN_SEQUENCE_MAX, Change, MESSAGE_BYTES_MAX, NewMessage};
 
 #[derive(Debug)]
 pub(super) struct Restore {

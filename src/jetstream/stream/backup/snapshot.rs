@@ -10,13 +10,13 @@ use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{ArchivedProgress, ConsumerState, Interest};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
-use crate::store::{InView, Lookup, Position, Sequence, ViewId};
 use crate::stream::Rest;
 use crate::stream::{Ask, Line, Quota, Request, Stream, Want};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::subject::{is_pedantic_publish, is_publishable};
+use trunkline_log::{InView, Lookup, Position, Sequence, ViewId};
 
 #[derive(Debug)]
 pub(super) struct Snapshot {

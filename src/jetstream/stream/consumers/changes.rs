@@ -8,13 +8,13 @@ use crate::consumer::Status;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{ClientAck, Consumer, Event, Interest, Moment, Output, ParentStream, Terms};
 use crate::json::Time;
-use crate::store::{Filter, Log, Sequence};
 use crate::stream::Rest;
 use crate::stream::Role;
 use crate::stream::Stream;
 use crate::stream::job::Job;
 use crate::stream::retention::Release;
 use crate::stream::saved::config_of;
+use trunkline_log::{Filter, Log, Sequence};
 
 impl Stream {
     /// Adds a consumer. The configuration is checked and complete. It delivers nothing before

@@ -6,12 +6,12 @@
 use super::feeding::without_start;
 use crate::config::Storage;
 use crate::consumer::Moment;
-use crate::store::SavedState;
 use crate::stream::Rest;
 use crate::stream::job::Job;
 use crate::stream::saved::config_of;
 use crate::stream::{Role, Stream};
 use std::collections::{BTreeMap, BTreeSet};
+use trunkline_log::SavedState;
 
 /// The lasting consumers that have changed, while the host watches them.
 #[derive(Debug, Default)]

@@ -2,13 +2,13 @@
 //!
 //! Most consumers want all subjects or a single one. Only patterns with wildcards need a trie.
 
-use crate::buffers::is_oversized;
 use crate::patterns::Patterns;
-use crate::store::Filter;
 use hashbrown::HashMap;
 use trunkline_base::budget::Meter;
 use trunkline_base::keyed::Keyed;
 use trunkline_base::subject::Pattern;
+use trunkline_log::Filter;
+use trunkline_log::buffers::is_oversized;
 
 /// Numbers of consumers, by what they want.
 #[derive(Debug, Default)]

@@ -20,10 +20,8 @@ mod turns;
 
 use super::Rest;
 use super::retention::Release;
-use crate::buffers::{KEPT_BYTES, shrink};
 use crate::consumer::{Action, Consumer, Event, Output, ReplySubject, Status};
 use crate::json::Time;
-use crate::store::{Filter, Log, Position, Sequence};
 use filters::Filters;
 use outputs::Outputs;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -32,6 +30,8 @@ use std::sync::Arc;
 use trunkline_base::budget::Meter;
 use trunkline_base::clock::Now;
 use trunkline_base::slab::Slab;
+use trunkline_log::buffers::{KEPT_BYTES, shrink};
+use trunkline_log::{Filter, Log, Position, Sequence};
 
 pub(super) use dead_letters::LetterInbox;
 pub(super) use definitions::Confirmation;

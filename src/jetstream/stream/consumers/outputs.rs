@@ -2,12 +2,12 @@
 //!
 //! A delivery names its message, and reads it when it leaves.
 
-use crate::buffers::{KEPT_BYTES, shrink};
 use crate::consumer::{Action, Delivery, Output, ReplySubject, SequenceSet};
-use crate::store::{Log, Lookup, Position, Sequence};
 use crate::stream::Outgoing;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use trunkline_log::buffers::{KEPT_BYTES, shrink};
+use trunkline_log::{Log, Lookup, Position, Sequence};
 use trunkline_protocols::protocol::headers;
 
 /// Something that a consumer wants to have done.

@@ -9,11 +9,11 @@
 
 use super::{Consumers, Entry};
 use crate::consumer::{Action, Event, MessageCopy, Moment, Output, Removal as Why};
-use crate::store::{Filter, Found, Leading, Log, Lookup, Sequence};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use trunkline_base::budget::{Meter, price};
 use trunkline_base::subject::covers;
+use trunkline_log::{Filter, Found, Leading, Log, Lookup, Sequence};
 
 /// A message that is displaced at a greater age has waited for its consumers, not for the disk.
 const RECENT_NANOS: u64 = 5_000_000_000;

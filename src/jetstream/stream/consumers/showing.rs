@@ -6,10 +6,10 @@ use crate::api::{self, ConsumerInfo, ConsumerList, Page, Reset};
 use crate::config::{Retention, add_server};
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::{self, ApiError};
-use crate::store::Sequence;
 use crate::stream::Rest;
 use crate::stream::admission::Declined;
 use crate::stream::{Request, Stream};
+use trunkline_log::Sequence;
 
 /// The answer to a request that has created, changed or asked for a consumer.
 #[derive(Debug)]

@@ -8,7 +8,6 @@ use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{
     self, Action, Consumer, Interest, LOOK_EVERY_MIN, Moment, Output, Status, Terms,
 };
-use crate::store::{Filter, Log};
 use crate::stream::Rest;
 use crate::stream::job::Slice;
 use crate::stream::retention::Release;
@@ -16,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_log::{Filter, Log};
 
 /// Consumers that are run in one slice.
 const CONSUMERS_A_SLICE: usize = 8;

@@ -4,7 +4,6 @@ use super::Reader;
 use super::get::{Search, filter, nanos};
 use crate::api::MessageRequest;
 use crate::json::Time;
-use crate::store::{Count, Filter, Found, Log, Lookup, Sequence, Stored, SubjectId, SubjectState};
 use crate::stream::Rest;
 use crate::stream::job::Slice;
 use crate::stream::subject_walk::{SubjectWalk, Walked};
@@ -12,6 +11,7 @@ use std::collections::VecDeque;
 use std::io::Write as _;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;
+use trunkline_log::{Count, Filter, Found, Log, Lookup, Sequence, Stored, SubjectId, SubjectState};
 
 #[derive(Debug)]
 pub(in crate::stream) struct DirectGet {

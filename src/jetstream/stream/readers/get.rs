@@ -4,10 +4,10 @@ use super::Reader;
 use crate::api::{self, MessageRequest, MessageShown};
 use crate::errors::{NO_MESSAGE_FOUND, STREAM_GENERAL, STREAM_STORE_FAILED};
 use crate::json::Time;
-use crate::store::{Filter, Found, Log, Lookup, Sequence, SubjectId};
 use crate::stream::Rest;
 use crate::stream::subject_walk::still_matches;
 use trunkline_base::subject::Pattern;
+use trunkline_log::{Filter, Found, Log, Lookup, Sequence, SubjectId};
 
 /// The search for the message that a request means.
 #[derive(Debug)]

@@ -5,12 +5,12 @@ use crate::api::{self, Cluster, Info, InfoRequest, Kind, Lost, Page, StreamInfo,
 use crate::config::add_server;
 use crate::errors::STREAM_INFO_MAX_SUBJECTS;
 use crate::json::Time;
-use crate::store::{Filter, Found, Sequence};
 use crate::stream::Rest;
 use crate::stream::Stream;
 use crate::stream::subject_walk::{SubjectWalk, Walked};
 use std::collections::BTreeMap;
 use trunkline_base::budget::price;
+use trunkline_log::{Filter, Found, Sequence};
 
 /// The answer to a request that shows the stream: it was created or updated, or only asked for.
 #[derive(Debug)]

@@ -7,7 +7,7 @@ mod info;
 use super::Rest;
 use super::replies::Replies;
 use super::retention::Expiry;
-use crate::store::Log;
+use trunkline_log::Log;
 
 pub(super) use direct::DirectGet;
 pub(super) use get::{Get, Search, filter};

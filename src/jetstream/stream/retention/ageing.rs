@@ -8,13 +8,13 @@ use super::{Unread, need_entry};
 use crate::config::StreamConfig;
 use crate::consumer::Removal as Why;
 use crate::json::Nanos;
-use crate::store::{Filter, Found, Leading, Log, Lookup, Removal, Sequence};
 use crate::stream::Rest;
 use crate::stream::admission::{Origin, Quota};
 use crate::stream::{Publication, Stream};
 use std::time::Duration;
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::duration::GoDuration;
+use trunkline_log::{Filter, Found, Leading, Log, Lookup, Removal, Sequence};
 use trunkline_protocols::protocol::headers;
 
 /// How far the age limit has come.

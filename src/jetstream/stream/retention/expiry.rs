@@ -4,10 +4,10 @@
 //! Only a leader removes messages. A replica that is cut off hides those whose time is over.
 
 use super::Limits;
-use crate::store::Stored;
 use crate::stream::admission::{Name, PublishHeaders};
 use crate::stream::timers::Lifetime;
 use crate::stream::{Role, Stream};
+use trunkline_log::Stored;
 
 /// The rules of `ageing`, for one message at a time.
 #[derive(Clone, Copy, Debug, Default)]

@@ -4,8 +4,8 @@
 
 use super::{Unread, need_entry};
 use crate::config::{Discard, StreamConfig};
-use crate::store::{Log, Pinned};
 use crate::stream::damage::Damage;
+use trunkline_log::{Log, Pinned};
 
 /// The limits of a configuration, as they hold at the moment.
 #[derive(Clone, Copy, Debug)]

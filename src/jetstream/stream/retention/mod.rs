@@ -16,7 +16,7 @@ use super::Rest;
 use super::Stream;
 use super::job::{Job, Slice};
 use crate::consumer::Removal as Why;
-use crate::store::{Leading, Log, Removal, Sequence, SubjectId};
+use trunkline_log::{Leading, Log, Removal, Sequence, SubjectId};
 
 pub(super) use ageing::Ageing;
 pub(super) use expiry::Expiry;

@@ -7,10 +7,10 @@ use crate::config::Retention;
 use crate::consumer::Removal as Why;
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::STREAM_MSG_DELETE_FAILED;
-use crate::store::{CHOSEN_SEQUENCE_MAX, Filter, Found, Log, LogState, Removal, Sequence};
 use crate::stream::Rest;
 use crate::stream::Stream;
 use crate::stream::subject_walk::{SubjectWalk, Walked};
+use trunkline_log::{CHOSEN_SEQUENCE_MAX, Filter, Found, Log, LogState, Removal, Sequence};
 
 /// Removes the matching messages of a range. Messages that are stored meanwhile stay.
 #[derive(Debug)]

@@ -9,7 +9,6 @@ use super::{FeedId, Sourcing};
 use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Nanos, Time};
-use crate::store::{CHOSEN_SEQUENCE_MAX, Sequence};
 use crate::stream::admission::Backlog;
 use crate::stream::{Ask, Line, Publication, Stream, Want};
 use serde::{Deserialize, Serialize};
@@ -17,6 +16,7 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::subject::{Pattern, has_white_space, is_pedantic_publish};
+use trunkline_log::{CHOSEN_SEQUENCE_MAX, Sequence};
 use trunkline_protocols::events::server_hash;
 use trunkline_protocols::protocol::headers;
 

@@ -5,11 +5,11 @@ use crate::api::SourceInfo;
 use crate::config::StreamSource;
 use crate::errors::{self, ApiError};
 use crate::json::{Nanos, Time};
-use crate::store::Sequence;
 use crate::stream::admission::Backlog;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::subject::Transform;
+use trunkline_log::Sequence;
 
 #[derive(Debug)]
 pub(super) struct Feed {

@@ -12,8 +12,8 @@ use super::{FeedId, Sourcing};
 use crate::consumer::DeliveryNumbers;
 use crate::errors::ApiError;
 use crate::json::Time;
-use crate::store::{LogState, Sequence};
 use crate::stream::{Stream, Want};
+use trunkline_log::{LogState, Sequence};
 use trunkline_protocols::protocol::headers;
 
 /// Its value is the sequence and the time of a [`Mark`].

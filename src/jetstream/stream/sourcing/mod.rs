@@ -31,13 +31,13 @@ use crate::api::SourceInfo;
 use crate::config::StreamSource;
 use crate::consumer::Moment;
 use crate::errors::ApiError;
-use crate::store::{Log, Position, SavedState};
 use feed::{Feed, Phase};
 use positions::Positions;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_log::{Log, Position, SavedState};
 
 pub(super) use asking::{IDENTITY, SOURCE_PREFIX, identity_of};
 pub(super) use history::Mark;

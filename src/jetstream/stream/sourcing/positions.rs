@@ -15,15 +15,15 @@
 use super::feed::Feed;
 use super::history::Mark;
 use super::{FeedId, Sourcing};
-use crate::codec::{Put, Take};
 use crate::config::{StreamConfig, StreamSource};
 use crate::json::Time;
-use crate::store::{LogState, SavedState, Sequence};
 use crate::stream::admission::{Name, PublishHeaders};
 use crate::stream::header_walk::next_headed;
 use crate::stream::{Rest, Role, Stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use trunkline_log::codec::{Put, Take};
+use trunkline_log::{LogState, SavedState, Sequence};
 
 pub(in crate::stream) const POSITIONS: &[u8] = b".sources";
 /// The key of a triple that has the mark of the source before it.

@@ -9,7 +9,6 @@ use super::silence::TRY_EVERY;
 use super::{FeedId, Sourcing};
 use crate::consumer::{DeliveryNumbers, read_ack};
 use crate::errors::{self, ApiError};
-use crate::store::CHOSEN_SEQUENCE_MAX;
 use crate::stream::Rest;
 use crate::stream::admission::{Declined, Origin, below, copy_for_origin};
 use crate::stream::job::Slice;
@@ -19,6 +18,7 @@ use trunkline_base::budget::price;
 use trunkline_base::bytes::write_decimal;
 use trunkline_base::clock::Now;
 use trunkline_base::subject::is_publishable;
+use trunkline_log::CHOSEN_SEQUENCE_MAX;
 use trunkline_protocols::protocol::headers;
 
 /// What has become of something that an origin has sent.

@@ -4,9 +4,9 @@
 
 use super::*;
 use crate::consumer::ClientAck;
-use crate::store::testing::Disk;
-use crate::store::{FileError, FileOp, Shortage as CacheShortage, StreamDirectory, Work};
 use trunkline_base::rng::Rng;
+use trunkline_log::testing::Disk;
+use trunkline_log::{FileError, FileOp, Shortage as CacheShortage, StreamDirectory, Work};
 
 const SECOND: u64 = 1_000_000_000;
 const SEEDS: u64 = 40;

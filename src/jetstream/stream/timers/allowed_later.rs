@@ -7,11 +7,11 @@
 
 use super::{Lifetime, Timers};
 use crate::config::StreamConfig;
-use crate::store::Sequence;
 use crate::stream::Rest;
 use crate::stream::Stream;
 use crate::stream::admission::{Name, PublishHeaders};
 use crate::stream::header_walk::next_headed;
+use trunkline_log::Sequence;
 
 /// For each kind of timer: the first message that may have one which the stream does not know.
 #[derive(Clone, Copy, Debug, Default)]

@@ -3,10 +3,10 @@
 //! The header is stored with the message, so the times come back after a restart.
 
 use super::timetable::Timetable;
-use crate::store::Sequence;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_configuration::config::duration::parse_duration;
+use trunkline_log::Sequence;
 
 /// How long a message stays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

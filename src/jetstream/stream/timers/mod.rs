@@ -6,8 +6,8 @@ mod lifetimes;
 mod schedules;
 mod timetable;
 
-use crate::store::Sequence;
 use allowed_later::Unknown;
+use trunkline_log::Sequence;
 
 pub(super) use lifetimes::{Lifetime, Lifetimes};
 pub(super) use schedules::{Schedules, check_schedule};

@@ -10,7 +10,6 @@ use crate::config::{StreamConfig, overlap};
 use crate::errors::{self, ApiError};
 use crate::json::{Time, read_time};
 use crate::schedule::Schedule;
-use crate::store::{Log, Lookup, NewMessage, Sequence, Stored, SubjectId};
 use crate::stream::Rest;
 use crate::stream::admission::{Declined, Name, Origin, PublishHeaders, Quota};
 use crate::stream::header_walk::Headed;
@@ -20,6 +19,7 @@ use jiff::tz::TimeZone;
 use std::collections::BTreeMap;
 use trunkline_base::budget::price;
 use trunkline_base::subject::{Subject, is_publishable};
+use trunkline_log::{Log, Lookup, NewMessage, Sequence, Stored, SubjectId};
 use trunkline_protocols::protocol::headers;
 
 /// What the headers of a scheduled message say.

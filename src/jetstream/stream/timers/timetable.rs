@@ -1,7 +1,7 @@
 //! A time for some messages of a stream. *Hot path.*
 
-use crate::store::Sequence;
 use std::collections::{BTreeMap, BTreeSet};
+use trunkline_log::Sequence;
 
 /// Messages by sequence and by time, in nanoseconds since the epoch.
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use trunkline_base::go_text::go_quote;
 use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::cluster::report::CatalogReport;
-use trunkline_jetstream::store::{FileError, StreamDirectory};
+use trunkline_log::{FileError, StreamDirectory};
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     examine(context, query).await.map(reply)

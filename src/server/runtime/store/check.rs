@@ -15,11 +15,11 @@ use std::path::Path;
 use std::sync::Arc;
 use trunkline_configuration::config::StoreKeys;
 use trunkline_jetstream::mqtt;
-use trunkline_jetstream::store::{
+use trunkline_jetstream::stream::{has_open_damage, is_readable};
+use trunkline_log::{
     Checkpoint, Doubt, FileError, FileNumber, FileOp, FileResult, LogState, Opened, Opening,
     Report, Step, Work,
 };
-use trunkline_jetstream::stream::{has_open_damage, is_readable};
 
 /// Checks all streams. Returns whether they are good.
 pub(super) fn run(

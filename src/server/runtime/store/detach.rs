@@ -22,7 +22,7 @@ use std::sync::Arc;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
 use trunkline_jetstream::cluster::detach::{self, Detached};
-use trunkline_jetstream::store::{FileNumber, Log, Opened, Opening};
+use trunkline_log::{FileNumber, Log, Opened, Opening};
 
 /// Detaches the store in `parent`. `say` gets the lines of the report. Returns whether each stream
 /// has all that the server has had.

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use trunkline_configuration::config::{RAFT_ACCOUNT, StoreKeys};
 use trunkline_jetstream::mqtt;
-use trunkline_jetstream::store::{FileNumber, StreamDirectory};
+use trunkline_log::{FileNumber, StreamDirectory};
 
 pub use super::format::is_store;
 

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
-use trunkline_jetstream::store::{FileError, StreamDirectory};
+use trunkline_log::{FileError, StreamDirectory};
 
 /// Shared by the workers and the monitor.
 #[derive(Debug, Default)]

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use trunkline_base::clock::Now;
 use trunkline_base::histogram::Histogram;
-use trunkline_jetstream::store::StreamDirectory;
+use trunkline_log::StreamDirectory;
 
 /// Shared by the workers and the monitor.
 #[derive(Debug, Default)]

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::home::StreamId;
-use trunkline_jetstream::store::{DiskSpace, FileError, FileOp, Work};
+use trunkline_log::{DiskSpace, FileError, FileOp, Work};
 use trunkline_shards::session::role::FileDone;
 
 /// What all jobs work with.

@@ -2,7 +2,7 @@
 //! clients and operators choose, so a name may contain what a path must not.
 
 use trunkline_jetstream::account_directory::directory_name;
-use trunkline_jetstream::store::StreamDirectory;
+use trunkline_log::StreamDirectory;
 
 /// Bytes of a stream's name that its directory shows. The configuration in its log has the whole
 /// name, and the number makes the directory's name unique.

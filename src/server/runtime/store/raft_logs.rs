@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::home::{Outage, Restored, Unopened};
-use trunkline_jetstream::store::{Opening, StreamDirectory};
+use trunkline_log::{Opening, StreamDirectory};
 
 /// The number of the catalog's directory.
 pub(super) const CATALOG: u64 = 1;

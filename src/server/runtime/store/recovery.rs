@@ -37,10 +37,10 @@ use trunkline_base::log::{Level, Record};
 use trunkline_base::rng::Rng;
 use trunkline_jetstream::catalog::Entry;
 use trunkline_jetstream::home::{Outage, Restored, Unopened, superseded};
-use trunkline_jetstream::store::{
+use trunkline_jetstream::stream::Resting;
+use trunkline_log::{
     Checkpoint, FileNumber, Fit, Opened, Opening, Report, SMALL_LOG_BYTES, Step, StreamDirectory,
 };
-use trunkline_jetstream::stream::Resting;
 
 /// A stream of the store. If its log could not be opened, its files stay as they are.
 #[derive(Debug)]

@@ -22,7 +22,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use trunkline_base::log::{Level, Record};
-use trunkline_jetstream::store::{DiskSpace, FileError, StreamDirectory};
+use trunkline_log::{DiskSpace, FileError, StreamDirectory};
 
 #[derive(Debug)]
 pub(super) struct Reserve {

@@ -17,7 +17,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use trunkline_jetstream::store::{FileError, FileNumber, FileOp, FileResult, Ticket, Work};
+use trunkline_log::{FileError, FileNumber, FileOp, FileResult, Ticket, Work};
 
 /// When written data goes to stable storage.
 #[derive(Clone, Copy, Debug)]

@@ -34,7 +34,7 @@ use std::time::Instant;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::jetstream::SyncInterval;
-use trunkline_jetstream::store::{DiskSpace, FileOp};
+use trunkline_log::{DiskSpace, FileOp};
 use trunkline_shards::session::role::{FileDone, FileWork};
 
 /// Flushes that are done at once.
@@ -315,7 +315,7 @@ mod tests {
     use trunkline_base::subject::Subject;
     use trunkline_configuration::config::Options;
     use trunkline_jetstream::home::{Restored, StreamId};
-    use trunkline_jetstream::store::{Log, Lookup, NewMessage, StreamDirectory};
+    use trunkline_log::{Log, Lookup, NewMessage, StreamDirectory};
 
     const HOME: ConnectionId = ConnectionId {
         slot: Slot(3),

@@ -17,7 +17,7 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::home::InterestId;
-use trunkline_jetstream::store::DiskSpace;
+use trunkline_log::DiskSpace;
 use trunkline_routing::lanes::Pause;
 use trunkline_routing::router::{Feeders, Sender};
 

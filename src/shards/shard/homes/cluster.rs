@@ -10,7 +10,7 @@ use std::sync::Arc;
 use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_jetstream::cluster::{Coordinator, Setup, ToCoordinator};
 use trunkline_jetstream::home::Restored;
-use trunkline_jetstream::store::StreamDirectory;
+use trunkline_log::StreamDirectory;
 
 impl crate::shard::Shard {
     /// On the first shard of a server in a cluster: begins the coordinator, with all that the start

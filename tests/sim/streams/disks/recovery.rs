@@ -4,10 +4,8 @@ use super::{Disks, Found, Mutant, StreamDisk, trace};
 use crate::chance::{chance, range};
 use std::sync::Arc;
 use trunkline::jetstream::home::Restored;
-use trunkline::jetstream::store::{
-    Checkpoint, FileNumber, Fit, Opened, Opening, Report, Step, Work,
-};
 use trunkline::jetstream::stream::Resting;
+use trunkline::log::{Checkpoint, FileNumber, Fit, Opened, Opening, Report, Step, Work};
 
 /// How often a stream that its host could load is left to it, in percent.
 const UNREAD: u32 = 60;

@@ -4,7 +4,7 @@
 use super::{Disks, StreamDisk};
 use crate::chance::{chance, pick};
 use trunkline::base::rng::Rng;
-use trunkline::jetstream::store::{FileNumber, FileOp, Work};
+use trunkline::log::{FileNumber, FileOp, Work};
 
 /// What these files have held during the run.
 #[derive(Debug, Default)]

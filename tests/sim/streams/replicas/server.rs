@@ -10,7 +10,7 @@ use trunkline::base::clock::{Now, WallClock};
 use trunkline::config::language::Surroundings;
 use trunkline::config::{FileRequest, Options};
 use trunkline::jetstream::capacity::Tuning;
-use trunkline::jetstream::store::Log;
+use trunkline::log::Log;
 use trunkline::protocol::info::ServerInfo;
 use trunkline::session::settings::Settings;
 use trunkline::shard::Shard;

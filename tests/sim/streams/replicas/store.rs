@@ -9,12 +9,12 @@ use trunkline::base::rng::Rng;
 use trunkline::config::RAFT_ACCOUNT;
 use trunkline::jetstream::catalog::Entry;
 use trunkline::jetstream::home::{Outage, Restored, StreamId, Unopened};
-use trunkline::jetstream::store::testing::Disk;
-use trunkline::jetstream::store::{
+use trunkline::jetstream::stream::Resting;
+use trunkline::log::testing::Disk;
+use trunkline::log::{
     Change, Checkpoint, Copied, FileNumber, FileOp, Fit, MARK_STATE, Opened, Opening, Report, Step,
     StreamDirectory, Work,
 };
-use trunkline::jetstream::stream::Resting;
 use trunkline::session::role::{FileDone, FileWork};
 
 #[derive(Debug)]

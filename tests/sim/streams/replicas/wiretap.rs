@@ -4,8 +4,8 @@ use super::plan::{Checked, Rule, Seen, trace, trace_level};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use trunkline::base::clock::Now;
+use trunkline::consensus::{Body, CopyStep, Frame, Peer};
 use trunkline::jetstream::cluster::PREFIX;
-use trunkline::jetstream::consensus::{Body, CopyStep, Frame, Peer};
 
 #[derive(Debug, Default)]
 pub(super) struct Wiretap {

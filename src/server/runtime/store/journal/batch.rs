@@ -12,7 +12,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 use std::sync::{MutexGuard, RwLock};
 use std::time::Instant;
-use trunkline_jetstream::store::{FileNumber, FileOp, Work};
+use trunkline_log::{FileNumber, FileOp, Work};
 
 /// To write a larger wave twice costs more than a flush of its own.
 const WAVE_BYTES_MAX: usize = 32 << 10;

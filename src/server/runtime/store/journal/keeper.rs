@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 use trunkline_base::log::{Level, Record};
-use trunkline_jetstream::store::{FileError, StreamDirectory};
+use trunkline_log::{FileError, StreamDirectory};
 
 /// A half is retired at the latest so long after its first batch.
 const RETIRE_AFTER: Duration = Duration::from_secs(5);

@@ -12,7 +12,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Component, Path, PathBuf};
 use trunkline_base::log::{Level, Record};
-use trunkline_jetstream::store::FileNumber;
+use trunkline_log::FileNumber;
 
 /// What the journal of a server that has crashed adds to the segments.
 #[derive(Debug, Default)]

@@ -30,7 +30,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use trunkline_jetstream::store::refill_erased;
+use trunkline_log::refill_erased;
 
 pub(super) use encrypted::{HEADER_BYTES, StoreKey};
 

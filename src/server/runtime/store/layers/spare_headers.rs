@@ -14,7 +14,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use trunkline_jetstream::store::FileNumber;
+use trunkline_log::FileNumber;
 
 const ENDING: &str = ".id";
 /// What is read at once to see whether a file has nothing but zeros.

@@ -19,7 +19,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use trunkline_base::log::{Level, Record};
-use trunkline_jetstream::store::FileNumber;
+use trunkline_log::FileNumber;
 
 /// While a store is encrypted, the log has a line for so many bytes.
 const TOLD_BYTES: u64 = 1 << 30;

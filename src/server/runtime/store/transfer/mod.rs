@@ -53,8 +53,8 @@ use trunkline_base::keyed::Keyed;
 use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_configuration::config::streaming::Streaming;
 use trunkline_configuration::config::{Options, StoreKeys};
-use trunkline_jetstream::store::{NewMessage, Sequence, Storage};
 use trunkline_jetstream::stream::PortableStream;
+use trunkline_log::{NewMessage, Sequence, Storage};
 
 /// The directory in a `store_dir` that has the store, of both servers.
 const STORE: &str = "jetstream";

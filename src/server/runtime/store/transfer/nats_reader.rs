@@ -18,8 +18,8 @@ use trunkline_jetstream::foreign::index::{Index, IndexedBlock};
 use trunkline_jetstream::foreign::sealing::{Owner, Seed};
 use trunkline_jetstream::foreign::survey::Survey;
 use trunkline_jetstream::foreign::{meta, progress, sources};
-use trunkline_jetstream::store::{MESSAGE_BYTES_MAX, NewMessage, Sequence, Storage};
 use trunkline_jetstream::stream::{PortableConsumer, PortableStream};
+use trunkline_log::{MESSAGE_BYTES_MAX, NewMessage, Sequence, Storage};
 
 /// The plain text of a `meta.inf`, and the seed of its directory.
 type Meta = (Vec<u8>, Option<Seed>);

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use trunkline_configuration::config::StoreKeys;
 use trunkline_jetstream::foreign::sealing::{Owner, Seed};
 use trunkline_jetstream::foreign::{Checksum, block, meta, progress, sources};
-use trunkline_jetstream::store::{NewMessage, Sequence, Storage};
 use trunkline_jetstream::stream::PortableStream;
+use trunkline_log::{NewMessage, Sequence, Storage};
 
 /// nats-server reads a block whole, and closes its own at 2 to 8 MiB.
 const BLOCK_BYTES: u64 = 2 << 20;

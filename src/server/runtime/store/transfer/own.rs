@@ -10,8 +10,8 @@ use crate::runtime::clock::unix_seconds;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use trunkline_jetstream::config::{Compression, StreamConfig};
-use trunkline_jetstream::store::{Change, Log, NewMessage, Pinned, Sequence, StreamDirectory};
 use trunkline_jetstream::stream::PortableStream;
+use trunkline_log::{Change, Log, NewMessage, Pinned, Sequence, StreamDirectory};
 
 /// A segment can end only between waves.
 const WAVE_BYTES: u64 = 512 << 10;

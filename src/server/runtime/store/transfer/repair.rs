@@ -21,10 +21,10 @@ use crate::runtime::clock::unix_seconds;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::{Options, StoreKeys};
-use trunkline_jetstream::store::{
+use trunkline_jetstream::stream::{Mended, States, has_open_damage};
+use trunkline_log::{
     Change, Checkpoint, FileNumber, MARK_STATE, NewMessage, Opened, Report, Salvage, Sequence,
 };
-use trunkline_jetstream::stream::{Mended, States, has_open_damage};
 
 /// A damaged stream, and all that is known of it.
 struct Remains {

@@ -18,9 +18,9 @@ use trunkline_jetstream::config::{self, AccountLimits, ServerLimits};
 use trunkline_jetstream::foreign::streaming::durables::Durables;
 use trunkline_jetstream::foreign::streaming::sealing::{ChannelKey, seems_sealed};
 use trunkline_jetstream::json::Time;
-use trunkline_jetstream::store::{MESSAGE_BYTES_MAX, NewMessage, Storage};
 use trunkline_jetstream::stream::PortableStream;
 use trunkline_jetstream::streaming::mapping::{self, REPLY_HEADER};
+use trunkline_log::{MESSAGE_BYTES_MAX, NewMessage, Storage};
 use trunkline_protocols::protocol::streaming::Delivery;
 
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use trunkline_jetstream::foreign::streaming::records::{Crc, Flaw};
 use trunkline_jetstream::foreign::streaming::slice::{Item, Rest, Slice};
-use trunkline_jetstream::store::Sequence;
+use trunkline_log::Sequence;
 use trunkline_protocols::protocol::streaming::Delivery;
 
 /// Gets a message, the bytes that the old server counts for it, and the number of its slice.

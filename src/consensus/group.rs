@@ -1,0 +1,627 @@
+//! One member of a Raft group. *Hot path.*
+//!
+//! Frames and proposals go in. [`Group::advance`] then writes what must be written, and leaves
+//! frames in [`Group::outbox`]. The owner reads committed entries with [`Group::next_after`].
+//!
+//! Invariant: a vote, or the acknowledgement of an entry, leaves when the Raft log is durable up
+//! to it. Only a leader sends entries while it writes them.
+
+use super::timing::Timing;
+use super::window::{LAST_PART, PART, Window, members_in};
+use super::{Body, Frame, Members, Peer, RaftLog, Saved};
+use bytes::Bytes;
+use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
+use raft::{Config, ProgressState, RawNode, StateRole};
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::LazyLock;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_log::Position;
+
+/// Which member of which group a replica is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Identity {
+    pub cluster: u64,
+    pub group: u64,
+    pub member: u64,
+}
+
+pub struct Group {
+    identity: Identity,
+    pub(super) me: Peer,
+    pub(super) node: RawNode<Window>,
+    /// As of the last committed entry that is written here.
+    members: Members,
+    /// `None` for a stream in memory.
+    pub raft_log: Option<RaftLog>,
+    unwritten: VecDeque<Unwritten>,
+    /// The servers of those that have sent frames, and when the last one came.
+    pub(super) heard: Vec<(u64, Peer, Now)>,
+    /// The members of the snapshot that the library has just got.
+    restored: Members,
+    /// The write of that snapshot. The library takes nothing as applied before it is durable.
+    restoring: Option<u64>,
+    /// The last read that was asked for, and the last one that a majority has confirmed.
+    reads: (u64, u64),
+    /// Members that ask to join, for the leader.
+    pub(super) joining: Vec<(Peer, u64)>,
+    pub(super) timing: Timing,
+    /// It has lost entries that it had acknowledged, or has got some that make no sense.
+    is_broken: bool,
+    /// The highest commit index that a leader has named since the start.
+    leaders_commit: Option<u64>,
+    /// The last erasure of which the Raft log has no trace.
+    cleared_at: u64,
+    /// Frames to send, each with the server of its receiver.
+    pub outbox: Vec<(Peer, Vec<u8>)>,
+}
+
+/// Messages that wait for the Raft log.
+struct Unwritten {
+    number: u64,
+    position: Position,
+    since: Now,
+    messages: Vec<Message>,
+}
+
+/// What follows an index in the committed entries.
+#[derive(Debug)]
+pub enum Next {
+    /// What was proposed, which ends at this index. It is empty for the group's own entries.
+    Entry(u64, Bytes),
+    None,
+}
+
+/// What a leader knows of a member.
+#[derive(Clone, Copy, Debug)]
+pub struct Progress {
+    pub matched: u64,
+    /// Entries flow to it. Otherwise the leader looks for the end of its log.
+    pub is_replicating: bool,
+    /// How long ago its last frame came.
+    pub silence: Option<Duration>,
+}
+
+/// Bytes of a part of a proposal, and of the entries in one frame.
+const PART_BYTES: usize = 256 << 10;
+/// Frames with entries that a member has not acknowledged.
+const IN_FLIGHT_MAX: usize = 32;
+/// A follower whose stream does not store them takes no more entries beyond this.
+const WINDOW_BYTES_MAX: usize = 192 << 20;
+/// Stored entries that stay in memory: for a member that lacks them, and for a next leader.
+const LACKED_BYTES: usize = 32 << 20;
+const SPARE_BYTES: usize = 1 << 20;
+/// Senders that are remembered beside the members.
+const STRANGERS_MAX: usize = 8;
+pub(super) const ELECTION_TICKS: usize = 15;
+
+static NO_LOGGER: LazyLock<slog::Logger> =
+    LazyLock::new(|| slog::Logger::root(slog::Discard, slog::o!()));
+
+impl Group {
+    /// A founder of a group, whose log has what all `members` have as entry 1. Without members,
+    /// one that asks to join.
+    pub fn new(
+        identity: Identity,
+        me: Peer,
+        members: Members,
+        mut raft_log: Option<RaftLog>,
+        seed: u64,
+    ) -> Group {
+        let (mut window, first) = (Window::default(), u64::from(!members.0.is_empty()));
+        window.reset((first, first), members);
+        (window.hard.term, window.hard.commit) = (first, first);
+        if let Some(raft_log) = &mut raft_log {
+            raft_log.rewrite(identity, &window, first);
+        }
+        Group::restored(Saved { identity, window }, me, raft_log, seed)
+    }
+
+    /// A member as its Raft log has it.
+    pub fn restored(saved: Saved, me: Peer, raft_log: Option<RaftLog>, seed: u64) -> Group {
+        let Saved { identity, window } = saved;
+        let config = Config {
+            id: identity.member,
+            election_tick: ELECTION_TICKS,
+            heartbeat_tick: 2,
+            applied: window.base.0,
+            max_size_per_msg: PART_BYTES as u64,
+            max_inflight_msgs: IN_FLIGHT_MAX,
+            check_quorum: true,
+            pre_vote: true,
+            ..Config::default()
+        };
+        let members = window.members.clone();
+        Group {
+            identity,
+            me,
+            node: RawNode::new(&config, window, &NO_LOGGER).expect("its members were checked"),
+            members,
+            raft_log,
+            unwritten: VecDeque::new(),
+            heard: Vec::new(),
+            restored: Members::default(),
+            restoring: None,
+            reads: (0, 0),
+            joining: Vec::new(),
+            timing: Timing::new(seed),
+            is_broken: false,
+            leaders_commit: None,
+            cleared_at: 0,
+            outbox: Vec::new(),
+        }
+    }
+
+    pub fn identity(&self) -> Identity {
+        self.identity
+    }
+
+    pub fn members(&self) -> &Members {
+        &self.members
+    }
+
+    pub fn is_voter(&self) -> bool {
+        self.members.is_voter(self.identity.member)
+    }
+
+    pub fn term(&self) -> u64 {
+        self.node.raft.term
+    }
+
+    pub fn is_leader(&self) -> bool {
+        self.node.raft.state == StateRole::Leader
+    }
+
+    pub fn is_candidate(&self) -> bool {
+        matches!(
+            self.node.raft.state,
+            StateRole::Candidate | StateRole::PreCandidate
+        )
+    }
+
+    /// Whether it leads, has committed an entry of its term, and does not hand over.
+    pub fn can_propose(&self) -> bool {
+        let raft = &self.node.raft;
+        self.is_leader() && raft.commit_to_current_term() && raft.lead_transferee.is_none()
+    }
+
+    /// The server of the leader.
+    pub fn leader(&self) -> Option<Peer> {
+        self.peer_of(self.node.raft.leader_id)
+    }
+
+    pub fn voted_for(&self) -> Option<Peer> {
+        self.peer_of(self.node.raft.vote)
+    }
+
+    pub fn committed(&self) -> u64 {
+        self.node.raft.raft_log.committed
+    }
+
+    /// The index and the term of its last entry.
+    pub fn last(&self) -> (u64, u64) {
+        let log = &self.node.raft.raft_log;
+        (log.last_index(), log.last_term())
+    }
+
+    /// The index before the entries in memory, and their bytes.
+    pub fn window(&self) -> (u64, usize) {
+        (self.node.store().base.0, self.node.store().bytes())
+    }
+
+    /// The term and the members at an index. `None` if that is not in memory.
+    pub fn at(&self, index: u64) -> Option<(u64, Members)> {
+        let window = self.node.store();
+        (window.base.0..=window.last().0)
+            .contains(&index)
+            .then(|| window.at(index))
+    }
+
+    /// Whether it has nearly all that its leader has committed.
+    pub fn has_caught_up(&self) -> bool {
+        let has_all = |commit| {
+            self.last().0 + IN_FLIGHT_MAX as u64 >= commit
+                && self.node.raft.commit_to_current_term()
+        };
+        self.is_leader() || self.leaders_commit.is_some_and(has_all)
+    }
+
+    /// Whether a new member on this server asks to join.
+    pub fn is_joining(&self, peer: Peer) -> bool {
+        self.joining.iter().any(|(other, _)| *other == peer)
+    }
+
+    pub fn confirmed_read(&self) -> u64 {
+        self.reads.1
+    }
+
+    pub(super) fn has_open_reads(&self) -> bool {
+        self.reads.1 < self.reads.0 && self.node.raft.pending_read_count() > 0
+    }
+
+    /// Whether it must not go on under its id.
+    pub fn is_broken(&self) -> bool {
+        self.is_broken
+    }
+
+    pub fn set_broken(&mut self) {
+        self.is_broken = true;
+    }
+
+    pub fn progress(&self, id: u64, now: Now) -> Progress {
+        let own = self.node.raft.prs().get(id).filter(|_| self.is_leader());
+        let heard = self.heard.iter().find(|(member, ..)| *member == id);
+        Progress {
+            matched: own.map_or(0, |own| own.matched),
+            is_replicating: own.is_some_and(|own| own.state == ProgressState::Replicate),
+            silence: heard.map(|(.., at)| now.since(*at)),
+        }
+    }
+
+    /// Since when a write of the Raft log is not done.
+    pub fn unwritten_since(&self) -> Option<Now> {
+        self.unwritten.front().map(|oldest| oldest.since)
+    }
+
+    /// The members that need a copy, as far as that is news.
+    pub fn take_behind(&mut self) -> impl Iterator<Item = u64> + use<> {
+        self.node.store().behind.take().into_iter()
+    }
+
+    pub(super) fn peer_of(&self, id: u64) -> Option<Peer> {
+        let heard = || self.heard.iter().find(|(member, ..)| *member == id);
+        let member = self.members.get(id).map(|member| member.peer);
+        member.or_else(|| heard().map(|(_, peer, _)| *peer))
+    }
+
+    /// Sends a frame to a member.
+    pub fn send(&mut self, to: u64, body: Body<'_>) {
+        if let Some(peer) = self.peer_of(to) {
+            self.send_to(peer, to, body);
+        }
+    }
+
+    pub(super) fn send_to(&mut self, server: Peer, to: u64, body: Body<'_>) {
+        let Identity {
+            group,
+            member: from,
+            ..
+        } = self.identity;
+        let frame = Frame {
+            group,
+            peer: self.me,
+            from,
+            to,
+            body,
+        };
+        self.outbox
+            .extend(frame.write().map(|bytes| (server, bytes)));
+    }
+
+    fn send_all(&mut self, messages: Vec<Message>) {
+        for message in messages {
+            let (to, message) = (message.to, Box::new(message));
+            match self.timing.is_resting && message.msg_type == MessageType::MsgHeartbeat {
+                true => self.send(to, Body::Rest(message)),
+                false => self.send(to, Body::Raft(message)),
+            }
+        }
+    }
+
+    /// Takes a frame. Returns it if it is a step of a copy, which is for the owner.
+    pub fn take<'a>(&mut self, frame: Frame<'a>, now: Now) -> Option<Frame<'a>> {
+        let own = self.identity;
+        let is_for_any = frame.to == 0 && matches!(frame.body, Body::Join | Body::Invite);
+        let is_meant = frame.group == own.group && (frame.to == own.member || is_for_any);
+        if !is_meant || frame.from == own.member || self.is_broken {
+            return None;
+        }
+        self.note_heard(frame.from, frame.peer, now);
+        match frame.body {
+            Body::Raft(message) => {
+                if message.msg_type != MessageType::MsgHeartbeatResponse {
+                    self.wake(now);
+                }
+                self.step(*message, now);
+            }
+            Body::Rest(message) => {
+                self.leaders_commit = self.leaders_commit.max(Some(message.commit));
+                self.step(*message, now);
+                self.rest_with_leader(frame.from, now);
+            }
+            Body::Join => self.hear_join(frame.peer, frame.from, now),
+            Body::Invite if self.leader().is_none() => self.send_to(frame.peer, 0, Body::Join),
+            Body::Invite => {}
+            Body::Copy(..) => return Some(frame),
+        }
+        None
+    }
+
+    fn note_heard(&mut self, id: u64, peer: Peer, now: Now) {
+        if let Some(known) = self.heard.iter_mut().find(|(member, ..)| *member == id) {
+            *known = (id, peer, now);
+            return;
+        }
+        if self.heard.len() >= self.members.0.len() + STRANGERS_MAX {
+            self.heard
+                .retain(|(member, ..)| self.members.get(*member).is_some());
+        }
+        self.heard.push((id, peer, now));
+    }
+
+    /// Gives a message to the library, unless that would panic on it.
+    fn step(&mut self, message: Message, now: Now) {
+        let raft = &self.node.raft;
+        let (last, is_current) = (raft.raft_log.last_index(), message.term >= raft.term);
+        let is_taken = match message.msg_type {
+            MessageType::MsgAppend => {
+                message.entries.is_empty() || self.node.store().bytes() < WINDOW_BYTES_MAX
+            }
+            // A leader names no index beyond what this member has acknowledged.
+            MessageType::MsgHeartbeat if is_current && message.commit > last => {
+                self.is_broken = true;
+                false
+            }
+            MessageType::MsgAppendResponse => {
+                let matched = raft.prs().get(message.from).map_or(0, |own| own.matched);
+                let is_late = message.reject && message.reject_hint < matched;
+                message.term != raft.term
+                    || message.index.max(message.reject_hint) <= last && !is_late
+            }
+            MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
+                self.has_written_all()
+            }
+            MessageType::MsgTimeoutNow => {
+                self.members.voters().count() > 1 && self.restoring.is_none()
+            }
+            _ => true,
+        };
+        if message.msg_type == MessageType::MsgAppend && is_current {
+            self.leaders_commit = self.leaders_commit.max(Some(message.commit));
+        }
+        let is_vote = message.msg_type == MessageType::MsgRequestVote && is_current;
+        // Only a member that does not lead any more asks for votes.
+        if message.msg_type == MessageType::MsgRequestPreVote && message.term > raft.term {
+            self.forget_leader(message.from);
+        }
+        if is_taken {
+            // The library refuses responses of strangers.
+            let _ = self.node.step(message);
+        }
+        if is_vote {
+            self.timing.put_off_campaign(now);
+        }
+    }
+
+    /// Whether the Raft log has all entries, as a member needs to become a leader.
+    pub(super) fn has_written_all(&self) -> bool {
+        let log = &self.node.raft.raft_log;
+        log.persisted == log.last_index() && log.unstable_entries().is_empty()
+    }
+
+    /// Proposes bytes, and returns the index at which they end. [`Group::can_propose`] must hold.
+    pub fn propose(&mut self, bytes: &[u8], now: Now) -> u64 {
+        let count = bytes.len().div_ceil(PART_BYTES);
+        let parts = bytes.chunks(PART_BYTES).enumerate().map(|(place, part)| {
+            let kind = if place + 1 < count { PART } else { LAST_PART };
+            Entry {
+                data: [&[kind], part].concat().into(),
+                ..Entry::default()
+            }
+        });
+        self.append(parts.collect(), now)
+    }
+
+    pub(super) fn append(&mut self, mut entries: Vec<Entry>, now: Now) -> u64 {
+        assert!(self.can_propose(), "a proposal is never dropped");
+        let is_appended = self.node.raft.append_entry(&mut entries);
+        assert!(is_appended, "uncommitted entries have no limit here");
+        self.node.raft.bcast_append();
+        self.wake(now);
+        self.last().0
+    }
+
+    /// Asks a majority whether this member still leads. Returns the number of that read.
+    pub fn read(&mut self, now: Now) -> u64 {
+        self.wake(now);
+        self.reads.0 += 1;
+        self.node.read_index(self.reads.0.to_le_bytes().to_vec());
+        self.reads.0
+    }
+
+    /// The files of the stream have the entries up to `index`, so these are committed. After a
+    /// crash the Raft log may not say that. Only a leader's entries are sure to be the same ones.
+    pub fn note_committed(&mut self, index: u64) {
+        if self.is_leader() {
+            let log = &mut self.node.raft.raft_log;
+            log.commit_to(index.min(log.last_index()));
+        }
+    }
+
+    /// The only voter of a new group becomes its leader.
+    pub fn begin_alone(&mut self, now: Now) {
+        let _ = self.node.campaign();
+        self.advance(now);
+    }
+
+    /// Begins to hand the lead to a member. It stays here if that does not answer in time.
+    pub fn transfer(&mut self, to: u64, now: Now) {
+        self.wake(now);
+        self.node.transfer_leader(to);
+    }
+
+    /// The log has got a copy from the leader of `term`, with all entries up to `at`.
+    pub fn restore(
+        &mut self,
+        (leader, term): (u64, u64),
+        at: (u64, u64),
+        members: Members,
+        now: Now,
+    ) {
+        if self.is_leader() || at.0 == 0 || !(1..=term).contains(&at.1) {
+            return;
+        }
+        let mut snapshot = Snapshot::default();
+        let metadata = snapshot.mut_metadata();
+        (metadata.index, metadata.term) = at;
+        metadata.set_conf_state(members.conf_state());
+        let mut message = Message {
+            msg_type: MessageType::MsgSnapshot,
+            to: self.identity.member,
+            from: leader,
+            term,
+            ..Message::default()
+        };
+        message.set_snapshot(snapshot);
+        self.restored = members;
+        self.wake(now);
+        let _ = self.node.step(message);
+        self.advance(now);
+    }
+
+    /// Writes and sends what the library has ready, and lets go what has waited for the disk.
+    pub fn advance(&mut self, now: Now) {
+        loop {
+            let durable = self.raft_log.as_ref().map(RaftLog::durable);
+            while let Some(oldest) = self.unwritten.front()
+                && durable.is_none_or(|durable| oldest.position <= durable)
+                && let Some(Unwritten {
+                    number, messages, ..
+                }) = self.unwritten.pop_front()
+            {
+                self.send_all(messages);
+                self.node.on_persist_ready(number);
+                if self.restoring.take_if(|own| *own == number).is_some() {
+                    self.node.advance_apply();
+                }
+            }
+            if !self.node.has_ready() {
+                return;
+            }
+            self.take_ready(now);
+        }
+    }
+
+    fn take_ready(&mut self, now: Now) {
+        let mut ready = self.node.ready();
+        let window = self.node.mut_store();
+        let is_restored = !ready.snapshot().is_empty();
+        if is_restored {
+            let metadata = ready.snapshot().get_metadata();
+            self.members = std::mem::take(&mut self.restored);
+            window.reset((metadata.index, metadata.term), self.members.clone());
+        }
+        let entries = ready.take_entries();
+        let from = entries
+            .first()
+            .map_or_else(|| window.last().0, |first| first.index - 1);
+        window.append(entries);
+        if let Some(hard) = ready.hs() {
+            window.hard = hard.clone();
+        }
+        // After a crash, only the noted commit tells a member that it votes, and who else does.
+        let has_members = ready
+            .committed_entries()
+            .iter()
+            .any(|it| members_in(it).is_some());
+        let must_sync = ready.must_sync() || has_members;
+        match &mut self.raft_log {
+            Some(log) if is_restored => log.rewrite(self.identity, window, window.base.0),
+            Some(log) if must_sync => log.append(window, from),
+            _ => {}
+        }
+        for state in ready.take_read_states() {
+            let number = state.request_ctx.try_into().map_or(0, u64::from_le_bytes);
+            self.reads.1 = self.reads.1.max(number);
+        }
+        self.send_all(ready.take_messages());
+        // What needs no write waits only for those before it.
+        let earlier = self.unwritten.back().map(|last| last.position);
+        let own = self
+            .raft_log
+            .as_ref()
+            .filter(|_| must_sync)
+            .map(RaftLog::end);
+        self.unwritten.push_back(Unwritten {
+            number: ready.number(),
+            position: own.or(earlier).unwrap_or_default(),
+            since: now,
+            messages: ready.take_persisted_messages(),
+        });
+        let (committed, number) = (ready.take_committed_entries(), ready.number());
+        self.node.advance_append_async(ready);
+        for members in committed.iter().filter_map(members_in) {
+            let change = self.members.change_to(&members);
+            match change.map(|change| self.node.apply_conf_change(&change)) {
+                Some(Ok(_)) => self.members = members,
+                _ => self.is_broken = true,
+            }
+        }
+        // It was elected before it knew of its removal. The library would panic on its writes.
+        if self.is_leader() && !self.is_voter() {
+            self.node
+                .raft
+                .become_follower(self.term(), raft::INVALID_ID);
+        }
+        if is_restored {
+            self.restoring = Some(number);
+        }
+        if self.restoring.is_none() {
+            self.node.advance_apply();
+        }
+    }
+
+    /// What follows the entry `index`, among those up to `end`.
+    pub fn next_after(&self, index: u64, end: u64) -> Next {
+        self.node.store().next_after(index, end)
+    }
+
+    /// The files of the stream have the entries up to `stored`, the last erasure among them in
+    /// `erased_at`. `is_lacked`: a member that is up needs some of them.
+    pub fn release(&mut self, stored: u64, erased_at: u64, is_lacked: bool) {
+        let (applied, is_resting) = (self.node.raft.raft_log.applied, self.timing.is_resting);
+        let (window, done) = (self.node.mut_store(), stored.min(applied));
+        if let Some(log) = &mut self.raft_log {
+            let has_erased = (self.cleared_at + 1..=done).contains(&erased_at);
+            let is_long = is_resting && log.is_too_long_to_rest() && window.bytes() < SPARE_BYTES;
+            let has_new_file = (has_erased || is_long) && log.begin_file();
+            // The stream stores whole proposals only.
+            if (has_new_file || log.wants_rewrite()) && done >= window.base.0 {
+                let is_amid = |at: &u64| {
+                    window
+                        .get(*at)
+                        .is_some_and(|it| it.data.first() == Some(&PART))
+                };
+                let from = (window.base.0..=done).rev().find(|at| !is_amid(at));
+                log.rewrite(self.identity, window, from.unwrap_or(window.base.0));
+                self.cleared_at = if has_new_file { done } else { self.cleared_at };
+            }
+            if is_resting && log.is_idle() {
+                log.free_memory();
+            }
+        }
+        let bytes = match (is_lacked, is_resting) {
+            (true, _) => LACKED_BYTES,
+            (false, false) => SPARE_BYTES,
+            (false, true) => 0,
+        };
+        window.trim(done, bytes);
+        if is_resting {
+            self.node.raft.maybe_free_inflight_buffers();
+        }
+    }
+}
+
+impl fmt::Debug for Group {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let raft = &self.node.raft;
+        f.debug_struct("Group")
+            .field("identity", &self.identity)
+            .field("members", &self.members)
+            .field("state", &(raft.state, raft.term, raft.leader_id))
+            .field("committed", &self.committed())
+            .field("last", &self.last())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,45 @@
+//! Agreement among the replicas of one log, on TiKV's `raft` crate. No other module uses that
+//! crate, and this one does not look into entries.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `group` | one member of a group: frames in and out, proposals, writes |
+//! | `timing` | when a member ticks, campaigns and rests |
+//! | `reshaping` | the leader's steps towards other members |
+//! | `members` | who is in a group; `roster` knows the servers |
+//! | `window` | the entries in memory, which are the library's storage |
+//! | `raft_log` | what a member keeps on its disk |
+//! | `frames` | what members say to each other |
+//!
+//! Invariants
+//! - A member that may have lost a vote or an entry never uses its id again.
+//! - The library sees no frame that was not checked, and its protobuf parser sees no bytes of
+//!   another server.
+//!
+//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+#![forbid(unsafe_code)]
+
+mod frames;
+mod group;
+mod members;
+mod raft_log;
+pub mod replica;
+mod reshaping;
+mod roster;
+mod timing;
+mod window;
+
+pub use frames::{Body, CopyStep, Frame, VERSION};
+pub use group::{Group, Identity, Next, Progress};
+pub use members::{Member, Members};
+pub use raft_log::{RaftLog, Saved};
+pub use reshaping::{Reshaped, voters_needed};
+pub use roster::{Peer, Presence, Roster};
+
+/// The smallest number of `count` members that is more than half.
+pub fn majority(count: usize) -> usize {
+    count / 2 + 1
+}
+
+#[cfg(test)]
+mod tests;

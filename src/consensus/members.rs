@@ -1,0 +1,121 @@
+//! Who is in a group. An entry that changes the members has the whole new list.
+
+use super::Peer;
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState};
+use serde::{Deserialize, Serialize};
+use trunkline_log::codec::{Put, Take};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// A random number, which is odd for a replica of a stream. It ends with the replica's data.
+    pub id: u64,
+    pub peer: Peer,
+    /// Otherwise it is a learner.
+    pub is_voter: bool,
+}
+
+impl Member {
+    /// A voter for an absent server. It never answers. Its id is even, and not 0.
+    pub fn stand_in(peer: Peer, random: u64) -> Member {
+        Member {
+            id: (random & !1).max(2),
+            peer,
+            is_voter: true,
+        }
+    }
+
+    /// Whether this member of a stream's group counts for majorities, but never had a replica.
+    pub fn is_stand_in(self) -> bool {
+        self.id & 1 == 0
+    }
+}
+
+/// In the order in which they have joined. A member without a copy knows none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Members(pub Vec<Member>);
+
+/// The catalog has a member on each server.
+const MEMBERS_MAX: usize = 2048;
+
+impl Members {
+    pub fn get(&self, id: u64) -> Option<Member> {
+        self.0.iter().copied().find(|member| member.id == id)
+    }
+
+    pub fn voters(&self) -> impl Iterator<Item = Member> + Clone {
+        self.0.iter().copied().filter(|member| member.is_voter)
+    }
+
+    /// The servers of the voters of a stream's group, without those of stand-ins.
+    pub fn voting_replicas(&self) -> impl Iterator<Item = Peer> {
+        let real = self.voters().filter(|voter| !voter.is_stand_in());
+        real.map(|voter| voter.peer)
+    }
+
+    pub fn is_voter(&self, id: u64) -> bool {
+        self.get(id).is_some_and(|member| member.is_voter)
+    }
+
+    pub fn write(&self, out: &mut Vec<u8>) {
+        out.number(self.0.len() as u64);
+        for member in &self.0 {
+            out.numbers(&[member.id, member.peer.0, member.is_voter.into()]);
+        }
+    }
+
+    /// `None` unless the library can take the list.
+    pub fn read(rest: &mut &[u8]) -> Option<Members> {
+        let count = usize::try_from(rest.number()?)
+            .ok()
+            .filter(|it| *it <= MEMBERS_MAX)?;
+        let mut members = Members::default();
+        for _ in 0..count {
+            let [id, peer, is_voter] = rest.numbers()?;
+            if id == 0 || members.get(id).is_some() {
+                return None;
+            }
+            members.0.push(Member {
+                id,
+                peer: Peer(peer),
+                is_voter: is_voter != 0,
+            });
+        }
+        (count == 0 || members.voters().next().is_some()).then_some(members)
+    }
+
+    pub(super) fn conf_state(&self) -> ConfState {
+        let ids = |is_voter| {
+            let those = self.0.iter().filter(|member| member.is_voter == is_voter);
+            those.map(|member| member.id).collect()
+        };
+        ConfState {
+            voters: ids(true),
+            learners: ids(false),
+            ..ConfState::default()
+        }
+    }
+
+    /// The library's change from these members to `new`. `None` unless exactly one differs.
+    pub(super) fn change_to(&self, new: &Members) -> Option<ConfChangeV2> {
+        let gone = self.0.iter().filter(|old| new.get(old.id).is_none());
+        let gone = gone.map(|old| (old.id, ConfChangeType::RemoveNode));
+        let come = new
+            .0
+            .iter()
+            .filter(|member| self.get(member.id) != Some(**member));
+        let mut all = gone.chain(come.map(|member| match member.is_voter {
+            true => (member.id, ConfChangeType::AddNode),
+            false => (member.id, ConfChangeType::AddLearnerNode),
+        }));
+        let (node_id, change_type) = all.next().filter(|_| all.next().is_none())?;
+        let change = ConfChangeSingle {
+            change_type,
+            node_id,
+            ..ConfChangeSingle::default()
+        };
+        Some(ConfChangeV2 {
+            changes: vec![change].into(),
+            ..ConfChangeV2::default()
+        })
+    }
+}

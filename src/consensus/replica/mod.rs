@@ -1,0 +1,299 @@
+//! Keeps a log in step with those on other servers: it joins a [`Log`] and a [`Group`]. *Hot path.*
+//!
+//! - A follower applies entries when they are committed, and decides nothing.
+//! - A leader's log changes at once. Its changes become entries, and what rests on them leaves
+//!   when they are committed.
+//! - A member that is too far behind for entries gets a copy: `sending`, `receiving`.
+//!
+//! A leader of the group leads its log only when it has applied all entries. Until then, and after
+//! a rollback, its log is a follower's.
+
+mod receiving;
+mod sending;
+
+use crate::{Body, CopyStep, Frame, Group, Next, Peer, Roster};
+use bytes::{Buf, Bytes};
+use receiving::Receiving;
+use sending::Sending;
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::rng::Rng;
+use trunkline_log::Rest;
+use trunkline_log::{Applied, Change, Forgotten, Log, Sequence};
+
+/// The owner of a log: a stream, or the catalog.
+pub trait Machine {
+    fn log(&mut self) -> &mut Log;
+
+    /// Gives a committed change to the log ([`Log::apply`]), and takes note of it.
+    fn apply(&mut self, change: &Change<'_>) -> Forgotten;
+
+    /// Appends some changes for a copy, which tell what it knows of messages beyond its log.
+    /// `from` is 0 at first, and its own to move. `end` is the sequence behind the copy, once that
+    /// is chosen. Returns whether it has more to tell now.
+    fn copy_knowledge(
+        &self,
+        _from: &mut Sequence,
+        _end: Option<Sequence>,
+        _out: &mut Vec<u8>,
+    ) -> bool {
+        false
+    }
+}
+
+#[derive(Debug)]
+pub struct Replica {
+    pub group: Group,
+    /// An entry that is not applied to its end.
+    applying: Option<(Applied, Bytes)>,
+    sendings: Vec<Sending>,
+    receiving: Option<Receiving>,
+    /// When changes that no client waits for become an entry.
+    close_at: Now,
+    /// Since when closed entries have waited without any of them being committed.
+    stalled_since: Now,
+    rng: Rng,
+}
+
+/// An entry is closed at this size, whatever waits.
+const ENTRY_BYTES: usize = 1 << 20;
+/// While so many are not committed, the open entry grows.
+const UNCOMMITTED_MAX: usize = 2;
+const CLOSE_AFTER: Duration = Duration::from_millis(50);
+/// Changes of one entry that are applied at once. Direct gets may see a longer entry half done.
+const CHANGES_AT_ONCE: usize = 8192;
+/// A follower applies nothing while so many bytes wait for its disk.
+const UNWRITTEN_BYTES_MAX: u64 = 32 << 20;
+/// A leader that commits nothing for so long may need the member that waits for its copy.
+const STALL_MAX: Duration = Duration::from_secs(1);
+
+impl Replica {
+    pub fn new(group: Group, seed: u64) -> Replica {
+        Replica {
+            group,
+            applying: None,
+            sendings: Vec::new(),
+            receiving: None,
+            close_at: Now::NEVER,
+            stalled_since: Now::NEVER,
+            rng: Rng::from_seed(seed),
+        }
+    }
+
+    /// Takes a frame. `log` is `None` while the files are not open. Returns whether the frame was
+    /// the offer of a copy that the replica could not take for that reason.
+    pub fn take(&mut self, frame: Frame<'_>, log: Option<&Log>, now: Now) -> bool {
+        let Some(Frame {
+            from,
+            body: Body::Copy(number, step),
+            ..
+        }) = self.group.take(frame, now)
+        else {
+            return false;
+        };
+        match (step, log) {
+            (CopyStep::Offer { term }, _) if term < self.group.term() => {}
+            (CopyStep::Offer { .. }, None) => return true,
+            (CopyStep::Offer { term }, Some(log)) => {
+                self.accept_copy((from, term), number, log, now)
+            }
+            (
+                CopyStep::Piece {
+                    number: piece,
+                    is_last,
+                    bytes,
+                },
+                _,
+            ) => {
+                self.take_piece((from, number), piece, is_last, bytes, now);
+            }
+            (step, _) => {
+                let is_it = |one: &&mut Sending| (one.to, one.number) == (from, number);
+                if let Some(sending) = self.sendings.iter_mut().find(is_it) {
+                    sending.hear(step, now);
+                }
+            }
+        }
+        false
+    }
+
+    /// Does one slice of a follower's work.
+    pub fn follow(&mut self, machine: &mut impl Machine, now: Now) -> Rest {
+        let log = machine.log();
+        if log.fault().is_some() || log.waiting_bytes() > UNWRITTEN_BYTES_MAX {
+            return Rest::Reading;
+        }
+        match self.run_receiving(machine, now) {
+            Some(rest) => rest,
+            None => self.apply_up_to(self.group.committed(), machine),
+        }
+    }
+
+    /// Does one slice of applying the entries up to `end`.
+    pub fn apply_up_to(&mut self, end: u64, machine: &mut impl Machine) -> Rest {
+        let slice = machine.log().slice();
+        loop {
+            let before = machine.log().applied();
+            let next = || match self.group.next_after(before.index, end) {
+                Next::Entry(index, bytes) => Some((Applied { index, ..before }, bytes)),
+                Next::None => None,
+            };
+            let Some((mut applied, mut bytes)) = self.applying.take().or_else(next) else {
+                return Rest::Idle;
+            };
+            let rest = apply_some(&mut bytes, machine, |change| {
+                if matches!(change, Change::Erase(_)) {
+                    applied.erased_at = applied.index;
+                }
+            });
+            let log = machine.log();
+            log.set_amid_entry(rest != Some(Rest::Idle));
+            match rest {
+                Some(Rest::Idle) => log.set_applied(applied),
+                rest => {
+                    self.applying = Some((applied, bytes));
+                    if rest.is_none() {
+                        self.group.set_broken();
+                    }
+                    return rest.unwrap_or(Rest::Idle);
+                }
+            }
+            if log.meter.has_reached(slice) {
+                return Rest::More;
+            }
+        }
+    }
+
+    /// Whether the member leads its group, and its log has all entries.
+    pub fn is_ready_to_lead(&self, log: &Log) -> bool {
+        let last = self.group.last().0;
+        self.group.can_propose() && self.group.committed() == last && log.applied().index == last
+    }
+
+    /// Does the work of a log that leads. `is_awaited`: something rests on its changes.
+    /// `is_amid_change`: no entry may end now. Returns whether more is committed.
+    pub fn lead(
+        &mut self,
+        log: &mut Log,
+        is_awaited: bool,
+        is_amid_change: bool,
+        now: Now,
+    ) -> bool {
+        let mut is_news = self.commit(log, now);
+        let open = log.open_bytes().filter(|_| self.group.can_propose());
+        match open {
+            None => self.close_at = Now::NEVER,
+            Some(bytes) => {
+                self.close_at = self.close_at.min(now.after(CLOSE_AFTER));
+                let is_wanted = is_awaited || self.close_at <= now || self.holds_copies();
+                let is_due =
+                    is_wanted && log.closed_count() < UNCOMMITTED_MAX || bytes >= ENTRY_BYTES;
+                if is_due && !is_amid_change {
+                    log.meter.count(price::LOOK_UP + 4 * bytes / price::COPIED);
+                    log.close_entry(|changes| match changes.is_empty() {
+                        true => self.group.read(now),
+                        false => self.group.propose(&changes, now),
+                    });
+                    self.close_at = Now::NEVER;
+                    is_news |= self.commit(log, now);
+                } else if self.close_at <= now {
+                    self.close_at = now.after(CLOSE_AFTER);
+                }
+            }
+        }
+        is_news
+    }
+
+    fn commit(&mut self, log: &mut Log, now: Now) -> bool {
+        self.group.advance(now);
+        let is_news = log.commit(self.group.committed(), self.group.confirmed_read());
+        self.stalled_since = match (log.closed_count(), is_news) {
+            (0, _) => Now::NEVER,
+            (_, true) => now,
+            (_, false) => self.stalled_since.min(now),
+        };
+        is_news
+    }
+
+    /// Whether the log must cease to lead, so that a copy can be made of what is committed.
+    pub fn is_deadlocked(&self, now: Now) -> bool {
+        self.holds_copies() && self.stalled_since.after(STALL_MAX) <= now
+    }
+
+    /// The log has ceased to lead, or is opened again.
+    pub fn forget_log(&mut self) {
+        (self.applying, self.receiving, self.sendings) = (None, None, Vec::new());
+        (self.close_at, self.stalled_since) = (Now::NEVER, Now::NEVER);
+    }
+
+    /// Runs the timers, sends and writes what is ready, and frees what the log has stored.
+    pub fn finish(&mut self, log: Option<&Log>, roster: &Roster, others: &[Peer], now: Now) {
+        let has_fault = self.has_fault(log);
+        let is_fit = log.is_some() && !has_fault && roster.can_lead(roster.me);
+        let is_busy = !self.sendings.is_empty() || self.receiving.is_some();
+        self.group.run_timers(roster, others, is_fit, is_busy, now);
+        self.group.advance(now);
+        if let Some(stored) = log.map(Log::stored) {
+            let members = self.group.members().0.iter();
+            let mut up = members.filter(|it| it.peer != roster.me && roster.is_up(it.peer));
+            let is_lacked = self.group.is_leader()
+                && up.any(|member| self.group.progress(member.id, now).matched < stored.index);
+            self.group
+                .release(stored.index, stored.erased_at, is_lacked);
+        }
+    }
+
+    /// Whether one of its two logs can write nothing at the moment.
+    pub fn has_fault(&self, log: Option<&Log>) -> bool {
+        let raft_log = self.group.raft_log.as_ref();
+        raft_log.is_some_and(|log| log.has_fault()) || log.is_some_and(|log| log.fault().is_some())
+    }
+
+    pub fn is_receiving(&self) -> bool {
+        self.receiving.is_some()
+    }
+
+    /// When it has something to do, if no event comes first.
+    pub fn next_time(&self) -> Now {
+        self.group.next_time().min(self.close_at)
+    }
+}
+
+/// Applies some changes, and takes them off `bytes`. `adapt` sees each one first. `None` if the
+/// next one makes no sense.
+fn apply_some(
+    bytes: &mut Bytes,
+    machine: &mut impl Machine,
+    mut adapt: impl FnMut(&mut Change<'_>),
+) -> Option<Rest> {
+    let (mut left, mut count) = (&bytes[..], 0);
+    let rest = loop {
+        if left.is_empty() {
+            break Rest::Idle;
+        }
+        if count == CHANGES_AT_ONCE {
+            break Rest::More;
+        }
+        let mut after = left;
+        let mut change = Change::read(&mut after)?;
+        adapt(&mut change);
+        count += 1;
+        match machine.apply(&change) {
+            Forgotten::All => left = after,
+            Forgotten::More => break Rest::More,
+            Forgotten::Waiting => break Rest::Reading,
+        }
+    };
+    let used = bytes.len() - left.len();
+    let more = usize::from(rest == Rest::More) * price::SLICE;
+    machine
+        .log()
+        .meter
+        .count(count * price::STORED / 2 + used / price::COPIED + more);
+    bytes.advance(used);
+    Some(rest)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,288 @@
+//! The leader's side of a copy. *Control path.*
+//!
+//! 1. The member names its next sequence. The leader sends the messages from there on.
+//! 2. Near the end of its log, the leader chooses a *point* between two entries, and notes its
+//!    states. It sends the rest of the messages before the point, and the holes among them.
+//! 3. The last slice has the states. The member then takes the entries behind the point.
+//!
+//! The owner of the log may know more than the log has. That knowledge goes along: most of it
+//! before the point is chosen, and the rest after the holes.
+//!
+//! The log goes on meanwhile, so a copy may lack messages that entries behind the point remove.
+//!
+//! Invariant: a slice leaves when all changes before it are committed. So a member never misses a
+//! message whose removal is taken back.
+
+use super::{Machine, Replica};
+use crate::{Body, CopyStep, Group, Roster};
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_log::Rest;
+use trunkline_log::codec::Put;
+use trunkline_log::{Copied, Log, Position, Sequence};
+
+/// The first byte of a slice. Changes follow.
+pub(super) const CHANGES: u8 = 1;
+/// The member erases what these changes remove.
+pub(super) const ERASURES: u8 = 2;
+/// The index and the term of the point, its last erasure and its members stand before the changes.
+pub(super) const END: u8 = 3;
+
+#[derive(Debug)]
+pub(super) struct Sending {
+    pub(super) to: u64,
+    pub(super) number: u64,
+    phase: Phase,
+    /// The next message or hole.
+    from: Sequence,
+    /// The place in [`Machine::copy_knowledge`].
+    told: Sequence,
+    /// The entries that the member had.
+    applied: u64,
+    /// Each with the position and the index that must be committed first.
+    slices: VecDeque<(Position, u64, Bytes)>,
+    /// Pieces that have left, and that the member has applied.
+    sent: u64,
+    taken: u64,
+    heard_at: Now,
+    offer_at: Now,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Offered,
+    Messages(Option<Point>),
+    Holes(Point),
+    Knowledge(Point),
+    States(Point),
+    /// With the index of the point.
+    Finished(u64),
+}
+
+#[derive(Debug)]
+struct Point {
+    index: u64,
+    next: Sequence,
+    erased_at: u64,
+    end: Vec<u8>,
+}
+
+const PIECE_BYTES: usize = 256 << 10;
+const PIECES_IN_FLIGHT_MAX: u64 = 16;
+const SLICES_WAITING_MAX: usize = 8;
+/// The point is chosen when so many sequences are left.
+const LEFT_AT_POINT: u64 = 1024;
+const OFFER_EVERY: Duration = Duration::from_millis(100);
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+impl Sending {
+    pub(super) fn hear(&mut self, step: CopyStep<'_>, now: Now) {
+        match (step, &self.phase) {
+            (CopyStep::Accept { next, applied }, Phase::Offered) => {
+                (self.from, self.applied, self.phase) = (next, applied, Phase::Messages(None));
+            }
+            (CopyStep::Taken(pieces), _) => self.taken = pieces.clamp(self.taken, self.sent),
+            _ => return,
+        }
+        self.heard_at = now;
+    }
+
+    /// Makes one slice, if that is possible.
+    fn read(&mut self, machine: &mut impl Machine, group: &Group) -> Rest {
+        let mut slice = vec![CHANGES];
+        let is_near_end = self.from.saturating_add(LEFT_AT_POINT) >= machine.log().next_sequence();
+        let knows_more = match &self.phase {
+            Phase::Messages(None) if is_near_end => {
+                machine.copy_knowledge(&mut self.told, None, &mut slice)
+            }
+            Phase::Knowledge(point) => {
+                machine.copy_knowledge(&mut self.told, Some(point.next), &mut slice)
+            }
+            _ => false,
+        };
+        let log = machine.log();
+        let (mut rest, mut index) = (Rest::More, 0);
+        self.phase = match std::mem::replace(&mut self.phase, Phase::Offered) {
+            phase if knows_more => phase,
+            Phase::Messages(mut point) => {
+                if point.is_none() && is_near_end {
+                    point = Point::now(log, group, self.to);
+                }
+                let end = point
+                    .as_ref()
+                    .map_or_else(|| log.next_sequence(), |point| point.next);
+                match (
+                    log.copy_messages(&mut self.from, end, PIECE_BYTES - 4096, &mut slice),
+                    point,
+                ) {
+                    (Copied::All, Some(point)) => {
+                        self.from = 1;
+                        Phase::Holes(point)
+                    }
+                    // The only replica has lost it. With other voters, this one is repaired first.
+                    (Copied::Damaged, point) if group.members().voters().count() == 1 => {
+                        self.from += 1;
+                        Phase::Messages(point)
+                    }
+                    (copied, point) => {
+                        rest = if copied == Copied::More {
+                            Rest::More
+                        } else {
+                            Rest::Reading
+                        };
+                        Phase::Messages(point)
+                    }
+                }
+            }
+            Phase::Holes(point) if self.from < point.next => {
+                if point.erased_at > self.applied && self.applied > 0 {
+                    slice[0] = ERASURES;
+                }
+                log.copy_holes(&mut self.from, point.next, &mut slice);
+                Phase::Holes(point)
+            }
+            Phase::Holes(point) if self.told > 0 => Phase::Knowledge(point),
+            Phase::Knowledge(point) => Phase::States(point),
+            Phase::Holes(point) | Phase::States(point) => {
+                (slice, index) = (point.end, point.index);
+                Phase::Finished(index)
+            }
+            phase @ (Phase::Offered | Phase::Finished(_)) => {
+                rest = Rest::Idle;
+                phase
+            }
+        };
+        if slice.len() > 1 {
+            self.slices.push_back((log.end(), index, slice.into()));
+        }
+        rest
+    }
+
+    /// Sends what is committed, as far as the member has room.
+    fn send(&mut self, log: &Log, group: &mut Group, now: Now) {
+        while self.sent < self.taken + PIECES_IN_FLIGHT_MAX
+            && let Some((position, index, slice)) = self.slices.front_mut()
+            && *position <= log.durable()
+            && *index <= group.committed()
+        {
+            if self.sent == self.taken {
+                self.heard_at = now;
+            }
+            let bytes = slice.split_to(slice.len().min(PIECE_BYTES));
+            self.sent += 1;
+            let (number, is_last) = (self.sent, slice.is_empty());
+            group.send(
+                self.to,
+                Body::Copy(
+                    self.number,
+                    CopyStep::Piece {
+                        number,
+                        is_last,
+                        bytes: &bytes,
+                    },
+                ),
+            );
+            if is_last {
+                self.slices.pop_front();
+            }
+        }
+    }
+}
+
+impl Point {
+    /// `None` unless the log stands between two entries, and `member` is in its group there.
+    fn now(log: &Log, group: &Group, member: u64) -> Option<Point> {
+        let (applied, is_leading) = (log.applied(), log.is_leading());
+        let index = if is_leading {
+            group.last().0
+        } else {
+            applied.index
+        };
+        if log.is_amid_entry() || !is_leading && index > group.committed() {
+            return None;
+        }
+        let (term, members) = group
+            .at(index)
+            .filter(|(_, all)| all.get(member).is_some())?;
+        let mut end = vec![END];
+        end.numbers(&[index, term, applied.erased_at]);
+        members.write(&mut end);
+        log.copy_states(&mut end);
+        Some(Point {
+            index,
+            next: log.next_sequence(),
+            erased_at: applied.erased_at,
+            end,
+        })
+    }
+}
+
+impl Replica {
+    /// Whether a copy waits for the commit of the log's changes.
+    pub(super) fn holds_copies(&self) -> bool {
+        let is_reading = |one: &Sending| !matches!(one.phase, Phase::Offered | Phase::Finished(_));
+        self.sendings
+            .iter()
+            .any(|one| !one.slices.is_empty() || is_reading(one))
+    }
+
+    /// Does one slice of the copies for members that are behind.
+    pub fn send_copies(&mut self, machine: &mut impl Machine, roster: &Roster, now: Now) -> Rest {
+        let (group, log) = (&mut self.group, machine.log());
+        if !log.is_leading() {
+            group.note_committed(log.applied().index);
+        }
+        let base = group.window().0;
+        for to in group.take_behind() {
+            if !self.sendings.iter().any(|one| one.to == to) {
+                self.sendings.push(Sending {
+                    to,
+                    number: self.rng.next_u64(),
+                    phase: Phase::Offered,
+                    from: 0,
+                    told: 0,
+                    applied: 0,
+                    slices: VecDeque::new(),
+                    sent: 0,
+                    taken: 0,
+                    heard_at: now,
+                    offer_at: now,
+                });
+            }
+        }
+        self.sendings.retain(|one| {
+            let is_up = group
+                .members()
+                .get(one.to)
+                .is_some_and(|it| roster.is_up(it.peer));
+            let (goal, is_awaited) = match one.phase {
+                Phase::Offered => (base, true),
+                Phase::Finished(index) => (
+                    index.min(base),
+                    one.slices.is_empty() || one.sent > one.taken,
+                ),
+                _ => (base, one.sent > one.taken),
+            };
+            let is_silent = is_awaited && one.heard_at.after(SILENCE_MAX) <= now;
+            group.is_leader() && is_up && !is_silent && group.progress(one.to, now).matched < goal
+        });
+        let mut rest = Rest::Idle;
+        for one in &mut self.sendings {
+            if matches!(one.phase, Phase::Offered) && one.offer_at <= now {
+                one.offer_at = now.after(OFFER_EVERY);
+                group.send(
+                    one.to,
+                    Body::Copy(one.number, CopyStep::Offer { term: group.term() }),
+                );
+            }
+            one.send(machine.log(), group, now);
+            if one.slices.len() < SLICES_WAITING_MAX {
+                rest = rest.or(one.read(machine, group));
+                one.send(machine.log(), group, now);
+            }
+        }
+        rest
+    }
+}

@@ -1,0 +1,176 @@
+//! Three replicas of one log, each run as a host runs it, and the frames between them. The first
+//! one founds the group, and the others join it. The fuzz target `frames` uses this file too.
+
+use crate::replica::{Machine, Replica};
+use crate::{Frame, Group, Identity, Member, Members, Peer, Presence, Roster};
+use std::collections::VecDeque;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_log::{Applied, Log, Rollback, Storage};
+
+const PEERS: [Peer; 3] = [Peer(1), Peer(2), Peer(3)];
+
+pub(crate) trait Owner: Machine {
+    /// Opens the files of its log again.
+    fn open_again(&mut self) {}
+
+    /// Its log is about to lead.
+    fn take_over(&mut self) {}
+}
+
+pub(crate) struct Node<O> {
+    pub(crate) owner: O,
+    pub(crate) replica: Replica,
+    roster: Roster,
+    /// The term in which its log leads.
+    term: u64,
+}
+
+pub(crate) struct Trio<O> {
+    pub(crate) nodes: Vec<Node<O>>,
+    /// Each with the place of its receiver.
+    pub(crate) frames: VecDeque<(usize, Vec<u8>)>,
+    now: Now,
+}
+
+impl<O: Owner> Trio<O> {
+    pub(crate) fn new(owners: [O; 3], seed: u64) -> Trio<O> {
+        let node = |(mut owner, me): (O, Peer)| {
+            let is_founder = me == PEERS[0];
+            let applied = Applied {
+                group: 1,
+                index: is_founder.into(),
+                erased_at: 0,
+            };
+            owner.log().replicate(applied, None);
+            owner.log().store_applied();
+            let identity = Identity {
+                cluster: 1,
+                group: 1,
+                member: me.0,
+            };
+            let founder = is_founder.then_some(Member {
+                id: me.0,
+                peer: me,
+                is_voter: true,
+            });
+            let members = Members(founder.into_iter().collect());
+            let mut group = Group::new(identity, me, members, None, seed ^ me.0);
+            if is_founder {
+                group.begin_alone(Now::ZERO);
+            }
+            Node {
+                owner,
+                replica: Replica::new(group, seed),
+                roster: Roster {
+                    me,
+                    ..Roster::default()
+                },
+                term: 0,
+            }
+        };
+        let mut trio = Trio {
+            nodes: owners.into_iter().zip(PEERS).map(node).collect(),
+            frames: VecDeque::new(),
+            now: Now::ZERO,
+        };
+        trio.cut_off(None);
+        trio
+    }
+
+    /// From now on, only this server is cut off from the others.
+    pub(crate) fn cut_off(&mut self, place: Option<usize>) {
+        let cut = place.map(|place| PEERS[place]);
+        for node in &mut self.nodes {
+            let me = node.roster.me;
+            for peer in PEERS {
+                let presence = Presence {
+                    is_up: cut != Some(me) && cut != Some(peer),
+                    ..Presence::default()
+                };
+                node.roster.servers.insert(peer, presence);
+            }
+            node.replica.group.look_around(self.now);
+        }
+    }
+
+    /// The place of the log that leads in the latest term.
+    pub(crate) fn leader(&mut self) -> Option<usize> {
+        let term = |(place, node): (usize, &mut Node<O>)| {
+            node.owner.log().is_leading().then_some((node.term, place))
+        };
+        let latest = self.nodes.iter_mut().enumerate().filter_map(term).max();
+        latest.map(|(_, place)| place)
+    }
+
+    pub(crate) fn deliver(&mut self, place: usize, bytes: &[u8]) {
+        let node = &mut self.nodes[place];
+        if let Some(frame) = Frame::read(bytes) {
+            node.replica.take(frame, Some(node.owner.log()), self.now);
+        }
+    }
+
+    /// Lets time pass, and gives each replica a turn.
+    pub(crate) fn run(&mut self, time: Duration) {
+        self.now = self.now.after(time);
+        for node in &mut self.nodes {
+            node.turn(self.now);
+            for (peer, frame) in node.replica.group.outbox.drain(..) {
+                let place = PEERS.iter().position(|it| *it == peer);
+                let place = place.filter(|_| node.roster.is_up(peer));
+                self.frames.extend(place.map(|place| (place, frame)));
+            }
+        }
+    }
+}
+
+impl<O: Owner> Node<O> {
+    /// Whether a host would replace it by a new member.
+    pub(crate) fn is_stale(&mut self) -> bool {
+        let group = &self.replica.group;
+        group.is_broken() || self.owner.log().applied().index < group.window().0
+    }
+
+    fn turn(&mut self, now: Now) {
+        if self.is_stale() {
+            return self.resign();
+        }
+        let replica = &mut self.replica;
+        replica.group.advance(now);
+        let is_deposed = !replica.group.is_leader() || replica.group.term() != self.term;
+        if !self.owner.log().is_leading() {
+            let _ = replica.follow(&mut self.owner, now);
+            replica.group.reshape(&PEERS, &self.roster, now);
+            if replica.is_ready_to_lead(self.owner.log()) {
+                self.owner.take_over();
+                self.owner.log().lead();
+                self.term = replica.group.term();
+            }
+        } else if is_deposed || replica.is_deadlocked(now) {
+            self.resign();
+        } else {
+            replica.lead(self.owner.log(), true, false, now);
+            replica.group.reshape(&PEERS, &self.roster, now);
+        }
+        let _ = self.replica.send_copies(&mut self.owner, &self.roster, now);
+        let log = self.owner.log();
+        self.replica.finish(Some(log), &self.roster, &PEERS, now);
+    }
+
+    fn resign(&mut self) {
+        let log: &mut Log = self.owner.log();
+        if !log.is_leading() {
+            return;
+        }
+        self.replica.forget_log();
+        if !log.has_uncommitted() {
+            log.follow();
+        } else if log.storage() == Storage::File {
+            self.owner.open_again();
+        } else {
+            let mut rollback = Rollback::new(log, self.term);
+            while !rollback.step(log) {}
+            *log = rollback.finish();
+        }
+    }
+}

@@ -1,0 +1,355 @@
+//! Three members, with frames that are lost, repeated, late or changed, and with Raft logs on disks
+//! that lose what is not synced.
+
+use super::super::*;
+use super::{founder, members};
+use raft::eraftpb::{Entry, MessageType};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::rng::Rng;
+use trunkline_log::testing::{Run, directory, seeds};
+
+const PEERS: [Peer; 3] = [Peer(1), Peer(2), Peer(3)];
+
+struct Node {
+    group: Group,
+    /// For its disk.
+    run: Run,
+    roster: Roster,
+    promised: Promised,
+}
+
+/// What the frames of a member have said.
+#[derive(Debug, Default)]
+struct Promised {
+    term: u64,
+    /// The term, and the candidate.
+    vote: (u64, u64),
+    /// The term of the leader, and the index.
+    ack: (u64, u64),
+    /// The last committed entry that it has acknowledged.
+    committed: u64,
+}
+
+struct Net {
+    nodes: Vec<Node>,
+    frames: VecDeque<(Peer, Vec<u8>)>,
+    rng: Rng,
+    now: Now,
+    /// Frames are changed on their way, so members need not agree.
+    mutates: bool,
+    /// The latest term that has a leader, and the entries of that leader by their index.
+    latest: (u64, BTreeMap<u64, Entry>),
+    committed: BTreeMap<u64, Entry>,
+    erased_at: u64,
+}
+
+impl Node {
+    fn work(&mut self, now: Now) -> bool {
+        let Some(log) = &mut self.group.raft_log else {
+            return false;
+        };
+        let mut orders = Vec::new();
+        log.take_orders(now, &mut orders);
+        self.run.disk.submit(orders);
+        let done = self.run.disk.work();
+        done.map(|(ticket, result)| log.completed(ticket, result, now))
+            .is_some()
+    }
+}
+
+impl Net {
+    fn new(seed: u64, mutates: bool) -> Net {
+        let node = |me: Peer| {
+            let seed = 3 * seed + me.0;
+            let raft_log = (!mutates).then(|| RaftLog::new(directory(), seed));
+            let mut node = Node {
+                group: founder(me.0, raft_log, seed),
+                run: Run::new(seed),
+                roster: Roster {
+                    me,
+                    ..Roster::default()
+                },
+                promised: Promised::default(),
+            };
+            while node.work(Now::ZERO) {}
+            node.run.disk.failures = [0, 0, 0, 50][(seed % 4) as usize];
+            node
+        };
+        let mut net = Net {
+            nodes: PEERS.map(node).into(),
+            frames: VecDeque::new(),
+            rng: Rng::from_seed(seed),
+            now: Now::ZERO,
+            mutates,
+            latest: Default::default(),
+            committed: BTreeMap::new(),
+            erased_at: 0,
+        };
+        net.cut_off(None);
+        net
+    }
+
+    fn below(&mut self, end: usize) -> usize {
+        self.rng.below(u32::try_from(end).expect("few")) as usize
+    }
+
+    fn cut_off(&mut self, cut: Option<Peer>) {
+        for node in &mut self.nodes {
+            for peer in PEERS {
+                let presence = Presence {
+                    is_up: cut != Some(node.roster.me) && cut != Some(peer),
+                    ..Presence::default()
+                };
+                node.roster.servers.insert(peer, presence);
+            }
+            node.group.look_around(self.now);
+        }
+    }
+
+    fn step(&mut self) {
+        let (place, now) = (self.below(3), self.now);
+        let (kind, other) = (self.below(1000), self.below(3));
+        let Node { group, roster, .. } = &mut self.nodes[place];
+        match kind {
+            0..400 => return self.deliver(),
+            400..750 => (0..=other).for_each(|_| _ = self.nodes[place].work(now)),
+            750..900 => {
+                self.now = now.after(Duration::from_millis(15));
+                group.run_timers(roster, &PEERS, true, false, self.now);
+                group.reshape(&PEERS, roster, self.now);
+            }
+            900..950 if group.can_propose() => {
+                group.propose(&self.rng.next_u64().to_le_bytes(), now);
+            }
+            950..960 if group.can_propose() => drop(group.read(now)),
+            960..963 if group.can_propose() => group.transfer(PEERS[other].0, now),
+            963..990 => {
+                if other == 0 {
+                    self.erased_at = group.committed();
+                }
+                group.release(group.committed(), self.erased_at, false);
+            }
+            990..992 => self.cut_off(Some(PEERS[place])),
+            992..997 => self.cut_off(None),
+            _ => {}
+        }
+        self.finish(place);
+    }
+
+    fn deliver(&mut self) {
+        let is_late = self.below(10) == 0;
+        let at = self.below(if is_late { self.frames.len() + 1 } else { 1 });
+        let Some((peer, mut bytes)) = self.frames.remove(at) else {
+            return;
+        };
+        match self.below(30) {
+            0 => return,
+            1 => self.frames.push_back((peer, bytes.clone())),
+            2..5 if self.mutates => bytes = self.mutate(&bytes).unwrap_or_default(),
+            _ => {}
+        }
+        let place = PEERS.iter().position(|it| *it == peer);
+        if let (Some(place), Some(frame)) = (place, Frame::read(&bytes)) {
+            let group = &mut self.nodes[place].group;
+            // A member gives up on such a heartbeat, and most runs would end early.
+            if let Body::Raft(message) | Body::Rest(message) = &frame.body
+                && message.msg_type == MessageType::MsgHeartbeat
+                && message.commit > group.last().0
+                && self.mutates
+            {
+                return;
+            }
+            group.take(frame, self.now);
+            self.finish(place);
+        }
+    }
+
+    /// Changes some fields of a frame, mostly to values near the right ones.
+    fn mutate(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
+        let mut frame = Frame::read(bytes)?;
+        let mut kind = bytes[1];
+        for _ in 0..=self.below(3) {
+            let (Body::Raft(message) | Body::Rest(message)) = &mut frame.body else {
+                break;
+            };
+            let number = match self.below(12) {
+                0 => &mut message.term,
+                1 => &mut message.log_term,
+                2 => &mut message.index,
+                3 => &mut message.commit,
+                4 => &mut message.commit_term,
+                5 => &mut message.reject_hint,
+                6 => &mut frame.from,
+                7 => &mut message.entries.last_mut()?.term,
+                8 => {
+                    message.reject ^= true;
+                    continue;
+                }
+                9 => {
+                    let mut data = vec![window::MEMBERS];
+                    let (voters, learners) = [1, 2, 3, 4].split_at(1 + self.below(4));
+                    let learners = &learners[..self.below(learners.len() + 1)];
+                    members(voters, learners).write(&mut data);
+                    message.entries.last_mut()?.data = data.into();
+                    continue;
+                }
+                _ => {
+                    kind = u8::try_from(self.below(19)).ok()?;
+                    continue;
+                }
+            };
+            *number = match self.below(200) {
+                // No election follows the last term, so this is rare.
+                0 => window::NUMBER_MAX - 1,
+                1..20 => 0,
+                20..50 => self.below(40) as u64,
+                50..120 => number.saturating_sub(1),
+                _ => *number + 1,
+            };
+        }
+        let mut bytes = frame.write()?;
+        bytes[1] = kind;
+        Some(bytes)
+    }
+
+    /// Ends the turn of a member: notes what it has done, and sends its frames and its copies.
+    fn finish(&mut self, place: usize) {
+        self.nodes[place].group.advance(self.now);
+        if !self.mutates {
+            self.note_entries(place);
+        }
+        for (peer, bytes) in std::mem::take(&mut self.nodes[place].group.outbox) {
+            if !self.mutates {
+                self.note_promise(place, &bytes);
+            }
+            if self.nodes[place].roster.is_up(peer) {
+                self.frames.push_back((peer, bytes));
+            }
+        }
+        for to in self.nodes[place].group.take_behind() {
+            let Node { group, roster, .. } = &self.nodes[place];
+            let (leader, index) = ((group.identity().member, group.term()), group.committed());
+            if group.is_leader()
+                && roster.is_up(Peer(to))
+                && let Some((term, all)) = group.at(index)
+                && let Some(node) = self.nodes.iter_mut().find(|it| it.roster.me.0 == to)
+            {
+                node.group.restore(leader, (index, term), all, self.now);
+            }
+        }
+    }
+
+    /// All members must commit the same entries.
+    fn note_entries(&mut self, place: usize) {
+        let group = &self.nodes[place].group;
+        assert!(!group.is_broken(), "{group:?}");
+        let (window, commit) = (group.node.store(), group.committed());
+        if group.is_leader() && group.term() > self.latest.0 {
+            self.latest = (group.term(), BTreeMap::new());
+        }
+        let is_latest = group.is_leader() && group.term() == self.latest.0;
+        for entry in window.after(commit.saturating_sub(8).max(window.base.0)) {
+            let new = || entry.clone();
+            if entry.index <= commit {
+                assert_eq!(self.committed.entry(entry.index).or_insert_with(new), entry);
+            }
+            if is_latest {
+                self.latest.1.entry(entry.index).or_insert_with(new);
+            }
+        }
+    }
+
+    fn note_promise(&mut self, place: usize, bytes: &[u8]) {
+        let frame = Frame::read(bytes).expect("a member writes valid frames");
+        let (Body::Raft(message) | Body::Rest(message)) = frame.body else {
+            return;
+        };
+        let promised = &mut self.nodes[place].promised;
+        let vote = match message.msg_type {
+            MessageType::MsgRequestPreVote | MessageType::MsgRequestPreVoteResponse => return,
+            MessageType::MsgRequestVote => Some(message.from),
+            MessageType::MsgRequestVoteResponse if !message.reject => Some(message.to),
+            _ => None,
+        };
+        promised.term = promised.term.max(message.term);
+        if let Some(vote) = vote.map(|candidate| (message.term, candidate)) {
+            assert!(promised.vote.0 < vote.0 || promised.vote == vote);
+            promised.vote = vote;
+        }
+        if message.msg_type == MessageType::MsgAppendResponse && !message.reject {
+            promised.ack = promised.ack.max((message.term, message.index));
+            if message.term == self.latest.0 {
+                let committed = self.committed.keys().next_back().copied().unwrap_or(0);
+                promised.committed = promised.committed.max(committed.min(message.index));
+            }
+        }
+    }
+
+    /// A member crashes. Its files must have all that its frames have promised.
+    fn restart(&mut self, place: usize) {
+        let node = &mut self.nodes[place];
+        node.run.interrupt();
+        let (raft_log, saved) = RaftLog::opened(node.run.open());
+        let saved = saved.expect("a crash does no damage");
+        let (promised, window) = (&node.promised, &saved.window);
+        assert_eq!(saved.identity, node.group.identity());
+        assert_eq!(saved.members(), members(&[1, 2, 3], &[]));
+        assert!(window.hard.term >= promised.term, "{promised:?}");
+        if window.hard.term == promised.vote.0 {
+            assert_eq!(window.hard.vote, promised.vote.1);
+        }
+        // Only a later leader replaces entries, and it replaces no committed ones.
+        let is_latest = promised.ack.0 == self.latest.0;
+        let acknowledged = if is_latest { promised.ack.1 } else { 0 };
+        for (last, entries) in [
+            (promised.committed.max(window.hard.commit), &self.committed),
+            (acknowledged, &self.latest.1),
+        ] {
+            assert!(saved.last().0 >= last, "{promised:?} {:?}", saved.last());
+            for (index, entry) in entries.range(..=last) {
+                assert!(*index <= saved.base() || window.get(*index) == Some(entry));
+            }
+        }
+        let seed = self.rng.next_u64();
+        node.group = Group::restored(saved, node.roster.me, Some(raft_log), seed);
+    }
+}
+
+#[test]
+fn a_raft_log_keeps_each_vote_and_each_acknowledged_entry() {
+    let mut committed = 0;
+    for seed in seeds(30) {
+        eprintln!("seed {seed}");
+        let mut net = Net::new(seed, false);
+        for _ in 0..4000 {
+            net.step();
+            match net.below(1500) {
+                0 => (0..3).for_each(|place| net.restart(place)),
+                place @ 1..10 => net.restart(place % 3),
+                _ => {}
+            }
+        }
+        committed += net.committed.len();
+    }
+    assert!(committed > 0, "no run has committed an entry");
+}
+
+#[test]
+fn no_changed_frame_causes_a_panic() {
+    let mut committed = 0;
+    for seed in seeds(50) {
+        eprintln!("seed {seed}");
+        let mut net = Net::new(seed, true);
+        for _ in 0..3000 {
+            net.step();
+            // A host replaces a member that has given up.
+            if net.nodes.iter().any(|node| node.group.is_broken()) {
+                break;
+            }
+        }
+        committed = committed.max(net.nodes[0].group.committed());
+    }
+    assert!(committed > 1, "no run has committed an entry");
+}

@@ -1,0 +1,73 @@
+//! Numbers and byte strings, as entries, frames and Raft logs have them. *Hot path.*
+//!
+//! A number has seven bits a byte, the lowest first. A string stands behind its length.
+//!
+//! Invariant: no length is used before it has been compared with what is left.
+
+/// Appends to a buffer.
+pub trait Put {
+    fn number(&mut self, number: u64);
+    fn string(&mut self, bytes: &[u8]);
+
+    fn numbers(&mut self, numbers: &[u64]) {
+        numbers.iter().for_each(|number| self.number(*number));
+    }
+}
+
+/// Takes from the front of some bytes. `None`: they end too early.
+pub trait Take<'a> {
+    fn byte(&mut self) -> Option<u8>;
+    fn number(&mut self) -> Option<u64>;
+    fn string(&mut self) -> Option<&'a [u8]>;
+
+    fn numbers<const COUNT: usize>(&mut self) -> Option<[u64; COUNT]> {
+        let mut numbers = [0; COUNT];
+        for number in &mut numbers {
+            *number = self.number()?;
+        }
+        Some(numbers)
+    }
+}
+
+impl Put for Vec<u8> {
+    #[inline]
+    fn number(&mut self, mut number: u64) {
+        while number > 0x7f {
+            self.push(number.to_le_bytes()[0] | 0x80);
+            number >>= 7;
+        }
+        self.push(number.to_le_bytes()[0]);
+    }
+
+    #[inline]
+    fn string(&mut self, bytes: &[u8]) {
+        self.number(bytes.len() as u64);
+        self.extend_from_slice(bytes);
+    }
+}
+
+impl<'a> Take<'a> for &'a [u8] {
+    #[inline]
+    fn byte(&mut self) -> Option<u8> {
+        self.split_off_first().copied()
+    }
+
+    #[inline]
+    fn number(&mut self) -> Option<u64> {
+        let mut number = 0;
+        for shift in (0..64).step_by(7) {
+            let byte = self.byte()?;
+            number |= u64::from(byte & 0x7f) << shift;
+            if byte & 0x80 == 0 {
+                return Some(number);
+            }
+        }
+        None
+    }
+
+    #[inline]
+    fn string(&mut self) -> Option<&'a [u8]> {
+        let bytes = usize::try_from(self.number()?).ok()?;
+        self.split_off(..bytes)
+    }
+}

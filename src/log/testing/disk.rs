@@ -1,0 +1,548 @@
+//! A disk that keeps only what it must. By seed: orders are done in any sequence that their links
+//! allow, a crash keeps, loses or tears each sector that was not synced, names that were not synced
+//! may vanish or come back, and orders fail. The simulator of the whole server has such disks, too
+//! (`tests/sim/streams`).
+
+use crate::{FileError, FileNumber, FileOp, FileResult, Ticket, Work};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+use trunkline_base::rng::Rng;
+
+const SECTOR: usize = 512;
+
+/// The length of a segment's head, and the offset of the salt in it
+/// (docs/internals/store-format.md).
+const HEAD: usize = 64;
+const SALT: usize = 20;
+
+/// Takes the place of work that must fail.
+const FAILS: Work = Work::Read {
+    offset: u32::MAX,
+    bytes: 0,
+};
+
+#[derive(Debug)]
+pub struct Disk {
+    pub rng: Rng,
+    files: BTreeMap<FileNumber, SimFile>,
+    /// Index files, by their segment.
+    pub indexes: BTreeMap<FileNumber, Vec<u8>>,
+    pub quarantine: Vec<FileNumber>,
+    /// Linked orders, one after the other.
+    chains: Vec<VecDeque<FileOp>>,
+    /// One order in so many fails. 0: none.
+    pub failures: u32,
+    /// One sync in so many does nothing and says that it has. 0: none.
+    pub lies: u32,
+}
+
+#[derive(Clone, Debug, Default)]
+struct SimFile {
+    /// What a read gives.
+    content: Vec<u8>,
+    durable: Vec<u8>,
+    dirty: BTreeSet<usize>,
+    is_there: bool,
+    is_there_after_crash: bool,
+    /// The file that had the name before, and the name that this one had. A crash may undo it.
+    replaces: Option<(FileNumber, Box<SimFile>)>,
+}
+
+impl Disk {
+    pub fn new(seed: u64) -> Disk {
+        Disk {
+            rng: Rng::from_seed(seed),
+            files: BTreeMap::new(),
+            indexes: BTreeMap::new(),
+            quarantine: Vec::new(),
+            chains: Vec::new(),
+            failures: 0,
+            lies: 0,
+        }
+    }
+
+    pub fn list(&self) -> Vec<(FileNumber, u64)> {
+        let there = self.files.iter().filter(|(_, file)| file.is_there);
+        there
+            .map(|(number, file)| (*number, file.content.len() as u64))
+            .collect()
+    }
+
+    pub fn submit(&mut self, orders: Vec<FileOp>) {
+        let mut chain = VecDeque::new();
+        for order in orders {
+            let is_linked = order.is_linked;
+            chain.push_back(order);
+            if !is_linked {
+                self.chains.push(std::mem::take(&mut chain));
+            }
+        }
+        assert!(chain.is_empty(), "the last order of a chain is not linked");
+    }
+
+    /// Whether orders wait.
+    pub fn is_busy(&self) -> bool {
+        !self.chains.is_empty()
+    }
+
+    /// Does one of the orders that may come next.
+    pub fn work(&mut self) -> Option<(Ticket, FileResult)> {
+        let count = u32::try_from(self.chains.len()).expect("few chains");
+        if count == 0 {
+            return None;
+        }
+        let index = self.rng.below(count) as usize;
+        let order = self.chains[index].pop_front()?;
+        let result = match self.is_one_in(self.failures) {
+            true => Err(self.fail(&order)),
+            false => self.execute(&order),
+        };
+        if result.is_err() {
+            // The owner hears of the others as failed orders, too.
+            for order in &mut self.chains[index] {
+                order.work = FAILS;
+            }
+        }
+        if self.chains[index].is_empty() {
+            self.chains.swap_remove(index);
+        }
+        Some((order.ticket, result))
+    }
+
+    fn is_one_in(&mut self, count: u32) -> bool {
+        count > 0 && self.rng.below(count) == 0
+    }
+
+    fn fail(&mut self, order: &FileOp) -> FileError {
+        let file = self.files.entry(order.file).or_default();
+        match &order.work {
+            // Some of it may have been written.
+            Work::Write { offset, pieces } => {
+                let content = pieces.concat();
+                let written = self
+                    .rng
+                    .below(u32::try_from(content.len()).expect("small") + 1);
+                file.write(*offset as usize, &content[..written as usize]);
+            }
+            // The kernel forgets which pages it has not written.
+            Work::Sync => {
+                let dirty = std::mem::take(&mut file.dirty);
+                file.durable.resize(file.content.len(), 0);
+                for sector in dirty {
+                    if self.rng.below(2) == 0 {
+                        file.keep(sector);
+                    }
+                }
+                // The pages may be those of another chain. Linux reports the error to each
+                // descriptor that was open, and a chain writes and syncs through one descriptor.
+                let is_its_sync =
+                    |other: &FileOp| other.file == order.file && matches!(other.work, Work::Sync);
+                for other in self.chains.iter_mut().flatten() {
+                    if is_its_sync(other) {
+                        other.work = FAILS;
+                    }
+                }
+            }
+            _ => {}
+        }
+        match self.rng.below(2) {
+            0 => FileError::Full,
+            _ => FileError::Failed,
+        }
+    }
+
+    fn execute(&mut self, order: &FileOp) -> FileResult {
+        if let Some(bytes) = self.work_on_index(order) {
+            return Ok(bytes.into());
+        }
+        let is_lie = matches!(order.work, Work::Sync) && self.is_one_in(self.lies);
+        if matches!(order.work, Work::SyncDirectory) {
+            for file in self.files.values_mut() {
+                file.is_there_after_crash = file.is_there;
+                file.replaces = None;
+            }
+            self.files.retain(|_, file| file.is_there);
+            return Ok(Default::default());
+        }
+        if matches!(order.work, Work::RemoveStream) {
+            self.files.clear();
+            self.indexes.clear();
+            return Ok(Default::default());
+        }
+        if matches!(order.work, Work::List) {
+            return Ok(FileNumber::listing(&self.list()));
+        }
+        if let Work::Replace { by } = order.work {
+            return self.replace(order.file, by);
+        }
+        if matches!(order.work, Work::Remove) {
+            if let Some(file) = self.files.get_mut(&order.file) {
+                file.is_there = false;
+            }
+            return Ok(Default::default());
+        }
+        let file = match order.work {
+            Work::Make => self.files.entry(order.file).or_default(),
+            _ => self.files.get_mut(&order.file).ok_or(FileError::Failed)?,
+        };
+        match &order.work {
+            Work::Make => {
+                file.truncate(0);
+                file.is_there = true;
+            }
+            _ if !file.is_there => return Err(FileError::Failed),
+            Work::Allocate { bytes } => {
+                let length = file.content.len().max(*bytes as usize);
+                file.content.resize(length, 0);
+            }
+            Work::Write { offset, pieces } => file.write(*offset as usize, &pieces.concat()),
+            Work::Sync if is_lie => {}
+            Work::Sync => file.sync(),
+            Work::Truncate { bytes } => file.truncate(*bytes as usize),
+            Work::Read { offset, bytes } => {
+                let rest = file
+                    .content
+                    .get(*offset as usize..)
+                    .ok_or(FileError::Failed)?;
+                let end = rest.len().min(*bytes as usize);
+                return Ok(rest[..end].to_vec().into());
+            }
+            Work::Remove | Work::Pack => {}
+            Work::Quarantine => {
+                file.is_there = false;
+                self.quarantine.push(order.file);
+            }
+            Work::SyncDirectory | Work::RemoveStream | Work::Replace { .. } | Work::List => {}
+            Work::WriteIndex { .. } | Work::ReadIndex { .. } => {}
+        }
+        Ok(Default::default())
+    }
+
+    /// `None` if the order is not about an index file.
+    fn work_on_index(&mut self, order: &FileOp) -> Option<Vec<u8>> {
+        match order.work {
+            Work::WriteIndex { ref bytes } => self.indexes.insert(order.file, bytes.to_vec()),
+            Work::Remove | Work::Quarantine | Work::Replace { .. } => {
+                self.indexes.remove(&order.file);
+                return None;
+            }
+            Work::ReadIndex { offset, bytes } => {
+                let file = self.indexes.get(&order.file).into_iter().flatten();
+                return Some(
+                    file.skip(offset as usize)
+                        .take(bytes as usize)
+                        .copied()
+                        .collect(),
+                );
+            }
+            _ => return None,
+        };
+        Some(Vec::new())
+    }
+
+    /// Removes an index file, cuts it, changes a bit of it, or gives it the content of another one.
+    pub fn spoil_index(&mut self) {
+        let mut below = |end: usize| self.rng.below(u32::try_from(end).expect("few")) as usize;
+        if self.indexes.is_empty() {
+            return;
+        }
+        let count = self.indexes.len();
+        let other = self.indexes.values().nth(below(count)).cloned();
+        let file = self.indexes.values_mut().nth(below(count)).expect("a file");
+        let at = below(file.len().max(1));
+        match below(4) {
+            0 => file.clear(),
+            1 => file.truncate(at),
+            2 if at < file.len() => file[at] ^= 1 << below(8),
+            _ => *file = other.unwrap_or_default(),
+        }
+    }
+
+    /// The bytes of a file, if it exists.
+    #[allow(dead_code, reason = "for the simulator of the server")]
+    pub fn content(&self, file: FileNumber) -> Option<&[u8]> {
+        let file = self.files.get(&file).filter(|file| file.is_there)?;
+        Some(&file.content)
+    }
+
+    /// Gives a file this content for good, or removes it.
+    #[allow(dead_code, reason = "for the simulator of the server")]
+    pub fn put(&mut self, file: FileNumber, content: Option<Vec<u8>>) {
+        self.files.remove(&file);
+        if let Some(content) = content {
+            let made = SimFile {
+                durable: content.clone(),
+                content,
+                is_there: true,
+                is_there_after_crash: true,
+                ..SimFile::default()
+            };
+            self.files.insert(file, made);
+        }
+    }
+
+    fn replace(&mut self, file: FileNumber, by: FileNumber) -> FileResult {
+        let is_lie = self.is_one_in(self.lies);
+        let is_there = |file: &&SimFile| file.is_there;
+        if file.is_segment() && self.files.get(&file).filter(is_there).is_none() {
+            return Err(FileError::Failed);
+        }
+        self.files
+            .get(&by)
+            .filter(is_there)
+            .ok_or(FileError::Failed)?;
+        let mut new = self.files.remove(&by).unwrap_or_default();
+        if !is_lie {
+            new.sync();
+        }
+        let old = self.files.remove(&file).unwrap_or_default();
+        new.replaces = Some((by, Box::new(old)));
+        self.files.insert(file, new);
+        Ok(Default::default())
+    }
+
+    /// The process dies. What the kernel has in memory stays.
+    pub fn kill(&mut self) {
+        self.chains.clear();
+    }
+
+    /// All that is written comes to the disk, as a start sees to.
+    #[allow(dead_code, reason = "for the simulator of a cluster")]
+    pub fn sync_all(&mut self) {
+        self.files.retain(|_, file| file.is_there);
+        for file in self.files.values_mut() {
+            file.sync();
+            (file.is_there_after_crash, file.replaces) = (true, None);
+        }
+    }
+
+    /// The power goes, and no sector that was not synced has come to the disk.
+    #[allow(dead_code, reason = "for the simulator of a cluster")]
+    pub fn lose_all_unsynced(&mut self) {
+        self.files.values_mut().for_each(|file| file.dirty.clear());
+        self.crash();
+    }
+
+    /// The power goes.
+    pub fn crash(&mut self) {
+        self.chains.clear();
+        self.spoil_index();
+        let replaced = self
+            .files
+            .iter()
+            .filter(|(_, file)| file.replaces.is_some());
+        for number in replaced.map(|(number, _)| *number).collect::<Vec<_>>() {
+            let is_undone = self.rng.below(2) == 0;
+            let Some(file) = self.files.get_mut(&number) else {
+                continue;
+            };
+            if let Some((by, old)) = file.replaces.take().filter(|_| is_undone) {
+                let new = std::mem::replace(file, *old);
+                self.files.insert(by, new);
+            }
+        }
+        for file in self.files.values_mut() {
+            if file.is_there != file.is_there_after_crash {
+                file.is_there = self.rng.below(2) == 0;
+            }
+            // The length is metadata, which may have come to the disk by itself.
+            if self.rng.below(2) == 0 {
+                file.durable.resize(file.content.len(), 0);
+            }
+            for sector in std::mem::take(&mut file.dirty) {
+                match self.rng.below(4) {
+                    0 | 1 => {}
+                    2 => file.keep(sector),
+                    _ => {
+                        let old = file.durable.clone();
+                        file.keep(sector);
+                        let start = sector * SECTOR;
+                        let middle = start + self.rng.below(512) as usize;
+                        let end = (start + SECTOR).min(old.len()).max(middle);
+                        if let Some(rest) = old.get(middle..end) {
+                            file.durable[middle..end].copy_from_slice(rest);
+                        }
+                    }
+                }
+            }
+            file.content.clone_from(&file.durable);
+            file.is_there_after_crash = file.is_there;
+        }
+        self.files.retain(|_, file| file.is_there);
+    }
+
+    /// The length of all files together.
+    pub fn bytes(&self) -> usize {
+        self.files.values().map(|file| file.content.len()).sum()
+    }
+
+    /// Whether these bytes are in any file.
+    pub fn has(&self, bytes: &[u8]) -> bool {
+        let mut files = self.files.values();
+        files.any(|file| memchr::memmem::find(&file.content, bytes).is_some())
+    }
+
+    /// Changes a byte of a file. Returns whether there was one.
+    pub fn flip(&mut self) -> bool {
+        let files: Vec<FileNumber> = self.files.keys().copied().collect();
+        if files.is_empty() {
+            return false;
+        }
+        let index = self.rng.below(u32::try_from(files.len()).expect("few")) as usize;
+        let Some(file) = self.files.get_mut(&files[index]) else {
+            return false;
+        };
+        let length = u32::try_from(file.content.len()).expect("small");
+        if length == 0 {
+            return false;
+        }
+        let at = self.rng.below(length) as usize;
+        file.content[at] ^= 1 << self.rng.below(8);
+        file.durable.clone_from(&file.content);
+        true
+    }
+
+    /// Changes a bit somewhere in what was written, and not in space that is only reserved. Returns
+    /// where.
+    pub fn flip_used(&mut self) -> Option<(FileNumber, usize)> {
+        let is_used = |file: &SimFile| file.used() > 0;
+        let used = self.files.iter().filter(|(_, file)| is_used(file));
+        let used: Vec<FileNumber> = used.map(|(number, _)| *number).collect();
+        let count = u32::try_from(used.len()).expect("few");
+        let number = *used.get(self.rng.below(count.max(1)) as usize)?;
+        let file = self.files.get_mut(&number)?;
+        let length = u32::try_from(file.used()).expect("small");
+        let at = self.rng.below(length) as usize;
+        file.content[at] ^= 1 << self.rng.below(8);
+        file.durable.clone_from(&file.content);
+        Some((number, at))
+    }
+
+    /// The first records of one file land at the same place of another one. With `fit`, they get
+    /// the checksums that they would have there, as if the salt did not count.
+    pub fn misdirect(&mut self, fit: bool) {
+        let used = self.files.iter().filter(|(_, file)| file.used() > HEAD);
+        let mut used: Vec<FileNumber> = used.map(|(number, _)| *number).collect();
+        if used.len() < 2 {
+            return;
+        }
+        let [from, to] = [(); 2].map(|()| {
+            let count = u32::try_from(used.len()).expect("few");
+            used.swap_remove(self.rng.below(count) as usize)
+        });
+        let end = self.files[&from].used().min(self.files[&to].used());
+        let mut block = self.files[&from].content[..end.min(2 * SECTOR)].to_vec();
+        let file = self.files.get_mut(&to).expect("it is there");
+        if fit {
+            block[SALT..SALT + 4].copy_from_slice(&file.content[SALT..SALT + 4]);
+            seal_all(&mut block);
+        }
+        file.content[HEAD..block.len()].copy_from_slice(&block[HEAD..]);
+        file.durable.clone_from(&file.content);
+    }
+
+    /// Overwrites a part of a record, or of the head of a file, and makes the checksums fit. Heads
+    /// and records of all files are counted in a circle.
+    pub fn forge(&mut self, record: usize, at: usize, bytes: &[u8]) {
+        let files = self.files.iter().filter(|(_, file)| file.used() > HEAD);
+        let places = files.flat_map(|(number, file)| {
+            let places = std::iter::once(0..HEAD).chain(records(&file.content));
+            places.map(|place| (*number, place))
+        });
+        let places: Vec<_> = places.collect();
+        let Some((number, place)) = places.get(record % places.len().max(1)).cloned() else {
+            return;
+        };
+        let file = self.files.get_mut(&number).expect("it is there");
+        let from = place.start + at % place.len();
+        for (old, new) in file.content[from..place.end].iter_mut().zip(bytes) {
+            *old = *new;
+        }
+        let checksum = crc32c::crc32c(&file.content[..HEAD - 4]);
+        file.content[HEAD - 4..HEAD].copy_from_slice(&checksum.to_le_bytes());
+        seal_all(&mut file.content);
+        file.durable.clone_from(&file.content);
+    }
+
+    /// Changes a bit of this byte.
+    #[allow(dead_code, reason = "the simulator of the server has no use for it")]
+    pub fn flip_at(&mut self, file: FileNumber, at: usize) {
+        if let Some(file) = self.files.get_mut(&file) {
+            file.content[at] ^= 1 << self.rng.below(8);
+            file.durable.clone_from(&file.content);
+        }
+    }
+
+    /// A file ends here from now on.
+    pub fn cut(&mut self, file: FileNumber, at: usize) {
+        if let Some(file) = self.files.get_mut(&file) {
+            file.content.truncate(at);
+            file.durable.clone_from(&file.content);
+        }
+    }
+}
+
+/// Where the whole records of a segment are.
+fn records(segment: &[u8]) -> Vec<Range<usize>> {
+    let after = |before: &Range<usize>| {
+        let length = number_at(segment, before.end)? as usize;
+        let record = before.end..before.end + length;
+        (length >= 8 && record.end <= segment.len()).then_some(record)
+    };
+    std::iter::successors(after(&(0..HEAD)), after).collect()
+}
+
+/// Gives the records of a segment the checksums that fit its salt.
+fn seal_all(segment: &mut [u8]) {
+    let salt = number_at(segment, SALT).expect("a head");
+    for place in records(segment) {
+        let [offset, length] = [place.start, place.len()].map(|n| u32::try_from(n).expect("small"));
+        let start = salt ^ offset.wrapping_mul(0x9e37_79b1) ^ length.rotate_left(16);
+        let record = &mut segment[place];
+        let checksum = crc32c::crc32c_append(start, &record[8..]);
+        record[4..8].copy_from_slice(&checksum.to_le_bytes());
+    }
+}
+
+fn number_at(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+impl SimFile {
+    /// Its length without the space that is only reserved.
+    fn used(&self) -> usize {
+        let last = self.content.iter().rposition(|byte| *byte != 0);
+        last.map_or(0, |last| last + 1)
+    }
+
+    fn write(&mut self, offset: usize, bytes: &[u8]) {
+        let end = offset + bytes.len();
+        if self.content.len() < end {
+            self.content.resize(end, 0);
+        }
+        self.content[offset..end].copy_from_slice(bytes);
+        self.dirty.extend(offset / SECTOR..end.div_ceil(SECTOR));
+    }
+
+    fn truncate(&mut self, bytes: usize) {
+        self.content.truncate(bytes);
+        // The rest of the last sector is zero now.
+        self.dirty.retain(|sector| sector * SECTOR < bytes);
+        self.dirty.insert(bytes / SECTOR);
+    }
+
+    /// Only what was written since the last attempt comes to the disk: a sync does not try again.
+    fn sync(&mut self) {
+        self.durable.resize(self.content.len(), 0);
+        for sector in std::mem::take(&mut self.dirty) {
+            self.keep(sector);
+        }
+    }
+
+    /// A sector comes to the disk.
+    fn keep(&mut self, sector: usize) {
+        let end = self.content.len().min(self.durable.len());
+        let range = (sector * SECTOR).min(end)..((sector + 1) * SECTOR).min(end);
+        self.durable[range.clone()].copy_from_slice(&self.content[range]);
+    }
+}

@@ -1,0 +1,86 @@
+//! Random operations on a log and on its model, which need no file.
+
+use super::model::{Message, Model};
+use crate::{Log, Removal};
+use std::rc::Rc;
+use trunkline_base::rng::Rng;
+
+/// Does a random operation that needs no file, on both.
+pub(crate) fn change(
+    log: &mut Log,
+    model: &mut Model,
+    rng: &mut Rng,
+    removals: u32,
+    how: Removal,
+    bytes: u32,
+) {
+    match rng.below(12) {
+        0 if model.last < 5000 => {
+            model.last += u64::from(rng.below(5));
+            log.skip_to(model.last + 1);
+        }
+        1 => {
+            model.last += 1;
+            assert_eq!(log.skip(), model.last);
+        }
+        2 if log.needs_single_removals() => {}
+        2 if rng.below(8) == 0 && log.leading_segment().is_some() => drop_leading(log, model),
+        2 if rng.below(64) == 0 => {
+            let mut dropped = log.drop_all();
+            assert_eq!(dropped.messages, model.messages.drain(..).count() as u64);
+            while !dropped.free_some() {}
+        }
+        kind if kind <= removals && removals > 0 && !model.messages.is_empty() => {
+            let oldest = rng.below(2) == 0;
+            let index = rng.below(u32::try_from(model.messages.len()).expect("few"));
+            let message = model
+                .messages
+                .remove(if oldest { 0 } else { index as usize });
+            let removed = log.remove(message.sequence, how);
+            let removed = removed.expect("it is there");
+            let mut name = Vec::new();
+            log.subject_name(removed.subject, &mut name);
+            assert_eq!(
+                (removed.sequence, &name),
+                (message.sequence, &message.subject)
+            );
+            let bytes = log.storage().message_bytes(&message.as_new());
+            assert_eq!(removed.bytes, bytes);
+            assert_eq!(log.remove(message.sequence, Removal::Plain), None);
+        }
+        _ => {
+            let length = match rng.below(50) {
+                0 => bytes,
+                1..5 => rng.below(bytes / 2),
+                _ => rng.below(bytes / 100),
+            };
+            let time = model.last_time + u64::from(rng.below(3) == 0);
+            let mut message = Message::random(rng, time, length);
+            message.sequence = log.append(&message.as_new());
+            model.last += 1;
+            assert_eq!(message.sequence, model.last);
+            model.last_time = time;
+            model.messages.push(Rc::new(message));
+        }
+    }
+}
+
+/// Drops the oldest segment of the log, and its messages from the model.
+pub(crate) fn drop_leading(log: &mut Log, model: &mut Model) {
+    let leading = log.leading_segment().expect("there is one");
+    let messages = &mut model.messages;
+    let count = messages.partition_point(|message| message.sequence <= leading.last);
+    let gone: Vec<_> = messages.drain(..count).collect();
+    let size = |message: &Rc<Message>| log.storage().message_bytes(&message.as_new());
+    assert_eq!(leading.first, gone[0].sequence);
+    assert_eq!(leading.messages, count as u64);
+    assert_eq!(leading.bytes, gone.iter().map(size).sum::<u64>());
+    let mut named = Vec::new();
+    assert!(log.drop_leading_segment(|name, count| {
+        named.extend((0..count).map(|_| name.to_vec()));
+    }));
+    let mut subjects: Vec<_> = gone.iter().map(|one| one.subject.clone()).collect();
+    named.sort();
+    subjects.sort();
+    assert_eq!(named, subjects);
+}

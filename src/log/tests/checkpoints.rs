@@ -1,0 +1,127 @@
+//! A checkpoint that is written while the log goes on, and one that the log has left behind.
+
+use super::super::*;
+use crate::testing::model::Message;
+use crate::testing::run::{Run, write_memo};
+
+fn store(run: &mut Run, count: u32) {
+    for number in 0..count {
+        let mut message = Message::random(&mut run.rng, 1, 100);
+        message.subject = format!("key.{}", number % 7).into_bytes();
+        run.store(message);
+        if number % 10 == 9 {
+            run.write_wave(&mut [0; 3]);
+        }
+    }
+}
+
+/// A log of many segments, without a checkpoint.
+fn filled() -> Run {
+    let mut run = Run::new(0);
+    run.log.set_segment_bytes_max(5_000);
+    store(&mut run, 300);
+    assert!(run.log.segments.len() > 5);
+    run
+}
+
+/// Writes the next slice of a checkpoint. Returns whether there is one.
+fn write_slice(run: &mut Run) -> bool {
+    run.log.checkpoint_eagerly();
+    let is_wanted = run.log.wants_checkpoint();
+    run.log.write_checkpoint(&mut write_memo);
+    run.settle();
+    is_wanted
+}
+
+/// Writes the checkpoint that is due.
+pub(super) fn write_whole(run: &mut Run) {
+    while write_slice(run) {}
+}
+
+#[test]
+fn segments_that_were_copied_since_do_not_cost_the_checkpoint() {
+    let mut run = filled();
+    write_whole(&mut run);
+    let before = run.log.segments[1].content.end();
+    for sequence in (1..200).filter(|sequence| sequence % 10 != 0) {
+        run.remove(sequence);
+    }
+    store(&mut run, 30);
+    assert!(run.log.segments[1].content.end() < before / 2, "no copy");
+    run.disk.crash();
+    run.recover_and_compare();
+    assert_eq!(run.resumed, 1);
+}
+
+/// A disk that does not sync may keep the checkpoint, and lose the removal that it has seen.
+#[test]
+fn a_checkpoint_that_has_seen_more_than_the_segments_is_not_used() {
+    for is_cut in [false, true] {
+        let mut run = filled();
+        let (place, state) = (run.log.durable_place(), run.log.state());
+        assert!(write_slice(&mut run));
+        run.remove(150);
+        run.write_wave(&mut [0; 3]);
+        assert_eq!(run.log.durable_place().0, place.0);
+        write_whole(&mut run);
+        run.disk.kill();
+        if is_cut {
+            run.disk.cut(place.0, place.1 as usize);
+        }
+        let mut log = run.open().log;
+        assert_eq!(log.take_memo().is_some(), !is_cut);
+        assert_eq!(log.contains(150), is_cut);
+        assert_eq!(log.state().messages, state.messages - u64::from(!is_cut));
+    }
+}
+
+#[test]
+fn a_checkpoint_that_is_given_up_leaves_no_file() {
+    let mut run = filled();
+    let has_draft = |run: &Run| {
+        let mut files = run.disk.list().into_iter();
+        files.any(|(file, _)| file == FileNumber::CHECKPOINT_DRAFT)
+    };
+    assert!(write_slice(&mut run) && has_draft(&run));
+    run.log.put_off_checkpoint();
+    run.settle();
+    assert!(!has_draft(&run));
+}
+
+/// With the space, the file would never have the length that a checkpoint names.
+#[test]
+fn reserved_space_that_comes_back_is_cut_off_without_the_next_segment() {
+    let mut run = filled();
+    let (number, end) = (
+        run.log.segments[0].number(),
+        run.log.segments[0].content.end(),
+    );
+    let next = run.log.segments[1].number();
+    for sequence in run.log.segments[1].base..run.log.segments[2].base {
+        run.remove(sequence);
+    }
+    store(&mut run, 30);
+    assert!(run.disk.content(next).is_none(), "the next segment stays");
+    run.disk.kill();
+    let mut file = run.disk.content(number).expect("a file").to_vec();
+    file.resize(16 << 10, 0);
+    run.disk.put(number, Some(file));
+    run.recover_and_compare();
+    run.settle();
+    let bytes = run.disk.content(number).map(<[u8]>::len);
+    assert_eq!(bytes, Some(end as usize));
+}
+
+#[test]
+fn a_torn_first_wave_costs_no_later_checkpoint() {
+    let mut run = filled();
+    let torn = FileNumber(run.log.durable_place().0.0 + 1);
+    run.disk.kill();
+    run.disk.put(torn, Some([[0; 512], [7; 512]].concat()));
+    run.recover_and_compare();
+    assert_eq!(run.report.quarantined, [torn]);
+    write_whole(&mut run);
+    run.disk.kill();
+    run.recover_and_compare();
+    assert_eq!(run.resumed, 1);
+}

@@ -1,0 +1,148 @@
+//! Files keep to what is in them, whatever a crash interrupts.
+
+use crate::testing::model::Message;
+use crate::testing::run::{Run, seeds};
+
+/// Overwrites `keys` subjects again and again, as a bucket with history 1 does.
+fn overwrite(run: &mut Run, keys: u32, times: u32) {
+    for _ in 0..times {
+        let mut message = Message::random(&mut run.rng, 1, 100);
+        message.subject = format!("key.{}", run.rng.below(keys)).into_bytes();
+        let before = run.log.subject(&message.subject);
+        run.store(message);
+        if let Some((_, state)) = before {
+            run.remove(state.last);
+        }
+    }
+}
+
+#[test]
+fn overwritten_messages_give_their_space_back() {
+    const SEGMENT: usize = 20_000;
+    for seed in seeds(20).chain([164]) {
+        let mut run = Run::new(seed);
+        run.log.set_segment_bytes_max(SEGMENT);
+        // Some subjects are never overwritten, and each segment gets one of them.
+        for round in 0..60 {
+            let mut message = Message::random(&mut run.rng, 1, 100);
+            message.subject = format!("cold.{round}").into_bytes();
+            run.store(message);
+            overwrite(&mut run, 50, 100);
+            run.write_wave(&mut [0; 3]);
+        }
+        for _ in 0..10 {
+            // A copy takes the place of its file when everything before is durable.
+            overwrite(&mut run, 50, 1);
+            run.write_wave(&mut [0; 3]);
+        }
+        let used = run.disk.bytes();
+        let kept = 2 * usize::try_from(run.log.bytes()).expect("few") + 3 * SEGMENT;
+        // The space that is reserved for the open segment does not count.
+        assert!(
+            used < kept + (64 << 10),
+            "seed {seed}: {used} bytes for {kept}"
+        );
+        run.disk.crash();
+        run.recover_and_compare();
+    }
+}
+
+#[test]
+fn removed_states_give_their_space_back_after_they_were_copied() {
+    for is_restarted in [false, true] {
+        let mut run = Run::new(0);
+        let write = |run: &mut Run| {
+            run.log.set_segment_bytes_max(20_000);
+            while let Some(name) = run.log.outdated_state() {
+                run.put_state(&name, &[0; 500]);
+            }
+            run.remember();
+            run.log.flush();
+            run.settle();
+        };
+        let message = |run: &mut Run| {
+            let message = Message::random(&mut run.rng, 1, 10);
+            run.store(message);
+        };
+        // Each file has a small message, and states that outlive its copying.
+        for name in 0..200 {
+            message(&mut run);
+            run.put_state(&[name], &[0; 5000]);
+            write(&mut run);
+        }
+        if is_restarted {
+            run.disk.kill();
+            run.recover_and_compare();
+        }
+        let full = run.disk.bytes();
+        for name in 1..200 {
+            run.remove_state(&[name]);
+            message(&mut run);
+            write(&mut run);
+        }
+        let used = run.disk.bytes();
+        assert!(full > 1_000_000 && used < full / 3, "{used} of {full}");
+        run.disk.crash();
+        run.recover_and_compare();
+    }
+}
+
+#[test]
+fn states_that_end_in_their_first_file_are_forgotten() {
+    let mut run = Run::new(0);
+    run.put_state(b"brief", b"value");
+    run.remove_state(b"brief");
+    assert!(run.log.memory().removed_states > 0, "the write may fail");
+    run.log.flush();
+    run.settle();
+    assert_eq!(run.log.memory().removed_states, 0);
+    assert_eq!(run.open().log.memory().removed_states, 0);
+}
+
+#[test]
+fn states_that_fill_several_files_are_not_written_without_end() {
+    let mut run = Run::new(0);
+    run.log.set_segment_bytes_max(1000);
+    let put = |run: &mut Run, name: &[u8]| {
+        run.log.put_state(name, &[0; 400]);
+        run.log.flush();
+        run.settle();
+    };
+    for name in 0..10 {
+        put(&mut run, &[name]);
+    }
+    for _ in 0..100 {
+        put(&mut run, &[0]);
+        let mut written = 0;
+        while let Some(name) = run.log.outdated_state() {
+            put(&mut run, &name);
+            written += 1;
+            assert!(written <= 10, "each state once is enough");
+        }
+    }
+    // Without any rewriting, there would be more than 50 files.
+    let files = run.disk.list().len();
+    assert!(files <= 25, "{files} files");
+}
+
+/// The copy may lose the record of its removal, and then a deleted consumer would come back.
+#[test]
+fn a_copy_has_no_value_of_a_removed_state() {
+    const VALUE: &[u8] = b"the configuration of a consumer";
+    let mut run = Run::new(0);
+    run.log.set_segment_bytes_max(20_000);
+    run.log.put_state(b"gone", VALUE);
+    run.log.remove_state(b"gone");
+    for _ in 0..600 {
+        let message = Message::random(&mut run.rng, 1, 100);
+        run.store(message);
+        run.write_wave(&mut [0; 3]);
+    }
+    assert!(run.disk.has(VALUE));
+    // Each file keeps some messages.
+    for sequence in (1..=600).filter(|sequence| sequence % 40 != 1) {
+        run.remove(sequence);
+        run.write_wave(&mut [0; 3]);
+    }
+    assert!(!run.disk.has(VALUE));
+}

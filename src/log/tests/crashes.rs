@@ -1,0 +1,318 @@
+//! Random operations on a log in files, on a disk that loses what is not synced, with crashes at
+//! any step.
+//!
+//! After a crash the log must be as it was at one moment: after a change that was durable, or
+//! later.
+
+use super::super::*;
+use crate::testing::model::Message;
+use crate::testing::run::{Run, seeds};
+use trunkline_base::rng::Rng;
+
+#[test]
+fn nothing_durable_is_lost_in_a_crash() {
+    crash_at_random(false);
+}
+
+#[test]
+fn a_checkpoint_and_the_waves_behind_it_give_the_same_log() {
+    let resumed = crash_at_random(true);
+    assert!(resumed > 100, "only {resumed} openings have used one");
+}
+
+/// Returns how many openings have used a checkpoint.
+fn crash_at_random(takes_checkpoints: bool) -> u32 {
+    let mut resumed = 0;
+    // The further seeds have had rare cases, such as a head that counts sequences which only a torn
+    // wave has skipped, or changes of a removed state that outlast its other records.
+    for seed in seeds(350).chain([1176, 3888, 7173, 22_374, 22_644]) {
+        eprintln!("seed {seed}");
+        let mut run = Run::new(seed);
+        run.takes_checkpoints = takes_checkpoints;
+        run.disk.failures = [0, 0, 30, 200][run.rng.below(4) as usize];
+        let removals = 2 + run.rng.below(9);
+        for _ in 0..run.rng.below(600) {
+            match run.rng.below(30) {
+                0 if seed % 3 == 0 => run.skip_far(),
+                1 if takes_checkpoints && seed % 4 == 1 => run.log.mark_end(),
+                0..15 => run.change(removals),
+                15..18 => run.log.flush(),
+                18..22 => run.give_orders(),
+                22..27 => {
+                    run.one_result();
+                }
+                27 => run.log.retry(),
+                28 => {
+                    if let Some(name) = run.log.outdated_state() {
+                        run.put_state(&name, b"again");
+                        run.remember();
+                    }
+                }
+                _ if run.rng.below(8) == 0 => {
+                    match run.rng.below(3) {
+                        0 => run.disk.kill(),
+                        _ => run.disk.crash(),
+                    }
+                    run.recover_and_compare();
+                }
+                _ => {
+                    let sequence = u64::from(run.rng.below(100)) + run.log.state().first;
+                    let wanted = run.model.messages.iter().find(|m| m.sequence == sequence);
+                    let wanted = wanted.map(|message| (**message).clone());
+                    assert_eq!(run.message(sequence), wanted);
+                }
+            }
+        }
+        run.model.compare(&run.log, &mut run.rng);
+        run.settle();
+        run.disk.crash();
+        run.recover_and_compare();
+        // The segments alone still tell the same.
+        run.takes_checkpoints = false;
+        run.disk.kill();
+        run.disk.cut(FileNumber::CHECKPOINT, 0);
+        run.recover_and_compare();
+        resumed += run.resumed;
+    }
+    resumed
+}
+
+#[test]
+fn damage_is_told_and_costs_what_it_hits() {
+    for seed in seeds(300) {
+        eprintln!("seed {seed}");
+        let mut run = Run::new(seed);
+        for _ in 0..5 {
+            // The last sequences of the last three waves.
+            let mut waves = [0; 3];
+            for _ in 0..run.rng.below(100) {
+                run.change(4);
+                if run.rng.below(5) == 0 {
+                    run.write_wave(&mut waves);
+                }
+            }
+            run.write_wave(&mut waves);
+            run.disk.kill();
+            let flips = run.rng.below(3) as usize;
+            for _ in 0..flips {
+                run.disk.flip();
+            }
+            run.disk.quarantine.clear();
+            let missing = run.recover_what_is_there();
+            let report = &run.report;
+            assert_eq!(report.quarantined, run.disk.quarantine);
+            for sequence in missing {
+                let is_told = report.lost.iter().any(|range| range.contains(&sequence))
+                    || !report.quarantined.is_empty();
+                // A damaged last wave looks torn, and then the one before is the last.
+                let is_at_the_end = sequence > waves[2 - flips];
+                assert!(is_told || is_at_the_end, "{sequence}: {report:?}");
+            }
+        }
+    }
+}
+
+/// Another program has written records with valid checksums. The log opens, and takes messages.
+#[test]
+fn no_number_in_a_record_does_harm() {
+    for seed in seeds(300) {
+        eprintln!("seed {seed}");
+        let mut run = Run::new(seed);
+        for _ in 0..run.rng.below(20) {
+            run.change(4);
+        }
+        run.settle();
+        run.disk.kill();
+        let (record, word) = (run.rng.below(100), run.rng.below(12));
+        run.disk
+            .forge(record as usize, 4 * word as usize, &[0xff; 8]);
+        let mut log = run.open().log;
+        let message = NewMessage {
+            subject: Subject::new(b"a").expect("a subject"),
+            headers: b"",
+            payload: b"",
+            time: 1,
+        };
+        assert_eq!(log.append(&message), log.state().last);
+        assert!(run.disk.bytes() < 100 << 20);
+    }
+}
+
+/// A disk that says that it has synced and has not. What the log promises cannot hold then. But it
+/// opens, goes on, and gives no message that was never stored.
+#[test]
+fn a_lying_disk_causes_no_wrong_message() {
+    for seed in seeds(300) {
+        eprintln!("seed {seed}");
+        let mut run = Run::new(seed);
+        run.disk.lies = 1 + run.rng.below(10);
+        for _ in 0..5 {
+            for _ in 0..run.rng.below(100) {
+                run.change(4);
+                if run.rng.below(5) == 0 {
+                    run.log.flush();
+                    run.give_orders();
+                }
+                run.one_result();
+            }
+            run.disk.crash();
+            run.recover_what_is_there();
+        }
+    }
+}
+
+#[test]
+fn waves_without_messages_let_no_file_grow_for_ever() {
+    let mut run = Run::new(1);
+    run.log.set_segment_bytes_max(1000);
+    for _ in 0..200 {
+        run.model.last = run.log.skip();
+        run.remember();
+        run.log.flush();
+        run.settle();
+        assert!(
+            run.log
+                .segments
+                .iter()
+                .all(|segment| segment.content.end() < 1100)
+        );
+    }
+    run.disk.crash();
+    run.recover_and_compare();
+}
+
+#[test]
+fn erased_messages_leave_no_bytes() {
+    let mut run = Run::new(1);
+    let secrets = [&b"the first secret"[..], b"the second secret"];
+    for secret in secrets {
+        let subject = Subject::new(b"a").expect("a subject");
+        let (headers, payload, time) = (&b""[..], secret, 1);
+        let message = NewMessage {
+            subject,
+            headers,
+            payload,
+            time,
+        };
+        let sequence = run.log.append(&message);
+        run.write_wave(&mut [0; 3]);
+        assert!(run.disk.has(secret));
+        run.log.remove(sequence, Removal::Erase);
+        run.write_wave(&mut [0; 3]);
+        assert!(!run.disk.has(secret));
+    }
+    run.disk.kill();
+    let opened = run.open();
+    assert_eq!(opened.report, Report::default());
+    assert_eq!(opened.log.state(), run.log.state());
+}
+
+#[test]
+fn a_read_that_fails_is_tried_again() {
+    let mut run = Run::new(2);
+    run.store(Message::random(&mut Rng::from_seed(1), 1, 10));
+    run.write_wave(&mut [0; 3]);
+    run.log = run.open().log;
+    for _ in 0..3 {
+        assert_eq!(run.log.get(1), Lookup::Reading);
+        let mut orders = Vec::new();
+        run.log.take_orders(&mut orders);
+        let read = orders.first().expect("a read");
+        run.log.completed(read.ticket, Err(FileError::Failed));
+    }
+    assert_eq!(run.log.get(1), Lookup::Reading);
+    assert!(run.log.is_unreadable(1) && run.log.wants_retry());
+    run.give_orders();
+    assert!(!run.disk.is_busy(), "the log rests");
+    run.log.retry();
+    assert!(run.message(1).is_some() && run.log.damage().is_none());
+}
+
+/// The head of the next file would say that there is none before it.
+#[test]
+fn a_segment_that_was_never_written_stays_open() {
+    let mut run = Run::new(2);
+    run.store(Message::random(&mut Rng::from_seed(1), 1, 10));
+    run.write_wave(&mut [0; 3]);
+    run.skip_far();
+    run.log.flush();
+    run.give_orders();
+    run.disk.failures = 1;
+    while run.one_result() {}
+    run.disk.failures = 0;
+    run.store(Message::random(&mut Rng::from_seed(2), 2, 10));
+    run.write_wave(&mut [0; 3]);
+    run.disk.crash();
+    run.recover_and_compare();
+}
+
+/// Whatever happens to the newest file after a clean stop is reported.
+#[test]
+fn no_sequence_is_given_again_after_a_clean_stop() {
+    for seed in seeds(200) {
+        eprintln!("seed {seed}");
+        let mut run = Run::new(seed);
+        for _ in 0..=run.rng.below(60) {
+            run.change(3);
+            if run.rng.below(5) == 0 {
+                run.write_wave(&mut [0; 3]);
+            }
+        }
+        run.store_any();
+        run.log.mark_end();
+        run.write_wave(&mut [0; 3]);
+        run.disk.kill();
+        let newest = run.log.segments.back().expect("a segment");
+        let (file, length, last) = (newest.number(), newest.content.end(), run.model.last);
+        match run.rng.below(2) {
+            0 => run.disk.cut(file, run.rng.below(length) as usize),
+            _ => run.disk.flip_at(file, run.rng.below(length) as usize),
+        }
+        for round in 0..3 {
+            let missing = run.recover_what_is_there();
+            let report = &run.report;
+            assert!(round > 0 || !report.damaged.is_empty(), "{report:?}");
+            for sequence in missing {
+                let is_told = report.lost.iter().any(|range| range.contains(&sequence));
+                assert!(is_told, "{sequence}: {report:?}");
+            }
+            assert!(run.model.last >= last);
+            if run.rng.below(2) == 0 {
+                run.store_any();
+            }
+            if run.rng.below(2) == 0 {
+                run.log.mark_end();
+            }
+            run.write_wave(&mut [0; 3]);
+            run.disk.kill();
+        }
+    }
+}
+
+/// A deleted stream leaves nothing behind, whatever was on its way.
+#[test]
+fn a_deleted_stream_is_gone_when_it_says_so() {
+    for seed in seeds(100) {
+        let mut run = Run::new(seed);
+        run.disk.failures = [0, 5][run.rng.below(2) as usize];
+        for _ in 0..run.rng.below(100) {
+            run.change(4);
+            if run.rng.below(5) == 0 {
+                run.log.flush();
+                run.give_orders();
+            }
+            if run.rng.below(3) == 0 {
+                run.one_result();
+            }
+        }
+        run.log.delete();
+        while run.log.durable() < run.log.end() {
+            run.give_orders();
+            if !run.one_result() {
+                run.log.retry();
+            }
+        }
+        run.settle();
+        assert_eq!(run.disk.list(), [], "seed {seed}");
+    }
+}

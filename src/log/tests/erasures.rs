@@ -1,0 +1,35 @@
+//! An erased message leaves the disk, also if it came with its removal, or a kill comes between.
+
+use super::super::Removal;
+use crate::testing::model::Message;
+use crate::testing::run::Run;
+
+const SECRET: &[u8] = b"a secret of some length";
+
+#[test]
+fn an_erasure_is_done_whenever_the_server_is_killed() {
+    for (is_in_same_wave, takes_checkpoints) in [(true, false), (false, false), (false, true)] {
+        for results in 0..30 {
+            let mut run = Run::new(1);
+            (run.how, run.takes_checkpoints) = (Removal::Erase, takes_checkpoints);
+            let mut message = Message::random(&mut run.rng, 1, 0);
+            message.payload = SECRET.to_vec();
+            run.store(message);
+            if !is_in_same_wave {
+                run.write_wave(&mut [0; 3]);
+            }
+            run.remove(1);
+            run.log.flush();
+            for _ in 0..results {
+                run.give_orders();
+                run.one_result();
+            }
+            run.disk.kill();
+            run.recover_and_compare();
+            run.settle();
+            let is_there = run.log.contains(1);
+            assert_eq!(run.disk.has(SECRET), is_there, "after {results} results");
+            assert!(!run.log.has_erasures());
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! A log whose entries are on the disk, with index files that are damaged, missing or stale.
+
+use super::super::*;
+use super::checkpoints::write_whole;
+use super::{change, drop_leading};
+use crate::testing::model::{Message, filter};
+use crate::testing::run::{Run, seeds};
+use trunkline_base::subject::matches;
+
+const PATTERNS: &[&str] = &[">", "a.*", "a.1", "*.*.x", "b.4.x", "none"];
+
+impl Run {
+    fn evicting(seed: u64, segment_bytes: usize) -> Run {
+        let mut run = Run::new(seed);
+        run.log.set_segment_bytes_max(segment_bytes);
+        run.log.evict_eagerly();
+        run.log.pin_index(Pinned::Nothing);
+        (run.cache_bytes_max, run.evicts) = (0, true);
+        run
+    }
+
+    fn remove_when_indexed(&mut self, sequence: Sequence) {
+        self.wait(|log| log.is_indexed(sequence).then_some(()));
+        self.remove(sequence);
+    }
+
+    fn fill(&mut self, count: u32, length: u32) {
+        for _ in 0..count {
+            let time = self.model.last_time + u64::from(self.rng.below(2));
+            let mut message = Message::random(&mut self.rng, time, length);
+            message.sequence = self.log.append(&message.as_new());
+            (self.model.last, self.model.last_time) = (message.sequence, time);
+            self.model.messages.push(message.into());
+        }
+        self.remember();
+        self.write_wave(&mut [0; 3]);
+    }
+
+    fn crash_and_go_on(&mut self) {
+        // An opening begins again with each order that fails, and has many.
+        let failures = std::mem::take(&mut self.disk.failures);
+        let segment_bytes = self.log.segment_bytes_max;
+        self.disk.crash();
+        self.recover_and_compare();
+        (self.disk.failures, self.cache_bytes_max) = (failures, 0);
+        self.log.set_segment_bytes_max(segment_bytes);
+        self.log.evict_eagerly();
+        self.log.pin_index(Pinned::Nothing);
+    }
+
+    fn any_message(&mut self) -> Option<Message> {
+        let count = u32::try_from(self.model.messages.len()).expect("few");
+        let index = self.rng.below(count.max(1)) as usize;
+        self.model.messages.get(index).map(|one| (**one).clone())
+    }
+
+    fn compare_searches(&mut self) {
+        assert_eq!(self.log.state(), self.model.state(Storage::File));
+        let Some(near) = self.any_message() else {
+            return;
+        };
+        let from = near.sequence + u64::from(self.rng.below(2));
+        let pattern = PATTERNS[self.rng.below(6) as usize];
+        let all = self.model.messages.iter();
+        let all = all.filter(|one| matches(pattern.as_bytes(), &one.subject));
+        let all: Vec<Sequence> = all.map(|one| one.sequence).collect();
+        let (earlier, later) = all.split_at(all.partition_point(|one| *one < from));
+        let (filter, mut next) = (filter(pattern), from);
+        let found = self.wait(|log| match log.next(next, &filter) {
+            Found::More(more) => {
+                next = more;
+                None
+            }
+            found => Some(found),
+        });
+        assert_eq!(
+            found,
+            later.first().map_or(Found::End, |at| Found::Message(*at))
+        );
+        let mut count = Count::new(from);
+        assert_eq!(
+            self.wait(|log| log.count(&mut count, &filter)),
+            later.len() as u64
+        );
+        let back = 1 + self.rng.below(3) as usize * self.rng.below(20) as usize;
+        let (mut before, mut left) = (from, back as u64);
+        self.wait(|log| log.go_back(&mut before, &mut left, &filter).then_some(()));
+        let wanted = earlier.iter().rev().nth(back - 1).copied();
+        assert_eq!(before, wanted.unwrap_or_else(|| self.log.state().first));
+        let at_time = self.wait(|log| log.find_time(near.time));
+        let wanted = self.model.messages.iter().find(|one| one.time >= near.time);
+        assert_eq!(Some(at_time), wanted.map(|one| one.sequence));
+        let own = self
+            .model
+            .messages
+            .iter()
+            .filter(|one| one.subject == near.subject);
+        let own: Vec<Sequence> = own.map(|one| one.sequence).collect();
+        let (_, state) = self.log.subject(&near.subject).expect("it has messages");
+        assert_eq!((state.count, state.first), (own.len() as u64, own[0]));
+        assert_eq!(Some(&state.last), own.last());
+        assert_eq!(self.message(near.sequence), Some(near));
+    }
+}
+
+#[test]
+fn a_log_with_evicted_entries_behaves_like_a_list() {
+    let (mut evicted, mut resumed) = (0, 0);
+    for seed in seeds(36) {
+        eprintln!("seed {seed}");
+        let mut run = Run::evicting(seed, [1000, 5000, 100_000][(seed % 3) as usize]);
+        run.disk.failures = [0, 0, 40][run.rng.below(3) as usize];
+        run.takes_checkpoints = seed % 4 > 0;
+        for _ in 0..120 {
+            match run.rng.below(12) {
+                0..3 => run.fill([3, 20, 150][(seed % 3) as usize], 20),
+                3..6 => {
+                    for _ in 0..run.rng.below(12) {
+                        if let Some(message) = run.any_message() {
+                            run.remove_when_indexed(message.sequence);
+                        }
+                    }
+                }
+                6 if run.rng.below(4) == 0 && run.log.leading_segment().is_some() => {
+                    drop_leading(&mut run.log, &mut run.model);
+                    run.remember();
+                }
+                7 => run.disk.spoil_index(),
+                8 => {
+                    // No kind is a removal.
+                    change(&mut run.log, &mut run.model, &mut run.rng, 0, run.how, 500);
+                    run.remember();
+                }
+                9 if run.rng.below(4) == 0 => run.crash_and_go_on(),
+                _ => run.compare_searches(),
+            }
+            evicted += run
+                .log
+                .segments
+                .iter()
+                .filter(|one| one.is_evicted())
+                .count();
+        }
+        run.crash_and_go_on();
+        resumed += run.resumed;
+    }
+    assert!(evicted > 0 && resumed > 0);
+}
+
+#[test]
+fn damage_to_a_segment_and_its_index_costs_one_message() {
+    for seed in seeds(30) {
+        let mut run = Run::evicting(seed, 5000);
+        (0..10).for_each(|_| run.fill(20, 20));
+        assert!(run.log.segments[0].is_evicted());
+        run.disk.indexes.clear();
+        let at = 64 + run.rng.below(1000) as usize;
+        run.disk.flip_at(run.log.segments[0].number(), at);
+        let mut damaged = Vec::new();
+        for sequence in 1..=200 {
+            while run.log.get(sequence) == Lookup::Reading {
+                run.settle();
+            }
+            damaged.extend((run.log.get(sequence) == Lookup::Damaged).then_some(sequence));
+        }
+        assert_eq!(damaged.len(), 1, "seed {seed}");
+        assert_eq!(
+            run.log.damage().expect("a report").lost,
+            [damaged[0]..=damaged[0]]
+        );
+        for sequence in 1..=200 {
+            let mut wanted = run.model.state(Storage::File);
+            if sequence == damaged[0] {
+                // Its time is lost with it. It has that of the message before it.
+                assert!(run.log.state().first_time <= wanted.first_time);
+                wanted.first_time = run.log.state().first_time;
+            }
+            assert_eq!(run.log.state(), wanted);
+            run.remove_when_indexed(sequence);
+        }
+    }
+}
+
+#[test]
+fn summaries_come_back_from_a_checkpoint() {
+    for seed in seeds(20) {
+        let mut run = Run::evicting(seed, 100_000);
+        (0..20).for_each(|_| run.fill(150, 20));
+        for _ in 0..run.rng.below(30) {
+            let message = run.any_message().expect("a message");
+            run.remove_when_indexed(message.sequence);
+        }
+        run.log.checkpoint_eagerly();
+        run.log.mark_end();
+        run.write_wave(&mut [0; 3]);
+        write_whole(&mut run);
+        run.disk.kill();
+        run.disk.spoil_index();
+        run.log = run.open().log;
+        assert!(run.log.segments[0].is_evicted(), "seed {seed}");
+        run.log.evict_eagerly();
+        run.log.pin_index(Pinned::Nothing);
+        (0..30).for_each(|_| run.compare_searches());
+    }
+}
+
+#[test]
+fn a_removal_behind_the_checkpoint_costs_a_start_one_index() {
+    let mut run = Run::evicting(2, 100_000);
+    (0..40).for_each(|_| run.fill(150, 20));
+    write_whole(&mut run);
+    run.remove_when_indexed(7);
+    run.write_wave(&mut [0; 3]);
+    run.disk.kill();
+    run.evicts = false;
+    let mut log = run.open().log;
+    assert!(log.take_memo().is_some(), "it is from the checkpoint");
+    assert_eq!(log.state(), run.model.state(Storage::File));
+    assert!(!log.segments[0].is_evicted() && log.segments[1].is_evicted());
+}
+
+#[test]
+fn index_files_go_with_their_segments() {
+    let mut run = Run::evicting(4, 5000);
+    (0..20).for_each(|_| run.fill(20, 20));
+    assert!(run.disk.indexes.len() > 3);
+    run.log.drop_all();
+    (0..3).for_each(|_| run.write_wave(&mut [0; 3]));
+    assert_eq!(run.disk.indexes.len(), 0);
+    assert_eq!(run.log.memory().index, 0);
+}
+
+/// Neither eagerly nor with a cache that is full.
+#[test]
+fn writing_opening_and_reading_leave_few_entries_in_memory() {
+    let mut run = Run::new(6);
+    run.log.set_segment_bytes_max(10_000);
+    run.log.pin_index(Pinned::Nothing);
+    run.cache_bytes_max = u64::MAX;
+    let in_memory = |log: &Log| log.segments.iter().filter(|one| !one.is_evicted()).count();
+    for _ in 0..30 {
+        run.fill(300, 1);
+        // A reader is a little behind.
+        let behind = run.model.last.saturating_sub(400);
+        run.wait(|log| log.is_indexed(behind).then_some(()));
+    }
+    assert!(run.log.segments.len() >= 30 && in_memory(&run.log) <= 4);
+    run.disk.indexes.clear();
+    run.log = run.open().log;
+    assert!(in_memory(&run.log) <= 8);
+    run.log.pin_index(Pinned::Nothing);
+    run.settle();
+    for sequence in 1..=run.model.last {
+        assert!(run.message(sequence).is_some());
+    }
+    assert!(in_memory(&run.log) <= 4);
+}
+
+#[test]
+fn random_reads_load_single_blocks() {
+    let mut run = Run::new(6);
+    run.log.set_segment_bytes_max(1);
+    run.log.pin_index(Pinned::Nothing);
+    run.cache_bytes_max = u64::MAX;
+    (0..2).for_each(|_| run.fill(2000, 1));
+    for sequence in [100, 600, 1100, 1600] {
+        assert!(run.message(sequence).is_some());
+    }
+    assert!(run.log.segments[0].is_evicted());
+}
+
+#[test]
+fn a_bucket_keeps_the_entries_of_the_segments_in_which_it_removes() {
+    let mut run = Run::evicting(2, 5000);
+    run.log.pin_index(Pinned::Changed);
+    (0..4).for_each(|_| run.fill(150, 20));
+    run.remove_when_indexed(160);
+    run.wait(|log| log.is_indexed(310).then_some(()));
+    (0..3).for_each(|_| run.write_wave(&mut [0; 3]));
+    let evicted = [0, 1, 2].map(|index| run.log.segments[index].is_evicted());
+    assert_eq!(evicted, [true, false, true]);
+    assert!(run.log.memory().index > 149 * 24 + 150 * 32);
+}

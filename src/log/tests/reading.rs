@@ -1,0 +1,95 @@
+//! How much of a file is read for a message.
+
+use super::super::Lookup;
+use super::super::segment::Segment;
+use crate::testing::model::Message;
+use crate::testing::run::Run;
+
+/// A log of 2 MB that is not in memory.
+fn on_disk() -> Run {
+    let mut run = Run::new(0);
+    run.log.set_segment_bytes_max(8 << 20);
+    run.cache_bytes_max = 0;
+    for _ in 0..2000 {
+        run.log
+            .append(&Message::random(&mut run.rng, 1, 1000).as_new());
+    }
+    run.log.flush();
+    run.settle();
+    assert_eq!(run.log.cache_bytes(), 0);
+    run.cache_bytes_max = u64::MAX;
+    run
+}
+
+/// How many reads these messages take, and their bytes.
+fn read(sequences: impl Iterator<Item = u64>) -> (usize, u64) {
+    let (mut run, mut reads) = (on_disk(), 0);
+    for sequence in sequences {
+        reads += usize::from(matches!(run.log.get(sequence), Lookup::Reading));
+        run.settle();
+    }
+    (reads, run.log.cache_bytes())
+}
+
+#[test]
+fn little_is_read_at_random_places() {
+    let (reads, bytes) = read([900, 100, 1500, 500].into_iter());
+    assert!(
+        reads == 4 && bytes <= 17 << 10,
+        "{reads} reads, {bytes} bytes"
+    );
+}
+
+#[test]
+fn whole_pieces_are_read_for_consumers() {
+    assert!(read(1..1000).0 <= 6);
+    assert!(read((1..1000).step_by(20)).0 <= 6, "with a filter");
+    assert!(
+        read((1..500).flat_map(|one| [one, one + 1000])).0 <= 8,
+        "two at once"
+    );
+}
+
+#[test]
+fn a_reader_that_does_not_come_back_leaves_one_piece() {
+    let (mut run, mut awaited) = (on_disk(), None);
+    for sequence in 1..=2000 {
+        if matches!(run.log.get(sequence), Lookup::Reading) {
+            awaited
+                .replace(sequence)
+                .into_iter()
+                .for_each(|it| run.log.free_passed(it));
+            run.settle();
+            assert!(matches!(run.log.get(sequence), Lookup::Ready(_)));
+        }
+    }
+    assert!(
+        run.log.cache_bytes() < 600 << 10,
+        "{}",
+        run.log.cache_bytes()
+    );
+}
+
+/// Removed files, copies and failed waves change what is in memory.
+#[test]
+fn the_cache_counts_exactly_what_is_in_memory() {
+    for seed in 0..40 {
+        let mut run = Run::new(seed);
+        run.cache_bytes_max = u64::MAX;
+        run.disk.failures = 10;
+        for step in 0..300 {
+            run.change(40);
+            if step % 7 == 0 {
+                run.log.retry();
+                run.log.flush();
+                run.settle();
+            }
+        }
+        let bytes = |segment: &Segment| {
+            let pieces = segment.content.pieces().map(|piece| piece.len() + 128);
+            (pieces.sum::<usize>() + segment.content.tail_bytes()) as u64
+        };
+        let in_memory: u64 = run.log.segments.iter().map(bytes).sum();
+        assert_eq!(run.log.cache_bytes(), in_memory, "seed {seed}");
+    }
+}

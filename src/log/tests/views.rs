@@ -1,0 +1,95 @@
+//! A view has the messages of its moment, whatever happens to the log and to its files meanwhile.
+
+use super::super::{InView, Log, Lookup, Removal};
+use crate::testing::model::Message;
+use crate::testing::run::{Run, seeds};
+use trunkline_base::rng::Rng;
+
+/// Stores a message, removes one, or lets the disk work. `removals` of 12 steps remove.
+fn step(run: &mut Run, removals: u32) {
+    let count = u32::try_from(run.model.messages.len()).expect("few");
+    match run.rng.below(12) {
+        choice if choice < removals && count > 0 => {
+            // Some are the oldest, as in a work queue.
+            let index = run.rng.below(count) * run.rng.below(4).min(1);
+            run.remove(run.model.messages[index as usize].sequence);
+        }
+        0..8 => {
+            let bytes = run.rng.below(200);
+            let message = Message::random(&mut run.rng, 1, bytes);
+            run.store(message);
+        }
+        8 => {
+            run.log.flush();
+            run.log.retry();
+            run.give_orders();
+        }
+        _ => {
+            for _ in 0..run.rng.below(8) {
+                run.one_result();
+                run.give_orders();
+            }
+        }
+    }
+}
+
+#[test]
+fn a_view_has_the_messages_of_its_moment() {
+    for seed in seeds(30) {
+        let mut run = Run::new(seed);
+        (0..1000).for_each(|_| step(&mut run, 2));
+        run.disk.failures = [0, 0, 30][(seed % 3) as usize];
+        let (expected, view) = (run.model.messages.clone(), run.log.open_view());
+        for message in expected {
+            let found = (0..1000).find_map(|_| {
+                (0..run.rng.below(8)).for_each(|_| step(&mut run, 6));
+                let next = run.log.next_in_view(view);
+                assert_eq!(next, InView::Message(message.sequence), "seed {seed}");
+                match run.log.get_in_view(view, message.sequence) {
+                    Lookup::Ready(stored) => Some(Message::of(stored)),
+                    Lookup::Reading => None,
+                    other => panic!("seed {seed}: {other:?}"),
+                }
+            });
+            assert_eq!(found.as_ref(), Some(&*message), "seed {seed}");
+            run.log.pass_in_view(view, message.sequence);
+        }
+        assert_eq!(run.log.next_in_view(view), InView::End, "seed {seed}");
+        assert_eq!(run.log.view_bytes(view), 0, "seed {seed}");
+        run.log.close_view(view);
+        run.disk.failures = 0;
+        run.disk.crash();
+        run.recover_and_compare();
+    }
+}
+
+#[test]
+fn neighbours_in_a_file_take_the_memory_of_one() {
+    let mut run = Run::new(0);
+    run.log.set_segment_bytes_max(1 << 20);
+    for _ in 0..100 {
+        run.store(Message::random(&mut Rng::from_seed(1), 1, 10));
+    }
+    run.write_wave(&mut [0; 3]);
+    let view = run.log.open_view();
+    run.remove(1);
+    let of_one = run.log.view_bytes(view);
+    (2..=100).for_each(|sequence| run.remove(sequence));
+    assert_eq!(run.log.view_bytes(view), of_one);
+}
+
+#[test]
+fn a_view_that_would_keep_too_much_is_lost() {
+    let mut log = Log::in_memory(1, 0);
+    let message = Message::random(&mut Rng::from_seed(1), 1, 1 << 20);
+    for _ in 0..64 {
+        log.append(&message.as_new());
+    }
+    let view = log.open_view();
+    for sequence in 1..=64 {
+        assert_eq!(log.next_in_view(view), InView::Message(1));
+        log.remove(sequence, Removal::Plain);
+    }
+    assert_eq!(log.next_in_view(view), InView::Lost);
+    assert!(log.view_bytes(view) == 0 && !log.needs_single_removals());
+}
