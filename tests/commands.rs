@@ -1,5 +1,5 @@
 //! The program as operators run it: its flags and subcommands, its configuration files and its
-//! packages. Each module has a folder in `tests`.
+//! packages. The modules are in `tests/commands`, apart from `tests/clients`.
 
 // The rules on clocks, sockets and threads are for the broker only.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -8,7 +8,11 @@
 mod support;
 
 mod clients;
+#[path = "commands/command_line.rs"]
 mod command_line;
+#[path = "commands/config_files/mod.rs"]
 mod config_files;
+#[path = "commands/packaging.rs"]
 mod packaging;
+#[path = "commands/top/mod.rs"]
 mod top;

@@ -34,7 +34,7 @@ mod cases {
     mod advisories;
     mod buckets;
     #[allow(dead_code, reason = "the tests of a single server's disk use the rest")]
-    #[path = "../ordinary/disks/calls.rs"]
+    #[path = "../jetstream/disks/calls.rs"]
     mod calls;
     mod catch_up;
     mod client;

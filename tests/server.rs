@@ -1,7 +1,7 @@
 //! The broker as its clients, peers and monitors see it: real processes on loopback, beside
 //! nats-server where both should agree. Each module has a folder in `tests`.
 //!
-//! They are one binary, so that the tools are compiled once. `cargo test --test server cluster::`
+//! They are one binary, so that the tools are compiled once. `cargo test --test server links::`
 //! runs one module.
 
 // The rules on clocks, sockets and threads are for the broker only.
@@ -11,17 +11,13 @@
 mod support;
 
 mod advisories;
-mod behaviour;
-mod cluster;
-mod containers;
-mod edges;
+mod core;
 mod jetstream;
-mod message_trace;
-mod monitor;
+mod links;
+mod logins;
+mod migration;
 mod mqtt;
-mod ordinary;
+mod operations;
 mod streaming;
-mod system;
 mod transcripts;
-mod transforms;
 mod websocket;

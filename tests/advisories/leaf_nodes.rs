@@ -1,9 +1,9 @@
 //! Leaf nodes and gateways, with the test as the other server.
 
-use crate::edges::nodes::Brand::{self, NatsServer, Trunkline};
-use crate::edges::nodes::{LEAF_PORT, SYSTEM, until_last, user};
-use crate::edges::nodes::{Node, Port, each, passing, regions, settle_all, subscribed};
-use crate::edges::peers::{Dialled, leaf, leaf_connect, with_header};
+use crate::links::nodes::Brand::{self, NatsServer, Trunkline};
+use crate::links::nodes::{LEAF_PORT, SYSTEM, until_last, user};
+use crate::links::nodes::{Node, Port, each, passing, regions, settle_all, subscribed};
+use crate::links::peers::{Dialled, leaf, leaf_connect, with_header};
 use crate::support::peer::{greeted, last_words};
 
 const BOTH: [Brand; 2] = [Trunkline(2), NatsServer];

@@ -1,6 +1,6 @@
 //! Advisories about MQTT.
 
-use crate::edges::nodes::{Node, cluster, settle_all, subscribed, until_last};
+use crate::links::nodes::{Node, cluster, settle_all, subscribed, until_last};
 use crate::mqtt::device::{Hello, QOS_1, RETAIN, dial};
 use crate::mqtt::{OURS, config, server};
 use crate::support::http;

@@ -5,7 +5,7 @@ use super::servers::join;
 use super::shared::{COUNT, assert_each_once, member, payloads, publish};
 use super::shared_over_leaf::with_domain;
 use super::{OURS, config};
-use crate::edges::nodes::{Node, Port, cluster, dialling, settle, settle_clients};
+use crate::links::nodes::{Node, Port, cluster, dialling, settle, settle_clients};
 
 pub(super) const ACCOUNTS: &str = r#"
 accounts {

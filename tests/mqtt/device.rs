@@ -1,6 +1,6 @@
 //! An MQTT client that sends and reads single packets. It shares no code with the broker.
 
-use crate::edges::nodes::{Node, Port};
+use crate::links::nodes::{Node, Port};
 use crate::support::RawClient;
 use crate::support::cluster::PATIENCE;
 use std::io;

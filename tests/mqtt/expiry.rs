@@ -2,7 +2,7 @@
 
 use super::device::{Hello, PUBACK, QOS_1, RETAIN, seconds};
 use super::{OURS, config, plain};
-use crate::edges::nodes::Node;
+use crate::links::nodes::Node;
 use crate::support::cluster::{eventually, require};
 use std::thread::sleep;
 use std::time::Duration;

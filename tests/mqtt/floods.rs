@@ -2,7 +2,7 @@
 
 use super::device::*;
 use super::{OURS, plain};
-use crate::edges::nodes::Node;
+use crate::links::nodes::Node;
 use std::collections::BTreeSet;
 
 #[track_caller]

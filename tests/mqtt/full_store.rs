@@ -2,7 +2,7 @@
 
 use super::OURS;
 use super::device::{self, Hello, QOS_1, RETAIN};
-use crate::edges::nodes::Node;
+use crate::links::nodes::Node;
 use std::io::{Read, Write};
 
 #[test]

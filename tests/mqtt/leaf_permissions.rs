@@ -2,7 +2,7 @@
 
 use super::device::{Hello, QOS_1};
 use super::{OURS, config};
-use crate::edges::nodes::{Node, Port, dialling};
+use crate::links::nodes::{Node, Port, dialling};
 use crate::support::cluster::eventually;
 use std::time::Duration;
 

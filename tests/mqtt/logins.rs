@@ -2,8 +2,8 @@
 
 use super::device::{AUTH, CONNACK, Hello, QOS_1, counted, dial, packet, property};
 use super::{BOTH, OURS, config, server};
-use crate::behaviour::token_logins::{Realm, again};
-use crate::edges::nodes::{Port, each};
+use crate::links::nodes::{Port, each};
+use crate::logins::token_logins::{Realm, again};
 use crate::support::tokens::{free, token, unlimited};
 use crate::support::{Certificates, RawClient, websocket};
 use data_encoding::BASE64URL_NOPAD;
@@ -50,7 +50,7 @@ fn the_block_has_a_token_or_a_default_user_of_its_own() {
         );
         Hello::clean("d").login("any", "device").at(&node).ping();
         let node = server(brand, "no_auth_user: b", ACCOUNTS);
-        let mut client = crate::edges::nodes::subscribed(node.client_of("b"), &["a"]);
+        let mut client = crate::links::nodes::subscribed(node.client_of("b"), &["a"]);
         Hello::clean("d").at(&node).publish(0, "a", "x");
         assert_eq!(client.next().payload(), b"x");
     });
@@ -168,7 +168,7 @@ fn a_callout_learns_the_client_id_and_chooses_the_account() {
         );
         let node = server(brand, "", &ACCOUNTS.replace("timeout: 60", &callout));
         let mut service =
-            crate::edges::nodes::subscribed(node.client_of("b"), &["$SYS.REQ.USER.AUTH"]);
+            crate::links::nodes::subscribed(node.client_of("b"), &["$SYS.REQ.USER.AUTH"]);
         let device = Hello::clean("lamp").login("x", "secret").say(dial(&node));
         let message = service.next();
         let request =

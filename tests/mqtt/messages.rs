@@ -2,7 +2,7 @@
 
 use super::device::{Device, Hello, QOS_1, QOS_2, RETAIN};
 use super::{BOTH, OURS, config, plain, server};
-use crate::edges::nodes::each;
+use crate::links::nodes::each;
 use std::collections::BTreeSet;
 
 #[test]
@@ -239,7 +239,7 @@ fn a_shared_subscription_is_a_queue_group() {
     publisher.publish(0, "last", "");
     let shares = [
         device.until_last().len(),
-        crate::edges::nodes::until_last(&mut client).len(),
+        crate::links::nodes::until_last(&mut client).len(),
     ];
     assert!(
         shares[0] + shares[1] == 200 && !shares.contains(&0),

@@ -6,7 +6,7 @@ use super::servers::join;
 use super::shared::{COUNT, assert_each_once, member, payloads, publish};
 use super::shared_over_leaf::with_domain;
 use super::{OURS, config};
-use crate::edges::nodes::{Node, Port, cluster, dialling, settle_clients};
+use crate::links::nodes::{Node, Port, cluster, dialling, settle_clients};
 
 /// Subscribes in each way. Without a `user`, the server has no accounts.
 fn subscribers(node: &Node, user: Option<&str>) -> [Device; 4] {

@@ -21,7 +21,7 @@ mod shared_over_leaf;
 mod version_5;
 mod watching;
 
-use crate::edges::nodes::{Brand, Node};
+use crate::links::nodes::{Brand, Node};
 
 pub(crate) const OURS: [Brand; 2] = [Brand::Trunkline(1), Brand::Trunkline(2)];
 pub(crate) const BOTH: [Brand; 3] = [OURS[0], OURS[1], Brand::NatsServer];

@@ -3,7 +3,7 @@
 use super::device::{Device, Hello, QOS_1, RETAIN};
 use super::servers::join;
 use super::{OURS, config};
-use crate::edges::nodes::{Brand, Node, Port, dialling, settle_all};
+use crate::links::nodes::{Brand, Node, Port, dialling, settle_all};
 use crate::support::cluster::{eventually, require};
 use crate::support::narrow_link::NarrowLink;
 use std::collections::BTreeSet;

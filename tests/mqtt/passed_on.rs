@@ -3,7 +3,7 @@
 
 use super::device::{Hello, QOS_1, QOS_2, RETAIN, property};
 use super::{OURS, plain, server};
-use crate::edges::nodes::{Brand, Node};
+use crate::links::nodes::{Brand, Node};
 use crate::support::Message;
 
 const RESPONSE_TOPIC: u8 = 0x08;

@@ -2,7 +2,7 @@
 
 use super::device::{CONNACK, Hello, dial, packet, string};
 use super::{OURS, plain, server};
-use crate::edges::nodes::{Brand, Node};
+use crate::links::nodes::{Brand, Node};
 use std::io::ErrorKind;
 use std::time::Duration;
 

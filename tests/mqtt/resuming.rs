@@ -2,7 +2,7 @@
 
 use super::device::{DUP, Device, Hello, PUBACK, QOS_1, RETAIN};
 use super::{OURS, plain, server};
-use crate::edges::nodes::Node;
+use crate::links::nodes::Node;
 use std::collections::BTreeSet;
 
 /// Subscribes again with QoS 0 while one message is in flight and four are queued.

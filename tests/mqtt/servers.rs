@@ -2,7 +2,7 @@
 
 use super::device::{Device, Hello, QOS_1, QOS_2, RETAIN};
 use super::{OURS, config};
-use crate::edges::nodes::{Brand, Node, Port, cluster, dialling, each, settle_all, until_last};
+use crate::links::nodes::{Brand, Node, Port, cluster, dialling, each, settle_all, until_last};
 use crate::support::cluster::eventually;
 use std::time::Duration;
 

@@ -4,7 +4,7 @@ use super::device::{
     self, DISCONNECT, DUP, Hello, PUBACK, PUBCOMP, PUBREC, PUBREL, QOS_1, QOS_2, RETAIN,
 };
 use super::{BOTH, OURS, config, plain, server};
-use crate::edges::nodes::{Node, each};
+use crate::links::nodes::{Node, each};
 use crate::support::cluster::{eventually, require};
 
 fn await_stored(node: &Node, count: u64) {

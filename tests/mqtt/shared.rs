@@ -2,7 +2,7 @@
 
 use super::device::{Device, Hello, QOS_1};
 use super::{OURS, plain, server};
-use crate::edges::nodes::{Node, until_last};
+use crate::links::nodes::{Node, until_last};
 use std::time::Duration;
 
 pub(super) const COUNT: usize = 40;

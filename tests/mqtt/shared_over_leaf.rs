@@ -4,7 +4,7 @@ use super::device::{Device, Hello, QOS_1};
 use super::servers::join;
 use super::shared::{COUNT, assert_each_once, member, payloads, publish};
 use super::{OURS, config};
-use crate::edges::nodes::{Node, Port, dialling, settle_all};
+use crate::links::nodes::{Node, Port, dialling, settle_all};
 use crate::support::narrow_link::NarrowLink;
 use std::thread::sleep;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use super::device::{DUP, Hello, PUBACK, QOS_1, RETAIN, contains, property, seconds, string};
 use super::{OURS, plain};
-use crate::edges::nodes::each;
+use crate::links::nodes::each;
 use crate::support::cluster::{eventually, require};
 use std::time::Duration;
 

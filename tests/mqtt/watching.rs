@@ -2,7 +2,7 @@
 
 use super::device::{Hello, QOS_1};
 use super::{BOTH, server};
-use crate::edges::nodes::{Port, each, subscribed};
+use crate::links::nodes::{Port, each, subscribed};
 use crate::support::http;
 
 #[test]

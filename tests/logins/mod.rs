@@ -1,0 +1,24 @@
+//! Logins, accounts and permissions: passwords, nkeys, tokens, resolvers and callouts. No listener
+//! and no spelling of a token lets a client past a rule.
+
+mod accounts_stay_apart;
+mod auth_callout;
+mod callouts;
+mod doors;
+mod every_listener;
+mod nkey_logins;
+mod password_checks_do_not_block;
+mod permissions_are_explained;
+mod pushed_tokens;
+mod realm;
+mod resolver_setups;
+mod resolvers;
+mod silent_clients_are_closed;
+mod spellings;
+mod stored_subjects;
+mod streams_contain_service_requests;
+mod token_files;
+pub(crate) mod token_logins;
+mod token_spelling;
+mod token_updates;
+mod users_keep_to_their_permissions;
