@@ -24,9 +24,9 @@ jobs:
       - uses: actions/cache@v4
         with:
           path: ~/.cache/trunkline-tools
-          key: manual-${{ runner.os }}-${{ hashFiles('scripts/manual') }}
+          key: manual-${{ runner.os }}-${{ hashFiles('scripts/docs/manual') }}
       - name: Build the site
-        run: scripts/manual "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_SHA"
+        run: scripts/docs/manual "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_SHA"
       - uses: actions/upload-pages-artifact@v3
         with:
           path: target/manual/site

@@ -3,7 +3,7 @@
 A program is a block marked `python`, and its output is the next block, which is marked `text`. Each
 program gets a new broker in an empty folder. That broker has the flags of the README's run command,
 or the page's last `conf` block above the program, or else just JetStream. Only the ports differ
-from what is printed. `scripts/guides-check` starts this file with nats-py installed.
+from what is printed. `scripts/docs/guides-check` starts this file with nats-py installed.
 """
 
 import argparse
@@ -117,7 +117,7 @@ def report(name: str, faults: list[str]) -> bool:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/guides-check", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/docs/guides-check", description=__doc__)
     parser.add_argument("broker", help="the program: Trunkline or nats-server")
     parser.add_argument("pages", nargs="*", help="only these, such as docs/concepts/streams.md")
     arguments = parser.parse_args()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from scripts.shared.processes import Failure
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 def call(*command: str | Path) -> None:

@@ -148,7 +148,7 @@ class Run:
 
 
 def main() -> int:
-    options = kills.parse_options("scripts/mqtt-kills", __doc__)
+    options = kills.parse_options("scripts/soak/mqtt-kills", __doc__)
     folder = Path(tempfile.mkdtemp(prefix="mqtt-kills-"))
     settings = kills.settings_by_name(options.cluster).items()
     run = Run([brokers.trunkline(options.binary, folder / name, options.shards, more) for name, more in settings])

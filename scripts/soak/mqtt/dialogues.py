@@ -64,7 +64,7 @@ def main() -> int:
     tables = {"differences that the standard allows": ACCEPTED, "faults of Mosquitto": AVOIDED}
     parts = [[f"{title}:", *(f"  {name:15} {text}" for name, text in rows.items())] for title, rows in tables.items()]
     parser = argparse.ArgumentParser(
-        prog="scripts/mqtt-dialogues",
+        prog="scripts/soak/mqtt-dialogues",
         description=__doc__,
         epilog="\n\n".join(map("\n".join, parts)),
         formatter_class=argparse.RawDescriptionHelpFormatter,

@@ -109,7 +109,7 @@ class Run:
 
 
 def main() -> int:
-    options = kills.parse_options("scripts/streaming-kills", __doc__)
+    options = kills.parse_options("scripts/soak/streaming-kills", __doc__)
     folder = Path(tempfile.mkdtemp(prefix="streaming-kills-"))
     settings = kills.settings_by_name(options.cluster).items()
     run = Run([server_in(folder / name, options.binary, options.shards, len(settings), more) for name, more in settings])
