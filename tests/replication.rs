@@ -53,7 +53,6 @@ mod cases {
     mod groups;
     mod imports;
     mod jepsen;
-    mod ledger;
     mod left_out;
     mod limits;
     mod links;
@@ -61,6 +60,7 @@ mod cases {
     mod no_quorum;
     mod operators;
     mod placement;
+    mod publisher;
     mod repeats;
     mod requests;
     mod rollback;

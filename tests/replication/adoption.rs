@@ -2,9 +2,9 @@
 
 use super::client::{EMPTY, payload, sequences};
 use super::files;
-use super::ledger::Ledger;
 use super::repeats::Repeats;
 use crate::support::cluster::{Cluster, eventually, require};
+use crate::support::ledger::Ledger;
 use crate::trunkline;
 use serde_json::json;
 use std::path::Path;

@@ -2,10 +2,10 @@
 
 use super::client::{EMPTY, code, payload, sequences};
 use super::files;
-use super::ledger::Ledger;
 use super::repeats::Repeats;
 use crate::support::Launch;
 use crate::support::cluster::{Cluster, PATIENCE, eventually, require};
+use crate::support::ledger::Ledger;
 use serde_json::json;
 
 on_both_brands!(

@@ -3,9 +3,9 @@
 use super::client::{
     ATTEMPT, Client, Delivery, EMPTY, code, consumer_request, list, seconds, sequences,
 };
-use super::ledger::Ledger;
 use super::repeats::Repeats;
 use crate::support::cluster::{Cluster, PATIENCE, eventually, require};
+use crate::support::ledger::Ledger;
 use crate::support::{Launch, Message};
 use serde_json::json;
 use std::time::Duration;

@@ -1,10 +1,10 @@
 //! Mirrors, sources and backups of replicated streams.
 
 use super::client::{EMPTY, payload, sequences};
-use super::ledger::Ledger;
 use super::repeats::Repeats;
 use crate::support::Launch;
 use crate::support::cluster::Cluster;
+use crate::support::ledger::Ledger;
 use serde_json::json;
 use std::time::Duration;
 

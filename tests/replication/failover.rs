@@ -1,9 +1,9 @@
 //! Servers are killed and paused under load, and nothing that was acknowledged is lost.
 
-use super::ledger::Ledger;
 use super::repeats::Repeats;
 use crate::support::Launch;
 use crate::support::cluster::Cluster;
+use crate::support::ledger::Ledger;
 use serde_json::json;
 
 on_both_brands!(

@@ -121,7 +121,7 @@ fn an_atomic_batch_is_whole_or_absent(launch: Launch) {
 /// The others are killed, so the answer cannot be theirs.
 fn a_follower_answers_direct_gets_alone(launch: Launch) {
     let mut cluster = Cluster::start(launch, 3);
-    let ledger = super::ledger::Ledger::begin(&cluster, "S", 30);
+    let ledger = crate::support::ledger::Ledger::begin(&cluster, "S", 30);
     ledger.verify(&cluster, 3);
     let follower = cluster.others(cluster.leader("S"))[0];
     if !cluster.is_trunkline() {

@@ -2,10 +2,10 @@
 
 use super::client::{EMPTY, code, stream_config};
 use super::files;
-use super::ledger::Ledger;
 use super::repeats::Repeats;
 use crate::support::Launch;
 use crate::support::cluster::{Cluster, Member, PATIENCE, eventually, require};
+use crate::support::ledger::Ledger;
 use crate::trunkline;
 use serde_json::json;
 

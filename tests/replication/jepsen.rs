@@ -3,9 +3,9 @@
 use super::calls::{self, Call, Kind};
 use super::client::{code, sequences};
 use super::files;
-use super::ledger::Ledger;
 use super::repeats::Repeats;
 use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::ledger::Ledger;
 use crate::trunkline;
 use serde_json::json;
 use std::collections::BTreeMap;

@@ -4,10 +4,10 @@
 use super::client::EMPTY;
 use super::files;
 use super::founders::{order_founding, start_all_but_the_first, store_alone};
-use super::ledger::Ledger;
 use super::repeats::Repeats;
 use crate::support::cluster::{Cluster, Member, eventually, require};
 use crate::support::http;
+use crate::support::ledger::Ledger;
 use crate::trunkline;
 use serde_json::json;
 use std::process::Command;

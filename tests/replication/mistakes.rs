@@ -1,10 +1,10 @@
 //! Mistakes of operators. Each gets a warning in a log, and no data is deleted.
 
 use super::files;
-use super::ledger::Ledger;
 use super::repeats::Repeats;
 use crate::support::Folder;
 use crate::support::cluster::{Cluster, eventually, require};
+use crate::support::ledger::Ledger;
 use crate::{nats_server, trunkline};
 use serde_json::json;
 

@@ -1,9 +1,9 @@
 //! What an operator has asked for happens, and stays. What cannot happen is not called a success.
 
 use super::client::{EMPTY, code, list};
-use super::ledger::Ledger;
 use super::repeats::Repeats;
 use crate::support::cluster::Cluster;
+use crate::support::ledger::Ledger;
 use crate::support::{Launch, wait_until};
 use crate::trunkline;
 use serde_json::json;

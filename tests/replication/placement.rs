@@ -1,10 +1,10 @@
 //! Which servers get the replicas of a stream, and how a stream moves to others.
 
 use super::client::{EMPTY, sequences, stream_config};
-use super::ledger::Ledger;
 use super::repeats::Repeats;
 use crate::support::Launch;
 use crate::support::cluster::Cluster;
+use crate::support::ledger::Ledger;
 use serde_json::{Value, json};
 
 on_both_brands!(

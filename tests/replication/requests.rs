@@ -1,10 +1,10 @@
 //! A cluster without faults: each server answers each request, wherever the replicas are.
 
 use super::client::{EMPTY, code, consumer_request, list, payload, sequences, stream_config, text};
-use super::ledger::Ledger;
 use super::repeats::Repeats;
 use crate::support::Launch;
 use crate::support::cluster::{Cluster, eventually, require};
+use crate::support::ledger::Ledger;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 

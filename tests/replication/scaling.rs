@@ -1,10 +1,10 @@
 //! A stream gets more, fewer or other replicas while it is in use.
 
 use super::client::{EMPTY, sequences};
-use super::ledger::Ledger;
 use super::repeats::Repeats;
 use crate::support::Launch;
 use crate::support::cluster::Cluster;
+use crate::support::ledger::Ledger;
 use serde_json::json;
 
 on_both_brands!(

@@ -1,10 +1,10 @@
 //! Servers with several shards: clients, routes and replicas are on different ones.
 
-use super::ledger::Ledger;
 use super::repeats::Repeats;
 use super::{consumers, failover, requests, scaling};
 use crate::support::Launch;
 use crate::support::cluster::Cluster;
+use crate::support::ledger::Ledger;
 
 #[test]
 fn any_server_answers_any_request() {

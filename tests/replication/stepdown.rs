@@ -1,10 +1,10 @@
 //! Leaders that hand over: on request, and in lame duck mode.
 
 use super::client::{EMPTY, sequences, text};
-use super::ledger::Ledger;
 use super::repeats::Repeats;
 use crate::support::Launch;
 use crate::support::cluster::{Cluster, PATIENCE, eventually, require};
+use crate::support::ledger::Ledger;
 use serde_json::json;
 
 on_both_brands!(

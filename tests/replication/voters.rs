@@ -1,9 +1,9 @@
 //! A stream lacks voters. It needs a majority of its servers, and goes on when that is there.
 
 use super::client::{ATTEMPT, EMPTY, code, sequences, stream_config};
-use super::ledger::Ledger;
 use super::repeats::Repeats;
 use crate::support::cluster::Cluster;
+use crate::support::ledger::Ledger;
 use crate::trunkline;
 use serde_json::json;
 

@@ -12,6 +12,7 @@
 //! - [`cluster`] has several such servers with routes between them.
 //! - [`streaming`] has a server and a client of NATS Streaming.
 //! - [`actors`] are clients that publish, subscribe and count on threads of their own.
+//! - [`ledger`] records the acknowledged messages of a test that kills servers.
 //! - [`peer`] plays another server of a cluster.
 //! - [`narrow_link`] is a network with a bandwidth and a delay, which can be cut or held.
 //! - [`tokens`] makes the tokens of operators, accounts and users.
@@ -33,6 +34,7 @@ mod delays;
 pub(crate) mod filter;
 pub(crate) mod http;
 pub(crate) mod jetstream;
+pub(crate) mod ledger;
 mod log;
 pub(crate) mod narrow_link;
 pub(crate) mod peer;

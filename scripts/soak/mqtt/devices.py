@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import packets
 from connection import Connection
-from ledger import Ledger, message_of
+from messages import MqttLedger, message_of
 from packets import Packet
 
 from scripts.shared.processes import Failure
@@ -21,7 +21,7 @@ IDS = 20
 
 
 class Device(threading.Thread):
-    def __init__(self, name: str, version: int, ports: Callable[[], list[int]], ledger: Ledger) -> None:
+    def __init__(self, name: str, version: int, ports: Callable[[], list[int]], ledger: MqttLedger) -> None:
         super().__init__(name=name, daemon=True)
         self.version, self.ports, self.ledger = version, ports, ledger
         self.is_persistent = True
@@ -40,7 +40,7 @@ class Device(threading.Thread):
             except OSError:
                 pass
             except Failure as failure:
-                self.ledger.faults.append(f"{self.name}: {failure}")
+                self.ledger.report(f"{self.name}: {failure}")
             time.sleep(0.1)
 
     def converse(self, connection: Connection) -> None:
@@ -71,7 +71,7 @@ class Device(threading.Thread):
 
 
 class Publisher(Device):
-    def __init__(self, name: str, version: int, ports: Callable[[], list[int]], ledger: Ledger, qos: int) -> None:
+    def __init__(self, name: str, version: int, ports: Callable[[], list[int]], ledger: MqttLedger, qos: int) -> None:
         super().__init__(name, version, ports, ledger)
         self.qos = qos
         self.is_publishing = True
@@ -107,7 +107,7 @@ class Publisher(Device):
         # PUBCOMP may say that the identifier is unknown: the server has had PUBREL before.
         if packet.id not in self.open or (packet.codes[0] >= 0x80 and packet.kind != packets.PUBCOMP):
             raise Failure(f"it gets {packet}")
-        self.ledger.acknowledge(self.name, self.qos, self.open[packet.id])
+        self.ledger.acknowledge_publish(self.name, self.qos, self.open[packet.id])
         if packet.kind == packets.PUBREC:
             self.received.add(packet.id)
             connection.send(packets.acknowledge(packets.PUBREL, packet.id))
@@ -120,7 +120,7 @@ class Publisher(Device):
 class Subscriber(Device):
     """A persistent one subscribes once. It takes a message of QoS 2 when it first sees its identifier."""
 
-    def __init__(self, name: str, version: int, ports: Callable[[], list[int]], ledger: Ledger, qos: int) -> None:
+    def __init__(self, name: str, version: int, ports: Callable[[], list[int]], ledger: MqttLedger, qos: int) -> None:
         super().__init__(name, version, ports, ledger)
         self.qos = qos
         # The members of a shared subscription have one reader in the ledger.
@@ -137,7 +137,7 @@ class Subscriber(Device):
     def take(self, connection: Connection, packet: Packet) -> None:
         if message := packet.message:
             if packet.id not in self.unreleased and not message.retain:
-                self.ledger.deliver(self.reader, message)
+                self.ledger.deliver_publish(self.reader, message)
                 self.progress += 1
             if message.qos == 2:
                 self.unreleased.add(packet.id)

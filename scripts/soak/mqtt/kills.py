@@ -23,7 +23,7 @@ import brokers
 import packets
 from connection import Connection
 from devices import Device, Publisher, Subscriber
-from ledger import Ledger
+from messages import LOG, MqttLedger
 from packets import V3, V5, Message
 
 from scripts.shared import kills
@@ -54,7 +54,7 @@ def read_retained(port: int) -> list[Message]:
 class Run:
     def __init__(self, servers: list[Broker]) -> None:
         self.servers = servers
-        self.ledger = ledger = Ledger()
+        self.ledger = ledger = MqttLedger()
         kinds = [(version, qos, f"v{3 if version == V3 else 5}-qos{qos}") for version in (V3, V5) for qos in (1, 2)]
         self.publishers = [Publisher(f"pub-{name}", version, self.ports, ledger, qos) for version, qos, name in kinds]
         kinds += [(V3, 2, "away"), (V5, 2, "clean"), (V5, 2, "member-1"), (V3, 2, "member-2")]
@@ -134,10 +134,9 @@ class Run:
         wait_until(lambda: not any(it.open for it in self.publishers), "all messages are acknowledged")
         readers = {it.reader for it in self.subscribers if it.is_persistent}
         with contextlib.suppress(Failure):
-            wait_until(lambda: not any(map(self.ledger.missing, readers)), "all messages are delivered", 0.2)
+            wait_until(lambda: not any(self.ledger.missing(it, LOG) for it in readers), "all messages are delivered", 0.2)
         for reader in sorted(readers):
-            if missing := self.ledger.missing(reader):
-                self.ledger.faults.append(f"{reader} lacks {len(missing)} messages, such as {missing[:5]}")
+            self.ledger.check_delivered(reader, LOG)
         self.check_retained(self.ledger.retained_now())
 
     def close(self) -> None:
@@ -160,8 +159,7 @@ def main() -> int:
                 run.kill_one()
             run.finish()
         except (Failure, OSError) as failure:
-            ledger.faults.append(str(failure))
-    ledger.counts["acknowledged messages"] = len(ledger.acknowledged)
+            ledger.report(str(failure))
     ledger.counts["connections"] = sum(device.connections for device in run.devices)
     return kills.report(ledger.counts, ledger.faults, folder)
 

@@ -83,9 +83,9 @@ async def separate(load: Workload, number: int, victim: Server, pairs: list[tupl
     began = time.monotonic()
     await endure(load, number)
     # A victim that can still send may get a message to the leader, but hears no answer.
-    for ledger in load.ledgers:
-        if ledger.served_at[victim.name] > began:
-            ledger.report(f"{victim.name} has acknowledged a message while it was cut off")
+    for stream in load.logs:
+        if stream.served_at[victim.name] > began:
+            stream.report(f"{victim.name} has acknowledged a message while it was cut off")
     await recover(load)
 
 
@@ -121,9 +121,9 @@ async def no_majority(load: Workload, _: int) -> None:
     load.cluster.cut((one, other) for one in load.cluster.servers for other in load.cluster.others(one))
     began = time.monotonic()
     await asyncio.sleep(random.uniform(3, 12))
-    for ledger in load.ledgers:
-        if max(ledger.served_at.values()) > began:
-            ledger.report("a message was acknowledged without a majority")
+    for stream in load.logs:
+        if max(stream.served_at.values()) > began:
+            stream.report("a message was acknowledged without a majority")
     await recover(load)
 
 

@@ -10,20 +10,23 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from bucket import KEYS, Bucket
 from client import Client
 from cluster import PATIENCE_SECONDS, Cluster, Failure, Json, NotYet, Server
-from ledger import Ledger
+from stream import Stream
+
+from scripts.shared.ledger import Ledger
 
 
 class Workload:
     def __init__(self, cluster: Cluster, has_memory_stream: bool) -> None:
         self.cluster = cluster
         self.clients = [Client(server) for server in cluster.servers]
-        self.findings: list[str] = []
-        self.log = Ledger("LOG", "file", "limits", self.findings)
-        self.ledgers = [self.log, Ledger("QUEUE", "file", "workqueue", self.findings)]
+        self.ledger = Ledger()
+        self.findings = self.ledger.faults
+        self.log = Stream("LOG", "file", "limits", self.ledger)
+        self.logs = [self.log, Stream("QUEUE", "file", "workqueue", self.ledger)]
         if has_memory_stream:
-            self.ledgers.append(Ledger("MEMORY", "memory", "limits", self.findings))
+            self.logs.append(Stream("MEMORY", "memory", "limits", self.ledger))
         self.bucket = Bucket(self.findings)
-        self.streams: list[Ledger | Bucket] = [*self.ledgers, self.bucket]
+        self.streams: list[Stream | Bucket] = [*self.logs, self.bucket]
 
     async def create(self) -> None:
         for stream in self.streams:
@@ -45,18 +48,18 @@ class Workload:
                     await step()
                 await asyncio.sleep(random.uniform(0, 2 * pause_seconds))
 
-        async def burst(ledger: Ledger, client: Client) -> None:
+        async def burst(stream: Stream, client: Client) -> None:
             await asyncio.gather(
-                *(ledger.publish(client, size) for size in random.choices([16, 128, 4000], k=3))
+                *(stream.publish(client, size) for size in random.choices([16, 128, 4000], k=3))
             )
 
         loops = []
         for client in self.clients:
             loops.append(repeat(0.06, functools.partial(self.bucket.use, client, {})))
-            for ledger in self.ledgers:
-                ledger.acknowledged_at = time.monotonic()
-                loops.append(repeat(0.4, functools.partial(burst, ledger, client)))
-                loops.append(repeat(0.5, functools.partial(ledger.consume, client)))
+            for stream in self.logs:
+                stream.acknowledged_at = time.monotonic()
+                loops.append(repeat(0.4, functools.partial(burst, stream, client)))
+                loops.append(repeat(0.5, functools.partial(stream.consume, client)))
         tasks = [asyncio.create_task(loop) for loop in loops]
         try:
             await self.await_progress(*self.cluster.servers)
@@ -76,14 +79,14 @@ class Workload:
         await self.audit()
 
     async def await_progress(self, *servers: Server) -> None:
-        """Waits until each ledger has acknowledged a new message: through each of these servers, or any."""
+        """Waits until each stream has acknowledged a new message: through each of these servers, or any."""
         began = time.monotonic()
 
         async def check() -> None:
-            for ledger in self.ledgers:
-                served = {name for name, sent_at in ledger.served_at.items() if sent_at > began}
+            for stream in self.logs:
+                served = {name for name, sent_at in stream.served_at.items() if sent_at > began}
                 if not served or any(server.name not in served for server in servers):
-                    raise NotYet(f"{ledger.name} has them through {sorted(served) or 'no server'}")
+                    raise NotYet(f"{stream.name} has them through {sorted(served) or 'no server'}")
 
         await self.cluster.until("new acknowledgements", check)
 
@@ -143,15 +146,15 @@ class Workload:
         """Lets each server lead each stream, and reads all from it."""
         cluster = self.cluster
         cluster.note("the audit begins")
-        for ledger in self.ledgers:
-            await ledger.drain(cluster, self.clients[0])
+        for stream in self.logs:
+            await stream.drain(cluster, self.clients[0])
         await cluster.until("the replicas agree", self.check_agreement)
         for client in random.sample(self.clients, 3):
-            for stream in self.streams:
-                await self.make_leader(stream.name, client.server)
-            for ledger in self.ledgers:
-                await ledger.drain(cluster, client)
-                await ledger.check_leader(cluster, client)
+            for name in [it.name for it in self.streams]:
+                await self.make_leader(name, client.server)
+            for stream in self.logs:
+                await stream.drain(cluster, client)
+                await stream.check_leader(cluster, client)
             for key in KEYS:
                 await cluster.until(f"a read of {key}", functools.partial(self.bucket.read, client, key))
         self.bucket.check_history(cluster.folder)
@@ -159,9 +162,9 @@ class Workload:
             raise Failure(f"{len(self.findings)} findings")
 
     def summary(self) -> str:
-        acknowledged = sum(len(ledger.acknowledged) for ledger in self.ledgers)
-        confirmed = sum(len(ledger.confirmed_at) for ledger in self.ledgers)
-        gap = max(ledger.gap_seconds_max for ledger in self.ledgers)
+        acknowledged = self.ledger.counts["acknowledged messages"]
+        confirmed = self.ledger.counts["confirmed acks"]
+        gap = max(stream.gap_seconds_max for stream in self.logs)
         return (
             f"{acknowledged} messages, {confirmed} confirmed acks, {len(self.bucket.history)} key-value operations, "
             f"at most {gap:.1f} s without an acknowledgement"

@@ -6,9 +6,9 @@ import threading
 import time
 from collections.abc import Callable
 
-from ledger import Ledger
 from wire import Connection, Fields, decode, encode, text
 
+from scripts.shared.ledger import Ledger
 from scripts.shared.processes import Failure
 
 CLUSTER = "test-cluster"
@@ -34,7 +34,7 @@ class Client(threading.Thread):
             self.expect(error, "", "stan: clientID already registered")
             self.work()
         except Failure as failure:
-            self.ledger.faults.append(f"{self.name}: {failure}")
+            self.ledger.report(f"{self.name}: {failure}")
 
     def work(self) -> None:
         raise NotImplementedError
@@ -108,6 +108,9 @@ class Publisher(Client):
 class Reader(Client):
     """Subscribes to new messages only, so that a lost position loses messages."""
 
+    # Names the time between two kills. `None` until the servers have recovered.
+    calm: int | None = 0
+
     def __init__(self, kind: str, channel: str, ports: Callable[[], list[int]], ledger: Ledger) -> None:
         super().__init__(f"{channel}-{kind}", channel, ports, ledger)
         self.group = "group" if kind.startswith("member") else ""
@@ -117,7 +120,7 @@ class Reader(Client):
         self.reader = f"{channel}-{self.group or kind}"
         self.inbox = self.ack_inbox = ""
         self.has_subscribed = False
-        # What it has acknowledged since it has subscribed, by `Ledger.calm`.
+        # What it has acknowledged since it has subscribed, by `calm`.
         self.acks: dict[int | None, set[int]] = {}
 
     def work(self) -> None:
@@ -126,7 +129,7 @@ class Reader(Client):
             end = time.monotonic() + random.uniform(0.1, 1.5)
             while not self.takes_breaks or time.monotonic() < end:
                 self.read()
-            if self.close() and (calm := self.ledger.calm) is not None:
+            if self.close() and (calm := Reader.calm) is not None:
                 self.ledger.settle(self.reader, self.acks.get(calm, set()))
             time.sleep(random.uniform(0, 0.5))
 
@@ -156,7 +159,9 @@ class Reader(Client):
     def handle(self, subject: str, fields: Fields) -> None:
         if subject == self.inbox and self.ack_inbox:
             sequence = int(text(fields, 1))
-            self.ledger.deliver(self.reader, self.channel, sequence, text(fields, 4))
-            self.acks.setdefault(self.ledger.calm, set()).add(sequence)
+            self.ledger.deliver(self.reader, text(fields, 4))
+            self.ledger.check_sequence(self.channel, sequence, text(fields, 4), self.name)
+            self.ledger.check_unsettled(self.reader, sequence)
+            self.acks.setdefault(Reader.calm, set()).add(sequence)
             self.connection.publish(self.ack_inbox, encode({1: self.channel, 2: sequence}))
             self.progress += 1

@@ -18,9 +18,9 @@ import time
 from pathlib import Path
 
 from clients import Client, Publisher, Reader
-from ledger import Ledger
 
 from scripts.shared import kills
+from scripts.shared.ledger import Ledger
 from scripts.shared.processes import Broker, Failure, wait_until
 
 CLIENTS_STREAM = "$STAN_clients"
@@ -78,7 +78,7 @@ class Run:
         serving = kills.leader_of(CLIENTS_STREAM, self.servers) if is_cluster else None
         victim = serving if serving and random.random() < 0.4 else random.choice(self.servers)
         time.sleep(random.uniform(0, 0.7))
-        self.ledger.calm = None
+        Reader.calm = None
         kills.kill_soon(victim)
         killed_at = time.monotonic()
         counts["kills"] += 1
@@ -89,7 +89,7 @@ class Run:
         kills.start_again(victim, counts)
         kills.await_health(self.servers)
         self.await_progress()
-        self.ledger.calm = counts["kills"]
+        Reader.calm = counts["kills"]
         print(f"kill {counts['kills']}: {victim.folder.name}, {time.monotonic() - killed_at:.1f} s", flush=True)
 
     def finish(self) -> None:
@@ -100,8 +100,7 @@ class Run:
         with contextlib.suppress(Failure):
             wait_until(lambda: not any(self.ledger.missing(*it) for it in readers), "all messages are delivered", 0.2)
         for reader, channel in readers:
-            if missing := self.ledger.missing(reader, channel):
-                self.ledger.faults.append(f"{reader} lacks {len(missing)} messages, such as {missing[:5]}")
+            self.ledger.check_delivered(reader, channel)
 
     def close(self) -> None:
         for server in self.servers:
@@ -122,7 +121,7 @@ def main() -> int:
             if not ledger.faults:
                 run.finish()
         except (Failure, OSError) as failure:
-            ledger.faults.append(str(failure))
+            ledger.report(str(failure))
     with ledger.lock:
         return kills.report(ledger.counts, ledger.faults, folder)
 

@@ -1,4 +1,4 @@
-"""A replicated stream with one consumer, and the record of what the servers have promised about it."""
+"""A replicated stream with one consumer, whose clients enter what they are told in a ledger."""
 
 import asyncio
 import contextlib
@@ -9,25 +9,26 @@ from typing import Any
 from client import Client
 from cluster import Cluster, NotYet
 
+from scripts.shared.ledger import Ledger
+
 CONSUMER = "worker"
 SECOND = 10**9
 BATCH = 32
 
 
-class Ledger:
-    """A message is known by its id, which is also the first word of its payload."""
+class Stream:
+    """A message is known by its id, which is also the first word of its payload.
 
-    def __init__(self, name: str, storage: str, retention: str, findings: list[str]) -> None:
-        self.name, self.storage, self.retention, self.findings = name, storage, retention, findings
+    Acknowledgements and deliveries count by sequence, as a work queue may store an id twice.
+    """
+
+    def __init__(self, name: str, storage: str, retention: str, ledger: Ledger) -> None:
+        self.name, self.storage, self.retention, self.ledger = name, storage, retention, ledger
+        self.reader = f"the consumer of {name}"
         self.numbers = itertools.count(1)
         # By id: the payload's size, and when it was first sent.
         self.sizes: dict[str, int] = {}
         self.sent_at: dict[str, float] = {}
-        # The ids by sequence, as acknowledgements and deliveries have told them.
-        self.ids: dict[int, str] = {}
-        self.acknowledged: set[int] = set()
-        self.delivered: set[int] = set()
-        self.confirmed_at: dict[int, float] = {}
         # For each client, when the newest message that it got acknowledged was first sent.
         self.served_at: dict[str, float] = {}
         self.acknowledged_at, self.gap_seconds_max = time.monotonic(), 0.0
@@ -49,7 +50,7 @@ class Ledger:
         )
 
     def report(self, finding: str) -> None:
-        self.findings.append(f"{time.strftime('%T')} {self.name}: {finding}")
+        self.ledger.report(f"{self.name}: {finding}")
 
     def payload(self, message_id: str) -> bytes:
         word = f"{message_id} ".encode()
@@ -59,8 +60,8 @@ class Ledger:
         message_id = payload.partition(b" ")[0].decode(errors="replace")
         if message_id not in self.sizes or payload != self.payload(message_id):
             self.report(f"{source} has a damaged message {sequence}: {payload[:40]!r}")
-        elif self.ids.setdefault(sequence, message_id) != message_id:
-            self.report(f"sequence {sequence} was {self.ids[sequence]}, and {source} has {message_id}")
+        else:
+            self.ledger.check_sequence(self.name, sequence, message_id, source)
 
     async def publish(self, client: Client, size: int) -> None:
         """Repeats a new message until it is acknowledged."""
@@ -75,7 +76,7 @@ class Ledger:
             except NotYet:
                 await asyncio.sleep(0.2)
         self.note(answer["seq"], payload, f"an acknowledgement through {server}")
-        self.acknowledged.add(answer["seq"])
+        self.ledger.acknowledge(self.name, str(answer["seq"]))
         self.served_at[server] = max(self.served_at.get(server, 0), self.sent_at[message_id])
         self.gap_seconds_max = max(self.gap_seconds_max, time.monotonic() - self.acknowledged_at)
         self.acknowledged_at = time.monotonic()
@@ -88,14 +89,11 @@ class Ledger:
         async def take(message: Any) -> None:
             sequence = message.metadata.sequence.stream
             self.note(sequence, message.data, f"a delivery through {client.server.name}")
-            self.delivered.add(sequence)
-            if self.confirmed_at.get(sequence, began) < began:
-                self.report(
-                    f"message {sequence} came again, {began - self.confirmed_at[sequence]:.1f} s after its ack was confirmed"
-                )
+            self.ledger.deliver(self.reader, str(sequence))
+            self.ledger.check_unsettled(self.reader, sequence, began)
             with contextlib.suppress(NotYet):
                 await client.confirm(message)
-                self.confirmed_at.setdefault(sequence, time.monotonic())
+                self.ledger.settle(self.reader, [sequence])
 
         await asyncio.gather(*map(take, messages))
         return len(messages)
@@ -111,18 +109,17 @@ class Ledger:
                 raise NotYet(f"{info['num_pending']} messages and {info['num_ack_pending']} acks are pending")
 
         await cluster.until(f"the consumer of {self.name} has nothing left", attempt)
-        if lost := sorted(self.acknowledged - self.delivered):
-            self.report(f"{len(lost)} acknowledged messages were never delivered: {lost[:10]}")
+        self.ledger.check_delivered(self.reader, self.name)
 
     async def check_leader(self, cluster: Cluster, client: Client) -> None:
         """Reads the whole drained stream from its leader, which is the server of `client`."""
-        leader = client.server.name
+        leader, ids = client.server.name, self.ledger.sequences[self.name]
         state = (await cluster.until("stream info", lambda: client.api(f"STREAM.INFO.{self.name}")))["state"]
         # A work queue may take a repeated message again once the first one is removed.
         kept = len(self.sizes) if self.retention == "limits" else 0
-        if state["messages"] != kept or state["last_seq"] != max(self.ids):
+        if state["messages"] != kept or state["last_seq"] != max(ids):
             self.report(
-                f"{leader} should have {kept} messages, and {max(self.ids)} as the last sequence: {state}"
+                f"{leader} should have {kept} messages, and {max(ids)} as the last sequence: {state}"
             )
 
         async def read(sequence: int) -> None:
@@ -134,6 +131,6 @@ class Ledger:
             else:
                 self.report(f"{leader} has lost message {sequence}")
 
-        sequences = sorted(self.ids) if kept else []
+        sequences = sorted(ids) if kept else []
         for first in range(0, len(sequences), BATCH):
             await asyncio.gather(*map(read, sequences[first : first + BATCH]))

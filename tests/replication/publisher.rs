@@ -1,18 +1,20 @@
-//! What a stream has acknowledged, and the check that each of its replicas has all of that.
+//! Publishes the messages of a [`Ledger`] to a cluster, and checks that each replica has them.
+//!
+//! The stream has direct gets, and takes the subject `<stream>.ledger`. A payload is its message's
+//! `Nats-Msg-Id` too. During a fault, a message without an acknowledgement is sent again, so the
+//! stream must have it exactly once.
 
 use super::client::{Client, code, header, payload};
 use super::repeats::Repeats;
 use crate::support::cluster::{Cluster, Member, eventually, require};
+use crate::support::ledger::{Ledger, Messages};
 use serde_json::json;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
-
-/// Payloads by their sequences.
-type Messages = BTreeMap<u64, String>;
 
 /// The messages that a [`Load`] has in flight.
 const LOAD_WINDOW: usize = 8;
@@ -20,27 +22,7 @@ const LOAD_WINDOW: usize = 8;
 const LOAD_PATIENCE: Duration = Duration::from_millis(500);
 const SILENCE: &str = "no answer";
 
-/// Each message has a payload of its own, which is its `Nats-Msg-Id` too. During a fault, a
-/// message without an acknowledgement is sent again, so the stream must have it exactly once.
-#[derive(Debug)]
-pub(super) struct Ledger {
-    stream: String,
-    sent: u64,
-    open: BTreeSet<String>,
-    acknowledged: Messages,
-}
-
 impl Ledger {
-    /// For a stream with direct gets that takes the subject `<stream>.ledger`.
-    pub(super) fn new(stream: &str) -> Self {
-        Self {
-            stream: stream.to_owned(),
-            sent: 0,
-            open: BTreeSet::new(),
-            acknowledged: Messages::new(),
-        }
-    }
-
     /// Creates an R3 stream, and stores so many messages.
     pub(super) fn begin(cluster: &Cluster, stream: &str, count: usize) -> Self {
         cluster.client().add_stream(stream, json!({}));
@@ -54,11 +36,11 @@ impl Ledger {
     #[track_caller]
     pub(super) fn store(&mut self, cluster: &Cluster, count: usize) {
         let mut client = cluster.client();
-        self.open_up_to(self.open.len() + count);
+        self.open_up_to(self.open().len() + count);
         eventually("all messages are acknowledged", || {
             let within = client.patience();
             let refusal = self.send_open(&mut client, within);
-            match self.open.is_empty() {
+            match self.open().is_empty() {
                 true => Ok(()),
                 false => Err(client.failed("a publish", refusal)),
             }
@@ -66,26 +48,26 @@ impl Ledger {
     }
 
     fn open_up_to(&mut self, count: usize) {
-        while self.open.len() < count {
-            self.sent += 1;
-            self.open.insert(format!("message-{:08}", self.sent));
+        while self.open().len() < count {
+            self.add();
         }
     }
 
     /// Sends the open messages once. Returns the last answer that was no acknowledgement.
     fn send_open(&mut self, client: &mut Client, within: Duration) -> String {
         let subject = format!("{}.ledger", self.stream);
-        let send = |body: &String| {
-            let reply = client.begin(&subject, &[&format!("Nats-Msg-Id: {body}")], body);
-            (reply, body.clone())
+        let send = |number: &u64| {
+            let body = self.payload(*number);
+            let reply = client.begin(&subject, &[&format!("Nats-Msg-Id: {body}")], &body);
+            (reply, *number)
         };
-        let mut waiting: BTreeMap<String, String> = self.open.iter().map(send).collect();
+        let mut waiting: BTreeMap<String, u64> = self.open().iter().map(send).collect();
         let mut refusal = String::new();
         while !waiting.is_empty() {
             let Some(answer) = client.any_answer(within) else {
                 return SILENCE.to_owned();
             };
-            let Some(body) = waiting.remove(&answer.subject) else {
+            let Some(number) = waiting.remove(&answer.subject) else {
                 continue;
             };
             if answer.status().is_some() || code(&answer.json()) != 0 {
@@ -93,9 +75,7 @@ impl Ledger {
                 continue;
             }
             let sequence = answer.json()["seq"].as_u64().expect("a sequence");
-            self.open.remove(&body);
-            let earlier = self.acknowledged.insert(sequence, body.clone());
-            assert_eq!(earlier, None, "{body} got sequence {sequence} too");
+            self.acknowledge(number, sequence);
         }
         refusal
     }
@@ -128,7 +108,7 @@ impl Ledger {
                 self.open_up_to(LOAD_WINDOW);
                 let refusal = self.send_open(connected, LOAD_PATIENCE);
                 client.take_if(|_| refusal == SILENCE);
-                *load.progress.lock().expect("no panic") = (self.acknowledged.len(), refusal);
+                *load.progress.lock().expect("no panic") = (self.len(), refusal);
                 thread::sleep(Duration::from_millis(10));
             }
         }
@@ -144,26 +124,23 @@ impl Ledger {
     /// [`Self::verify`] for these servers only.
     #[track_caller]
     pub(super) fn verify_on(&self, cluster: &Cluster, servers: &[usize]) {
-        assert!(!self.acknowledged.is_empty(), "nothing was acknowledged");
+        let wanted: Messages = self.acknowledged_after(0).collect();
+        assert!(!wanted.is_empty(), "nothing was acknowledged");
         for member in servers.iter().map(|index| &cluster[*index]) {
             let mut client = member.client();
             eventually(
                 &format!("{} has what was acknowledged", member.name),
                 || {
-                    let (stored, wanted) = (read(&mut client, &self.stream)?, &self.acknowledged);
+                    let stored = read(&mut client, &self.stream)?;
                     let lost = wanted
                         .iter()
                         .find(|(at, body)| stored.get(at) != Some(body));
                     let counts = (stored.len(), wanted.len());
-                    require(stored == *wanted, format!("has {counts:?}, lacks {lost:?}"))
+                    require(stored == wanted, format!("has {counts:?}, lacks {lost:?}"))
                 },
             );
             member.await_replica(&self.stream, self.len());
         }
-    }
-
-    pub(super) fn len(&self) -> u64 {
-        self.acknowledged.len() as u64
     }
 }
 
@@ -171,7 +148,7 @@ impl Ledger {
 #[derive(Debug, Default)]
 pub(super) struct Load {
     /// The number of acknowledgements, and the last refusal.
-    progress: Mutex<(usize, String)>,
+    progress: Mutex<(u64, String)>,
     is_stopped: AtomicBool,
 }
 
@@ -183,7 +160,7 @@ impl Load {
         let (before, _) = progress();
         eventually("acknowledgements come", || {
             let (now, refusal) = progress();
-            require(now > before + 2 * LOAD_WINDOW, refusal)
+            require(now > before + 2 * LOAD_WINDOW as u64, refusal)
         });
     }
 }
