@@ -8,7 +8,7 @@ use super::message::{self, Content, Word, has_status};
 use super::refusals;
 use super::response::{Failure, JSON, Response, set, whole};
 use super::session::{ReplyOptions, Session};
-use crate::runtime::conversation::ReceivedMessage;
+use crate::conversation::ReceivedMessage;
 use data_encoding::BASE64;
 use hyper::header::{ETAG, IF_MATCH, IF_NONE_MATCH};
 use hyper::http::request::Parts;

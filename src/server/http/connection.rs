@@ -4,8 +4,8 @@
 //! HTTP/2, a shard gets the untouched socket. So those clients pay nothing for each message.
 
 use super::{HttpClient, api, websocket};
-use crate::runtime::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
-use crate::runtime::tasks::OnThisThread;
+use crate::net::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
+use crate::net::tasks::OnThisThread;
 use futures_lite::future::or;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;

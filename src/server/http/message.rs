@@ -5,7 +5,7 @@
 //! responder cannot set a header that has a meaning for a browser.
 
 use super::response::{BYTES, Failure, Response, whole};
-use crate::runtime::conversation::ReceivedMessage;
+use crate::conversation::ReceivedMessage;
 use hyper::body::{Body, Incoming};
 use hyper::header::HeaderName;
 use hyper::{HeaderMap, StatusCode};

@@ -34,12 +34,12 @@ mod response;
 mod session;
 mod websocket;
 
-use crate::logger::Logger;
-use crate::runtime::clock::Clock;
-use crate::runtime::connection_permits::ConnectionPermits;
+use trunkline_os::logger::Logger;
+use trunkline_os::clock::Clock;
+use crate::net::connection_permits::ConnectionPermits;
 use crate::runtime::directive::{Accepted, Directive};
 use crate::runtime::doorbell::Doorbells;
-use crate::runtime::tasks;
+use crate::net::tasks;
 use futures_lite::future::or;
 use logins::{Challenges, Pool};
 use std::cell::RefCell;

@@ -7,7 +7,7 @@ use super::buckets::{answer, misunderstood};
 use super::message::{Content, Word, has_status};
 use super::response::Failure;
 use super::session::{EVENTS, ReplyOptions, Session};
-use crate::runtime::conversation::{Heard, ReceivedMessage};
+use crate::conversation::{Heard, ReceivedMessage};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::timeout;

@@ -7,7 +7,7 @@ use super::message::Word;
 use super::reader::{Reading, StreamReader};
 use super::response::{self, Failure, Response};
 use super::session::{ReplyOptions, Session};
-use crate::runtime::connection_permits::STUCK_MAX;
+use crate::net::connection_permits::STUCK_MAX;
 use bytes::Bytes;
 use futures_lite::future::or;
 use hyper::header::HeaderName;

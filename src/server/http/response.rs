@@ -1,6 +1,6 @@
 //! Responses: whole ones, streams of events, and errors.
 
-use crate::runtime::http_body::HttpBody;
+use crate::net::http_body::HttpBody;
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, WWW_AUTHENTICATE};

@@ -5,7 +5,7 @@
 use super::HttpClient;
 use super::message::{Content, Word, has_status};
 use super::response::Failure;
-use crate::runtime::conversation::{Conversation, Heard, ReceivedMessage, socket_pair};
+use crate::conversation::{Conversation, Heard, ReceivedMessage, socket_pair};
 use futures_lite::future::poll_once;
 use hyper::StatusCode;
 use serde::Deserialize;

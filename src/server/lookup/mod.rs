@@ -17,11 +17,11 @@ mod peers;
 mod requests;
 mod resolver;
 
-use crate::runtime::clock::unix_seconds;
+use trunkline_os::clock::unix_seconds;
 use crate::runtime::directive::{CalloutJob, Directive};
 use crate::runtime::doorbell::Doorbells;
-use crate::runtime::files::token_files;
-use crate::runtime::tasks;
+use crate::lookup::token_files;
+use crate::net::tasks;
 use nkeys::{KeyPair, XKey};
 use requests::{Request, Requesters};
 use std::io;

@@ -8,7 +8,7 @@
 
 use super::{Lookup, TokenSource};
 use crate::runtime::directive::{CommandRequest, Directive};
-use crate::runtime::files::token_files::NOT_FOUND;
+use crate::lookup::token_files::NOT_FOUND;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::oneshot;

@@ -7,7 +7,7 @@
 //! - Accounts have their limits apart, and take turns on the thread.
 //! - Only a client that has received a request knows its reply subject.
 
-use crate::runtime::conversation::{Conversation, Heard};
+use crate::conversation::{Conversation, Heard};
 use crate::runtime::doorbell::Doorbells;
 use futures_lite::future::or;
 use std::cell::RefCell;

@@ -89,7 +89,7 @@ impl MonitorContext {
             {
                 Err("filter by subject only valid with account filtering".to_owned())
             }
-            Page::Console => super::console::part(self, &query).await.map_err(text_of),
+            Page::Console => crate::console::lists::part(self, &query).await.map_err(text_of),
             Page::Healthz => pages::health(self, &query).await.map(Some).map_err(text_of),
             _ => match pages::page(page.path(), self, &query).await {
                 Ok(reply) => Ok(Some(compact(&reply.body))),

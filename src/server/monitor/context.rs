@@ -1,11 +1,11 @@
 //! What the pages may ask. *Control path.*
 
-use super::console::Console;
+use crate::console::lists::Console;
 use super::reply::Refusal;
 use super::server_state::ServerState;
 use super::site::{RequestCounts, Site};
 use super::surveyor::Surveyor;
-use crate::runtime::machine::usage;
+use trunkline_os::machine::usage;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -6,8 +6,8 @@
 
 use super::reply::Sending;
 use super::site::Site;
-use crate::runtime::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
-use crate::runtime::tasks::OnThisThread;
+use crate::net::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
+use crate::net::tasks::OnThisThread;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::server::conn::http2;

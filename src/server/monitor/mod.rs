@@ -50,7 +50,7 @@ mod site;
 mod surveyor;
 pub mod targets;
 
-use crate::logger::Logger;
+use trunkline_os::logger::Logger;
 use crate::runtime::listener;
 use rustls::ServerConfig;
 use std::net::SocketAddr;

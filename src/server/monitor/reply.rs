@@ -1,6 +1,6 @@
 //! Sends pages, and limits how many bytes of pages are being sent at a time.
 
-use crate::runtime::http_body::HttpBody;
+use crate::net::http_body::HttpBody;
 use bytes::Bytes;
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_ORIGIN, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY,

@@ -11,11 +11,9 @@ use super::server_state::ServerState;
 use super::site::Site;
 use super::targets::Escaped;
 use super::{CompanionTask, HTTP2};
-use crate::logger::Logger;
-use crate::runtime::connection_permits::{
-    ConnectionPermit, ConnectionPermits, HEAD_BYTES_MAX, STUCK_MAX,
-};
-use crate::runtime::tasks;
+use trunkline_os::logger::Logger;
+use crate::net::connection_permits::{ConnectionPermit, ConnectionPermits, HEAD_BYTES_MAX, STUCK_MAX};
+use crate::net::tasks;
 use futures_lite::future::or;
 use hyper::Request;
 use hyper::body::{Body, Incoming};
@@ -93,7 +91,7 @@ async fn open_when_started(site: Rc<Site>, has_port: bool, started: oneshot::Rec
     site.open(Rc::clone(&context));
     // The console of another server may show this one.
     if has_port || context.server_state.options.cluster.is_some() {
-        tokio::task::spawn_local(super::console::record(Rc::clone(&context)));
+        tokio::task::spawn_local(crate::console::lists::record(Rc::clone(&context)));
     }
     if let Some(companion) = started.companion {
         companion(context).await;

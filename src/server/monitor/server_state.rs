@@ -1,10 +1,10 @@
 //! What the monitor knows of the server without asking the shards. *Control path.*
 
-use crate::logger::Logger;
-use crate::runtime::clock::Clock;
+use trunkline_os::logger::Logger;
+use trunkline_os::clock::Clock;
 use crate::runtime::doorbell::Doorbells;
-use crate::runtime::machine::cores::ThreadId;
-use crate::runtime::store::figures::StoreFigures;
+use trunkline_os::machine::cores::ThreadId;
+use trunkline_disk::figures::StoreFigures;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use trunkline_base::clock::Now;

@@ -8,7 +8,7 @@ use super::pages;
 use super::path::base_path;
 use super::query::Query;
 use super::reply::{Outgoing, Refusal, Reply};
-use crate::logger::Logger;
+use trunkline_os::logger::Logger;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;

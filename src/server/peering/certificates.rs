@@ -1,7 +1,7 @@
 //! The `tls` blocks of routes, gateways and remotes, ready for handshakes. *At start and on
 //! reload*, on the main thread.
 
-use crate::runtime::files::tls_files::{self, connector};
+use crate::net::tls_files::{self, connector};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_configuration::config::cluster::RouteUrl;

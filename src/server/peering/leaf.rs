@@ -15,7 +15,7 @@ use super::certificates::OfRemote;
 use super::connection::{Broken, Connection};
 use super::handshakes::{HANDSHAKE_WITHIN, stage_for};
 use super::{Shared, tunnel};
-use crate::runtime::files::tls_files::{self, ThisMachine};
+use crate::net::tls_files::{self, ThisMachine};
 use data_encoding::BASE64URL_NOPAD;
 use nkeys::KeyPair;
 use std::rc::Rc;

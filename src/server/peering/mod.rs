@@ -31,11 +31,11 @@ mod leaf;
 mod names;
 mod tunnel;
 
-use crate::logger::Logger;
-use crate::runtime::clock::Clock;
+use trunkline_os::logger::Logger;
+use trunkline_os::clock::Clock;
 use crate::runtime::directive::Directive;
 use crate::runtime::doorbell::Doorbells;
-use crate::runtime::tasks;
+use crate::net::tasks;
 use connection::{Broken, Connection};
 use futures_lite::future::or;
 use names::Names;

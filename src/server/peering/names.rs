@@ -8,7 +8,7 @@
 //! - An answer that comes too late for one dial serves the next one. Any other dial looks the name
 //!   up anew.
 
-use crate::runtime::clock::Clock;
+use trunkline_os::clock::Clock;
 use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
 use std::cell::RefCell;
 use std::collections::BTreeMap;

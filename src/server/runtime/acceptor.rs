@@ -6,7 +6,7 @@ use super::directive::{Accepted, Arrival, Directive};
 use super::doorbell::Doorbells;
 use super::driver::Driver;
 use super::peer_credentials;
-use crate::runtime::machine::usage::descriptors_max;
+use trunkline_os::machine::usage::descriptors_max;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{acceptfrom, getpeername, sockopt};

@@ -20,7 +20,7 @@
 mod spare_core;
 mod streams;
 
-use super::machine::idle_times::IdleTimes;
+use trunkline_os::machine::idle_times::IdleTimes;
 use spare_core::SpareCore;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -311,7 +311,7 @@ fn relief(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::machine::cores::Core;
+    use trunkline_os::machine::cores::Core;
     use std::cell::Cell;
     use trunkline_base::ids::Slot;
 

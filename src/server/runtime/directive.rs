@@ -3,7 +3,7 @@
 //! The mailbox of a shard is in `doorbell`. It is bounded, and a shard takes a few directives per
 //! turn.
 
-use super::machine::cores::ThreadId;
+use trunkline_os::machine::cores::ThreadId;
 use super::pulse::Pulse;
 use super::pump::moving::MovedConnection;
 use std::convert::Infallible;

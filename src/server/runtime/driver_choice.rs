@@ -9,7 +9,7 @@
 
 use super::engine::{Engine, locked_memory_wait, remedy};
 use super::probe;
-use crate::logger::Logger;
+use trunkline_os::logger::Logger;
 use std::sync::{Arc, Barrier, OnceLock};
 use std::time::Instant;
 use trunkline_base::ids::ShardId;

@@ -5,7 +5,7 @@
 )]
 
 use super::driver::Driver;
-use super::machine::scheduler;
+use trunkline_os::machine::scheduler;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use std::io;
 use std::sync::PoisonError;

@@ -2,14 +2,14 @@
 
 use super::account_changes::AccountChanges;
 use super::balance::Loads;
-use super::clock::Clock;
+use trunkline_os::clock::Clock;
 use super::directive::{CalloutJob, Reports};
 use super::doorbell::Doorbells;
 use super::driver_choice::DriverChoice;
 use super::idle::IdlePolicy;
 use super::password_worker::PasswordWorkers;
-use super::store::workers::StoreWorkers;
-use crate::logger::Logger;
+use trunkline_disk::workers::StoreWorkers;
+use trunkline_os::logger::Logger;
 use tokio::sync::mpsc::UnboundedSender;
 use trunkline_base::ids::ClientNumber;
 use trunkline_protocols::wire::listener::ListenerPolicies;

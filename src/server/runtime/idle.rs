@@ -17,7 +17,7 @@
 //!   lingers.
 //! - **Sleep** otherwise, until something comes.
 
-use super::clock::Clock;
+use trunkline_os::clock::Clock;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ConnectionId;

@@ -17,8 +17,8 @@
 
 use super::directive::Directive;
 use super::doorbell::Doorbells;
-use super::machine::scheduler;
-use super::work_queue::WorkQueue;
+use trunkline_os::machine::scheduler;
+use trunkline_os::work_queue::WorkQueue;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;

@@ -6,7 +6,7 @@
 use super::doorbell::Doorbells;
 use super::driver::{Driver, ring};
 use super::engine::{self, remedy};
-use super::machine::{cores, locked_memory};
+use trunkline_os::machine::{cores, locked_memory};
 use std::fmt;
 use std::io;
 use trunkline_configuration::config::{Io, Pin};

@@ -33,11 +33,11 @@ use super::directive::{Arrival, CalloutJob, Directive, Report, Reports, WaitingL
 use super::driver::{Driver, Event};
 use super::environment::Environment;
 use super::idle::Idle;
-use super::machine::cores::ThreadId;
+use trunkline_os::machine::cores::ThreadId;
 use super::password_worker::PasswordWorkers;
-use super::store::workers::StoreWorkers;
+use trunkline_disk::workers::StoreWorkers;
 use super::trimming::{Growth, Trimming};
-use crate::logger::Logger;
+use trunkline_os::logger::Logger;
 use directives::Mailbox;
 use moving::Moving;
 use rustix::io::Errno;

@@ -8,12 +8,12 @@
 //! - A token is in its file before it has an effect, and before the request is answered.
 
 use super::Broker;
-use crate::logger::Logger;
+use trunkline_os::logger::Logger;
 use crate::lookup::{Fetched, TokenSource};
-use crate::runtime::clock::unix_seconds;
+use trunkline_os::clock::unix_seconds;
 use crate::runtime::directive::{Directive, WaitingLogin};
-use crate::runtime::files::token_files;
-use crate::runtime::progress;
+use crate::lookup::token_files;
+use trunkline_os::progress;
 use crate::system::{ClaimsAnswer, ClaimsChange, ClaimsRequest, ReloadReply};
 use nkeys::KeyPairType;
 use std::collections::BTreeMap;

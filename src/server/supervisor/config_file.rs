@@ -2,7 +2,7 @@
 //!
 //! *Control path*, on the main thread, where it may block.
 
-use crate::runtime::files::regular_file;
+use trunkline_os::regular_file;
 use std::io::{Error, Read};
 use std::path::Path;
 use trunkline_base::go_text::go_error;

@@ -9,7 +9,7 @@ use super::signals::Start;
 use crate::monitor::CertificateEnds;
 use crate::peering::Certificates;
 use crate::runtime::acceptor::{Callers, ListenerKind, ListeningSocket, ListeningSockets};
-use crate::runtime::files::tls_files;
+use crate::net::tls_files;
 use crate::runtime::listener;
 use crate::runtime::unix_listener::{self, SocketFile, UnixAddress};
 use std::fmt;

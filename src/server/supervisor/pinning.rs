@@ -10,8 +10,8 @@
 //!   as crowding: they write the log, compare passwords and make pages.
 //! - A check reads one small file for each shard. If there are no such files, nothing changes.
 
-use crate::runtime::machine::cores::{self, Scheduled, ThreadId};
-use crate::runtime::machine::usage;
+use trunkline_os::machine::cores::{self, Scheduled, ThreadId};
+use trunkline_os::machine::usage;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 

@@ -1,6 +1,6 @@
 //! Settings of the whole process: descriptor limit, behaviour on panic, randomness. *Start-up.*
 
-use crate::logger::Logger;
+use trunkline_os::logger::Logger;
 use rustix::io::fcntl_dupfd_cloexec;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::rand::{GetRandomFlags, getrandom};

@@ -9,7 +9,7 @@
     reason = "start, exit and --signal may wait for the file system: no shard runs here"
 )]
 
-use crate::runtime::files::ownership;
+use trunkline_os::ownership;
 use serde::{Serialize, Serializer};
 use std::ffi::OsString;
 use std::fmt;

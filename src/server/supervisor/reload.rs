@@ -19,7 +19,7 @@ use super::config_file::{self, ProcessSurroundings};
 use super::listening::{self, TlsBlocks};
 use super::process_files::{self, PortsFile};
 use super::{Broker, server_info, store_limits};
-use crate::logger::{LogChange, Logger};
+use trunkline_os::logger::{LogChange, Logger};
 use crate::lookup::TokenSource;
 use crate::monitor::CertificateEnds;
 use crate::runtime::directive::{Directive, Reload};

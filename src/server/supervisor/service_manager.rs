@@ -5,8 +5,8 @@
 //! A failed report is a line in the log.
 
 use super::watchdog::Ticker;
-use crate::logger::Logger;
-use crate::runtime::progress;
+use trunkline_os::logger::Logger;
+use trunkline_os::progress;
 use sd_notify::NotifyState;
 use std::ffi::OsString;
 use std::io;

@@ -10,7 +10,7 @@
 #![allow(clippy::disallowed_types, reason = "no shard takes this lock")]
 
 use super::{ENTERING_LAME_DUCK, Message, signal_text};
-use crate::logger::Logger;
+use trunkline_os::logger::Logger;
 use crate::runtime::unix_listener::SocketFile;
 use nix::sys::signal::{SigSet, SigmaskHow};
 use signal_hook::consts::{

@@ -5,7 +5,7 @@ use super::service_manager::ServiceManager;
 use super::watchdog::Watchdog;
 use super::{Broker, Message};
 use crate::runtime::directive::{Directive, Report};
-use crate::runtime::progress;
+use trunkline_os::progress;
 use crate::system::Departure;
 use signal_hook::consts::SIGINT;
 use std::thread::JoinHandle;

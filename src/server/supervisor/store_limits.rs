@@ -1,8 +1,8 @@
 //! What the machine has for the server and its streams, and what a reload may change about their
 //! store. *Control path.*
 
-use crate::runtime::machine::{capacity, memory};
-use crate::runtime::store::directory::is_store;
+use trunkline_os::machine::{capacity, memory};
+use trunkline_disk::directory::is_store;
 use std::path::{Path, PathBuf};
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::jetstream::FoundStores;

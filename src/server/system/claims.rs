@@ -6,8 +6,8 @@
 use super::cluster::CLOSED_AT_ONCE;
 use super::envelope::{json, object};
 use super::handler::{Publication, RequestHandler};
-use crate::runtime::conversation::ReceivedMessage;
-use crate::runtime::files::token_files;
+use crate::conversation::ReceivedMessage;
+use crate::lookup::token_files;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use std::fmt;

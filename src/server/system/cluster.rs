@@ -11,7 +11,7 @@ use super::peers::{Counts, Peers};
 use super::sums::{Sum, Sums};
 use super::{UNAVAILABLE, publish};
 use crate::monitor::MonitorContext;
-use crate::runtime::conversation::{Conversation, ReceivedMessage};
+use crate::conversation::{Conversation, ReceivedMessage};
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::time::Duration;

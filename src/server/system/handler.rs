@@ -10,7 +10,7 @@ use super::reload::AskReload;
 use super::token_sync::TOKENS_INBOX;
 use super::user::{UserInfo, nanos_left};
 use crate::monitor::{AccountStat, MonitorContext, Page};
-use crate::runtime::conversation::ReceivedMessage;
+use crate::conversation::ReceivedMessage;
 use data_encoding::BASE64;
 use serde::Serialize;
 use std::rc::Rc;

@@ -48,7 +48,7 @@ mod waiting;
 
 use crate::monitor::{AccountStat, CompanionTask, MonitorContext};
 use crate::runtime::account_changes::{AccountChanges, Counted};
-use crate::runtime::conversation::{Conversation, Heard, ReceivedMessage};
+use crate::conversation::{Conversation, Heard, ReceivedMessage};
 use crate::runtime::doorbell::Doorbells;
 use cadence::Cadence;
 use catalogue::{OfAccount, Service};

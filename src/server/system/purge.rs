@@ -3,7 +3,7 @@
 //! The account need not exist any more. The answer comes when no restart brings a stream back.
 
 use super::handler::RequestHandler;
-use crate::runtime::conversation::ReceivedMessage;
+use crate::conversation::ReceivedMessage;
 use serde::Serialize;
 use std::sync::Arc;
 use std::time::Duration;

@@ -10,7 +10,7 @@
 
 use super::claims::{ClaimsChange, PACK, ask_supervisor, hash_of, in_directory};
 use super::handler::{Publication, RequestHandler};
-use crate::runtime::files::token_files;
+use crate::lookup::token_files;
 use nkeys::KeyPairType;
 use std::collections::BTreeSet;
 use trunkline_base::clock::Now;

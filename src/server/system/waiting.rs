@@ -8,7 +8,7 @@
 //!   caller, which refuses it.
 
 use super::catalogue::Service;
-use crate::runtime::conversation::ReceivedMessage;
+use crate::conversation::ReceivedMessage;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 

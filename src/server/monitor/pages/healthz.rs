@@ -2,7 +2,7 @@
 //! complete, and whether there is a certain stream or consumer. With JetStream also whether streams
 //! are online and can write, and in a cluster whether the catalog and the replicas are current.
 
-use crate::logger::Logger;
+use trunkline_os::logger::Logger;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::query::Query;
 use crate::monitor::reply::{JSON, Refusal, Reply};

@@ -2,8 +2,8 @@
 //! (`monitor.go`).
 
 use super::meta::Meta;
-use crate::monitor::console::stream_troubles::{of_consumer, of_stream, overtaking};
-use crate::monitor::console::troubles::Trouble;
+use crate::monitor::troubles::stream_rules::{of_consumer, of_stream, overtaking};
+use crate::monitor::troubles::rules::Trouble;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Time, nanos, pretty};
 use crate::monitor::query::{Page, Query};

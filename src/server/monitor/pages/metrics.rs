@@ -21,7 +21,7 @@ mod streaming;
 mod troubles;
 
 use super::accounts::Accstatz;
-use super::dashboard::newest_slow_consumers;
+use crate::console::page::newest_slow_consumers;
 use super::jsz::{InVarz, Jsz, Wanted};
 use super::routez::Routez;
 use super::subsz::Subsz;

@@ -72,7 +72,7 @@ const PAGES: &[(&str, Page)] = &[
         done(dashboard::events(context))
     }),
     ("/dashboard/list", |context, query| {
-        Box::pin(super::console::list(context, query))
+        Box::pin(crate::console::lists::list(context, query))
     }),
     ("/dashboard/replicas", |context, _| {
         Box::pin(dashboard::replicas(context))

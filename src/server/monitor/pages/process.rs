@@ -5,7 +5,7 @@
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::pretty;
 use crate::monitor::reply::{EXPVAR_JSON, JSON, Refusal, Reply};
-use crate::runtime::machine::usage;
+use trunkline_os::machine::usage;
 use serde::Serialize;
 
 pub(super) fn threads() -> Reply {

@@ -8,7 +8,7 @@ use super::totals::{ByKind, Totals};
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Float, Time};
 use crate::monitor::reply::Refusal;
-use crate::runtime::machine::usage;
+use trunkline_os::machine::usage;
 use serde::Serialize;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;

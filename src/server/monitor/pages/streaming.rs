@@ -9,7 +9,7 @@ use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Time, nanos, pretty, uptime};
 use crate::monitor::query::{LIMIT_DEFAULT, Page, Query};
 use crate::monitor::reply::{JSON, Refusal, Reply, TEXT};
-use crate::runtime::machine::usage;
+use trunkline_os::machine::usage;
 use census::{Census, Channel, Client};
 use hyper::StatusCode;
 use serde::Serialize;

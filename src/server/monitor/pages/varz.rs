@@ -11,7 +11,7 @@ use crate::monitor::go_json::{Float, Time, nanos, pretty, uptime};
 use crate::monitor::reply::{JSON, Refusal, Reply};
 use crate::monitor::server_state::ServerState;
 use crate::monitor::surveyor::ShardCounts;
-use crate::runtime::machine::usage;
+use trunkline_os::machine::usage;
 use edges::{Gateway, Leaf};
 use mqtt::Mqtt;
 use serde::Serialize;

@@ -3,7 +3,7 @@
 //! If other programs fill the other cores, a further shard must take turns with them. Its clients
 //! then wait for milliseconds, and each message costs more, because it crosses a lane.
 
-use crate::runtime::machine::idle_times::IdleTimes;
+use trunkline_os::machine::idle_times::IdleTimes;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 

@@ -5,7 +5,7 @@
 use super::Pump;
 use super::shard_io::ShardIo;
 use crate::runtime::acceptor::Acceptor;
-use crate::runtime::clock;
+use trunkline_os::clock;
 use crate::runtime::idle::LINGER_ARRIVALS;
 use crate::runtime::trimming::trim;
 use glommio::timer::Timer;

@@ -8,7 +8,7 @@ use super::handshakes::Handshakes;
 use super::sending::Staging;
 use super::unarmed::Unarmed;
 use crate::runtime::balance::{Balance, Loads};
-use crate::runtime::clock::Clock;
+use trunkline_os::clock::Clock;
 use crate::runtime::directive::{Accepted, Arrival};
 use crate::runtime::doorbell::Doorbells;
 use crate::runtime::driver::buffers::BUFFERS;

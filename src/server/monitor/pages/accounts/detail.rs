@@ -6,7 +6,7 @@ use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::Time;
 use crate::monitor::pages::totals::SublistStats;
 use crate::monitor::surveyor::InAccount;
-use crate::runtime::clock::unix_seconds;
+use trunkline_os::clock::unix_seconds;
 use serde::Serialize;
 use std::borrow::Cow;
 use std::collections::BTreeMap;

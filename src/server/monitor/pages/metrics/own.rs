@@ -2,8 +2,8 @@
 
 use super::family::{Families, Labels, Value, classes, figure};
 use crate::monitor::surveyor::ShardCounts;
-use crate::runtime::machine::cores::ThreadId;
-use crate::runtime::store::figures::{Figures, WAVE_STEPS};
+use trunkline_os::machine::cores::ThreadId;
+use trunkline_disk::figures::{Figures, WAVE_STEPS};
 use trunkline_base::histogram::Histogram;
 use trunkline_configuration::config::memory::MemoryBudget;
 use trunkline_configuration::config::{Io, Jetstream};

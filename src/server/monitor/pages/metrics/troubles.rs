@@ -2,7 +2,7 @@
 
 use super::family::{Families, Value};
 use super::jetstream::STREAMS_MAX;
-use crate::monitor::console::troubles::{self, Level};
+use crate::monitor::troubles::rules::{self, Level};
 use crate::monitor::context::MonitorContext;
 use crate::monitor::reply::Refusal;
 use crate::monitor::surveyor::ShardCounts;

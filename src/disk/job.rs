@@ -1,0 +1,131 @@
+//! Linked orders of a stream: what they are for, and what their results say about the disk. *On
+//! threads that may wait.*
+#![allow(clippy::disallowed_methods, reason = "these threads time their work")]
+
+use super::directory::StoreDirectory;
+use super::figures::{Kind, StoreFigures};
+use super::raft_logs;
+use super::reserve::Reserve;
+use super::work::{self, Syncs};
+use trunkline_os::logger::Logger;
+use trunkline_os::ownership;
+use bytes::Bytes;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use trunkline_base::ids::{ConnectionId, ShardId};
+use trunkline_base::log::{Level, Record};
+use trunkline_jetstream::home::StreamId;
+use trunkline_log::{DiskSpace, FileError, FileOp, Work};
+use trunkline_shards::session::role::FileDone;
+
+/// What all jobs work with.
+#[derive(Debug)]
+pub(super) struct Disk {
+    pub(super) store: Arc<StoreDirectory>,
+    pub(super) reserve: Reserve,
+    pub(super) space: Arc<DiskSpace>,
+    pub(super) figures: Arc<StoreFigures>,
+    pub(super) logger: Logger,
+}
+
+/// Linked orders. There is one at least.
+#[derive(Debug)]
+pub(super) struct Job {
+    pub(super) shard: ShardId,
+    pub(super) home: ConnectionId,
+    pub(super) stream: StreamId,
+    pub(super) orders: Vec<FileOp>,
+}
+
+impl Job {
+    pub(super) fn can_wait(&self) -> bool {
+        self.orders.iter().all(|order| order.can_wait)
+    }
+
+    fn has(&self, is_it: impl Fn(&Work) -> bool) -> bool {
+        self.orders.iter().any(|order| is_it(&order.work))
+    }
+
+    /// A wave within the reserved space of its file takes no further space.
+    fn allocates(&self) -> bool {
+        self.has(|work| matches!(work, Work::Allocate { .. }))
+    }
+
+    /// Does the work, and notes what it says about the disk before any client hears of it.
+    pub(super) fn perform(self, disk: &Disk, syncs: Syncs<'_>) -> Vec<FileDone> {
+        let ((kind, bytes), begun) = (self.size(), Instant::now());
+        let directory = Arc::clone(&self.orders[0].directory);
+        let is_write = kind == Kind::Wave || self.has(|work| matches!(work, Work::RemoveStream));
+        let is_large = kind != Kind::Wave || self.allocates();
+        let report = |path: &Path, error| {
+            let advice = ownership::advice(path, &error);
+            let text = format!("Store: {}: {error}{advice}", path.display());
+            disk.logger.log(Record::new(Level::Error, text));
+        };
+        let (figures, reserve) = (&disk.figures, Some(&disk.reserve));
+        let results = work::perform_with_reserve(&disk.store, syncs, reserve, self.orders, report);
+        figures.count_done(kind, bytes, begun.elapsed());
+        if kind == Kind::Wave {
+            disk.space.end_wave();
+        }
+        let error = results.iter().find_map(|(_, done)| done.as_ref().err());
+        let error = error.filter(|error| **error != FileError::Closed);
+        let mut shown = Arc::clone(&directory);
+        if error.is_some() {
+            figures.count_failure();
+            shown = Arc::new(raft_logs::as_shown(&disk.store, &directory));
+        }
+        if kind == Kind::Read {
+            figures.note_read(shown, error.is_some());
+        } else {
+            if is_write {
+                figures.faults.note(&shown, error.copied());
+            }
+            disk.reserve.note_work(&directory, is_large);
+        }
+        let done = |(ticket, result)| FileDone {
+            home: self.home,
+            stream: self.stream,
+            ticket,
+            result,
+        };
+        results.into_iter().map(done).collect()
+    }
+
+    /// Notes a wave that the journal has made durable, and adds its results.
+    pub(super) fn finish_wave(self, disk: &Disk, took: Duration, results: &mut Vec<FileDone>) {
+        let directory = &self.orders[0].directory;
+        disk.figures.count_done(Kind::Wave, self.size().1, took);
+        disk.space.end_wave();
+        disk.figures.faults.note(directory, None);
+        disk.reserve.note_work(directory, self.allocates());
+        results.extend(self.orders.iter().map(|order| FileDone {
+            home: self.home,
+            stream: self.stream,
+            ticket: order.ticket,
+            result: Ok(Bytes::new()),
+        }));
+    }
+
+    /// What it is for, and the bytes that it reads or writes.
+    pub(super) fn size(&self) -> (Kind, u64) {
+        let (mut written, mut read, mut is_synced) = (0, 0, false);
+        for order in &self.orders {
+            match &order.work {
+                Work::Write { pieces, .. } => {
+                    written += pieces.iter().map(Bytes::len).sum::<usize>()
+                }
+                Work::Read { bytes, .. } | Work::ReadIndex { bytes, .. } => read += *bytes as usize,
+                Work::Sync | Work::Pack => is_synced = true,
+                _ => {}
+            }
+        }
+        match (self.can_wait(), is_synced) {
+            (true, true) => (Kind::Copy, written as u64),
+            (false, true) if written > 0 => (Kind::Wave, written as u64),
+            (false, _) if read > 0 => (Kind::Read, read as u64),
+            _ => (Kind::Other, 0),
+        }
+    }
+}

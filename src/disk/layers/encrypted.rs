@@ -1,0 +1,174 @@
+//! An encrypted file: a header, and then its content under a stream cipher.
+//!
+//! ```text
+//! header, twice: magic and version [8] | cipher u8 | name of the key [3] | id [16] | crc u32
+//! ```
+//!
+//! The key of a file is the HMAC-SHA-256 of its random id under the store's key. The cipher is
+//! ChaCha20 or AES-256 in counter mode, and an offset is its position.
+//!
+//! Invariant: no offset of a file is covered twice with bytes that someone could know or want. So a
+//! file takes waves only from the process that has made it, and only until it is cut.
+#![allow(
+    clippy::disallowed_types,
+    reason = "only threads that may wait take the lock"
+)]
+
+use aes_gcm::aes::Aes256;
+use aws_lc_rs::{hmac, rand};
+use chacha20::ChaCha20;
+use chacha20::cipher::{KeyIvInit, StreamCipher, StreamCipherSeek};
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{fmt, io};
+use trunkline_configuration::config::StoreCipher;
+
+pub(crate) const HEADER_BYTES: u32 = 64;
+const COPY_BYTES: usize = HEADER_BYTES as usize / 2;
+const MAGIC: &[u8; 8] = b"TRKLENC\x01";
+
+/// The key from which those of all files of a store follow.
+pub(crate) struct StoreKey {
+    key: hmac::Key,
+    name: [u8; 3],
+    /// For new files.
+    cipher: StoreCipher,
+    /// What the ids of the files begin with that this process may add to.
+    run: [u8; 6],
+    /// Those of them that it has cut.
+    closed: Mutex<BTreeSet<[u8; 16]>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Header {
+    cipher: StoreCipher,
+    key_name: [u8; 3],
+    id: [u8; 16],
+}
+
+pub(super) struct FileCipher {
+    pub(super) header: Header,
+    key: [u8; 32],
+}
+
+pub(super) fn fill(bytes: &mut [u8]) -> io::Result<()> {
+    rand::fill(bytes).map_err(|_| io::Error::other("the system gives no random bytes"))
+}
+
+pub(super) fn random<const BYTES: usize>() -> io::Result<[u8; BYTES]> {
+    let mut bytes = [0; BYTES];
+    fill(&mut bytes).map(|()| bytes)
+}
+
+impl StoreKey {
+    pub(super) fn new(secret: &[u8; 32], cipher: StoreCipher) -> io::Result<StoreKey> {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
+        let name = *hmac::sign(&key, b"name")
+            .as_ref()
+            .first_chunk()
+            .expect("32 bytes");
+        Ok(StoreKey {
+            key,
+            name,
+            cipher,
+            run: random()?,
+            closed: Mutex::default(),
+        })
+    }
+
+    /// `None` if the file has the key of another store.
+    pub(super) fn cipher_of(&self, header: Header) -> Option<FileCipher> {
+        let key = hmac::sign(&self.key, &header.id).as_ref().try_into().ok()?;
+        (header.key_name == self.name).then_some(FileCipher { header, key })
+    }
+
+    pub(super) fn new_cipher(&self, takes_waves: bool) -> io::Result<FileCipher> {
+        let mut id = random()?;
+        if takes_waves {
+            id[..self.run.len()].copy_from_slice(&self.run);
+        }
+        let header = Header {
+            cipher: self.cipher,
+            key_name: self.name,
+            id,
+        };
+        Ok(self.cipher_of(header).expect("it has the name of this key"))
+    }
+
+    /// Whether the file may get further waves.
+    pub(super) fn is_open(&self, header: Header) -> bool {
+        header.id.starts_with(&self.run) && !self.closed().contains(&header.id)
+    }
+
+    pub(super) fn close(&self, header: Header) {
+        if self.is_open(header) {
+            self.closed().insert(header.id);
+        }
+    }
+
+    fn closed(&self) -> MutexGuard<'_, BTreeSet<[u8; 16]>> {
+        self.closed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Header {
+    /// From the first bytes of a file. `None` unless one of the two copies is intact.
+    pub(super) fn read(start: &[u8]) -> Option<Header> {
+        let copies = start
+            .get(..HEADER_BYTES as usize)?
+            .as_chunks::<COPY_BYTES>()
+            .0;
+        copies.iter().find_map(|copy| {
+            let (fields, crc) = copy.split_last_chunk()?;
+            let (cipher, rest) = fields.strip_prefix(MAGIC)?.split_first()?;
+            let (key_name, id) = rest.split_first_chunk()?;
+            let cipher = [StoreCipher::ChaCha, StoreCipher::Aes]
+                .into_iter()
+                .nth((*cipher).into())?;
+            let header = Header {
+                cipher,
+                key_name: *key_name,
+                id: id.try_into().ok()?,
+            };
+            (crc32c::crc32c(fields) == u32::from_le_bytes(*crc)).then_some(header)
+        })
+    }
+
+    pub(super) fn to_bytes(self) -> Vec<u8> {
+        let cipher = u8::from(self.cipher == StoreCipher::Aes);
+        let mut copy = [&MAGIC[..], &[cipher], &self.key_name, &self.id].concat();
+        copy.extend(crc32c::crc32c(&copy).to_le_bytes());
+        copy.repeat(2)
+    }
+}
+
+impl FileCipher {
+    /// Encrypts the bytes that begin at an offset of the content, or decrypts them.
+    pub(super) fn apply(&self, offset: u32, bytes: &mut [u8]) {
+        fn run(mut cipher: impl StreamCipher + StreamCipherSeek, offset: u32, bytes: &mut [u8]) {
+            cipher.seek(offset);
+            cipher.apply_keystream(bytes);
+        }
+        let key = &self.key.into();
+        match self.header.cipher {
+            StoreCipher::ChaCha => run(ChaCha20::new(key, &[0; 12].into()), offset, bytes),
+            StoreCipher::Aes => run(
+                ctr::Ctr64BE::<Aes256>::new(key, &[0; 16].into()),
+                offset,
+                bytes,
+            ),
+        }
+    }
+}
+
+impl fmt::Debug for StoreKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoreKey").finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for FileCipher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FileCipher").finish_non_exhaustive()
+    }
+}

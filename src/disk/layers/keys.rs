@@ -1,0 +1,155 @@
+//! The files with the random key of an encrypted store. *At the start.*
+//!
+//! ```text
+//! magic and version [8] | salt [16] | the key, sealed with AES-256-GCM [48] | crc u32
+//! ```
+//!
+//! The sealing key comes from the configured one and the salt, by PBKDF2 with SHA-256. So a new
+//! configured key changes only these files. There are two, as all streams depend on them.
+
+use super::encrypted::{StoreKey, random};
+use super::sweep;
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::pbkdf2;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind, Read, Write};
+use std::num::NonZeroU32;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use trunkline_configuration::config::StoreKeys;
+
+/// No account's directory can have these names.
+const COPIES: [&str; 2] = ["%key", "%key.copy"];
+const UNFINISHED: &str = "%key.new";
+/// While this file is there, some files of the store may be plain.
+pub(super) const HAS_PLAIN: &str = "%plain";
+
+const MAGIC: &[u8; 8] = b"TRKLKEY\x01";
+const FILE_BYTES: u64 = 76;
+const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).expect("not zero");
+
+/// What the key files of a store have.
+pub(crate) struct Unlocked {
+    secret: [u8; 32],
+    /// Both are intact, and sealed with the present key.
+    is_current: bool,
+}
+
+/// Whether an entry of the store's directory is one of these files.
+pub(crate) fn is_file(name: &str) -> bool {
+    COPIES.contains(&name) || [UNFINISHED, HAS_PLAIN].contains(&name)
+}
+
+/// Reads the key of a store, and changes nothing. `None` if it is not encrypted. `has_layers` is
+/// what its format says.
+///
+/// # Errors
+/// The rest of a sentence about the store.
+pub(crate) fn unlock(
+    store: &Path,
+    has_layers: bool,
+    keys: &StoreKeys,
+) -> Result<Option<Unlocked>, String> {
+    let mut files = Vec::new();
+    for name in COPIES {
+        let mut bytes = Vec::new();
+        match File::open(store.join(name))
+            .and_then(|file| file.take(FILE_BYTES).read_to_end(&mut bytes))
+        {
+            Ok(_) => files.push(bytes),
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => return Err(format!("has a file {name} that cannot be read: {error}")),
+        }
+    }
+    if files.is_empty() && !(has_layers && sweep::has_encrypted_files(store)) {
+        return Ok(None);
+    }
+    files.retain(|file| parts(file).is_some());
+    if files.is_empty() {
+        let [one, other] = COPIES;
+        return Err(format!(
+            "is encrypted, and its files {one} and {other} are missing or damaged. Put one back from a copy of the store"
+        ));
+    }
+    let Some(key) = &keys.key else {
+        return Err("is encrypted, and no key is configured: it needs `key` in the block `jetstream` of the file that -c names".to_owned());
+    };
+    let open_with = |key: &String| files.iter().find_map(|file| open(file, key));
+    let (secret, is_current) = match open_with(key) {
+        Some(secret) => (Some(secret), files.len() == 2 && files[0] == files[1]),
+        None => (keys.previous.as_ref().and_then(open_with), false),
+    };
+    let secret = secret.ok_or(
+        "is encrypted with another key. To change it, set the old one as `prev_key` for one start",
+    )?;
+    Ok(Some(Unlocked { secret, is_current }))
+}
+
+impl Unlocked {
+    /// The key for a store that has none. Its files are encrypted later.
+    pub(crate) fn create(store: &Path) -> io::Result<Unlocked> {
+        File::create(store.join(HAS_PLAIN))?.sync_all()?;
+        File::open(store)?.sync_all()?;
+        Ok(Unlocked {
+            secret: random()?,
+            is_current: false,
+        })
+    }
+
+    /// Lets both files have it under the configured `key`.
+    pub(crate) fn save(&self, store: &Path, key: &str) -> io::Result<()> {
+        if self.is_current {
+            return Ok(());
+        }
+        let (salt, mut sealed) = (random()?, self.secret.to_vec());
+        let sealing =
+            sealer(key, &salt).seal_in_place_append_tag(nonce(), Aad::from(MAGIC), &mut sealed);
+        sealing.map_err(|_| io::Error::other("the key could not be sealed"))?;
+        let mut bytes = [&MAGIC[..], &salt, &sealed].concat();
+        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+        for name in COPIES {
+            let mut options = OpenOptions::new();
+            options.write(true).create(true).truncate(true).mode(0o600);
+            let mut file = options.open(store.join(UNFINISHED))?;
+            file.write_all(&bytes)?;
+            file.sync_all()?;
+            fs::rename(store.join(UNFINISHED), store.join(name))?;
+        }
+        File::open(store)?.sync_all()
+    }
+
+    pub(crate) fn key(&self, keys: &StoreKeys) -> io::Result<StoreKey> {
+        StoreKey::new(&self.secret, keys.cipher)
+    }
+}
+
+/// The salt and the sealed key of a file that is intact.
+fn parts(file: &[u8]) -> Option<(&[u8; 16], &[u8])> {
+    let (fields, crc) = file.split_last_chunk()?;
+    let parts = fields.strip_prefix(MAGIC)?.split_first_chunk();
+    parts.filter(|_| crc32c::crc32c(fields) == u32::from_le_bytes(*crc))
+}
+
+fn open(file: &[u8], key: &str) -> Option<[u8; 32]> {
+    let (salt, sealed) = parts(file)?;
+    let mut sealed = sealed.to_vec();
+    let secret = sealer(key, salt).open_in_place(nonce(), Aad::from(MAGIC), &mut sealed);
+    (&*secret.ok()?).try_into().ok()
+}
+
+fn sealer(key: &str, salt: &[u8; 16]) -> LessSafeKey {
+    let mut derived = [0; 32];
+    pbkdf2::derive(
+        pbkdf2::PBKDF2_HMAC_SHA256,
+        ROUNDS,
+        salt,
+        key.as_bytes(),
+        &mut derived,
+    );
+    LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &derived).expect("the length fits"))
+}
+
+/// Each salt gives a key that seals once.
+fn nonce() -> Nonce {
+    Nonce::assume_unique_for_key([0; 12])
+}

@@ -1,0 +1,84 @@
+//! Gives a file other layers: packs a segment, unpacks it, or encrypts a plain file.
+//!
+//! Invariant: the new file has the content and the time of the old one, and is durable when it
+//! takes its place. So a crash leaves one of the two, and a checkpoint fits either.
+
+use super::{LogFile, Stored, packed, spare_headers};
+use crate::directory::StoreDirectory;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// The name of a new file until it is whole is that of the old one, and this.
+pub(crate) const UNFINISHED: &str = ".rewritten";
+const SLICE_BYTES: u32 = 1 << 20;
+
+/// The name of a file until it is whole.
+pub(crate) fn unfinished(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(UNFINISHED);
+    name.into()
+}
+
+/// Encrypts a file, unless it is encrypted. Returns the bytes that it has written.
+pub(super) fn encrypt(store: &StoreDirectory, path: &Path) -> io::Result<u64> {
+    let old = LogFile::open(store, path, false)?;
+    if old.cipher.is_some() {
+        return Ok(0);
+    }
+    replace(store, path, &old, |new| {
+        copy(new, |offset| old.stored.read_range(offset, SLICE_BYTES))
+    })?;
+    old.stored.length()
+}
+
+/// Compresses a closed segment, if that is worth it.
+pub(crate) fn pack(store: &StoreDirectory, path: &Path) -> io::Result<()> {
+    let old = LogFile::open(store, path, false)?;
+    let length = u32::try_from(old.length()?).map_err(io::Error::other)?;
+    if old.is_packed() || !packed::is_worth(&old, length)? {
+        return Ok(());
+    }
+    store.begin_layers()?;
+    replace(store, path, &old, |new| packed::write(&old, length, new))
+}
+
+/// Makes a compressed segment one that can be written.
+pub(crate) fn unpack(store: &StoreDirectory, path: &Path) -> io::Result<()> {
+    let old = LogFile::open(store, path, false)?;
+    replace(store, path, &old, |new| {
+        copy(new, |offset| old.read(offset, SLICE_BYTES).map(Vec::from))
+    })?;
+    // What is written next must not go to a file that a crash takes back.
+    File::open(path.parent().expect("a stream's directory"))?.sync_all()
+}
+
+fn copy(to: &LogFile, read: impl Fn(u32) -> io::Result<Vec<u8>>) -> io::Result<()> {
+    for offset in (0..u32::MAX).step_by(SLICE_BYTES as usize) {
+        let mut slice = read(offset)?;
+        if slice.is_empty() {
+            break;
+        }
+        to.write_whole(offset, &mut slice)?;
+    }
+    Ok(())
+}
+
+fn replace(
+    store: &StoreDirectory,
+    path: &Path,
+    old: &LogFile,
+    fill: impl FnOnce(&LogFile) -> io::Result<()>,
+) -> io::Result<()> {
+    let unfinished = unfinished(path);
+    let replaced = LogFile::create(store.key(), &unfinished, false).and_then(|new| {
+        fill(&new)?;
+        new.stored
+            .set_modified(old.stored.metadata()?.modified()?)?;
+        new.stored.sync_all()?;
+        fs::rename(&unfinished, path)
+    });
+    replaced.inspect_err(|_| drop(fs::remove_file(&unfinished)))?;
+    spare_headers::renew(store, path);
+    Ok(())
+}

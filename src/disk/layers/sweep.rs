@@ -1,0 +1,156 @@
+//! Looks at each file of an encrypted store. *At the start.*
+//!
+//! It encrypts the files that the store had before its first key, and those that were copied in
+//! from a store without one. A segment gets its header back from its spare, or the spare from its
+//! header.
+//!
+//! Invariant: once a store is encrypted, a file that cannot be read or written here costs no start.
+//! Its stream reports it.
+
+use super::encrypted::Header;
+use super::keys::HAS_PLAIN;
+use super::{HEADER_BYTES, Stored, is_plain, rewriting, spare_headers};
+use trunkline_os::logger::Logger;
+use trunkline_os::ownership;
+use trunkline_os::progress;
+use crate::directory::StoreDirectory;
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use trunkline_base::log::{Level, Record};
+use trunkline_log::FileNumber;
+
+/// While a store is encrypted, the log has a line for so many bytes.
+const TOLD_BYTES: u64 = 1 << 30;
+
+/// Leaves a store with a key with no plain file, and with a spare for each header.
+///
+/// # Errors
+/// If the first key cannot encrypt a file, with a text for the operator. The next start goes on.
+pub(crate) fn run(
+    store: &StoreDirectory,
+    logger: &Logger,
+) -> Result<(), String> {
+    if store.key().is_none() {
+        return Ok(());
+    }
+    let root = store.path();
+    let (is_first_key, mut plain) = (root.join(HAS_PLAIN).exists(), Vec::new());
+    for files in files_of_logs(root) {
+        let files = match files {
+            Err(error) if is_first_key => return Err(failure(root, &error)),
+            files => files.unwrap_or_default(),
+        };
+        let mut has_plain = is_first_key;
+        for path in &files {
+            has_plain |= mend(path, logger).unwrap_or(false);
+            progress::advance();
+        }
+        // Damage may hide what the others are.
+        plain.extend(files.into_iter().filter(|_| has_plain));
+    }
+    if plain.is_empty() && !is_first_key {
+        return Ok(());
+    }
+    let mut bytes = 0;
+    for (done, path) in plain.iter().enumerate() {
+        let (before, all) = (bytes, plain.len());
+        match rewriting::encrypt(store, path) {
+            Ok(own) => bytes += own,
+            Err(error) if is_first_key => return Err(failure(path, &error)),
+            Err(error) => logger.log(Record::new(Level::Error, failure(path, &error))),
+        }
+        if before.div_ceil(TOLD_BYTES) < bytes.div_ceil(TOLD_BYTES) {
+            let text = format!("Encrypting the files of the store: {done} of {all} are done");
+            logger.log(Record::new(Level::Info, text));
+        }
+        progress::advance();
+    }
+    let finish = || -> io::Result<()> {
+        rustix::fs::syncfs(File::open(root)?)?;
+        match is_first_key {
+            true => fs::remove_file(root.join(HAS_PLAIN)),
+            false => Ok(()),
+        }
+    };
+    finish().map_err(|error| failure(root, &error))
+}
+
+fn failure(path: &Path, error: &io::Error) -> String {
+    let advice = ownership::advice(path, error);
+    format!("Could not encrypt {}: {error}{advice}", path.display())
+}
+
+/// Lets the header of a file and its spare agree. Returns whether the file is plain.
+fn mend(path: &Path, logger: &Logger) -> io::Result<bool> {
+    let file = File::open(path)?;
+    let start = file.read_range(0, HEADER_BYTES)?;
+    if is_plain(&start) {
+        return Ok(true);
+    }
+    if let Some(header) = Header::read(&start) {
+        spare_headers::save(path, header);
+    } else if let Some(header) = spare_headers::find(path, &file)? {
+        let file = OpenOptions::new().write(true).open(path)?;
+        file.write_all_at(&header.to_bytes(), 0)?;
+        let shown = path.display();
+        let text = format!("Store: {shown} had lost its header, and has got it back from a copy");
+        logger.log(Record::new(Level::Warn, text));
+    }
+    Ok(false)
+}
+
+/// Whether a start would encrypt files in the directory of a stream.
+pub(crate) fn has_plain_files(store: &StoreDirectory, stream: &Path) -> bool {
+    store.key().is_some() && has_file(&files_of_log(stream).unwrap_or_default(), is_plain)
+}
+
+/// As far as the store can be read.
+pub(super) fn has_encrypted_files(store: &Path) -> bool {
+    let mut logs = files_of_logs(store).into_iter().flatten();
+    logs.any(|files| has_file(&files, |start| Header::read(start).is_some()))
+}
+
+fn has_file(files: &[PathBuf], begins_so: impl Fn(&[u8]) -> bool) -> bool {
+    let start = |path: &PathBuf| File::open(path)?.read_range(0, HEADER_BYTES);
+    files
+        .iter()
+        .any(|path| start(path).is_ok_and(|start| begins_so(&start)))
+}
+
+/// The files that a key covers, by directory. Also those of directories that are set aside.
+fn files_of_logs(store: &Path) -> Vec<io::Result<Vec<PathBuf>>> {
+    let accounts = match inside(store) {
+        Ok(accounts) => accounts,
+        Err(error) => return vec![Err(error)],
+    };
+    let mut logs = Vec::new();
+    for account in accounts {
+        match inside(&account.join("streams")) {
+            Ok(streams) => logs.extend(streams.iter().map(|stream| files_of_log(stream))),
+            Err(error) => logs.push(Err(error)),
+        }
+    }
+    logs
+}
+
+fn files_of_log(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = inside(directory)?;
+    files.retain(|path| {
+        let whole = path.file_name().unwrap_or_default().to_string_lossy();
+        let name = whole.split_once(".damaged-").map_or(&*whole, |it| it.0);
+        let number = FileNumber::parse(name).or_else(|| FileNumber::parse_index(name));
+        number.is_some_and(|number| number != FileNumber::END_MARK)
+            && !spare_headers::is_file(&whole)
+    });
+    progress::advance();
+    Ok(files)
+}
+
+fn inside(path: &Path) -> io::Result<Vec<PathBuf>> {
+    match path.is_dir() {
+        true => fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect(),
+        false => Ok(Vec::new()),
+    }
+}

@@ -1,0 +1,203 @@
+//! `trunkline store detach DIR`: makes the store of a cluster's server that of a single server. *In
+//! a process of its own.*
+//!
+//! The store loses its server's name first, so that no server starts on it. Then each replica
+//! becomes a stream, `$RAFT` goes, and the format changes.
+//!
+//! Invariant: after a kill at any step, the command can be run again.
+
+use crate::directory::{CHECKPOINT, Found, StoreDirectory};
+use crate::journal::{self, Journal};
+use crate::removal::set_aside;
+use crate::work::{self, Syncs};
+use crate::{recovery, server_name};
+use trunkline_os::logger::Logger;
+use trunkline_os::ownership;
+use rustix::rand::{GetRandomFlags, getrandom};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::Arc;
+use trunkline_base::log::{Level, Record};
+use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
+use trunkline_jetstream::cluster::detach::{self, Detached};
+use trunkline_log::{FileNumber, Log, Opened, Opening};
+
+/// Detaches the store in `parent`. `say` gets the lines of the report. Returns whether each stream
+/// has all that the server has had.
+///
+/// # Errors
+/// When it cannot go on, with a text for the operator.
+pub(super) fn run(
+    parent: &Path,
+    keys: &StoreKeys,
+    say: &mut dyn FnMut(&str),
+) -> Result<bool, String> {
+    let mut store = StoreDirectory::take_over(parent, keys)?;
+    let root = store.path().to_owned();
+    let mut is_whole = true;
+    if store.is_replicated() {
+        let logger = Logger::start(&Options::default()).map_err(|error| error.to_string())?;
+        let result = detach_all(&store, &logger, say);
+        logger.flush_and_stop();
+        is_whole = result?;
+        store.end_replication().map_err(failure(&root))?;
+    }
+    server_name::remove(&root).map_err(failure(&root))?;
+    say(&format!(
+        "{} is the store of a single server",
+        root.display()
+    ));
+    Ok(is_whole)
+}
+
+fn detach_all(
+    store: &StoreDirectory,
+    logger: &Logger,
+    say: &mut dyn FnMut(&str),
+) -> Result<bool, String> {
+    let root = store.path();
+    journal::replay(root, logger)?;
+    let listed = store.list().map_err(failure(root))?;
+    if let Some((path, error)) = listed.unreadable.into_iter().next() {
+        return Err(failure(&path)(error));
+    }
+    server_name::write(root, server_name::DETACHING).map_err(failure(root))?;
+    let is_internal = |found: &Found| store.is_internal(&found.directory);
+    let (logs, mut streams): (Vec<_>, Vec<_>) = listed.streams.into_iter().partition(is_internal);
+    let paths: Vec<_> = logs.iter().map(|log| store.of(&log.directory)).collect();
+    let logs = logs.into_iter().map(|log| (!log.directory.number, log));
+    let mut logs: BTreeMap<u64, Found> = logs.collect();
+    streams.sort_by_cached_key(|found| store.of(&found.directory));
+    let mut is_whole = true;
+    for found in streams {
+        let (account, stream) = (&found.directory.account, &found.directory.stream);
+        let name = format!("Stream {stream:?} of account {account:?}");
+        let raft_log = logs.remove(&found.directory.number);
+        let (is_good, outcome) = detach_stream(store, found, raft_log, logger)?;
+        is_whole &= is_good;
+        say(&format!("{name}: {outcome}"));
+    }
+    for path in paths {
+        store.remove(&path).map_err(failure(&path))?;
+    }
+    // An operator's own files stay, and a start names them.
+    let internal = store.of_account(RAFT_ACCOUNT);
+    let _ = fs::remove_dir(internal.join("streams")).and_then(|()| fs::remove_dir(internal));
+    sync(root)?;
+    Ok(is_whole)
+}
+
+/// Returns whether the stream is whole, and what the report says about it.
+fn detach_stream(
+    store: &StoreDirectory,
+    mut found: Found,
+    raft_log: Option<Found>,
+    logger: &Logger,
+) -> Result<(bool, String), String> {
+    let path = store.of(&found.directory);
+    // It has the configuration of the replica.
+    match fs::remove_file(path.join(CHECKPOINT)) {
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(failure(&path)(error)),
+        _ => found
+            .files
+            .retain(|(file, _)| *file != FileNumber::CHECKPOINT),
+    }
+    let raft_log = raft_log.map(|log| open(store, log, logger)).transpose()?;
+    let mut log = open(store, found, logger)?.log;
+    sync(&path)?;
+    let is_damaged = log.has_lasting_damage();
+    let detached = detach::detach(&mut log, raft_log, |log| do_orders(store, log, logger));
+    let state = log.state();
+    let content = format!(
+        "sequences {} to {}, messages: {}",
+        state.first, state.last, state.messages
+    );
+    Ok(match detached.ok_or_else(|| stuck(&path))? {
+        Detached::Whole if is_damaged => (false, format!("DAMAGED, {content}")),
+        Detached::Whole => (true, content),
+        Detached::WithoutEntries => {
+            let why = "Its Raft log is damaged or missing, so the newest changes may be lost";
+            (false, format!("{content}. {why}"))
+        }
+        Detached::Unusable => {
+            let new = set_aside(&path).map_err(failure(&path))?;
+            (
+                false,
+                format!("it is no whole copy, and is set aside as {}", new.display()),
+            )
+        }
+    })
+}
+
+/// Reads all segments of a log.
+fn open(store: &StoreDirectory, found: Found, logger: &Logger) -> Result<Opened, String> {
+    let directory = Arc::new(found.directory);
+    let path = store.of(&directory);
+    let log = |level: Level, text: &str| {
+        logger.log(Record::new(
+            level,
+            format!("Store: {}: {text}", path.display()),
+        ));
+    };
+    let mut seed = [0; 8];
+    getrandom(&mut seed, GetRandomFlags::empty()).map_err(|error| failure(&path)(error.into()))?;
+    let attempts = recovery::attempts(&directory, found.files, u64::from_le_bytes(seed));
+    let mut attempts = attempts.map(Opening::without_checkpoint);
+    let opened = attempts.find_map(|opening| recovery::read(store, opening, log));
+    let opened = opened.ok_or_else(|| stuck(&path))?;
+    recovery::tell(&opened, log);
+    Ok(*opened)
+}
+
+/// Does the orders of a log until it has none. Returns whether it had any, or `None` if one fails.
+fn do_orders(store: &StoreDirectory, log: &mut Log, logger: &Logger) -> Option<bool> {
+    // It has no file, so each wave is flushed in its segment.
+    let journal = Journal::new(store.path());
+    let (mut has_worked, mut has_failed) = (false, false);
+    loop {
+        let (mut orders, mut linked) = (Vec::new(), Vec::new());
+        log.take_orders(&mut orders);
+        if orders.is_empty() {
+            return Some(has_worked);
+        }
+        for order in orders {
+            let is_last = !order.is_linked;
+            linked.push(order);
+            if is_last {
+                let report = |path: &Path, error| {
+                    has_failed = true;
+                    logger.log(Record::new(Level::Error, failure(path)(error)));
+                };
+                let chain = std::mem::take(&mut linked);
+                for (ticket, result) in work::perform(store, Syncs::AtOnce(&journal), chain, report)
+                {
+                    log.completed(ticket, result);
+                }
+            }
+        }
+        has_worked = (!has_failed).then_some(true)?;
+    }
+}
+
+/// Flushes the whole file system of a path.
+fn sync(path: &Path) -> Result<(), String> {
+    let synced = File::open(path).and_then(|file| Ok(rustix::fs::syncfs(file)?));
+    synced.map_err(failure(path))
+}
+
+fn failure(path: &Path) -> impl Fn(io::Error) -> String {
+    move |error| {
+        let advice = ownership::advice(path, &error);
+        format!("Could not use {}: {error}{advice}", path.display())
+    }
+}
+
+fn stuck(path: &Path) -> String {
+    format!(
+        "Could not read or write {}. Remove the cause, or move this directory out of the store, and \
+         run the command again",
+        path.display()
+    )
+}

@@ -1,0 +1,295 @@
+//! `trunkline store repair DIR`: gives each damaged stream new files with all that is intact. *In a
+//! process of its own.*
+//!
+//! Beyond a start, it reads files that have lost their head or were set aside, and takes a
+//! configuration from the checkpoint.
+//!
+//! Invariants
+//! - The old files are not changed. They are set aside in the step that brings the new ones.
+//! - No sequence is used again that any of them names.
+
+use crate::offline::check::{Checked, Files, check_log};
+use crate::directory::{Found, StoreDirectory};
+use crate::journal::{self, Replay};
+use crate::recovery::read_checkpoint;
+use crate::removal::SET_ASIDE;
+use trunkline_migration::own::{OwnWriter, read_messages};
+use crate::offline::staging::{self, Staging};
+use trunkline_migration::{Entry, Failure, Tally, Writer, failure};
+use trunkline_os::logger::Logger;
+use trunkline_os::clock::unix_seconds;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use trunkline_configuration::config::{Options, StoreKeys};
+use trunkline_jetstream::stream::{Mended, States, has_open_damage};
+use trunkline_log::{
+    Change, Checkpoint, FileNumber, MARK_STATE, NewMessage, Opened, Report, Salvage, Sequence,
+};
+
+/// A damaged stream, and all that is known of it.
+struct Remains {
+    opened: Opened,
+    salvage: Salvage,
+    checkpoint: Option<Checkpoint>,
+    /// The checkpoint is for exactly these files, so its states are the last ones.
+    does_it_fit: bool,
+}
+
+/// Returns whether all streams are good now. `say` gets the lines of the report.
+///
+/// # Errors
+/// When it cannot do its work, with a text for the operator.
+pub(crate) fn run(
+    parent: &Path,
+    keys: &StoreKeys,
+    say: &mut dyn FnMut(&str),
+) -> Result<bool, String> {
+    let store = StoreDirectory::take_over(parent, keys)?;
+    let root = store.path();
+    let logger = Logger::start(&Options::default()).map_err(|error| error.to_string())?;
+    let replayed = journal::replay(root, &logger);
+    logger.flush_and_stop();
+    replayed?;
+    let mut listed = store.list().map_err(failure(root))?;
+    let (mut repaired, mut left) = (0, listed.unreadable.len());
+    for (path, error) in listed.unreadable {
+        say(&failure(&path)(error));
+    }
+    listed
+        .streams
+        .retain(|found| !store.is_internal(&found.directory));
+    listed
+        .streams
+        .sort_by_cached_key(|found| store.of(&found.directory));
+    for found in listed.streams {
+        let directory = &found.directory;
+        let entry = Entry {
+            account: directory.account.clone(),
+            name: directory.stream.clone(),
+            path: store.of(directory),
+            origins: Vec::new(),
+        };
+        match repair(&store, parent, found, &entry) {
+            Ok(lines) => {
+                repaired += usize::from(!lines.is_empty());
+                lines.iter().for_each(|line| say(line));
+            }
+            Err(Failure::Stream(why)) => {
+                say(&format!("{entry}: NOT REPAIRED: {why}"));
+                left += 1;
+            }
+            Err(Failure::Target(why)) => return Err(format!("{entry}: {why}. It is unchanged")),
+        }
+    }
+    say(&format!(
+        "{}: repaired: {repaired}, not repaired: {left}",
+        root.display()
+    ));
+    Ok(left == 0)
+}
+
+/// Returns the lines about a stream, and none if it needs no repair.
+fn repair(
+    store: &StoreDirectory,
+    parent: &Path,
+    found: Found,
+    entry: &Entry,
+) -> Result<Vec<String>, Failure> {
+    let (directory, replay) = (found.directory.clone(), &Replay::default());
+    let files = Files {
+        store,
+        path: &entry.path,
+        replay,
+    };
+    let Some(remains) = Remains::find(found, files)? else {
+        return Ok(Vec::new());
+    };
+    let mended = remains.states(&entry.name)?;
+    let staging = Staging::create(parent).map_err(Failure::Target)?;
+    let annex = staging.create_store().map_err(Failure::Target)?;
+    let annex = store.annex(&annex).map_err(failure(&annex))?;
+    let (mut writer, mut tally) = (
+        OwnWriter::new(&annex, directory, &mended.config)?,
+        Tally::default(),
+    );
+    let lost = remains.copy(files, &mut writer, &mut tally)?;
+    let (last, time) = remains.last();
+    let new = writer.finish_with(|log| {
+        log.apply(&Change::SkipTo(last + 1, time));
+        mended.save(log);
+    })?;
+    staging.make_durable().map_err(Failure::Target)?;
+    let kept = free_name(&entry.path);
+    let streams = entry.path.parent().expect("it is in a store");
+    let swapped =
+        staging::exchange(&new, &entry.path, &kept).and_then(|()| File::open(streams)?.sync_all());
+    swapped.map_err(|error| Failure::Target(failure(&entry.path)(error)))?;
+    let (first, messages) = (tally.first.unwrap_or(last + 1), tally.messages);
+    let lost = lost.into_iter().map(|(first, last)| match first == last {
+        true => format!("LOST: message {first}"),
+        false => format!("LOST: messages {first} to {last}"),
+    });
+    let old = format!(
+        "its old files are in {}: remove them when you no longer need them",
+        kept.display()
+    );
+    let notes = lost
+        .chain(mended.notes)
+        .chain([old])
+        .map(|note| format!("    {note}"));
+    let line = format!("{entry}: repaired, sequences {first} to {last}, messages: {messages}");
+    Ok(std::iter::once(line).chain(notes).collect())
+}
+
+fn free_name(stream: &Path) -> PathBuf {
+    let name = |count: u32| {
+        let mut name = stream.as_os_str().to_owned();
+        name.push(format!("{SET_ASIDE}-{count}"));
+        PathBuf::from(name)
+    };
+    (1..u32::MAX)
+        .map(name)
+        .find(|name| !name.exists())
+        .expect("a directory has fewer entries")
+}
+
+impl Remains {
+    /// `None` if a repair has nothing to do.
+    fn find(found: Found, files: Files<'_>) -> Result<Option<Remains>, Failure> {
+        let checkpoint = read_checkpoint(files.store, &found.directory);
+        let does_it_fit = checkpoint
+            .as_ref()
+            .is_some_and(|own| own.fits(&found.files));
+        let names = found
+            .others
+            .iter()
+            .filter_map(|path| path.file_name()?.to_str());
+        let is_segment = |name: &&str| {
+            name.split_once(".damaged-")
+                .is_some_and(|(name, _)| FileNumber::parse(name).is_some())
+        };
+        let mut names: Vec<String> = names.filter(is_segment).map(str::to_owned).collect();
+        let Checked { opened, faults, .. } = check_log(found, files);
+        let opened = opened.ok_or_else(|| faults.join("; "))?;
+        names.extend(opened.report.quarantined.iter().map(|file| file.name()));
+        names.sort_unstable();
+        let mut salvage = Salvage::default();
+        for name in names {
+            let bytes = files.read(&name, 0, u32::MAX);
+            salvage.add(&bytes.map_err(failure(&files.path.join(name)))?);
+        }
+        // That one is for a user to settle.
+        let is_good = faults.len() == usize::from(has_open_damage(&opened.states));
+        let own = Remains {
+            opened,
+            salvage,
+            checkpoint,
+            does_it_fit,
+        };
+        if is_good
+            && own
+                .salvage
+                .messages()
+                .all(|(sequence, _)| !own.lacks(sequence))
+        {
+            return Ok(None);
+        }
+        match own.opened.states.contains_key(MARK_STATE) {
+            true => Err("it is a replica, and gets a new copy from the others. If none is left, run `trunkline store detach` first".to_owned().into()),
+            false => Ok(Some(own)),
+        }
+    }
+
+    /// Whether the log would have a message with this sequence, but for the damage.
+    fn lacks(&self, sequence: Sequence) -> bool {
+        let Opened { log, report, .. } = &self.opened;
+        let lost = report.lost.partition_point(|range| *range.end() < sequence);
+        sequence > log.state().last
+            || report
+                .lost
+                .get(lost)
+                .is_some_and(|range| range.contains(&sequence))
+    }
+
+    fn last(&self) -> (Sequence, u64) {
+        let log = &self.opened.log;
+        let noted = self
+            .checkpoint
+            .iter()
+            .map(|own| (own.state.last, own.state.last_time));
+        noted.fold(
+            self.salvage.last.max((log.state().last, log.last_time())),
+            Ord::max,
+        )
+    }
+
+    fn states(&self, name: &str) -> Result<Mended, String> {
+        let noted = self
+            .checkpoint
+            .as_ref()
+            .map_or_else(States::new, Checkpoint::states);
+        let now = unix_seconds().unsigned_abs() * 1_000_000_000;
+        match self.does_it_fit {
+            true => Mended::of(name, &noted, &Report::default(), &[], now),
+            false => Mended::of(
+                name,
+                &self.opened.states,
+                &self.opened.report,
+                &[&self.salvage.states, &noted],
+                now,
+            ),
+        }
+    }
+
+    /// Writes the messages of the log and the salvaged ones in order. Returns the ranges of those
+    /// that are lost.
+    fn copy(
+        &self,
+        files: Files<'_>,
+        writer: &mut OwnWriter<'_>,
+        tally: &mut Tally,
+    ) -> Result<Vec<(Sequence, Sequence)>, Failure> {
+        let (log, salvage) = (&self.opened.log, &self.salvage);
+        let salvaged = || {
+            salvage
+                .messages()
+                .filter(|(sequence, _)| self.lacks(*sequence))
+        };
+        let mut waiting = salvaged().peekable();
+        let mut add = |sequence, message: &NewMessage<'_>| {
+            tally.add(sequence, message);
+            writer.add(sequence, message)
+        };
+        read_messages(log, files, &mut |sequence, message| {
+            while let Some((sequence, message)) = waiting.next_if(|(own, _)| *own < sequence) {
+                add(sequence, &message)?;
+            }
+            match salvage.are_removed(sequence, sequence) {
+                true => Ok(()),
+                false => add(sequence, message),
+            }
+        })?;
+        for (sequence, message) in waiting {
+            add(sequence, &message)?;
+        }
+        let (mut lost, mut found) = (
+            Vec::new(),
+            salvaged().map(|(sequence, _)| sequence).peekable(),
+        );
+        let ranges = self
+            .opened
+            .report
+            .lost
+            .iter()
+            .map(|range| (*range.start(), *range.end()));
+        for (mut first, last) in ranges.chain([(log.state().last + 1, self.last().0)]) {
+            while let Some(sequence) = found.next_if(|own| *own <= last) {
+                lost.push((first, sequence - 1));
+                first = sequence + 1;
+            }
+            lost.push((first, last));
+        }
+        lost.retain(|(first, last)| first <= last && !salvage.are_removed(*first, *last));
+        Ok(lost)
+    }
+}

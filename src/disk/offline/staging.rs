@@ -1,0 +1,284 @@
+//! The directory in which a new store is written, and the step that gives the store its name.
+//!
+//! Invariant: `jetstream.unfinished` never has the only copy of anything. So it is removed after a
+//! failure, and by the next run after a kill.
+
+use trunkline_migration::{STORE, directory, failure};
+use trunkline_os::clock::unix_seconds;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
+
+const UNFINISHED: &str = "jetstream.unfinished";
+const EXCHANGING: &str = ".exchanging";
+const LOCK: &str = "lock";
+const FLUSH_EVERY: Duration = Duration::from_millis(100);
+
+/// No file of a store lies deeper, and links may form a loop.
+const DEPTH_MAX: usize = 6;
+
+/// The `store_dir` of a store that is not whole yet, inside that of the finished one.
+#[derive(Debug)]
+pub(super) struct Staging {
+    parent: PathBuf,
+    path: PathBuf,
+    lock: Option<File>,
+}
+
+/// Checks that `to` has no store.
+pub(super) fn check_empty(to: &Path) -> Result<(), String> {
+    let root = to.join(STORE);
+    match fs::read_dir(&root).map(|mut entries| entries.next()) {
+        Ok(Some(_)) => Err(format!("{} exists, and is not empty", root.display())),
+        Ok(None) => check_movable(to),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(failure(&root)(error)),
+    }
+}
+
+/// Checks that `to` has no store, and that writing there leaves the store `source` alone.
+pub(super) fn check_free(source: &Path, to: &Path) -> Result<(), String> {
+    check_empty(to)?;
+    let source = source.canonicalize().map_err(failure(source))?;
+    let absolute = std::path::absolute(to).map_err(failure(to))?;
+    let existing = absolute.ancestors().find_map(|up| up.canonicalize().ok());
+    let is_inside =
+        |real: PathBuf| real.starts_with(&source) || source.starts_with(real.join(UNFINISHED));
+    match existing.is_some_and(is_inside) {
+        true => Err(format!("{} overlaps with the source", to.display())),
+        false => Ok(()),
+    }
+}
+
+/// Checks that the store in `parent` can be renamed.
+pub(super) fn check_movable(parent: &Path) -> Result<(), String> {
+    let root = parent.join(STORE);
+    let own = fs::symlink_metadata(&root).map_err(failure(&root))?;
+    let around = fs::metadata(parent).map_err(failure(parent))?;
+    match own.is_dir() && own.dev() == around.dev() {
+        true => Ok(()),
+        false => Err(format!(
+            "{} is a link or a mount point, and cannot be replaced. Use `trunkline store import` \
+             or `store export` with another directory",
+            root.display()
+        )),
+    }
+}
+
+/// Clears up after a kill. The directory of an exchange has the old store, which gets its name, or
+/// a new one that no server has used, which is removed.
+pub(super) fn settle(parent: &Path) -> Result<(), String> {
+    if parent.join(UNFINISHED).is_dir() {
+        drop(Staging::create(parent)?);
+    }
+    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+        let (name, path) = (entry.file_name(), entry.path());
+        let Some(kept) = name.to_str().and_then(|it| it.strip_suffix(EXCHANGING)) else {
+            continue;
+        };
+        let was_ours = match kept.split_once('-') {
+            Some(("jetstream.trunkline", _)) => true,
+            Some(("jetstream.nats", _)) => false,
+            _ => continue,
+        };
+        let _lock = Staging::create(parent)?;
+        let is_unused = match was_ours {
+            true => directory::is_of_nats_server(&path).map_err(failure(&path))?,
+            false => directory::is_store(&path),
+        };
+        let settled = match is_unused {
+            // In one step, so that another kill leaves no part of it under this name.
+            true => fs::rename(&path, parent.join(UNFINISHED).join(STORE)),
+            false => fs::rename(&path, parent.join(kept)),
+        };
+        settled.map_err(failure(&path))?;
+    }
+    Ok(())
+}
+
+impl Staging {
+    pub(super) fn create(parent: &Path) -> Result<Staging, String> {
+        let path = parent.join(UNFINISHED);
+        let failed = failure(&path);
+        create_directories(&path).map_err(&failed)?;
+        if path.is_symlink() {
+            return Err(format!("{} is a link: remove it", path.display()));
+        }
+        let mut options = File::options();
+        let lock = options.write(true).create(true).truncate(false);
+        let lock = lock.open(path.join(LOCK)).map_err(&failed)?;
+        match lock.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::Error(error)) => return Err(failed(error)),
+            Err(TryLockError::WouldBlock) => {
+                return Err(format!("Another command writes to {}", path.display()));
+            }
+        }
+        match fs::remove_dir_all(path.join(STORE)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(error)),
+            _ => Ok(Staging {
+                parent: parent.to_owned(),
+                path: path.clone(),
+                lock: Some(lock),
+            }),
+        }
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Creates the empty directory of the new store.
+    pub(super) fn create_store(&self) -> Result<PathBuf, String> {
+        let root = self.path.join(STORE);
+        create_directories(&root).map_err(failure(&root))?;
+        Ok(root)
+    }
+
+    /// Lets the disk write while `work` goes on, so that little is left for the last flush.
+    ///
+    /// # Errors
+    /// If a flush has failed. The kernel may not say so a second time.
+    pub(super) fn flush_during<T>(&self, work: impl FnOnce() -> T) -> Result<T, String> {
+        let directory = File::open(&self.path).map_err(failure(&self.path))?;
+        let (is_running, end) = mpsc::channel::<()>();
+        thread::scope(|scope| {
+            let flusher = scope.spawn(move || -> io::Result<()> {
+                while end.recv_timeout(FLUSH_EVERY) == Err(RecvTimeoutError::Timeout) {
+                    rustix::fs::syncfs(&directory)?;
+                }
+                Ok(())
+            });
+            let result = work();
+            drop(is_running);
+            let flushed = flusher.join().expect("a flush does not panic");
+            flushed.map(|()| result).map_err(failure(&self.path))
+        })
+    }
+
+    /// Flushes the new store. If root has written it, it gets the owner of the directory that it
+    /// replaces, or else of the one around it: that is the user of the server.
+    pub(super) fn make_durable(&self) -> Result<(), String> {
+        let root = self.path.join(STORE);
+        let durable = || -> io::Result<()> {
+            let model = fs::metadata(self.parent.join(STORE));
+            let model = model.or_else(|_| fs::metadata(&self.parent))?;
+            if rustix::process::geteuid().is_root() && model.uid() != 0 {
+                hand_over(&root, model.uid(), model.gid())?;
+            }
+            Ok(rustix::fs::syncfs(File::open(&root)?)?)
+        };
+        durable().map_err(failure(&root))
+    }
+
+    /// Puts the new store where there is none. Returns its directory.
+    pub(super) fn publish(&self) -> Result<PathBuf, String> {
+        let root = self.parent.join(STORE);
+        let moved = fs::rename(self.path.join(STORE), &root).and_then(|()| self.sync_parent());
+        moved.map_err(failure(&root))?;
+        Ok(root)
+    }
+
+    /// Puts the new store in the place of the old one, which `brand` has written. Returns where
+    /// that is now.
+    pub(super) fn swap(&self, brand: &str) -> Result<PathBuf, String> {
+        let (root, new) = (self.parent.join(STORE), self.path.join(STORE));
+        let now = jiff::Timestamp::from_second(unix_seconds()).unwrap_or_default();
+        let mut name = format!("{STORE}.{brand}-{}", now.strftime("%Y%m%dT%H%M%SZ"));
+        while fs::symlink_metadata(self.parent.join(&name)).is_ok() {
+            name.push('+');
+        }
+        let kept = self.parent.join(name);
+        let swapped = exchange(&new, &root, &kept).and_then(|()| self.sync_parent());
+        swapped.map_err(failure(&root))?;
+        Ok(kept)
+    }
+
+    fn sync_parent(&self) -> io::Result<()> {
+        File::open(&self.parent)?.sync_all()
+    }
+}
+
+impl Drop for Staging {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(self.path.join(STORE));
+        let _ = fs::remove_file(self.path.join(LOCK));
+        // NFS keeps the name of an open file.
+        self.lock = None;
+        let _ = fs::remove_dir(&self.path);
+    }
+}
+
+/// Puts the directory `new` in the place of `old`, which gets the free name `kept`.
+pub(super) fn exchange(new: &Path, old: &Path, kept: &Path) -> io::Result<()> {
+    // Not from the staging directory: the old files must never be in there. And not from `kept`,
+    // which a kill would leave with the wrong files.
+    let mut between = kept.as_os_str().to_owned();
+    between.push(EXCHANGING);
+    fs::rename(new, &between)?;
+    let Err(error) = renameat_with(CWD, &between, CWD, old, RenameFlags::EXCHANGE) else {
+        return fs::rename(between, kept);
+    };
+    fs::rename(between, new)?;
+    if ![Errno::INVAL, Errno::NOSYS].contains(&error) {
+        return Err(io::Error::from(error));
+    }
+    // Network file systems need two steps.
+    fs::rename(old, kept)?;
+    fs::rename(new, old).inspect_err(|_| drop(fs::rename(kept, old)))
+}
+
+pub(super) fn create_directories(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+/// A directory changes hands after its content, so its new owner cannot put links into the way.
+fn hand_over(path: &Path, user: u32, group: u32) -> io::Result<()> {
+    if fs::symlink_metadata(path)?.is_dir() {
+        for entry in fs::read_dir(path)? {
+            hand_over(&entry?.path(), user, group)?;
+        }
+    }
+    lchown(path, Some(user), Some(group))
+}
+
+/// The names, lengths and times of the files below a directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Fingerprint {
+    pub(super) bytes: u64,
+    digest: u64,
+}
+
+impl Fingerprint {
+    pub(super) fn of(directory: &Path) -> Fingerprint {
+        let mut all = Fingerprint::default();
+        all.add(directory, DEPTH_MAX);
+        all
+    }
+
+    /// What cannot be read is left to the readers, which name it.
+    fn add(&mut self, directory: &Path, depth: usize) {
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            let path = entry.path();
+            match fs::metadata(&path) {
+                Ok(found) if found.is_dir() && depth > 0 => self.add(&path, depth - 1),
+                Ok(found) if found.is_file() => {
+                    let numbers = [found.len().cast_signed(), found.mtime(), found.mtime_nsec()];
+                    let name = crc32c::crc32c(path.as_os_str().as_bytes());
+                    let numbers = numbers.map(i64::to_le_bytes);
+                    let own = crc32c::crc32c_append(name, numbers.as_flattened());
+                    self.digest = self.digest.wrapping_add(own.into());
+                    self.bytes = self.bytes.saturating_add(found.len());
+                }
+                _ => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! The free space of the store's disk, and the *reserve*: space that is kept back for changes that
+//! free space. *On threads that may wait.*
+//!
+//! An ack or a purge must be written before a file can go. So new messages stop before the disk is
+//! full. Other programs may fill it all the same, so the reserve is a file, which shrinks when a
+//! write finds no space. It goes in parts, because such a program takes what the write leaves. The
+//! file has no name: it is in no backup, and ends with the process.
+//!
+//! Invariant: the disk counts as full until the reserve is whole again, and some more is free.
+#![allow(clippy::disallowed_types, reason = "only threads that may wait use it")]
+
+use super::directory::StoreDirectory;
+use super::figures::StoreFigures;
+use super::raft_logs;
+use trunkline_os::logger::Logger;
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::io::Errno;
+use rustix::process::{Resource, getrlimit};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::OpenOptionsExt;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use trunkline_base::log::{Level, Record};
+use trunkline_log::{DiskSpace, FileError, StreamDirectory};
+
+#[derive(Debug)]
+pub(super) struct Reserve {
+    store: Arc<StoreDirectory>,
+    space: Arc<DiskSpace>,
+    figures: Arc<StoreFigures>,
+    logger: Logger,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// While the reserve is whole.
+    file: Option<File>,
+    /// The file and its length, while a part of it is released.
+    rest: Option<(File, u64)>,
+    /// So little is free that the disk is watched.
+    is_low: bool,
+    /// The fault that tells the monitor of the full disk.
+    fault: Option<Arc<StreamDirectory>>,
+    /// The stream that has written last while space was low. The fault names it, if there is one.
+    writer: Option<StreamDirectory>,
+    is_closed: bool,
+}
+
+/// With more than this free, a message is not refused for lack of space: it is more than waits for
+/// the disk in a stream, and the largest message.
+const LOW_BYTES: u64 = 128 << 20;
+
+/// The reserve is released in parts of this size.
+const PART_BYTES: u64 = 64 << 10;
+
+/// How often a disk with little space is looked at. Others may free space, or take it.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// The bytes of the reserve on a disk of this size. If another program fills the disk, it also
+/// takes the messages that streams have accepted before they learn of it.
+fn reserve_bytes(disk: u64) -> u64 {
+    (disk / 64).clamp((disk / 10).min(2 << 20), 16 << 20)
+}
+
+/// With less than this free beside the reserve, the disk is full. But on the smallest disks, it is
+/// more than a message of the default `max_payload`.
+fn spare_bytes(disk: u64) -> u64 {
+    (disk / 256).clamp((disk / 16).min(1088 << 10), 48 << 20)
+}
+
+/// Whether the disk or a quota has no space left.
+pub(super) fn is_lack_of_space(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+    )
+}
+
+impl Reserve {
+    /// Takes the reserve, if there is room for it.
+    pub(super) fn new(
+        store: &Arc<StoreDirectory>,
+        space: Arc<DiskSpace>,
+        figures: Arc<StoreFigures>,
+        logger: Logger,
+    ) -> Reserve {
+        let reserve = Reserve {
+            store: Arc::clone(store),
+            space,
+            figures,
+            logger,
+            state: Mutex::default(),
+            changed: Condvar::new(),
+        };
+        reserve.measure(&mut reserve.lock());
+        reserve
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        // A panic ends the process.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A write has found no space: gives parts of the reserve back to the disk. Returns whether any
+    /// was left. [`Reserve::note_work`] must follow.
+    pub(super) fn release(&self, parts: u64) -> bool {
+        let mut state = self.lock();
+        let whole = state.file.take().map(|file| {
+            let bytes = file.metadata().map_or(0, |it| it.len());
+            (file, bytes)
+        });
+        let Some((file, bytes)) = whole.or_else(|| state.rest.take()) else {
+            return false;
+        };
+        let left = bytes.saturating_sub(PART_BYTES.saturating_mul(parts));
+        // Closing it frees the space too, but perhaps not at once.
+        if file.set_len(left).is_ok() && left > 0 {
+            state.rest = Some((file, left));
+        }
+        true
+    }
+
+    /// A stream has written. `is_large`: the free space may have changed by much.
+    pub(super) fn note_work(&self, stream: &StreamDirectory, is_large: bool) {
+        let mut state = self.lock();
+        if is_large || state.is_low || state.file.is_none() {
+            self.measure(&mut state);
+        }
+        if state.is_low {
+            state.writer = Some(stream.clone());
+            self.show_fault(&mut state);
+        }
+    }
+
+    fn show_fault(&self, state: &mut State) {
+        if self.space.is_full() && state.fault.is_none() {
+            let writer = state.writer.as_ref();
+            let writer = writer.map(|it| raft_logs::as_shown(&self.store, it));
+            let (account, stream) = writer.map(|it| (it.account, it.stream)).unwrap_or_default();
+            // The fault is the disk's: it outlasts further writes of the stream, and its deletion.
+            let fault = Arc::new(StreamDirectory {
+                account,
+                stream,
+                number: 0,
+            });
+            // A fault counts when it is repeated.
+            for _ in 0..2 {
+                self.figures.faults.note(&fault, Some(FileError::Full));
+            }
+            self.figures.count_failure();
+            state.fault = Some(fault);
+        }
+    }
+
+    /// Looks at the disk again and again while it has little space, until [`Reserve::close`].
+    pub(super) fn watch(&self) {
+        let mut state = self.lock();
+        while !state.is_closed {
+            if state.is_low {
+                let waited = self.changed.wait_timeout(state, LOOK_EVERY);
+                state = waited.unwrap_or_else(PoisonError::into_inner).0;
+                self.measure(&mut state);
+                self.show_fault(&mut state);
+            } else {
+                let waited = self.changed.wait(state);
+                state = waited.unwrap_or_else(PoisonError::into_inner);
+            }
+        }
+    }
+
+    pub(super) fn close(&self) {
+        self.lock().is_closed = true;
+        self.changed.notify_all();
+    }
+
+    /// Tells the streams what is free.
+    fn measure(&self, state: &mut State) {
+        // Some file systems do not tell their size.
+        let Some(disk) = statvfs(self.store.path())
+            .ok()
+            .filter(|disk| disk.f_blocks > 0)
+        else {
+            return;
+        };
+        let size = disk.f_blocks.saturating_mul(disk.f_frsize);
+        let (reserve, spare) = (reserve_bytes(size), spare_bytes(size));
+        let mut free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        if state.file.is_none() {
+            let held = state.rest.as_ref().map_or(0, |(_, bytes)| *bytes);
+            free = free.saturating_add(held).saturating_sub(reserve);
+            if free >= spare {
+                if let Some((rest, _)) = state.rest.take() {
+                    let _ = rest.set_len(0);
+                }
+                match self.take(reserve) {
+                    Ok(file) => state.file = Some(file),
+                    // A quota does not show in the free space.
+                    Err(error) if is_lack_of_space(&error) => free = 0,
+                    // The space is kept from new messages all the same.
+                    Err(_) => {}
+                }
+            }
+        }
+        let is_full = free < spare.max(1);
+        if is_full != self.space.is_full() {
+            self.tell(is_full);
+        }
+        self.space.set_free(if is_full { 0 } else { free });
+        if let Some(fault) = state.fault.take_if(|_| !is_full) {
+            self.figures.faults.note(&fault, None);
+        }
+        let was_low = std::mem::replace(&mut state.is_low, free < LOW_BYTES);
+        if state.is_low && !was_low {
+            self.changed.notify_all();
+        }
+    }
+
+    fn tell(&self, is_full: bool) {
+        let store = self.store.path().display();
+        self.logger.log(match is_full {
+            true => Record::new(
+                Level::Error,
+                format!("Store: the disk of {store} is full: file streams take no messages"),
+            ),
+            false => Record::new(
+                Level::Info,
+                format!("Store: the disk of {store} has space again"),
+            ),
+        });
+    }
+
+    /// Makes a file without a name that takes so many bytes.
+    fn take(&self, bytes: u64) -> io::Result<File> {
+        // A limit on the size of files is no lack of space.
+        let bytes = bytes.min(getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX));
+        let mut options = OpenOptions::new();
+        options.write(true).mode(0o600);
+        let nameless = options
+            .clone()
+            .custom_flags(libc::O_TMPFILE)
+            .open(self.store.path());
+        let file = match nameless {
+            Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
+                let path = self.store.path().join("reserve");
+                let file = options.create(true).open(&path)?;
+                fs::remove_file(path)?;
+                file
+            }
+            result => result?,
+        };
+        match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
+            // Not all file systems can reserve space. There is no use in asking them again.
+            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(file),
+            Err(error) => Err(error.into()),
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Files that are synced some time after they were written, with `sync_interval`. *On threads that
+//! may wait.*
+//!
+//! A crash of the server loses nothing then: the kernel has the data. A power cut may lose what was
+//! written since the last sync.
+//!
+//! Invariants
+//! - Before a file of a stream goes, what was written to the others is synced. They may say the
+//!   same as the file, such as the stream's configuration.
+//! - A file whose flush has failed is written again as a whole before a flush counts. Linux reports
+//!   the error once, and then takes the pages for written. Until then, writes of its stream fail.
+#![allow(clippy::disallowed_types, reason = "only threads that may wait use it")]
+
+use super::work::read;
+use trunkline_os::logger::Logger;
+use trunkline_os::progress;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::time::Duration;
+use trunkline_base::log::{Level, Record};
+
+/// The files that wait for a sync.
+#[derive(Debug, Default)]
+pub(super) struct Unsynced {
+    waiting: Mutex<Waiting>,
+    changed: Condvar,
+    /// One flush at a time: only one of two would learn of an error.
+    flushing: Mutex<()>,
+    /// Shared by those who change files. Held alone while a part of a file is written again.
+    content: RwLock<()>,
+}
+
+/// What is read and written again at once.
+const REWRITE_BYTES: u32 = 1 << 20;
+
+/// The pause before the next attempt for a file whose flush has failed.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+struct Waiting {
+    /// With the number of the last write. A file is here until a sync has ended that began later.
+    files: BTreeMap<PathBuf, u64>,
+    writes: u64,
+    /// Those whose last flush has failed.
+    failed: BTreeSet<PathBuf>,
+    is_closed: bool,
+}
+
+impl Unsynced {
+    fn lock(&self) -> MutexGuard<'_, Waiting> {
+        // A panic ends the process.
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes that a file was written.
+    ///
+    /// # Errors
+    /// While earlier writes of its stream could not be flushed.
+    pub(super) fn add(&self, file: PathBuf) -> io::Result<()> {
+        let mut waiting = self.lock();
+        let is_of_stream = |failed: &PathBuf| failed.parent() == file.parent();
+        let has_failed = waiting.failed.iter().any(is_of_stream);
+        waiting.writes += 1;
+        let write = waiting.writes;
+        waiting.files.insert(file, write);
+        match has_failed {
+            true => Err(io::Error::other("earlier writes could not be flushed")),
+            false => Ok(()),
+        }
+    }
+
+    /// The caller holds the result while it changes a file.
+    pub(super) fn begin_change(&self) -> RwLockReadGuard<'_, ()> {
+        self.content.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Syncs the files of a stream that wait.
+    pub(super) fn sync_stream(&self, directory: &Path) -> io::Result<()> {
+        let of_stream = |path: &&PathBuf| path.parent() == Some(directory);
+        let files: Vec<PathBuf> = self
+            .lock()
+            .files
+            .keys()
+            .filter(of_stream)
+            .cloned()
+            .collect();
+        files.iter().try_for_each(|file| self.sync(file))
+    }
+
+    fn sync(&self, path: &Path) -> io::Result<()> {
+        let _alone = self.flushing.lock().unwrap_or_else(PoisonError::into_inner);
+        let write = self.lock().files.get(path).copied();
+        match self.flush(path) {
+            // It was removed meanwhile.
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            result => result?,
+        }
+        let mut waiting = self.lock();
+        waiting.failed.remove(path);
+        if waiting.files.get(path).copied() == write {
+            waiting.files.remove(path);
+        }
+        Ok(())
+    }
+
+    fn flush(&self, path: &Path) -> io::Result<()> {
+        let has_failed = self.lock().failed.contains(path);
+        let file = OpenOptions::new().read(true).write(has_failed).open(path)?;
+        if has_failed {
+            self.write_again(&file)?;
+        }
+        file.sync_data().inspect_err(|_| {
+            self.lock().failed.insert(path.to_owned());
+            self.changed.notify_all();
+        })
+    }
+
+    /// Makes all pages of a file dirty.
+    fn write_again(&self, file: &File) -> io::Result<()> {
+        for offset in (0..u32::MAX).step_by(REWRITE_BYTES as usize) {
+            let _alone = self.content.write().unwrap_or_else(PoisonError::into_inner);
+            let bytes = read(file, offset, REWRITE_BYTES)?;
+            if bytes.is_empty() {
+                break;
+            }
+            file.write_all_at(&bytes, offset.into())?;
+        }
+        Ok(())
+    }
+
+    #[cfg(test)]
+    pub(super) fn count(&self) -> usize {
+        self.lock().files.len()
+    }
+
+    /// Lets [`Unsynced::sync_every`] sync once more and return.
+    pub(super) fn close(&self) {
+        self.lock().is_closed = true;
+        self.changed.notify_all();
+    }
+
+    /// Syncs the files again and again. After a failure it does not wait for the interval: the
+    /// kernel may drop the pages that it could not write.
+    pub(super) fn sync_every(&self, interval: Duration, logger: &Logger) {
+        let mut retry_after: Option<Duration> = None;
+        loop {
+            let goes_on = |waiting: &mut Waiting| {
+                !waiting.is_closed && (retry_after.is_some() || waiting.failed.is_empty())
+            };
+            let pause = retry_after.map_or(interval, |pause| pause.min(interval));
+            let waited = self.changed.wait_timeout_while(self.lock(), pause, goes_on);
+            let is_closed = waited.unwrap_or_else(PoisonError::into_inner).0.is_closed;
+            // A single failure costs no more than a second attempt.
+            let is_synced = self.sync_all(logger) || self.sync_all(logger);
+            if is_closed {
+                return;
+            }
+            let longer = retry_after.map_or(RETRY_AFTER, |pause| RETRY_AFTER_MAX.min(2 * pause));
+            retry_after = (!is_synced).then_some(longer);
+        }
+    }
+
+    /// Returns whether all files could be synced.
+    fn sync_all(&self, logger: &Logger) -> bool {
+        let waiting = self.lock();
+        let files: BTreeSet<PathBuf> = waiting
+            .files
+            .keys()
+            .chain(&waiting.failed)
+            .cloned()
+            .collect();
+        drop(waiting);
+        let mut is_synced = true;
+        for path in files {
+            if let Err(error) = self.sync(&path) {
+                let path = path.display();
+                let text = format!("Store: {path} may lose data in a power cut: {error}");
+                logger.log(Record::new(Level::Error, text));
+                is_synced = false;
+            }
+            progress::advance();
+        }
+        is_synced
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::directory::tests::Scratch;
+
+    #[test]
+    fn the_files_of_one_stream_are_synced() {
+        let scratch = Scratch::new("unsynced");
+        let unsynced = Unsynced::default();
+        let streams = ["a", "b"].map(|name| scratch.path().join(name));
+        for stream in &streams {
+            std::fs::create_dir_all(stream).expect("a directory");
+            std::fs::write(stream.join("1"), "x").expect("a file");
+            unsynced.add(stream.join("1")).expect("it waits");
+            unsynced.add(stream.join("removed")).expect("it waits");
+        }
+        unsynced.sync_stream(&streams[0]).expect("it is synced");
+        let waiting: Vec<PathBuf> = unsynced.lock().files.keys().cloned().collect();
+        assert_eq!(waiting, ["1", "removed"].map(|file| streams[1].join(file)));
+    }
+}

@@ -1,0 +1,699 @@
+//! Converts a store of nats-server into one of ours, or back: `trunkline store import`, `store
+//! export` and `trunkline migrate`. An import also takes the files of nats-streaming-server. *In a
+//! process of its own.*
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `nats_reader`, `nats_writer` | the files of nats-server, whose formats are in `foreign` |
+//! | `streaming_store` | the files of nats-streaming-server |
+//! | `streaming_reader`, `streaming_slices` | those of one channel, and its messages |
+//! | `own` | reads and writes our logs |
+//! | `mqtt` | the streams of MQTT clients, which the two servers divide differently |
+//! | `repair` | `trunkline store repair`: copies what is intact of a damaged stream |
+//! | `staging` | the directory of the new store until it is whole, and the last step |
+//! | `report` | the lines for the operator |
+//!
+//! One stream is copied at a time, and read again from its new files. Memory holds a block or a
+//! segment, and what a server would keep of that stream: its subjects and its consumers.
+//!
+//! Invariants
+//! - The source is only read.
+//! - The new store gets its name in one step, when all of it is verified and durable.
+
+mod mqtt;
+mod nats_reader;
+mod nats_writer;
+mod own;
+pub(super) mod repair;
+mod report;
+mod staging;
+mod streaming_reader;
+mod streaming_slices;
+mod streaming_store;
+
+use trunkline_disk::directory::{self, StoreDirectory};
+use crate::old_channels::{self, is_streaming_store};
+use trunkline_os::ownership;
+use trunkline_os::machine::capacity;
+use mqtt::{Joined, Split};
+use nats_reader::NatsReader;
+use nats_writer::NatsWriter;
+use own::OwnStore;
+use report::{Findings, Status, megabytes};
+use rustix::rand::{GetRandomFlags, getrandom};
+use staging::{Fingerprint, Staging};
+use std::collections::BTreeSet;
+use std::hash::BuildHasher;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use streaming_reader::ChannelReader;
+use streaming_store::StreamingStore;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::subject::{Subject, has_white_space};
+use trunkline_configuration::config::streaming::Streaming;
+use trunkline_configuration::config::{Options, StoreKeys};
+use trunkline_jetstream::stream::PortableStream;
+use trunkline_log::{NewMessage, Sequence, Storage};
+
+/// The directory in a `store_dir` that has the store, of both servers.
+const STORE: &str = "jetstream";
+
+/// A dry run reads a stream so often while a running server changes it.
+const LIVE_ATTEMPTS: usize = 3;
+
+/// What the report of each export ends with.
+const NOT_FOR_A_CLUSTER: &str = "WARNING: the new store is for a single nats-server. In a cluster, \
+    nats-server DELETES ALL ITS STREAMS as orphans. To get a cluster, start nats-server without \
+    `cluster`, run `nats backup account`, and restore that on a cluster with empty stores";
+
+/// What the operator has asked for.
+#[derive(Debug, Default)]
+pub struct Transfer {
+    /// From our store to nats-server's.
+    pub is_export: bool,
+    pub is_dry_run: bool,
+    pub accepts_loss: bool,
+    /// Each is `STREAM` or `ACCOUNT/STREAM`.
+    pub skipped: Vec<String>,
+    pub keys: StoreKeys,
+    /// The JetStream domain of the nats-server that is to find MQTT sessions, or empty.
+    pub domain: String,
+    /// The options of the nats-streaming-server whose files are read, if they are known.
+    streaming: Option<Arc<Streaming>>,
+    /// Its `file_crc_poly`.
+    crc_polynomial: Option<u32>,
+    /// None of its payloads is encrypted, whatever they look like.
+    is_plain: bool,
+}
+
+/// The directory of one stream.
+#[derive(Clone, Debug)]
+struct Entry {
+    account: String,
+    name: String,
+    path: PathBuf,
+    /// The streams that it is made of, if the source does not have it as it is.
+    origins: Vec<Entry>,
+}
+
+#[derive(Debug)]
+enum Failure {
+    /// This stream cannot move.
+    Stream(String),
+    /// The new store cannot be written.
+    Target(String),
+}
+
+type EachMessage<'a> = dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), Failure> + 'a;
+
+/// One stream of a store.
+trait Reader {
+    /// Its end and its sources may be unknown before its messages are read.
+    fn stream(&self) -> &PortableStream;
+    fn read(&mut self, findings: &mut Findings, each: &mut EachMessage<'_>) -> Result<(), Failure>;
+}
+
+/// One new stream.
+trait Writer {
+    fn add(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> Result<(), Failure>;
+    /// Returns its directory.
+    fn finish(&mut self, stream: &PortableStream) -> Result<PathBuf, Failure>;
+}
+
+#[derive(Debug)]
+enum Store {
+    /// With its directory `jetstream`.
+    Nats(PathBuf),
+    Streaming(StreamingStore),
+    Own(OwnStore),
+}
+
+/// What a reader has given.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Tally {
+    first: Option<Sequence>,
+    messages: u64,
+    bytes: u64,
+    digest: u64,
+}
+
+impl Transfer {
+    /// Takes the flags that all three commands have. Returns the other words too.
+    ///
+    /// # Errors
+    /// If a flag lacks its value.
+    pub fn from_words(words: &[String]) -> Result<(Transfer, Vec<String>), String> {
+        let (mut transfer, mut others) = (Transfer::default(), Vec::new());
+        let mut words = words.iter();
+        while let Some(word) = words.next() {
+            match (word.as_str(), word.strip_prefix("--skip=")) {
+                ("--dry-run", _) => transfer.is_dry_run = true,
+                ("--accept-loss", _) => transfer.accepts_loss = true,
+                ("--not-encrypted", _) => transfer.is_plain = true,
+                ("--crc-poly", _) => {
+                    let number = words.next().and_then(|it| match it.strip_prefix("0x") {
+                        Some(digits) => u32::from_str_radix(digits, 16).ok(),
+                        None => it.parse().ok(),
+                    });
+                    transfer.crc_polynomial =
+                        Some(number.ok_or("flag needs a number: --crc-poly")?);
+                }
+                ("--skip", _) => {
+                    let name = words.next().ok_or("flag needs an argument: --skip")?;
+                    transfer.skipped.push(name.clone());
+                }
+                ("--domain", _) => {
+                    let is_name = |name: &&String| {
+                        Subject::new(name.as_bytes()).is_some() && !has_white_space(name.as_bytes())
+                    };
+                    let name = words.next().filter(is_name);
+                    transfer.domain = name.ok_or("flag needs a name: --domain")?.clone();
+                }
+                (_, Some(name)) => transfer.skipped.push(name.to_owned()),
+                (_, None) => others.push(word.clone()),
+            }
+        }
+        Ok((transfer, others))
+    }
+
+    /// Takes the keys of a server, and how it serves NATS Streaming.
+    pub fn adopt(&mut self, options: &Options) {
+        if let Some(jetstream) = &options.jetstream {
+            self.keys = jetstream.keys.clone();
+        }
+        self.streaming.clone_from(&options.streaming);
+    }
+
+    /// Writes the streams of the `store_dir` `from` into a new store in `to`. `say` gets the lines
+    /// of the report. Returns `false` if a stream cannot move: then nothing is written.
+    ///
+    /// # Errors
+    /// When it cannot do its work, with a text for the operator.
+    pub fn copy(&self, from: &Path, to: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
+        if !self.is_export && is_streaming_store(from) {
+            return self.import_channels(from, to, say);
+        }
+        // The logs of both servers show the directory below `store_dir`.
+        let absolute = std::path::absolute(from).map_err(failure(from))?;
+        let is_store_itself = absolute.ends_with(STORE) && !from.join(STORE).exists();
+        let from = absolute
+            .parent()
+            .filter(|_| is_store_itself)
+            .unwrap_or(from);
+        let source = self.open_source(from)?;
+        staging::check_free(source.root(), to)?;
+        self.convert(&source, to, say, |staging, say| {
+            let root = staging.publish()?;
+            say(&format!(
+                "{} is a store of {}",
+                root.display(),
+                self.brand()
+            ));
+            Ok(())
+        })
+    }
+
+    /// The same within one `store_dir`. The old store stays beside the new one.
+    ///
+    /// # Errors
+    /// As [`Transfer::copy`].
+    pub fn replace(&self, directory: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
+        let (root, brand) = (directory.join(STORE), self.brand());
+        let shown = root.display();
+        if !self.is_export && !directory::is_store(&root) && is_streaming_store(directory) {
+            return self.take_channels(directory, directory, say);
+        }
+        if root.is_dir() && !self.is_dry_run {
+            staging::settle(directory)?;
+        }
+        if root.is_dir() && directory::is_store(&root) != self.is_export {
+            let is_done = !self.is_export || directory::is_of_nats_server(&root).unwrap_or(false);
+            if is_done {
+                say(&format!("{shown} is a store of {brand} already"));
+                if !self.is_export && is_streaming_store(directory) {
+                    say("To convert the files of nats-streaming-server anew, move it away first");
+                }
+                return Ok(true);
+            }
+        }
+        let source = self.open_source(directory)?;
+        staging::check_movable(directory)?;
+        self.convert(&source, directory, say, |staging, say| {
+            let kept = staging.swap(match self.is_export {
+                true => "trunkline",
+                false => "nats-server",
+            })?;
+            say(&format!(
+                "{shown} is a store of {brand} now. The old one is {}: remove it when you no \
+                 longer need it",
+                kept.display()
+            ));
+            Ok(())
+        })
+    }
+
+    /// Converts the files of nats-streaming-server for the server whose `store_dir` is `to`.
+    ///
+    /// # Errors
+    /// As [`Transfer::copy`].
+    pub fn take_channels(
+        &self,
+        from: &Path,
+        to: &Path,
+        say: &mut dyn FnMut(&str),
+    ) -> Result<bool, String> {
+        match nats_reader::names_in(&to.join(STORE))?.is_empty() {
+            true => self.import_channels(from, to, say),
+            false => Err(old_channels::refusal(from, to)),
+        }
+    }
+
+    /// Converts the files of nats-streaming-server. The new store may stand beside them.
+    fn import_channels(
+        &self,
+        from: &Path,
+        to: &Path,
+        say: &mut dyn FnMut(&str),
+    ) -> Result<bool, String> {
+        match from.canonicalize().ok() == to.canonicalize().ok() {
+            true => staging::check_empty(to)?,
+            false => staging::check_free(from, to)?,
+        }
+        let source = Store::Streaming(StreamingStore::open(from, self, say)?);
+        self.convert(&source, to, say, |staging, say| {
+            say(&format!(
+                "{} is a store of Trunkline. The old files in {} are unchanged: remove them when \
+                 you no longer need them",
+                staging.publish()?.display(),
+                from.display()
+            ));
+            Ok(())
+        })
+    }
+
+    fn brand(&self) -> &'static str {
+        match self.is_export {
+            true => "nats-server",
+            false => "Trunkline",
+        }
+    }
+
+    fn open_source(&self, parent: &Path) -> Result<Store, String> {
+        let root = parent.join(STORE);
+        if self.is_export {
+            Ok(Store::Own(OwnStore::new(StoreDirectory::inspect(
+                parent, &self.keys,
+            )?)?))
+        } else if directory::is_store(&root) {
+            Err(format!("{} is a store of Trunkline", root.display()))
+        } else if root.try_exists().map_err(failure(&root))? {
+            Ok(Store::Nats(root))
+        } else {
+            Err(format!(
+                "{} has no store of nats-server or nats-streaming-server",
+                parent.display()
+            ))
+        }
+    }
+
+    /// `finish` gives the new store its name.
+    fn convert(
+        &self,
+        source: &Store,
+        to: &Path,
+        say: &mut dyn FnMut(&str),
+        finish: impl FnOnce(&Staging, &mut dyn FnMut(&str)) -> Result<(), String>,
+    ) -> Result<bool, String> {
+        let before = source.fingerprints()?;
+        let entries = self.select(source, say)?;
+        if self.is_dry_run {
+            let can_move = self.try_all(source, &entries, to, say)?;
+            self.warn_of_clusters(say);
+            return Ok(can_move);
+        }
+        let paths: BTreeSet<&Path> = entries.iter().flat_map(Entry::paths).collect();
+        let bytes = paths.into_iter().map(|path| Fingerprint::of(path).bytes);
+        check_space(to, bytes.sum())?;
+        let staging = Staging::create(to)?;
+        let is_whole = self.check_configurations(source, &entries, say)
+            && self.copy_all(source, &entries, &staging, say)?;
+        if source.fingerprints()? != before {
+            return Err(format!(
+                "{} has changed meanwhile: stop its server first. Nothing was written",
+                source.root().display()
+            ));
+        }
+        match is_whole {
+            true => {
+                finish(&staging, say)?;
+                self.warn_of_clusters(say);
+            }
+            false => say(
+                "Nothing was written. --dry-run names all streams that cannot move, and --skip \
+                 STREAM leaves one out",
+            ),
+        }
+        Ok(is_whole)
+    }
+
+    fn warn_of_clusters(&self, say: &mut dyn FnMut(&str)) {
+        if self.is_export {
+            say(NOT_FOR_A_CLUSTER);
+        }
+    }
+
+    /// The streams that are to move.
+    fn select(&self, source: &Store, say: &mut dyn FnMut(&str)) -> Result<Vec<Entry>, String> {
+        let (mut entries, others) = match source {
+            Store::Nats(root) => nats_reader::list(root)?,
+            Store::Streaming(store) => store.list()?,
+            Store::Own(store) => store.list()?,
+        };
+        entries.sort_by(|one, other| (&one.account, &one.name).cmp(&(&other.account, &other.name)));
+        let is_unknown = |name: &&String| !entries.iter().any(|entry| entry.is_named(name));
+        if let Some(name) = self.skipped.iter().find(is_unknown) {
+            return Err(format!("--skip: the store has no stream {name:?}"));
+        }
+        for path in others {
+            say(&format!("{} is no stream, and stays", path.display()));
+        }
+        entries.retain(|entry| {
+            let is_skipped = self.is_skipped(entry);
+            if is_skipped {
+                say(&format!("{entry}: left out"));
+            }
+            !is_skipped
+        });
+        Ok(match self.is_export {
+            true => mqtt::split(entries),
+            false => mqtt::join(entries),
+        })
+    }
+
+    fn is_skipped(&self, entry: &Entry) -> bool {
+        self.skipped.iter().any(|name| entry.is_named(name))
+    }
+
+    /// Finds what is refused before the long work begins. Our own streams take long to open.
+    fn check_configurations(
+        &self,
+        source: &Store,
+        entries: &[Entry],
+        say: &mut dyn FnMut(&str),
+    ) -> bool {
+        let mut are_good = true;
+        for entry in entries.iter().filter(|_| !self.is_export) {
+            let opened = self.open(source, entry, &mut Findings::new(self.accepts_loss));
+            if let Err(Failure::Stream(why) | Failure::Target(why)) = opened {
+                say(&format!("{entry}: CANNOT MOVE: {why}"));
+                are_good = false;
+            }
+        }
+        are_good
+    }
+
+    fn copy_all(
+        &self,
+        source: &Store,
+        entries: &[Entry],
+        staging: &Staging,
+        say: &mut dyn FnMut(&str),
+    ) -> Result<bool, String> {
+        let target = match self.is_export {
+            true => Store::Nats(staging.create_store()?),
+            false => Store::Own(OwnStore::new(StoreDirectory::open_for(
+                staging.path(),
+                None,
+                &self.keys,
+            )?)?),
+        };
+        let mut copy = |status: &Status| {
+            for entry in entries {
+                status.begin_stream(entry);
+                match self.copy_stream(source, entry, Some(&target), status) {
+                    Ok((_, lines)) => lines.iter().for_each(|line| say(line)),
+                    Err(Failure::Stream(why)) => {
+                        say(&format!("{entry}: CANNOT MOVE: {why}"));
+                        return Ok(false);
+                    }
+                    Err(Failure::Target(why)) => {
+                        return Err(format!("{entry}: {why}. Nothing was written"));
+                    }
+                }
+            }
+            status.begin_flush();
+            Ok(true)
+        };
+        Status::show_during(entries.len(), |status| {
+            if !staging.flush_during(|| copy(status))?? {
+                return Ok(false);
+            }
+            staging.make_durable().map(|()| true)
+        })
+    }
+
+    /// Reads all streams, and writes nothing.
+    fn try_all(
+        &self,
+        source: &Store,
+        entries: &[Entry],
+        to: &Path,
+        say: &mut dyn FnMut(&str),
+    ) -> Result<bool, String> {
+        let (mut refused, mut bytes) = (0, 0);
+        Status::show_during(entries.len(), |status| {
+            for entry in entries {
+                status.begin_stream(entry);
+                let mut attempts = (0..LIVE_ATTEMPTS).filter_map(|_| {
+                    let before = entry.fingerprints();
+                    let result = self.copy_stream(source, entry, None, status);
+                    (result.is_ok() || entry.fingerprints() == before).then_some(result)
+                });
+                let result = attempts.next().unwrap_or_else(|| {
+                    self.open(source, entry, &mut Findings::new(self.accepts_loss))?;
+                    let line = format!("{entry}: it changes, so its messages are not checked");
+                    Ok((
+                        entry.fingerprints().iter().map(|it| it.bytes).sum(),
+                        vec![line],
+                    ))
+                });
+                match result {
+                    Ok((own, lines)) => {
+                        bytes += own;
+                        lines.iter().for_each(|line| say(line));
+                    }
+                    Err(Failure::Stream(why) | Failure::Target(why)) => {
+                        say(&format!("{entry}: CANNOT MOVE: {why}"));
+                        refused += 1;
+                    }
+                }
+            }
+        });
+        say("Streams and consumers in memory have no files, and do not move");
+        say(&format!(
+            "Dry run: streams: {}, that cannot move: {refused}. The new store takes about {}",
+            entries.len(),
+            megabytes(bytes)
+        ));
+        check_space(to, bytes)?;
+        Ok(refused == 0)
+    }
+
+    /// Returns the bytes of its messages, and the lines about it.
+    fn copy_stream(
+        &self,
+        source: &Store,
+        entry: &Entry,
+        target: Option<&Store>,
+        status: &Status,
+    ) -> Result<(u64, Vec<String>), Failure> {
+        let mut findings = Findings::new(self.accepts_loss);
+        status.begin_step("reading");
+        let Some(mut reader) = self.open(source, entry, &mut findings)? else {
+            return Ok((0, findings.lines(format!("{entry}: left out"))));
+        };
+        let (account, stream) = (&entry.account, reader.stream());
+        let mut writer: Option<Box<dyn Writer>> = match target {
+            Some(Store::Own(store)) => Some(Box::new(store.create(account, stream)?)),
+            Some(Store::Nats(root)) => {
+                let name = &stream.config.name;
+                Some(Box::new(NatsWriter::new(root, account, name, &self.keys)?))
+            }
+            Some(Store::Streaming(_)) => unreachable!("no store of this kind is written"),
+            None => None,
+        };
+        let mut tally = Tally::default();
+        reader.read(&mut findings, &mut |sequence, message| {
+            status.show_messages(tally.add(sequence, message));
+            (writer.as_mut()).map_or(Ok(()), |writer| writer.add(sequence, message))
+        })?;
+        let stream = reader.stream().clone();
+        drop(reader);
+        if let Some((target, mut writer)) = target.zip(writer) {
+            let written = Entry {
+                account: account.clone(),
+                name: stream.config.name.clone(),
+                path: writer.finish(&stream)?,
+                origins: Vec::new(),
+            };
+            drop(writer);
+            status.begin_step("verifying");
+            self.verify(target, &written, (&stream, tally), status)?;
+        }
+        let line = format!(
+            "{entry}: sequences {} to {}, messages: {}, consumers: {}",
+            tally.first.unwrap_or(stream.last + 1),
+            stream.last,
+            tally.messages,
+            stream.consumers.len()
+        );
+        Ok((tally.bytes, findings.lines(line)))
+    }
+
+    /// Reads a new stream, and compares it with what its source has given.
+    fn verify(
+        &self,
+        target: &Store,
+        entry: &Entry,
+        expected: (&PortableStream, Tally),
+        status: &Status,
+    ) -> Result<(), Failure> {
+        let (mut findings, mut tally) = (Findings::of_new_files(), Tally::default());
+        let Some(mut reader) = self.open(target, entry, &mut findings)? else {
+            return Err(Failure::Target("its new files are empty".to_owned()));
+        };
+        reader.read(&mut findings, &mut |sequence, message| {
+            status.show_messages(tally.add(sequence, message));
+            Ok(())
+        })?;
+        let [found, source] = [reader.stream(), expected.0].map(|stream| {
+            let consumers = stream.consumers.iter();
+            let consumers = consumers.map(|(name, one)| (name, one.created, &one.progress));
+            let consumers: Vec<_> = consumers.collect();
+            (stream.created, stream.last, consumers, &stream.sessions)
+        });
+        match (found, tally) == (source, expected.1) {
+            true => Ok(()),
+            false => Err(Failure::Target(
+                "its new files do not have what was written".to_owned(),
+            )),
+        }
+    }
+
+    /// `None` if the directory has no stream.
+    fn open<'a>(
+        &'a self,
+        store: &'a Store,
+        entry: &'a Entry,
+        findings: &mut Findings,
+    ) -> Result<Option<Box<dyn Reader + 'a>>, Failure> {
+        Ok(match store {
+            Store::Streaming(store) => {
+                Some(Box::new(ChannelReader::open(self, store, entry, findings)?))
+            }
+            Store::Nats(_) if !entry.origins.is_empty() => Joined::open(self, entry, findings)?
+                .map(|reader| Box::new(reader) as Box<dyn Reader>),
+            Store::Own(store) if !entry.origins.is_empty() => (store.open(entry, findings)?)
+                .map(|keeper| Box::new(Split::new(self, entry, keeper)) as Box<dyn Reader>),
+            Store::Nats(_) => NatsReader::open(entry, &self.keys, findings)?
+                .map(|reader| Box::new(reader) as Box<dyn Reader>),
+            Store::Own(store) => {
+                (store.open(entry, findings)?).map(|reader| Box::new(reader) as Box<dyn Reader>)
+            }
+        })
+    }
+}
+
+impl Store {
+    fn root(&self) -> &Path {
+        match self {
+            Store::Nats(root) => root,
+            Store::Streaming(store) => &store.root,
+            Store::Own(store) => store.root(),
+        }
+    }
+
+    fn fingerprints(&self) -> Result<Vec<Fingerprint>, String> {
+        Ok(match self {
+            // The new store may be written beside the channels.
+            Store::Streaming(store) => store
+                .list()?
+                .0
+                .iter()
+                .flat_map(Entry::fingerprints)
+                .collect(),
+            _ => vec![Fingerprint::of(self.root())],
+        })
+    }
+}
+
+impl Entry {
+    /// The directories that it is read from.
+    fn paths(&self) -> BTreeSet<&Path> {
+        let all = std::iter::once(self).chain(&self.origins);
+        all.map(|entry| entry.path.as_path()).collect()
+    }
+
+    fn fingerprints(&self) -> Vec<Fingerprint> {
+        self.paths().into_iter().map(Fingerprint::of).collect()
+    }
+
+    fn is_named(&self, name: &str) -> bool {
+        // A directory of nats-streaming-server has the name of its channel.
+        name == self.name
+            || self.path.file_name() == Some(name.as_ref())
+            || name.rsplit_once('/') == Some((&self.account, &self.name))
+    }
+}
+
+impl Tally {
+    /// Returns the count of messages.
+    fn add(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> u64 {
+        let parts = [message.subject.as_bytes(), message.headers, message.payload];
+        // Only digests of one process are compared, so its key will do.
+        self.digest = Keyed::default().hash_one((self.digest, sequence, message.time, parts));
+        self.count(sequence, message)
+    }
+
+    /// The same without the digest.
+    fn count(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> u64 {
+        self.first.get_or_insert(sequence);
+        self.bytes += Storage::File.message_bytes(message);
+        self.messages += 1;
+        self.messages
+    }
+}
+
+impl From<String> for Failure {
+    fn from(why: String) -> Failure {
+        Failure::Stream(why)
+    }
+}
+
+fn check_space(directory: &Path, bytes: u64) -> Result<(), String> {
+    match capacity::free_disk_bytes(directory) {
+        Some(free) if free < bytes => Err(format!(
+            "The new store takes about {}, and the disk of {} has {} free",
+            megabytes(bytes),
+            directory.display(),
+            megabytes(free)
+        )),
+        _ => Ok(()),
+    }
+}
+
+fn random<const BYTES: usize>() -> Result<[u8; BYTES], Failure> {
+    let mut bytes = [0; BYTES];
+    // Up to 256 bytes come whole.
+    let got = getrandom(&mut bytes[..], GetRandomFlags::empty());
+    got.map_err(|error| Failure::Target(format!("Could not get random bytes: {error}")))?;
+    Ok(bytes)
+}
+
+fn failure(path: &Path) -> impl Fn(io::Error) -> String {
+    move |error| {
+        let advice = ownership::advice(path, &error);
+        format!("Could not use {}: {error}{advice}", path.display())
+    }
+}

@@ -1,0 +1,262 @@
+//! `--signal`: finds running servers and sends them a signal.
+//!
+//! *Control path.* Texts are nats-server's with additions: why a target is not a pid, and what the
+//! system refused. Unlike nats-server, it refuses pid 0 and negative pids, which the system takes
+//! for process groups; it accepts a line end in a pid file; and it reports an error if a pid
+//! pattern matches no process.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "start, exit and --signal may wait for the file system: no shard runs here"
+)]
+
+use trunkline_os::regular_file;
+use rustix::process::{Pid, Signal, kill_process};
+use std::fmt;
+use std::fs;
+use std::io::{self, Read};
+use std::path::Path;
+use trunkline_base::go_text::{go_error, go_quote};
+use trunkline_configuration::config::{Identity, SignalCommand, SignalRequest};
+
+/// Sends the signal of `request`. The caller exits with 0, or prints the error and exits with 1.
+///
+/// # Errors
+/// When the target is not a pid, when it is not clear which process is meant, or when the system
+/// refuses.
+pub fn send_signal(identity: &Identity, request: &SignalRequest) -> Result<(), SignalError> {
+    let program = &identity.program;
+    let target = Target::read(request.target.as_deref().unwrap_or_default());
+    let pids = choose(program, &target, || servers(program))?;
+    let mut failures = Vec::new();
+    for pid in pids {
+        let delivered = match Pid::from_raw(pid) {
+            Some(pid) => kill_process(pid, signal(request.command)).map_err(io::Error::from),
+            None => Err(io::ErrorKind::InvalidInput.into()),
+        };
+        if let Err(error) = delivered {
+            let command = go_quote(request.command.name());
+            failures.push(format!("signal {command} {pid}: {}", go_error(&error)));
+        }
+    }
+    if failures.is_empty() {
+        Ok(())
+    } else {
+        Err(SignalError(failures.join("\n")))
+    }
+}
+
+/// Why not every process got the signal. The caller prints the program's name and `: ` before it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SignalError(String);
+
+impl fmt::Display for SignalError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for SignalError {}
+
+/// The pids that `target` stands for: a pid, all pids with the digits before a `*`, or the only
+/// running process.
+fn choose(
+    program: &str,
+    target: &Target,
+    running: impl FnOnce() -> io::Result<Vec<i32>>,
+) -> Result<Vec<i32>, SignalError> {
+    let (digits, is_pattern) = match target.text.strip_suffix('*') {
+        Some(digits) => (digits, true),
+        None => (&*target.text, false),
+    };
+    let invalid = || SignalError(format!("invalid pid: {digits} ({})", target.origin));
+    if !digits.is_empty() {
+        let pid: i32 = digits.parse().map_err(|_| invalid())?;
+        if pid <= 0 || digits.starts_with('+') {
+            return Err(invalid());
+        }
+        if !is_pattern {
+            return Ok(vec![pid]);
+        }
+    }
+    let mut pids = running()
+        .map_err(|_| SignalError("unable to resolve pid, try providing one".to_owned()))?;
+    pids.retain(|pid| pid.to_string().starts_with(digits));
+    match pids.len() {
+        0 => Err(SignalError(format!("no {program} processes running"))),
+        1 => Ok(pids),
+        _ if is_pattern => Ok(pids),
+        _ => {
+            let list: String = pids.iter().map(|pid| format!("\n{pid}")).collect();
+            Err(SignalError(format!(
+                "multiple {program} processes running:{list}"
+            )))
+        }
+    }
+}
+
+/// The value of `--signal`, or the content of the file that it names.
+struct Target {
+    text: String,
+    /// Where the text comes from, for the error message.
+    origin: String,
+}
+
+impl Target {
+    fn read(given: &str) -> Target {
+        let mut content = String::new();
+        let read = regular_file::open(Path::new(given))
+            .and_then(|file| file.take(PID_FILE_BYTES_MAX).read_to_string(&mut content));
+        match read {
+            Ok(_) => Target {
+                text: content.trim().to_owned(),
+                origin: format!("in the file {given}"),
+            },
+            Err(error) => Target {
+                text: given.to_owned(),
+                origin: format!("no pid file either: {}", go_error(&error)),
+            },
+        }
+    }
+}
+
+/// The processes with the name `program`, or else pid 1 if it runs the same file: in a container,
+/// the server and this command may have been started by different links.
+fn servers(program: &str) -> io::Result<Vec<i32>> {
+    let mut pids = running(&[program])?;
+    let file = |process: &str| fs::read_link(format!("/proc/{process}/exe")).ok();
+    let is_first = std::process::id() == 1;
+    if pids.is_empty() && !is_first && file("1").is_some_and(|first| Some(first) == file("self")) {
+        pids.push(1);
+    }
+    Ok(pids)
+}
+
+/// The pids of other processes with one of these names, in rising order.
+///
+/// nats-server asks `pgrep`, which also finds processes whose name only contains this one.
+pub(crate) fn running(names: &[&str]) -> io::Result<Vec<i32>> {
+    let own = i32::try_from(std::process::id()).ok();
+    let mut pids = Vec::new();
+    for entry in fs::read_dir("/proc")? {
+        let name = entry?.file_name();
+        let Some(pid) = name.to_str().and_then(|name| name.parse::<i32>().ok()) else {
+            continue;
+        };
+        // A process may end meanwhile. Then its files cannot be read.
+        let has_name = |name: &&str| is_named(pid, name).unwrap_or(false);
+        if Some(pid) != own && names.iter().any(has_name) {
+            pids.push(pid);
+        }
+    }
+    pids.sort_unstable();
+    Ok(pids)
+}
+
+fn is_named(pid: i32, program: &str) -> io::Result<bool> {
+    let command_line = fs::read(format!("/proc/{pid}/cmdline"))?;
+    let Some(first) = command_line
+        .split(|byte| *byte == 0)
+        .next()
+        .filter(|first| !first.is_empty())
+    else {
+        return Ok(false); // A kernel thread or a zombie.
+    };
+    let file_name = first.rsplit(|byte| *byte == b'/').next().unwrap_or(first);
+    if file_name == program.as_bytes() {
+        return Ok(true);
+    }
+    let name = fs::read(format!("/proc/{pid}/comm"))?;
+    let known = program
+        .as_bytes()
+        .get(..COMM_BYTES_MAX)
+        .unwrap_or(program.as_bytes());
+    Ok(name.trim_ascii_end() == known)
+}
+
+fn signal(command: SignalCommand) -> Signal {
+    match command {
+        SignalCommand::Stop => Signal::KILL,
+        SignalCommand::Quit => Signal::INT,
+        SignalCommand::Term => Signal::TERM,
+        SignalCommand::Reopen => Signal::USR1,
+        SignalCommand::Reload => Signal::HUP,
+        SignalCommand::LameDuck => Signal::USR2,
+    }
+}
+
+/// Longer than any pid with a line end.
+const PID_FILE_BYTES_MAX: u64 = 64;
+/// The kernel cuts the names of processes to this length.
+const COMM_BYTES_MAX: usize = 15;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chosen(target: &str, running: &[i32]) -> Result<Vec<i32>, String> {
+        let target = Target {
+            text: target.to_owned(),
+            origin: "it is said".to_owned(),
+        };
+        choose("trunkline", &target, || Ok(running.to_vec())).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn one_running_process_needs_no_pid() {
+        assert_eq!(chosen("", &[7]), Ok(vec![7]));
+        assert_eq!(
+            chosen("", &[]),
+            Err("no trunkline processes running".to_owned())
+        );
+        assert_eq!(
+            chosen("", &[7, 12]),
+            Err("multiple trunkline processes running:\n7\n12".to_owned())
+        );
+    }
+
+    #[test]
+    fn a_pattern_matches_the_first_digits() {
+        assert_eq!(chosen("*", &[7, 12]), Ok(vec![7, 12]));
+        assert_eq!(chosen("1*", &[7, 12, 100]), Ok(vec![12, 100]));
+        assert_eq!(
+            chosen("3*", &[7, 12]),
+            Err("no trunkline processes running".to_owned())
+        );
+    }
+
+    #[test]
+    fn a_pid_must_name_one_process() {
+        assert_eq!(chosen("99", &[7, 12]), Ok(vec![99]));
+        for target in ["abc", "0", "-5", "+5", "1.5", "99999999999"] {
+            let text = format!("invalid pid: {target} (it is said)");
+            assert_eq!(chosen(target, &[7]), Err(text));
+        }
+    }
+
+    #[test]
+    fn a_missing_process_is_reported() {
+        let identity = Identity {
+            program: "trunkline".to_owned(),
+        };
+        let request = SignalRequest {
+            command: SignalCommand::Reload,
+            target: Some(i32::MAX.to_string()),
+        };
+        let error = send_signal(&identity, &request).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "signal \"reload\" 2147483647: no such process"
+        );
+    }
+
+    #[test]
+    fn processes_are_found_by_their_name() {
+        let own = i32::try_from(std::process::id()).unwrap();
+        let name = std::env::current_exe().unwrap();
+        let name = name.file_name().unwrap().to_str().unwrap().to_owned();
+        assert!(is_named(own, &name).unwrap());
+        assert!(!is_named(own, "no-such-name").unwrap());
+        assert!(!running(&[&name]).unwrap().contains(&own));
+    }
+}

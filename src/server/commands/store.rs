@@ -1,0 +1,105 @@
+//! `trunkline store`: the commands for the store of a stopped server. *In a process of its own.*
+
+use trunkline_migration::old_channels::is_streaming_store;
+use trunkline_migration::Transfer;
+use trunkline_disk::offline::repair;
+use trunkline_disk::offline::{check, detach};
+use std::path::Path;
+use trunkline_configuration::config::language::Surroundings;
+use trunkline_configuration::config::{Options, StoreKeys};
+
+/// Makes the options of a server from its flags.
+type Configure<'a> = dyn Fn(&[String]) -> Result<Options, String> + 'a;
+
+/// Runs the command with the words after `store`. `say` gets the lines of the report. Returns the
+/// exit code: 0 if all is good, 1 if something is damaged, 2 if the command could not do its work.
+pub fn run(
+    program: &str,
+    words: &[String],
+    surroundings: &dyn Surroundings,
+    configure: &Configure<'_>,
+    say: &mut dyn FnMut(&str),
+) -> u8 {
+    if asks_for_help(words) {
+        say(&usage(program));
+        return 0;
+    }
+    let result = run_words(program, words, surroundings, configure, say);
+    exit_code(result, say)
+}
+
+/// Whether the words behind such a command ask for its usage.
+pub fn asks_for_help(words: &[String]) -> bool {
+    let is_help = |word: &String| matches!(word.as_str(), "-h" | "-help" | "--help");
+    words.iter().any(is_help)
+}
+
+/// The exit code for the result of such a command. `say` gets its error.
+pub fn exit_code(result: Result<bool, String>, say: &mut dyn FnMut(&str)) -> u8 {
+    match result {
+        Ok(true) => 0,
+        Ok(false) => 1,
+        Err(why) => {
+            say(&why);
+            2
+        }
+    }
+}
+
+fn run_words(
+    program: &str,
+    words: &[String],
+    surroundings: &dyn Surroundings,
+    configure: &Configure<'_>,
+    say: &mut dyn FnMut(&str),
+) -> Result<bool, String> {
+    let (mut transfer, mut others) = Transfer::from_words(words)?;
+    let has_flags = others.len() < words.len();
+    let is_config = |pair: &[String]| pair[0] == "-c" || pair[0] == "--config";
+    let mut server_flags = Vec::new();
+    if let Some(at) = others.windows(2).position(is_config) {
+        let keys = StoreKeys::read(&others[at + 1], surroundings);
+        transfer.keys = keys.map_err(|fault| fault.to_string())?;
+        server_flags.extend(others.drain(at..at + 2));
+    }
+    // The files of nats-streaming-server do not have its limits.
+    if let [command, from, _, ..] = &others[..]
+        && command == "import"
+        && is_streaming_store(from.as_ref())
+    {
+        server_flags.extend(others.drain(3..));
+        if !server_flags.is_empty() {
+            transfer.adopt(&configure(&server_flags)?);
+        }
+    }
+    let (words, keys): (Vec<&str>, _) =
+        (others.iter().map(String::as_str).collect(), &transfer.keys);
+    match words[..] {
+        _ if words
+            .iter()
+            .any(|word| word.is_empty() || word.starts_with('-')) =>
+        {
+            Err(usage(program))
+        }
+        [command @ ("import" | "export"), from, to] => {
+            transfer.is_export = command == "export";
+            transfer.copy(Path::new(from), Path::new(to), say)
+        }
+        _ if has_flags => Err(usage(program)),
+        ["check", directory] => check::run(Path::new(directory), keys, say),
+        ["repair", directory] => repair::run(Path::new(directory), keys, say),
+        ["detach", directory] => detach::run(Path::new(directory), keys, say),
+        _ => Err(usage(program)),
+    }
+}
+
+fn usage(program: &str) -> String {
+    format!(
+        "Usage: {program} store check|repair|detach DIR [-c FILE]\n       {program} store \
+         import|export FROM TO [-c FILE] [--dry-run] [--skip STREAM] [--accept-loss]\n\
+         --domain NAME is the JetStream domain of the nats-server that gets MQTT sessions\n\
+         -c names the configuration with the key of an encrypted store\n\
+         For the files of nats-streaming-server, add its flags, and perhaps --crc-poly NUMBER or \
+         --not-encrypted"
+    )
+}

@@ -1,0 +1,67 @@
+//! Asks the other servers of the cluster for their parts of a list, in the system account.
+
+use super::listing::Part;
+use crate::monitor::context::MonitorContext;
+use crate::monitor::query::Query;
+use crate::conversation::{Conversation, Heard};
+use serde::Deserialize;
+use serde_json::json;
+use std::io;
+use std::time::Duration;
+
+pub const SUBJECT: &str = "$SYS.REQ.SERVER.PING.CONSOLE";
+
+/// A nats-server never answers, so a page of a mixed cluster takes this long.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+
+#[derive(Deserialize)]
+struct Answer {
+    data: Option<Part>,
+}
+
+/// Their parts, and the number of the servers that have sent none.
+pub(super) async fn ask(context: &MonitorContext, query: &Query) -> (Vec<Part>, usize) {
+    let (state, mut parts) = (&context.server_state, Vec::new());
+    let others = state.mesh.server_ids.len();
+    if others > 0 && !state.options.no_system_account {
+        // The page says how many parts are missing, whatever the reason.
+        let _ =
+            tokio::time::timeout(ANSWER_WITHIN, gather(context, query, others, &mut parts)).await;
+    }
+    let silent = others - parts.len();
+    (parts, silent)
+}
+
+async fn gather(
+    context: &MonitorContext,
+    query: &Query,
+    others: usize,
+    parts: &mut Vec<Part>,
+) -> io::Result<()> {
+    let state = &context.server_state;
+    let _permit = context.console.asking.acquire().await;
+    let mut conversation =
+        Conversation::internal(&state.bells, state.options.system_account).await?;
+    let inbox = format!(
+        "$SYS._CONSOLE.{}.{}",
+        state.info.server_id,
+        context.clock().nanos()
+    );
+    conversation.subscribe(std::slice::from_ref(&inbox)).await?;
+    let request = json!({
+        "cluster": state.info.topology.cluster,
+        "exact_match": true,
+        "asker": state.info.server_id,
+        "query": query.encoded(),
+    });
+    conversation.request_later(SUBJECT, &inbox, b"", request.to_string().as_bytes());
+    let mut answers = 0;
+    while answers < others {
+        if let Heard::Message(message) = conversation.hear().await? {
+            let answer = serde_json::from_slice::<Answer>(&message.body);
+            parts.extend(answer.ok().and_then(|answer| answer.data));
+            answers += 1;
+        }
+    }
+    Ok(())
+}

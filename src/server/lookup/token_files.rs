@@ -1,0 +1,163 @@
+//! The tokens of accounts in files: `<directory>/<public nkey>.jwt` as in nats-server.
+//!
+//! *Control path*, on threads that may block. Only the main thread writes.
+//!
+//! - A file appears complete or not at all, also when several servers share the directory.
+//! - Only a public account nkey becomes the name of a file. Files with other names are left alone.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "no shard runs on this thread"
+)]
+
+use trunkline_os::{ownership, regular_file};
+use nkeys::KeyPairType;
+use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+use trunkline_base::go_text::go_error;
+use trunkline_configuration::claims::{TOKEN_BYTES_MAX, is_public_key};
+use trunkline_configuration::model::{Deletion, TokenDirectory};
+
+const ENDING: &str = ".jwt";
+/// The error for an account without a file.
+pub const NOT_FOUND: &str = "account jwt not found";
+
+/// The public nkeys of all accounts with a token. A directory that does not exist has none.
+///
+/// # Errors
+/// If the directory cannot be read.
+pub fn list(directory: &TokenDirectory) -> Result<Vec<String>, String> {
+    let entries = match fs::read_dir(&directory.path) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(go_error(&error)),
+    };
+    let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    let mut keys: Vec<String> = names
+        .filter_map(|name| Some(name.strip_suffix(ENDING)?.to_owned()))
+        .filter(|key| is_public_key(key, &KeyPairType::Account))
+        .collect();
+    keys.sort();
+    Ok(keys)
+}
+
+/// The token of an account, not verified.
+///
+/// # Errors
+/// If there is no regular file with a text.
+pub fn read(directory: &TokenDirectory, key: &str) -> Result<String, String> {
+    let failed = |error: io::Error| match error.kind() {
+        io::ErrorKind::NotFound => NOT_FOUND.to_owned(),
+        _ => go_error(&error),
+    };
+    let file = regular_file::open(&path(directory, key)?).map_err(failed)?;
+    // One byte more than allowed shows that the token is too long.
+    io::read_to_string(file.take(TOKEN_BYTES_MAX as u64 + 1)).map_err(failed)
+}
+
+/// The same from a cache. The time of the file says when it was used last.
+///
+/// # Errors
+/// Also if that was more than `ttl` ago, unless `ttl` is zero.
+pub fn read_cached(directory: &TokenDirectory, key: &str, ttl: Duration) -> Result<String, String> {
+    let age = used_at(directory, key).and_then(|at| at.elapsed().ok());
+    if !ttl.is_zero() && age > Some(ttl) {
+        return Err(NOT_FOUND.to_owned());
+    }
+    let file = regular_file::open(&path(directory, key)?);
+    // Without the new time, the file only goes earlier.
+    let _ = file.and_then(|file| file.set_modified(SystemTime::now()));
+    read(directory, key)
+}
+
+/// Removes the files of a cache that were unused for longest, until there is room for `key`.
+///
+/// # Errors
+/// If the directory cannot be changed.
+pub fn make_room(directory: &TokenDirectory, key: &str) -> Result<(), String> {
+    let mut others = list(directory)?;
+    others.retain(|other| other != key);
+    let surplus = (others.len() + 1).saturating_sub(directory.files_max);
+    if surplus > 0 {
+        others.sort_by_cached_key(|other| used_at(directory, other));
+    }
+    others
+        .iter()
+        .take(surplus)
+        .try_for_each(|other| remove(directory, other))
+}
+
+fn used_at(directory: &TokenDirectory, key: &str) -> Option<SystemTime> {
+    fs::metadata(path(directory, key).ok()?)
+        .ok()?
+        .modified()
+        .ok()
+}
+
+/// Writes the token of an account. Makes the directory if it does not exist.
+///
+/// # Errors
+/// If the directory is full, or the file cannot be written.
+pub fn save(directory: &TokenDirectory, key: &str, token: &str) -> Result<(), String> {
+    let path = path(directory, key)?;
+    if directory.files_max > 0 && !path.exists() {
+        let files = list(directory)?.len();
+        if files >= directory.files_max {
+            return Err("jwt store is full".to_owned());
+        }
+    }
+    let write = || -> io::Result<()> {
+        fs::create_dir_all(&directory.path)?;
+        let (new, mut file) = create_beside(&path)?;
+        let written = file
+            .write_all(token.as_bytes())
+            .and_then(|()| file.sync_all());
+        if let Err(error) = written.and_then(|()| fs::rename(&new, &path)) {
+            // The first error is the one to report.
+            let _ = fs::remove_file(&new);
+            return Err(error);
+        }
+        sync(directory)
+    };
+    write().map_err(|error| go_error(&error) + &ownership::advice(&directory.path, &error))
+}
+
+/// A new file that no other process writes. Servers in containers may have the same process id, so
+/// the name is random.
+fn create_beside(path: &Path) -> io::Result<(PathBuf, File)> {
+    let number = RandomState::new().hash_one(SystemTime::now());
+    let new = path.with_extension(format!("{number:016x}.new"));
+    let file = File::create_new(&new)?;
+    Ok((new, file))
+}
+
+fn sync(directory: &TokenDirectory) -> io::Result<()> {
+    File::open(&directory.path)?.sync_all()
+}
+
+/// Removes the token of an account, or renames its file. An account without a token is no error.
+///
+/// # Errors
+/// If the file cannot be changed.
+pub fn remove(directory: &TokenDirectory, key: &str) -> Result<(), String> {
+    let path = path(directory, key)?;
+    let removed = match directory.deletion {
+        None => return Err("store is not set up to for delete".to_owned()),
+        Some(Deletion::Renames) => fs::rename(&path, path.with_extension("jwt.deleted")),
+        Some(Deletion::Removes) => fs::remove_file(&path),
+    };
+    match removed.and_then(|()| sync(directory)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(go_error(&error)),
+        _ => Ok(()),
+    }
+}
+
+fn path(directory: &TokenDirectory, key: &str) -> Result<PathBuf, String> {
+    match is_public_key(key, &KeyPairType::Account) {
+        true => Ok(directory.path.join(format!("{key}{ENDING}"))),
+        false => Err(NOT_FOUND.to_owned()),
+    }
+}

@@ -1,0 +1,92 @@
+//! Reads the certificates and keys of a `tls` block. *At start and on reload.*
+//!
+//! This is on the main thread, which may wait for files. No error shows the contents of a key file.
+
+use trunkline_os::regular_file;
+use rustls::pki_types::CertificateDer;
+use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
+use std::fs::metadata;
+use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::Arc;
+use trunkline_base::go_text::go_error;
+use trunkline_configuration::config::Tls;
+use trunkline_configuration::config::language::as_utf8;
+use trunkline_protocols::wire::tls::Acceptor;
+use trunkline_protocols::wire::tls::Connector;
+use trunkline_protocols::wire::tls::acceptor::World;
+
+/// No bundle of authorities is that large.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+/// The permission of other users to read.
+const READABLE_BY_OTHERS: u32 = 0o004;
+
+/// Makes a `tls` block ready for handshakes. Gives warnings for the operator, too.
+///
+/// # Errors
+/// The first fault, with the name of its file or option.
+pub fn load(tls: &Tls) -> Result<(Arc<Acceptor>, Vec<String>), String> {
+    let acceptor = Acceptor::new(tls, &ThisMachine).map_err(|error| format!("tls: {error}"))?;
+    let mut warnings = acceptor.warnings().to_vec();
+    let keys = tls.certificates.iter().map(|files| &files.key);
+    warnings.extend(keys.filter(|key| is_open_to_all(key)).map(|key| {
+        let key = key.display();
+        format!("The private key in {key} can be read by every user of this machine")
+    }));
+    Ok((Arc::new(acceptor), warnings))
+}
+
+/// Makes a `tls` block ready for dials. `hosts` are those of the configured URLs.
+///
+/// # Errors
+/// The first fault, with the name of its file.
+pub fn connector<'h>(
+    tls: &Tls,
+    hosts: impl Iterator<Item = &'h str>,
+) -> Result<Arc<Connector>, String> {
+    let connector = Connector::new(tls, hosts, &ThisMachine);
+    Ok(Arc::new(
+        connector.map_err(|error| format!("tls: {error}"))?,
+    ))
+}
+
+fn is_open_to_all(path: &Path) -> bool {
+    metadata(path).is_ok_and(|about| about.permissions().mode() & READABLE_BY_OTHERS != 0)
+}
+
+/// The files, authorities and clock of this machine.
+#[derive(Debug)]
+pub struct ThisMachine;
+
+impl World for ThisMachine {
+    fn read(&self, path: &Path) -> Result<Vec<u8>, String> {
+        let failed = |what: &str, error: &std::io::Error| {
+            format!("{what} {}: {}", path.display(), go_error(error))
+        };
+        let file = regular_file::open(path).map_err(|error| failed("open", &error))?;
+        let mut bytes = Vec::new();
+        file.take(FILE_BYTES_MAX + 1)
+            .read_to_end(&mut bytes)
+            .map_err(|error| failed("read", &error))?;
+        if bytes.len() as u64 > FILE_BYTES_MAX {
+            return Err(format!(
+                "{} is larger than {FILE_BYTES_MAX} bytes",
+                path.display()
+            ));
+        }
+        as_utf8(bytes).map_err(|why| format!("{}: {why}", path.display()))
+    }
+
+    fn system_authorities(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+        let found = rustls_native_certs::load_native_certs();
+        if found.certs.is_empty() {
+            return Err("no ca_file is given, and the system has no authorities".to_owned());
+        }
+        Ok(found.certs)
+    }
+
+    fn clock(&self) -> Arc<dyn TimeProvider> {
+        Arc::new(DefaultTimeProvider)
+    }
+}

@@ -1,0 +1,86 @@
+//! Accounts whose directories a start could not list: their streams are offline, and a thread tries
+//! again. *Only after such a start.*
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this thread may wait"
+)]
+
+use trunkline_disk::directory::StoreDirectory;
+use trunkline_disk::recovery::recover_listed;
+use trunkline_os::logger::Logger;
+use crate::runtime::directive::Directive;
+use crate::runtime::doorbell::Doorbells;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+use std::{io, thread};
+use trunkline_base::ids::ShardId;
+use trunkline_base::log::{Level, Record};
+use trunkline_base::rng::Rng;
+use trunkline_jetstream::home::Inherited;
+use trunkline_shards::shard::{home_of, place};
+
+const RETRY_EVERY: Duration = Duration::from_secs(1);
+
+/// Streams that a shard takes in in one turn.
+const STREAMS_A_TURN: usize = 8;
+
+/// Tries the directories of these accounts until all could be listed. `seed` is a secret.
+///
+/// # Errors
+/// When the thread cannot be started.
+pub fn list_later(
+    mut accounts: Vec<String>,
+    store: &Arc<StoreDirectory>,
+    seed: u64,
+    bells: &Doorbells,
+    logger: &Logger,
+) -> io::Result<()> {
+    if accounts.is_empty() {
+        return Ok(());
+    }
+    let (store, bells, logger) = (Arc::clone(store), bells.clone(), logger.clone());
+    let mut rng = Rng::from_seed(seed);
+    let thread = thread::Builder::new().name("store-list".to_owned());
+    let thread = thread.spawn(move || {
+        while !accounts.is_empty() {
+            thread::sleep(RETRY_EVERY);
+            accounts.retain(|name| adopt(name, &store, rng.next_u64(), &bells, &logger).is_none());
+        }
+    });
+    thread.map(drop)
+}
+
+/// Gives the streams of an account to the shards. `None` if its directory still cannot be used.
+fn adopt(
+    account: &str,
+    store: &StoreDirectory,
+    seed: u64,
+    bells: &Doorbells,
+    logger: &Logger,
+) -> Option<()> {
+    let listed = store.list_account(account).ok()?;
+    let recovered = recover_listed(store, listed, seed, logger).ok()?;
+    let found = recovered.into_iter();
+    let found = found.map(|one| (one.directory, one.restored)).collect();
+    let (front, placed) = (
+        home_of(account, bells.shards()),
+        place(found, bells.shards()),
+    );
+    let mut parts: Vec<_> = (0..).map(ShardId).zip(placed).collect();
+    // The catalog knows a stream before its host does, and requests are refused until all do.
+    parts.swap(0, front.index());
+    parts.push((front, vec![Inherited::end_of_listing(account)]));
+    for (shard, mut streams) in parts {
+        while !streams.is_empty() {
+            let some = streams.drain(..streams.len().min(STREAMS_A_TURN)).collect();
+            let (sender, taken) = mpsc::channel();
+            bells.tell_patiently(shard, Directive::Inherit(some, sender));
+            // The shard drops the sender.
+            let _ = taken.recv();
+        }
+    }
+    let text = format!("Store: the directory of account {account:?} can be read again");
+    logger.log(Record::new(Level::Info, text));
+    Some(())
+}
