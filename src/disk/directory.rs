@@ -14,11 +14,9 @@ use super::format::{self, Format};
 use super::layers::keys::{self, Unlocked};
 use super::layers::rewriting::UNFINISHED;
 use super::layers::{LogFile, StoreKey, spare_headers};
-use trunkline_migration::old_channels::{self, is_streaming_store};
 use super::removal::{self, DELETED, DELETED_FILE};
+use super::streaming_files::{self, is_streaming_store};
 use super::{names, server_name};
-use trunkline_os::ownership;
-use trunkline_os::progress;
 use std::fs::{self, DirBuilder, File, OpenOptions, ReadDir, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
@@ -28,6 +26,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use trunkline_configuration::config::{RAFT_ACCOUNT, StoreKeys};
 use trunkline_jetstream::mqtt;
 use trunkline_log::{FileNumber, StreamDirectory};
+use trunkline_os::ownership;
+use trunkline_os::progress;
 
 pub use super::format::is_store;
 
@@ -64,8 +64,8 @@ impl Drop for Locked {
 
 /// A stream of which there is a directory.
 #[derive(Debug)]
-pub(super) struct Found {
-    pub(super) directory: StreamDirectory,
+pub struct Found {
+    pub directory: StreamDirectory,
     pub(super) files: Vec<(FileNumber, u64)>,
     /// Other files, such as damaged ones that were renamed.
     pub(super) others: Vec<PathBuf>,
@@ -75,14 +75,14 @@ pub(super) struct Found {
 
 /// What is in the store.
 #[derive(Debug, Default)]
-pub(super) struct Listed {
-    pub(super) streams: Vec<Found>,
+pub struct Listed {
+    pub streams: Vec<Found>,
     /// Directories that cannot be read.
-    pub(super) unreadable: Vec<(PathBuf, io::Error)>,
+    pub unreadable: Vec<(PathBuf, io::Error)>,
     /// What is left of deleted streams.
     pub(super) deleted: Vec<PathBuf>,
     /// What is not of this store.
-    pub(super) foreign: Vec<PathBuf>,
+    pub foreign: Vec<PathBuf>,
 }
 
 impl StoreDirectory {
@@ -119,7 +119,7 @@ impl StoreDirectory {
             ));
         }
         if is_new && is_streaming_store(parent) {
-            return Err(old_channels::refusal(parent, parent));
+            return Err(streaming_files::refusal(parent, parent));
         }
         // The operator may have named the directory that nats-server shows, or the one above it.
         let is_in_parent = is_new && is_of_nats_server(parent).unwrap_or(false);
@@ -290,7 +290,7 @@ impl StoreDirectory {
     ///
     /// # Errors
     /// When there is none, or a server uses it, with a text for the operator.
-    pub(super) fn inspect(parent: &Path, keys: &StoreKeys) -> Result<StoreDirectory, String> {
+    pub fn inspect(parent: &Path, keys: &StoreKeys) -> Result<StoreDirectory, String> {
         StoreDirectory::open_existing(parent, false, keys)
     }
 
@@ -341,7 +341,7 @@ impl StoreDirectory {
     }
 
     /// Whether it is the store of a server in a cluster.
-    pub(super) fn is_replicated(&self) -> bool {
+    pub fn is_replicated(&self) -> bool {
         self.is_replicated
     }
 
@@ -355,7 +355,7 @@ impl StoreDirectory {
     }
 
     /// The directory of a stream.
-    pub(super) fn of(&self, directory: &StreamDirectory) -> PathBuf {
+    pub fn of(&self, directory: &StreamDirectory) -> PathBuf {
         let account = self.of_account(&directory.account);
         account.join("streams").join(names::of_stream(directory))
     }
@@ -387,7 +387,7 @@ impl StoreDirectory {
     }
 
     /// Lists the streams that are there.
-    pub(super) fn list(&self) -> io::Result<Listed> {
+    pub fn list(&self) -> io::Result<Listed> {
         let mut all = Listed::default();
         for (name, path) in entries(fs::read_dir(&self.path)?)? {
             if [format::FILE, super::journal::NAME].contains(&&*name)
@@ -413,7 +413,7 @@ impl StoreDirectory {
     }
 
     /// Lists the streams of one account.
-    pub(super) fn list_account(&self, account: &str) -> io::Result<Listed> {
+    pub fn list_account(&self, account: &str) -> io::Result<Listed> {
         let streams = self.of_account(account).join("streams");
         let mut listed = Listed::default();
         listed.add_streams(self, account, entries(fs::read_dir(streams)?)?);
@@ -421,7 +421,7 @@ impl StoreDirectory {
     }
 
     /// The account of a path in [`Listed::unreadable`], and the stream if the path is one's.
-    pub(super) fn owner_of(&self, path: &Path) -> Option<(String, Option<StreamDirectory>)> {
+    pub fn owner_of(&self, path: &Path) -> Option<(String, Option<StreamDirectory>)> {
         let mut parts = path.strip_prefix(&self.path).ok()?.iter();
         let (account, _) = names::account(parts.next()?.to_str()?)?;
         let stream = parts.nth(1).and_then(|name| name.to_str());
@@ -470,7 +470,7 @@ fn may_have_streams(name: &str, path: &Path) -> bool {
 }
 
 /// Looks for the files of a stream's log.
-pub(super) fn find_files(
+pub fn find_files(
     store: &StoreDirectory,
     directory: StreamDirectory,
     path: &Path,
@@ -578,7 +578,7 @@ pub fn foreign_writer(parent: &Path) -> Option<&'static str> {
 }
 
 /// Whether nats-server has streams here: they have a file `meta.inf`.
-pub(super) fn is_of_nats_server(store: &Path) -> io::Result<bool> {
+pub fn is_of_nats_server(store: &Path) -> io::Result<bool> {
     for (_, account) in entries(fs::read_dir(store)?)? {
         let Ok(streams) = fs::read_dir(account.join("streams")) else {
             continue;

@@ -7,17 +7,17 @@ use super::figures::{Kind, StoreFigures};
 use super::raft_logs;
 use super::reserve::Reserve;
 use super::work::{self, Syncs};
-use trunkline_os::logger::Logger;
-use trunkline_os::ownership;
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_base::log::{Level, Record};
+use trunkline_jetstream::file_work::FileDone;
 use trunkline_jetstream::home::StreamId;
 use trunkline_log::{DiskSpace, FileError, FileOp, Work};
-use trunkline_shards::session::role::FileDone;
+use trunkline_os::logger::Logger;
+use trunkline_os::ownership;
 
 /// What all jobs work with.
 #[derive(Debug)]

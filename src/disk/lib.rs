@@ -1,5 +1,5 @@
-//! The files of streams. `jetstream::store` decides what is in them, and orders the work as values.
-//! This room does the work.
+//! The files of streams. The crate `log` decides what is in them, and orders the work as values.
+//! This crate does the work, on threads that may wait.
 //!
 //! | file | what is in it |
 //! |---|---|
@@ -9,6 +9,7 @@
 //! | `names` | names of accounts and streams as names of directories |
 //! | `accounts` | which directory each account has |
 //! | `removal` | removes the directory of a stream, or sets it aside |
+//! | [`faults`] | the streams whose files cannot be written |
 //! | `work` | does orders |
 //! | `index_files` | writes, reads and removes the indexes of segments |
 //! | `job` | linked orders, and what their results say about the disk |
@@ -20,36 +21,29 @@
 //! | [`recovery`] | opens the logs of all streams at the start |
 //! | `raft_logs` | the catalog and the Raft logs of a server in a cluster |
 //! | `server_name` | the server to which such a store belongs |
-//! | [`unlisted`] | tries accounts again that the start could not list |
-//! | [`command`] | `trunkline store` |
-//! | `check` | verifies a store, without a server |
-//! | `detach` | makes the store of a cluster's server that of a single one |
-//! | [`old_channels`] | finds files of nats-streaming-server that are not converted |
-//! | [`transfer`] | converts a store of nats-server into ours and back, and repairs streams |
-//! | [`measure`] | what the disk can do |
+//! | [`streaming_files`] | recognises the directory of nats-streaming-server |
+//! | [`offline`] | checks, repairs and detaches the store of a stopped server |
+//!
+//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+#![forbid(unsafe_code)]
 
 mod accounts;
-mod check;
-pub mod command;
-mod detach;
 pub mod directory;
 pub mod faults;
 pub mod figures;
 mod format;
 mod index_files;
 mod job;
-mod journal;
+pub mod journal;
 mod layers;
-pub mod measure;
-mod names;
-pub mod old_channels;
+pub mod names;
+pub mod offline;
 mod raft_logs;
 pub mod recovery;
 mod removal;
 mod reserve;
 mod server_name;
-pub mod transfer;
-pub mod unlisted;
+pub mod streaming_files;
 mod unsynced;
 mod work;
 pub mod workers;

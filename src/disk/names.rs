@@ -49,7 +49,7 @@ pub(super) fn of_stream(directory: &StreamDirectory) -> String {
 }
 
 /// The stream whose directory has this name.
-pub(super) fn stream(account: &str, name: &str) -> Option<StreamDirectory> {
+pub fn stream(account: &str, name: &str) -> Option<StreamDirectory> {
     let (stream, number) = name.split_once('.')?;
     let directory = StreamDirectory {
         account: account.to_owned(),

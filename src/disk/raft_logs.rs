@@ -7,12 +7,12 @@
 use super::directory::{Found, StoreDirectory};
 use super::names;
 use super::recovery::{self, Recovered};
-use trunkline_os::logger::Logger;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::home::{Outage, Restored, Unopened};
 use trunkline_log::{Opening, StreamDirectory};
+use trunkline_os::logger::Logger;
 
 /// The number of the catalog's directory.
 pub(super) const CATALOG: u64 = 1;

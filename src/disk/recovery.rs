@@ -24,9 +24,6 @@ use super::layers::{LogFile, sweep};
 use super::raft_logs;
 use super::removal::{SET_ASIDE, remove_remains, set_aside};
 use super::work::{self, Syncs};
-use trunkline_os::logger::Logger;
-use trunkline_os::ownership;
-use trunkline_os::progress;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
@@ -41,6 +38,9 @@ use trunkline_jetstream::stream::Resting;
 use trunkline_log::{
     Checkpoint, FileNumber, Fit, Opened, Opening, Report, SMALL_LOG_BYTES, Step, StreamDirectory,
 };
+use trunkline_os::logger::Logger;
+use trunkline_os::ownership;
+use trunkline_os::progress;
 
 /// A stream of the store. If its log could not be opened, its files stay as they are.
 #[derive(Debug)]
@@ -94,7 +94,7 @@ pub(super) fn check_accounts_listed(store: &StoreDirectory, listed: &Listed) -> 
 }
 
 /// The same for a part of the store, on which no other thread works.
-pub(super) fn recover_listed(
+pub fn recover_listed(
     store: &StoreDirectory,
     listed: Listed,
     seed: u64,

@@ -12,7 +12,6 @@
 use super::directory::StoreDirectory;
 use super::figures::StoreFigures;
 use super::raft_logs;
-use trunkline_os::logger::Logger;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
@@ -23,6 +22,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use trunkline_base::log::{Level, Record};
 use trunkline_log::{DiskSpace, FileError, StreamDirectory};
+use trunkline_os::logger::Logger;
 
 #[derive(Debug)]
 pub(super) struct Reserve {

@@ -12,8 +12,6 @@
 #![allow(clippy::disallowed_types, reason = "only threads that may wait use it")]
 
 use super::work::read;
-use trunkline_os::logger::Logger;
-use trunkline_os::progress;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -22,6 +20,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 use trunkline_base::log::{Level, Record};
+use trunkline_os::logger::Logger;
+use trunkline_os::progress;
 
 /// The files that wait for a sync.
 #[derive(Debug, Default)]

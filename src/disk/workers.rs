@@ -20,12 +20,10 @@
 use super::directory::StoreDirectory;
 use super::figures::{Kind, StoreFigures};
 use super::job::{Disk, Job};
-use super::journal::{Journal, Keeper, SmallWave};
+use super::journal::{Journal, Maintenance, SmallWave};
 use super::reserve::Reserve;
 use super::unsynced::Unsynced;
 use super::work::Syncs;
-use trunkline_os::logger::Logger;
-use trunkline_os::work_queue::WorkQueue;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
@@ -34,8 +32,10 @@ use std::time::Instant;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::jetstream::SyncInterval;
+use trunkline_jetstream::file_work::{FileDone, FileWork};
 use trunkline_log::{DiskSpace, FileOp};
-use trunkline_shards::session::role::{FileDone, FileWork};
+use trunkline_os::logger::Logger;
+use trunkline_os::work_queue::WorkQueue;
 
 /// Flushes that are done at once.
 const THREADS: usize = 8;
@@ -294,13 +294,13 @@ impl Shared {
         if let (Some(unsynced), SyncInterval::Every(interval)) = (&self.unsynced, sync_interval) {
             return unsynced.sync_every(interval, &disk.logger);
         }
-        let keeper = Keeper {
+        let maintenance = Maintenance {
             journal: Arc::clone(&self.journal),
             store: Arc::clone(&disk.store),
             figures: Arc::clone(&disk.figures),
             logger: disk.logger.clone(),
         };
-        keeper.run();
+        maintenance.run();
     }
 }
 

@@ -18,6 +18,7 @@
 //! | `advisory` | what the server tells of streams and consumers |
 //! | `api` | requests and answers, as types |
 //! | `config` | configurations of streams: defaults, checks, updates |
+//! | `file_work` | file operations between a shard and the threads of the disk |
 //! | `json` | JSON by Go's rules |
 //! | `errors` | codes and texts |
 //!
@@ -35,6 +36,7 @@ pub mod cluster;
 pub mod config;
 pub mod consumer;
 pub mod errors;
+pub mod file_work;
 pub mod foreign;
 pub mod home;
 pub mod json;

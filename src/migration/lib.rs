@@ -9,8 +9,7 @@
 //! | `streaming_reader`, `streaming_slices` | those of one channel, and its messages |
 //! | `own` | reads and writes our logs |
 //! | `mqtt` | the streams of MQTT clients, which the two servers divide differently |
-//! | `repair` | `trunkline store repair`: copies what is intact of a damaged stream |
-//! | `staging` | the directory of the new store until it is whole, and the last step |
+//! | [`old_channels`] | finds files of nats-streaming-server that are not converted |
 //! | `report` | the lines for the operator |
 //!
 //! One stream is copied at a time, and read again from its new files. Memory holds a block or a
@@ -19,45 +18,40 @@
 //! Invariants
 //! - The source is only read.
 //! - The new store gets its name in one step, when all of it is verified and durable.
+//!
+//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+#![forbid(unsafe_code)]
 
 mod mqtt;
 mod nats_reader;
 mod nats_writer;
+pub mod old_channels;
 mod own;
-pub(super) mod repair;
 mod report;
-mod staging;
 mod streaming_reader;
 mod streaming_slices;
 mod streaming_store;
 
-use trunkline_disk::directory::{self, StoreDirectory};
-use crate::old_channels::{self, is_streaming_store};
-use trunkline_os::ownership;
-use trunkline_os::machine::capacity;
 use mqtt::{Joined, Split};
 use nats_reader::NatsReader;
 use nats_writer::NatsWriter;
 use own::OwnStore;
 use report::{Findings, Status, megabytes};
-use rustix::rand::{GetRandomFlags, getrandom};
-use staging::{Fingerprint, Staging};
 use std::collections::BTreeSet;
-use std::hash::BuildHasher;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use streaming_reader::ChannelReader;
 use streaming_store::StreamingStore;
-use trunkline_base::keyed::Keyed;
 use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_configuration::config::streaming::Streaming;
 use trunkline_configuration::config::{Options, StoreKeys};
+use trunkline_disk::directory::{self, StoreDirectory};
+use trunkline_disk::offline::copying::{EachMessage, Failure, Tally, failure, random};
+use trunkline_disk::offline::staging::{self, Fingerprint, STORE, Staging};
+use trunkline_disk::streaming_files::{self, is_streaming_store};
 use trunkline_jetstream::stream::PortableStream;
-use trunkline_log::{NewMessage, Sequence, Storage};
-
-/// The directory in a `store_dir` that has the store, of both servers.
-const STORE: &str = "jetstream";
+use trunkline_log::{NewMessage, Sequence};
+use trunkline_os::machine::capacity;
 
 /// A dry run reads a stream so often while a running server changes it.
 const LIVE_ATTEMPTS: usize = 3;
@@ -97,16 +91,6 @@ struct Entry {
     origins: Vec<Entry>,
 }
 
-#[derive(Debug)]
-enum Failure {
-    /// This stream cannot move.
-    Stream(String),
-    /// The new store cannot be written.
-    Target(String),
-}
-
-type EachMessage<'a> = dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), Failure> + 'a;
-
 /// One stream of a store.
 trait Reader {
     /// Its end and its sources may be unknown before its messages are read.
@@ -127,15 +111,6 @@ enum Store {
     Nats(PathBuf),
     Streaming(StreamingStore),
     Own(OwnStore),
-}
-
-/// What a reader has given.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Tally {
-    first: Option<Sequence>,
-    messages: u64,
-    bytes: u64,
-    digest: u64,
 }
 
 impl Transfer {
@@ -265,7 +240,7 @@ impl Transfer {
     ) -> Result<bool, String> {
         match nats_reader::names_in(&to.join(STORE))?.is_empty() {
             true => self.import_channels(from, to, say),
-            false => Err(old_channels::refusal(from, to)),
+            false => Err(streaming_files::refusal(from, to)),
         }
     }
 
@@ -647,30 +622,6 @@ impl Entry {
     }
 }
 
-impl Tally {
-    /// Returns the count of messages.
-    fn add(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> u64 {
-        let parts = [message.subject.as_bytes(), message.headers, message.payload];
-        // Only digests of one process are compared, so its key will do.
-        self.digest = Keyed::default().hash_one((self.digest, sequence, message.time, parts));
-        self.count(sequence, message)
-    }
-
-    /// The same without the digest.
-    fn count(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> u64 {
-        self.first.get_or_insert(sequence);
-        self.bytes += Storage::File.message_bytes(message);
-        self.messages += 1;
-        self.messages
-    }
-}
-
-impl From<String> for Failure {
-    fn from(why: String) -> Failure {
-        Failure::Stream(why)
-    }
-}
-
 fn check_space(directory: &Path, bytes: u64) -> Result<(), String> {
     match capacity::free_disk_bytes(directory) {
         Some(free) if free < bytes => Err(format!(
@@ -680,20 +631,5 @@ fn check_space(directory: &Path, bytes: u64) -> Result<(), String> {
             megabytes(free)
         )),
         _ => Ok(()),
-    }
-}
-
-fn random<const BYTES: usize>() -> Result<[u8; BYTES], Failure> {
-    let mut bytes = [0; BYTES];
-    // Up to 256 bytes come whole.
-    let got = getrandom(&mut bytes[..], GetRandomFlags::empty());
-    got.map_err(|error| Failure::Target(format!("Could not get random bytes: {error}")))?;
-    Ok(bytes)
-}
-
-fn failure(path: &Path) -> impl Fn(io::Error) -> String {
-    move |error| {
-        let advice = ownership::advice(path, &error);
-        format!("Could not use {}: {error}{advice}", path.display())
     }
 }

@@ -6,8 +6,6 @@
 //! file that is not there, are damage, which the operator may accept.
 
 use super::{EachMessage, Entry, Failure, Findings, Reader, failure};
-use trunkline_os::clock::unix_seconds;
-use trunkline_os::regular_file;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
@@ -20,6 +18,8 @@ use trunkline_jetstream::foreign::survey::Survey;
 use trunkline_jetstream::foreign::{meta, progress, sources};
 use trunkline_jetstream::stream::{PortableConsumer, PortableStream};
 use trunkline_log::{MESSAGE_BYTES_MAX, NewMessage, Sequence, Storage};
+use trunkline_os::clock::unix_seconds;
+use trunkline_os::regular_file;
 
 /// The plain text of a `meta.inf`, and the seed of its directory.
 type Meta = (Vec<u8>, Option<Seed>);

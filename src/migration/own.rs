@@ -1,20 +1,16 @@
 //! Our store as the source or the target of a transfer. A stream is opened as by `store check`, so
-//! reading changes nothing. It is written by its log, as by a server, but without flushes.
+//! reading changes nothing.
 
-use trunkline_disk::offline::check::{Checked, Files, check_log};
+use super::{EachMessage, Entry, Failure, Findings, Reader, Writer, failure, random};
+use std::path::{Path, PathBuf};
 use trunkline_disk::directory::{StoreDirectory, find_files};
 use trunkline_disk::journal::Replay;
-use trunkline_disk::work::{self, Syncs};
-use super::{EachMessage, Entry, Failure, Findings, Reader, Writer, failure, random};
-use trunkline_os::clock::unix_seconds;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use trunkline_jetstream::config::{Compression, StreamConfig};
+use trunkline_disk::offline::check::{Checked, Files, check_log};
+use trunkline_disk::offline::copying::read_messages;
+use trunkline_disk::offline::writer::StreamWriter;
 use trunkline_jetstream::stream::PortableStream;
-use trunkline_log::{Change, Log, NewMessage, Pinned, Sequence, StreamDirectory};
-
-/// A segment can end only between waves.
-const WAVE_BYTES: u64 = 512 << 10;
+use trunkline_log::{Log, NewMessage, Sequence, StreamDirectory};
+use trunkline_os::clock::unix_seconds;
 
 #[derive(Debug)]
 pub(super) struct OwnStore {
@@ -27,14 +23,6 @@ pub(super) struct OwnReader<'a> {
     files: Files<'a>,
     log: Log,
     stream: PortableStream,
-}
-
-#[derive(Debug)]
-pub(super) struct OwnWriter<'a> {
-    store: &'a StoreDirectory,
-    path: PathBuf,
-    log: Log,
-    bytes_max: u64,
 }
 
 impl OwnStore {
@@ -96,32 +84,13 @@ impl OwnStore {
         &self,
         account: &str,
         stream: &PortableStream,
-    ) -> Result<OwnWriter<'_>, Failure> {
+    ) -> Result<StreamWriter<'_>, Failure> {
         let directory = StreamDirectory {
             account: account.to_owned(),
             stream: stream.config.name.clone(),
             number: u64::from_le_bytes(random()?),
         };
-        OwnWriter::new(&self.directory, directory, &stream.config)
-    }
-}
-
-impl<'a> OwnWriter<'a> {
-    pub(super) fn new(
-        store: &'a StoreDirectory,
-        directory: StreamDirectory,
-        config: &StreamConfig,
-    ) -> Result<OwnWriter<'a>, Failure> {
-        let path = store.of(&directory);
-        let mut log = Log::in_files(Arc::new(directory), 1, u64::from_le_bytes(random()?));
-        log.pin_index(Pinned::Nothing);
-        log.set_packing(config.compression == Compression::S2);
-        Ok(OwnWriter {
-            store,
-            path,
-            log,
-            bytes_max: StreamConfig::limit(config.max_bytes).unwrap_or(u64::MAX),
-        })
+        StreamWriter::new(&self.directory, directory, &stream.config)
     }
 }
 
@@ -152,80 +121,12 @@ impl Reader for OwnReader<'_> {
     }
 }
 
-impl OwnWriter<'_> {
-    /// Writes what `save` adds to the log, and ends it. Returns its directory.
-    pub(super) fn finish_with(&mut self, save: impl FnOnce(&mut Log)) -> Result<PathBuf, Failure> {
-        save(&mut self.log);
-        self.work(false)?;
-        self.log.mark_end();
-        self.work(true)?;
-        Ok(self.path.clone())
-    }
-
-    /// Writes all changes, and does what else the log orders. `is_end`: with a checkpoint.
-    fn work(&mut self, is_end: bool) -> Result<(), Failure> {
-        self.log.fit_segments(self.bytes_max, false);
-        self.log.flush();
-        loop {
-            let (mut orders, mut linked, mut failed) = (Vec::new(), Vec::new(), None);
-            self.log.take_orders(&mut orders);
-            if is_end && self.log.wants_checkpoint() {
-                // Without a memo, the server finds ids, lifetimes and schedules in the messages.
-                self.log.write_checkpoint(&mut |_, _| {});
-                self.log.take_orders(&mut orders);
-            }
-            if orders.is_empty() {
-                return Ok(());
-            }
-            for order in orders {
-                let is_last = !order.is_linked;
-                linked.push(order);
-                if is_last {
-                    let report = |path: &Path, error| failed = Some(failure(path)(error));
-                    let chain = std::mem::take(&mut linked);
-                    let results = work::perform(self.store, Syncs::ByCaller, chain, report);
-                    if let Some(why) = failed.take() {
-                        return Err(Failure::Target(why));
-                    }
-                    for (ticket, result) in results {
-                        self.log.completed(ticket, result);
-                    }
-                }
-            }
-        }
-    }
-}
-
-impl Writer for OwnWriter<'_> {
+impl Writer for StreamWriter<'_> {
     fn add(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> Result<(), Failure> {
-        self.log.apply(&Change::Append(sequence, *message));
-        match self.log.waiting_bytes() < WAVE_BYTES {
-            true => Ok(()),
-            false => self.work(false),
-        }
+        self.append(sequence, message)
     }
 
     fn finish(&mut self, stream: &PortableStream) -> Result<PathBuf, Failure> {
         self.finish_with(|log| stream.save(log, unix_seconds().unsigned_abs()))
     }
-}
-
-/// Passes on the messages of a log in order. Returns how many are damaged.
-pub(super) fn read_messages(
-    log: &Log,
-    files: Files<'_>,
-    each: &mut EachMessage<'_>,
-) -> Result<u64, Failure> {
-    let (mut missing, mut last) = (log.state().messages, 0);
-    for (file, length) in log.files_with_messages() {
-        let bytes = files.read(&file.name(), 0, length);
-        let bytes = bytes.map_err(failure(&files.path.join(file.name())))?;
-        for (sequence, message) in log.messages_in_file(file, &bytes) {
-            if sequence > last {
-                each(sequence, &message)?;
-                (missing, last) = (missing - 1, sequence);
-            }
-        }
-    }
-    Ok(missing)
 }

@@ -61,12 +61,12 @@ impl Findings {
 /// How far a transfer is.
 #[derive(Debug, Default)]
 pub(super) struct Status {
-    place: Mutex<Place>,
+    position: Mutex<Position>,
     messages: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct Place {
+struct Position {
     /// `None` after the last one.
     stream: Option<String>,
     streams_begun: usize,
@@ -89,18 +89,18 @@ impl Status {
     }
 
     pub(super) fn begin_stream(&self, entry: &Entry) {
-        let mut place = self.place();
-        place.stream = Some(entry.to_string());
-        place.streams_begun += 1;
+        let mut position = self.position();
+        position.stream = Some(entry.to_string());
+        position.streams_begun += 1;
     }
 
     pub(super) fn begin_step(&self, step: &'static str) {
-        self.place().step = step;
+        self.position().step = step;
         self.show_messages(0);
     }
 
     pub(super) fn begin_flush(&self) {
-        self.place().stream = None;
+        self.position().stream = None;
     }
 
     pub(super) fn show_messages(&self, messages: u64) {
@@ -108,16 +108,16 @@ impl Status {
     }
 
     fn line(&self, streams: usize) -> String {
-        let (place, messages) = (self.place(), self.messages.load(Ordering::Relaxed));
-        let (begun, step) = (place.streams_begun, place.step);
-        match &place.stream {
+        let (position, messages) = (self.position(), self.messages.load(Ordering::Relaxed));
+        let (begun, step) = (position.streams_begun, position.step);
+        match &position.stream {
             Some(name) => format!("{name} ({begun} of {streams}): {step}, {messages} messages"),
             None => "Flushing the new store".to_owned(),
         }
     }
 
-    fn place(&self) -> MutexGuard<'_, Place> {
-        self.place.lock().unwrap_or_else(PoisonError::into_inner)
+    fn position(&self) -> MutexGuard<'_, Position> {
+        self.position.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -9,7 +9,6 @@ use super::nats_reader::open_file;
 use super::streaming_slices::{Slices, report_rest};
 use super::streaming_store::StreamingStore;
 use super::{EachMessage, Entry, Failure, Findings, Reader, Tally, Transfer, failure};
-use trunkline_os::clock::unix_seconds;
 use crate::old_channels::SUBSCRIPTIONS_FILE;
 use std::path::Path;
 use trunkline_base::subject::Subject;
@@ -21,6 +20,7 @@ use trunkline_jetstream::json::Time;
 use trunkline_jetstream::stream::PortableStream;
 use trunkline_jetstream::streaming::mapping::{self, REPLY_HEADER};
 use trunkline_log::{MESSAGE_BYTES_MAX, NewMessage, Storage};
+use trunkline_os::clock::unix_seconds;
 use trunkline_protocols::protocol::streaming::Delivery;
 
 #[derive(Debug)]

@@ -9,7 +9,7 @@ use trunkline_base::clock::{Now, WallClock};
 const TAKEN_BY_OTHERS: Duration = Duration::from_micros(20);
 
 /// How long this thread has run on a core.
-pub(super) fn processor_time() -> Duration {
+pub fn processor_time() -> Duration {
     let time = rustix::time::clock_gettime(ClockId::ThreadCPUTime);
     Duration::try_from(time).unwrap_or_default()
 }
@@ -40,6 +40,7 @@ impl Clock {
         WallClock::showing(since_epoch.unwrap_or_default(), self.now())
     }
 
+    #[inline]
     pub fn now(self) -> Now {
         Now::from_duration(self.origin.elapsed())
     }
@@ -47,7 +48,7 @@ impl Clock {
     /// Spins until `is_done`, for `budget` at most. It offers the core to other threads again and
     /// again, and ends when one has taken it. Gives whether `is_done` came in time.
     #[inline]
-    pub(super) fn spin(self, budget: Duration, mut is_done: impl FnMut() -> bool) -> bool {
+    pub fn spin(self, budget: Duration, mut is_done: impl FnMut() -> bool) -> bool {
         let start = Instant::now();
         let mut looked_at = start;
         loop {

@@ -9,36 +9,36 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 /// `W` holds the work that waits.
 #[derive(Debug, Default)]
-pub(super) struct WorkQueue<W> {
+pub struct WorkQueue<W> {
     waiting: Mutex<Waiting<W>>,
     filled: Condvar,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Waiting<W> {
-    pub(super) work: W,
+pub struct Waiting<W> {
+    pub work: W,
     is_closed: bool,
 }
 
 impl<W> WorkQueue<W> {
-    pub(super) fn lock(&self) -> MutexGuard<'_, Waiting<W>> {
+    pub fn lock(&self) -> MutexGuard<'_, Waiting<W>> {
         // A panic of a worker ends the process.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// There is more to do for one thread.
-    pub(super) fn wake_one(&self) {
+    pub fn wake_one(&self) {
         self.filled.notify_one();
     }
 
     /// No more work comes. The threads finish what is there.
-    pub(super) fn close(&self) {
+    pub fn close(&self) {
         self.lock().is_closed = true;
         self.filled.notify_all();
     }
 
     /// Waits until `take` finds something. `None` when no more can come.
-    pub(super) fn next<T>(&self, take: impl Fn(&mut W) -> Option<T>) -> Option<T> {
+    pub fn next<T>(&self, take: impl Fn(&mut W) -> Option<T>) -> Option<T> {
         let mut waiting = self.lock();
         loop {
             if let Some(task) = take(&mut waiting.work) {

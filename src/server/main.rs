@@ -3,18 +3,14 @@
 use std::ffi::OsString;
 use std::io;
 use std::process::ExitCode;
+use trunkline::commands::{doctor, explain, health, jwt, migrate, signal, store, top};
 use trunkline::config::{
-    Action, CommandLineError, FileRequest, Identity, Io, Options, Pin, parse_command_line,
+    Action, CommandLineError, FileRequest, Identity, Options, parse_command_line,
 };
-use trunkline::runtime::machine::memory;
-use trunkline::runtime::probe;
-use trunkline::runtime::store::{command, measure};
+use trunkline::os::machine::memory;
 use trunkline::supervisor::config_file::ProcessSurroundings;
 use trunkline::supervisor::signals::Inbox;
-use trunkline::supervisor::{
-    self, config_file, explain_command, jwt_command, migrate_command, signal_command,
-};
-use trunkline::{health, top};
+use trunkline::supervisor::{self, config_file};
 
 // Outboxes and payloads are often allocated on one core and freed on another. mimalloc is fast at
 // that; docs/reference/performance.md has the figures. AddressSanitizer can only watch the system's
@@ -50,23 +46,23 @@ fn main() -> ExitCode {
             pin,
             io,
             store,
-        } => doctor(shards, pin, io, store.as_deref()),
+        } => doctor::run(shards, pin, io, store.as_deref()),
         Action::Store(words) => {
             let say = &mut |line: &str| println!("{line}");
             let program = &identity.program;
-            let configure = &|flags: &[String]| migrate_command::configure(&identity, flags);
-            let code = command::run(program, &words, &ProcessSurroundings, configure, say);
+            let configure = &|flags: &[String]| migrate::configure(&identity, flags);
+            let code = store::run(program, &words, &ProcessSurroundings, configure, say);
             ExitCode::from(code)
         }
         Action::Migrate(words) => {
             let say = &mut |line: &str| println!("{line}");
-            ExitCode::from(migrate_command::run(&identity, &words, say))
+            ExitCode::from(migrate::run(&identity, &words, say))
         }
         Action::Health(words) => ExitCode::from(health::run(&identity, &words)),
         Action::Top(words) => ExitCode::from(top::run(&words)),
-        Action::Explain(words) => ExitCode::from(explain_command::run(&identity, &words)),
-        Action::Jwt(words) => ExitCode::from(jwt_command::run(&identity, &words)),
-        Action::Signal(request) => match signal_command::send_signal(&identity, &request) {
+        Action::Explain(words) => ExitCode::from(explain::run(&identity, &words)),
+        Action::Jwt(words) => ExitCode::from(jwt::run(&identity, &words)),
+        Action::Signal(request) => match signal::send_signal(&identity, &request) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
                 eprintln!("{}: {error}", identity.program);
@@ -93,7 +89,7 @@ fn configure(identity: &Identity, request: &FileRequest) -> ExitCode {
             eprintln!("{program}: {error}");
             return ExitCode::FAILURE;
         }
-        if let Some(warning) = migrate_command::warning(&configured.options) {
+        if let Some(warning) = migrate::warning(&configured.options) {
             eprintln!("{program}: warning: {warning}");
         }
         let file = configured.options.config_file;
@@ -126,17 +122,4 @@ fn run(
             ExitCode::FAILURE
         }
     }
-}
-
-fn doctor(shards: Option<u8>, pin: Pin, io: Io, store: Option<&str>) -> ExitCode {
-    let mut examination = probe::examine(shards, pin, io);
-    let findings = &mut examination.findings;
-    findings.extend(store.into_iter().flat_map(measure::examine));
-    print!("{examination}");
-    let findings = examination.findings;
-    if findings.iter().any(|finding| finding.remedy.is_some()) {
-        return ExitCode::FAILURE;
-    }
-    println!("This machine can run the broker.");
-    ExitCode::SUCCESS
 }

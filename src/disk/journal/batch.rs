@@ -64,10 +64,7 @@ impl<'a> SmallWave<'a> {
 impl Journal {
     /// Makes the waves durable that `fill` adds. `None` if the journal takes no waves. After an
     /// error, each needs a flush of its own.
-    pub(crate) fn write_batch(
-        &self,
-        fill: impl FnOnce(&mut Batch<'_>),
-    ) -> Option<io::Result<()>> {
+    pub(crate) fn write_batch(&self, fill: impl FnOnce(&mut Batch<'_>)) -> Option<io::Result<()>> {
         let mut state = held(self.state.lock());
         let file = state.file.clone().filter(|_| state.takes_waves())?;
         if state.used_since.is_none() {
@@ -75,7 +72,7 @@ impl Journal {
             self.changed.notify_all();
         }
         let half = file.half(state.epoch);
-        // It is taken before the epoch can end, so the keeper waits for this batch.
+        // It is taken before the epoch can end, so maintenance waits for this batch.
         let writer = held(half.writer.lock());
         let epoch = state.epoch;
         drop(state);

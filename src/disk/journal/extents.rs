@@ -1,7 +1,6 @@
 //! What a journal holds for each segment, and how it gets there. *On threads that may wait.*
 
 use super::format::{Anchor, Entry};
-use trunkline_os::progress;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
@@ -11,6 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::thread;
+use trunkline_os::progress;
 
 /// The bytes before an extent that tell its file from any other: the end of a commit record, with
 /// its checksum.

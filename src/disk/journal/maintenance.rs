@@ -3,12 +3,11 @@
 //! While a segment cannot be flushed, the journal keeps its extents and takes no more waves. A
 //! journal that cannot be written is removed, and a later one is made.
 
+use crate::directory::StoreDirectory;
+use crate::figures::StoreFigures;
 use crate::journal::extents::Extents;
 use crate::journal::file::{self, HalfWriter};
 use crate::journal::{Half, Journal, JournalFile, NAME, held};
-use trunkline_os::logger::Logger;
-use crate::directory::StoreDirectory;
-use crate::figures::StoreFigures;
 use crate::raft_logs;
 use std::fs;
 use std::io;
@@ -18,6 +17,7 @@ use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 use trunkline_base::log::{Level, Record};
 use trunkline_log::{FileError, StreamDirectory};
+use trunkline_os::logger::Logger;
 
 /// A half is retired at the latest so long after its first batch.
 const RETIRE_AFTER: Duration = Duration::from_secs(5);
@@ -42,14 +42,14 @@ const REMOTE_FILE_SYSTEMS: [u32; 7] = [
 const FAULT_NUMBER: u64 = u64::MAX;
 
 #[derive(Debug)]
-pub(crate) struct Keeper {
+pub(crate) struct Maintenance {
     pub(crate) journal: Arc<Journal>,
     pub(crate) store: Arc<StoreDirectory>,
     pub(crate) figures: Arc<StoreFigures>,
     pub(crate) logger: Logger,
 }
 
-impl Keeper {
+impl Maintenance {
     /// Works until [`Journal::close`].
     pub(crate) fn run(&self) {
         let mut has_warned = false;
@@ -124,7 +124,10 @@ impl Keeper {
         file.file.sync_all()?;
         file::sync_directory(self.store.path())?;
         self.journal.change(|state| {
-            assert_eq!(state.epoch, epoch, "only the keeper ends epochs");
+            assert_eq!(
+                state.epoch, epoch,
+                "only the maintenance thread ends epochs"
+            );
             state.file = Some(Arc::new(file));
         });
         Ok(())

@@ -8,7 +8,7 @@
 //! | file | what it does |
 //! |---|---|
 //! | `batch` | adds waves |
-//! | `keeper` | makes, retires and removes the journal |
+//! | `maintenance` | makes, retires and removes the journal |
 //! | `replay` | gives segments what a power cut has taken |
 //! | `extents` | what a half has of each segment |
 //! | `file`, `format` | the file and its bytes |
@@ -26,12 +26,13 @@ mod batch;
 mod extents;
 mod file;
 mod format;
-mod keeper;
+mod maintenance;
 mod replay;
 
 pub(super) use batch::SmallWave;
-pub(super) use keeper::Keeper;
-pub(super) use replay::{Replay, replay};
+pub(super) use maintenance::Maintenance;
+pub use replay::Replay;
+pub(super) use replay::replay;
 
 use extents::Extents;
 use file::HalfWriter;
@@ -176,7 +177,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Lets the keeper remove the journal and end.
+    /// Lets the maintenance thread remove the journal and end.
     pub(super) fn close(&self) {
         self.change(|state| state.is_closed = true);
     }

@@ -3,8 +3,6 @@
 use super::extents::{ANCHOR_BYTES, Extent, Extents, path_in};
 use super::format::{Anchor, HALF_BYTES, Head};
 use super::{NAME, file, relative};
-use trunkline_os::logger::Logger;
-use trunkline_os::ownership;
 use crate::directory::StoreDirectory;
 use crate::layers::{LogFile, Stored};
 use crate::{removal, work};
@@ -13,14 +11,16 @@ use std::io::{self, ErrorKind, Read};
 use std::path::{Component, Path, PathBuf};
 use trunkline_base::log::{Level, Record};
 use trunkline_log::FileNumber;
+use trunkline_os::logger::Logger;
+use trunkline_os::ownership;
 
 /// What the journal of a server that has crashed adds to the segments.
 #[derive(Debug, Default)]
-pub(crate) struct Replay {
+pub struct Replay {
     store: PathBuf,
     extents: Extents,
     /// Why not all of it can be used.
-    pub(crate) faults: Vec<String>,
+    pub faults: Vec<String>,
 }
 
 /// Writes what the journal has to the segments, and removes it. After an error the journal stays,
@@ -53,7 +53,7 @@ fn explain((path, error): (PathBuf, io::Error)) -> String {
 
 impl Replay {
     /// Reads the journal, if there is one, and changes nothing.
-    pub(crate) fn read(store: &Path) -> Result<Replay, String> {
+    pub fn read(store: &Path) -> Result<Replay, String> {
         let (path, mut bytes) = (store.join(NAME), Vec::new());
         let read = File::open(&path).and_then(|file| {
             let identity = file::identity(&file.metadata()?);

@@ -10,9 +10,6 @@
 use super::encrypted::Header;
 use super::keys::HAS_PLAIN;
 use super::{HEADER_BYTES, Stored, is_plain, rewriting, spare_headers};
-use trunkline_os::logger::Logger;
-use trunkline_os::ownership;
-use trunkline_os::progress;
 use crate::directory::StoreDirectory;
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -20,6 +17,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use trunkline_base::log::{Level, Record};
 use trunkline_log::FileNumber;
+use trunkline_os::logger::Logger;
+use trunkline_os::ownership;
+use trunkline_os::progress;
 
 /// While a store is encrypted, the log has a line for so many bytes.
 const TOLD_BYTES: u64 = 1 << 30;
@@ -28,10 +28,7 @@ const TOLD_BYTES: u64 = 1 << 30;
 ///
 /// # Errors
 /// If the first key cannot encrypt a file, with a text for the operator. The next start goes on.
-pub(crate) fn run(
-    store: &StoreDirectory,
-    logger: &Logger,
-) -> Result<(), String> {
+pub(crate) fn run(store: &StoreDirectory, logger: &Logger) -> Result<(), String> {
     if store.key().is_none() {
         return Ok(());
     }

@@ -22,11 +22,7 @@ use trunkline_log::{
 };
 
 /// Checks all streams. Returns whether they are good.
-pub(super) fn run(
-    parent: &Path,
-    keys: &StoreKeys,
-    say: &mut dyn FnMut(&str),
-) -> Result<bool, String> {
+pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
     let store = StoreDirectory::inspect(parent, keys)?;
     let shown = store.path().display();
     let replay = Replay::read(store.path())?;
@@ -126,21 +122,21 @@ pub(super) fn run(
 
 /// What is known of a stream's files.
 #[derive(Debug, Default)]
-pub(super) struct Checked {
+pub struct Checked {
     /// `None` if they cannot be read.
-    pub(super) opened: Option<Opened>,
+    pub opened: Option<Opened>,
     /// What is lost or damaged.
-    pub(super) faults: Vec<String>,
+    pub faults: Vec<String>,
     /// What a crash may leave, and what does no harm.
     notes: Vec<String>,
 }
 
 /// The files of one log, as they are after a replay of the journal.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Files<'a> {
-    pub(super) store: &'a StoreDirectory,
-    pub(super) path: &'a Path,
-    pub(super) replay: &'a Replay,
+pub struct Files<'a> {
+    pub store: &'a StoreDirectory,
+    pub path: &'a Path,
+    pub replay: &'a Replay,
 }
 
 impl Files<'_> {
@@ -154,7 +150,7 @@ impl Files<'_> {
     }
 }
 
-pub(super) fn check_log(mut found: Found, of: Files<'_>) -> Checked {
+pub fn check_log(mut found: Found, of: Files<'_>) -> Checked {
     of.replay.lengthen(of.store, of.path, &mut found.files);
     let mut checked = Checked::default();
     let mut opening = Opening::new(Arc::new(found.directory.clone()), found.files.clone(), 1, 0)

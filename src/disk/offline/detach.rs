@@ -11,8 +11,6 @@ use crate::journal::{self, Journal};
 use crate::removal::set_aside;
 use crate::work::{self, Syncs};
 use crate::{recovery, server_name};
-use trunkline_os::logger::Logger;
-use trunkline_os::ownership;
 use rustix::rand::{GetRandomFlags, getrandom};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -23,17 +21,15 @@ use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
 use trunkline_jetstream::cluster::detach::{self, Detached};
 use trunkline_log::{FileNumber, Log, Opened, Opening};
+use trunkline_os::logger::Logger;
+use trunkline_os::ownership;
 
 /// Detaches the store in `parent`. `say` gets the lines of the report. Returns whether each stream
 /// has all that the server has had.
 ///
 /// # Errors
 /// When it cannot go on, with a text for the operator.
-pub(super) fn run(
-    parent: &Path,
-    keys: &StoreKeys,
-    say: &mut dyn FnMut(&str),
-) -> Result<bool, String> {
+pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
     let mut store = StoreDirectory::take_over(parent, keys)?;
     let root = store.path().to_owned();
     let mut is_whole = true;

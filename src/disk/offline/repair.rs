@@ -8,16 +8,14 @@
 //! - The old files are not changed. They are set aside in the step that brings the new ones.
 //! - No sequence is used again that any of them names.
 
-use crate::offline::check::{Checked, Files, check_log};
+use super::copying::{Failure, Tally, failure, read_messages};
+use super::writer::StreamWriter;
 use crate::directory::{Found, StoreDirectory};
 use crate::journal::{self, Replay};
+use crate::offline::check::{Checked, Files, check_log};
+use crate::offline::staging::{self, Staging};
 use crate::recovery::read_checkpoint;
 use crate::removal::SET_ASIDE;
-use trunkline_migration::own::{OwnWriter, read_messages};
-use crate::offline::staging::{self, Staging};
-use trunkline_migration::{Entry, Failure, Tally, Writer, failure};
-use trunkline_os::logger::Logger;
-use trunkline_os::clock::unix_seconds;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::{Options, StoreKeys};
@@ -25,6 +23,8 @@ use trunkline_jetstream::stream::{Mended, States, has_open_damage};
 use trunkline_log::{
     Change, Checkpoint, FileNumber, MARK_STATE, NewMessage, Opened, Report, Salvage, Sequence,
 };
+use trunkline_os::clock::unix_seconds;
+use trunkline_os::logger::Logger;
 
 /// A damaged stream, and all that is known of it.
 struct Remains {
@@ -39,11 +39,7 @@ struct Remains {
 ///
 /// # Errors
 /// When it cannot do its work, with a text for the operator.
-pub(crate) fn run(
-    parent: &Path,
-    keys: &StoreKeys,
-    say: &mut dyn FnMut(&str),
-) -> Result<bool, String> {
+pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
     let store = StoreDirectory::take_over(parent, keys)?;
     let root = store.path();
     let logger = Logger::start(&Options::default()).map_err(|error| error.to_string())?;
@@ -63,22 +59,18 @@ pub(crate) fn run(
         .sort_by_cached_key(|found| store.of(&found.directory));
     for found in listed.streams {
         let directory = &found.directory;
-        let entry = Entry {
-            account: directory.account.clone(),
-            name: directory.stream.clone(),
-            path: store.of(directory),
-            origins: Vec::new(),
-        };
-        match repair(&store, parent, found, &entry) {
+        let (name, account) = (&directory.stream, &directory.account);
+        let shown = format!("Stream {name:?} of account {account:?}");
+        match repair(&store, parent, found, &shown) {
             Ok(lines) => {
                 repaired += usize::from(!lines.is_empty());
                 lines.iter().for_each(|line| say(line));
             }
             Err(Failure::Stream(why)) => {
-                say(&format!("{entry}: NOT REPAIRED: {why}"));
+                say(&format!("{shown}: NOT REPAIRED: {why}"));
                 left += 1;
             }
-            Err(Failure::Target(why)) => return Err(format!("{entry}: {why}. It is unchanged")),
+            Err(Failure::Target(why)) => return Err(format!("{shown}: {why}. It is unchanged")),
         }
     }
     say(&format!(
@@ -88,28 +80,29 @@ pub(crate) fn run(
     Ok(left == 0)
 }
 
-/// Returns the lines about a stream, and none if it needs no repair.
+/// Returns the lines about a stream, and none if it needs no repair. `shown` names it in them.
 fn repair(
     store: &StoreDirectory,
     parent: &Path,
     found: Found,
-    entry: &Entry,
+    shown: &str,
 ) -> Result<Vec<String>, Failure> {
     let (directory, replay) = (found.directory.clone(), &Replay::default());
+    let path = &store.of(&directory);
     let files = Files {
         store,
-        path: &entry.path,
+        path,
         replay,
     };
     let Some(remains) = Remains::find(found, files)? else {
         return Ok(Vec::new());
     };
-    let mended = remains.states(&entry.name)?;
+    let mended = remains.states(&directory.stream)?;
     let staging = Staging::create(parent).map_err(Failure::Target)?;
     let annex = staging.create_store().map_err(Failure::Target)?;
     let annex = store.annex(&annex).map_err(failure(&annex))?;
     let (mut writer, mut tally) = (
-        OwnWriter::new(&annex, directory, &mended.config)?,
+        StreamWriter::new(&annex, directory, &mended.config)?,
         Tally::default(),
     );
     let lost = remains.copy(files, &mut writer, &mut tally)?;
@@ -119,11 +112,11 @@ fn repair(
         mended.save(log);
     })?;
     staging.make_durable().map_err(Failure::Target)?;
-    let kept = free_name(&entry.path);
-    let streams = entry.path.parent().expect("it is in a store");
+    let kept = free_name(path);
+    let streams = path.parent().expect("it is in a store");
     let swapped =
-        staging::exchange(&new, &entry.path, &kept).and_then(|()| File::open(streams)?.sync_all());
-    swapped.map_err(|error| Failure::Target(failure(&entry.path)(error)))?;
+        staging::exchange(&new, path, &kept).and_then(|()| File::open(streams)?.sync_all());
+    swapped.map_err(|error| Failure::Target(failure(path)(error)))?;
     let (first, messages) = (tally.first.unwrap_or(last + 1), tally.messages);
     let lost = lost.into_iter().map(|(first, last)| match first == last {
         true => format!("LOST: message {first}"),
@@ -137,7 +130,7 @@ fn repair(
         .chain(mended.notes)
         .chain([old])
         .map(|note| format!("    {note}"));
-    let line = format!("{entry}: repaired, sequences {first} to {last}, messages: {messages}");
+    let line = format!("{shown}: repaired, sequences {first} to {last}, messages: {messages}");
     Ok(std::iter::once(line).chain(notes).collect())
 }
 
@@ -246,7 +239,7 @@ impl Remains {
     fn copy(
         &self,
         files: Files<'_>,
-        writer: &mut OwnWriter<'_>,
+        writer: &mut StreamWriter<'_>,
         tally: &mut Tally,
     ) -> Result<Vec<(Sequence, Sequence)>, Failure> {
         let (log, salvage) = (&self.opened.log, &self.salvage);
@@ -258,7 +251,7 @@ impl Remains {
         let mut waiting = salvaged().peekable();
         let mut add = |sequence, message: &NewMessage<'_>| {
             tally.add(sequence, message);
-            writer.add(sequence, message)
+            writer.append(sequence, message)
         };
         read_messages(log, files, &mut |sequence, message| {
             while let Some((sequence, message)) = waiting.next_if(|(own, _)| *own < sequence) {

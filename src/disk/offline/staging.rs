@@ -3,8 +3,8 @@
 //! Invariant: `jetstream.unfinished` never has the only copy of anything. So it is removed after a
 //! failure, and by the next run after a kill.
 
-use trunkline_migration::{STORE, directory, failure};
-use trunkline_os::clock::unix_seconds;
+use super::copying::failure;
+use crate::directory;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -15,6 +15,10 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
+use trunkline_os::clock::unix_seconds;
+
+/// The directory in a `store_dir` that has the store, of both servers.
+pub const STORE: &str = "jetstream";
 
 const UNFINISHED: &str = "jetstream.unfinished";
 const EXCHANGING: &str = ".exchanging";
@@ -26,14 +30,14 @@ const DEPTH_MAX: usize = 6;
 
 /// The `store_dir` of a store that is not whole yet, inside that of the finished one.
 #[derive(Debug)]
-pub(super) struct Staging {
+pub struct Staging {
     parent: PathBuf,
     path: PathBuf,
     lock: Option<File>,
 }
 
 /// Checks that `to` has no store.
-pub(super) fn check_empty(to: &Path) -> Result<(), String> {
+pub fn check_empty(to: &Path) -> Result<(), String> {
     let root = to.join(STORE);
     match fs::read_dir(&root).map(|mut entries| entries.next()) {
         Ok(Some(_)) => Err(format!("{} exists, and is not empty", root.display())),
@@ -44,7 +48,7 @@ pub(super) fn check_empty(to: &Path) -> Result<(), String> {
 }
 
 /// Checks that `to` has no store, and that writing there leaves the store `source` alone.
-pub(super) fn check_free(source: &Path, to: &Path) -> Result<(), String> {
+pub fn check_free(source: &Path, to: &Path) -> Result<(), String> {
     check_empty(to)?;
     let source = source.canonicalize().map_err(failure(source))?;
     let absolute = std::path::absolute(to).map_err(failure(to))?;
@@ -58,7 +62,7 @@ pub(super) fn check_free(source: &Path, to: &Path) -> Result<(), String> {
 }
 
 /// Checks that the store in `parent` can be renamed.
-pub(super) fn check_movable(parent: &Path) -> Result<(), String> {
+pub fn check_movable(parent: &Path) -> Result<(), String> {
     let root = parent.join(STORE);
     let own = fs::symlink_metadata(&root).map_err(failure(&root))?;
     let around = fs::metadata(parent).map_err(failure(parent))?;
@@ -74,7 +78,7 @@ pub(super) fn check_movable(parent: &Path) -> Result<(), String> {
 
 /// Clears up after a kill. The directory of an exchange has the old store, which gets its name, or
 /// a new one that no server has used, which is removed.
-pub(super) fn settle(parent: &Path) -> Result<(), String> {
+pub fn settle(parent: &Path) -> Result<(), String> {
     if parent.join(UNFINISHED).is_dir() {
         drop(Staging::create(parent)?);
     }
@@ -104,7 +108,7 @@ pub(super) fn settle(parent: &Path) -> Result<(), String> {
 }
 
 impl Staging {
-    pub(super) fn create(parent: &Path) -> Result<Staging, String> {
+    pub fn create(parent: &Path) -> Result<Staging, String> {
         let path = parent.join(UNFINISHED);
         let failed = failure(&path);
         create_directories(&path).map_err(&failed)?;
@@ -131,12 +135,12 @@ impl Staging {
         }
     }
 
-    pub(super) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// Creates the empty directory of the new store.
-    pub(super) fn create_store(&self) -> Result<PathBuf, String> {
+    pub fn create_store(&self) -> Result<PathBuf, String> {
         let root = self.path.join(STORE);
         create_directories(&root).map_err(failure(&root))?;
         Ok(root)
@@ -146,7 +150,7 @@ impl Staging {
     ///
     /// # Errors
     /// If a flush has failed. The kernel may not say so a second time.
-    pub(super) fn flush_during<T>(&self, work: impl FnOnce() -> T) -> Result<T, String> {
+    pub fn flush_during<T>(&self, work: impl FnOnce() -> T) -> Result<T, String> {
         let directory = File::open(&self.path).map_err(failure(&self.path))?;
         let (is_running, end) = mpsc::channel::<()>();
         thread::scope(|scope| {
@@ -165,7 +169,7 @@ impl Staging {
 
     /// Flushes the new store. If root has written it, it gets the owner of the directory that it
     /// replaces, or else of the one around it: that is the user of the server.
-    pub(super) fn make_durable(&self) -> Result<(), String> {
+    pub fn make_durable(&self) -> Result<(), String> {
         let root = self.path.join(STORE);
         let durable = || -> io::Result<()> {
             let model = fs::metadata(self.parent.join(STORE));
@@ -179,7 +183,7 @@ impl Staging {
     }
 
     /// Puts the new store where there is none. Returns its directory.
-    pub(super) fn publish(&self) -> Result<PathBuf, String> {
+    pub fn publish(&self) -> Result<PathBuf, String> {
         let root = self.parent.join(STORE);
         let moved = fs::rename(self.path.join(STORE), &root).and_then(|()| self.sync_parent());
         moved.map_err(failure(&root))?;
@@ -188,7 +192,7 @@ impl Staging {
 
     /// Puts the new store in the place of the old one, which `brand` has written. Returns where
     /// that is now.
-    pub(super) fn swap(&self, brand: &str) -> Result<PathBuf, String> {
+    pub fn swap(&self, brand: &str) -> Result<PathBuf, String> {
         let (root, new) = (self.parent.join(STORE), self.path.join(STORE));
         let now = jiff::Timestamp::from_second(unix_seconds()).unwrap_or_default();
         let mut name = format!("{STORE}.{brand}-{}", now.strftime("%Y%m%dT%H%M%SZ"));
@@ -217,7 +221,7 @@ impl Drop for Staging {
 }
 
 /// Puts the directory `new` in the place of `old`, which gets the free name `kept`.
-pub(super) fn exchange(new: &Path, old: &Path, kept: &Path) -> io::Result<()> {
+pub fn exchange(new: &Path, old: &Path, kept: &Path) -> io::Result<()> {
     // Not from the staging directory: the old files must never be in there. And not from `kept`,
     // which a kill would leave with the wrong files.
     let mut between = kept.as_os_str().to_owned();
@@ -235,7 +239,7 @@ pub(super) fn exchange(new: &Path, old: &Path, kept: &Path) -> io::Result<()> {
     fs::rename(new, old).inspect_err(|_| drop(fs::rename(kept, old)))
 }
 
-pub(super) fn create_directories(path: &Path) -> io::Result<()> {
+pub fn create_directories(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
@@ -251,13 +255,13 @@ fn hand_over(path: &Path, user: u32, group: u32) -> io::Result<()> {
 
 /// The names, lengths and times of the files below a directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Fingerprint {
-    pub(super) bytes: u64,
+pub struct Fingerprint {
+    pub bytes: u64,
     digest: u64,
 }
 
 impl Fingerprint {
-    pub(super) fn of(directory: &Path) -> Fingerprint {
+    pub fn of(directory: &Path) -> Fingerprint {
         let mut all = Fingerprint::default();
         all.add(directory, DEPTH_MAX);
         all

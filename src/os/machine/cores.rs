@@ -112,6 +112,18 @@ pub fn are_reserved() -> bool {
         || is_partition()
 }
 
+/// Pins the calling thread to one core.
+///
+/// # Errors
+/// When the kernel refuses: the core may have gone meanwhile.
+pub fn pin_this_thread(core: Core) -> io::Result<()> {
+    match core_affinity::set_for_current(core_affinity::CoreId { id: core.0 }) {
+        true => Ok(()),
+        // `core_affinity` gives no reason, but its last call is the one that has failed.
+        false => Err(io::Error::last_os_error()),
+    }
+}
+
 impl Core {
     pub fn numbered(number: usize) -> Core {
         Core(number)
@@ -130,7 +142,7 @@ impl ThreadId {
         ThreadId(gettid())
     }
 
-    /// Pins the thread to one core.
+    /// Pins the thread to one core from another thread, which `core_affinity` cannot do.
     ///
     /// # Errors
     /// When the kernel refuses: the core may have gone meanwhile.
@@ -335,6 +347,15 @@ mod tests {
     }
 
     #[test]
+    fn a_refusal_to_pin_has_its_reason() {
+        let absent = Core(CpuSet::MAX_CPU - 1);
+        if !allowed().contains(&absent) {
+            let error = pin_this_thread(absent).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
+        }
+    }
+
+    #[test]
     fn a_thread_is_pinned_and_let_go_from_outside() {
         let (tell, told) = std::sync::mpsc::channel();
         let (end, ended) = std::sync::mpsc::channel::<()>();
@@ -342,7 +363,7 @@ mod tests {
         let last = *all.last().unwrap();
         let thread = std::thread::spawn(move || {
             let id = ThreadId::current();
-            id.pin(last).unwrap();
+            pin_this_thread(last).unwrap();
             assert_eq!(id.last_core(), Some(last));
             tell.send(id).unwrap();
             let _ = ended.recv();
@@ -352,6 +373,8 @@ mod tests {
         assert!(id.scheduled().unwrap().slices > 0);
         id.unpin().unwrap();
         assert_eq!(allowed_to(Some(id.0)), all);
+        id.pin(last).unwrap();
+        assert_eq!(allowed_to(Some(id.0)), [last]);
         drop(end);
         thread.join().unwrap();
     }

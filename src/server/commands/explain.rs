@@ -1,18 +1,18 @@
 //! `trunkline explain`: why a user may publish or subscribe, or may not. *Control path*, in a
 //! process that is no broker.
 
+use crate::commands::jwt;
+use crate::lookup::TokenSource;
 use crate::supervisor::accounts::load_now;
 use crate::supervisor::config_file::ProcessSurroundings;
-use crate::commands::jwt;
 use crate::supervisor::process;
-use crate::lookup::TokenSource;
-use trunkline_os::clock::unix_seconds;
 use clap::{Arg, ArgMatches, Command};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_configuration::claims::{Token, token_in};
 use trunkline_configuration::config::{FileRequest, Identity};
 use trunkline_configuration::model::{ConnectionType, Trust};
+use trunkline_os::clock::unix_seconds;
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_routing::auth::{Explanation, Operation, explain};
 use trunkline_shards::account_loader::AccountLoader;
@@ -63,7 +63,7 @@ fn explanation(arguments: &ArgMatches) -> Result<Explanation, String> {
     let mut settings = settings.map_err(|error| error.to_string())?;
     let mut user = text("user").to_owned();
     if let Some(trust) = options.trust() {
-        user = token_in(&jwt_command::text(&user)?).to_owned();
+        user = token_in(&jwt::text(&user)?).to_owned();
         load_account_of(&user, trust, &mut settings)?;
     }
     let now = Duration::from_secs(unix_seconds().unsigned_abs());

@@ -10,9 +10,9 @@
 //! In a JetStream cluster it checks the server alone. Docker Swarm publishes the name of a task
 //! only when that is healthy, so servers that needed each other for their health would never meet.
 
+use crate::commands::signal;
 use crate::net::https;
 use crate::supervisor::config_file::{self, ProcessSurroundings};
-use crate::commands::signal;
 use clap::{Arg, ArgAction, Command};
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read};
@@ -83,7 +83,7 @@ fn page_url(given: &str) -> String {
 
 fn options_of_running_server(identity: &Identity) -> Result<Options, String> {
     let names = [&*identity.program, "trunkline", "nats-server"];
-    let pids = signal_command::running(&names);
+    let pids = signal::running(&names);
     let pids = pids.map_err(|error| format!("cannot list processes: {error}; name a URL"))?;
     let mut servers = pids
         .into_iter()

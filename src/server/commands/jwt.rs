@@ -4,10 +4,10 @@
 //! Of a file with a secret key, such as a `.creds` file, only the token is shown.
 
 use crate::supervisor::config_file::ProcessSurroundings;
-use trunkline_os::clock::unix_seconds;
 use trunkline_configuration::claims::{TOKEN_PREFIX, report, token_in};
 use trunkline_configuration::config::Identity;
 use trunkline_configuration::config::language::{Surroundings, as_utf8};
+use trunkline_os::clock::unix_seconds;
 
 /// Shows the tokens that the words are, or the first one of each file that they name. Returns the
 /// exit code of the process: 0 if all tokens are valid.

@@ -3,15 +3,15 @@
 //!
 //! It takes the flags of a server, so that it finds the store and the port as that server does.
 
-use crate::supervisor::config_file::{self, ProcessSurroundings};
-use crate::runtime::listener;
 use crate::commands::store::{asks_for_help, exit_code};
-use trunkline_disk::directory::foreign_writer;
-use trunkline_migration::old_channels;
-use trunkline_migration::Transfer;
+use crate::runtime::listener;
+use crate::supervisor::config_file::{self, ProcessSurroundings};
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use trunkline_configuration::config::{Action, Identity, Options, parse_command_line};
+use trunkline_disk::directory::foreign_writer;
+use trunkline_migration::Transfer;
+use trunkline_migration::old_channels;
 
 /// `say` gets the lines of the report. Returns the exit code, as `trunkline store` does.
 pub fn run(identity: &Identity, words: &[String], say: &mut dyn FnMut(&str)) -> u8 {

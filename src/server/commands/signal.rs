@@ -10,7 +10,6 @@
     reason = "start, exit and --signal may wait for the file system: no shard runs here"
 )]
 
-use trunkline_os::regular_file;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fmt;
 use std::fs;
@@ -18,6 +17,7 @@ use std::io::{self, Read};
 use std::path::Path;
 use trunkline_base::go_text::{go_error, go_quote};
 use trunkline_configuration::config::{Identity, SignalCommand, SignalRequest};
+use trunkline_os::regular_file;
 
 /// Sends the signal of `request`. The caller exits with 0, or prints the error and exits with 1.
 ///

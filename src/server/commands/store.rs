@@ -1,12 +1,12 @@
 //! `trunkline store`: the commands for the store of a stopped server. *In a process of its own.*
 
-use trunkline_migration::old_channels::is_streaming_store;
-use trunkline_migration::Transfer;
-use trunkline_disk::offline::repair;
-use trunkline_disk::offline::{check, detach};
 use std::path::Path;
 use trunkline_configuration::config::language::Surroundings;
 use trunkline_configuration::config::{Options, StoreKeys};
+use trunkline_disk::offline::repair;
+use trunkline_disk::offline::{check, detach};
+use trunkline_disk::streaming_files::is_streaming_store;
+use trunkline_migration::Transfer;
 
 /// Makes the options of a server from its flags.
 type Configure<'a> = dyn Fn(&[String]) -> Result<Options, String> + 'a;

@@ -3,11 +3,9 @@
 use crate::monitor::context::{MonitorContext, WATCHERS_MAX};
 use crate::monitor::go_json::{Time, uptime};
 use crate::monitor::pages::index::heading;
-use crate::monitor::pages::totals::Totals;
 use crate::monitor::reply::{EVENTS, Refusal, Reply};
 use crate::monitor::surveyor::ShardCounts;
-use trunkline_os::machine::cores::ThreadId;
-use trunkline_os::machine::usage;
+use crate::monitor::totals::Totals;
 use bytes::Bytes;
 use serde::Serialize;
 use std::rc::Rc;
@@ -15,6 +13,8 @@ use std::time::Duration;
 use tokio::sync::mpsc::channel;
 use tokio::time::timeout;
 use trunkline_base::clock::Now;
+use trunkline_os::machine::cores::ThreadId;
+use trunkline_os::machine::usage;
 
 const EVERY: Duration = Duration::from_secs(1);
 

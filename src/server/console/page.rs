@@ -1,46 +1,25 @@
-//! `/dashboard`: the console's page and its files, and what only this server knows.
-//!
-//! The lists of the whole cluster come from `monitor::console`. What needs a login goes from the
-//! browser to the WebSocket listener, and never through here.
-//!
-//! | file | what |
-//! |---|---|
-//! | `feed` | an event each second: the server and its shards |
-//! | `lists` | subjects, accounts, slow consumers |
-//! | `cluster`, `edges`, `replicas`, `streams` | short summaries of this server, for scripts |
-//! | `page.html`, `style.css`, `*.js` | the files of the page; `page.js` begins |
-//! | `vendor` | its libraries, from `scripts/vendor-console` |
+//! `/dashboard`: the console's page, and its files from the folder `web`.
 
-mod cluster;
-mod edges;
-mod feed;
-mod lists;
-mod replicas;
-mod streams;
-
-use crate::monitor::pages::index::{ICON, escaped, heading};
 use crate::monitor::context::MonitorContext;
+use crate::monitor::pages::index::{ICON, escaped, heading};
+use crate::monitor::pages::{Route, done};
 use crate::monitor::reply::{CSS, HTML, JAVASCRIPT, Reply, TEXT};
-
-pub(super) use cluster::cluster;
-pub(crate) use edges::Link;
-pub(super) use edges::edges;
-pub(super) use feed::events;
-pub(super) use lists::{accounts, newest_slow_consumers, slow, subjects};
-pub(super) use replicas::replicas;
-pub(super) use streams::streams;
 
 macro_rules! files {
     ($($kind:ident: $($name:literal)*;)*) => {
         &[
-            ("/dashboard/index.css", CSS, include_str!("index.css")),
-            $($((concat!("/dashboard/", $name), $kind, include_str!(concat!("dashboard/", $name))),)*)*
+            ("/dashboard/index.css", |_, _| {
+                done(Ok(Reply::page(CSS, include_str!("../monitor/pages/index.css"))))
+            }),
+            $($((concat!("/dashboard/", $name), |_, _| {
+                done(Ok(Reply::page($kind, include_str!(concat!("web/", $name)))))
+            }),)*)*
         ]
     };
 }
 
-/// The files of the page: path, type, content.
-const FILES: &[(&str, &str, &str)] = files! {
+/// The files of the page, by their type.
+pub(super) const FILES: &[Route] = files! {
     CSS: "style.css" "vendor/charts.css";
     JAVASCRIPT: "accounts.js" "address.js" "charts.js" "connections.js" "consumers.js" "dialogs.js"
         "format.js" "jetstream.js" "letters.js" "live.js" "login.js" "losses.js" "messages.js"
@@ -62,22 +41,11 @@ pub(super) fn page(context: &MonitorContext) -> Reply {
         }
     });
     // A name is the last to be filled in: it may look like a placeholder.
-    let page = include_str!("dashboard/page.html")
+    let page = include_str!("web/page.html")
         .replace("{websocket}", &escaped(&websocket))
         .replace("{base}", &escaped(&context.link("")))
         .replace("{home}", &escaped(&context.index_path()))
         .replace("{icon}", ICON)
         .replace("{name}", &escaped(&heading(info)));
     Reply::page(HTML, page)
-}
-
-/// The paths of the page's files.
-pub(super) fn files() -> impl Iterator<Item = &'static str> {
-    FILES.iter().map(|(path, ..)| *path)
-}
-
-/// One of the page's files.
-pub(super) fn file(path: &str) -> Option<Reply> {
-    let (_, kind, text) = FILES.iter().find(|(known, ..)| *known == path)?;
-    Some(Reply::page(kind, *text))
 }

@@ -6,8 +6,8 @@
 use super::message::Word;
 use super::response::{self, Failure, Response};
 use super::session::{EVENTS, Session};
-use crate::net::connection_permits::STUCK_MAX;
 use crate::conversation::{Heard, ReceivedMessage};
+use crate::net::connection_permits::STUCK_MAX;
 use bytes::Bytes;
 use data_encoding::BASE64;
 use futures_lite::future::{or, poll_once};

@@ -5,8 +5,8 @@
 
 use super::HttpClient;
 use super::response::{Failure, Response, empty};
-use crate::net::connection_permits::{Asking, STUCK_MAX};
 use crate::conversation::socket_pair;
+use crate::net::connection_permits::{Asking, STUCK_MAX};
 use futures_lite::future::or;
 use hyper::body::Incoming;
 use hyper::ext::Protocol;

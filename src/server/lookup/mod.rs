@@ -10,18 +10,18 @@
 //! | file | what |
 //! |---|---|
 //! | `resolver` | tokens from memory, a directory or a URL |
+//! | [`token_files`] | the tokens of accounts in files |
 //! | `peers` | tokens from the other servers of a cluster |
 //! | `requests` | the server's requests to services of its clients |
 
 mod peers;
 mod requests;
 mod resolver;
+pub mod token_files;
 
-use trunkline_os::clock::unix_seconds;
+use crate::net::tasks;
 use crate::runtime::directive::{CalloutJob, Directive};
 use crate::runtime::doorbell::Doorbells;
-use crate::lookup::token_files;
-use crate::net::tasks;
 use nkeys::{KeyPair, XKey};
 use requests::{Request, Requesters};
 use std::io;
@@ -37,6 +37,7 @@ use trunkline_configuration::claims::authorization::{
     Exchange, Grant, SUBJECT, ServerKeys, XKEY_HEADER,
 };
 use trunkline_configuration::model::{Resolver, TrustedAccount};
+use trunkline_os::clock::unix_seconds;
 use trunkline_protocols::protocol::headers;
 use trunkline_routing::auth::{CalloutRequest, CheckResult};
 use trunkline_shards::account_loader::Fetch;

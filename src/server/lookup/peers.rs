@@ -7,8 +7,8 @@
 //!   the queues of the system account on the other servers.
 
 use super::{Lookup, TokenSource};
-use crate::runtime::directive::{CommandRequest, Directive};
 use crate::lookup::token_files::NOT_FOUND;
+use crate::runtime::directive::{CommandRequest, Directive};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::oneshot;

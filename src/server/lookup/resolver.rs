@@ -1,8 +1,8 @@
 //! Reads and stores the tokens of accounts, as the configured resolver does. All of it may block.
 
-use crate::net::tls_files::ThisMachine;
 use crate::lookup::token_files;
 use crate::net::https;
+use crate::net::tls_files::ThisMachine;
 use std::sync::Arc;
 use trunkline_configuration::claims::{TOKEN_BYTES_MAX, token_in};
 use trunkline_configuration::model::{Resolver, Trust, TrustedAccount};

@@ -10,7 +10,6 @@
     reason = "no shard runs on this thread"
 )]
 
-use trunkline_os::{ownership, regular_file};
 use nkeys::KeyPairType;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
@@ -20,6 +19,7 @@ use std::time::{Duration, SystemTime};
 use trunkline_base::go_text::go_error;
 use trunkline_configuration::claims::{TOKEN_BYTES_MAX, is_public_key};
 use trunkline_configuration::model::{Deletion, TokenDirectory};
+use trunkline_os::{ownership, regular_file};
 
 const ENDING: &str = ".jwt";
 /// The error for an account without a file.

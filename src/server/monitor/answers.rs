@@ -26,8 +26,6 @@ use trunkline_shards::shard::survey::{EdgeDetail, EdgeRecord, WantedEdges, Wante
 pub enum Page {
     Accountz,
     Connz,
-    /// A part of a list of the console. Only Trunkline has it.
-    Console,
     Expvarz,
     Gatewayz,
     Healthz,
@@ -45,7 +43,6 @@ impl Page {
         match self {
             Page::Accountz => "/accountz",
             Page::Connz => "/connz",
-            Page::Console => "/dashboard/list",
             Page::Expvarz => "/debug/vars",
             Page::Gatewayz => "/gatewayz",
             Page::Healthz => "/healthz",
@@ -89,9 +86,8 @@ impl MonitorContext {
             {
                 Err("filter by subject only valid with account filtering".to_owned())
             }
-            Page::Console => crate::console::lists::part(self, &query).await.map_err(text_of),
             Page::Healthz => pages::health(self, &query).await.map(Some).map_err(text_of),
-            _ => match pages::page(page.path(), self, &query).await {
+            _ => match pages::page(pages::PAGES, page.path(), self, &query).await {
                 Ok(reply) => Ok(Some(compact(&reply.body))),
                 Err(Refusal::NotLeader) => Ok(None),
                 Err(refusal) => Err(text_of(refusal)),
@@ -297,7 +293,7 @@ impl MonitorContext {
     }
 }
 
-fn text_of(refusal: Refusal) -> String {
+pub(crate) fn text_of(refusal: Refusal) -> String {
     match refusal {
         Refusal::Bad(text) | Refusal::Unavailable(text) => text,
         Refusal::NotFound(text) => text.to_owned(),

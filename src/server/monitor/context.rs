@@ -1,11 +1,10 @@
 //! What the pages may ask. *Control path.*
 
-use crate::console::lists::Console;
 use super::reply::Refusal;
 use super::server_state::ServerState;
 use super::site::{RequestCounts, Site};
 use super::surveyor::Surveyor;
-use trunkline_os::machine::usage;
+use super::troubles::Trends;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -16,6 +15,7 @@ use trunkline_base::clock::{Now, WallClock};
 use trunkline_base::ids::AccountId;
 use trunkline_configuration::model::Account;
 use trunkline_jetstream::cluster::report::CatalogReport;
+use trunkline_os::machine::usage;
 use trunkline_routing::links::Family;
 use trunkline_shards::session::route::RouteRecord;
 use trunkline_shards::shard::survey::WantedEdges;
@@ -24,9 +24,9 @@ use trunkline_shards::shard::survey::WantedEdges;
 /// being made keeps the state that it began with.
 #[derive(Clone, Debug)]
 pub struct MonitorContext {
-    pub(super) server_state: Arc<ServerState>,
+    pub(crate) server_state: Arc<ServerState>,
     newest: watch::Receiver<Arc<ServerState>>,
-    pub(super) surveyor: Rc<Surveyor>,
+    pub(crate) surveyor: Rc<Surveyor>,
     requests: RequestCounts,
     pub(super) base_path: String,
     /// The wall clock at the start. A change of the system time does not affect it.
@@ -34,7 +34,7 @@ pub struct MonitorContext {
     load: Rc<Cell<Load>>,
     watchers: Rc<Cell<usize>>,
     distant_servers: Rc<Cell<usize>>,
-    pub(super) console: Rc<Console>,
+    pub(crate) trends: Rc<Trends>,
 }
 
 /// The processor time of the process when a page last showed it.
@@ -46,11 +46,11 @@ struct Load {
 }
 
 /// Browsers that may watch the dashboard. For each, the monitor asks every shard once a second.
-pub(super) const WATCHERS_MAX: usize = 32;
+pub(crate) const WATCHERS_MAX: usize = 32;
 
 /// A browser that watches the dashboard.
 #[derive(Debug)]
-pub(super) struct Watcher(Rc<Cell<usize>>);
+pub(crate) struct Watcher(Rc<Cell<usize>>);
 
 impl Drop for Watcher {
     fn drop(&mut self) {
@@ -72,7 +72,7 @@ impl MonitorContext {
             load: Rc::default(),
             watchers: Rc::default(),
             distant_servers: Rc::default(),
-            console: Rc::default(),
+            trends: Rc::default(),
             server_state,
             newest,
         }
@@ -114,7 +114,7 @@ impl MonitorContext {
     }
 
     /// The routes to other servers. Outside a cluster no shard is asked.
-    pub(super) async fn links(&self) -> Result<Vec<RouteRecord>, Refusal> {
+    pub(crate) async fn links(&self) -> Result<Vec<RouteRecord>, Refusal> {
         match self.server_state.route_address {
             Some(_) => self.surveyor.links().await,
             None => Ok(Vec::new()),
@@ -122,7 +122,7 @@ impl MonitorContext {
     }
 
     /// The links of all leaf nodes, the oldest first. Without any, no shard is asked.
-    pub(super) async fn leafs(&self) -> Result<Vec<RouteRecord>, Refusal> {
+    pub(crate) async fn leafs(&self) -> Result<Vec<RouteRecord>, Refusal> {
         if self.server_state.options.leafnodes.is_none() {
             return Ok(Vec::new());
         }
@@ -132,7 +132,7 @@ impl MonitorContext {
     }
 
     /// The same for gateways. They are few, so this does not wait for other pages.
-    pub(super) async fn gateways(&self) -> Result<Vec<RouteRecord>, Refusal> {
+    pub(crate) async fn gateways(&self) -> Result<Vec<RouteRecord>, Refusal> {
         if self.server_state.options.gateway.is_none() {
             return Ok(Vec::new());
         }
@@ -142,7 +142,7 @@ impl MonitorContext {
     }
 
     /// The number of leaf nodes in all accounts.
-    pub(super) fn leaf_count(&self) -> u64 {
+    pub(crate) fn leaf_count(&self) -> u64 {
         let state = &self.server_state;
         let accounts = state
             .options
@@ -165,20 +165,20 @@ impl MonitorContext {
     }
 
     /// The catalog, if JetStream is in a cluster. Otherwise no shard is asked.
-    pub(super) async fn catalog(&self) -> Result<Option<CatalogReport>, Refusal> {
+    pub(crate) async fn catalog(&self) -> Result<Option<CatalogReport>, Refusal> {
         match self.server_state.options.is_replicated() {
             true => Ok(Some(self.surveyor.catalog().await?.unwrap_or_default())),
             false => Ok(None),
         }
     }
 
-    pub(super) fn time_of_day(&self, at: Now) -> SystemTime {
+    pub(crate) fn time_of_day(&self, at: Now) -> SystemTime {
         SystemTime::UNIX_EPOCH + self.wall.at(at)
     }
 
     /// Per cent of one core that the process has used lately. nats-server measures it every second.
     /// The monitor measures it when a page shows it.
-    pub(super) fn load_percent(&self) -> f64 {
+    pub(crate) fn load_percent(&self) -> f64 {
         let now = self.server_state.clock.now();
         let last = self.load.get();
         let span = now.since(last.at);
@@ -197,7 +197,7 @@ impl MonitorContext {
 
     /// The accounts with their numbers. `$SYS` always has a number, but is an account
     /// only if it is the system account.
-    pub(super) fn accounts(&self) -> impl Iterator<Item = (AccountId, &Account)> {
+    pub(crate) fn accounts(&self) -> impl Iterator<Item = (AccountId, &Account)> {
         let options = &self.server_state.options;
         let has_its_own = options.system_account == AccountId::SYSTEM && !options.no_system_account;
         let all = self
@@ -220,7 +220,7 @@ impl MonitorContext {
     }
 
     /// The name of an account.
-    pub(super) fn account_name(&self, account: AccountId) -> &str {
+    pub(crate) fn account_name(&self, account: AccountId) -> &str {
         self.server_state.accounts.name(account)
     }
 
@@ -240,7 +240,7 @@ impl MonitorContext {
     }
 
     /// Lets a browser watch the dashboard. `None` if there are too many.
-    pub(super) fn watcher(&self) -> Option<Watcher> {
+    pub(crate) fn watcher(&self) -> Option<Watcher> {
         let others = self.watchers.get();
         (others < WATCHERS_MAX).then(|| {
             self.watchers.set(others + 1);
@@ -249,12 +249,12 @@ impl MonitorContext {
     }
 
     /// The link to the first page.
-    pub(super) fn index_path(&self) -> String {
+    pub(crate) fn index_path(&self) -> String {
         self.base_path.clone()
     }
 
     /// The link to a page, from the address of the host.
-    pub(super) fn link(&self, path: &str) -> String {
+    pub(crate) fn link(&self, path: &str) -> String {
         match self.base_path.as_str() {
             "/" => path.to_owned(),
             base => format!("{base}{path}"),

@@ -7,7 +7,7 @@ use trunkline_base::go_text::escape_html;
 use trunkline_configuration::config::duration::GoDuration;
 
 /// JSON with an indentation of two.
-pub(super) fn pretty(value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn pretty(value: &impl Serialize) -> Vec<u8> {
     // Plain data can always be serialized.
     escape_html(serde_json::to_vec_pretty(value).unwrap_or_default())
 }
@@ -32,7 +32,7 @@ pub(super) fn compact(indented: &[u8]) -> Vec<u8> {
 
 /// A time in RFC 3339, with as many digits of the second as it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Time(pub(super) SystemTime);
+pub(crate) struct Time(pub(crate) SystemTime);
 
 impl Serialize for Time {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -73,7 +73,7 @@ pub(super) fn rtt(span: Duration) -> String {
 }
 
 /// An uptime in days, hours, minutes and seconds (nats-server `myUptime`).
-pub(super) fn uptime(span: Duration) -> String {
+pub(crate) fn uptime(span: Duration) -> String {
     let seconds = span.as_secs();
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
     let years = days / 365;
@@ -88,7 +88,7 @@ pub(super) fn uptime(span: Duration) -> String {
 }
 
 /// Converts bytes from a client to text. Invalid UTF-8 is replaced, as Go's encoder does.
-pub(super) fn text(bytes: &[u8]) -> String {
+pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 

@@ -29,28 +29,31 @@
 //! | `exposition` | metrics in the format that a scraper prefers |
 //! | `surveyor` | queries the shards |
 //! | `answers` | the content of the pages, for the services of the system account |
-//! | `console` | the lists, the history and the troubles that the console shows |
+//! | `totals`, `dials`, `slow_consumers` | figures that several pages show |
+//! | `troubles` | what is wrong with the server, and the history that this needs |
 //! | `go_json` | times, numbers and durations as Go writes them |
 //! | `pages` | one file per page |
 
 mod answers;
-mod console;
-mod context;
+pub(crate) mod context;
+pub(crate) mod dials;
 mod exposition;
-mod go_json;
+pub(crate) mod go_json;
 mod http2;
-mod pages;
+pub(crate) mod pages;
 pub mod path;
 pub mod query;
-mod reply;
+pub(crate) mod reply;
 mod requests;
 mod server;
 mod server_state;
 mod site;
-mod surveyor;
+pub(crate) mod slow_consumers;
+pub(crate) mod surveyor;
 pub mod targets;
+pub(crate) mod totals;
+pub(crate) mod troubles;
 
-use trunkline_os::logger::Logger;
 use crate::runtime::listener;
 use rustls::ServerConfig;
 use std::net::SocketAddr;
@@ -61,13 +64,14 @@ use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 use trunkline_base::go_text::go_error;
 use trunkline_configuration::config::{Options, host_port};
+use trunkline_os::logger::Logger;
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::tls::{Acceptor, HTTP1, HTTP2};
 use trunkline_routing::account::Accounts;
 use trunkline_routing::links::MeshStatus;
 
 pub use answers::Page;
-pub use console::SUBJECT as CONSOLE_SUBJECT;
+pub(crate) use answers::text_of;
 pub use context::MonitorContext;
 pub use pages::accounts::AccountStat;
 pub use server_state::{CertificateEnds, ServerState};
@@ -160,11 +164,17 @@ impl Port {
     }
 }
 
-/// Starts the thread. It answers on the port at once, if there is one.
+/// Starts the thread. It answers on the port at once, if there is one. `added` are the pages that
+/// it serves beside its own.
 ///
 /// # Errors
 /// When the thread cannot be made.
-pub fn start(port: Option<Port>, options: &Options, logger: &Logger) -> Result<Starting, String> {
+pub(crate) fn start(
+    port: Option<Port>,
+    options: &Options,
+    added: Vec<pages::Route>,
+    logger: &Logger,
+) -> Result<Starting, String> {
     let (until, stop) = oneshot::channel();
     let (started, has_started) = oneshot::channel();
     let (socket, tls) = match port {
@@ -174,7 +184,7 @@ pub fn start(port: Option<Port>, options: &Options, logger: &Logger) -> Result<S
     let (https, tls) = tls.map(watch::channel).unzip();
     let port = socket.map(|socket| (socket, tls));
     let base_path = options.monitor_base_path.clone();
-    server::spawn(port, base_path, logger.clone(), has_started, stop)
+    server::spawn(port, base_path, added, logger.clone(), has_started, stop)
         .map_err(|error| format!("Can't start monitoring: {error}"))?;
     Ok(Starting {
         until,

@@ -25,7 +25,7 @@ impl Query {
     }
 
     /// Makes a query from decoded arguments.
-    pub(super) fn of(arguments: &BTreeMap<&'static str, Vec<String>>) -> Query {
+    pub(crate) fn of(arguments: &BTreeMap<&'static str, Vec<String>>) -> Query {
         let pairs = arguments.iter().flat_map(|(name, values)| {
             let pair = move |value: &String| ((*name).to_owned(), value.clone());
             values.iter().map(pair)
@@ -34,7 +34,7 @@ impl Query {
     }
 
     /// As it would stand behind a question mark.
-    pub(super) fn encoded(&self) -> String {
+    pub(crate) fn encoded(&self) -> String {
         form_urlencoded::Serializer::new(String::new())
             .extend_pairs(&self.0)
             .finish()

@@ -22,14 +22,14 @@ const QUICK_BYTES_MAX: usize = 8 * 1024;
 /// for health checks, even if many clients read large pages slowly.
 const SLOW_PAGES_MAX: usize = 192;
 
-pub(super) const JSON: &str = "application/json";
+pub(crate) const JSON: &str = "application/json";
 /// The type that Go gives to `/debug/vars`. Scripts of other sites may not read that page.
 pub(super) const EXPVAR_JSON: &str = "application/json; charset=utf-8";
-pub(super) const TEXT: &str = "text/plain; charset=utf-8";
-pub(super) const HTML: &str = "text/html; charset=utf-8";
-pub(super) const CSS: &str = "text/css; charset=utf-8";
-pub(super) const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
-pub(super) const EVENTS: &str = "text/event-stream";
+pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
+pub(crate) const HTML: &str = "text/html; charset=utf-8";
+pub(crate) const CSS: &str = "text/css; charset=utf-8";
+pub(crate) const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
+pub(crate) const EVENTS: &str = "text/event-stream";
 
 pub(super) const NOT_LEADER: &str = "filtered response: not leader";
 
@@ -40,13 +40,13 @@ const OWN_ONLY: &str = "default-src 'none'; script-src 'self'; style-src 'self';
 
 /// An answer that is ready to be sent.
 #[derive(Debug)]
-pub(super) struct Reply {
+pub(crate) struct Reply {
     pub(super) status: StatusCode,
     pub(super) content_type: &'static str,
     pub(super) body: Vec<u8>,
     pub(super) is_gzip: bool,
     /// Data that follows later, for streams.
-    pub(super) more: Option<Receiver<Bytes>>,
+    pub(crate) more: Option<Receiver<Bytes>>,
     /// The new address, for a redirect.
     pub(super) location: Option<String>,
 }
@@ -64,7 +64,7 @@ pub enum Refusal {
 }
 
 impl Reply {
-    pub(super) fn page(content_type: &'static str, body: impl Into<Vec<u8>>) -> Reply {
+    pub(crate) fn page(content_type: &'static str, body: impl Into<Vec<u8>>) -> Reply {
         Reply {
             status: StatusCode::OK,
             content_type,

@@ -19,7 +19,9 @@ impl Site {
             return self.outgoing.send(Reply::page(TEXT, ""));
         }
         let path_match = match names_its_host(request) {
-            true => resolve(uri.path(), &self.base_path, pages::find),
+            true => resolve(uri.path(), &self.base_path, |path| {
+                pages::find(&self.routes, path)
+            }),
             false => PathMatch::Invalid,
         };
         let reply = match path_match {

@@ -7,12 +7,14 @@
 
 use super::context::MonitorContext;
 use super::http2;
+use super::pages::Route;
 use super::server_state::ServerState;
 use super::site::Site;
 use super::targets::Escaped;
 use super::{CompanionTask, HTTP2};
-use trunkline_os::logger::Logger;
-use crate::net::connection_permits::{ConnectionPermit, ConnectionPermits, HEAD_BYTES_MAX, STUCK_MAX};
+use crate::net::connection_permits::{
+    ConnectionPermit, ConnectionPermits, HEAD_BYTES_MAX, STUCK_MAX,
+};
 use crate::net::tasks;
 use futures_lite::future::or;
 use hyper::Request;
@@ -35,6 +37,7 @@ use tokio::time::timeout;
 use tokio_io_timeout::TimeoutStream;
 use tokio_rustls::TlsAcceptor;
 use trunkline_base::log::{Level, Record};
+use trunkline_os::logger::Logger;
 use trunkline_protocols::wire::websocket::upgrade::HEADERS_MAX;
 
 const CONNECTIONS_MAX: usize = 256;
@@ -63,12 +66,13 @@ pub(super) struct Started {
 pub(super) fn spawn(
     port: Option<(OwnedFd, Option<watch::Receiver<Arc<ServerConfig>>>)>,
     base_path: String,
+    added: Vec<Route>,
     logger: Logger,
     started: oneshot::Receiver<Started>,
     stop: oneshot::Receiver<()>,
 ) -> io::Result<()> {
     tasks::spawn_thread("monitor", async move || {
-        let site = Rc::new(Site::new(&base_path, logger.clone()));
+        let site = Rc::new(Site::new(&base_path, &added, logger.clone()));
         tokio::task::spawn_local(open_when_started(Rc::clone(&site), port.is_some(), started));
         let Some((socket, tls)) = port else {
             // Returns when the monitor stops.
@@ -91,7 +95,7 @@ async fn open_when_started(site: Rc<Site>, has_port: bool, started: oneshot::Rec
     site.open(Rc::clone(&context));
     // The console of another server may show this one.
     if has_port || context.server_state.options.cluster.is_some() {
-        tokio::task::spawn_local(crate::console::lists::record(Rc::clone(&context)));
+        tokio::task::spawn_local(super::troubles::record(Rc::clone(&context)));
     }
     if let Some(companion) = started.companion {
         companion(context).await;

@@ -1,14 +1,14 @@
 //! What the monitor knows of the server without asking the shards. *Control path.*
 
-use trunkline_os::logger::Logger;
-use trunkline_os::clock::Clock;
 use crate::runtime::doorbell::Doorbells;
-use trunkline_os::machine::cores::ThreadId;
-use trunkline_disk::figures::StoreFigures;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_configuration::config::{Io, Options};
+use trunkline_disk::figures::StoreFigures;
+use trunkline_os::clock::Clock;
+use trunkline_os::logger::Logger;
+use trunkline_os::machine::cores::ThreadId;
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::tls::Acceptor;
 use trunkline_routing::account::Accounts;

@@ -4,17 +4,17 @@
 //! shards. They wait for a start that is quick, and are refused during a long one.
 
 use super::context::MonitorContext;
-use super::pages;
+use super::pages::{self, Route};
 use super::path::base_path;
 use super::query::Query;
 use super::reply::{Outgoing, Refusal, Reply};
-use trunkline_os::logger::Logger;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
+use trunkline_os::logger::Logger;
 
 /// How long a page waits for the end of the start. Prometheus gives up after 10 s.
 const START_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -29,6 +29,7 @@ pub(super) type RequestCounts = Rc<RefCell<BTreeMap<&'static str, u64>>>;
 #[derive(Debug)]
 pub(super) struct Site {
     pub(super) base_path: String,
+    pub(super) routes: Vec<Route>,
     pub(super) outgoing: Outgoing,
     pub(super) requests: RequestCounts,
     logger: Logger,
@@ -38,9 +39,10 @@ pub(super) struct Site {
 }
 
 impl Site {
-    pub(super) fn new(configured_base_path: &str, logger: Logger) -> Site {
+    pub(super) fn new(configured_base_path: &str, added: &[Route], logger: Logger) -> Site {
         Site {
             base_path: base_path(configured_base_path),
+            routes: [pages::PAGES, added].concat(),
             outgoing: Outgoing::default(),
             requests: RequestCounts::default(),
             logger,
@@ -65,7 +67,7 @@ impl Site {
                 Refusal::Unavailable("the server is starting; try again".to_owned())
             })?,
         };
-        pages::page(path, &context.current(), query).await
+        pages::page(&self.routes, path, &context.current(), query).await
     }
 
     async fn wait_for_start(&self) -> Option<Rc<MonitorContext>> {

@@ -45,17 +45,17 @@ const MAILBOX_WAIT: Duration = Duration::from_millis(1);
 
 /// Sends queries to the shards.
 #[derive(Debug)]
-pub(super) struct Surveyor {
+pub(crate) struct Surveyor {
     bells: Doorbells,
     scans: Semaphore,
 }
 
 /// The counters of one shard.
 #[derive(Debug)]
-pub(super) struct ShardCounts {
+pub(crate) struct ShardCounts {
     pub(super) shard: ShardId,
-    pub(super) counts: Counts,
-    pub(super) pulse: Pulse,
+    pub(crate) counts: Counts,
+    pub(crate) pulse: Pulse,
 }
 
 type Answer = (SurveyPage, Pulse);
@@ -74,7 +74,7 @@ impl Surveyor {
     }
 
     /// The counters of all shards. Asks all of them at the same time.
-    pub(super) async fn counts(&self) -> Result<Vec<ShardCounts>, Refusal> {
+    pub(crate) async fn counts(&self) -> Result<Vec<ShardCounts>, Refusal> {
         let mut asked = Vec::new();
         for shard in self.shards() {
             asked.push((shard, self.send(shard, SurveyQuery::Counts).await?));
@@ -94,7 +94,7 @@ impl Surveyor {
     }
 
     /// Waits for the right to send many queries.
-    pub(super) async fn scan(&self) -> Result<Scan<'_>, Refusal> {
+    pub(crate) async fn scan(&self) -> Result<Scan<'_>, Refusal> {
         match self.scans.acquire().await {
             Ok(permit) => Ok(Scan {
                 surveyor: self,
@@ -193,7 +193,7 @@ fn silent(shard: ShardId) -> Refusal {
 
 /// The right to send many queries. Only one exists at a time.
 #[derive(Debug)]
-pub(super) struct Scan<'a> {
+pub(crate) struct Scan<'a> {
     surveyor: &'a Surveyor,
     /// What the texts of the subscriptions that it has fetched may take as JSON.
     listed_bytes: Cell<usize>,
@@ -212,27 +212,27 @@ pub(super) struct OpenConnections {
 
 /// Statistics by account.
 #[derive(Debug, Default)]
-pub(super) struct PerAccount(BTreeMap<AccountId, InAccount>);
+pub(crate) struct PerAccount(BTreeMap<AccountId, InAccount>);
 
 /// The statistics of one account.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct InAccount {
+pub(crate) struct InAccount {
     /// Sums over its open connections.
-    pub(super) sums: Sums,
-    pub(super) subscriptions: usize,
+    pub(crate) sums: Sums,
+    pub(crate) subscriptions: usize,
     /// Sums over its closed connections.
-    pub(super) ended: Ended,
+    pub(crate) ended: Ended,
     /// To and from other servers, by the `Family` of the links.
     pub(super) routed: [LinkTraffic; 3],
 }
 
 impl PerAccount {
-    pub(super) fn of(&self, account: AccountId) -> InAccount {
+    pub(crate) fn of(&self, account: AccountId) -> InAccount {
         self.0.get(&account).copied().unwrap_or_default()
     }
 
     /// The sums over all accounts.
-    pub(super) fn together(&self) -> InAccount {
+    pub(crate) fn together(&self) -> InAccount {
         let mut together = InAccount::default();
         for account in self.0.values() {
             together.sums.add(&account.sums);
@@ -262,14 +262,14 @@ impl InAccount {
     }
 
     /// All messages that its clients have published.
-    pub(super) fn received(&self) -> Traffic {
+    pub(crate) fn received(&self) -> Traffic {
         let mut received = self.sums.received;
         received.add(self.ended.received);
         received
     }
 
     /// All messages that were delivered to its clients.
-    pub(super) fn sent(&self) -> Traffic {
+    pub(crate) fn sent(&self) -> Traffic {
         let mut sent = self.sums.sent;
         sent.add(self.ended.sent);
         sent
@@ -309,7 +309,7 @@ impl Scan<'_> {
     /// The statistics of each account that has any. Each connection counts once, even if it closes
     /// during the scan. So the sums of an account never go down, and never exceed those of the
     /// server.
-    pub(super) async fn accounts(&self) -> Result<PerAccount, Refusal> {
+    pub(crate) async fn accounts(&self) -> Result<PerAccount, Refusal> {
         let mut accounts = PerAccount::default();
         for shard in self.surveyor.shards() {
             let mut ended_meanwhile = EndedDuringScan::default();

@@ -1,8 +1,8 @@
 //! Threads beside the shards that run tasks of tokio. *Control path.*
 
-use trunkline_os::machine::scheduler;
 use std::io;
 use tokio::task::LocalSet;
+use trunkline_os::machine::scheduler;
 
 /// Pages and logins may wait, messages may not. Where such a thread shares a core with a shard, the
 /// shard gets nearly all of it.

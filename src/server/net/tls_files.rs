@@ -2,7 +2,6 @@
 //!
 //! This is on the main thread, which may wait for files. No error shows the contents of a key file.
 
-use trunkline_os::regular_file;
 use rustls::pki_types::CertificateDer;
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 use std::fs::metadata;
@@ -13,6 +12,7 @@ use std::sync::Arc;
 use trunkline_base::go_text::go_error;
 use trunkline_configuration::config::Tls;
 use trunkline_configuration::config::language::as_utf8;
+use trunkline_os::regular_file;
 use trunkline_protocols::wire::tls::Acceptor;
 use trunkline_protocols::wire::tls::Connector;
 use trunkline_protocols::wire::tls::acceptor::World;

@@ -8,7 +8,6 @@
 //! - An answer that comes too late for one dial serves the next one. Any other dial looks the name
 //!   up anew.
 
-use trunkline_os::clock::Clock;
 use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,6 +16,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use trunkline_base::clock::Now;
+use trunkline_os::clock::Clock;
 
 /// How long a dial waits for an answer. Then it fails, and makes room for other dials.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);

@@ -6,7 +6,6 @@ use super::directive::{Accepted, Arrival, Directive};
 use super::doorbell::Doorbells;
 use super::driver::Driver;
 use super::peer_credentials;
-use trunkline_os::machine::usage::descriptors_max;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{acceptfrom, getpeername, sockopt};
@@ -19,6 +18,7 @@ use trunkline_base::ids::{ClientNumber, ShardId};
 use trunkline_base::limits::DESCRIPTORS_RESERVED;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::peer_address::PeerAddress;
+use trunkline_os::machine::usage::descriptors_max;
 use trunkline_protocols::wire::listener::ListenerId;
 use trunkline_routing::links::EDGE_SHARD;
 

@@ -20,7 +20,6 @@
 mod spare_core;
 mod streams;
 
-use trunkline_os::machine::idle_times::IdleTimes;
 use spare_core::SpareCore;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,6 +27,7 @@ use std::time::Duration;
 use streams::StreamBalance;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{ConnectionId, ShardId};
+use trunkline_os::machine::idle_times::IdleTimes;
 
 /// How long a shard measures its load.
 const WINDOW: Duration = Duration::from_millis(20);
@@ -311,9 +311,9 @@ fn relief(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trunkline_os::machine::cores::Core;
     use std::cell::Cell;
     use trunkline_base::ids::Slot;
+    use trunkline_os::machine::cores::Core;
 
     thread_local! {
         /// How long the other core has been idle, in steps of 10 ms.

@@ -3,7 +3,6 @@
 //! The mailbox of a shard is in `doorbell`. It is bounded, and a shard takes a few directives per
 //! turn.
 
-use trunkline_os::machine::cores::ThreadId;
 use super::pulse::Pulse;
 use super::pump::moving::MovedConnection;
 use std::convert::Infallible;
@@ -13,14 +12,15 @@ use std::sync::{Arc, mpsc};
 use tokio::sync::oneshot;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_base::peer_address::PeerAddress;
+use trunkline_jetstream::file_work::FileDone;
 use trunkline_jetstream::home::{Inherited, Purging};
+use trunkline_os::machine::cores::ThreadId;
 use trunkline_protocols::wire::handshake::Relayed;
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies};
 use trunkline_protocols::wire::stages::Stages;
 use trunkline_routing::auth::{CalloutRequest, CheckResult};
 use trunkline_routing::links::{LinkFacts, LinkOrder};
 use trunkline_shards::session::moving::Immovable;
-use trunkline_shards::session::role::FileDone;
 use trunkline_shards::session::settings::Settings;
 use trunkline_shards::shard::command::{Command, Outcome};
 use trunkline_shards::shard::moving::Rest;

@@ -9,12 +9,12 @@
 
 use super::engine::{Engine, locked_memory_wait, remedy};
 use super::probe;
-use trunkline_os::logger::Logger;
 use std::sync::{Arc, Barrier, OnceLock};
 use std::time::Instant;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::Io;
+use trunkline_os::logger::Logger;
 
 /// What the shards agree on.
 #[derive(Clone, Debug)]

@@ -5,7 +5,6 @@
 )]
 
 use super::driver::Driver;
-use trunkline_os::machine::scheduler;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use std::io;
 use std::sync::PoisonError;
@@ -13,6 +12,7 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 use trunkline_base::ids::ShardId;
 use trunkline_configuration::config::Io;
+use trunkline_os::machine::scheduler;
 
 /// The period of glommio's preemption timer: as good as off. glommio 0.9 has a fault when the timer
 /// fires before the executor looks at its task queues. It then sleeps with a runnable task in the

@@ -2,16 +2,16 @@
 
 use super::account_changes::AccountChanges;
 use super::balance::Loads;
-use trunkline_os::clock::Clock;
 use super::directive::{CalloutJob, Reports};
 use super::doorbell::Doorbells;
 use super::driver_choice::DriverChoice;
 use super::idle::IdlePolicy;
 use super::password_worker::PasswordWorkers;
-use trunkline_disk::workers::StoreWorkers;
-use trunkline_os::logger::Logger;
 use tokio::sync::mpsc::UnboundedSender;
 use trunkline_base::ids::ClientNumber;
+use trunkline_disk::workers::StoreWorkers;
+use trunkline_os::clock::Clock;
+use trunkline_os::logger::Logger;
 use trunkline_protocols::wire::listener::ListenerPolicies;
 use trunkline_routing::links::LinkNews;
 

@@ -17,10 +17,10 @@
 //!   lingers.
 //! - **Sleep** otherwise, until something comes.
 
-use trunkline_os::clock::Clock;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ConnectionId;
+use trunkline_os::clock::Clock;
 use trunkline_routing::lanes::Fed;
 
 /// Arrivals from so many connections end the lingering: there is enough work for a turn.

@@ -17,8 +17,6 @@
 
 use super::directive::Directive;
 use super::doorbell::Doorbells;
-use trunkline_os::machine::scheduler;
-use trunkline_os::work_queue::WorkQueue;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
@@ -26,6 +24,8 @@ use std::thread;
 use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_base::limits::PASSWORD_CHECKS_MAX;
 use trunkline_base::peer_address::Source;
+use trunkline_os::machine::scheduler;
+use trunkline_os::work_queue::WorkQueue;
 use trunkline_routing::auth::{CheckResult, PasswordCheck};
 
 /// The priority of the workers. Where a shard and a worker want the same core, the worker gets a

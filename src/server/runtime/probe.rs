@@ -6,10 +6,10 @@
 use super::doorbell::Doorbells;
 use super::driver::{Driver, ring};
 use super::engine::{self, remedy};
-use trunkline_os::machine::{cores, locked_memory};
 use std::fmt;
 use std::io;
 use trunkline_configuration::config::{Io, Pin};
+use trunkline_os::machine::{cores, locked_memory};
 
 /// The oldest kernel that has all features.
 const KERNEL_MIN: (u32, u32) = (6, 1);
@@ -26,7 +26,7 @@ pub struct Finding {
 
 /// What the checks say of a start.
 #[derive(Debug)]
-pub struct Examination {
+pub struct Diagnosis {
     pub findings: Vec<Finding>,
     /// The findings that keep io_uring from the broker, if it can do without.
     pub warnings: Vec<Finding>,
@@ -34,7 +34,7 @@ pub struct Examination {
 
 /// Runs all checks, and then does what a start with so many shards does. A finding without a remedy
 /// is good.
-pub fn examine(shards: Option<u8>, pin: Pin, wanted: Io) -> Examination {
+pub fn examine(shards: Option<u8>, pin: Pin, wanted: Io) -> Diagnosis {
     let shards = cores::shard_count(shards);
     let mut findings = Vec::new();
     if wanted != Io::Epoll {
@@ -56,7 +56,7 @@ pub fn examine(shards: Option<u8>, pin: Pin, wanted: Io) -> Examination {
             remedy: None,
         });
     }
-    Examination { findings, warnings }
+    Diagnosis { findings, warnings }
 }
 
 /// The first finding that keeps io_uring from the broker, without starting shards.
@@ -78,7 +78,7 @@ impl Finding {
     }
 }
 
-impl fmt::Display for Examination {
+impl fmt::Display for Diagnosis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for warning in &self.warnings {
             warning.write("warn", f)?;
@@ -215,11 +215,11 @@ mod tests {
 
     #[test]
     fn this_machine_can_run_it() {
-        let examination = examine(Some(1), Pin::default(), Io::IoUring);
-        let mut findings = examination.findings.iter();
+        let diagnosis = examine(Some(1), Pin::default(), Io::IoUring);
+        let mut findings = diagnosis.findings.iter();
         assert!(
             findings.all(|finding| finding.remedy.is_none()),
-            "{examination}"
+            "{diagnosis}"
         );
     }
 }

@@ -4,14 +4,14 @@ use super::acceptor::{Acceptor, ListeningSockets};
 use super::directive::{Directive, Report};
 use super::engine::Engine;
 use super::environment::Environment;
-use trunkline_os::machine::cores::{Core, ThreadId};
-use trunkline_os::machine::scheduler;
 use super::pump::Pump;
 use std::io;
 use std::sync::mpsc::Receiver;
 use std::thread::JoinHandle;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::{Level, Record};
+use trunkline_os::machine::cores::{self, Core};
+use trunkline_os::machine::scheduler;
 use trunkline_shards::shard::Shard;
 
 /// Starts the thread of a shard, pinned to `core` if there is one for it alone. `begin` makes the
@@ -47,7 +47,7 @@ fn run(
 ) -> Result<(), String> {
     // This comes before the thread has any memory, so that the memory is near the core.
     if let Some(core) = core
-        && let Err(why) = ThreadId::current().pin(core)
+        && let Err(why) = cores::pin_this_thread(core)
     {
         let text = format!("Shard {id} is not pinned to core {core}: {why}");
         environment.logger.log(Record::new(Level::Warn, text));

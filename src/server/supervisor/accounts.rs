@@ -8,12 +8,9 @@
 //! - A token is in its file before it has an effect, and before the request is answered.
 
 use super::Broker;
-use trunkline_os::logger::Logger;
-use crate::lookup::{Fetched, TokenSource};
-use trunkline_os::clock::unix_seconds;
-use crate::runtime::directive::{Directive, WaitingLogin};
 use crate::lookup::token_files;
-use trunkline_os::progress;
+use crate::lookup::{Fetched, TokenSource};
+use crate::runtime::directive::{Directive, WaitingLogin};
 use crate::system::{ClaimsAnswer, ClaimsChange, ClaimsRequest, ReloadReply};
 use nkeys::KeyPairType;
 use std::collections::BTreeMap;
@@ -24,6 +21,9 @@ use trunkline_base::log::{Level, Record};
 use trunkline_configuration::claims::{Body, Token, is_public_key};
 use trunkline_configuration::config::Options;
 use trunkline_configuration::model::Resolver;
+use trunkline_os::clock::unix_seconds;
+use trunkline_os::logger::Logger;
+use trunkline_os::progress;
 use trunkline_routing::auth::CheckResult;
 use trunkline_shards::account_loader::{AccountLoader, Outcome, check_mappings};
 use trunkline_shards::session::settings::Settings;
@@ -120,7 +120,7 @@ impl Broker<'_> {
 ///
 /// # Errors
 /// What is wrong with an account.
-pub(super) fn load_now<W>(
+pub(crate) fn load_now<W>(
     loader: &mut AccountLoader<W>,
     source: &TokenSource,
     settings: &mut Settings,

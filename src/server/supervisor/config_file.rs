@@ -2,11 +2,11 @@
 //!
 //! *Control path*, on the main thread, where it may block.
 
-use trunkline_os::regular_file;
 use std::io::{Error, Read};
 use std::path::Path;
 use trunkline_base::go_text::go_error;
 use trunkline_configuration::config::language::{FILES_BYTES_MAX, Fault, Surroundings};
+use trunkline_os::regular_file;
 
 /// The process's own files and environment.
 #[derive(Debug)]

@@ -2,40 +2,34 @@
 //! it waits for signals and reports, and sends directives to the shards. No message passes through
 //! here.
 
-mod accounts;
+pub(crate) mod accounts;
 mod cluster;
 pub mod config_file;
-pub mod explain_command;
 mod introductions;
-pub mod jwt_command;
 mod lame_duck;
 pub mod listening;
-pub mod migrate_command;
 mod pinning;
-mod process;
+pub(crate) mod process;
 pub mod process_files;
 mod reload;
 mod service_manager;
-pub mod signal_command;
 pub mod signals;
 mod stop;
 mod store_limits;
 mod threads;
 mod tuning;
+mod unlisted;
 mod watchdog;
 
+use crate::console;
 use crate::http::{self, HttpServer};
-use trunkline_os::logger::Logger;
 use crate::lookup::{self, Fetched, Lookups, TokenSource};
 use crate::monitor;
 use crate::peering::Survey;
 use crate::runtime::account_changes::AccountChanges;
-use trunkline_os::clock::Clock;
 use crate::runtime::directive::{CalloutJob, Directive, Report};
 use crate::runtime::doorbell::Doorbells;
 use crate::runtime::driver_choice::DriverChoice;
-use trunkline_os::machine::cores::{self, ThreadId};
-use trunkline_os::machine::locked_memory;
 use crate::system::{self, ClaimsRequest, Departure, ReloadReply};
 use accounts::{OperatorMode, Waiter};
 use cluster::{Peers, ServerPorts};
@@ -65,6 +59,10 @@ use trunkline_configuration::config::{
     FileRequest, Identity, Jetstream, NATS_SERVER_VERSION, Options, Pin, host_port,
 };
 use trunkline_configuration::model::Auth;
+use trunkline_os::clock::Clock;
+use trunkline_os::logger::Logger;
+use trunkline_os::machine::cores::{self, ThreadId};
+use trunkline_os::machine::locked_memory;
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::listener::ListenerId;
 use trunkline_protocols::wire::tls::Acceptor;
@@ -426,7 +424,9 @@ impl<'a> Broker<'a> {
         let (services, companion) = services.unzip();
         let monitor = match monitor {
             Some(monitor) => monitor,
-            None if companion.is_some() => monitor::start(None, &settings.options, self.logger)?,
+            None if companion.is_some() => {
+                monitor::start(None, &settings.options, console::routes(), self.logger)?
+            }
             None => return Ok(()),
         };
         self.monitor = Some(monitor.run(server_state, companion));
@@ -714,7 +714,7 @@ fn open_monitor(
     let shown = host_port(options.monitor_host(), address.port());
     let text = format!("Starting {scheme} monitor on {shown}");
     logger.log(Record::new(Level::Info, text));
-    let monitor = monitor::start(Some(port), options, logger)?;
+    let monitor = monitor::start(Some(port), options, console::routes(), logger)?;
     Ok(Some((monitor, (scheme, address))))
 }
 

@@ -10,10 +10,10 @@
 //!   as crowding: they write the log, compare passwords and make pages.
 //! - A check reads one small file for each shard. If there are no such files, nothing changes.
 
-use trunkline_os::machine::cores::{self, Scheduled, ThreadId};
-use trunkline_os::machine::usage;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_os::machine::cores::{self, Scheduled, ThreadId};
+use trunkline_os::machine::usage;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 

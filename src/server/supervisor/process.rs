@@ -1,12 +1,12 @@
 //! Settings of the whole process: descriptor limit, behaviour on panic, randomness. *Start-up.*
 
-use trunkline_os::logger::Logger;
 use rustix::io::fcntl_dupfd_cloexec;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::rand::{GetRandomFlags, getrandom};
 use std::os::fd::RawFd;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::secrets::Secrets;
+use trunkline_os::logger::Logger;
 use trunkline_routing::auth::NonceKey;
 
 /// Descriptors for which there is room from the start: the default of `max_connections`. They take
@@ -47,7 +47,7 @@ pub(super) fn abort_on_panic() {
 }
 
 /// The key that nonces are made from.
-pub(super) fn nonce_key() -> Result<NonceKey, String> {
+pub(crate) fn nonce_key() -> Result<NonceKey, String> {
     random().map(NonceKey::new)
 }
 

@@ -9,7 +9,6 @@
     reason = "start, exit and --signal may wait for the file system: no shard runs here"
 )]
 
-use trunkline_os::ownership;
 use serde::{Serialize, Serializer};
 use std::ffi::OsString;
 use std::fmt;
@@ -20,6 +19,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use trunkline_base::go_text::go_error;
 use trunkline_configuration::config::Identity;
+use trunkline_os::ownership;
 
 /// Writes the pid of this process to `path`: digits without a line end, readable by the owner only.
 ///

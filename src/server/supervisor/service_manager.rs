@@ -5,8 +5,6 @@
 //! A failed report is a line in the log.
 
 use super::watchdog::Ticker;
-use trunkline_os::logger::Logger;
-use trunkline_os::progress;
 use sd_notify::NotifyState;
 use std::ffi::OsString;
 use std::io;
@@ -15,6 +13,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 use trunkline_base::log::{Level, Record};
+use trunkline_os::logger::Logger;
+use trunkline_os::progress;
 
 /// Time that lame duck mode may take beyond its duration before the service manager gives up.
 const LAME_DUCK_GRACE: Duration = Duration::from_secs(30);

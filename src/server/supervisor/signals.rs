@@ -10,7 +10,6 @@
 #![allow(clippy::disallowed_types, reason = "no shard takes this lock")]
 
 use super::{ENTERING_LAME_DUCK, Message, signal_text};
-use trunkline_os::logger::Logger;
 use crate::runtime::unix_listener::SocketFile;
 use nix::sys::signal::{SigSet, SigmaskHow};
 use signal_hook::consts::{
@@ -23,6 +22,7 @@ use std::io;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use trunkline_base::log::{Level, Record};
+use trunkline_os::logger::Logger;
 
 /// Signals that the main thread handles.
 const HEEDED: [i32; 5] = [SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2];

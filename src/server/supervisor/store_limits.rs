@@ -1,14 +1,14 @@
 //! What the machine has for the server and its streams, and what a reload may change about their
 //! store. *Control path.*
 
-use trunkline_os::machine::{capacity, memory};
-use trunkline_disk::directory::is_store;
 use std::path::{Path, PathBuf};
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::jetstream::FoundStores;
 use trunkline_configuration::config::memory::{MemoryBudget, MemorySource, Part};
 use trunkline_configuration::config::{Jetstream, Options};
 use trunkline_configuration::model::{Account, JetstreamLimits};
+use trunkline_disk::directory::is_store;
+use trunkline_os::machine::{capacity, memory};
 
 /// If the disk does not tell its size. This is nats-server's.
 const DISK_DEFAULT: u64 = 1 << 40;

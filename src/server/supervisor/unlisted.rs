@@ -6,9 +6,6 @@
     reason = "this thread may wait"
 )]
 
-use trunkline_disk::directory::StoreDirectory;
-use trunkline_disk::recovery::recover_listed;
-use trunkline_os::logger::Logger;
 use crate::runtime::directive::Directive;
 use crate::runtime::doorbell::Doorbells;
 use std::sync::{Arc, mpsc};
@@ -17,7 +14,10 @@ use std::{io, thread};
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::rng::Rng;
+use trunkline_disk::directory::StoreDirectory;
+use trunkline_disk::recovery::recover_listed;
 use trunkline_jetstream::home::Inherited;
+use trunkline_os::logger::Logger;
 use trunkline_shards::shard::{home_of, place};
 
 const RETRY_EVERY: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ const STREAMS_A_TURN: usize = 8;
 ///
 /// # Errors
 /// When the thread cannot be started.
-pub fn list_later(
+pub(super) fn list_later(
     mut accounts: Vec<String>,
     store: &Arc<StoreDirectory>,
     seed: u64,

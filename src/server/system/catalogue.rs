@@ -5,7 +5,8 @@
 use super::claims::TokenService;
 use super::cluster::{COUNTS_INBOX, INBOX};
 use super::options::{Field, Form, OptionType};
-use crate::monitor::{CONSOLE_SUBJECT, Page};
+use crate::console;
+use crate::monitor::Page;
 use trunkline_protocols::events::{MEASUREMENTS, server_hash};
 
 /// A service.
@@ -15,6 +16,8 @@ pub(super) enum Service {
     Id,
     Statistics,
     Page(Page),
+    /// A part of a list of the console. Only Trunkline has it.
+    Console,
     Profile,
     Reload,
     Kick,
@@ -159,7 +162,7 @@ const OTHERS: &[(&str, Service)] = &[
     ("$SYS.REQ.ACCOUNT.NSUBS", Service::SubscriptionCount),
     ("$SYS.DEBUG.SUBSCRIBERS", Service::Subscribers),
     ("$SYS.REQ.USER.*.INFO", Service::UserInfo),
-    (CONSOLE_SUBJECT, Service::Page(Page::Console)),
+    (console::SUBJECT, Service::Console),
 ];
 
 /// The options of a request for a monitoring page.
@@ -170,13 +173,6 @@ pub(super) fn form(page: Page) -> Form {
             &[("account", OptionType::Text, "acc")],
         ),
         Page::Connz => with("ConnzEventOptions", CONNECTIONS),
-        Page::Console => with(
-            "ConsoleOptions",
-            &[
-                ("asker", OptionType::Text, "asker"),
-                ("query", OptionType::Text, "query"),
-            ],
-        ),
         Page::Expvarz => with("ExpvarzEventOptions", &[]),
         Page::Gatewayz => with("GatewayzEventOptions", GATEWAYS),
         Page::Healthz => with("HealthzEventOptions", HEALTH),
@@ -219,6 +215,13 @@ pub(super) const PROFILE: Form = with(
         ("name", OptionType::Text, "name"),
         ("debug", OptionType::Integer, "debug"),
         ("duration", OptionType::Span, "duration"),
+    ],
+);
+pub(super) const CONSOLE: Form = with(
+    "ConsoleOptions",
+    &[
+        ("asker", OptionType::Text, "asker"),
+        ("query", OptionType::Text, "query"),
     ],
 );
 pub(super) const MOVE: Form = with(

@@ -9,8 +9,9 @@ use super::options::{Form, OptionType, Options};
 use super::reload::AskReload;
 use super::token_sync::TOKENS_INBOX;
 use super::user::{UserInfo, nanos_left};
-use crate::monitor::{AccountStat, MonitorContext, Page};
+use crate::console;
 use crate::conversation::ReceivedMessage;
+use crate::monitor::{AccountStat, MonitorContext, Page, text_of};
 use data_encoding::BASE64;
 use serde::Serialize;
 use std::rc::Rc;
@@ -229,6 +230,10 @@ impl RequestHandler {
     ) -> Option<Content> {
         Some(match service {
             Service::Page(page) => self.page(page, &options).await?,
+            Service::Console => match console::part(&self.context, &options.arguments).await {
+                Ok(data) => Content::Data(data?),
+                Err(refusal) => Content::NoData(text_of(refusal)),
+            },
             Service::Profile => profile(options.text("name")),
             Service::Reload => self.reload().await,
             Service::Kick => self.kick(&message.body).await,
@@ -613,6 +618,7 @@ fn services(context: &MonitorContext) -> Vec<(String, Service)> {
 fn form_of(service: Service) -> Form {
     match service {
         Service::Page(page) | Service::OfAccount(OfAccount::Page(page)) => catalogue::form(page),
+        Service::Console => catalogue::CONSOLE,
         Service::Profile => catalogue::PROFILE,
         Service::Explain => catalogue::EXPLAIN,
         Service::Move => catalogue::MOVE,

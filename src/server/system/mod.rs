@@ -46,9 +46,9 @@ mod token_sync;
 mod user;
 mod waiting;
 
+use crate::conversation::{Conversation, Heard, ReceivedMessage};
 use crate::monitor::{AccountStat, CompanionTask, MonitorContext};
 use crate::runtime::account_changes::{AccountChanges, Counted};
-use crate::conversation::{Conversation, Heard, ReceivedMessage};
 use crate::runtime::doorbell::Doorbells;
 use cadence::Cadence;
 use catalogue::{OfAccount, Service};

@@ -23,8 +23,7 @@ use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::log::Log;
 use trunkline_configuration::model::JetstreamLimits;
 use trunkline_jetstream::api::Server;
-use trunkline_jetstream::home::StreamId;
-use trunkline_log::{FileOp, FileResult, Ticket};
+pub use trunkline_jetstream::file_work::{FileDone, FileWork};
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::handshake::{ClientFacts, Greeting};
 use trunkline_routing::account::Change;
@@ -238,24 +237,6 @@ pub struct Requests {
     pub dismissed: Vec<(ConnectionId, CloseReason)>,
     /// Sessions that have another deadline, another account, or more to do than their turn allowed.
     pub changed: Vec<ConnectionId>,
-}
-
-/// Work on a file of a stream.
-#[derive(Debug)]
-pub struct FileWork {
-    /// The session that wants it. It gets the result.
-    pub home: ConnectionId,
-    pub stream: StreamId,
-    pub order: FileOp,
-}
-
-/// The result of a [`FileWork`].
-#[derive(Debug)]
-pub struct FileDone {
-    pub home: ConnectionId,
-    pub stream: StreamId,
-    pub ticket: Ticket,
-    pub result: FileResult,
 }
 
 /// Why a session ends.

@@ -60,8 +60,8 @@ fn each_kind_of_trouble_has_an_alert_and_a_row_in_the_guide() {
     let read = |file: &str| {
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).expect("the file")
     };
-    let code = ["troubles", "stream_troubles"]
-        .map(|name| read(&format!("src/server/monitor/console/{name}.rs")))
+    let code = ["rules", "stream_rules"]
+        .map(|name| read(&format!("src/server/monitor/troubles/{name}.rs")))
         .concat();
     let (guide, rules) = (
         read("docs/operating/console.md"),

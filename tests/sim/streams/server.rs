@@ -123,7 +123,7 @@ impl Server {
         refused
     }
 
-    /// Leaves out the second directories of streams, as `runtime::store::recovery` does.
+    /// Leaves out the second directories of streams, as `disk::recovery` does.
     fn set_aside(&mut self, found: &mut Vec<Found>) {
         found.retain(|(directory, _)| !self.set_aside.contains(&directory.number));
         let all = found

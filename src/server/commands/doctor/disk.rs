@@ -26,7 +26,7 @@ const WRITING_MAX: Duration = Duration::from_secs(3);
 const PIECE_BYTES: usize = 1 << 20;
 
 /// Measures the disk of a directory.
-pub fn examine(directory: &str) -> Vec<Finding> {
+pub(super) fn examine(directory: &str) -> Vec<Finding> {
     let directory = Path::new(directory);
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let path = directory.canonicalize();

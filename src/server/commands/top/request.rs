@@ -349,7 +349,10 @@ mod tests {
     fn the_defaults_are_those_of_nats_top() {
         let request = parsed("").unwrap();
         assert_eq!(request.source.base, "http://127.0.0.1:8222");
-        assert_eq!(request.options, crate::commands::top::state::tests::options());
+        assert_eq!(
+            request.options,
+            crate::commands::top::state::tests::options()
+        );
         assert_eq!(request.every, Duration::from_secs(1));
         assert_eq!((request.rounds, request.output), (None, None));
     }

@@ -4,59 +4,25 @@
 //! Each server makes its *part* of a list: its first rows in the wanted order. The server that was
 //! asked merges the parts (docs/decisions/0031).
 //!
-//! Invariants
-//! - Nothing here changes the server or reads a payload.
-//! - However many consoles are open, streams and consumers are counted only as often as their
-//!   number allows.
+//! Invariant: nothing here changes the server or reads a payload.
 //!
 //! | file | what |
 //! |---|---|
 //! | `listing` | the order of rows, parts, and their merge |
 //! | `parts` | this server's part of each list |
 //! | `peers` | the parts of the other servers |
-//! | `census` | streams and consumers, with the trends of their lags |
-//! | `history` | the counters of the last hour, and the servers that have left |
-//! | `troubles`, `stream_troubles` | what is wrong |
 
-mod census;
-mod history;
 mod listing;
 mod parts;
 mod peers;
-pub(super) mod stream_troubles;
-pub(super) mod troubles;
 
 use crate::monitor::context::MonitorContext;
 use crate::monitor::query::Query;
 use crate::monitor::reply::{JSON, Refusal, Reply};
 use listing::Wanted;
-use std::cell::RefCell;
-use std::rc::Rc;
-use std::time::Duration;
-use tokio::sync::{Mutex, Semaphore};
+use std::collections::BTreeMap;
 
-pub use peers::SUBJECT;
-
-/// Lists that wait for other servers at a time. Each has a connection to a shard.
-const ASKING_MAX: usize = 16;
-
-/// The console's state between requests.
-#[derive(Debug)]
-pub(super) struct Console {
-    census: Mutex<Rc<census::Census>>,
-    history: RefCell<history::History>,
-    asking: Semaphore,
-}
-
-impl Default for Console {
-    fn default() -> Console {
-        Console {
-            census: Mutex::default(),
-            history: RefCell::default(),
-            asking: Semaphore::new(ASKING_MAX),
-        }
-    }
-}
+pub(crate) use peers::SUBJECT;
 
 /// `/dashboard/list`.
 pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
@@ -75,27 +41,15 @@ pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Repl
 }
 
 /// This server's part, for the server that has sent these arguments. `None` if it is this one.
-pub(super) async fn part(
+pub(crate) async fn part(
     context: &MonitorContext,
-    arguments: &Query,
+    arguments: &BTreeMap<&'static str, Vec<String>>,
 ) -> Result<Option<Vec<u8>>, Refusal> {
+    let arguments = Query::of(arguments);
     if arguments.text("asker") == context.server_state.info.server_id {
         return Ok(None);
     }
     let query = Query::parse(arguments.text("query"));
     let part = parts::own(context, &Wanted::read(&query)?, &query).await?;
     Ok(Some(serde_json::to_vec(&part).unwrap_or_default()))
-}
-
-/// Keeps the history and the trends, so that a page has them when it opens.
-pub(super) async fn record(context: Rc<MonitorContext>) {
-    let step = Duration::from_secs(history::STEP_SECONDS);
-    loop {
-        // A shard that does not answer leaves a gap.
-        let context = context.current();
-        let _ = history::record(&context).await;
-        let _ = census::take(&context, census::Urgency::Background).await;
-        drop(context);
-        tokio::time::sleep(step).await;
-    }
 }

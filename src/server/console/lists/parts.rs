@@ -3,16 +3,16 @@
 //! `acc`, `stream`, `consumer` and `server` choose rows by their exact names. With `detail`, a
 //! stream or a consumer has its whole state and configuration, as they are now.
 
-use crate::monitor::troubles::census::{self, Census, Urgency};
-use crate::monitor::troubles::history::{self, Sample};
 use super::listing::{List, Part, Wanted, largest_first};
-use crate::monitor::troubles::rules::{self, Level, Trouble};
+use crate::console::summaries::edges::Link;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::uptime;
 use crate::monitor::pages::connz;
-use crate::console::page;
 use crate::monitor::query::Query;
 use crate::monitor::reply::Refusal;
+use crate::monitor::troubles::census::{self, Census, Urgency};
+use crate::monitor::troubles::history::{self, Sample};
+use crate::monitor::troubles::rules::{self, Level, Trouble};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use trunkline_base::clock::Now;
@@ -38,7 +38,7 @@ pub(super) async fn own(
     };
     let census = census::take(context, urgency).await?;
     let mut part = match wanted.list {
-        List::Troubles => troubles(troubles::find(context, &census).await?, wanted, query)?,
+        List::Troubles => troubles(rules::find(context, &census).await?, wanted, query)?,
         List::Consumers => consumers(&census, wanted, query),
         List::Accounts => accounts(context, &census, wanted).await?,
         _ => streams(&census, wanted, query),
@@ -249,7 +249,7 @@ async fn links(context: &MonitorContext, wanted: &Wanted) -> Result<Part, Refusa
             (largest_first(figure), &**key, *link)
         });
     Ok(wanted.part(rows, |link| {
-        let mut row = json!(dashboard::Link::new(link));
+        let mut row = json!(Link::new(link));
         row["server"] = json!(own);
         row
     }))
@@ -263,7 +263,7 @@ async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Refusal
     let now = Sample::new(context, &context.surveyor.counts().await?);
     let totals = context.surveyor.scan().await?.stream_totals().await?;
     let samples: Vec<Sample> = context
-        .console
+        .trends
         .history
         .borrow()
         .of_last(seconds)

@@ -1,15 +1,20 @@
 //! Asks the other servers of the cluster for their parts of a list, in the system account.
 
 use super::listing::Part;
+use crate::conversation::{Conversation, Heard};
 use crate::monitor::context::MonitorContext;
 use crate::monitor::query::Query;
-use crate::conversation::{Conversation, Heard};
 use serde::Deserialize;
 use serde_json::json;
 use std::io;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 
-pub const SUBJECT: &str = "$SYS.REQ.SERVER.PING.CONSOLE";
+pub(crate) const SUBJECT: &str = "$SYS.REQ.SERVER.PING.CONSOLE";
+
+/// Lists that wait for other servers at a time. Each has a connection to a shard.
+const ASKING_MAX: usize = 16;
+static ASKING: Semaphore = Semaphore::const_new(ASKING_MAX);
 
 /// A nats-server never answers, so a page of a mixed cluster takes this long.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
@@ -39,7 +44,7 @@ async fn gather(
     parts: &mut Vec<Part>,
 ) -> io::Result<()> {
     let state = &context.server_state;
-    let _permit = context.console.asking.acquire().await;
+    let _permit = ASKING.acquire().await;
     let mut conversation =
         Conversation::internal(&state.bells, state.options.system_account).await?;
     let inbox = format!(

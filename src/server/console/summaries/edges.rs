@@ -1,8 +1,8 @@
 //! `/dashboard/edges`: the gateways, the busiest leaf nodes, and those that are down.
 
 use crate::monitor::context::MonitorContext;
+use crate::monitor::dials::{self, Dialled};
 use crate::monitor::go_json::{Time, pretty};
-use crate::monitor::pages::dials::{self, Dialled};
 use crate::monitor::pages::gatewayz::cluster_of;
 use crate::monitor::reply::{JSON, Refusal, Reply};
 use serde::Serialize;

@@ -11,9 +11,7 @@ use trunkline_jetstream::cluster::report::ReplicaReport;
 /// The length of the list: users do not read more on one page.
 const STREAMS_MAX: usize = 50;
 
-pub(crate) async fn replicas(
-    context: &MonitorContext,
-) -> Result<Reply, Refusal> {
+pub(crate) async fn replicas(context: &MonitorContext) -> Result<Reply, Refusal> {
     let Some(catalog) = context.catalog().await? else {
         return Err(Refusal::NotFound("JetStream is not in a cluster"));
     };

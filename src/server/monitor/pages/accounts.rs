@@ -92,10 +92,10 @@ struct Accountz<'a> {
 }
 
 #[derive(Debug, Serialize)]
-pub(in crate::monitor) struct Accstatz<'a> {
+pub(crate) struct Accstatz<'a> {
     server_id: &'a str,
     now: Time,
-    pub(super) account_statz: Vec<AccountStat<'a>>,
+    pub(crate) account_statz: Vec<AccountStat<'a>>,
 }
 
 /// The statistics of one account.
@@ -132,7 +132,7 @@ impl<'a> Accstatz<'a> {
         self.account_statz.is_empty()
     }
 
-    pub(super) fn new(
+    pub(crate) fn new(
         context: &'a MonitorContext,
         figures: &PerAccount,
         with_unused: bool,
@@ -167,7 +167,7 @@ impl<'a> AccountStat<'a> {
         AccountStat::new(name, tag, &figures.of(id), leaf_count(context, id))
     }
 
-    pub(super) fn new(
+    pub(crate) fn new(
         acc: &'a str,
         name: &'a str,
         figures: &InAccount,
@@ -192,7 +192,7 @@ impl<'a> AccountStat<'a> {
 
 impl AccountStat<'_> {
     /// The number of its messages, for sorting.
-    pub(super) fn weight(&self) -> u64 {
+    pub(crate) fn weight(&self) -> u64 {
         self.sent.all.msgs + self.received.all.msgs
     }
 }

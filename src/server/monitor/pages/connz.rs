@@ -33,7 +33,7 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
 }
 
 /// The list for the dashboard, which adds the argument `search`.
-pub(super) async fn search(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+pub(crate) async fn search(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     let mut wanted = Wanted::read(query)?;
     wanted.mentioning = Some(query.text("search").trim().to_ascii_lowercase().into());
     let list = wanted.list(context).await?;
@@ -42,7 +42,7 @@ pub(super) async fn search(context: &MonitorContext, query: &Query) -> Result<Re
 
 /// For the console: the number of the connections that a search finds, and the first of them in an
 /// order or its reverse. Each has its place in that order.
-pub(in crate::monitor) async fn first(
+pub(crate) async fn first(
     context: &MonitorContext,
     query: &Query,
     (sort, is_reversed): (&str, bool),

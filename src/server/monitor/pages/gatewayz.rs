@@ -1,9 +1,9 @@
 //! `/gatewayz`: the links to other clusters. Names, order and omissions are nats-server's
 //! (`monitor.go`).
 
-use super::dials::{self, Dialled};
 use super::subsz::SubscriptionDetail;
 use crate::monitor::context::MonitorContext;
+use crate::monitor::dials::{self, Dialled};
 use crate::monitor::go_json::{Time, pretty, rtt, text, uptime};
 use crate::monitor::query::{Query, Subscriptions};
 use crate::monitor::reply::{JSON, Refusal, Reply};
@@ -70,7 +70,7 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
 }
 
 /// The name of the cluster at the other end.
-pub(super) fn cluster_of(link: &RouteRecord) -> &str {
+pub(crate) fn cluster_of(link: &RouteRecord) -> &str {
     link.facts.edge.as_ref().map_or("", |edge| &edge.cluster)
 }
 

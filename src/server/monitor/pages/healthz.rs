@@ -2,17 +2,16 @@
 //! complete, and whether there is a certain stream or consumer. With JetStream also whether streams
 //! are online and can write, and in a cluster whether the catalog and the replicas are current.
 
-use trunkline_os::logger::Logger;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::query::Query;
 use crate::monitor::reply::{JSON, Refusal, Reply};
+use crate::monitor::troubles::disk_fault;
 use hyper::StatusCode;
 use serde::Serialize;
-use std::sync::Arc;
 use trunkline_base::go_text::go_quote;
 use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::cluster::report::CatalogReport;
-use trunkline_log::{FileError, StreamDirectory};
+use trunkline_os::logger::Logger;
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     examine(context, query).await.map(reply)
@@ -222,20 +221,6 @@ fn catalog(report: &CatalogReport) -> Option<Failure> {
     };
     let code = StatusCode::SERVICE_UNAVAILABLE;
     Some(Failure::of_jetstream(code, "JETSTREAM", text, &[]))
-}
-
-/// Why a stream cannot write or read its files, if there is such a stream.
-pub(in crate::monitor) fn disk_fault(
-    context: &MonitorContext,
-) -> Option<(Arc<StreamDirectory>, &'static str)> {
-    let store = context.server_state.store.as_ref()?;
-    Some(match store.faults.any() {
-        Some(fault) if fault.error == FileError::Full => {
-            (fault.directory, "cannot write: the disk is full")
-        }
-        Some(fault) => (fault.directory, "cannot write: the disk has an error"),
-        None => (store.unreadable_stream()?, "cannot read its files"),
-    })
 }
 
 fn disk(context: &MonitorContext) -> Option<Failure> {

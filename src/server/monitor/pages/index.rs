@@ -7,7 +7,7 @@ use trunkline_protocols::protocol::info::ServerInfo;
 
 /// The icon of the browser tab: two tracks of a trunk line. It is a data address, so the browser
 /// loads nothing.
-pub(super) const ICON: &str = "data:image/svg+xml,%3Csvg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 16 16'%3E\
+pub(crate) const ICON: &str = "data:image/svg+xml,%3Csvg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 16 16'%3E\
     %3Crect width='16' height='16' rx='4' fill='%230b62c4'/%3E\
     %3Cpath d='M5 3v10M11 3v10M3 6h10M3 10h10' stroke='%23fff' stroke-width='1.6' stroke-linecap='round'/%3E%3C/svg%3E";
 
@@ -63,7 +63,7 @@ pub(super) fn page(context: &MonitorContext) -> Reply {
 }
 
 /// The server's name. Without one, the beginning of its id, which has 56 letters.
-pub(super) fn heading(info: &ServerInfo) -> String {
+pub(crate) fn heading(info: &ServerInfo) -> String {
     match info.server_id.get(..ID_LETTERS) {
         Some(beginning) if info.server_name == info.server_id => format!("Server {beginning}…"),
         _ => info.server_name.clone(),
@@ -73,7 +73,7 @@ pub(super) fn heading(info: &ServerInfo) -> String {
 const ID_LETTERS: usize = 8;
 
 /// Escapes text for HTML. The name of a server and the base path may contain any characters.
-pub(super) fn escaped(text: &str) -> String {
+pub(crate) fn escaped(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for letter in text.chars() {
         match letter {

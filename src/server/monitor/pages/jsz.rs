@@ -2,13 +2,13 @@
 //! (`monitor.go`).
 
 use super::meta::Meta;
-use crate::monitor::troubles::stream_rules::{of_consumer, of_stream, overtaking};
-use crate::monitor::troubles::rules::Trouble;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Time, nanos, pretty};
 use crate::monitor::query::{Page, Query};
 use crate::monitor::reply::{JSON, Refusal, Reply};
 use crate::monitor::surveyor::{Scan, StreamsOfAccount};
+use crate::monitor::troubles::rules::Trouble;
+use crate::monitor::troubles::stream_rules::{of_consumer, of_stream, overtaking};
 use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeMap;

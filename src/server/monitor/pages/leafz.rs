@@ -1,7 +1,7 @@
 //! `/leafz`: the links of leaf nodes. Names, order and omissions are nats-server's (`monitor.go`).
 
-use super::dials::{self, Dialled};
 use crate::monitor::context::MonitorContext;
+use crate::monitor::dials::{self, Dialled};
 use crate::monitor::go_json::{Time, pretty, rtt, text};
 use crate::monitor::query::Query;
 use crate::monitor::reply::{JSON, Refusal, Reply};

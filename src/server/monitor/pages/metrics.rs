@@ -21,15 +21,15 @@ mod streaming;
 mod troubles;
 
 use super::accounts::Accstatz;
-use crate::console::page::newest_slow_consumers;
 use super::jsz::{InVarz, Jsz, Wanted};
 use super::routez::Routez;
 use super::subsz::Subsz;
-use super::totals::Totals;
 use super::varz::Varz;
 use crate::monitor::context::MonitorContext;
 use crate::monitor::exposition::OPEN_METRICS;
 use crate::monitor::reply::{Refusal, Reply};
+use crate::monitor::slow_consumers::newest_slow_consumers;
+use crate::monitor::totals::Totals;
 use exporter::Exporter;
 use family::Families;
 use prometheus_client::encoding::text::encode;

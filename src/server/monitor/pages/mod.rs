@@ -2,13 +2,11 @@
 //!
 //! A new page is a file here and a row of [`PAGES`].
 
-pub(super) mod accounts;
-pub(super) mod connz;
-pub(super) mod dashboard;
-pub(super) mod dials;
-mod gatewayz;
+pub(crate) mod accounts;
+pub(crate) mod connz;
+pub(crate) mod gatewayz;
 pub(super) mod healthz;
-mod index;
+pub(crate) mod index;
 pub(super) mod jsz;
 mod lanes;
 mod leafz;
@@ -19,8 +17,7 @@ mod raftz;
 mod routez;
 mod statistics;
 mod streaming;
-mod subsz;
-pub(super) mod totals;
+pub(crate) mod subsz;
 mod varz;
 
 use super::context::MonitorContext;
@@ -36,13 +33,16 @@ pub(super) use statistics::statistics;
 
 pub(super) const HEALTH: &str = "/healthz";
 
-type Making<'a> = Pin<Box<dyn Future<Output = Result<Reply, Refusal>> + 'a>>;
+pub(crate) type Making<'a> = Pin<Box<dyn Future<Output = Result<Reply, Refusal>> + 'a>>;
 
 /// Makes a page from the arguments of a request.
-type Page = for<'a> fn(&'a Rc<MonitorContext>, &'a Query) -> Making<'a>;
+pub(crate) type Page = for<'a> fn(&'a Rc<MonitorContext>, &'a Query) -> Making<'a>;
 
-/// The pages and their paths. The files of the dashboard have a list of their own.
-const PAGES: &[(&str, Page)] = &[
+/// A page and its path.
+pub(crate) type Route = (&'static str, Page);
+
+/// The monitor's own pages. The console adds its pages at the start.
+pub(super) const PAGES: &[Route] = &[
     ("/", |context, _| done(Ok(index::page(context)))),
     ("/accountz", |context, query| {
         Box::pin(accounts::accountz(context, query))
@@ -52,39 +52,6 @@ const PAGES: &[(&str, Page)] = &[
     }),
     ("/connz", |context, query| {
         Box::pin(connz::page(context, query))
-    }),
-    ("/dashboard", |context, _| {
-        done(Ok(dashboard::page(context)))
-    }),
-    ("/dashboard/accounts", |context, _| {
-        Box::pin(dashboard::accounts(context))
-    }),
-    ("/dashboard/connections", |context, query| {
-        Box::pin(connz::search(context, query))
-    }),
-    ("/dashboard/cluster", |context, _| {
-        Box::pin(dashboard::cluster(context))
-    }),
-    ("/dashboard/edges", |context, _| {
-        Box::pin(dashboard::edges(context))
-    }),
-    ("/dashboard/events", |context, _| {
-        done(dashboard::events(context))
-    }),
-    ("/dashboard/list", |context, query| {
-        Box::pin(crate::console::lists::list(context, query))
-    }),
-    ("/dashboard/replicas", |context, _| {
-        Box::pin(dashboard::replicas(context))
-    }),
-    ("/dashboard/slow", |context, _| {
-        Box::pin(dashboard::slow(context))
-    }),
-    ("/dashboard/streams", |context, _| {
-        Box::pin(dashboard::streams(context))
-    }),
-    ("/dashboard/subjects", |context, query| {
-        Box::pin(dashboard::subjects(context, query))
     }),
     ("/debug/vars", |context, _| Box::pin(process::vars(context))),
     ("/gatewayz", |context, query| {
@@ -133,26 +100,27 @@ const PAGES: &[(&str, Page)] = &[
     ("/varz", |context, _| Box::pin(varz::page(context))),
 ];
 
-/// The path of a page or of a file of the dashboard, if it is one.
-pub(super) fn find(path: &str) -> Option<&'static str> {
-    let pages = PAGES.iter().map(|(known, _)| *known);
-    pages.chain(dashboard::files()).find(|known| *known == path)
+/// The path of one of these pages, if it is one.
+pub(super) fn find(routes: &[Route], path: &str) -> Option<&'static str> {
+    let mut paths = routes.iter().map(|(known, _)| *known);
+    paths.find(|known| *known == path)
 }
 
 /// Makes the page at a path that [`find`] has found.
 pub(super) async fn page(
+    routes: &[Route],
     path: &str,
     context: &Rc<MonitorContext>,
     query: &Query,
 ) -> Result<Reply, Refusal> {
-    match PAGES.iter().find(|(known, _)| *known == path) {
+    match routes.iter().find(|(known, _)| *known == path) {
         Some((_, make)) => make(context, query).await,
-        None => dashboard::file(path).ok_or(Refusal::NotFound("404 page not found\n")),
+        None => Err(Refusal::NotFound("404 page not found\n")),
     }
 }
 
 /// A page that needs no answer of a shard.
-fn done<'a>(page: Result<Reply, Refusal>) -> Making<'a> {
+pub(crate) fn done<'a>(page: Result<Reply, Refusal>) -> Making<'a> {
     Box::pin(ready(page))
 }
 

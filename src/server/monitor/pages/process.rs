@@ -5,8 +5,8 @@
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::pretty;
 use crate::monitor::reply::{EXPVAR_JSON, JSON, Refusal, Reply};
-use trunkline_os::machine::usage;
 use serde::Serialize;
+use trunkline_os::machine::usage;
 
 pub(super) fn threads() -> Reply {
     // It is text, but nats-server sends it as JSON.

@@ -4,14 +4,14 @@
 use super::accounts::MsgBytes;
 use super::gatewayz::{cluster_of, is_outbound};
 use super::jsz::InVarz;
-use super::totals::{ByKind, Totals};
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Float, Time};
 use crate::monitor::reply::Refusal;
-use trunkline_os::machine::usage;
+use crate::monitor::totals::{ByKind, Totals};
 use serde::Serialize;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
+use trunkline_os::machine::usage;
 use trunkline_routing::account::Account;
 use trunkline_routing::router::Traffic;
 use trunkline_shards::session::route::RouteRecord;

@@ -9,7 +9,6 @@ use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Time, nanos, pretty, uptime};
 use crate::monitor::query::{LIMIT_DEFAULT, Page, Query};
 use crate::monitor::reply::{JSON, Refusal, Reply, TEXT};
-use trunkline_os::machine::usage;
 use census::{Census, Channel, Client};
 use hyper::StatusCode;
 use serde::Serialize;
@@ -17,6 +16,7 @@ use std::collections::BTreeMap;
 use trunkline_base::clock::Now;
 use trunkline_configuration::config::streaming::{ChannelLimits, Streaming};
 use trunkline_jetstream::json::is_default;
+use trunkline_os::machine::usage;
 
 /// The release of nats-streaming-server whose behaviour the server has.
 const VERSION: &str = "0.25.6";

@@ -1,11 +1,11 @@
 //! `/subsz` and `/subscriptionsz`: figures about the index of subscriptions, and a list of
 //! subscriptions on request.
 
-use super::totals::{SublistStats, Totals};
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::{Time, pretty, text};
 use crate::monitor::query::{LIMIT_DEFAULT, Query};
 use crate::monitor::reply::{JSON, Refusal, Reply};
+use crate::monitor::totals::{SublistStats, Totals};
 use serde::Serialize;
 use std::sync::Arc;
 use trunkline_base::ids::ClientNumber;
@@ -101,7 +101,7 @@ impl<'a> Subsz<'a> {
 
 /// One subscription.
 #[derive(Debug, Serialize)]
-pub(super) struct SubscriptionDetail<'a> {
+pub(crate) struct SubscriptionDetail<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     account: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -184,7 +184,7 @@ impl<'a> SubscriptionDetail<'a> {
 
     /// For the list of all subscriptions. nats-server has a second entry, with its own count, for
     /// the copy of a subscription that a stream import makes. Here one entry stands for both.
-    pub(super) fn with_account(
+    pub(crate) fn with_account(
         context: &'a MonitorContext,
         record: &SubscriptionRecord,
     ) -> SubscriptionDetail<'a> {

@@ -19,9 +19,7 @@ impl Surveyor {
 impl Scan<'_> {
     /// All streams that are placed on this server, by account and name. In a cluster, streams stay
     /// on their shards, so one pass meets each of them once.
-    pub(in crate::monitor) async fn replicas(
-        &self,
-    ) -> Result<Vec<(AccountId, ReplicaReport)>, Refusal> {
+    pub(crate) async fn replicas(&self) -> Result<Vec<(AccountId, ReplicaReport)>, Refusal> {
         let mut all = Vec::new();
         for shard in self.surveyor.shards() {
             let mut from = Some(StreamCursor::default());

@@ -15,16 +15,16 @@ use trunkline_shards::shard::survey::{StreamCursor, SurveyPage, SurveyQuery};
 
 /// The streams of one account, by name.
 #[derive(Debug, Default)]
-pub(in crate::monitor) struct StreamsOfAccount {
+pub(crate) struct StreamsOfAccount {
     /// Where each one lives.
-    pub(in crate::monitor) shards: BTreeMap<String, ShardId>,
+    pub(crate) shards: BTreeMap<String, ShardId>,
     /// Requests to the JetStream API since the start.
     pub(in crate::monitor) requests: ApiCounts,
     /// Whether the account still reads what was there before a restart.
     pub(in crate::monitor) is_restoring: bool,
     /// The first unhealthy streams, each with the reason. The empty name stands for all.
     pub(in crate::monitor) unhealthy: Vec<(String, String)>,
-    pub(in crate::monitor) streams: Vec<StreamInfo>,
+    pub(crate) streams: Vec<StreamInfo>,
 }
 
 impl Surveyor {
@@ -52,7 +52,7 @@ const ATTEMPTS: usize = 8;
 
 impl Scan<'_> {
     /// Sums over all streams. They cost little, however many streams there are.
-    pub(in crate::monitor) async fn stream_totals(&self) -> Result<StreamTotals, Refusal> {
+    pub(crate) async fn stream_totals(&self) -> Result<StreamTotals, Refusal> {
         let shards = self.stream_totals_by_shard().await?;
         Ok(shards.iter().sum())
     }
@@ -90,9 +90,7 @@ impl Scan<'_> {
     }
 
     /// All streams, by account. Accounts with JetStream are there also without streams.
-    pub(in crate::monitor) async fn streams(
-        &self,
-    ) -> Result<BTreeMap<AccountId, StreamsOfAccount>, Refusal> {
+    pub(crate) async fn streams(&self) -> Result<BTreeMap<AccountId, StreamsOfAccount>, Refusal> {
         let mut before = self.stream_totals().await?;
         for _ in 1..ATTEMPTS {
             let streams = self.streams_once().await?;
@@ -141,7 +139,7 @@ impl Scan<'_> {
     }
 
     /// One stream, and its shard.
-    pub(in crate::monitor) async fn stream(
+    pub(crate) async fn stream(
         &self,
         account: AccountId,
         name: &str,
@@ -202,7 +200,7 @@ impl Scan<'_> {
     }
 
     /// All consumers of a stream, by name. It was on `shard`, and may have moved since.
-    pub(in crate::monitor) async fn consumers(
+    pub(crate) async fn consumers(
         &self,
         shard: ShardId,
         account: AccountId,

@@ -14,13 +14,13 @@ const TOKENS_MAX: usize = 10_000;
 
 /// The next tokens of all subjects with the same beginning.
 #[derive(Debug, Default)]
-pub(in crate::monitor) struct Level {
+pub(crate) struct Level {
     branches: HashMap<Box<[u8]>, Branch>,
     /// Subscriptions whose tokens are not listed.
-    pub(in crate::monitor) left_out: usize,
+    pub(crate) left_out: usize,
     /// Some of the subscriptions to the beginning itself, and their number.
-    pub(in crate::monitor) here: Vec<SubscriptionRecord>,
-    pub(in crate::monitor) ending_here: usize,
+    pub(crate) here: Vec<SubscriptionRecord>,
+    pub(crate) ending_here: usize,
 }
 
 impl Level {
@@ -36,7 +36,7 @@ impl Level {
     }
 
     /// The branches in the order of their subscriptions, most first.
-    pub(in crate::monitor) fn heaviest_first(&mut self) -> Vec<Branch> {
+    pub(crate) fn heaviest_first(&mut self) -> Vec<Branch> {
         let mut branches: Vec<Branch> = self.branches.drain().map(|(_, branch)| branch).collect();
         branches.sort_unstable_by(|one, other| {
             let weight = |branch: &Branch| branch.ending + branch.below;
@@ -49,7 +49,7 @@ impl Level {
 
 impl Scan<'_> {
     /// Collects one level.
-    pub(in crate::monitor) async fn subjects(&self, below: Below) -> Result<Level, Refusal> {
+    pub(crate) async fn subjects(&self, below: Below) -> Result<Level, Refusal> {
         let below = Arc::new(below);
         let mut level = Level::default();
         for shard in self.surveyor.shards() {

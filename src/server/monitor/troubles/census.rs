@@ -3,8 +3,8 @@
 //! A count costs by their number, so the time between two counts grows with it. In a cluster, a
 //! stream is counted by its leader, or without one by the first of its servers that is up.
 
-use crate::monitor::troubles::stream_rules::{self, fullness};
-use crate::monitor::troubles::rules::Trouble;
+use super::rules::Trouble;
+use super::stream_rules::{self, fullness};
 use crate::monitor::context::MonitorContext;
 use crate::monitor::reply::Refusal;
 use serde::Serialize;
@@ -30,7 +30,7 @@ const SUBJECTS_SHOWN: usize = 8;
 
 /// How old a count may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Urgency {
+pub(crate) enum Urgency {
     Background,
     Usual,
     /// An operator has just changed something.
@@ -38,10 +38,10 @@ pub(super) enum Urgency {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Census {
-    pub(super) at: Option<Now>,
-    pub(super) streams: Vec<Row<Stream>>,
-    pub(super) consumers: Vec<Row<Consumer>>,
+pub(crate) struct Census {
+    pub(crate) at: Option<Now>,
+    pub(crate) streams: Vec<Row<Stream>>,
+    pub(crate) consumers: Vec<Row<Consumer>>,
     /// Of streams that are offline, so that they have no row.
     pub(super) troubles: Vec<Trouble>,
     /// When the trends got their last point.
@@ -49,58 +49,58 @@ pub(super) struct Census {
 }
 
 #[derive(Debug)]
-pub(super) struct Row<T> {
+pub(crate) struct Row<T> {
     /// Its names, its own first.
-    pub(super) key: String,
+    pub(crate) key: String,
     /// The text for searches, in lower case.
-    pub(super) text: String,
-    pub(super) shown: T,
+    pub(crate) text: String,
+    pub(crate) shown: T,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Stream {
-    pub(super) account: String,
-    pub(super) name: String,
+pub(crate) struct Stream {
+    pub(crate) account: String,
+    pub(crate) name: String,
     created: Time,
     subjects: Vec<String>,
     storage: Storage,
     retention: Retention,
-    pub(super) messages: u64,
-    pub(super) bytes: u64,
+    pub(crate) messages: u64,
+    pub(crate) bytes: u64,
     /// Its subjects with messages: the keys of a bucket.
     keys: u64,
     last_seq: u64,
     /// The part of its nearest limit that is used, in percent.
-    pub(super) full: Option<u64>,
+    pub(crate) full: Option<u64>,
     /// New messages in a second, since the count before.
-    pub(super) rate: Option<u64>,
-    pub(super) consumers: usize,
+    pub(crate) rate: Option<u64>,
+    pub(crate) consumers: usize,
     /// Of its slowest consumer.
-    pub(super) lag: u64,
+    pub(crate) lag: u64,
     pub(super) replicas: i64,
     leader: String,
     /// Its own, or else the worst of its consumers.
-    pub(super) trouble: Option<Trouble>,
+    pub(crate) trouble: Option<Trouble>,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Consumer {
-    pub(super) account: String,
-    pub(super) stream: String,
-    pub(super) name: String,
+pub(crate) struct Consumer {
+    pub(crate) account: String,
+    pub(crate) stream: String,
+    pub(crate) name: String,
     is_push: bool,
-    pub(super) pending: u64,
-    pub(super) ack_pending: u64,
-    pub(super) redelivered: u64,
-    pub(super) waiting: u64,
-    pub(super) dead_letter_subject: Option<String>,
+    pub(crate) pending: u64,
+    pub(crate) ack_pending: u64,
+    pub(crate) redelivered: u64,
+    pub(crate) waiting: u64,
+    pub(crate) dead_letter_subject: Option<String>,
     /// Its lag at some times: seconds since the Unix epoch, and messages.
     trend: VecDeque<[u32; 2]>,
-    pub(super) trouble: Option<Trouble>,
+    pub(crate) trouble: Option<Trouble>,
 }
 
 impl Stream {
-    pub(super) fn is_store(&self) -> bool {
+    pub(crate) fn is_store(&self) -> bool {
         self.name.starts_with("KV_") || self.name.starts_with("OBJ_")
     }
 
@@ -147,7 +147,7 @@ impl Stream {
 }
 
 impl Consumer {
-    pub(super) fn lag(&self) -> u64 {
+    pub(crate) fn lag(&self) -> u64 {
         self.pending + self.ack_pending
     }
 
@@ -164,7 +164,7 @@ impl Consumer {
             waiting: info.num_waiting as u64,
             dead_letter_subject: dead_letter_subject(&info.config).map(str::to_owned),
             trend: VecDeque::new(),
-            trouble: stream_troubles::of_consumer(info)
+            trouble: stream_rules::of_consumer(info)
                 .map(|found| found.of(account, &info.stream, &info.name)),
         };
         Row {
@@ -176,11 +176,11 @@ impl Consumer {
 }
 
 /// The last count, or a new one if that is too old.
-pub(super) async fn take(
+pub(crate) async fn take(
     context: &MonitorContext,
     urgency: Urgency,
 ) -> Result<Rc<Census>, Refusal> {
-    let mut last = context.console.census.lock().await;
+    let mut last = context.trends.census.lock().await;
     let is_due = last
         .at
         .is_none_or(|at| context.clock().since(at) >= last.kept(urgency));
@@ -206,8 +206,8 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
         {
             let (name, mut row) = (&info.config.name, Stream::row(account, info));
             let own = consumers.remove(name).unwrap_or_default();
-            let trouble = stream_troubles::of_stream(info, unhealthy.remove(name).as_deref())
-                .or_else(|| stream_troubles::overtaking(info, &own))
+            let trouble = stream_rules::of_stream(info, unhealthy.remove(name).as_deref())
+                .or_else(|| stream_rules::overtaking(info, &own))
                 .map(|found| found.of(account, name, ""));
             let own = own.iter().filter(|info| !info.config.direct);
             let mut own: Vec<_> = own.map(|info| Consumer::row(account, info)).collect();
@@ -224,7 +224,7 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
         }
         let others = unhealthy
             .iter()
-            .map(|(name, why)| stream_troubles::unhealthy(why).of(account, name, ""));
+            .map(|(name, why)| stream_rules::unhealthy(why).of(account, name, ""));
         census.troubles.extend(others);
     }
     census.at = Some(context.clock());

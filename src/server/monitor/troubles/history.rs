@@ -1,14 +1,14 @@
 //! The counters of the last hour, and the servers that have left the cluster lately.
 
 use crate::monitor::context::MonitorContext;
-use crate::monitor::pages::totals::Totals;
 use crate::monitor::reply::Refusal;
 use crate::monitor::surveyor::ShardCounts;
-use trunkline_os::machine::usage;
+use crate::monitor::totals::Totals;
 use serde::Serialize;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_os::machine::usage;
 
 pub(super) const STEP_SECONDS: u64 = 5;
 const SAMPLES_MAX: usize = 720;
@@ -19,7 +19,7 @@ const RECENT_SAMPLES: usize = 60;
 const MISSED_FOR: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Default)]
-pub(super) struct History {
+pub(crate) struct History {
     samples: VecDeque<Sample>,
     /// The ids and the names of the other servers, and the names of those that have left.
     ids: BTreeSet<String>,
@@ -31,18 +31,18 @@ pub(super) struct History {
 /// messages in and out, bytes in and out, microseconds of the processor, connections, and bytes of
 /// memory. The second has the slow consumers that were closed, and the messages dropped for them.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(super) struct Sample([u64; 8], [u64; 2]);
+pub(crate) struct Sample([u64; 8], [u64; 2]);
 
 pub(super) async fn record(context: &MonitorContext) -> Result<(), Refusal> {
     let sample = Sample::new(context, &context.surveyor.counts().await?);
-    context.console.history.borrow_mut().add(sample);
+    context.trends.history.borrow_mut().add(sample);
     note_servers(context).await
 }
 
 /// Notes the servers that have come or left.
-pub(super) async fn note_servers(context: &MonitorContext) -> Result<(), Refusal> {
+pub(crate) async fn note_servers(context: &MonitorContext) -> Result<(), Refusal> {
     let (history, ids) = (
-        &context.console.history,
+        &context.trends.history,
         &context.server_state.mesh.server_ids,
     );
     if history.borrow().ids != *ids {
@@ -59,7 +59,7 @@ pub(super) async fn note_servers(context: &MonitorContext) -> Result<(), Refusal
 }
 
 impl Sample {
-    pub(super) fn new(context: &MonitorContext, shards: &[ShardCounts]) -> Sample {
+    pub(crate) fn new(context: &MonitorContext, shards: &[ShardCounts]) -> Sample {
         let totals = Totals::of(shards);
         let (received, sent) = (totals.all_received, totals.all_sent);
         let wide = |value: u128| u64::try_from(value).unwrap_or(u64::MAX);
@@ -95,7 +95,7 @@ impl History {
     }
 
     /// The samples of the last seconds, the oldest first.
-    pub(super) fn of_last(&self, seconds: u64) -> impl Iterator<Item = Sample> {
+    pub(crate) fn of_last(&self, seconds: u64) -> impl Iterator<Item = Sample> {
         let count = usize::try_from(seconds.div_ceil(STEP_SECONDS)).unwrap_or(usize::MAX);
         self.samples
             .iter()

@@ -1,10 +1,11 @@
 //! What is wrong with this server. The console, the metric `trunkline_trouble` and `trunkline top`
 //! all use these rules. docs/operating/console.md lists them.
 
-use crate::monitor::troubles::census::{self, Census, Urgency};
-use crate::monitor::troubles::history::RECENT_MINUTES;
+use super::census::{self, Census, Urgency};
+use super::disk_fault;
+use super::history::RECENT_MINUTES;
 use crate::monitor::context::MonitorContext;
-use crate::monitor::pages::{dials, healthz};
+use crate::monitor::dials;
 use crate::monitor::reply::Refusal;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -77,7 +78,7 @@ impl Trouble {
     }
 
     /// Equal for one trouble, whichever server tells of it.
-    pub(super) fn key(&self) -> String {
+    pub(crate) fn key(&self) -> String {
         let Trouble {
             about,
             account,
@@ -100,7 +101,7 @@ pub(crate) async fn all(context: &MonitorContext) -> Result<Vec<Trouble>, Refusa
     find(context, &*census::take(context, Urgency::Usual).await?).await
 }
 
-pub(super) async fn find(
+pub(crate) async fn find(
     context: &MonitorContext,
     census: &Census,
 ) -> Result<Vec<Trouble>, Refusal> {
@@ -148,7 +149,7 @@ async fn of_server(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
             );
         }
     }
-    if let Some((directory, why)) = healthz::disk_fault(context) {
+    if let Some((directory, why)) = disk_fault(context) {
         all.push(
             Trouble::critical("disk", why)
                 .of(&directory.account, &directory.stream, "")
@@ -174,7 +175,7 @@ async fn of_server(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
         near("max_connections", used)
             .map(|one| one.about(format!("max_connections of {}", state.info.server_name))),
     );
-    let [closed, dropped] = context.console.history.borrow().slow_lately(&shards);
+    let [closed, dropped] = context.trends.history.borrow().slow_lately(&shards);
     for (kind, count, what) in [
         ("slow_consumers", closed, "has closed {} slow consumers"),
         (
@@ -202,8 +203,8 @@ fn near(kind: &'static str, used: Option<u64>) -> Option<Trouble> {
 async fn of_links(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
     let (mesh, mut all) = (&context.server_state.mesh, Vec::new());
     let own = &context.server_state.info.server_name;
-    crate::monitor::troubles::history::note_servers(context).await?;
-    let mut missing = context.console.history.borrow().departed(context.clock());
+    super::history::note_servers(context).await?;
+    let mut missing = context.trends.history.borrow().departed(context.clock());
     if let Some(catalog) = context.catalog().await? {
         let down = catalog.servers.iter().filter(|server| !server.is_up);
         missing = down.map(|server| server.name.clone()).collect();

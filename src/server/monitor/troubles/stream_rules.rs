@@ -1,6 +1,6 @@
 //! What is wrong with a stream or a consumer. Pure.
 
-use crate::monitor::troubles::rules::{NEAR_PERCENT, Trouble, percent};
+use super::rules::{NEAR_PERCENT, Trouble, percent};
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
 use trunkline_jetstream::config::{Discard, Retention};
 use trunkline_jetstream::consumer::Stall;
@@ -80,10 +80,7 @@ fn full(info: &StreamInfo) -> Option<Trouble> {
 }
 
 /// A log at its limit, with a consumer that still needs the oldest tenth of it.
-pub(crate) fn overtaking(
-    info: &StreamInfo,
-    consumers: &[ConsumerInfo],
-) -> Option<Trouble> {
+pub(crate) fn overtaking(info: &StreamInfo, consumers: &[ConsumerInfo]) -> Option<Trouble> {
     let (config, state) = (&info.config, &info.state);
     let is_dropping =
         config.discard != Discard::New && !config.sealed && fullness(info) >= Some(NEAR_PERCENT);

@@ -3,9 +3,9 @@
 //! If other programs fill the other cores, a further shard must take turns with them. Its clients
 //! then wait for milliseconds, and each message costs more, because it crosses a lane.
 
-use trunkline_os::machine::idle_times::IdleTimes;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_os::machine::idle_times::IdleTimes;
 
 /// How long the cores are watched: six of the kernel's steps.
 const WATCHED: Duration = Duration::from_millis(60);

@@ -392,11 +392,11 @@ impl std::fmt::Debug for Ring {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trunkline_os::clock::Clock;
     use rustix::fs::fstat;
     use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
     use std::os::fd::{AsFd, RawFd};
     use trunkline_base::clock::Now;
+    use trunkline_os::clock::Clock;
 
     fn id(slot: u32) -> ConnectionId {
         let slot = Slot(slot);

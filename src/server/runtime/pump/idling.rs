@@ -5,13 +5,13 @@
 use super::Pump;
 use super::shard_io::ShardIo;
 use crate::runtime::acceptor::Acceptor;
-use trunkline_os::clock;
 use crate::runtime::idle::LINGER_ARRIVALS;
 use crate::runtime::trimming::trim;
 use glommio::timer::Timer;
 use std::io;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_os::clock;
 
 /// How long glommio's own timers and files wait at most on a busy shard. To let them run costs some
 /// 10 µs.

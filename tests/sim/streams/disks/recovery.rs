@@ -1,4 +1,4 @@
-//! What a start does with the disks, as `runtime::store::recovery` does it with files.
+//! What a start does with the disks, as `disk::recovery` does it with files.
 
 use super::{Disks, Found, Mutant, StreamDisk, trace};
 use crate::chance::{chance, range};

@@ -145,7 +145,7 @@ impl Store {
         }
     }
 
-    /// What a start finds, as `runtime::store::recovery` does it with files.
+    /// What a start finds, as `disk::recovery` does it with files.
     pub(super) fn recover(&mut self) -> Vec<(Arc<StreamDirectory>, Restored)> {
         self.folders
             .retain(|_, folder| !folder.disk.list().is_empty());

@@ -4,9 +4,8 @@
 use super::mapped::{Destination, destinations};
 use crate::monitor::context::MonitorContext;
 use crate::monitor::go_json::Time;
-use crate::monitor::pages::totals::SublistStats;
 use crate::monitor::surveyor::InAccount;
-use trunkline_os::clock::unix_seconds;
+use crate::monitor::totals::SublistStats;
 use serde::Serialize;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,6 +15,7 @@ use trunkline_configuration::claims::unverified_claims;
 use trunkline_configuration::model::{
     Account, Export, ExportKind, Import, ImportKind, ResponseKind,
 };
+use trunkline_os::clock::unix_seconds;
 
 /// The year 9000, in seconds since the Unix epoch. Later times have no date in JSON.
 const SECONDS_MAX: i64 = 221_845_392_000;

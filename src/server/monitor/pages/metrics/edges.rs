@@ -3,7 +3,7 @@
 
 use super::family::{Families, Labels, Value, figure};
 use crate::monitor::context::MonitorContext;
-use crate::monitor::pages::dials;
+use crate::monitor::dials;
 use crate::monitor::pages::gatewayz::{cluster_of, is_outbound};
 use crate::monitor::reply::Refusal;
 use std::collections::BTreeMap;

@@ -2,10 +2,10 @@
 
 use super::family::{Families, Value};
 use super::jetstream::STREAMS_MAX;
-use crate::monitor::troubles::rules::{self, Level};
 use crate::monitor::context::MonitorContext;
 use crate::monitor::reply::Refusal;
 use crate::monitor::surveyor::ShardCounts;
+use crate::monitor::troubles::rules::{self, Level};
 
 pub(super) async fn add(
     families: &mut Families,
@@ -13,7 +13,7 @@ pub(super) async fn add(
     shards: &[ShardCounts],
 ) -> Result<(), Refusal> {
     let server = || ("server_name", context.server_state.info.server_name.clone());
-    for trouble in troubles::all(context).await?.into_iter().take(STREAMS_MAX) {
+    for trouble in rules::all(context).await?.into_iter().take(STREAMS_MAX) {
         let level = match trouble.level {
             Level::Critical => "critical",
             Level::Warning => "warning",

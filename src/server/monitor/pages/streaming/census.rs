@@ -47,9 +47,9 @@ pub(in crate::monitor::pages) struct Channel {
 #[derive(Debug)]
 struct Stream {
     shard: ShardId,
-    account: AccountId,
-    name: String,
-    consumers: usize,
+    pub(crate) account: AccountId,
+    pub(crate) name: String,
+    pub(crate) consumers: usize,
 }
 
 #[derive(Debug, Serialize)]

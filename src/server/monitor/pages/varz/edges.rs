@@ -2,8 +2,8 @@
 
 use super::{is_false, tls_timeout};
 use crate::monitor::context::MonitorContext;
+use crate::monitor::dials;
 use crate::monitor::go_json::{Float, nanos};
-use crate::monitor::pages::dials;
 use serde::Serialize;
 use trunkline_configuration::config::leafnodes::LeafRemote;
 use trunkline_configuration::config::listening_host;

@@ -9,28 +9,28 @@ use trunkline_shards::shard::survey::Counts;
 
 /// The counters of the whole server.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::monitor) struct Totals {
-    pub(in crate::monitor) connections: u64,
-    pub(in crate::monitor) connected: u64,
+pub(crate) struct Totals {
+    pub(crate) connections: u64,
+    pub(crate) connected: u64,
     /// Of clients and other servers.
-    pub(in crate::monitor) subscriptions: u64,
+    pub(crate) subscriptions: u64,
     /// Of clients.
-    pub(in crate::monitor) received: Traffic,
-    pub(in crate::monitor) sent: Traffic,
+    pub(super) received: Traffic,
+    pub(super) sent: Traffic,
     /// Of clients and other servers.
-    pub(in crate::monitor) all_received: Traffic,
-    pub(in crate::monitor) all_sent: Traffic,
-    pub(in crate::monitor) slow: ByKind,
-    pub(in crate::monitor) stale: ByKind,
-    pub(in crate::monitor) pauses: u64,
-    pub(in crate::monitor) in_lame_duck: bool,
-    pub(in crate::monitor) index: IndexTotals,
+    pub(crate) all_received: Traffic,
+    pub(crate) all_sent: Traffic,
+    pub(crate) slow: ByKind,
+    pub(super) stale: ByKind,
+    pub(super) pauses: u64,
+    pub(crate) in_lame_duck: bool,
+    pub(super) index: IndexTotals,
 }
 
 /// Numbers of connections by kind.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub(in crate::monitor) struct ByKind {
-    pub(in crate::monitor) clients: u64,
+pub(crate) struct ByKind {
+    pub(crate) clients: u64,
     routes: u64,
     gateways: u64,
     leafs: u64,
@@ -44,14 +44,14 @@ impl ByKind {
         self.leafs += links[Family::Leafs as usize];
     }
 
-    pub(in crate::monitor) fn sum(self) -> u64 {
+    pub(super) fn sum(self) -> u64 {
         self.clients + self.routes + self.gateways + self.leafs
     }
 }
 
 /// The counters of the index of subscriptions.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::monitor) struct IndexTotals {
+pub(super) struct IndexTotals {
     cached: u64,
     named: u64,
     widest: u64,
@@ -63,7 +63,7 @@ pub(in crate::monitor) struct IndexTotals {
 }
 
 impl Totals {
-    pub(in crate::monitor) fn of(shards: &[ShardCounts]) -> Totals {
+    pub(crate) fn of(shards: &[ShardCounts]) -> Totals {
         let mut totals = Totals::default();
         for shard in shards {
             totals.add(&shard.counts);
@@ -105,7 +105,7 @@ impl Totals {
 
 /// The index as nats-server describes its own.
 #[derive(Debug, Default, Serialize)]
-pub(in crate::monitor) struct SublistStats {
+pub(super) struct SublistStats {
     num_subscriptions: u64,
     num_cache: u64,
     num_inserts: u64,
@@ -118,7 +118,7 @@ pub(in crate::monitor) struct SublistStats {
 
 impl SublistStats {
     /// For one account only the number of subscriptions is known: the index is shared by all.
-    pub(in crate::monitor) fn of_account(subscriptions: usize) -> SublistStats {
+    pub(super) fn of_account(subscriptions: usize) -> SublistStats {
         SublistStats {
             num_subscriptions: subscriptions as u64,
             ..SublistStats::default()

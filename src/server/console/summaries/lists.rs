@@ -6,6 +6,7 @@ use crate::monitor::pages::accounts::{AccountStat, Accstatz};
 use crate::monitor::pages::subsz::SubscriptionDetail;
 use crate::monitor::query::Query;
 use crate::monitor::reply::{JSON, Refusal, Reply};
+use crate::monitor::slow_consumers::newest_slow_consumers;
 use serde::Serialize;
 use std::cmp::Reverse;
 use trunkline_shards::session::slow_consumer::SlowConsumer;
@@ -18,10 +19,7 @@ const SLOW_CONSUMERS_MAX: usize = 50;
 
 /// The tokens that follow `below` in the subjects of subscriptions, for the account `acc` or for
 /// all.
-pub(crate) async fn subjects(
-    context: &MonitorContext,
-    query: &Query,
-) -> Result<Reply, Refusal> {
+pub(crate) async fn subjects(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     let name = query.text("acc");
     let account = match name {
         "" => None,
@@ -57,9 +55,7 @@ pub(crate) async fn subjects(
 }
 
 /// The accounts with the most messages.
-pub(crate) async fn accounts(
-    context: &MonitorContext,
-) -> Result<Reply, Refusal> {
+pub(crate) async fn accounts(context: &MonitorContext) -> Result<Reply, Refusal> {
     let figures = context.surveyor.scan().await?.accounts().await?;
     let mut stats = Accstatz::new(context, &figures, true).account_statz;
     stats.sort_by_key(|one| Reverse(one.weight()));
@@ -81,17 +77,6 @@ pub(crate) async fn slow(context: &MonitorContext) -> Result<Reply, Refusal> {
         slow_consumers: all.iter().map(|one| Slow::new(context, one)).collect(),
     };
     Ok(Reply::page(JSON, pretty(&page)))
-}
-
-/// At most `count` slow consumers of all shards, the latest first.
-pub(crate) async fn newest_slow_consumers(
-    context: &MonitorContext,
-    count: usize,
-) -> Result<Vec<SlowConsumer>, Refusal> {
-    let mut all = context.surveyor.scan().await?.slow_consumers().await?;
-    all.sort_by_key(|one| Reverse(one.closed_at));
-    all.truncate(count);
-    Ok(all)
 }
 
 #[derive(Debug, Serialize)]

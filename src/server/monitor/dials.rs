@@ -7,18 +7,18 @@ use trunkline_routing::links::DialStatus;
 
 /// A remote of a leaf node, which has an account, or a gateway, which has a name.
 #[derive(Debug, Serialize)]
-pub(in crate::monitor) struct Dialled<'a> {
+pub(crate) struct Dialled<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
-    pub(in crate::monitor) name: &'a str,
+    pub(super) name: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
-    pub(in crate::monitor) account: &'a str,
+    pub(super) account: &'a str,
     /// As `host:port`, without logins.
-    pub(in crate::monitor) urls: &'a [String],
+    pub(super) urls: &'a [String],
     #[serde(skip)]
-    pub(in crate::monitor) is_up: bool,
+    pub(crate) is_up: bool,
     /// Why the last dial has failed, or the last link has ended.
     #[serde(skip_serializing_if = "str::is_empty")]
-    pub(in crate::monitor) error: &'a str,
+    pub(super) error: &'a str,
     /// Dials that have failed in a row.
     attempts: u32,
     /// Missing during a dial.
@@ -27,7 +27,7 @@ pub(in crate::monitor) struct Dialled<'a> {
 }
 
 /// The remotes that are not disabled, in the order of the configuration.
-pub(in crate::monitor) fn remotes(context: &MonitorContext) -> Vec<Dialled<'_>> {
+pub(crate) fn remotes(context: &MonitorContext) -> Vec<Dialled<'_>> {
     let all = context.server_state.mesh.leaf_remotes.iter();
     let remotes = all.filter(|one| !one.is_disabled).map(|one| Dialled {
         account: &one.name,
@@ -37,7 +37,7 @@ pub(in crate::monitor) fn remotes(context: &MonitorContext) -> Vec<Dialled<'_>> 
 }
 
 /// The other clusters, by name.
-pub(in crate::monitor) fn gateways(context: &MonitorContext) -> Vec<Dialled<'_>> {
+pub(crate) fn gateways(context: &MonitorContext) -> Vec<Dialled<'_>> {
     let all = context.server_state.mesh.gateways.iter();
     let gateways = all.map(|one| Dialled {
         name: &one.name,

@@ -1,0 +1,89 @@
+//! Copies a stream message by message: the parts that a repair and a migration both need.
+
+use super::check::Files;
+use rustix::rand::{GetRandomFlags, getrandom};
+use std::hash::BuildHasher;
+use std::io;
+use std::path::Path;
+use trunkline_base::keyed::Keyed;
+use trunkline_log::{Log, NewMessage, Sequence, Storage};
+use trunkline_os::ownership;
+
+/// Why a stream was not copied.
+#[derive(Debug)]
+pub enum Failure {
+    /// This stream cannot move.
+    Stream(String),
+    /// The new store cannot be written.
+    Target(String),
+}
+
+impl From<String> for Failure {
+    fn from(why: String) -> Failure {
+        Failure::Stream(why)
+    }
+}
+
+pub type EachMessage<'a> = dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), Failure> + 'a;
+
+/// What a reader has given.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    pub first: Option<Sequence>,
+    pub messages: u64,
+    pub bytes: u64,
+    digest: u64,
+}
+
+impl Tally {
+    /// Returns the count of messages.
+    pub fn add(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> u64 {
+        let parts = [message.subject.as_bytes(), message.headers, message.payload];
+        // Only digests of one process are compared, so its key will do.
+        self.digest = Keyed::default().hash_one((self.digest, sequence, message.time, parts));
+        self.count(sequence, message)
+    }
+
+    /// The same without the digest.
+    pub fn count(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> u64 {
+        self.first.get_or_insert(sequence);
+        self.bytes += Storage::File.message_bytes(message);
+        self.messages += 1;
+        self.messages
+    }
+}
+
+/// Passes on the messages of a log in order. Returns how many are damaged.
+pub fn read_messages(
+    log: &Log,
+    files: Files<'_>,
+    each: &mut EachMessage<'_>,
+) -> Result<u64, Failure> {
+    let (mut missing, mut last) = (log.state().messages, 0);
+    for (file, length) in log.files_with_messages() {
+        let bytes = files.read(&file.name(), 0, length);
+        let bytes = bytes.map_err(failure(&files.path.join(file.name())))?;
+        for (sequence, message) in log.messages_in_file(file, &bytes) {
+            if sequence > last {
+                each(sequence, &message)?;
+                (missing, last) = (missing - 1, sequence);
+            }
+        }
+    }
+    Ok(missing)
+}
+
+pub fn random<const BYTES: usize>() -> Result<[u8; BYTES], Failure> {
+    let mut bytes = [0; BYTES];
+    // Up to 256 bytes come whole.
+    let got = getrandom(&mut bytes[..], GetRandomFlags::empty());
+    got.map_err(|error| Failure::Target(format!("Could not get random bytes: {error}")))?;
+    Ok(bytes)
+}
+
+pub fn failure(path: &Path) -> impl Fn(io::Error) -> String {
+    move |error| {
+        let advice = ownership::advice(path, &error);
+        format!("Could not use {}: {error}{advice}", path.display())
+    }
+}

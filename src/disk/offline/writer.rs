@@ -1,0 +1,89 @@
+//! Writes a new stream by its log, as a server does, but without flushes.
+
+use super::copying::{Failure, failure, random};
+use crate::directory::StoreDirectory;
+use crate::work::{self, Syncs};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use trunkline_jetstream::config::{Compression, StreamConfig};
+use trunkline_log::{Change, Log, NewMessage, Pinned, Sequence, StreamDirectory};
+
+/// A segment can end only between waves.
+const WAVE_BYTES: u64 = 512 << 10;
+
+#[derive(Debug)]
+pub struct StreamWriter<'a> {
+    store: &'a StoreDirectory,
+    path: PathBuf,
+    log: Log,
+    bytes_max: u64,
+}
+
+impl<'a> StreamWriter<'a> {
+    pub fn new(
+        store: &'a StoreDirectory,
+        directory: StreamDirectory,
+        config: &StreamConfig,
+    ) -> Result<StreamWriter<'a>, Failure> {
+        let path = store.of(&directory);
+        let mut log = Log::in_files(Arc::new(directory), 1, u64::from_le_bytes(random()?));
+        log.pin_index(Pinned::Nothing);
+        log.set_packing(config.compression == Compression::S2);
+        Ok(StreamWriter {
+            store,
+            path,
+            log,
+            bytes_max: StreamConfig::limit(config.max_bytes).unwrap_or(u64::MAX),
+        })
+    }
+
+    pub fn append(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> Result<(), Failure> {
+        self.log.apply(&Change::Append(sequence, *message));
+        match self.log.waiting_bytes() < WAVE_BYTES {
+            true => Ok(()),
+            false => self.work(false),
+        }
+    }
+
+    /// Writes what `save` adds to the log, and ends it. Returns its directory.
+    pub fn finish_with(&mut self, save: impl FnOnce(&mut Log)) -> Result<PathBuf, Failure> {
+        save(&mut self.log);
+        self.work(false)?;
+        self.log.mark_end();
+        self.work(true)?;
+        Ok(self.path.clone())
+    }
+
+    /// Writes all changes, and does what else the log orders. `is_end`: with a checkpoint.
+    fn work(&mut self, is_end: bool) -> Result<(), Failure> {
+        self.log.fit_segments(self.bytes_max, false);
+        self.log.flush();
+        loop {
+            let (mut orders, mut linked, mut failed) = (Vec::new(), Vec::new(), None);
+            self.log.take_orders(&mut orders);
+            if is_end && self.log.wants_checkpoint() {
+                // Without a memo, the server finds ids, lifetimes and schedules in the messages.
+                self.log.write_checkpoint(&mut |_, _| {});
+                self.log.take_orders(&mut orders);
+            }
+            if orders.is_empty() {
+                return Ok(());
+            }
+            for order in orders {
+                let is_last = !order.is_linked;
+                linked.push(order);
+                if is_last {
+                    let report = |path: &Path, error| failed = Some(failure(path)(error));
+                    let chain = std::mem::take(&mut linked);
+                    let results = work::perform(self.store, Syncs::ByCaller, chain, report);
+                    if let Some(why) = failed.take() {
+                        return Err(Failure::Target(why));
+                    }
+                    for (ticket, result) in results {
+                        self.log.completed(ticket, result);
+                    }
+                }
+            }
+        }
+    }
+}

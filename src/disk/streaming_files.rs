@@ -1,0 +1,43 @@
+//! Recognises the directory of nats-streaming-server, so that no store is made in it. *At the
+//! start.*
+
+use std::fs;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use trunkline_os::regular_file;
+
+/// The first bytes of each file of nats-streaming-server.
+pub const VERSION: [u8; 4] = 1_u32.to_le_bytes();
+
+/// Whether nats-streaming-server has its files in this directory.
+pub fn is_streaming_store(directory: &Path) -> bool {
+    ["server.dat", "clients.dat"].iter().any(|name| {
+        let (file, mut start) = (regular_file::open(&directory.join(name)), [0; 4]);
+        let read = file.and_then(|mut file| file.read_exact(&mut start));
+        read.is_ok() && start == VERSION
+    })
+}
+
+/// What to do with the files in `old`, for a server with the `store_dir` `parent`.
+pub fn refusal(old: &Path, parent: &Path) -> String {
+    let store = parent.join("jetstream");
+    let way = match paths_in(&store).next() {
+        None => "run `trunkline migrate` with the flags of this server".to_owned(),
+        Some(_) => format!(
+            "move its files elsewhere, run `trunkline store import FROM TO`, and restore backups \
+             of the new streams here, because {} is not empty",
+            store.display()
+        ),
+    };
+    format!(
+        "The directory {} was written by nats-streaming-server. To take its channels along, {way}. \
+         Otherwise use another directory",
+        old.display()
+    )
+}
+
+/// Nothing if the directory cannot be read.
+pub fn paths_in(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.map(|entry| entry.path())
+}

@@ -1,0 +1,63 @@
+//! The web console: the pages below `/dashboard` on the monitoring port. *Control path*, on the
+//! monitor's thread.
+//!
+//! A request that needs a login goes from the browser to the WebSocket listener, and never through
+//! here.
+//!
+//! | file | what |
+//! |---|---|
+//! | `web/` | the JavaScript, HTML and CSS; `page.js` begins |
+//! | `web/vendor/` | their libraries, from `scripts/vendor-console` |
+//! | `page` | serves these files |
+//! | `feed` | an event each second: the server and its shards |
+//! | `lists` | lists of the whole cluster, which are searched, sorted and paged here |
+//! | `summaries` | short summaries of this server |
+
+mod feed;
+mod lists;
+mod page;
+mod summaries;
+
+use crate::monitor::pages::{Route, connz, done};
+
+pub(crate) use lists::{SUBJECT, part};
+
+/// The pages and their paths. The files of `web` have a list of their own.
+const PAGES: &[Route] = &[
+    ("/dashboard", |context, _| done(Ok(page::page(context)))),
+    ("/dashboard/accounts", |context, _| {
+        Box::pin(summaries::lists::accounts(context))
+    }),
+    ("/dashboard/connections", |context, query| {
+        Box::pin(connz::search(context, query))
+    }),
+    ("/dashboard/cluster", |context, _| {
+        Box::pin(summaries::cluster::cluster(context))
+    }),
+    ("/dashboard/edges", |context, _| {
+        Box::pin(summaries::edges::edges(context))
+    }),
+    ("/dashboard/events", |context, _| {
+        done(feed::events(context))
+    }),
+    ("/dashboard/list", |context, query| {
+        Box::pin(lists::list(context, query))
+    }),
+    ("/dashboard/replicas", |context, _| {
+        Box::pin(summaries::replicas::replicas(context))
+    }),
+    ("/dashboard/slow", |context, _| {
+        Box::pin(summaries::lists::slow(context))
+    }),
+    ("/dashboard/streams", |context, _| {
+        Box::pin(summaries::streams::streams(context))
+    }),
+    ("/dashboard/subjects", |context, query| {
+        Box::pin(summaries::lists::subjects(context, query))
+    }),
+];
+
+/// All that the console adds to the monitoring port.
+pub(crate) fn routes() -> Vec<Route> {
+    [PAGES, page::FILES].concat()
+}
