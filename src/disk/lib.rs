@@ -47,3 +47,11 @@ pub mod streaming_files;
 mod unsynced;
 mod work;
 pub mod workers;
+
+use trunkline_jetstream::stream::service::Services;
+
+/// The services whose streams and states a store may have. The shards run the same ones.
+pub const SERVICES: Services = Services::new(&[
+    &trunkline_jetstream::mqtt::MqttFactory,
+    &trunkline_jetstream::streaming::StanFactory,
+]);

@@ -329,7 +329,7 @@ pub(super) fn segments_bytes(files: &[(FileNumber, u64)]) -> u64 {
 fn unread(mut checkpoint: Checkpoint, fit: Fit, found: &Found) -> Option<Recovered> {
     let directory = &found.directory;
     let is_large = segments_bytes(&found.files) > SMALL_LOG_BYTES;
-    let resting = Resting::at_start(&checkpoint, fit, is_large)?;
+    let resting = Resting::at_start(&checkpoint, fit, is_large, crate::SERVICES)?;
     checkpoint.files.clone_from(&found.files);
     Some(Recovered {
         directory: Arc::new(directory.clone()),

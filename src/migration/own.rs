@@ -77,7 +77,13 @@ impl OwnStore {
         for fault in replay.faults.iter().chain(&faults) {
             findings.lose(fault)?;
         }
-        Ok(PortableStream::of(&log).map(|stream| OwnReader { files, log, stream }))
+        Ok(
+            PortableStream::of(&log, trunkline_disk::SERVICES).map(|stream| OwnReader {
+                files,
+                log,
+                stream,
+            }),
+        )
     }
 
     pub(super) fn create(

@@ -45,7 +45,7 @@ pub use trunkline_migration as migration;
 pub use trunkline_os as os;
 pub use trunkline_protocols::{events, protocol, wire};
 pub use trunkline_routing::{account, auth, interest, lanes, links, router, services, tracing};
-pub use trunkline_shards::{account_loader, session, shard};
+pub use trunkline_shards::{SERVICES, account_loader, session, shard};
 
 // Other paths to the same modules, for code outside this repository.
 #[doc(hidden)]

@@ -13,3 +13,11 @@
 pub mod account_loader;
 pub mod session;
 pub mod shard;
+
+use trunkline_jetstream::stream::service::Services;
+
+/// The services that run on streams. The crate `disk` has the same list for stored streams.
+pub const SERVICES: Services = Services::new(&[
+    &trunkline_jetstream::mqtt::MqttFactory,
+    &trunkline_jetstream::streaming::StanFactory,
+]);

@@ -5,6 +5,7 @@ use arbitrary::{Result, Unstructured};
 use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::jetstream::consumer::Moment;
+use trunkline::jetstream::stream::service::ServiceLog;
 use trunkline::jetstream::mqtt::channel::{Channel, Frame, Kind};
 use trunkline::jetstream::mqtt::records::{
     Added, Claim, Content, News, Note, Record, Request, Subscription, Terms, Will, packed,
@@ -107,7 +108,7 @@ impl Pair {
             }
         };
         let mut io = Io {
-            log: &mut self.log,
+            log: ServiceLog::without_stream(&mut self.log),
             time: Moment {
                 now: Now::ZERO.after(Duration::from_secs(self.seconds)),
                 wall: self.seconds * 1_000_000_000,

@@ -1,6 +1,7 @@
 //! MQTT with real processes. A test with [`BOTH`] also runs on nats-server, which has only 3.1.1.
 
 mod clean_members;
+mod consumers;
 pub(crate) mod device;
 mod expiry;
 mod floods;

@@ -24,6 +24,7 @@ macro_rules! on_both_streaming_servers {
 
 mod bad_input;
 mod clients;
+mod consumers;
 mod durables;
 mod groups;
 mod jetstream;

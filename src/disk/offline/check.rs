@@ -200,7 +200,7 @@ impl Checked {
             self.faults.push(fault.to_owned());
         }
         for (name, saved) in &opened.states {
-            if !is_readable(name, saved) {
+            if !is_readable(name, saved, crate::SERVICES) {
                 let name = String::from_utf8_lossy(name);
                 let fault = format!("the state {name:?} cannot be read");
                 self.faults.push(fault);

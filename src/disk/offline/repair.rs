@@ -223,13 +223,14 @@ impl Remains {
             .map_or_else(States::new, Checkpoint::states);
         let now = unix_seconds().unsigned_abs() * 1_000_000_000;
         match self.does_it_fit {
-            true => Mended::of(name, &noted, &Report::default(), &[], now),
+            true => Mended::of(name, &noted, &Report::default(), &[], now, crate::SERVICES),
             false => Mended::of(
                 name,
                 &self.opened.states,
                 &self.opened.report,
                 &[&self.salvage.states, &noted],
                 now,
+                crate::SERVICES,
             ),
         }
     }

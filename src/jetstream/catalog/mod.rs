@@ -19,7 +19,7 @@ use super::errors::{self, ApiError};
 use super::json::{self, Time};
 use super::patterns::Comparison;
 use super::stream::{Request, Resting};
-use crate::streaming::mapping::channel_of;
+use crate::config::channel::channel_of;
 pub(crate) use claims::Claims;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;

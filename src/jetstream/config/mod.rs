@@ -6,6 +6,7 @@
 //!
 //! Features that this server does not have yet are refused by name, never accepted and ignored.
 
+pub mod channel;
 mod checks;
 mod defaults;
 mod limits;

@@ -2,9 +2,11 @@
 
 use super::output::Output;
 use super::{Consumer, DeliveryNumbers, Side};
-use crate::streaming::OWN_PREFIX;
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
+
+/// Begins the reply subjects of the client that sends bulk acks.
+pub const BULK_CLIENT_PREFIX: &str = "$STAN.";
 
 /// The kind of a bulk ack. Its body has `$STAN`, this byte, and the sequences in 8 bytes each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +66,7 @@ impl Consumer {
             Bulk::AllAgain => {
                 if let Side::Pull(requests) = &mut self.side {
                     // A server that is lost seems to listen until its routes time out.
-                    requests.drop_if(|reply| reply.starts_with(OWN_PREFIX.as_bytes()));
+                    requests.drop_if(|reply| reply.starts_with(BULK_CLIENT_PREFIX.as_bytes()));
                 }
                 // JetStream clients may still work on some of the messages.
                 if !self.has_other_clients {

@@ -1,11 +1,11 @@
 //! What clients do beside acknowledging: they ask for messages, come and go. *Once per batch.*
 
+use super::BULK_CLIENT_PREFIX;
 use super::config::AckPolicy;
 use super::output::{Output, ReplySubject};
 use super::pull_request::PullRequest;
 use super::requests::Requests;
 use super::{Action, Consumer, Interest, Moment, Side, Status, say, say_status};
-use crate::streaming::OWN_PREFIX;
 use std::sync::Arc;
 use trunkline_log::Sequence;
 
@@ -22,7 +22,7 @@ impl Consumer {
         if reply.is_empty() {
             return;
         }
-        self.has_other_clients |= !reply.starts_with(OWN_PREFIX.as_bytes());
+        self.has_other_clients |= !reply.starts_with(BULK_CLIENT_PREFIX.as_bytes());
         let reply = ReplySubject::from(reply);
         let ahead = self.cursor.left() + self.pending.again_len() as u64;
         let Side::Pull(requests) = &mut self.side else {

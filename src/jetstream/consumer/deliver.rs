@@ -266,7 +266,6 @@ impl Consumer {
                 stream_sequence: sequence,
                 consumer_sequence: self.delivered.consumer_sequence + 1,
                 time,
-                // No consumer counts what a keeper or an adapter adds to its own log.
                 pending: (self.cursor.left() + self.displaced.len())
                     .saturating_sub(u64::from(!is_again)),
             };

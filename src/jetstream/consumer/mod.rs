@@ -55,7 +55,7 @@ mod status;
 pub use ack_subject::{AckForm, ConsumerAddress, DeliveryNumbers, read_ack, read_flow_control};
 pub use activity::{LOOK_EVERY_MIN, LastActive};
 pub use archived::ArchivedProgress;
-pub use bulk::Bulk;
+pub use bulk::{BULK_CLIENT_PREFIX, Bulk};
 pub use changes::Removal;
 pub use dead_letters::{DeadLetter, UNANSWERED_LETTERS};
 pub use deliver::Rest;

@@ -6,8 +6,8 @@ use super::interests::{InterestId, Role};
 use crate::capacity::Shortage;
 use crate::config::Storage;
 use crate::errors::STREAM_TOO_MANY_REQUESTS;
+use crate::stream::service::{Service, Traffic};
 use crate::stream::{Line, Publication};
-use crate::streaming::{self, Adapter};
 
 /// A limit of an account or of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,8 +124,7 @@ impl Host {
             return;
         }
         self.note_backlog_refusals(key, 1);
-        if matches!(role, Role::Line(Line::Streaming(_))) {
-            // Such a client would take a status for a success. It asks again after its timeout.
+        if matches!(role, Role::Line(Line::Service(it)) if !it.traffic.is_refused_with_status()) {
             return;
         }
         match self.streams[key].config() {
@@ -149,9 +148,9 @@ impl Host {
     pub(super) fn waiting_bytes(&self, id: InterestId) -> u64 {
         let key = match self.interests.get(id) {
             Some((key, Role::Messages)) => key,
-            Some((key, Role::Line(Line::Streaming(streaming::Line::Publishes)))) => {
-                let adapter = self.streams[key].held().and_then(|it| it.stream.adapter());
-                return adapter.map_or(0, Adapter::waiting_bytes);
+            Some((key, Role::Line(Line::Service(it)))) if it.traffic == Traffic::Publishes => {
+                let service = self.streams[key].held().and_then(|it| it.stream.service());
+                return service.map_or(0, Service::waiting_bytes);
             }
             _ => return 0,
         };

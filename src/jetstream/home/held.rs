@@ -104,12 +104,7 @@ impl Held {
             .min(self.review.map_or(Now::NEVER, |(at, _)| at))
             .min(self.stream.feeds_next_time())
             .min(self.stream.transfers_next_time())
-            .min(self.stream.keeper_next_time(time))
-            .min(
-                self.stream
-                    .adapter()
-                    .map_or(Now::NEVER, |it| it.next_time()),
-            );
+            .min((self.stream.service()).map_or(Now::NEVER, |it| it.next_time(time)));
         stream.min(consumers).max(earliest).min(log)
     }
 

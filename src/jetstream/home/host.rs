@@ -21,6 +21,7 @@ use super::{FIRST_OF_HOST, StreamId, audit};
 use crate::api::{Call, Server};
 use crate::config::AccountLimits;
 use crate::consumer::{Interest, read_ack};
+use crate::stream::service::Services;
 use crate::stream::{Ask, Outgoing, Publication};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -38,6 +39,7 @@ pub(super) struct Host {
     pub(super) letters: VecDeque<ToFront>,
     /// Of feeds and transfers.
     pub(super) asks: VecDeque<Ask>,
+    pub(super) services: Services,
     pub(super) limits: AccountLimits,
     /// For keys that no client sees.
     pub(super) rng: Rng,
@@ -97,6 +99,7 @@ impl Host {
             interests: Interests::new(FIRST_OF_HOST, rng.next_u64()),
             letters: VecDeque::new(),
             asks: VecDeque::new(),
+            services: Services::NONE,
             limits,
             rng,
             streams: Slab::new(),
@@ -128,7 +131,8 @@ impl Host {
                 let tier = limits.of_replicas(held.stream.config().num_replicas);
                 held.stream
                     .set_limits(tier.unwrap_or(limits), Arc::clone(server));
-                if held.stream.is_for_adapter() {
+                if held.stream.service().is_some() {
+                    // A service follows a reload when it runs.
                     self.scheduler.busy.add(*key);
                 }
             }

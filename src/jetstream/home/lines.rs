@@ -1,4 +1,4 @@
-//! The subscriptions and messages of a host for mirrors, sources, backups, MQTT and NATS Streaming.
+//! The subscriptions and messages of a host for mirrors, sources, backups and services.
 //! *Hot path* of such streams.
 
 use super::Home;
@@ -7,12 +7,11 @@ use super::interests::{Place, Role, api_patterns};
 use super::letters::ToFront;
 use crate::advisory::Advisory;
 use crate::consumer::Interest;
-use crate::mqtt::records::Content;
+use crate::stream::service::{ServiceSubscription, Traffic};
 use crate::stream::{Ask, Line, Publication, Quota, Rest, Want};
-use crate::streaming;
 
 impl Host {
-    /// Gives a stream what one of its lines has got.
+    /// Gives a stream a message of one of its subscriptions.
     pub(super) fn take_on_line(
         &mut self,
         key: u32,
@@ -32,36 +31,21 @@ impl Host {
             held.stream.take_from_origin(id, message, &room, time);
         } else if let Line::FeedAnswers(id) = line {
             held.stream.take_answer_of_origin(id, message, time);
-        } else if let Line::Streaming(line) = line {
-            held.stream.take_for_adapter(line, message, time, clients);
-            if !line.takes_memory() {
-                // The adapter's messages leave together, after its next run.
+        } else if let Line::Service(subscription) = line {
+            let mut room = Quota::UNLIMITED;
+            if subscription.traffic == Traffic::Copies {
+                // The service may store the message several times.
+                room = self.usage.room(held, None);
+                if let Some(cluster) = &self.cluster {
+                    room.account = cluster.room(&self.limits, held.stream.config());
+                }
+            }
+            held.stream
+                .take_for_service(subscription, message, &room, time, clients);
+            if !subscription.traffic.is_counted_at_once() {
                 self.scheduler.busy.add(key);
                 return;
             }
-        } else if matches!(line, Line::Agents | Line::AgentsOfDomain) {
-            held.stream.take_for_keeper(message.payload, time);
-        } else if matches!(
-            line,
-            Line::QueuedCopies | Line::RetainedCopies | Line::Peers | Line::PeersToOwn
-        ) {
-            let Publication {
-                subject,
-                headers,
-                payload,
-                ..
-            } = *message;
-            let copy = Content {
-                subject: subject.as_bytes(),
-                headers,
-                payload,
-            };
-            // The keeper may store it several times, as it does a message of its own devices.
-            let mut room = self.usage.room(held, None);
-            if let Some(cluster) = &self.cluster {
-                room.account = cluster.room(&self.limits, held.stream.config());
-            }
-            held.stream.take_copy_for_keeper(copy, &room, time);
         } else if line == Line::DeadLetters {
             held.stream.take_for_dead_letters(message, time);
         } else {
@@ -70,7 +54,7 @@ impl Host {
         self.touch(key);
     }
 
-    /// Does one slice of the feeds and the transfers of a stream.
+    /// Does one slice of the feeds, the service and the transfers of a stream.
     #[inline(never)]
     pub(super) fn run_lines(&mut self, key: u32, mut room: Quota, clients: &mut dyn Interest) {
         let (slot, time) = (&mut self.streams[key], self.responder.time);
@@ -79,8 +63,7 @@ impl Host {
         let mut rest = Rest::Idle;
         if is_serving {
             rest = stream.run_feeds(&self.responder.account, &room, time);
-            rest = rest.or(stream.run_keeper(&room, time));
-            rest = rest.or(stream.run_adapter(&self.responder.account, time, clients));
+            rest = rest.or(stream.run_service(&self.responder.account, &room, time, clients));
         } else {
             // A cluster counts only the streams that serve.
             room.account = room.account.saturating_sub(stream.log().bytes());
@@ -90,19 +73,18 @@ impl Host {
         }
     }
 
-    /// Ends the feeds and the transfers of a stream. `is_for_good`: a user has deleted it.
+    /// Ends the feeds, transfers and service of a stream. `is_for_good`: a user has deleted it.
     pub(super) fn end_lines(&mut self, key: u32, is_for_good: bool) {
         if let Some(held) = self.streams[key].held_mut() {
             held.stream.stop_feeds(is_for_good);
             held.stream.stop_transfers();
-            held.stream.stop_keeper();
-            held.stream.stop_adapter();
+            held.stream.stop_service();
             held.stream.close_letter_inbox();
             self.serve_lines(key);
         }
     }
 
-    /// Does what a stream wants for them.
+    /// Carries out the effects of a stream.
     #[inline(never)]
     pub(super) fn serve_lines(&mut self, key: u32) {
         while let Some(want) = self.streams[key]
@@ -112,7 +94,11 @@ impl Host {
             let slot = &self.streams[key];
             match want {
                 Want::Listen(
-                    line @ (Line::Feed(_) | Line::Streaming(streaming::Line::Deliveries(_))),
+                    line @ (Line::Feed(_)
+                    | Line::Service(ServiceSubscription {
+                        traffic: Traffic::Deliveries,
+                        ..
+                    })),
                     subject,
                 ) => self.interests.set_in(
                     Place::Deliveries,
@@ -170,7 +156,7 @@ impl Host {
 }
 
 impl Home {
-    /// The next message of a feed or a transfer.
+    /// The next message of a feed, a transfer or a service.
     #[inline]
     pub fn next_ask(&mut self) -> Option<Ask> {
         self.host.asks.pop_front()

@@ -168,6 +168,7 @@ impl Host {
         server.capacity.tune(&mut log);
         let mut stream = Stream::restored(Arc::clone(&server), log, states, seed, time)?;
         stream.set_limits(self.limits, server);
+        stream.attach_service(self.services);
         let name = &stream.config().name;
         for (consumer, what) in stream.damaged_consumers() {
             let account = &self.responder.account;

@@ -55,8 +55,8 @@ mod requests;
 mod responder;
 mod restore;
 mod scheduler;
+mod services;
 mod slot;
-mod streaming;
 mod survey;
 mod traced;
 mod unloaded;
@@ -74,9 +74,9 @@ use host::Host;
 use interests::Role;
 use letters::Content;
 use restore::Part;
+use services::{Founding, OF_FOUNDER};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use streaming::{Founding, OF_FOUNDER};
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::rng::Rng;
@@ -173,7 +173,6 @@ impl Home {
             founding: None,
             letters: VecDeque::new(),
         }
-        .with_founder()
     }
 
     /// The same on a server in a cluster. Its streams come in letters of the coordinator.
@@ -197,7 +196,6 @@ impl Home {
             host,
             letters: VecDeque::new(),
         }
-        .with_founder()
     }
 
     /// The next letter for the coordinator of the server. `account` is the home's.
@@ -317,7 +315,7 @@ impl Home {
         match role.or_else(|| self.host.retired_role(id)) {
             Some(Role::Messages | Role::Line(Line::Feed(_) | Line::DeadLetters)) => true,
             Some(Role::Line(Line::FeedAnswers(_))) => true,
-            Some(Role::Line(Line::Streaming(line))) => line.is_for_streams(),
+            Some(Role::Line(Line::Service(it))) => it.traffic.is_from_streams(),
             _ => id == OF_FOUNDER,
         }
     }

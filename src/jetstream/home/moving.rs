@@ -147,9 +147,8 @@ impl Host {
             !held.stream.log().wants_retry()
                 && !held.stream.config().has_origins()
                 && !held.stream.has_transfers()
-                && !held.stream.has_keeper()
+                && held.stream.service().is_none()
                 && !held.stream.has_letter_inbox()
-                && !held.stream.is_for_adapter()
         };
         (slot.is_open() && slot.is_announced && slot.held().is_some_and(is_sound))
             && !self.damaged.contains(&slot.name)

@@ -255,6 +255,7 @@ impl Host {
         let (server, seed) = (Arc::clone(&self.responder.server), self.rng.next_u64());
         let mut stream = Stream::new(Arc::clone(&server), config, created, log, seed);
         stream.set_limits(self.limits, server);
+        stream.attach_service(self.services);
         let mut slot = StreamSlot::new(id, name, State::Open(Box::new(Held::new(stream))));
         slot.is_announced = true;
         Ok(self.insert(slot, &subjects))

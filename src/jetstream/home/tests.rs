@@ -9,6 +9,7 @@ use crate::capacity::Capacity;
 use crate::config::ServerLimits;
 use crate::json::UnknownFields;
 use crate::stream::Resting;
+use crate::stream::service::Services;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -193,7 +194,8 @@ impl World {
         let files = self.disk.files.iter();
         let files = files.map(|(number, file)| (*number, file.len() as u64));
         let checkpoint = Checkpoint::new(files.collect(), opened.log.state(), &opened.states);
-        let resting = Resting::read(&checkpoint.state, &opened.states).expect("nothing to do");
+        let resting = Resting::read(&checkpoint.state, &opened.states, Services::NONE)
+            .expect("nothing to do");
         self.home = new_home(AccountLimits::default(), 3);
         self.subscriptions.clear();
         let restored = self.home.restore_as(
@@ -559,7 +561,7 @@ fn a_stream_rests_if_its_state_says_how_far_consumers_are_behind() {
     world.wait(1000);
     for mut world in [world, with_hole, with_filter] {
         let (_, opened) = world.disk.open().expect("a stream");
-        assert!(Resting::read(&opened.log.state(), &opened.states).is_none());
+        assert!(Resting::read(&opened.log.state(), &opened.states, Services::NONE).is_none());
     }
 }
 

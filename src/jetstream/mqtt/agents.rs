@@ -81,7 +81,7 @@ impl Keeper {
             self.lose_agent(id, io);
         }
         let reset = Channel::new(id, frame.generation).signal(Kind::Reset);
-        (io.say)(io.log, [agent_subject(id).as_bytes(), b"", b"", &reset]);
+        (io.say)(&io.log, [agent_subject(id).as_bytes(), b"", b"", &reset]);
     }
 
     /// Does one slice of the requests that have come.
@@ -223,7 +223,7 @@ impl Keeper {
             agent.end_answer();
             if std::mem::take(&mut agent.owes_frame) || agent.channel.has_news() {
                 let subject = agent_subject(*id);
-                let send = |frame: &[u8]| (io.say)(io.log, [subject.as_bytes(), b"", b"", frame]);
+                let send = |frame: &[u8]| (io.say)(&io.log, [subject.as_bytes(), b"", b"", frame]);
                 agent.channel.flush(Kind::Data, io.payload_max, send);
             }
             agent.has_input

@@ -149,7 +149,7 @@ impl Keeper {
             Some(_) => self.note(key, held),
             None => {
                 self.sessions[key].apply(&held);
-                self.save(key, io.log);
+                self.save(key, &mut io.log);
             }
         }
         // A connection claims again if its channel has ended before the answer.
@@ -279,7 +279,7 @@ impl Keeper {
             return self.end(key, io);
         } else if has_come(will_at) {
             self.publish_will_of(key, io);
-            self.save(key, io.log);
+            self.save(key, &mut io.log);
         }
         self.plan_end(key);
     }

@@ -451,7 +451,7 @@ impl Keeper {
         let flow = self.sessions[key].flow.get_or_insert_default();
         let walk = flow.walks.front_mut().expect("the caller has looked");
         let Some((listed, subject)) = walk.found.last().copied() else {
-            match walk.search(io.log) {
+            match walk.search(&io.log) {
                 Rest::More => {}
                 Rest::Reading => return Step::Reading,
                 Rest::Idle => self.end_walk(key),

@@ -9,6 +9,7 @@
 use super::storing::Removal;
 use super::{Io, Keeper, QUEUED, RETAINED, SECOND};
 use crate::stream::Rest;
+use crate::stream::service::ServiceLog;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use trunkline_base::budget::price;
@@ -73,7 +74,7 @@ impl Expiries {
     }
 
     /// Does one slice of the reading of older messages.
-    fn read_some(&mut self, log: &mut Log) -> Rest {
+    fn read_some(&mut self, log: &mut ServiceLog<'_>) -> Rest {
         let slice = log.slice();
         while !self.unread.is_empty() {
             if log.meter.has_reached(slice) {
@@ -109,7 +110,7 @@ impl Keeper {
     /// Does one slice of the expiries that are due. The removals must follow.
     pub(super) fn expire_some(&mut self, io: &mut Io<'_>) -> Rest {
         let rest = match io.log.bytes() <= SMALL_BYTES || io.room < io.log.bytes() {
-            true => self.expiries.read_some(io.log),
+            true => self.expiries.read_some(&mut io.log),
             false => Rest::Idle,
         };
         self.expiries.is_reading = false;

@@ -104,7 +104,7 @@ impl Keeper {
                 Found::Message(sequence) => sequence,
                 Found::More(from) => {
                     *next = from;
-                    return Rest::of_search(io.log);
+                    return Rest::of_search(&io.log);
                 }
                 Found::End => return Rest::Idle,
             };

@@ -6,6 +6,7 @@
 //!
 //! | file | what |
 //! |---|---|
+//! | `service` | the registration with JetStream, and the subscriptions of the keeper |
 //! | `channel` | frames: a stream of bytes in each direction, which notices a loss |
 //! | `records` | what agents and keeper say, and what the log has of a session |
 //! | `session` | the state of one client id, or of one shared subscription |
@@ -42,6 +43,7 @@ pub mod import;
 mod loading;
 mod peers;
 pub mod records;
+mod service;
 mod session;
 mod sharing;
 mod storing;
@@ -52,6 +54,7 @@ mod walking;
 use crate::consumer::Moment;
 use crate::patterns::Patterns;
 use crate::stream::Rest;
+use crate::stream::service::{Publish, ServiceLog};
 use agents::Agent;
 use claims::Mourned;
 pub use delivering::from_of;
@@ -61,6 +64,7 @@ use handing_over::Receipts;
 use hashbrown::HashMap;
 use records::{ADDITION, Addition, Content, Note, Record, packed};
 use serde_json::{Value, json};
+pub use service::MqttFactory;
 use session::Session;
 use sharing::Unfinished;
 pub use sharing::{PEERS, peer_subject};
@@ -143,7 +147,7 @@ pub struct Keeper {
 
 /// What the keeper may use during a call.
 pub struct Io<'a> {
-    pub log: &'a mut Log,
+    pub log: ServiceLog<'a>,
     pub time: Moment,
     /// Bytes of messages that the disk, the account and the index still take.
     pub room: u64,
@@ -151,7 +155,7 @@ pub struct Io<'a> {
     pub may_grow: bool,
     pub payload_max: usize,
     /// Publishes subject, reply, headers and payload, when the log is durable up to its end.
-    pub say: &'a mut dyn FnMut(&Log, [&[u8]; 4]),
+    pub say: Publish<'a>,
 }
 
 impl std::fmt::Debug for Io<'_> {
@@ -258,7 +262,7 @@ impl Keeper {
         while let Some(reply) = <&[u8] as Record<'_>>::read(&mut published) {
             let content = Content::read(&mut published).expect("it was written here");
             (io.say)(
-                io.log,
+                &io.log,
                 [content.subject, reply, content.headers, content.payload],
             );
         }
@@ -326,7 +330,7 @@ impl Keeper {
     }
 
     /// Writes the state of a persistent session anew.
-    fn save(&mut self, key: Key, log: &mut Log) {
+    fn save(&mut self, key: Key, log: &mut ServiceLog<'_>) {
         let session = &self.sessions[key];
         if let Some(kept) = &session.kept {
             self.notes.remove(&kept.number);

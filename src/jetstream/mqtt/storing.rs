@@ -380,7 +380,7 @@ impl Keeper {
             match next {
                 Some(sequence) if !io.log.is_indexed(sequence) => return Rest::Reading,
                 Some(sequence) => {
-                    io.log.remove(sequence, trunkline_log::Removal::Plain);
+                    io.log.remove(sequence, io.time);
                     self.expiries.forget(sequence);
                 }
                 None => drop(self.removals.pop_front()),

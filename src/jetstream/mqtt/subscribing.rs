@@ -44,7 +44,7 @@ impl Keeper {
         }
         if is_kept && kept.is_none() {
             self.keep(key, io);
-            self.save(key, io.log);
+            self.save(key, &mut io.log);
         }
         let is_queued = is_kept && wanted.has_queue(group);
         if is_queued {
@@ -161,7 +161,7 @@ impl Keeper {
                 since,
             });
             self.subscriptions += 1;
-            self.save(shared, io.log);
+            self.save(shared, &mut io.log);
             self.begin_queueing(shared, b"", pattern, io);
             self.invite_guests(group, pattern, io);
             shared

@@ -45,7 +45,7 @@ impl Stream {
             || self.consumers.await_log(&self.log)
             || self.has_full_wave()
             || self.sourcing.as_ref().is_some_and(|own| own.awaits_log())
-            || self.adapter().is_some_and(|own| own.awaits_log())
+            || self.service().is_some_and(|own| own.awaits_log())
     }
 
     /// Why the replies that wait may not leave for a long time, if that is so.

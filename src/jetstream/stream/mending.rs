@@ -5,12 +5,12 @@
 
 use super::damage::{Damage, safe_progress};
 use super::saved::{Created, STREAM, config_of, consumer_of, is_readable, read};
+use super::service::Services;
 use super::sourcing::POSITIONS;
 use crate::config::{self, AccountLimits, ServerLimits, StreamConfig};
 use crate::consumer::PortableProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::{self, Time};
-use crate::mqtt;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_log::{Doubt, Log, Report, SavedState};
 
@@ -36,6 +36,7 @@ impl Mended {
         report: &Report,
         others: &[&States],
         now: u64,
+        services: Services,
     ) -> Result<Mended, String> {
         let config_in = |states: &States| read::<Created<StreamConfig>>(states.get(STREAM)?);
         let (mut states, mut notes) = (found.clone(), Vec::new());
@@ -95,14 +96,16 @@ impl Mended {
                 }
             }
         }
-        kept.extend(sessions(&states, report, others, &mut notes));
+        kept.extend(service_states(
+            &states, report, others, services, &mut notes,
+        ));
         if damage.is_unconfirmed {
             notes.push("check its configuration and that no consumer is missing, and update the stream. Until then its limits remove no message".to_owned());
         }
         kept.extend(
             states
                 .remove_entry(POSITIONS)
-                .filter(|(name, saved)| is_readable(name, saved)),
+                .filter(|(name, saved)| is_readable(name, saved, services)),
         );
         own.damage = damage;
         kept.insert(STREAM.into(), whole(json::write(&own)));
@@ -151,28 +154,30 @@ fn consumer(name: &str, states: &States, report: &Report, now: u64) -> Option<(S
     Some((kept, is_set_back))
 }
 
-/// The states of MQTT sessions. One that has lost its value goes on from an earlier record.
-fn sessions(
+/// The states of a service. One that has lost its value goes on from an earlier record.
+fn service_states(
     found: &States,
     report: &Report,
     others: &[&States],
+    services: Services,
     notes: &mut Vec<String>,
 ) -> States {
     let names = found.keys().chain(report.doubts.keys());
-    let names: BTreeSet<_> = names.filter(|name| mqtt::is_state(name)).collect();
+    let names: BTreeSet<_> = names.collect();
     let mut kept = States::new();
     for name in names {
+        let Some(format) = services.of_state(name) else {
+            continue;
+        };
         let all = std::iter::once(&found).chain(others);
         let mut records = all.filter_map(|states| states.get(name));
-        let shown = String::from_utf8_lossy(name);
-        let Some(saved) = records.find(|saved| mqtt::is_readable(saved)) else {
-            notes.push(format!("LOST: the MQTT session {shown:?}"));
+        let (noun, shown) = (format.noun, String::from_utf8_lossy(name));
+        let Some(saved) = records.find(|saved| (format.is_readable)(saved)) else {
+            notes.push(format!("LOST: the {noun} {shown:?}"));
             continue;
         };
         if report.doubts.contains_key(name) || found.get(name) != Some(saved) {
-            notes.push(format!(
-                "the MQTT session {shown:?} may lack a subscription, or get some messages again"
-            ));
+            notes.push(format!("the {noun} {shown:?} {}", format.if_set_back));
         }
         kept.insert(name.clone(), saved.clone());
     }

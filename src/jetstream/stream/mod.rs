@@ -16,7 +16,7 @@
 //! - `timers` know which messages end or publish at a time of their own.
 //! - [`Consumers`] deliver messages, and `readers` answer gets.
 //! - `sourcing` copies the messages of other streams, and `backup` sends and takes archives.
-//! - `keeping` runs the keeper of MQTT sessions, and `adapting` the adapter for NATS Streaming.
+//! - A [`service`] of another crate may keep its data in the stream, and run with it.
 //! - `following` makes it one of several replicas, and `recollection` outlasts a rollback.
 //!   `copied_ids` go with a copy.
 //! - `replies` wait for the log, and `job`s for further slices.
@@ -26,7 +26,6 @@
 //!   disk takes nothing, refusals and reports show what is in memory.
 //! - One call does a limited amount of work. Removing many messages goes on in the next slices.
 
-mod adapting;
 mod admission;
 mod backup;
 mod consumers;
@@ -37,7 +36,6 @@ mod following;
 mod header_walk;
 mod ids;
 mod job;
-mod keeping;
 mod memo;
 mod mending;
 mod outgoing;
@@ -51,6 +49,7 @@ mod request;
 mod resting;
 mod retention;
 mod saved;
+pub mod service;
 mod sourcing;
 mod subject_walk;
 mod timers;
@@ -65,15 +64,14 @@ use super::config::{AccountLimits, StreamConfig, memory_of};
 use super::consumer::{Moment, ReplySubject};
 use super::errors::{ApiError, INSUFFICIENT_RESOURCES, STREAM_TOO_MANY_REQUESTS};
 use super::json::Time;
-use adapting::Adapting;
 use admission::Admission;
 use backup::Backups;
 use damage::Damage;
 use job::Jobs;
-use keeping::Keeping;
 use readers::Reader;
 use replies::Replies;
 use retention::Ageing;
+use service::Service;
 use sourcing::Sourcing;
 use std::sync::Arc;
 use timers::{Schedules, Timers};
@@ -140,10 +138,8 @@ pub struct Stream {
     backups: Option<Box<Backups>>,
     /// `None` before its first dead letter.
     letter_inbox: Option<Box<consumers::LetterInbox>>,
-    /// `None` unless it is the stream of MQTT clients.
-    keeping: Option<Box<Keeping>>,
-    /// `None` unless it is the stream of the clients of NATS Streaming.
-    adapting: Option<Box<Adapting>>,
+    /// `None` unless a registered service claims the stream.
+    service: Option<Box<dyn Service>>,
     /// It is filled from an archive, and not whole yet.
     is_restoring: bool,
     replies: Replies,
@@ -182,8 +178,7 @@ impl Stream {
     ) -> Stream {
         let mut stream = Stream {
             admission: Admission::new(&config, &server, seed),
-            keeping: Keeping::of_stream(&config.name),
-            adapting: Adapting::of_stream(&config.name),
+            service: None,
             ack_tokens: server.ack_form.stream_tokens(&config.name),
             server,
             account: AccountLimits::default(),
@@ -265,8 +260,8 @@ impl Stream {
     /// that: it may be many times their bytes, and ids outlive their messages.
     pub fn index_bytes(&self) -> u64 {
         let queued = self.sourcing.as_ref().map_or(0, |own| own.bytes());
-        let of_sessions = self.keeper().map_or(0, |keeper| keeper.bytes().0);
-        of_sessions
+        let of_service = self.service().map_or(0, Service::index_bytes);
+        of_service
             + self.log.memory().index
             + (self.admission.ids_bytes() + self.timers.bytes() + queued) as u64
     }
@@ -276,8 +271,7 @@ impl Stream {
         (self.config_bytes + self.consumers.bytes()) as u64
             + self.log.memory().removed_states
             + self.log.states_bytes()
-            + self.keeper().map_or(0, |keeper| keeper.bytes().1)
-            + self.adapter().map_or(0, |adapter| adapter.bytes())
+            + self.service().map_or(0, Service::asset_bytes)
     }
 
     /// Says how much more memory the stream and its consumers may take. Without any, consumers go

@@ -8,7 +8,7 @@ use crate::config::StreamConfig;
 use crate::consumer::PortableProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::{self, Time};
-use crate::mqtt;
+use crate::stream::service::Services;
 use std::collections::BTreeMap;
 use trunkline_log::codec::{Put, Take};
 use trunkline_log::{Change, Log, Sequence};
@@ -19,7 +19,7 @@ pub struct PortableStream {
     pub created: Time,
     pub consumers: BTreeMap<String, PortableConsumer>,
     pub sources: SourcePositions,
-    /// The states of MQTT sessions, by their names.
+    /// The states of its service, such as MQTT sessions, by their names.
     pub sessions: BTreeMap<Box<[u8]>, Vec<u8>>,
     /// The last sequence that was used, and its time.
     pub last: Sequence,
@@ -55,7 +55,7 @@ impl PortableStream {
 
     /// The stream in a log, without the states that cannot be read: `store check` names those.
     /// `None` if its configuration is one of them.
-    pub fn of(log: &Log) -> Option<PortableStream> {
+    pub fn of(log: &Log, services: Services) -> Option<PortableStream> {
         let states = log.states();
         let own: Created<StreamConfig> = read(states.get(STREAM)?)?;
         let mut stream = PortableStream::new(own.config, own.created);
@@ -91,7 +91,10 @@ impl PortableStream {
             }
             stream.sources.0.remove(MARK_KEY.as_bytes());
         }
-        for (name, saved) in states.iter().filter(|(name, _)| mqtt::is_state(name)) {
+        for (name, saved) in states
+            .iter()
+            .filter(|(name, _)| services.of_state(name).is_some())
+        {
             let notes = [saved.value.clone(), saved.changes.concat()].concat();
             stream.sessions.insert(name.clone(), notes);
         }

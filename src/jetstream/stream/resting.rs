@@ -1,6 +1,7 @@
 //! Which streams a start hands to their hosts unread, and when these load them. *At the start.*
 
 use super::saved::{Created, STREAM, config_of, has_open_damage, listed_consumers, progress, read};
+use super::service::Services;
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::Time;
@@ -21,14 +22,19 @@ pub struct Resting {
 impl Resting {
     /// `None` if the stream must be read before clients come, because the checkpoint may not have
     /// its subjects. `is_large`: its segments are longer than [`trunkline_log::SMALL_LOG_BYTES`].
-    pub fn at_start(checkpoint: &Checkpoint, fit: Fit, is_large: bool) -> Option<Resting> {
+    pub fn at_start(
+        checkpoint: &Checkpoint,
+        fit: Fit,
+        is_large: bool,
+        services: Services,
+    ) -> Option<Resting> {
         let has_subjects = match fit {
             Fit::Exact => true,
             Fit::Touched => is_large,
             Fit::Behind => is_large && checkpoint.is_large,
         };
         let states = has_subjects.then(|| checkpoint.states())?;
-        if !is_large && let Some(resting) = Resting::read(&checkpoint.state, &states) {
+        if !is_large && let Some(resting) = Resting::read(&checkpoint.state, &states, services) {
             return Some(resting);
         }
         let (config, created) = Resting::config_in(&states)?;
@@ -43,7 +49,11 @@ impl Resting {
     /// Looks at a stream as its log has it. `None` if messages may end or be due, or if a consumer
     /// has something to do: it waits for acks, pushes, or ends when no client uses it. Or if only
     /// the messages can tell how many a consumer has left.
-    pub fn read(state: &LogState, states: &BTreeMap<Box<[u8]>, SavedState>) -> Option<Resting> {
+    pub fn read(
+        state: &LogState,
+        states: &BTreeMap<Box<[u8]>, SavedState>,
+        services: Services,
+    ) -> Option<Resting> {
         let (config, created) = Resting::config_in(states)?;
         let is_empty = state.messages == 0;
         let have_times = config.max_age.0 > 0 || config.allow_msg_ttl || config.allow_msg_schedules;
@@ -51,8 +61,7 @@ impl Resting {
         if !is_empty && have_times
             || is_restoring
             || config.has_origins()
-            || config.name == crate::mqtt::STREAM
-            || config.name == crate::streaming::mapping::CLIENTS_STREAM
+            || services.of_stream(&config.name).is_some()
             || has_open_damage(states)
         {
             return None;

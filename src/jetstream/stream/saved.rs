@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `.` | the configuration of the stream |
 //! | `.sources` | how far its sources are |
-//! | `.mqtt7` | the MQTT session with the number 7 |
+//! | `.` and another word | a state of the stream's service |
 //! | `c.` | the configuration of the consumer `c` |
 //! | `c` | its progress, which the consumer itself writes |
 //!
@@ -15,6 +15,7 @@ use super::damage::{Damage, safe_progress};
 use super::job::Job;
 use super::recovery::Recovery;
 use super::retention::TrimSubjects;
+use super::service::Services;
 use super::sourcing::{POSITIONS, are_positions};
 use super::{Moment, Role, Stream, memo};
 use crate::api::{ConsumerInfo, Server};
@@ -22,7 +23,6 @@ use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, ConsumerState};
 use crate::json::{self, Time, UnknownFields};
-use crate::mqtt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -196,7 +196,8 @@ impl Stream {
         let Some(name) = self.log.outdated_state() else {
             return false;
         };
-        if self.role != Role::Leading || *name == *MARK_STATE || mqtt::is_state(&name) {
+        let is_of_service = self.service().is_some_and(|it| it.owns_state(&name));
+        if self.role != Role::Leading || *name == *MARK_STATE || is_of_service {
             self.log.rewrite_state(&name);
             return true;
         }
@@ -232,8 +233,8 @@ impl Stream {
                 is_restoring: self.is_restoring,
             }));
         }
-        if mqtt::is_state(name) {
-            return self.keeper()?.whole_state(name);
+        if let Some(service) = self.service().filter(|it| it.owns_state(name)) {
+            return service.whole_state(name);
         }
         if name == POSITIONS {
             return self.sourcing.as_ref().map(|own| own.saved());
@@ -263,13 +264,15 @@ impl Stream {
 }
 
 /// Whether a start could read a state.
-pub fn is_readable(name: &[u8], saved: &SavedState) -> bool {
+pub fn is_readable(name: &[u8], saved: &SavedState, services: Services) -> bool {
     match name.strip_suffix(b".") {
         Some(b"") => read::<Created<StreamConfig>>(saved).is_some(),
         Some(_) => read::<Created<ConsumerConfig>>(saved).is_some(),
         None if name == POSITIONS => are_positions(saved),
-        None if mqtt::is_state(name) => mqtt::is_readable(saved),
-        None => name == MARK_STATE || progress(saved).is_some(),
+        None => match services.of_state(name) {
+            Some(format) => (format.is_readable)(saved),
+            None => name == MARK_STATE || progress(saved).is_some(),
+        },
     }
 }
 

@@ -1,10 +1,11 @@
-//! What a stream needs of its host for mirrors, sources and backups: subscriptions of their own,
-//! and messages with a reply subject. *Hot path* of such streams.
+//! The effects that a host carries out for the feeds, backups and service of a stream: their
+//! subscriptions, and messages with a reply subject. *Hot path* of such streams.
 
 use super::Stream;
+use super::service::ServiceSubscription;
 use super::sourcing::FeedId;
 
-/// What a subscription of a stream is for.
+/// Names a subscription that a stream has asked its host for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Line {
     /// The deliveries of a feed, and the answers to its requests.
@@ -13,24 +14,15 @@ pub enum Line {
     /// The acks of the snapshot with this number.
     Snapshot(u8),
     Restore,
-    /// The frames for a keeper, under its own subject and under that of the domain.
-    Agents,
-    AgentsOfDomain,
-    /// Messages of MQTT clients elsewhere: for queues, and retained ones.
-    QueuedCopies,
-    RetainedCopies,
-    /// These two carry the words of other keepers: those to all, and those to this one.
-    Peers,
-    PeersToOwn,
-    Streaming(crate::streaming::Line),
+    Service(ServiceSubscription),
     /// The acknowledgements of dead letters.
     DeadLetters,
 }
 
-/// What the host must do, in this order.
+/// Something that the host must do. It keeps the order of the effects.
 #[derive(Debug)]
 pub enum Want {
-    /// The one subject of a line from now on.
+    /// Sets the one subject of a subscription, or ends the subscription.
     Listen(Line, Option<String>),
     Send(Ask),
     /// A mirror answers the direct gets for this stream.
@@ -60,8 +52,7 @@ impl Stream {
     pub fn has_lines(&self) -> bool {
         self.sourcing.is_some()
             || self.backups.is_some()
-            || self.keeping.is_some()
-            || self.adapting.is_some()
+            || self.service.is_some()
             || self.letter_inbox.is_some()
     }
 
@@ -72,8 +63,7 @@ impl Stream {
             .and_then(|own| own.next_want(&self.log));
         of_feeds
             .or_else(|| self.backups.as_mut()?.wants.pop_front())
-            .or_else(|| self.keeping.as_mut()?.next_want())
-            .or_else(|| self.adapting.as_mut()?.next_want())
+            .or_else(|| self.service.as_mut()?.poll_effect())
             .or_else(|| self.next_want_for_letters())
     }
 }

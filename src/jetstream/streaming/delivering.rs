@@ -10,7 +10,7 @@ use super::timers::Timer;
 use super::{Adapter, Io};
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Bulk, DeliveryNumbers, read_ack};
-use crate::stream::{self, Ask, Publication, Want};
+use crate::stream::{Ask, Publication, Want};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -153,7 +153,7 @@ impl Adapter {
             group.flow.pull = None;
             group.windows.clear();
             self.groups.by_line.remove(&line);
-            let line = stream::Line::Streaming(Line::Deliveries(line));
+            let line = Line::Deliveries(line).for_host();
             self.wants.push_back(Want::Listen(line, None));
         }
     }

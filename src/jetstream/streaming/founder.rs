@@ -7,6 +7,7 @@ use super::subjects::{OWN_PREFIX, presence};
 use crate::api::Server;
 use crate::consumer::Interest;
 use crate::json;
+use crate::stream::service::{Founder, FounderEffect};
 use crate::stream::{Ask, Publication};
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -23,8 +24,10 @@ const ASK_SELDOM: Duration = Duration::from_secs(5);
 /// The servers of a cluster start one after the other, so earlier refusals are usual.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
 
+const READY: FounderEffect = FounderEffect::Notice("Streaming Server is ready");
+
 #[derive(Debug)]
-pub struct Founder {
+pub(super) struct StreamFounder {
     inbox: String,
     look_at: Now,
     ask_at: Now,
@@ -33,17 +36,9 @@ pub struct Founder {
     is_served: bool,
 }
 
-/// What the home of a founder must do.
-#[derive(Debug)]
-pub enum Finding {
-    Send(Ask),
-    /// Say that clients are served now.
-    Ready,
-}
-
-impl Founder {
-    pub fn new(seed: u64) -> Founder {
-        Founder {
+impl StreamFounder {
+    pub(super) fn new(seed: u64) -> StreamFounder {
+        StreamFounder {
             inbox: format!("{OWN_PREFIX}founder.{seed:x}"),
             look_at: Now::ZERO,
             ask_at: Now::ZERO,
@@ -51,32 +46,33 @@ impl Founder {
             is_served: false,
         }
     }
+}
 
-    /// Where it gets its answers.
-    pub fn inbox(&self) -> &str {
+impl Founder for StreamFounder {
+    fn inbox(&self) -> &str {
         &self.inbox
     }
 
-    pub fn next_time(&self) -> Now {
+    fn next_time(&self) -> Now {
         self.look_at
     }
 
-    pub fn run(
+    fn run(
         &mut self,
         server: &Server,
         now: Now,
         clients: &mut dyn Interest,
-    ) -> Option<Finding> {
+    ) -> Option<FounderEffect> {
         if clients.has_receiver(presence(server.site).as_bytes(), b"") {
             (self.missed_since, self.ask_at) = (Now::NEVER, now);
             self.look_at = now.after(LOOK_WHILE_SERVED);
-            return (!std::mem::replace(&mut self.is_served, true)).then_some(Finding::Ready);
+            return (!std::mem::replace(&mut self.is_served, true)).then_some(READY);
         }
         (self.missed_since, self.is_served) = (self.missed_since.min(now), false);
         self.look_at = now.after((now.since(self.missed_since) / 4).clamp(LOOK_SOON, LOOK_LATE));
         let options = server.streaming.as_ref().filter(|_| self.ask_at <= now)?;
         self.ask_at = now.after(ASK_EVERY);
-        Some(Finding::Send(Ask {
+        Some(FounderEffect::Send(Ask {
             to: format!("$JS.API.STREAM.CREATE.{CLIENTS_STREAM}").into_bytes(),
             reply: self.inbox.clone(),
             payload: json::write(&clients_config(options)),
@@ -85,8 +81,7 @@ impl Founder {
         }))
     }
 
-    /// Takes an answer. Returns a line for the log if an operator has to act.
-    pub fn take(&mut self, answer: &Publication<'_>, now: Now) -> Option<String> {
+    fn handle_answer(&mut self, answer: &Publication<'_>, now: Now) -> Option<String> {
         match outcome(answer) {
             Err(failure) if failure.code != NAME_IN_USE => {
                 (now.since(self.missed_since) >= REPORT_AFTER).then(|| {

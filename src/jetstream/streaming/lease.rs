@@ -4,9 +4,10 @@
 //! another one has served them. So the adapter of a replicated stream sends nothing unless its
 //! group has lately confirmed that it leads.
 
+use crate::stream::service::ServiceLog;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::{Log, Position};
+use trunkline_log::Position;
 
 /// A third of the time after which a silent leader is replaced.
 const TERM: Duration = Duration::from_millis(500);
@@ -32,7 +33,7 @@ struct Question {
 impl Lease {
     /// Takes a confirmation, and asks for the next one in time. So many wants are `waiting`.
     #[inline]
-    pub(super) fn review(&mut self, log: &mut Log, now: Now, waiting: usize) {
+    pub(super) fn review(&mut self, log: &mut ServiceLog<'_>, now: Now, waiting: usize) {
         if !log.is_replicated() {
             (self.until, self.question) = (Now::NEVER, None);
             return;

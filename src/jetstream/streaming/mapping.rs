@@ -7,14 +7,13 @@ use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
 use std::fmt::Write;
 use std::time::Duration;
-use trunkline_base::subject::{Pattern, is_short_enough};
 use trunkline_configuration::config::streaming::Streaming;
+
+pub use crate::config::channel::{CHANNEL_KEY, channel_of, is_channel};
 
 /// The stream whose messages are the clients and their subscriptions.
 pub const CLIENTS_STREAM: &str = "$STAN_clients";
 
-/// In the metadata of a stream: the channel that it is.
-pub const CHANNEL_KEY: &str = "stan.channel";
 /// The limits that the configuration had when they were last applied. While they stay the same, a
 /// start leaves a user's changes to the stream alone.
 const LIMITS_KEY: &str = "stan.limits";
@@ -36,7 +35,6 @@ const PAYLOAD_MAX: u64 = 65 << 20;
 
 /// Longer names end in a hash.
 const NAME_BYTES_MAX: usize = 200;
-const CHANNEL_BYTES_MAX: usize = 1024;
 
 /// Tells which subscriptions share a consumer.
 #[derive(Clone, Copy, Debug)]
@@ -45,20 +43,6 @@ pub struct Identity<'a> {
     pub client: &'a str,
     pub durable: &'a str,
     pub group: &'a str,
-}
-
-pub fn is_channel(name: &str) -> bool {
-    let is_forbidden = |byte: u8| matches!(byte, b'*' | b'>' | b'/' | ..=b' ' | 0x7f);
-    name.len() <= CHANNEL_BYTES_MAX
-        && !name.bytes().any(is_forbidden)
-        && is_short_enough(name.as_bytes())
-        && Pattern::new(name.as_bytes()).is_some()
-}
-
-/// The channel that a stream is.
-pub fn channel_of(config: &StreamConfig) -> Option<&str> {
-    let name = config.metadata.get(CHANNEL_KEY)?;
-    is_channel(name).then_some(name)
 }
 
 pub fn stream_name(channel: &str) -> String {

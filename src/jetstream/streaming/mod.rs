@@ -4,6 +4,7 @@
 //!
 //! | file | what |
 //! |---|---|
+//! | `service` | the registration with JetStream; starts and stops the adapter |
 //! | `mapping` | channels as streams, and subscriptions as consumers |
 //! | `subjects` | where the adapter listens, and where it may send |
 //! | `founder` | creates the stream of the clients |
@@ -35,6 +36,7 @@ pub mod mapping;
 mod publishing;
 mod records;
 pub mod report;
+mod service;
 mod subjects;
 mod subscribing;
 mod timers;
@@ -42,28 +44,29 @@ mod unacked;
 mod windows;
 
 use crate::consumer::{Interest, Moment};
-use crate::stream::{self, Ask, Publication, Rest, Want};
+use crate::stream::service::ServiceLog;
+use crate::stream::{Ask, Publication, Rest, Want};
 use calls::Call;
 use channels::Channels;
 use clients::Clients;
-pub use founder::{Finding, Founder};
 use groups::Groups;
 use lease::Lease;
 use publishing::Publishes;
 use records::Records;
 use report::Counts;
+pub use service::{StanFactory, adapter_in};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
+use subjects::Line;
 use subjects::Subjects;
-pub use subjects::{Line, OWN_PREFIX};
 use subscribing::Departures;
 use timers::{Timer, Timers};
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::streaming::Streaming;
-use trunkline_log::{Log, Sequence};
+use trunkline_log::Sequence;
 use trunkline_protocols::protocol::streaming::Message;
 
 /// Bytes of a name, an id or an inbox.
@@ -116,7 +119,7 @@ enum Stage {
 
 /// What the adapter may use during a call.
 pub struct Io<'a> {
-    pub log: &'a mut Log,
+    pub log: ServiceLog<'a>,
     pub clients: &'a mut dyn Interest,
     pub time: Moment,
     /// Whether clients and subscriptions may be added.
@@ -176,7 +179,7 @@ impl Adapter {
     }
 
     /// Takes what one of its subscriptions has got. It must run then.
-    pub fn take(&mut self, line: Line, message: &Publication<'_>, io: &mut Io<'_>) {
+    fn take(&mut self, line: Line, message: &Publication<'_>, io: &mut Io<'_>) {
         self.time = io.time;
         match line {
             Line::Publishes => self.publish(message, io),
@@ -209,7 +212,8 @@ impl Adapter {
     pub fn run(&mut self, io: &mut Io<'_>) -> Rest {
         self.time = io.time;
         let rest = self.run_slice(io);
-        self.lease.review(io.log, self.time.now, self.wants.len());
+        self.lease
+            .review(&mut io.log, self.time.now, self.wants.len());
         rest
     }
 
@@ -232,7 +236,7 @@ impl Adapter {
         }
         let rest = self.depart_some(io).or(self.confirm_some(io));
         let rest = rest.or(self.serve_channels(io)).or(self.serve_groups(io));
-        match self.records.can_go_on(io.log) || self.channels.are_due() {
+        match self.records.can_go_on(&io.log) || self.channels.are_due() {
             true => Rest::More,
             false => rest,
         }
@@ -287,7 +291,7 @@ impl Adapter {
     pub fn end(mut self) -> VecDeque<Want> {
         self.wants.retain(|want| !matches!(want, Want::Send(_)));
         let lines = Line::FIXED.into_iter().chain(self.groups.lines());
-        let ends = lines.map(|line| Want::Listen(stream::Line::Streaming(line), None));
+        let ends = lines.map(|line| Want::Listen(line.for_host(), None));
         self.wants.extend(ends);
         self.wants
     }
@@ -319,8 +323,7 @@ impl Adapter {
 
     fn listen(&mut self, line: Line) {
         let pattern = Some(self.subjects.pattern(line));
-        let line = stream::Line::Streaming(line);
-        self.wants.push_back(Want::Listen(line, pattern));
+        self.wants.push_back(Want::Listen(line.for_host(), pattern));
     }
 
     /// The reply subject of a request. Empty if the adapter must not send there.

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Subject;
-use trunkline_log::{Filter, Found, Log, Lookup, NewMessage, Position, Removal, Sequence};
+use trunkline_log::{Filter, Found, Log, Lookup, NewMessage, Position, Sequence};
 
 const CLIENT: &[u8] = b"$STAN.client";
 const SUBSCRIPTION: &[u8] = b"$STAN.subscription";
@@ -146,7 +146,7 @@ impl Adapter {
                 break;
             }
             io.log.meter.count(price::STORED);
-            io.log.remove(record, Removal::Plain);
+            io.log.remove(record, io.time);
             own.removals.pop_front();
         }
         if own.removals.is_empty() && self.departures.is_empty() {

@@ -1,13 +1,16 @@
 //! Where the adapter listens, and where it may send. *Hot path* of its clients.
 
 use super::TEXT_BYTES_MAX;
+use crate::consumer::BULK_CLIENT_PREFIX;
+use crate::stream;
+use crate::stream::service::{ServiceSubscription, Traffic};
 use data_encoding::HEXLOWER;
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::streaming::Streaming;
 
-/// What a subscription of the adapter is for.
+/// Names a subscription of the adapter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Line {
+pub(super) enum Line {
     Connects,
     Pings,
     Closes,
@@ -42,19 +45,53 @@ impl Line {
         Line::Presence,
     ];
 
-    /// Whether its messages add clients or subscriptions, which must be counted at once.
-    pub fn takes_memory(self) -> bool {
-        matches!(self, Line::Connects | Line::Subscribes)
+    /// The name under which the host knows the subscription.
+    pub(super) fn for_host(self) -> stream::Line {
+        let (kind, number, traffic) = match self {
+            Line::Connects => (0, 0, Traffic::Registrations),
+            Line::Pings => (1, 0, Traffic::Requests),
+            Line::Closes => (2, 0, Traffic::Requests),
+            Line::Publishes => (3, 0, Traffic::Publishes),
+            Line::Subscribes => (4, 0, Traffic::Registrations),
+            Line::Unsubscribes => (5, 0, Traffic::Requests),
+            Line::SubscriptionCloses => (6, 0, Traffic::Requests),
+            Line::Inbox => (7, 0, Traffic::Requests),
+            Line::Answers => (8, 0, Traffic::Answers),
+            Line::Advisories => (9, 0, Traffic::Answers),
+            Line::Presence => (10, 0, Traffic::Requests),
+            Line::Deliveries(number) => (11, number, Traffic::Deliveries),
+        };
+        let named = ServiceSubscription {
+            kind,
+            number,
+            traffic,
+        };
+        debug_assert_eq!(Line::of(named), self);
+        stream::Line::Service(named)
     }
 
-    /// Whether streams send to it. Only clients may send to the others.
-    pub fn is_for_streams(self) -> bool {
-        matches!(self, Line::Answers | Line::Advisories | Line::Deliveries(_))
+    /// The reverse of [`Line::for_host`].
+    #[inline]
+    pub(super) fn of(named: ServiceSubscription) -> Line {
+        match named.kind {
+            0 => Line::Connects,
+            1 => Line::Pings,
+            2 => Line::Closes,
+            3 => Line::Publishes,
+            4 => Line::Subscribes,
+            5 => Line::Unsubscribes,
+            6 => Line::SubscriptionCloses,
+            7 => Line::Inbox,
+            8 => Line::Answers,
+            9 => Line::Advisories,
+            10 => Line::Presence,
+            _ => Line::Deliveries(named.number),
+        }
     }
 }
 
 /// Begins the subjects on which JetStream answers the adapter.
-pub const OWN_PREFIX: &str = "$STAN.";
+pub(super) const OWN_PREFIX: &str = BULK_CLIENT_PREFIX;
 
 /// The kinds of subjects for [`Line::Inbox`].
 pub(super) const ACK: u8 = b'a';

@@ -1,11 +1,13 @@
 //! The adapter with real streams and consumers, under random requests, losses and restarts.
 
+use super::{StanFactory, adapter_in};
 use crate::api::Server;
 use crate::config::{AccountLimits, ServerLimits};
 use crate::consumer::{Interest, Moment};
 use crate::home::{Home, InterestChange, InterestId, Location};
 use crate::json::UnknownFields;
 use crate::stream::Publication;
+use crate::stream::service::Services;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,7 +96,8 @@ impl World {
     fn new(seed: u64) -> World {
         let limits = AccountLimits::default();
         World {
-            home: Home::new("$G", server(true), limits, Location::ALONE, seed),
+            home: Home::new("$G", server(true), limits, Location::ALONE, seed)
+                .with_services(Services::new(&[&StanFactory])),
             network: Network::default(),
             rng: Rng::from_seed(seed),
             time: Moment {
@@ -381,7 +384,7 @@ fn simulate(seed: u64) {
     assert!(!world.stored.is_empty() && lost.is_empty(), "{lost:?}");
     world.close("last");
     world.pass(15 * second);
-    let counts = world.home.streaming_counts().expect("it serves");
+    let counts = adapter_in(&world.home).expect("it serves").counts();
     assert_eq!((counts.clients, counts.subscriptions), (0, 0));
     let mut lines = world.network.subscriptions.values();
     assert_eq!(lines.find(|it| it.contains(".next.")), None);

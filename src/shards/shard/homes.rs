@@ -345,7 +345,8 @@ impl Sessions {
         let home = match self.settings.options.is_replicated() {
             true => Home::in_cluster(&name, server, limits, location, seed),
             false => Home::new(&name, server, limits, location, seed),
-        };
+        }
+        .with_services(crate::SERVICES);
         let id = self.add(|id, context| Session::home(id, account, home, context));
         self.members.homes.by_account.insert(account, id);
         self.router.watch_account(account, true);

@@ -6,6 +6,7 @@ use crate::api::{
     self, Action, ConsumerList, ConsumerRequest, Kind, NamesRequest, Page, PauseRequest, Paused,
     ResetRequest, Success, UnpinRequest, needs_higher_level,
 };
+use crate::config::channel::channel_of;
 use crate::config::{ConsumerLimits, Retention, memory_of, set_required_level};
 use crate::consumer::config::{self, AckPolicy, ConsumerConfig, PriorityPolicy, Surroundings};
 use crate::consumer::{Consumer, Interest, Moment, OWN_BYTES};
@@ -14,7 +15,6 @@ use crate::json::{self, Nanos, Time};
 use crate::stream::job::Job;
 use crate::stream::request::check_level;
 use crate::stream::{Request, Stream};
-use crate::streaming::mapping::channel_of;
 use trunkline_base::secrets::Secrets;
 
 /// Names in one answer.

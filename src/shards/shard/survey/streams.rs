@@ -9,6 +9,7 @@ use trunkline_base::limits::{
 use trunkline_jetstream::api::{ApiCounts, StreamInfo};
 use trunkline_jetstream::consumer::Moment;
 use trunkline_jetstream::home::{Home, StreamTotals};
+use trunkline_jetstream::streaming::{Adapter, adapter_in};
 
 /// Where a list of streams goes on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -134,11 +135,14 @@ impl Survey<'_> {
     }
 
     pub(super) fn streaming_counts(&self, account: AccountId) -> SurveyPage {
-        SurveyPage::StreamingCounts(self.home_of(account).and_then(Home::streaming_counts))
+        let adapter = self.home_of(account).and_then(adapter_in);
+        SurveyPage::StreamingCounts(adapter.map(Adapter::counts))
     }
 
     pub(super) fn streaming_clients(&self, account: AccountId, after: &str) -> SurveyPage {
-        let clients = |home: &Home| home.streaming_clients_after(after, SURVEYED_RECORDS);
+        let clients = |home: &Home| {
+            adapter_in(home).map_or_else(Vec::new, |it| it.clients_after(after, SURVEYED_RECORDS))
+        };
         SurveyPage::StreamingClients(self.home_of(account).map_or_else(Vec::new, clients))
     }
 

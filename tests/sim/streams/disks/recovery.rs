@@ -70,7 +70,8 @@ impl Disks {
         let may_rest = chance(&mut self.rng, UNREAD);
         let is_large = chance(&mut self.rng, 50);
         let unread = |mut checkpoint: Checkpoint, fit, stream: &StreamDisk| {
-            let resting = Resting::at_start(&checkpoint, fit, is_large).filter(|_| may_rest)?;
+            let resting = Resting::at_start(&checkpoint, fit, is_large, trunkline::SERVICES)
+                .filter(|_| may_rest)?;
             checkpoint.files = stream.disk.list();
             Some(Restored::Unread(checkpoint, Box::new(resting)))
         };

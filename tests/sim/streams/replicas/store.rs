@@ -308,7 +308,8 @@ impl Folder {
             false => Fit::Behind,
         };
         if let Some(mut checkpoint) = checkpoint
-            && let Some(resting) = Resting::at_start(&checkpoint, fit, chance(rng, 50))
+            && let Some(resting) =
+                Resting::at_start(&checkpoint, fit, chance(rng, 50), trunkline::SERVICES)
         {
             checkpoint.files = files;
             return Some(Restored::Unread(checkpoint, Box::new(resting)));

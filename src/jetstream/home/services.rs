@@ -1,33 +1,37 @@
-//! Runs the founder of NATS Streaming in a home, and shows the adapter to the monitor.
+//! Registers the services of a home, runs their founder, and shows them to the monitor.
 //! *Control path.*
 
 use super::interests::{InterestChange, InterestId};
 use super::{FIRST_OF_HOST, Home};
 use crate::consumer::{Interest, Moment};
 use crate::stream::Publication;
-use crate::streaming::mapping::CLIENTS_STREAM;
-use crate::streaming::report::{ClientReport, Counts};
-use crate::streaming::{Adapter, Finding, Founder};
+use crate::stream::service::{Founder, FounderEffect, Service, Services};
+use std::any::Any;
 
 /// The subscription for the answers to the founder.
 pub(super) const OF_FOUNDER: InterestId = InterestId(FIRST_OF_HOST.0 - 1);
 
-/// Only the home with the front of the account that NATS Streaming serves has one.
+/// Only the home with the front of an account may have a founder.
 #[derive(Debug)]
 pub(super) struct Founding {
-    pub(super) founder: Founder,
+    pub(super) founder: Box<dyn Founder>,
     pub(super) interest: Option<InterestChange>,
     notice: Option<&'static str>,
 }
 
 impl Home {
-    pub(super) fn with_founder(mut self) -> Home {
+    /// Registers the kinds of services, before the home has any stream.
+    pub fn with_services(mut self, services: Services) -> Home {
+        assert!(
+            self.host.streams.is_empty(),
+            "a stream has missed its service"
+        );
+        self.host.services = services;
         let responder = &self.host.responder;
-        let options = responder.server.streaming.as_ref();
-        if options.is_some_and(|it| *it.account == *responder.account)
-            && self.location.shard == self.location.front
+        if self.location.shard == self.location.front
+            && let Some(founder) =
+                services.founder(&responder.account, &responder.server, &mut self.host.rng)
         {
-            let founder = Founder::new(self.host.rng.next_u64());
             let (id, pattern) = (OF_FOUNDER, founder.inbox().into());
             self.founding = Some(Box::new(Founding {
                 founder,
@@ -45,15 +49,16 @@ impl Home {
         let due = |it: &&mut Box<Founding>| it.founder.next_time() <= time.now;
         if let Some(own) = self.founding.as_mut().filter(due) {
             match (own.founder).run(&self.host.responder.server, time.now, clients) {
-                Some(Finding::Send(ask)) => self.host.asks.push_back(ask),
-                Some(Finding::Ready) => own.notice = Some("Streaming Server is ready"),
+                Some(FounderEffect::Send(ask)) => self.host.asks.push_back(ask),
+                Some(FounderEffect::Notice(line)) => own.notice = Some(line),
                 None => {}
             }
         }
     }
 
     pub(super) fn take_for_founder(&mut self, answer: &Publication<'_>, time: Moment) {
-        let line = (self.founding.as_mut()).and_then(|own| own.founder.take(answer, time.now));
+        let line =
+            (self.founding.as_mut()).and_then(|own| own.founder.handle_answer(answer, time.now));
         self.host.refusals.warnings.extend(line);
     }
 
@@ -63,18 +68,10 @@ impl Home {
         self.founding.as_mut()?.notice.take()
     }
 
-    fn adapter(&self) -> Option<&Adapter> {
-        let key = self.host.by_name.get(CLIENTS_STREAM)?;
-        self.host.streams[*key].held()?.stream.adapter()
-    }
-
-    /// `None` unless the adapter runs here.
-    pub fn streaming_counts(&self) -> Option<Counts> {
-        self.adapter().map(Adapter::counts)
-    }
-
-    /// The first `max` clients of NATS Streaming whose ids come after `after`.
-    pub fn streaming_clients_after(&self, after: &str, max: usize) -> Vec<ClientReport> {
-        (self.adapter()).map_or_else(Vec::new, |adapter| adapter.clients_after(after, max))
+    /// The service of a stream, if the stream is open here and its service is a `T`.
+    pub fn service<T: Service>(&self, stream: &str) -> Option<&T> {
+        let key = self.host.by_name.get(stream)?;
+        let service: &dyn Any = self.host.streams[*key].held()?.stream.service()?;
+        service.downcast_ref()
     }
 }

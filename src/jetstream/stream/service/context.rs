@@ -1,0 +1,134 @@
+//! The parts of its stream that a service may use during a call. *Hot path* of services.
+
+use crate::api::Server;
+use crate::consumer::{Interest, Moment, Removal as Why};
+use crate::json::Time;
+use crate::stream::timers::Timers;
+use crate::stream::{Consumers, Quota};
+use std::fmt;
+use std::ops::Deref;
+use trunkline_base::secrets::Secrets;
+use trunkline_log::{Log, Lookup, NewMessage, Removal, Sequence, Storage};
+
+/// Publishes subject, reply, headers and payload, once the log is durable up to its present end.
+pub type Publish<'a> = &'a mut dyn FnMut(&Log, [&[u8]; 4]);
+
+/// A stream as its service sees it during one call.
+pub struct ServiceContext<'a> {
+    pub log: ServiceLog<'a>,
+    pub publish: Publish<'a>,
+    pub clients: &'a mut dyn Interest,
+    pub server: &'a Server,
+    pub random: &'a mut Secrets,
+    /// The memory that the stream may take in addition.
+    pub allowance: &'a mut u64,
+    /// When the stream was created. That is the same after a restart and on each replica.
+    pub created: Time,
+    pub time: Moment,
+    pub is_disk_full: bool,
+    pub(super) is_sealed: bool,
+    pub(super) quota: &'a Quota,
+}
+
+impl ServiceContext<'_> {
+    /// The bytes of messages that the disk, the account and the index still take.
+    #[inline]
+    pub fn room(&self) -> u64 {
+        let (log, quota) = (&self.log, self.quota);
+        let disk = (self.server.capacity.disk.room()).saturating_sub(log.room_for_copies());
+        let has_room = quota.has_index && log.fault().is_none() && !self.is_disk_full;
+        match log.storage() {
+            _ if !has_room || self.is_sealed => 0,
+            Storage::File => quota.account.min(quota.server).min(disk),
+            Storage::Memory => quota.account.min(quota.server),
+        }
+    }
+}
+
+impl fmt::Debug for ServiceContext<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ServiceContext")
+            .field("time", &self.time)
+            .finish()
+    }
+}
+
+/// The log of a stream, as its service may change it. It dereferences only to a shared [`Log`], so
+/// no message comes or goes without the consumers and timers of the stream hearing of it.
+#[derive(Debug)]
+pub struct ServiceLog<'a> {
+    pub(super) log: &'a mut Log,
+    pub(super) observers: Option<(&'a mut Consumers, &'a mut Timers)>,
+}
+
+impl<'a> ServiceLog<'a> {
+    /// A log that no stream owns, to drive a service in a test.
+    pub fn without_stream(log: &'a mut Log) -> ServiceLog<'a> {
+        ServiceLog {
+            log,
+            observers: None,
+        }
+    }
+
+    /// Stores a message without the checks of a publish, and wakes the consumers that want it.
+    #[inline]
+    pub fn append(&mut self, message: &NewMessage<'_>) -> Sequence {
+        let sequence = self.log.append(message);
+        if let Some((consumers, _)) = &mut self.observers {
+            consumers.appended(message.subject.as_bytes(), sequence, &self.log.meter);
+        }
+        sequence
+    }
+
+    /// Removes a message, if it is there, and tells consumers and timers. It must be indexed.
+    #[inline]
+    pub fn remove(&mut self, sequence: Sequence, time: Moment) {
+        if let Some((consumers, timers)) = &mut self.observers {
+            if !consumers.is_empty() {
+                debug_assert!(
+                    !consumers.outputs.has_deliveries(),
+                    "deliveries leave first"
+                );
+                consumers.before_removal(self.log, sequence, Why::Single, time);
+            }
+            timers.removed(sequence);
+        }
+        self.log.remove(sequence, Removal::Plain);
+    }
+
+    /// See [`Log::get`].
+    #[inline]
+    pub fn get(&mut self, sequence: Sequence) -> Lookup<'_> {
+        self.log.get(sequence)
+    }
+
+    /// See [`Log::put_state`].
+    pub fn put_state(&mut self, name: &[u8], value: &[u8]) {
+        self.log.put_state(name, value);
+    }
+
+    /// See [`Log::change_state`].
+    #[inline]
+    pub fn change_state(&mut self, name: &[u8], change: &[u8]) {
+        self.log.change_state(name, change);
+    }
+
+    /// See [`Log::remove_state`].
+    pub fn remove_state(&mut self, name: &[u8]) {
+        self.log.remove_state(name);
+    }
+
+    /// See [`Log::confirm_lead`].
+    pub fn confirm_lead(&mut self) {
+        self.log.confirm_lead();
+    }
+}
+
+impl Deref for ServiceLog<'_> {
+    type Target = Log;
+
+    #[inline]
+    fn deref(&self) -> &Log {
+        self.log
+    }
+}
