@@ -24,8 +24,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use trunkline_configuration::config::{RAFT_ACCOUNT, StoreKeys};
-use trunkline_jetstream::mqtt;
 use trunkline_log::{FileNumber, StreamDirectory};
+use trunkline_mqtt;
 use trunkline_os::ownership;
 use trunkline_os::progress;
 

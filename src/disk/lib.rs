@@ -51,7 +51,5 @@ pub mod workers;
 use trunkline_jetstream::stream::service::Services;
 
 /// The services whose streams and states a store may have. The shards run the same ones.
-pub const SERVICES: Services = Services::new(&[
-    &trunkline_jetstream::mqtt::MqttFactory,
-    &trunkline_jetstream::streaming::StanFactory,
-]);
+pub const SERVICES: Services =
+    Services::new(&[&trunkline_mqtt::MqttFactory, &trunkline_stan::StanFactory]);

@@ -4,11 +4,9 @@
 //! |---|---|
 //! | `home` | what an account has on a shard: its front, and a host of streams |
 //! | `catalog` | the names, subjects and shards of an account's streams |
-//! | `stream` | one stream: publishes, and requests about its messages |
+//! | `stream` | one stream: publishes, requests about its messages, and the interface of services |
 //! | `consumer` | one consumer: deliveries, acks, and what comes next |
 //! | `cluster` | the catalog of a cluster, and the coordinator of each server |
-//! | `mqtt` | the keeper of MQTT sessions, retained messages and wills |
-//! | `streaming` | serves the clients of NATS Streaming from streams and consumers |
 //! | `foreign` | the files of nats-server, for import and export |
 //! | `account_directory` | the name of an account's directory |
 //! | `patterns` | which subjects of streams, or filters of consumers, match or overlap |
@@ -40,11 +38,9 @@ pub mod file_work;
 pub mod foreign;
 pub mod home;
 pub mod json;
-pub mod mqtt;
-mod patterns;
+pub mod patterns;
 pub mod schedule;
 pub mod stream;
-pub mod streaming;
 
 // The paths that these had inside this crate, for code outside this repository.
 #[doc(hidden)]

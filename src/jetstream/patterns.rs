@@ -23,7 +23,7 @@ const COMPARED_NODES_MAX: usize = 1 << 18;
 
 /// Patterns, each with the numbers of its owners.
 #[derive(Debug, Default)]
-pub(super) struct Patterns {
+pub struct Patterns {
     nodes: Slab<Node>,
     /// `None` without patterns.
     top: Option<u32>,
@@ -100,7 +100,7 @@ impl Patterns {
         patterns
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.top.is_none()
     }
 
@@ -112,7 +112,7 @@ impl Patterns {
             * size_of::<Node>()
     }
 
-    pub(super) fn insert(&mut self, pattern: &[u8], owner: u32) {
+    pub fn insert(&mut self, pattern: &[u8], owner: u32) {
         let nodes = &mut self.nodes;
         let mut at = *self
             .top
@@ -128,7 +128,7 @@ impl Patterns {
     }
 
     /// Removes an owner of a pattern once, and the nodes that no other pattern needs.
-    pub(super) fn remove(&mut self, pattern: &[u8], owner: u32) {
+    pub fn remove(&mut self, pattern: &[u8], owner: u32) {
         let Some(mut at) = self.top else { return };
         let mut path = Vec::new();
         for token in tokens(pattern) {
@@ -158,7 +158,7 @@ impl Patterns {
     }
 
     /// The owners of the patterns that match `subject`, each once.
-    pub(super) fn matching(&self, subject: &[u8], meter: &Meter) -> Vec<u32> {
+    pub fn matching(&self, subject: &[u8], meter: &Meter) -> Vec<u32> {
         let mut owners = Vec::new();
         let mut level: Vec<u32> = self.top.into_iter().collect();
         let mut below = Vec::new();

@@ -6,10 +6,10 @@ use super::own::OwnReader;
 use super::{EachMessage, Entry, Failure, Findings, Reader, Transfer};
 use std::collections::BTreeMap;
 use trunkline_jetstream::foreign::mqtt::Part;
-use trunkline_jetstream::mqtt::STREAM;
-use trunkline_jetstream::mqtt::export::Export;
-use trunkline_jetstream::mqtt::import::{self, Import};
 use trunkline_jetstream::stream::PortableStream;
+use trunkline_mqtt::STREAM;
+use trunkline_mqtt::export::Export;
+use trunkline_mqtt::import::{self, Import};
 use trunkline_os::clock::unix_seconds;
 
 /// The streams of nats-server as that of the keeper.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use trunkline_configuration::config::Options;
 use trunkline_disk::names;
 use trunkline_disk::streaming_files::{is_streaming_store, paths_in, refusal};
-use trunkline_jetstream::streaming::mapping::{CLIENTS_STREAM, stream_name};
+use trunkline_stan::mapping::{CLIENTS_STREAM, stream_name};
 
 /// Each channel has this file.
 pub(super) const SUBSCRIPTIONS_FILE: &str = "subs.dat";

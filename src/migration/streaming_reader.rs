@@ -14,14 +14,14 @@ use std::path::Path;
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::streaming::ChannelLimits;
 use trunkline_jetstream::config::{self, AccountLimits, ServerLimits};
-use trunkline_jetstream::foreign::streaming::durables::Durables;
-use trunkline_jetstream::foreign::streaming::sealing::{ChannelKey, seems_sealed};
 use trunkline_jetstream::json::Time;
 use trunkline_jetstream::stream::PortableStream;
-use trunkline_jetstream::streaming::mapping::{self, REPLY_HEADER};
 use trunkline_log::{MESSAGE_BYTES_MAX, NewMessage, Storage};
 use trunkline_os::clock::unix_seconds;
-use trunkline_protocols::protocol::streaming::Delivery;
+use trunkline_stan::file_store::durables::Durables;
+use trunkline_stan::file_store::sealing::{ChannelKey, seems_sealed};
+use trunkline_stan::mapping::{self, REPLY_HEADER};
+use trunkline_stan::protocol::Delivery;
 
 #[derive(Debug)]
 pub(super) struct ChannelReader<'a> {

@@ -6,10 +6,10 @@ use super::{Failure, Findings, failure};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use trunkline_jetstream::foreign::streaming::records::{Crc, Flaw};
-use trunkline_jetstream::foreign::streaming::slice::{Item, Rest, Slice};
 use trunkline_log::Sequence;
-use trunkline_protocols::protocol::streaming::Delivery;
+use trunkline_stan::file_store::records::{Crc, Flaw};
+use trunkline_stan::file_store::slice::{Item, Rest, Slice};
+use trunkline_stan::protocol::Delivery;
 
 /// Gets a message, the bytes that the old server counts for it, and the number of its slice.
 type EachStored<'a> = dyn FnMut(&mut Findings, Delivery, u64, u64) -> Result<(), Failure> + 'a;

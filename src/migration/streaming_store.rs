@@ -6,9 +6,9 @@ use super::{Entry, STORE, Transfer, directory, failure};
 use crate::old_channels::SUBSCRIPTIONS_FILE;
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::streaming::Streaming;
-use trunkline_jetstream::foreign::streaming::ServerInfo;
-use trunkline_jetstream::foreign::streaming::records::{Crc, Flaw};
-use trunkline_jetstream::streaming::mapping;
+use trunkline_stan::file_store::ServerInfo;
+use trunkline_stan::file_store::records::{Crc, Flaw};
+use trunkline_stan::mapping;
 
 const SERVER_FILE: &str = "server.dat";
 

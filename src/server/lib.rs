@@ -39,16 +39,37 @@ pub use trunkline_base::subject;
 pub use trunkline_configuration::{claims, config, model};
 pub use trunkline_consensus as consensus;
 pub use trunkline_disk as disk;
-pub use trunkline_jetstream as jetstream;
 pub use trunkline_log as log;
 pub use trunkline_migration as migration;
 pub use trunkline_os as os;
-pub use trunkline_protocols::{events, protocol, wire};
+pub use trunkline_protocols::{events, wire};
 pub use trunkline_routing::{account, auth, interest, lanes, links, router, services, tracing};
 pub use trunkline_shards::{SERVICES, account_loader, session, shard};
+pub use {trunkline_mqtt as mqtt, trunkline_stan as stan};
 
 // Other paths to the same modules, for code outside this repository.
 #[doc(hidden)]
 pub use self::{account_loader as registry, http as gateway, lanes as mesh, links as cluster};
 #[doc(hidden)]
 pub use self::{commands::health, commands::top, os::logger};
+
+/// The crate `trunkline_jetstream`, with other paths to its services for code outside this
+/// repository.
+pub mod jetstream {
+    pub use trunkline_jetstream::*;
+    #[doc(hidden)]
+    pub use {trunkline_mqtt as mqtt, trunkline_stan as streaming};
+
+    #[doc(hidden)]
+    pub mod foreign {
+        pub use trunkline_jetstream::foreign::*;
+        pub use trunkline_stan::file_store as streaming;
+    }
+}
+
+/// The wire protocols, with another path to that of NATS Streaming.
+pub mod protocol {
+    pub use trunkline_protocols::protocol::*;
+    #[doc(hidden)]
+    pub use trunkline_stan::protocol as streaming;
+}

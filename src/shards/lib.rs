@@ -17,7 +17,5 @@ pub mod shard;
 use trunkline_jetstream::stream::service::Services;
 
 /// The services that run on streams. The crate `disk` has the same list for stored streams.
-pub const SERVICES: Services = Services::new(&[
-    &trunkline_jetstream::mqtt::MqttFactory,
-    &trunkline_jetstream::streaming::StanFactory,
-]);
+pub const SERVICES: Services =
+    Services::new(&[&trunkline_mqtt::MqttFactory, &trunkline_stan::StanFactory]);

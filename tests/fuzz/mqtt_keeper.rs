@@ -6,11 +6,11 @@ use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::jetstream::consumer::Moment;
 use trunkline::jetstream::stream::service::ServiceLog;
-use trunkline::jetstream::mqtt::channel::{Channel, Frame, Kind};
-use trunkline::jetstream::mqtt::records::{
+use trunkline::mqtt::channel::{Channel, Frame, Kind};
+use trunkline::mqtt::records::{
     Added, Claim, Content, News, Note, Record, Request, Subscription, Terms, Will, packed,
 };
-use trunkline::jetstream::mqtt::{Io, Keeper, is_readable};
+use trunkline::mqtt::{Io, Keeper, is_readable};
 use trunkline::jetstream::stream::Rest;
 use trunkline::log::Log;
 

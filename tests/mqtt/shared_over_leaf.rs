@@ -8,7 +8,7 @@ use crate::links::nodes::{Node, Port, dialling, settle_all};
 use crate::support::narrow_link::NarrowLink;
 use std::thread::sleep;
 use std::time::Duration;
-use trunkline::jetstream::mqtt::records::{Content, Offer, Part, Word, packed};
+use trunkline::mqtt::records::{Content, Offer, Part, Word, packed};
 
 const FILTER: &str = "$share/g/t";
 

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-pub(crate) use trunkline_protocols::protocol::streaming::{Message as Protobuf, *};
+pub(crate) use trunkline_stan::protocol::{Message as Protobuf, *};
 
 pub(crate) const DISCOVER: &str = "_STAN.discover.test-cluster";
 /// Both servers log this when they take requests.

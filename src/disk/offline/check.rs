@@ -14,12 +14,12 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 use trunkline_configuration::config::StoreKeys;
-use trunkline_jetstream::mqtt;
 use trunkline_jetstream::stream::{has_open_damage, is_readable};
 use trunkline_log::{
     Checkpoint, Doubt, FileError, FileNumber, FileOp, FileResult, LogState, Opened, Opening,
     Report, Step, Work,
 };
+use trunkline_mqtt;
 
 /// Checks all streams. Returns whether they are good.
 pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result<bool, String> {

@@ -80,7 +80,7 @@ pub fn read_consumer(
 }
 
 /// A consumer with the defaults and checks that a request for it would get.
-pub(super) fn new_consumer(
+pub fn new_consumer(
     mut config: ConsumerConfig,
     created: Time,
     stream: &StreamConfig,
@@ -120,7 +120,7 @@ pub fn write_consumer(name: &str, consumer: &PortableConsumer) -> Vec<u8> {
 ///
 /// # Errors
 /// Why it cannot be read.
-pub(crate) fn read<T: DeserializeOwned>(plain: &[u8]) -> Result<(T, Time), String> {
+pub fn read<T: DeserializeOwned>(plain: &[u8]) -> Result<(T, Time), String> {
     let unreadable = |why: String| format!("its configuration cannot be read: {why}");
     let fields = serde_json::from_slice::<Map<String, Value>>(plain);
     let mut fields = fields.map_err(|error| unreadable(error.to_string()))?;

@@ -10,7 +10,6 @@
 //! | [`sources`] | `sources.db`: how far the sources are |
 //! | [`sealing`] | `*.key`: encryption |
 //! | [`mqtt`] | the messages of the streams for MQTT |
-//! | [`streaming`] | the files of nats-streaming-server |
 //!
 //! Invariant: the files may be damaged or may lie. No count or length from a file is used before
 //! it has been compared with what is left.
@@ -22,7 +21,6 @@ pub mod mqtt;
 pub mod progress;
 pub mod sealing;
 pub mod sources;
-pub mod streaming;
 pub mod survey;
 
 use highway::{HighwayHash, HighwayHasher, Key};
@@ -52,7 +50,7 @@ impl Checksum {
 }
 
 /// Takes so many bytes from the front.
-fn take_array<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
+pub fn take_array<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
     rest.split_off(..BYTES)?.try_into().ok()
 }
 

@@ -13,7 +13,6 @@
 //! | [`headers`] | header blocks |
 //! | [`reply`] | all other lines of the server: `PING`, `PONG`, `+OK` and `-ERR` |
 //! | [`mqtt`] | MQTT 3.1.1 and 5 |
-//! | [`streaming`] | the messages of NATS Streaming |
 
 pub mod connect;
 pub mod dialect;
@@ -26,4 +25,3 @@ pub mod parser;
 pub mod refused;
 pub mod reply;
 pub mod route;
-pub mod streaming;

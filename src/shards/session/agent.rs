@@ -1,5 +1,5 @@
 //! The *agent* of an account on one shard: it speaks to the keeper of MQTT sessions for all MQTT
-//! clients there (`jetstream::mqtt`). *Hot path* of QoS 1 and 2.
+//! clients there (`trunkline_mqtt`). *Hot path* of QoS 1 and 2.
 //!
 //! Connections put their requests into its [`Uplink`]. The shard then lets the agent send them
 //! together, and hands the keeper's news to the connections (`shard::agents`).
@@ -24,9 +24,9 @@ use trunkline_base::ids::{AccountId, ConnectionId, Slot};
 use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::config::mqtt::{Mqtt, PRIVATE_PREFIX};
-use trunkline_jetstream::mqtt::channel::{Channel, Frame, Kind, agent_subject, keeper_subject};
-use trunkline_jetstream::mqtt::records::{Record, Request, packed};
-use trunkline_jetstream::mqtt::{STREAM, stream_config};
+use trunkline_mqtt::channel::{Channel, Frame, Kind, agent_subject, keeper_subject};
+use trunkline_mqtt::records::{Record, Request, packed};
+use trunkline_mqtt::{STREAM, stream_config};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_routing::interest::{Memo, Scope, SubscriptionId};
 use trunkline_routing::lanes::Pause;

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, ConnectionId, Slot};
-use trunkline_jetstream::mqtt::records::{News, Record};
+use trunkline_mqtt::records::{News, Record};
 
 impl Sessions {
     /// Does a slice of what one uplink has to do.

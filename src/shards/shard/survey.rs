@@ -38,11 +38,11 @@ use trunkline_base::subject::{Pattern, Subject, covers, intersection};
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
 use trunkline_jetstream::cluster::report::{CatalogReport, ReplicaReport};
 use trunkline_jetstream::home::StreamTotals;
-use trunkline_jetstream::streaming::report as streaming;
 use trunkline_routing::interest::{Listed, SubscriptionId};
 use trunkline_routing::links::Family;
 use trunkline_routing::router::LinkTraffic;
 use trunkline_routing::router::Traffic;
+use trunkline_stan::report as streaming;
 
 /// A question to a shard. `from` is where to begin: zero, or the cursor of the page before.
 #[derive(Clone, Debug)]

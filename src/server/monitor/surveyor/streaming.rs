@@ -5,8 +5,8 @@ use crate::monitor::reply::Refusal;
 use std::ops::ControlFlow;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::limits::SURVEYED_RECORDS;
-use trunkline_jetstream::streaming::report::{ClientReport, Counts};
 use trunkline_shards::shard::survey::{SurveyPage, SurveyQuery};
+use trunkline_stan::report::{ClientReport, Counts};
 
 /// Where the clients are served.
 #[derive(Clone, Copy, Debug)]

@@ -7,7 +7,7 @@ use crate::session::role::Context;
 use std::borrow::Cow;
 use trunkline_base::budget::price;
 use trunkline_base::subject::{Mapped, is_publishable};
-use trunkline_jetstream::mqtt::records::{Added, Content, Request};
+use trunkline_mqtt::records::{Added, Content, Request};
 use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::mqtt::envelope;
 use trunkline_protocols::protocol::reply::{self, ErrorReply, quoted};

@@ -9,7 +9,7 @@ use trunkline_base::limits::{
 use trunkline_jetstream::api::{ApiCounts, StreamInfo};
 use trunkline_jetstream::consumer::Moment;
 use trunkline_jetstream::home::{Home, StreamTotals};
-use trunkline_jetstream::streaming::{Adapter, adapter_in};
+use trunkline_stan::{Adapter, adapter_in};
 
 /// Where a list of streams goes on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -13,10 +13,8 @@ use std::ops::ControlFlow;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_configuration::config::streaming::Streaming;
 use trunkline_jetstream::api::ConsumerInfo;
-use trunkline_jetstream::streaming::mapping::{
-    CLIENT_KEY, DURABLE_KEY, GROUP_KEY, channel_of, stream_name,
-};
-use trunkline_jetstream::streaming::report::{ClientReport, Counts, SubscriptionReport};
+use trunkline_stan::mapping::{CLIENT_KEY, DURABLE_KEY, GROUP_KEY, channel_of, stream_name};
+use trunkline_stan::report::{ClientReport, Counts, SubscriptionReport};
 
 /// The subscriptions of one page. Each takes some 500 bytes.
 const LISTED_MAX: usize = 200_000;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
-use trunkline_jetstream::mqtt::records::{self, Claim, News, Record, Request, Terms, Will};
+use trunkline_mqtt::records::{self, Claim, News, Record, Request, Terms, Will};
 use trunkline_protocols::protocol::mqtt::delivery::Delivery;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::window::Taken;

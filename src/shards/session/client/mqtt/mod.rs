@@ -32,7 +32,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::limits::UNPROVEN_BYTES_MAX;
 use trunkline_configuration::config::mqtt::Mqtt;
-use trunkline_jetstream::mqtt::records::Terms;
+use trunkline_mqtt::records::Terms;
 use trunkline_protocols::protocol::mqtt::packet::{self, Head, Packet};
 use trunkline_protocols::protocol::mqtt::properties::{self, Properties, Value};
 use trunkline_protocols::protocol::mqtt::{Fault, Reason, Version, write};

@@ -18,7 +18,7 @@ use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
 use trunkline_base::budget::price;
 use trunkline_configuration::config::mqtt::RESERVED_PREFIX;
-use trunkline_jetstream::mqtt::records::{Record, Request, Subscription, packed};
+use trunkline_mqtt::records::{Record, Request, Subscription, packed};
 use trunkline_protocols::protocol::mqtt::delivery::{self, Queued};
 use trunkline_protocols::protocol::mqtt::packet::Filters;
 use trunkline_protocols::protocol::mqtt::properties::{self, Properties};

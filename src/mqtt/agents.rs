@@ -1,0 +1,264 @@
+//! The keeper's ends of the channels. *Hot path.*
+
+use super::channel::{Channel, Frame, Kind, agent_subject};
+use super::records::{News, Record, Request};
+use super::{Io, Keeper, Key};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_jetstream::stream::Rest;
+use trunkline_log::MESSAGE_BYTES_MAX;
+use trunkline_protocols::protocol::mqtt::Reason;
+
+/// An agent counts as lost after this silence. With connections, it sends a frame each second.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// An agent with more unread bytes is dropped. It may exceed its credit by one message only.
+const UNREAD_BYTES_MAX: u64 = 2 * MESSAGE_BYTES_MAX as u64;
+
+#[derive(Debug)]
+pub(super) struct Agent {
+    channel: Channel,
+    heard_at: Now,
+    has_input: bool,
+    owes_frame: bool,
+    /// The last answer, while equal ones may follow: handle, reason and count.
+    answer: Option<(u64, u8, u32)>,
+    /// The sessions of its connections.
+    pub(super) sessions: BTreeSet<Key>,
+    /// The sessions that wait for credit on this channel.
+    waiting: BTreeSet<Key>,
+}
+
+impl Agent {
+    fn end_answer(&mut self) {
+        if let Some((handle, reason, count)) = self.answer.take() {
+            self.channel.push(&News::Answer {
+                handle,
+                reason,
+                count,
+            });
+        }
+    }
+}
+
+impl Keeper {
+    /// Takes a frame of an agent. [`Keeper::run`] follows its requests.
+    pub fn take(&mut self, bytes: &[u8], io: &mut Io<'_>) {
+        let Some(frame) = Frame::read(bytes).filter(|_| self.is_loaded()) else {
+            return;
+        };
+        let (id, now) = (frame.agent, io.time.now);
+        let known = self.agents.get(&id).map(|agent| agent.channel.generation);
+        if frame.kind == Kind::Open && known.is_none_or(|own| own < frame.generation) {
+            self.lose_agent(id, io);
+            let agent = Agent {
+                channel: Channel::new(id, frame.generation),
+                heard_at: now,
+                has_input: false,
+                owes_frame: false,
+                answer: None,
+                sessions: BTreeSet::new(),
+                waiting: BTreeSet::new(),
+            };
+            self.agents.insert(id, agent);
+            self.review_at = self.review_at.min(now.after(SILENCE_MAX));
+        }
+        let is_own = |agent: &&mut Agent| agent.channel.generation == frame.generation;
+        if let Some(agent) = self.agents.get_mut(&id).filter(is_own) {
+            if agent.channel.receive(&frame) && agent.channel.unread_bytes() <= UNREAD_BYTES_MAX {
+                (agent.heard_at, agent.has_input) = (now, true);
+                // On a narrow link, the beats are behind the frames of a long record.
+                agent.owes_frame |= frame.kind != Kind::Data || frame.is_large();
+                self.speaking.insert(id);
+                if !agent.channel.is_congested() {
+                    std::mem::take(&mut agent.waiting)
+                        .into_iter()
+                        .for_each(|key| self.wake(key));
+                }
+                return;
+            }
+            self.lose_agent(id, io);
+        }
+        let reset = Channel::new(id, frame.generation).signal(Kind::Reset);
+        (io.say)(&io.log, [agent_subject(id).as_bytes(), b"", b"", &reset]);
+    }
+
+    /// Does one slice of the requests that have come.
+    pub(super) fn follow_requests(&mut self, io: &mut Io<'_>) -> Rest {
+        let ids: Vec<u64> = self.speaking.iter().copied().collect();
+        let mut rest = Rest::Idle;
+        for id in ids {
+            let Some(agent) = self.agents.get_mut(&id).filter(|agent| agent.has_input) else {
+                continue;
+            };
+            let (mut input, slice) = (agent.channel.lend_input(), io.log.slice());
+            let mut has_input = true;
+            while has_input && !io.log.meter.has_reached(slice) {
+                let record = input.next_record();
+                has_input = record.is_some();
+                let bytes = record.map_or(0, <[u8]>::len);
+                io.log.meter.count(price::STORED + bytes / price::COPIED);
+                match record.map(|mut bytes| Request::read(&mut bytes)) {
+                    Some(Some(request)) => self.follow(id, request, io),
+                    Some(None) => self.warn("has got a request of a later version".to_owned()),
+                    None => {}
+                }
+            }
+            let agent = self.agents.get_mut(&id).expect("no request ends a channel");
+            agent.channel.give_back(input);
+            agent.has_input = has_input;
+            rest = if has_input { Rest::More } else { rest };
+        }
+        rest
+    }
+
+    fn follow(&mut self, agent: u64, request: Request<'_>, io: &mut Io<'_>) {
+        let token = match request {
+            Request::Claim { claim } => return self.claim(agent, &claim, true, io),
+            Request::Leave {
+                token,
+                id,
+                expiry_seconds,
+                will,
+            } => {
+                return self.leave((token, id), expiry_seconds, will, io);
+            }
+            Request::Inject {
+                reply,
+                content,
+                is_unheard,
+            } => {
+                return self.inject(reply, content, is_unheard.0, io);
+            }
+            Request::Publish { token, .. }
+            | Request::Release { token, .. }
+            | Request::Subscribe { token, .. }
+            | Request::Unsubscribe { token, .. }
+            | Request::Received { token, .. }
+            | Request::Done { token, .. }
+            | Request::Drained { token } => token,
+        };
+        // Any other connection has been told that it is dismissed.
+        let Some(key) = self.held_by(token) else {
+            return;
+        };
+        let reason = match request {
+            Request::Publish {
+                id, content, reply, ..
+            } => self.publish(key, id, reply.0, content, io),
+            Request::Release { id, .. } => self.free_id(key, id),
+            Request::Subscribe {
+                subscription,
+                wants_retained,
+                ..
+            } => self.subscribe(key, subscription, wants_retained, io),
+            Request::Unsubscribe { group, pattern, .. } => {
+                self.unsubscribe(key, group, pattern, io)
+            }
+            Request::Received { id, .. } => return self.note_received(key, id, io),
+            Request::Done { id, .. } => return self.note_done(key, id, io),
+            _ => return self.note_drained(key),
+        };
+        self.answer(key, reason);
+    }
+
+    #[inline]
+    fn answer(&mut self, key: Key, Reason(reason): Reason) {
+        let Some((id, handle)) = self.sessions[key].address else {
+            return;
+        };
+        let agent = self
+            .agents
+            .get_mut(&id)
+            .expect("an address ends with its agent");
+        match &mut agent.answer {
+            Some(last) if (last.0, last.1) == (handle, reason) => last.2 += 1,
+            _ => {
+                agent.end_answer();
+                agent.answer = Some((handle, reason, 1));
+                self.speaking.insert(id);
+            }
+        }
+    }
+
+    /// Tells the connection that holds a session, given its handle.
+    #[inline]
+    pub(super) fn tell<'a>(&mut self, key: Key, news: impl FnOnce(u64) -> News<'a>) {
+        if let Some((agent, handle)) = self.sessions[key].address {
+            self.tell_agent(agent, &news(handle));
+        }
+    }
+
+    #[inline]
+    pub(super) fn tell_agent(&mut self, id: u64, news: &News<'_>) {
+        let agent = self
+            .agents
+            .get_mut(&id)
+            .expect("an address ends with its agent");
+        agent.end_answer();
+        agent.channel.push(news);
+        self.speaking.insert(id);
+    }
+
+    /// Whether a delivery can go to a session now. Without credit, it is woken when there is some.
+    pub(super) fn has_credit(&mut self, key: Key) -> bool {
+        let agent = self.sessions[key]
+            .address
+            .and_then(|(id, _)| self.agents.get_mut(&id));
+        agent.is_some_and(|agent| {
+            let is_congested = agent.channel.is_congested();
+            agent.waiting.extend(is_congested.then_some(key));
+            !is_congested
+        })
+    }
+
+    /// Sends the frames of this call.
+    pub(super) fn speak(&mut self, io: &mut Io<'_>) {
+        let agents = &mut self.agents;
+        self.speaking.retain(|id| {
+            let Some(agent) = agents.get_mut(id) else {
+                return false;
+            };
+            agent.end_answer();
+            if std::mem::take(&mut agent.owes_frame) || agent.channel.has_news() {
+                let subject = agent_subject(*id);
+                let send = |frame: &[u8]| (io.say)(&io.log, [subject.as_bytes(), b"", b"", frame]);
+                agent.channel.flush(Kind::Data, io.payload_max, send);
+            }
+            agent.has_input
+        });
+    }
+
+    pub(super) fn review_agents(&mut self, io: &mut Io<'_>) {
+        let now = io.time.now;
+        if self.review_at > now {
+            return;
+        }
+        let is_silent = |agent: &Agent| now.since(agent.heard_at) >= SILENCE_MAX;
+        let silent = self.agents.iter().filter(|(_, agent)| is_silent(agent));
+        for id in silent.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.lose_agent(id, io);
+        }
+        io.log.meter.count(self.agents.len() * price::NODE);
+        self.review_at = match self.agents.is_empty() {
+            true => Now::NEVER,
+            false => now.after(SILENCE_MAX / 4),
+        };
+    }
+
+    /// Forgets an agent whose channel has ended. Its connections may claim their sessions again.
+    fn lose_agent(&mut self, id: u64, io: &mut Io<'_>) {
+        self.takeovers.forget_agent(id);
+        for key in self
+            .agents
+            .remove(&id)
+            .into_iter()
+            .flat_map(|agent| agent.sessions)
+        {
+            io.log.meter.count(price::LOOK_UP);
+            self.sessions[key].address = None;
+            self.await_renewal(key, io.time.wall);
+        }
+    }
+}

@@ -1,0 +1,364 @@
+//! The log of a keeper, as the MQTT streams of nats-server. *In `trunkline store export`.*
+//!
+//! Queued and retained messages keep their sequences. Each subscription of QoS 1 or 2 gets a
+//! consumer that stands where its queue begins, and has its messages in flight as pending ones.
+
+use super::session::{Kept, Session};
+use super::{QUEUED, RETAINED, SECOND, number_in};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use trunkline_base::subject::{self, Subject};
+use trunkline_jetstream::consumer::{PortablePending, PortableProgress};
+use trunkline_jetstream::foreign::meta;
+use trunkline_jetstream::foreign::mqtt::{self as theirs, Part, SessionRecord};
+use trunkline_jetstream::json::{self, Time};
+use trunkline_jetstream::stream::{PortableConsumer, PortableStream};
+use trunkline_log::{Log, NewMessage, Sequence};
+use trunkline_protocols::events::server_hash;
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
+use trunkline_protocols::protocol::mqtt::properties::Properties;
+use trunkline_protocols::protocol::mqtt::topic;
+
+/// The defaults of nats-server. It lets the consumers of a session have 65,535 pending together.
+const ACK_WAIT: u64 = 30 * SECOND;
+const PENDING_MAX: usize = 1024;
+const PENDING_OF_SESSION_MAX: usize = 0xffff;
+
+type Each<'a, E> = dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), E> + 'a;
+
+/// Makes one of nats-server's five streams from the log of a keeper.
+#[derive(Debug)]
+pub struct Export {
+    part: Part,
+    /// The new stream. Its end and its consumers are known after [`Export::finish`].
+    pub stream: PortableStream,
+    clients: Vec<Client>,
+    /// The clients that have each message in flight.
+    in_flight: BTreeMap<Sequence, Vec<usize>>,
+    domain: String,
+    now: u64,
+    /// How often each kind of thing stays behind.
+    left: BTreeMap<&'static str, u64>,
+    /// Lines for the operator.
+    pub notes: Vec<String>,
+}
+
+#[derive(Debug)]
+struct Client {
+    hash: String,
+    record: SessionRecord,
+    readers: Vec<Reader>,
+    releases: Vec<u16>,
+}
+
+/// A consumer of `$MQTT_msgs`.
+#[derive(Debug)]
+struct Reader {
+    pattern: Vec<u8>,
+    qos: u8,
+    config: Value,
+    next: Sequence,
+    pending: Vec<Sequence>,
+}
+
+impl Export {
+    /// `keeper` is the stream in `log`. `domain` is that of nats-server's JetStream, or empty.
+    /// `now` is the time of day in nanoseconds.
+    pub fn new(part: Part, (log, keeper): (&Log, &PortableStream), domain: &str, now: u64) -> Self {
+        let mut own = Export {
+            part,
+            stream: part.stream(keeper.created),
+            clients: Vec::new(),
+            in_flight: BTreeMap::new(),
+            domain: domain.to_owned(),
+            now,
+            left: BTreeMap::new(),
+            notes: Vec::new(),
+        };
+        if matches!(part, Part::Queued | Part::Retained) {
+            (own.stream.last, own.stream.last_time) = (keeper.last, keeper.last_time);
+        }
+        for (name, saved) in log.states() {
+            if let Some(session) = number_in(name).and_then(|it| Session::read(it, saved)) {
+                own.add_client(&session);
+            }
+        }
+        if part != Part::Sessions {
+            own.notes.clear();
+        }
+        own
+    }
+
+    fn add_client(&mut self, session: &Session) {
+        let (id, kept) = (String::from_utf8_lossy(&session.id), session.kept.as_ref());
+        let kept = kept.expect("it was read");
+        let mut leave = |what: &str| self.notes.push(format!("LEFT BEHIND: {what} {id:?}"));
+        let ends_at = session.ends()[1];
+        if let Some((group, pattern)) = session.as_group() {
+            let [group, pattern] = [group, pattern].map(String::from_utf8_lossy);
+            return self.notes.push(format!(
+                "LEFT BEHIND: the queue of the shared subscription {group:?} to {pattern:?}"
+            ));
+        } else if session.will.is_some() {
+            leave("the will of");
+        }
+        let has_ended = match session.is_held() {
+            true => session.terms.expiry_seconds == 0,
+            false => ends_at.is_some_and(|at| at <= self.now),
+        };
+        if has_ended {
+            return;
+        } else if id.contains(|it: char| it.is_whitespace() || ".*>".contains(it)) {
+            return leave("the session with an id that nats-server refuses:");
+        }
+        if ends_at.is_some() {
+            leave("the expiry of the session");
+        }
+        if kept.replaced.iter().any(|(.., end)| *end > kept.next) {
+            leave("the queued messages of a subscription that has QoS 0 by now, for");
+        }
+        if !kept.accepted.is_empty() {
+            leave("what keeps a repeated message of QoS 2 from coming twice, for the publisher");
+        }
+        let mut client = Client {
+            hash: server_hash(&id),
+            record: SessionRecord::default(),
+            readers: Vec::new(),
+            releases: Vec::new(),
+        };
+        client.subscribe(kept, &mut leave);
+        if session.in_flight().any(|it| it.pins_message()) {
+            leave("the repetition of unacknowledged retained messages to");
+        }
+        for sent in session.in_flight() {
+            if sent.is_released {
+                client.releases.push(sent.id);
+            } else if sent.needs_message() {
+                let clients = self.in_flight.entry(sent.sequence).or_default();
+                clients.push(self.clients.len());
+            }
+        }
+        client.record.id = id.into_owned();
+        client.record.pubrel = (!client.releases.is_empty()).then(|| {
+            let hash = &client.hash;
+            let name = format!("$MQTT_PUBREL_{hash}");
+            let to = format!("$MQTT.deliver.pubrel.{hash}");
+            consumer_config(&name, &to, &client.release_subject(), 1)
+        });
+        self.clients.push(client);
+    }
+
+    /// Whether the stream has messages of the log.
+    pub fn needs_messages(&self) -> bool {
+        matches!(self.part, Part::Queued | Part::Retained)
+    }
+
+    /// Takes a message of `log`, and passes it to `each` if the stream is to have it.
+    ///
+    /// # Errors
+    /// Those of `each`.
+    pub fn take<E>(
+        &mut self,
+        log: &Log,
+        (sequence, message): (Sequence, &NewMessage<'_>),
+        each: &mut Each<'_, E>,
+    ) -> Result<(), E> {
+        let (name, is_retained) = (message.subject.as_bytes(), self.part == Part::Retained);
+        let Some(subject) = name.strip_prefix(if is_retained { RETAINED } else { QUEUED }) else {
+            return Ok(());
+        };
+        let envelope = Envelope::read(message.headers);
+        let ends_at = |seconds: u32| message.time.saturating_add(u64::from(seconds) * SECOND);
+        let is_last = || log.subject(name).is_some_and(|it| it.1.last == sequence);
+        if envelope.expiry.is_some_and(|it| ends_at(it) <= self.now)
+            || is_retained && (message.payload.is_empty() || !is_last())
+        {
+            return Ok(());
+        }
+        let mut count = |what| *self.left.entry(what).or_default() += 1;
+        let (mut text, mut headers) = (Vec::new(), Vec::new());
+        if !topic::to_topic(subject, &mut text) || has_escape(subject) {
+            count("messages with a topic that nats-server refuses");
+            return Ok(());
+        } else if envelope.expiry.is_some() || envelope.properties.is_some() {
+            count("the MQTT 5 properties or the expiry of messages");
+        }
+        if is_retained {
+            headers = theirs::retained_headers(&text, envelope.qos);
+        } else {
+            let plain = Envelope {
+                qos: envelope.qos,
+                ..Envelope::default()
+            };
+            plain.write(Properties::default(), &mut headers);
+            for place in self.in_flight.remove(&sequence).unwrap_or_default() {
+                let readers = self.clients[place].readers.iter_mut();
+                let matching = readers.filter(|it| subject::matches(&it.pattern, subject));
+                match matching.max_by_key(|it| (it.next <= sequence, it.qos)) {
+                    Some(reader) if reader.next <= sequence => {}
+                    Some(reader) => reader.pending.push(sequence),
+                    None => count("unacknowledged messages of ended or shared subscriptions"),
+                }
+            }
+        }
+        let headers = &headers;
+        each(
+            sequence,
+            &NewMessage {
+                headers,
+                ..*message
+            },
+        )
+    }
+
+    /// Passes on the messages that stand for states, and completes the stream.
+    ///
+    /// # Errors
+    /// Those of `each`.
+    pub fn finish<E>(&mut self, each: &mut Each<'_, E>) -> Result<(), E> {
+        for client in std::mem::take(&mut self.clients) {
+            match self.part {
+                Part::Sessions => {
+                    let dot = if self.domain.is_empty() { "" } else { "." };
+                    let (prefix, domain) = (self.part.prefix(), &self.domain);
+                    let subject = format!("{prefix}{domain}{dot}{}", client.hash);
+                    self.add(
+                        [subject.as_bytes(), b"", &json::write(&client.record)],
+                        each,
+                    )?;
+                }
+                Part::Releases => {
+                    if let Some(config) = &client.record.pubrel {
+                        self.add_consumer(config, self.stream.last + 1, &[]);
+                    }
+                    for id in &client.releases {
+                        let headers =
+                            format!("NATS/1.0\r\n{}:{id}\r\n\r\n", theirs::RELEASE_HEADER);
+                        let subject = client.release_subject();
+                        self.add([subject.as_bytes(), headers.as_bytes(), b""], each)?;
+                    }
+                }
+                Part::Queued => {
+                    for reader in &client.readers {
+                        self.add_consumer(&reader.config, reader.next, &reader.pending);
+                    }
+                }
+                Part::Retained | Part::Held => {}
+            }
+        }
+        self.stream.fit_consumers();
+        if self.part == Part::Sessions && self.stream.last > 0 {
+            self.notes.push(match self.domain.as_str() {
+                "" => "these sessions are for a server without a JetStream domain".to_owned(),
+                domain => format!("these sessions are for the JetStream domain {domain:?}"),
+            });
+        }
+        let left = self.left.iter();
+        (self.notes).extend(left.map(|(what, count)| format!("LEFT BEHIND: {what}: {count}")));
+        Ok(())
+    }
+
+    fn add<E>(&mut self, parts: [&[u8]; 3], each: &mut Each<'_, E>) -> Result<(), E> {
+        let [subject, headers, payload] = parts;
+        (self.stream.last, self.stream.last_time) = (self.stream.last + 1, self.now);
+        let message = NewMessage {
+            subject: Subject::new(subject).expect("a prefix, a domain and a hash"),
+            headers,
+            payload,
+            time: self.now,
+        };
+        each(self.stream.last, &message)
+    }
+
+    /// `pending` ascends, and is before `next`.
+    fn add_consumer(&mut self, config: &Value, next: Sequence, pending: &[Sequence]) {
+        let name = config["durable_name"].as_str().expect("it has one");
+        let mut file = config.clone();
+        file["Created"] = json!(Time::since_epoch(self.now));
+        let consumer = match meta::read_consumer(name, &json::write(&file), &self.stream.config) {
+            Ok(consumer) => consumer,
+            Err(why) => {
+                let filter = &config["filter_subject"];
+                let note = format!("LEFT BEHIND: the consumer for {filter}: {why}");
+                return self.notes.push(note);
+            }
+        };
+        let mut progress = PortableProgress::default();
+        progress.delivered.stream_sequence = next.saturating_sub(1);
+        progress.delivered.consumer_sequence = pending.len() as u64;
+        progress.floor.stream_sequence = pending.first().unwrap_or(&next).saturating_sub(1);
+        for (sequence, consumer_sequence) in pending.iter().zip(1..) {
+            let due = PortablePending {
+                consumer_sequence,
+                deliveries: 1,
+                since_seconds: self.now.saturating_sub(ACK_WAIT) / SECOND,
+            };
+            progress.pending.insert(*sequence, due);
+        }
+        let consumer = PortableConsumer {
+            progress: Some(progress),
+            ..consumer
+        };
+        self.stream.consumers.insert(name.to_owned(), consumer);
+    }
+}
+
+impl Client {
+    /// `leave` gets what stays behind, as words before the id of the client.
+    fn subscribe(&mut self, kept: &Kept, leave: &mut dyn FnMut(&str)) {
+        let consumers = 2 * kept.subscriptions.len() + 1;
+        for (group, pattern, own) in &kept.subscriptions {
+            let (text, qos) = (String::from_utf8_lossy(pattern), own.options.qos());
+            if !group.is_empty() || has_escape(pattern) {
+                leave(&format!("the shared or refused subscription {text:?} of"));
+                continue;
+            } else if own.identifier != 0 || own.options.0 != qos {
+                leave(&format!("the options of the subscription {text:?} of"));
+            }
+            for part in topic::patterns(pattern).filter(|_| qos > 0) {
+                let name = format!("{}_{}", self.hash, self.readers.len() + 1);
+                let filter = [QUEUED, part].concat();
+                let filter = String::from_utf8_lossy(&filter);
+                let config =
+                    consumer_config(&name, &format!("$MQTT.sub.{name}"), &filter, consumers);
+                let key = theirs::consumer_key(&text, part);
+                self.record.cons.insert(key, config.clone());
+                self.readers.push(Reader {
+                    pattern: part.to_vec(),
+                    qos,
+                    config,
+                    next: kept.next.max(own.since),
+                    pending: Vec::new(),
+                });
+            }
+            self.record.subs.insert(text.into_owned(), qos);
+        }
+    }
+
+    fn release_subject(&self) -> String {
+        format!("{}pubrel.{}", Part::Releases.prefix(), self.hash)
+    }
+}
+
+/// `among` is the number of consumers that its session may have.
+fn consumer_config(name: &str, to: &str, filter: &str, among: usize) -> Value {
+    json!({
+        "durable_name": name,
+        "deliver_subject": to,
+        "filter_subject": filter,
+        "deliver_policy": "new",
+        "ack_policy": "explicit",
+        "replay_policy": "instant",
+        "ack_wait": ACK_WAIT,
+        "max_ack_pending": (PENDING_OF_SESSION_MAX / among).clamp(1, PENDING_MAX),
+    })
+}
+
+/// Whether a subject stands for a topic with white space or the like.
+fn has_escape(subject: &[u8]) -> bool {
+    let mut levels = subject.split(|byte| *byte == b'.');
+    levels.any(|level| {
+        let text = String::from_utf8_lossy(level);
+        level != b"/" && text.replace("//", "").contains('/')
+    })
+}

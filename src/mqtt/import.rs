@@ -1,0 +1,531 @@
+//! The MQTT streams of nats-server, as the log of a keeper. *In `trunkline store import`.*
+//!
+//! There each subscription has a consumer, which may have gaps. Here it gets all messages from one
+//! sequence on. So it begins behind the last message that it has been sent, and those before that
+//! which it still needs are in flight.
+//!
+//! nats-server holds a message of QoS 2 back until its release, and the keeper does not. So held
+//! messages are published now, and their identifiers stay in use.
+
+use super::records::{NEVER, Note, Sent, Subscription, Terms};
+use super::session::Session;
+use super::{QUEUED, RETAINED, STREAM, state_of, stream_config};
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use trunkline_base::budget::Meter;
+use trunkline_base::subject::{Subject, has_white_space};
+use trunkline_configuration::config::mqtt::Mqtt;
+use trunkline_jetstream::foreign::meta;
+use trunkline_jetstream::foreign::mqtt::{self as theirs, Part, SessionRecord, header};
+use trunkline_jetstream::json::{self, Time};
+use trunkline_jetstream::patterns::Patterns;
+use trunkline_jetstream::stream::{PortableConsumer, PortableStream};
+use trunkline_log::{NewMessage, Sequence};
+use trunkline_protocols::events::server_hash;
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
+use trunkline_protocols::protocol::mqtt::properties::Properties;
+use trunkline_protocols::protocol::mqtt::topic;
+use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
+
+/// The most messages in flight that a session brings along. The keeper needs free identifiers too.
+const IN_FLIGHT_MAX: usize = KEPT_ID_MAX as usize / 2;
+
+/// Takes the streams of one account in the order of [`Part::ALL`], a missing one as an empty one.
+#[derive(Debug, Default)]
+pub struct Import {
+    /// The persistent sessions, by the hashes of their ids.
+    clients: BTreeMap<String, Client>,
+    readers: Vec<Reader>,
+    /// The patterns of the readers, by their places.
+    patterns: Patterns,
+    /// The held messages that `$MQTT_msgs` has already.
+    released: BTreeSet<Sequence>,
+    /// The messages for the new log since the last [`Import::take`].
+    made: Vec<Made>,
+    last: Sequence,
+    last_time: u64,
+    /// The sum of the last sequences of the streams.
+    progress: Sequence,
+    counts: Counts,
+    /// Lines for the operator: what is changed or of no use, and what cannot move.
+    pub notes: Vec<String>,
+    pub losses: Vec<String>,
+}
+
+#[derive(Debug, Default)]
+struct Client {
+    record: SessionRecord,
+    subject: String,
+    /// The places of its readers.
+    readers: Vec<usize>,
+    releases: Vec<u16>,
+    accepted: BTreeSet<u16>,
+}
+
+/// A subscription of QoS 1 or 2.
+#[derive(Debug)]
+struct Reader {
+    pattern: String,
+    qos: u8,
+    /// The consumer for each of [`topic::patterns`]. `None` if the store lacks it.
+    consumers: Vec<Option<PortableConsumer>>,
+    /// The new sequences of the messages that it needs, each with the QoS of its delivery.
+    needed: Vec<(Sequence, u8)>,
+    bytes: u64,
+    since: Sequence,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fate {
+    Waiting,
+    InFlight,
+    Done,
+}
+
+#[derive(Debug)]
+struct Made {
+    sequence: Sequence,
+    subject: Vec<u8>,
+    headers: Vec<u8>,
+    payload: Vec<u8>,
+    time: u64,
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    queued: u64,
+    retained: u64,
+    held: u64,
+    clean: u64,
+    unwanted: u64,
+    stray_releases: u64,
+}
+
+/// The empty stream of a keeper, as an agent would create it on a single server.
+pub fn new_stream(created: Time) -> PortableStream {
+    let mut config = stream_config(1);
+    config["Created"] = json!(created);
+    let stream = meta::read_stream(STREAM, &json::write(&config), &mut Vec::new());
+    stream.expect("the configuration is valid")
+}
+
+impl Import {
+    /// Begins a stream, before its messages.
+    pub fn begin(&mut self, part: Part, stream: &PortableStream) {
+        let mut consumers = stream.consumers.clone();
+        match part {
+            Part::Queued => self.add_readers(&mut consumers),
+            Part::Releases => consumers.retain(|name, _| !name.starts_with("$MQTT_PUBREL_")),
+            // By these, each server follows the stream.
+            Part::Retained => consumers.retain(|name, _| !name.starts_with(part.name())),
+            _ => {}
+        }
+        for name in consumers.keys() {
+            self.notes.push(format!(
+                "left out: the consumer {name:?} of {}, which no persistent session has",
+                part.name()
+            ));
+        }
+    }
+
+    /// Ends a stream after its messages, given its last sequence.
+    pub fn end(&mut self, last: Sequence) {
+        self.progress = self.progress.saturating_add(last);
+    }
+
+    /// Takes a message of `stream`. `each` gets the messages of the new log that it leads to.
+    ///
+    /// # Errors
+    /// Those of `each`.
+    pub fn take<E>(
+        &mut self,
+        (part, stream): (Part, &PortableStream),
+        (sequence, message): (Sequence, &NewMessage<'_>),
+        each: &mut dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let subject = message.subject.as_bytes();
+        let rest = subject.strip_prefix(part.prefix().as_bytes());
+        let taken = rest.and_then(|rest| match part {
+            Part::Sessions => self.take_session(message),
+            Part::Releases => self.take_release(rest, sequence, message, stream),
+            Part::Retained => self.take_retained(rest, message),
+            Part::Queued => self.take_queued(rest, sequence, message),
+            Part::Held => self.take_held(rest, sequence, message),
+        });
+        if taken.is_none() {
+            self.losses.push(format!(
+                "message {sequence} of {} on {:?} cannot be read",
+                part.name(),
+                String::from_utf8_lossy(subject)
+            ));
+        }
+        self.made.drain(..).try_for_each(|made| {
+            let message = NewMessage {
+                subject: Subject::new(&made.subject).expect("a prefix and a subject"),
+                headers: &made.headers,
+                payload: &made.payload,
+                time: made.time,
+            };
+            each(made.sequence, &message)
+        })
+    }
+
+    fn take_session(&mut self, message: &NewMessage<'_>) -> Option<()> {
+        let mut record: SessionRecord = serde_json::from_slice(message.payload).ok()?;
+        if record.id.is_empty() || record.id.contains('\0') {
+            return None;
+        } else if record.clean {
+            self.counts.clean += 1;
+            return Some(());
+        }
+        record.subs.retain(|pattern, qos| {
+            let is_good = *qos <= 2 && is_filter(pattern);
+            self.notes.extend((!is_good).then(|| {
+                format!(
+                    "left out: the subscription {pattern:?} of {:?}, which is no filter here, or \
+                     would be shared",
+                    record.id
+                )
+            }));
+            is_good
+        });
+        let subject = String::from_utf8_lossy(message.subject.as_bytes()).into_owned();
+        let hash = server_hash(&record.id);
+        let client = Client {
+            record,
+            subject: subject.clone(),
+            ..Client::default()
+        };
+        let earlier = self.clients.insert(hash, client);
+        if let Some(earlier) = earlier.filter(|it| it.subject != subject) {
+            self.losses.push(format!(
+                "the client {:?} has sessions in two domains, and only the one that was written \
+                 last can move: {subject}, not {}",
+                earlier.record.id, earlier.subject
+            ));
+        }
+        Some(())
+    }
+
+    fn take_release(
+        &mut self,
+        rest: &[u8],
+        sequence: Sequence,
+        message: &NewMessage<'_>,
+        stream: &PortableStream,
+    ) -> Option<()> {
+        let hash = std::str::from_utf8(rest.strip_prefix(b"pubrel.")?).ok()?;
+        let id = packet_id(header(message, theirs::RELEASE_HEADER)?)?;
+        let consumer = stream.consumers.get(&format!("$MQTT_PUBREL_{hash}"));
+        match self.clients.get_mut(hash) {
+            _ if fate(consumer, sequence, message) == Fate::Done => {}
+            Some(client) if client.releases.contains(&id) => {}
+            Some(client) if client.releases.len() < IN_FLIGHT_MAX => client.releases.push(id),
+            Some(client) => self.losses.push(format!(
+                "the client {:?} awaits too many releases: that of {id} cannot move",
+                client.record.id
+            )),
+            None => self.counts.stray_releases += 1,
+        }
+        Some(())
+    }
+
+    fn take_retained(&mut self, subject: &[u8], message: &NewMessage<'_>) -> Option<()> {
+        let (qos, payload) = theirs::read_retained(message)?;
+        if !payload.is_empty() {
+            self.counts.retained += 1;
+            self.make([RETAINED, subject], (qos, true), &payload, message.time);
+        }
+        Some(())
+    }
+
+    fn take_queued(
+        &mut self,
+        subject: &[u8],
+        sequence: Sequence,
+        message: &NewMessage<'_>,
+    ) -> Option<()> {
+        let held = header(message, "Nats-Msg-Id").and_then(|id| id.strip_prefix(b"q2-"));
+        let held = held.and_then(|it| std::str::from_utf8(it).ok()?.parse::<Sequence>().ok());
+        self.released.extend(held);
+        let qos = Envelope::read(message.headers).qos;
+        let fate_of = |reader: &Reader| {
+            let is_above = reader
+                .pattern
+                .as_bytes()
+                .strip_suffix(b".>")
+                .is_some_and(|above| trunkline_base::subject::matches(above, subject));
+            let consumer = reader.consumers[usize::from(is_above)].as_ref();
+            fate(consumer, sequence, message)
+        };
+        if qos == 0 || !self.queue(subject, (qos, false), message, fate_of) {
+            self.counts.unwanted += 1;
+        }
+        Some(())
+    }
+
+    fn take_held(
+        &mut self,
+        rest: &[u8],
+        sequence: Sequence,
+        message: &NewMessage<'_>,
+    ) -> Option<()> {
+        let (client, id) = std::str::from_utf8(rest).ok()?.rsplit_once('.')?;
+        let (id, (subject, is_retained)) = (packet_id(id.as_bytes())?, theirs::read_held(message)?);
+        Subject::new(subject).filter(|_| !has_white_space(subject))?;
+        let Some(publisher) = self.clients.get_mut(&server_hash(client)) else {
+            self.notes.push(format!(
+                "left out: a message of QoS 2 on {:?} that {client:?} has not released. That \
+                 client has no persistent session",
+                String::from_utf8_lossy(subject)
+            ));
+            return Some(());
+        };
+        publisher.accepted.insert(id);
+        if !self.released.contains(&sequence) {
+            self.counts.held += 1;
+            if is_retained {
+                // An empty one hides the message before it.
+                self.make(
+                    [RETAINED, subject],
+                    (2, true),
+                    message.payload,
+                    message.time,
+                );
+            }
+            self.queue(subject, (2, is_retained), message, |_| Fate::Waiting);
+        }
+        Some(())
+    }
+
+    /// Makes the readers, and takes their consumers out of `consumers`.
+    fn add_readers(&mut self, consumers: &mut BTreeMap<String, PortableConsumer>) {
+        for client in self.clients.values_mut() {
+            let record = &client.record;
+            for (pattern, qos) in record.subs.iter().filter(|(_, qos)| **qos > 0) {
+                let place = u32::try_from(self.readers.len()).expect("memory holds fewer");
+                let own = topic::patterns(pattern.as_bytes()).map(|part| {
+                    self.patterns.insert(part, place);
+                    let config = record.cons.get(&theirs::consumer_key(pattern, part))?;
+                    consumers.remove(config["durable_name"].as_str()?)
+                });
+                let own: Vec<_> = own.collect();
+                if own.iter().any(Option::is_none) {
+                    self.notes.push(format!(
+                        "the subscription {pattern:?} of {:?} has no consumer in this store. It \
+                         gets all stored messages that match, perhaps again",
+                        record.id
+                    ));
+                }
+                client.readers.push(self.readers.len());
+                self.readers.push(Reader {
+                    pattern: pattern.clone(),
+                    qos: *qos,
+                    consumers: own,
+                    needed: Vec::new(),
+                    bytes: 0,
+                    since: 0,
+                });
+            }
+        }
+    }
+
+    /// Puts a message into the new log if a reader needs it. Returns whether one does.
+    fn queue(
+        &mut self,
+        subject: &[u8],
+        flags: (u8, bool),
+        message: &NewMessage<'_>,
+        fate_of: impl Fn(&Reader) -> Fate,
+    ) -> bool {
+        let places = self.patterns.matching(subject, &Meter::default());
+        let fates = places.into_iter().filter_map(|place| {
+            let reader = &self.readers[place as usize];
+            let is_match = topic::matches(reader.pattern.as_bytes(), subject);
+            is_match.then(|| (place as usize, fate_of(reader)))
+        });
+        let fates: Vec<_> = fates.collect();
+        if fates.iter().all(|(_, fate)| *fate == Fate::Done) {
+            return false;
+        }
+        self.counts.queued += 1;
+        let bytes = self.make([QUEUED, subject], flags, message.payload, message.time);
+        for (place, fate) in fates {
+            let reader = &mut self.readers[place];
+            if fate != Fate::Done {
+                reader.needed.push((self.last, flags.0.min(reader.qos)));
+                reader.bytes += bytes;
+            }
+            if fate != Fate::Waiting {
+                reader.since = self.last + 1;
+            }
+        }
+        true
+    }
+
+    /// Returns at least the bytes that the message takes in the log.
+    fn make(
+        &mut self,
+        subject: [&[u8]; 2],
+        (qos, is_retained): (u8, bool),
+        payload: &[u8],
+        time: u64,
+    ) -> u64 {
+        let (subject, mut headers) = (subject.concat(), Vec::new());
+        let envelope = Envelope {
+            qos,
+            is_retained,
+            ..Envelope::default()
+        };
+        envelope.write(Properties::default(), &mut headers);
+        let bytes = 64 + subject.len() + headers.len() + payload.len();
+        (self.last, self.last_time) = (self.last + 1, self.last_time.max(time));
+        self.made.push(Made {
+            sequence: self.last,
+            subject,
+            headers,
+            payload: payload.to_vec(),
+            time: self.last_time,
+        });
+        bytes as u64
+    }
+
+    /// Gives the new stream its sessions and its end. `now` is the time of day in nanoseconds.
+    pub fn finish(&mut self, stream: &mut PortableStream, now: u64) {
+        // Of the copies in a cluster, the one with the highest last sequence is adopted.
+        (stream.last, stream.last_time) = (self.last.max(self.progress), self.last_time);
+        let clients = std::mem::take(&mut self.clients);
+        for (client, number) in clients.values().zip(1..) {
+            let state = self.session_of(client, now).whole();
+            stream.sessions.insert(state_of(number).into(), state);
+        }
+        let sum = |count: fn(&Client) -> usize| clients.values().map(count).sum::<usize>();
+        let counts = &self.counts;
+        let summary = format!(
+            "MQTT sessions: {}, subscriptions: {}, queued messages: {}, retained messages: {}, \
+             held messages of QoS 2: {}, pending PUBRELs: {}",
+            clients.len(),
+            sum(|client| client.record.subs.len()),
+            counts.queued,
+            counts.retained,
+            counts.held,
+            sum(|client| client.releases.len()),
+        );
+        self.notes.insert(0, summary);
+        let held = "held messages of QoS 2 are published now, so only persistent sessions get them";
+        self.notes
+            .extend((counts.held > 0).then(|| held.to_owned()));
+        for (count, what) in [
+            (counts.clean, "clean sessions"),
+            (counts.unwanted, "messages that no persistent session needs"),
+            (counts.stray_releases, "PUBRELs of no persistent session"),
+        ] {
+            (self.notes).extend((count > 0).then(|| format!("left out: {what}: {count}")));
+        }
+    }
+
+    fn session_of(&mut self, client: &Client, now: u64) -> Session {
+        let readers: Vec<&Reader> = client.readers.iter().map(|at| &self.readers[*at]).collect();
+        let mut in_flight = BTreeMap::<Sequence, u8>::new();
+        for reader in &readers {
+            for (sequence, qos) in reader.needed.iter().filter(|it| it.0 < reader.since) {
+                let highest = in_flight.entry(*sequence).or_default();
+                *highest = (*highest).max(*qos);
+            }
+        }
+        // Another subscription may bring it into the queue.
+        in_flight.retain(|sequence, _| !readers.iter().any(|it| it.has_waiting(*sequence)));
+        let is_set_back = in_flight.len() + client.releases.len() > IN_FLIGHT_MAX;
+        if is_set_back {
+            in_flight.clear();
+            let id = &client.record.id;
+            let note = format!("the client {id:?} may get some messages again");
+            self.notes.push(note);
+        }
+        let backlog: u64 = readers.iter().map(|reader| reader.bytes).sum();
+        let mut session = Session::default();
+        session.kept.get_or_insert_default();
+        session.apply(&Note::Held {
+            id: client.record.id.as_bytes(),
+            token: 0,
+            // Its next connection brings those of the configuration.
+            terms: Terms {
+                expiry_seconds: NEVER,
+                queue_bytes_max: Mqtt::default().max_session_bytes + backlog,
+                ..Terms::default()
+            },
+            left_at: now.max(1),
+            will: None,
+        });
+        for (pattern, qos) in &client.record.subs {
+            let reader = readers.iter().find(|reader| reader.pattern == *pattern);
+            let since = reader.map_or(0, |reader| match reader.needed.first() {
+                Some((first, _)) if is_set_back => *first,
+                _ => reader.since,
+            });
+            let subscription = Subscription {
+                pattern: pattern.as_bytes(),
+                options: *qos,
+                ..Subscription::default()
+            };
+            session.apply(&Note::Subscribed {
+                subscription,
+                since,
+            });
+        }
+        let releases = client.releases.iter().map(|&id| Sent {
+            id,
+            qos: 2,
+            is_released: true,
+            ..Sent::default()
+        });
+        // nats-server does not store the identifiers, and takes new ones after a restart too.
+        let ids = (1..=KEPT_ID_MAX).filter(|id| !client.releases.contains(id));
+        let others = ids.zip(in_flight).map(|(id, (sequence, qos))| Sent {
+            id,
+            sequence,
+            qos,
+            ..Sent::default()
+        });
+        for sent in releases.chain(others) {
+            session.apply(&Note::Sent { sent });
+        }
+        for &id in &client.accepted {
+            session.apply(&Note::Accepted { id });
+        }
+        session
+    }
+}
+
+impl Reader {
+    fn has_waiting(&self, sequence: Sequence) -> bool {
+        let found = self.needed.binary_search_by_key(&sequence, |it| it.0);
+        sequence >= self.since && found.is_ok()
+    }
+}
+
+/// What has become of a message that the filter of a consumer matches.
+fn fate(consumer: Option<&PortableConsumer>, sequence: Sequence, message: &NewMessage<'_>) -> Fate {
+    let Some(consumer) = consumer else {
+        return Fate::Waiting;
+    };
+    match &consumer.progress {
+        None if message.time < consumer.created.nanos().unsigned_abs() => Fate::Done,
+        Some(own) if own.pending.contains_key(&sequence) => Fate::InFlight,
+        Some(own) if sequence <= own.delivered.stream_sequence => Fate::Done,
+        _ => Fate::Waiting,
+    }
+}
+
+/// Whether a client could subscribe to this pattern, and so end the subscription.
+fn is_filter(pattern: &str) -> bool {
+    let mut text = Vec::new();
+    let is_topic = topic::to_topic(pattern.as_bytes(), &mut text);
+    let filter = topic::to_filter(&text).filter(|_| is_topic);
+    filter.is_some_and(|it| it.group.is_empty() && it.pattern == pattern.as_bytes())
+}
+
+fn packet_id(digits: &[u8]) -> Option<u16> {
+    let id = std::str::from_utf8(digits).ok()?.parse().ok();
+    id.filter(|id| *id != 0)
+}

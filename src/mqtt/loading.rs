@@ -1,0 +1,151 @@
+//! The start of a keeper from its log. *After a restart, and on a new leader.*
+//!
+//! It reads the states of the sessions, then the index of the queued messages. It reads no message.
+
+use super::session::{Session, Text};
+use super::storing::{Needed, Removal};
+use super::{Io, Keeper, Key, QUEUED, number_in};
+use trunkline_base::budget::price;
+use trunkline_base::subject::Pattern;
+use trunkline_jetstream::stream::Rest;
+use trunkline_log::{Filter, Found, Sequence};
+
+impl Keeper {
+    /// Does one slice of the start.
+    pub(super) fn load_some(&mut self, io: &mut Io<'_>) -> Rest {
+        let (mut states, mut next) = self.loading.take().expect("it loads");
+        let slice = io.log.slice();
+        while !io.log.meter.has_reached(slice)
+            && let Some(name) = states.pop()
+        {
+            self.load_session(&name, io);
+        }
+        if states.is_empty() && next == 0 {
+            self.join_groups(io);
+            next = 1;
+        }
+        let rest = if next > 0 {
+            self.load_queues(&mut next, io)
+        } else {
+            Rest::More
+        };
+        if rest != Rest::Idle {
+            self.loading = Some((states, next));
+            return rest;
+        }
+        let keys: Vec<Key> = self.by_number.values().copied().collect();
+        for key in keys {
+            for pattern in replaced_in(&self.sessions[key]) {
+                self.end_queueing(key, b"", &pattern, io);
+            }
+            match &self.sessions[key] {
+                session if session.as_group().is_some() => self.wake(key),
+                session if session.is_held() => self.await_renewal(key, io.time.wall),
+                _ => self.plan_end(key),
+            }
+        }
+        Rest::More
+    }
+
+    fn load_session(&mut self, name: &[u8], io: &mut Io<'_>) {
+        let (number, saved) = (number_in(name).unwrap_or(0), io.log.states().get(name));
+        let session = saved.and_then(|saved| Session::read(number, saved));
+        io.log.meter.count(price::SESSION);
+        self.last_number = self.last_number.max(number);
+        let Some(session) = session.filter(|it| self.with_id(&it.id).is_none()) else {
+            self.has_unreadable = true;
+            let text = "has an MQTT session that cannot be read. It keeps the messages that were \
+                        queued until now";
+            return self.warn(text.to_owned());
+        };
+        let kept = session.kept.as_ref().expect("it was read");
+        let sent = session
+            .in_flight()
+            .filter(|it| it.needs_message())
+            .map(|it| it.sequence);
+        for sequence in sent.chain(kept.returned.iter().copied()) {
+            self.needed
+                .entry(sequence)
+                .or_insert(Needed { users: 0, bytes: 0 })
+                .users += 1;
+        }
+        for sent in session.in_flight() {
+            // Its shared subscription may have ended, and no other one may get that number.
+            self.last_number = self.last_number.max(sent.group);
+            if sent.pins_message() {
+                *self.pinned.entry(sent.sequence).or_default() += 1;
+            }
+        }
+        self.subscriptions += kept.subscriptions.len() as u64;
+        // Replaced subscriptions count only until the queues are made.
+        let mut patterns = replaced_in(&session);
+        patterns.extend(queued_in(&session, false).into_iter().map(|it| it.1));
+        let key = self.insert(session);
+        for pattern in patterns {
+            io.log.meter.count(price::SUBSCRIPTION);
+            self.begin_queueing(key, b"", &pattern, io);
+        }
+    }
+
+    fn join_groups(&mut self, io: &mut Io<'_>) {
+        for key in self.by_number.values().copied().collect::<Vec<_>>() {
+            for (group, pattern) in queued_in(&self.sessions[key], true) {
+                self.begin_queueing(key, &group, &pattern, io);
+            }
+        }
+    }
+
+    fn load_queues(&mut self, next: &mut Sequence, io: &mut Io<'_>) -> Rest {
+        let all = [QUEUED, b">"].concat();
+        let (filter, slice, mut name) =
+            (Filter::new(Pattern::new(&all)), io.log.slice(), Vec::new());
+        while !io.log.meter.has_reached(slice) {
+            let sequence = match io.log.next(*next, &filter) {
+                Found::Message(sequence) => sequence,
+                Found::More(from) => {
+                    *next = from;
+                    return Rest::of_search(&io.log);
+                }
+                Found::End => return Rest::Idle,
+            };
+            let Some((_, subject, bytes)) = io.log.sizes(sequence).next() else {
+                return Rest::Reading;
+            };
+            *next = sequence + 1;
+            io.log.subject_name(subject, &mut name);
+            let subject = &name[QUEUED.len()..];
+            let mut takers = self.patterns.matching(subject, &io.log.meter);
+            io.log
+                .meter
+                .count(price::STORED + takers.len() * price::LOOK_UP);
+            takers.retain(|key| self.wants(*key, subject, sequence));
+            if self.has_unreadable {
+                self.needed
+                    .entry(sequence)
+                    .or_insert(Needed { users: 0, bytes: 0 })
+                    .users += 1;
+            }
+            if !takers.is_empty() {
+                self.enqueue(&takers, sequence, bytes);
+            } else if !self.needed.contains_key(&sequence) {
+                self.removals.push_back(Removal::Message(sequence));
+            }
+        }
+        Rest::More
+    }
+}
+
+fn replaced_in(session: &Session) -> Vec<Text> {
+    let all = session.kept.iter().flat_map(|kept| &kept.replaced);
+    all.map(|(pattern, ..)| pattern.clone()).collect()
+}
+
+/// Group and pattern of the subscriptions that get a queue: the shared ones, or the others.
+fn queued_in(session: &Session, are_shared: bool) -> Vec<(Text, Text)> {
+    let all = session.kept.iter().flat_map(|kept| &kept.subscriptions);
+    let wanted =
+        all.filter(|(group, _, own)| own.has_queue(group) && group.is_empty() != are_shared);
+    wanted
+        .map(|(group, pattern, _)| (group.clone(), pattern.clone()))
+        .collect()
+}

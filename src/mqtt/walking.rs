@@ -1,0 +1,185 @@
+//! The search for the retained messages of a new subscription: a *walk*. *Per subscription.*
+//!
+//! A persistent session with QoS 1 or 2 has its walks in the log, so it gets the rest after a
+//! restart too. Such a walk goes in the order of the log, and one sequence says how far it is.
+
+use super::records::{Addition, News, Subscription};
+use super::session::{Flow, Subscribed};
+use super::{Io, Keeper, Key, RETAINED};
+use std::cmp::Reverse;
+use trunkline_base::budget::price;
+use trunkline_base::subject::Pattern;
+use trunkline_jetstream::stream::Rest;
+use trunkline_log::{Filter, Found, Log, Sequence, SubjectId};
+use trunkline_protocols::protocol::mqtt::topic;
+
+#[derive(Debug)]
+pub(super) struct Walk {
+    pub(super) pattern: Box<[u8]>,
+    pub(super) subscribed: Subscribed,
+    filter: Filter,
+    search: Search,
+    /// The messages that are found and not sent, in reverse order.
+    pub(super) found: Vec<(Sequence, SubjectId)>,
+    /// For a walk in the log: it has sent the messages before this one.
+    pub(super) next: Option<Sequence>,
+    /// An earlier connection has asked for it.
+    pub(super) is_inherited: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Search {
+    /// Among the subjects, from this place on.
+    Subjects(u32),
+    /// Among the messages, if there are too many subjects to sort at once. A message that is
+    /// replaced meanwhile moves behind the subscription. So `end` is chosen on arriving there.
+    Messages {
+        from: Sequence,
+        end: Option<Sequence>,
+    },
+    Done,
+}
+
+impl Walk {
+    fn new(subscription: &Subscription<'_>, since: Sequence, next: Option<Sequence>) -> Walk {
+        let stored: Vec<Vec<u8>> = topic::patterns(subscription.pattern)
+            .map(|it| [RETAINED, it].concat())
+            .collect();
+        Walk {
+            pattern: subscription.pattern.into(),
+            subscribed: Subscribed::of(subscription, since),
+            filter: Filter::new(stored.iter().filter_map(|it| Pattern::new(it))),
+            search: Search::Subjects(0),
+            found: Vec::new(),
+            next,
+            is_inherited: false,
+        }
+    }
+
+    /// What the log has of it.
+    pub(super) fn saved(&self) -> Option<Addition<'_>> {
+        Some(Addition::WalkBegun {
+            subscription: self.subscribed.to(b"", &self.pattern),
+            since: self.subscribed.since,
+            next: self.next?,
+        })
+    }
+
+    /// Looks for more messages, when all that were found are sent. `Idle`: there are no more.
+    pub(super) fn search(&mut self, log: &Log) -> Rest {
+        match self.search {
+            Search::Subjects(at) => self.search_subjects(at, log),
+            Search::Messages { from, end } => return self.search_messages(from, end, log),
+            Search::Done => return Rest::Idle,
+        }
+        Rest::More
+    }
+
+    fn search_subjects(&mut self, mut at: u32, log: &Log) {
+        let mut subjects = Vec::new();
+        let is_all = log.subjects(&self.filter, &mut at, &mut subjects);
+        log.meter.count(subjects.len() * price::NODE);
+        self.search = match self.next {
+            _ if is_all => Search::Done,
+            None => Search::Subjects(at),
+            Some(from) => {
+                subjects.clear();
+                Search::Messages { from, end: None }
+            }
+        };
+        let first = self.next.unwrap_or(0);
+        let lasts = subjects
+            .into_iter()
+            .filter_map(|id| Some((log.subject_state(id)?.last, id)));
+        self.found.extend(lasts.filter(|(last, _)| *last >= first));
+        self.found.sort_unstable_by_key(|(last, _)| Reverse(*last));
+    }
+
+    fn search_messages(&mut self, from: Sequence, end: Option<Sequence>, log: &Log) -> Rest {
+        let is_behind = from >= self.subscribed.since;
+        let end = end.or_else(|| is_behind.then(|| log.next_sequence()));
+        let sequence = match log.next(from, &self.filter) {
+            Found::Message(sequence) if end.is_none_or(|end| sequence < end) => sequence,
+            Found::More(from) if end.is_none_or(|end| from < end) => {
+                self.search = Search::Messages { from, end };
+                return Rest::of_search(log);
+            }
+            Found::Message(_) | Found::More(_) | Found::End => return Rest::Idle,
+        };
+        let Some((_, subject, _)) = log.sizes(sequence).next() else {
+            return Rest::Reading;
+        };
+        let state = log.subject_state(subject);
+        if state.is_some_and(|state| state.last == sequence) {
+            self.found.push((sequence, subject));
+        }
+        let from = sequence + 1;
+        self.search = Search::Messages { from, end };
+        Rest::More
+    }
+}
+
+impl Flow {
+    pub(super) fn apply(&mut self, addition: &Addition<'_>) {
+        let walks = &mut self.walks;
+        match *addition {
+            Addition::WalkBegun {
+                subscription,
+                since,
+                next,
+            } => walks.push_back(Walk::new(&subscription, since, Some(next))),
+            Addition::WalkPassed { next } => {
+                if let Some(first) = walks.front_mut() {
+                    first.next = Some(next);
+                }
+            }
+            Addition::WalkEnded { pattern } => {
+                let is_it = |walk: &Walk| walk.next.is_some() && *walk.pattern == *pattern;
+                if let Some(place) = walks.iter().position(is_it) {
+                    walks.remove(place);
+                }
+            }
+        }
+    }
+}
+
+impl Keeper {
+    /// Begins a walk. It replaces those for the same pattern that an earlier connection has left.
+    pub(super) fn begin_walk(&mut self, key: Key, subscription: Subscription<'_>, io: &Io<'_>) {
+        let (session, since) = (&mut self.sessions[key], io.log.next_sequence());
+        let is_persistent = session.kept.is_some() && session.terms.expiry_seconds > 0;
+        let walks = &mut session.flow.get_or_insert_default().walks;
+        let inherited = walks.iter().take_while(|walk| walk.is_inherited);
+        let inherited = inherited.inspect(|_| io.log.meter.count(1));
+        let pattern = subscription.pattern;
+        let replaced = inherited.filter(|walk| *walk.pattern == *pattern).count();
+        if is_persistent && Subscribed::of(&subscription, since).options.qos() > 0 {
+            let begun = Addition::WalkBegun {
+                subscription,
+                since,
+                next: 0,
+            };
+            self.note_addition(key, &begun);
+        } else {
+            walks.push_back(Walk::new(&subscription, since, None));
+        }
+        for _ in 0..replaced {
+            self.note_addition(key, &Addition::WalkEnded { pattern });
+            self.tell(key, |handle| News::Walked { handle });
+        }
+        self.wake(key);
+    }
+
+    /// Ends the first walk of a session.
+    pub(super) fn end_walk(&mut self, key: Key) {
+        let walks = &mut self.sessions[key].flow.get_or_insert_default().walks;
+        match walks.front().filter(|walk| walk.next.is_some()) {
+            Some(walk) => {
+                let pattern = walk.pattern.clone();
+                self.note_addition(key, &Addition::WalkEnded { pattern: &pattern });
+            }
+            None => drop(walks.pop_front()),
+        }
+        self.tell(key, |handle| News::Walked { handle });
+    }
+}

@@ -1,0 +1,543 @@
+//! Finds, creates and deletes the streams of channels. *Control path.*
+//!
+//! A list of all streams and their advisories tell which channels there are. If an advisory is
+//! lost, the adapter asks when a channel is used.
+
+use super::calls::{self, Failure, NAME_IN_USE, Outcome, PATIENCE, Purpose, STREAM_NOT_FOUND};
+use super::mapping::{CLIENTS_STREAM, apply_limits, channel_config, channel_of, stream_name};
+use super::publishing::Unsent;
+use super::subjects::ADVISORIES;
+use super::timers::Timer;
+use super::{Adapter, Io};
+use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_jetstream::config::StreamConfig;
+use trunkline_jetstream::errors;
+use trunkline_jetstream::json::{self, Time};
+use trunkline_jetstream::stream::Rest;
+
+pub(super) const TOO_MANY_CHANNELS: &str = "too many channels";
+
+/// How often a channel looks whether what it waits for has happened.
+const TICK: Duration = Duration::from_millis(20);
+/// The pause between two questions about a stream that takes no messages.
+const ASK_AGAIN: Duration = Duration::from_millis(250);
+/// How long a new channel waits to hear whether a stream that was just created is that channel.
+const LOOKUP_WAIT: Duration = Duration::from_millis(500);
+const LIST_AGAIN: Duration = Duration::from_secs(1);
+
+/// What a channel takes beside its names.
+const CHANNEL_BYTES: usize = 512;
+
+#[derive(Debug, Default)]
+pub(super) struct Channels {
+    all: BTreeMap<u64, Channel>,
+    by_name: BTreeMap<String, u64>,
+    by_stream: BTreeMap<String, u64>,
+    /// Those that count against `max_channels`, with their names in lower case.
+    admitted: BTreeSet<(String, u64)>,
+    due: BTreeSet<u64>,
+    /// Whether a list of all streams has been read.
+    is_listed: bool,
+    listing: Option<u64>,
+    /// The streams about which it asks because of an advisory.
+    lookups: BTreeSet<String>,
+}
+
+#[derive(Debug)]
+pub(super) struct Channel {
+    pub(super) name: String,
+    pub(super) stream: String,
+    /// Where its stream takes messages, and whether its subscription is of exactly that subject.
+    pub(super) subject: (Vec<u8>, bool),
+    state: State,
+    call: Option<u64>,
+    /// No question is repeated earlier.
+    ask_at: Now,
+    /// When its subject last had a subscription.
+    pub(super) heard_at: Now,
+    pub(super) active_at: Now,
+    pub(super) unsent: VecDeque<Unsent>,
+    pub(super) groups: BTreeSet<u64>,
+    pub(super) members: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// The adapter must ask whether it has a stream.
+    Unknown,
+    /// Since then it knows that there is none.
+    Missing(Now),
+    Open,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ChannelCall {
+    Info,
+    Create,
+    /// Before the deletion of an inactive channel: clients of JetStream may use it.
+    LastMessage,
+    Consumers,
+    Delete,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct StreamInfo {
+    config: StreamConfig,
+    pub(super) state: StreamState,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct StreamState {
+    pub(super) last_seq: u64,
+    last_ts: Time,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Page {
+    total: usize,
+    streams: Vec<StreamInfo>,
+    consumers: Vec<super::groups::ConsumerInfo>,
+    /// The names of those that could not be asked.
+    missing: Option<Vec<String>>,
+}
+
+impl Channel {
+    pub(super) fn is_open(&self) -> bool {
+        self.state == State::Open
+    }
+
+    fn bytes(&self) -> u64 {
+        (CHANNEL_BYTES + 6 * self.name.len()) as u64
+    }
+}
+
+impl Channels {
+    pub(super) fn find(&self, name: &str) -> Option<u64> {
+        self.by_name.get(name).copied()
+    }
+
+    pub(super) fn get(&self, number: u64) -> &Channel {
+        &self.all[&number]
+    }
+
+    pub(super) fn get_mut(&mut self, number: u64) -> &mut Channel {
+        self.all.get_mut(&number).expect("it is in use")
+    }
+
+    pub(super) fn touch(&mut self, number: u64) {
+        self.due.insert(number);
+    }
+
+    pub(super) fn are_due(&self) -> bool {
+        !self.due.is_empty()
+    }
+
+    /// Whether it is certain that there are `max` channels. 0 is no limit.
+    pub(super) fn are_at(&self, max: u64) -> bool {
+        self.is_listed && self.lookups.is_empty() && (1..=self.admitted.len() as u64).contains(&max)
+    }
+
+    /// Its stream may be gone.
+    pub(super) fn doubt(&mut self, number: u64) {
+        let channel = self.get_mut(number);
+        if channel.is_open() {
+            channel.state = State::Unknown;
+        }
+        self.touch(number);
+    }
+
+    fn place_of(&self, number: u64) -> (String, u64) {
+        (self.get(number).name.to_lowercase(), number)
+    }
+}
+
+impl Adapter {
+    /// The number of a channel, which may not have its stream yet.
+    pub(super) fn channel_for(&mut self, name: &str) -> u64 {
+        self.channels.find(name).unwrap_or_else(|| {
+            let (number, stream) = (self.new_number(), stream_name(name));
+            let channel = Channel {
+                name: name.to_owned(),
+                stream: stream.clone(),
+                subject: (Vec::new(), true),
+                state: State::Unknown,
+                call: None,
+                ask_at: Now::ZERO,
+                heard_at: Now::NEVER,
+                active_at: self.time.now,
+                unsent: VecDeque::new(),
+                groups: BTreeSet::new(),
+                members: 0,
+            };
+            self.bytes += channel.bytes();
+            self.channels.by_name.insert(name.to_owned(), number);
+            self.channels.by_stream.entry(stream).or_insert(number);
+            self.channels.all.insert(number, channel);
+            self.channels.touch(number);
+            number
+        })
+    }
+
+    fn forget_channel(&mut self, number: u64) {
+        let own = &mut self.channels;
+        let channel = own.all.remove(&number).expect("it is known");
+        own.by_name.remove(&channel.name);
+        if own.by_stream.get(&channel.stream) == Some(&number) {
+            own.by_stream.remove(&channel.stream);
+        }
+        self.timers.cancel(Timer::Channel(number));
+        self.bytes -= channel.bytes();
+    }
+
+    /// Asks for a page of all streams. The first one ends an earlier list.
+    pub(super) fn list_channels(&mut self, offset: usize) {
+        if let Some(earlier) = self.channels.listing {
+            self.cancel_call(earlier);
+        }
+        let body = format!(r#"{{"offset":{offset}}}"#).into_bytes();
+        self.channels.listing = Some(self.call("STREAM.LIST", body, Purpose::List(offset)));
+    }
+
+    pub(super) fn take_list(&mut self, offset: usize, outcome: Outcome<'_>) {
+        let page: Page = match calls::read(outcome) {
+            Ok(page) => page,
+            Err(failure) => {
+                self.warn(format!("cannot list the channels: {}", failure.text));
+                return self.wake(Timer::Listing, LIST_AGAIN);
+            }
+        };
+        let next = offset + page.streams.len();
+        (page.streams.into_iter()).for_each(|stream| self.learn(stream.config));
+        match next > offset && next < page.total {
+            true => self.list_channels(next),
+            false => self.channels.is_listed = true,
+        }
+    }
+
+    pub(super) fn take_advisory(&mut self, subject: &[u8]) {
+        let ending = str::from_utf8(subject).ok();
+        let Some((what, stream)) =
+            ending.and_then(|it| it.strip_prefix(ADVISORIES)?.split_once('.'))
+        else {
+            return;
+        };
+        let known = self.channels.by_stream.get(stream).copied();
+        match (what, known) {
+            ("LEADER_ELECTED", Some(number)) => {
+                for group in &self.channels.get(number).groups {
+                    self.groups.doubt(*group);
+                }
+            }
+            ("DELETED", Some(number)) => self.channels.doubt(number),
+            ("CREATED", Some(number)) if self.channels.get(number).call.is_some() => {}
+            ("CREATED" | "UPDATED" | "RESTORE_COMPLETE" | "LEADER_ELECTED", _)
+                if stream != CLIENTS_STREAM && self.channels.lookups.insert(stream.to_owned()) =>
+            {
+                let purpose = Purpose::Lookup(stream.to_owned());
+                self.call(&format!("STREAM.INFO.{stream}"), Vec::new(), purpose);
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) fn take_lookup(&mut self, stream: &str, outcome: Outcome<'_>) {
+        self.channels.lookups.remove(stream);
+        if let Ok(StreamInfo { config, .. }) = calls::read(outcome) {
+            self.learn(config);
+        }
+    }
+
+    /// Takes note of a stream that may be a channel, and gives it the configured limits.
+    fn learn(&mut self, mut config: StreamConfig) {
+        let known = self.channels.by_stream.get(&config.name).copied();
+        let name = channel_of(&config);
+        if let Some(number) = known.filter(|it| Some(&*self.channels.get(*it).name) != name) {
+            self.channels.doubt(number);
+        }
+        let has_limits = match name {
+            Some(name) => {
+                let number = self.channel_for(name);
+                self.open_channel(number, &config)
+            }
+            None => config.name == CLIENTS_STREAM,
+        };
+        if has_limits && apply_limits(&mut config, &self.options) {
+            let (call, body) = (
+                format!("STREAM.UPDATE.{}", config.name),
+                json::write(&config),
+            );
+            self.call(&call, body, Purpose::Update(config.name));
+        }
+    }
+
+    pub(super) fn take_update(&mut self, stream: &str, outcome: Outcome<'_>) {
+        if let Some(failure) = outcome.err().filter(|it| it.code != STREAM_NOT_FOUND) {
+            let text = &failure.text;
+            self.warn(format!(
+                "cannot give {stream:?} its limits and replicas: {text}"
+            ));
+            // The other servers of a cluster may start later.
+            self.wake(Timer::Listing, PATIENCE);
+        }
+    }
+
+    /// Returns `false` if the channel has another stream.
+    fn open_channel(&mut self, number: u64, config: &StreamConfig) -> bool {
+        let own = &mut self.channels;
+        let place = own.place_of(number);
+        let earlier = own.get(number).stream.clone();
+        if earlier != config.name {
+            if !own.admitted.contains(&place) {
+                own.by_stream.retain(|_, channel| *channel != number);
+                own.get_mut(number).stream.clone_from(&config.name);
+            } else {
+                let (name, stream) = (&own.get(number).name, &config.name);
+                let text = format!("ignores {stream:?}: the channel {name:?} is {earlier:?}");
+                self.warn(text);
+                return false;
+            }
+        }
+        own.by_stream.insert(config.name.clone(), number);
+        own.admitted.insert(place);
+        own.touch(number);
+        let channel = own.get_mut(number);
+        channel.subject = subject_of(config);
+        let (was_open, groups) = (channel.is_open(), &channel.groups);
+        if !was_open {
+            groups.iter().for_each(|group| self.groups.touch(*group));
+        }
+        // The answer to a deletion decides.
+        let call = channel.call.and_then(|it| self.calls.get(&it));
+        if !call.is_some_and(|it| matches!(it.purpose, Purpose::Channel(_, ChannelCall::Delete))) {
+            channel.state = State::Open;
+            if let Some(call) = channel.call.take() {
+                self.cancel_call(call);
+            }
+        }
+        true
+    }
+
+    /// Goes on with the channels that wait for something.
+    pub(super) fn serve_channels(&mut self, io: &mut Io<'_>) -> Rest {
+        let slice = io.log.slice();
+        while let Some(number) = self.channels.due.pop_first() {
+            io.log.meter.count(price::LOOK_UP);
+            if self.channels.all.contains_key(&number) {
+                self.advance(number, io);
+            }
+            if io.log.meter.has_reached(slice) {
+                return Rest::More;
+            }
+        }
+        Rest::Idle
+    }
+
+    fn advance(&mut self, number: u64, io: &mut Io<'_>) {
+        let is_stuck = self.send_unsent(number, io);
+        if is_stuck {
+            self.wake(Timer::Channel(number), TICK);
+        }
+        let (channel, now) = (self.channels.get(number), self.time.now);
+        match channel.state {
+            _ if channel.call.is_some() => {}
+            State::Missing(since) => self.create_channel(number, now.since(since)),
+            State::Open if channel.unsent.is_empty() => self.review_activity(number),
+            State::Open if !is_stuck => {}
+            _ if channel.ask_at <= now => self.ask(number, ChannelCall::Info),
+            _ => (self.timers).set_at_latest(Timer::Channel(number), channel.ask_at),
+        }
+    }
+
+    fn ask(&mut self, number: u64, what: ChannelCall) {
+        let channel = self.channels.get(number);
+        let (call, body) = match what {
+            ChannelCall::Info | ChannelCall::LastMessage => ("STREAM.INFO", Vec::new()),
+            ChannelCall::Create => {
+                let config = channel_config(&channel.name, &self.options);
+                ("STREAM.CREATE", json::write(&config))
+            }
+            ChannelCall::Consumers => ("CONSUMER.LIST", Vec::new()),
+            ChannelCall::Delete => ("STREAM.DELETE", Vec::new()),
+        };
+        let call = format!("{call}.{}", channel.stream);
+        let call = self.call(&call, body, Purpose::Channel(number, what));
+        self.channels.get_mut(number).call = Some(call);
+    }
+
+    /// For a channel that has been without a stream for so long.
+    fn create_channel(&mut self, number: u64, waited: Duration) {
+        let own = &self.channels;
+        if !own.is_listed || !own.lookups.is_empty() && waited < LOOKUP_WAIT {
+            if waited >= PATIENCE {
+                self.refuse_waiting(number, &errors::CLUSTER_NOT_AVAILABLE.description);
+            }
+            return self.wake(Timer::Channel(number), TICK);
+        }
+        for group in own.get(number).groups.clone() {
+            self.lose_consumer(group);
+        }
+        let channel = self.channels.get(number);
+        let is_awaited = |group: &u64| self.groups.get(*group).has_joins();
+        if channel.unsent.is_empty() && !channel.groups.iter().any(is_awaited) {
+            if channel.groups.is_empty() {
+                self.forget_channel(number);
+            }
+            return;
+        }
+        match self.admit_channel(number) {
+            Ok(()) => self.ask(number, ChannelCall::Create),
+            Err(text) => {
+                self.refuse_waiting(number, &text);
+                self.channels.touch(number);
+            }
+        }
+    }
+
+    fn admit_channel(&mut self, number: u64) -> Result<(), String> {
+        let (own, max) = (&mut self.channels, self.options.max_channels);
+        let (name, (folded, _)) = (&own.get(number).name, own.place_of(number));
+        let next = own.admitted.range((folded.clone(), 0)..).next();
+        if let Some((_, other)) = next.filter(|(other, _)| *other == folded) {
+            // Programs compare this text, with its spelling.
+            return Err(format!(
+                "rejecting channel \"{name}\" because channel \"{}\" alreay exists (different \
+                 cases not allowed)",
+                own.get(*other).name
+            ));
+        }
+        if max > 0 && own.admitted.len() as u64 >= max {
+            return Err(TOO_MANY_CHANNELS.to_owned());
+        }
+        let stream = stream_name(name);
+        let earlier = std::mem::replace(&mut own.get_mut(number).stream, stream.clone());
+        own.by_stream.remove(&earlier);
+        own.by_stream.insert(stream, number);
+        own.admitted.insert((folded, number));
+        Ok(())
+    }
+
+    /// Refuses the publishes and the subscriptions that wait for a channel.
+    fn refuse_waiting(&mut self, number: u64, error: &str) {
+        self.refuse_unsent(number, Now::NEVER, error);
+        for group in self.channels.get(number).groups.clone() {
+            self.refuse_joins(group, error);
+        }
+    }
+
+    /// Begins to delete an open channel that has been inactive for too long.
+    fn review_activity(&mut self, number: u64) {
+        match self.inactive_at(number) {
+            at if at <= self.time.now => self.ask(number, ChannelCall::LastMessage),
+            at => self.timers.set(Timer::Channel(number), at),
+        }
+    }
+
+    fn inactive_at(&self, number: u64) -> Now {
+        let channel = self.channels.get(number);
+        match self.options.limits_of(&channel.name).max_inactivity {
+            max if max.is_zero() || !channel.groups.is_empty() => Now::NEVER,
+            max => channel.active_at.after(max),
+        }
+    }
+
+    pub(super) fn channel_answered(&mut self, number: u64, call: ChannelCall, of: Outcome<'_>) {
+        let now = self.time.now;
+        self.channels.touch(number);
+        let channel = self.channels.get_mut(number);
+        channel.call = None;
+        match call {
+            ChannelCall::Info | ChannelCall::Create => self.take_stream(number, call, of),
+            ChannelCall::LastMessage | ChannelCall::Consumers => {
+                self.take_activity(number, call, of);
+            }
+            ChannelCall::Delete => (channel.active_at, channel.ask_at) = (now, now),
+        }
+    }
+
+    fn take_stream(&mut self, number: u64, call: ChannelCall, outcome: Outcome<'_>) {
+        let (now, place) = (self.time.now, self.channels.place_of(number));
+        let channel = self.channels.get_mut(number);
+        let failure = match calls::read::<StreamInfo>(outcome) {
+            Ok(info) if channel_of(&info.config) == Some(&channel.name) => {
+                channel.ask_at = now.after(ASK_AGAIN);
+                return self.learn(info.config);
+            }
+            Ok(_) => Failure {
+                code: NAME_IN_USE,
+                text: format!("stream {:?} exists, and is no channel", channel.stream),
+            },
+            Err(failure) if failure.may_pass() => {
+                (channel.state, channel.ask_at) = (State::Unknown, now.after(ASK_AGAIN));
+                let is_unused =
+                    channel.groups.is_empty() && !self.channels.admitted.contains(&place);
+                self.refuse_waiting(number, &failure.text);
+                if is_unused {
+                    self.forget_channel(number);
+                }
+                return;
+            }
+            Err(failure) if failure.code == NAME_IN_USE => {
+                (channel.state, channel.ask_at) = (State::Unknown, now);
+                return;
+            }
+            Err(failure) => failure,
+        };
+        channel.state = State::Missing(now);
+        self.channels.admitted.remove(&place);
+        if failure.code != STREAM_NOT_FOUND || matches!(call, ChannelCall::Create) {
+            self.refuse_waiting(number, &failure.text);
+        }
+    }
+
+    fn take_activity(&mut self, number: u64, call: ChannelCall, outcome: Outcome<'_>) {
+        let now = self.time.now;
+        let idle = match call {
+            ChannelCall::LastMessage => calls::read(outcome).map(|info: StreamInfo| {
+                let last = u64::try_from(info.state.last_ts.nanos()).unwrap_or(0);
+                Duration::from_nanos(self.time.wall.saturating_sub(last))
+            }),
+            _ => calls::read(outcome).map(|page: Page| {
+                let is_used = page.consumers.iter().any(|it| it.has_clients());
+                let is_whole = page.total <= page.consumers.len()
+                    && page.missing.is_none_or(|names| names.is_empty());
+                match is_used || !is_whole {
+                    true => Duration::ZERO,
+                    false => Duration::MAX,
+                }
+            }),
+        };
+        if idle.is_err() {
+            self.channels.doubt(number);
+        }
+        let used_at = now
+            .since(Now::ZERO)
+            .saturating_sub(idle.unwrap_or_default());
+        let channel = self.channels.get_mut(number);
+        channel.active_at = channel.active_at.max(Now::from_duration(used_at));
+        if self.inactive_at(number) > now {
+            return;
+        }
+        if matches!(call, ChannelCall::LastMessage) {
+            return self.ask(number, ChannelCall::Consumers);
+        }
+        self.channels.doubt(number);
+        self.ask(number, ChannelCall::Delete);
+    }
+}
+
+/// See [`Channel::subject`]. Empty if the stream has no subjects.
+fn subject_of(config: &StreamConfig) -> (Vec<u8>, bool) {
+    let first = config.subjects.first().map_or("", String::as_str);
+    let tokens = first.split('.');
+    let tokens = tokens.map(|it| if matches!(it, "*" | ">") { "_" } else { it });
+    let subject = tokens.collect::<Vec<_>>().join(".");
+    let is_literal = subject == first;
+    (subject.into_bytes(), is_literal)
+}

@@ -1,0 +1,287 @@
+//! How clients register, show that they live, and leave. *Control path.*
+//!
+//! The sequence of its record is the number of a client.
+
+use super::records::{self, Effect};
+use super::subjects::{HEARTBEAT, Line};
+use super::timers::Timer;
+use super::{Adapter, Io, NO_RESOURCES, TEXT_BYTES_MAX};
+use crate::protocol::{CloseRequest, ConnectRequest, ConnectResponse, Message, Outcome, Ping};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use trunkline_jetstream::stream::{Ask, Publication, Want};
+use trunkline_log::Sequence;
+
+const INVALID_CONNECT: &str = "stan: invalid connection request";
+const INVALID_ID: &str =
+    "stan: invalid clientID: only alphanumeric and `-` or `_` characters allowed";
+const ID_TAKEN: &str = "stan: clientID already registered";
+const INVALID_CLOSE: &str = "stan: invalid close request";
+pub(super) const UNKNOWN_CLIENT: &str = "stan: unknown clientID";
+const NOT_REGISTERED: &str = "client has been replaced or is no longer registered";
+
+/// How long a client has to defend its id.
+const CHALLENGE_WAIT: Duration = Duration::from_millis(500);
+
+/// What a client takes beside its texts.
+const CLIENT_BYTES: usize = 512;
+
+#[derive(Debug, Default)]
+pub(super) struct Clients {
+    pub(super) all: BTreeMap<Sequence, Client>,
+    pub(super) by_id: BTreeMap<String, Sequence>,
+    by_connection: BTreeMap<Vec<u8>, Sequence>,
+}
+
+#[derive(Debug)]
+pub(super) struct Client {
+    id: String,
+    pub(super) heartbeat_inbox: String,
+    /// Empty in protocol 0.
+    connection: Vec<u8>,
+    pub(super) members: BTreeSet<u64>,
+    /// Heartbeats in a row without an answer.
+    pub(super) failures: u32,
+    awaits_answer: bool,
+    /// The request of another client for its id, and the reply subject.
+    challenger: Option<Box<(ConnectRequest, Vec<u8>)>>,
+}
+
+impl Client {
+    fn bytes(&self) -> u64 {
+        let texts = 2 * (self.id.len() + self.connection.len()) + self.heartbeat_inbox.len();
+        (CLIENT_BYTES + texts) as u64
+    }
+}
+
+impl Clients {
+    /// Whether the sender of a publish is registered.
+    #[inline]
+    pub(super) fn knows(&self, connection: &[u8], id: &str) -> bool {
+        match connection.is_empty() {
+            true => self.by_id.contains_key(id),
+            false => self.by_connection.contains_key(connection),
+        }
+    }
+}
+
+impl Adapter {
+    pub(super) fn connect(&mut self, message: &Publication<'_>, io: &mut Io<'_>) {
+        let reply = self.reply_of(message);
+        match ConnectRequest::decode(message.payload) {
+            Ok(request) => self.admit(request, reply, io),
+            Err(_) => self.refuse_connect(reply, INVALID_CONNECT),
+        }
+    }
+
+    fn admit(&mut self, request: ConnectRequest, reply: Vec<u8>, io: &mut Io<'_>) {
+        let (id, connection) = (&request.client_id, &request.connection_id);
+        let holder = self.clients.by_id.get(id).copied();
+        let is_in_id = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+        let is_foreign = |client: &Sequence| holder != Some(*client);
+        let refusal = if !(self.subjects).may_send_to(request.heartbeat_inbox.as_bytes())
+            || id.len().max(connection.len()) > TEXT_BYTES_MAX
+        {
+            INVALID_CONNECT
+        } else if id.is_empty() || !id.bytes().all(is_in_id) {
+            INVALID_ID
+        } else if (self.clients.by_connection.get(connection)).is_some_and(is_foreign) {
+            INVALID_CONNECT
+        } else if let Some(holder) = holder {
+            return self.challenge(holder, request, reply, io);
+        } else if !io.may_grow {
+            NO_RESOURCES
+        } else {
+            return self.register(request, reply, io);
+        };
+        self.refuse_connect(reply, refusal);
+    }
+
+    /// Asks the holder of an id whether it lives.
+    fn challenge(&mut self, holder: Sequence, new: ConnectRequest, to: Vec<u8>, io: &mut Io<'_>) {
+        let client = self.clients.all.get_mut(&holder).expect("it has the id");
+        if client.challenger.is_some() {
+            self.refuse_connect(to, ID_TAKEN);
+        } else if io.clients.exists(client.heartbeat_inbox.as_bytes()) {
+            client.challenger = Some(Box::new((new, to)));
+            self.send_heartbeat(holder, CHALLENGE_WAIT);
+        } else {
+            self.register(new, to, io);
+        }
+    }
+
+    /// Adds a client, in place of the one that has its id.
+    fn register(&mut self, request: ConnectRequest, reply: Vec<u8>, io: &mut Io<'_>) {
+        if io.log.fault().is_some() {
+            return self.refuse_connect(reply, NO_RESOURCES);
+        }
+        let pattern = |line| self.subjects.pattern(line);
+        let mut answer = ConnectResponse {
+            publish_prefix: self.subjects.publishes.trim_end_matches('.').to_owned(),
+            subscribe_subject: pattern(Line::Subscribes),
+            unsubscribe_subject: pattern(Line::Unsubscribes),
+            close_subject: pattern(Line::Closes),
+            close_subscription_subject: pattern(Line::SubscriptionCloses),
+            protocol: 1,
+            ..ConnectResponse::default()
+        };
+        if request.protocol >= 1 {
+            answer.ping_subject = pattern(Line::Pings);
+            answer.ping_interval = request.ping_interval;
+            answer.ping_max_out = request.ping_max_out;
+        }
+        let (id, inbox) = (request.client_id, request.heartbeat_inbox);
+        let client = records::add_client(&id, &inbox, &request.connection_id, io);
+        self.add_client(client, id, inbox, request.connection_id);
+        self.wake(Timer::Client(client), self.options.heartbeat_interval);
+        let answer = Effect::Answer(reply, answer.encode_to_vec());
+        self.records.when_durable(answer);
+    }
+
+    pub(super) fn add_client(&mut self, number: Sequence, id: String, inbox: String, own: Vec<u8>) {
+        if let Some(earlier) = self.clients.by_id.get(&id).copied() {
+            self.remove_client(earlier, None);
+        }
+        self.clients.by_id.insert(id.clone(), number);
+        if !own.is_empty() {
+            self.clients.by_connection.insert(own.clone(), number);
+        }
+        let client = Client {
+            id,
+            heartbeat_inbox: inbox,
+            connection: own,
+            members: BTreeSet::new(),
+            failures: 0,
+            awaits_answer: false,
+            challenger: None,
+        };
+        self.bytes += client.bytes();
+        self.clients.all.insert(number, client);
+    }
+
+    fn refuse_connect(&mut self, to: Vec<u8>, error: &str) {
+        let answer = ConnectResponse {
+            error: error.to_owned(),
+            ..ConnectResponse::default()
+        };
+        self.answer(to, &answer);
+    }
+
+    /// Ends a client, and closes its subscriptions. `reply` hears when that is durable.
+    pub(super) fn remove_client(&mut self, number: Sequence, reply: Option<Vec<u8>>) {
+        let Some(client) = self.clients.all.remove(&number) else {
+            return;
+        };
+        self.bytes -= client.bytes();
+        self.clients.by_id.remove(&client.id);
+        if self.clients.by_connection.get(&client.connection) == Some(&number) {
+            self.clients.by_connection.remove(&client.connection);
+        }
+        self.timers.cancel(Timer::Client(number));
+        self.records.remove(number);
+        self.depart(client.members, reply);
+        if let Some(challenger) = client.challenger {
+            self.refuse_connect(challenger.1, ID_TAKEN);
+        }
+    }
+
+    pub(super) fn close(&mut self, message: &Publication<'_>, io: &mut Io<'_>) {
+        let reply = self.reply_of(message);
+        let found = CloseRequest::decode(message.payload)
+            .map(|request| self.clients.by_id.get(&request.client_id).copied());
+        let error = match found {
+            Ok(Some(number)) => {
+                let challenger = self.client(number).challenger.take();
+                self.remove_client(number, Some(reply));
+                if let Some(challenger) = challenger {
+                    self.admit(challenger.0, challenger.1, io);
+                }
+                return;
+            }
+            Ok(None) => UNKNOWN_CLIENT.to_owned(),
+            Err(_) => INVALID_CLOSE.to_owned(),
+        };
+        self.answer(reply, &Outcome { error });
+    }
+
+    pub(super) fn ping(&mut self, message: &Publication<'_>) {
+        let Ok(ping) = Ping::decode(message.payload) else {
+            return;
+        };
+        let mut answer = Outcome::default();
+        match self.clients.by_connection.get(&ping.connection_id).copied() {
+            None => answer.error = NOT_REGISTERED.to_owned(),
+            Some(number) => {
+                let client = self.client(number);
+                if client.failures > 0 && !client.awaits_answer {
+                    self.send_heartbeat(number, self.options.heartbeat_timeout);
+                }
+            }
+        }
+        self.answer(self.reply_of(message), &answer);
+    }
+
+    fn client(&mut self, number: Sequence) -> &mut Client {
+        self.clients.all.get_mut(&number).expect("it is registered")
+    }
+
+    /// For the clients of the log. They get a whole interval to come back.
+    pub(super) fn begin_heartbeats(&mut self) {
+        let at = self.time.now.after(self.options.heartbeat_interval);
+        for number in self.clients.all.keys() {
+            self.timers.set(Timer::Client(*number), at);
+        }
+    }
+
+    fn send_heartbeat(&mut self, number: Sequence, wait: Duration) {
+        let client = self.client(number);
+        client.awaits_answer = true;
+        let to = client.heartbeat_inbox.clone().into_bytes();
+        self.wants.push_back(Want::Send(Ask {
+            to,
+            reply: self.subjects.inbox(HEARTBEAT, number),
+            ..Ask::default()
+        }));
+        self.wake(Timer::Client(number), wait);
+    }
+
+    pub(super) fn heartbeat_answered(&mut self, number: Sequence) {
+        let Some(client) = self.clients.all.get_mut(&number) else {
+            return;
+        };
+        if let Some(challenger) = client.challenger.take() {
+            self.refuse_connect(challenger.1, ID_TAKEN);
+        }
+        self.note_failures(number, 0);
+    }
+
+    /// The timer of a client is due: for a heartbeat, or for its answer.
+    pub(super) fn review_client(&mut self, number: Sequence, io: &mut Io<'_>) {
+        let failures_max = self.options.heartbeat_failures_max;
+        let client = self.client(number);
+        if !client.awaits_answer {
+            return self.send_heartbeat(number, self.options.heartbeat_timeout);
+        }
+        let failures = client.failures.saturating_add(1);
+        if let Some(challenger) = client.challenger.take() {
+            self.note_failures(number, failures);
+            self.register(challenger.0, challenger.1, io);
+        } else if failures > failures_max {
+            self.remove_client(number, None);
+        } else {
+            self.note_failures(number, failures);
+        }
+    }
+
+    /// A heartbeat has ended.
+    fn note_failures(&mut self, number: Sequence, failures: u32) {
+        self.wake(Timer::Client(number), self.options.heartbeat_interval);
+        let client = self.clients.all.get_mut(&number).expect("it is registered");
+        client.awaits_answer = false;
+        if (std::mem::replace(&mut client.failures, failures) > 0) != (failures > 0) {
+            for member in &client.members {
+                self.groups.set_failing(*member, failures > 0);
+            }
+        }
+    }
+}

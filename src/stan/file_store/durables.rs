@@ -1,0 +1,182 @@
+//! `subs.dat`: a log of the subscriptions of one channel. Each member of a group has its own
+//! records. A compaction writes the present state with the same kinds of record.
+
+use super::records::{Crc, Flaw, Framing, Record, Records};
+use super::slice::Rest;
+use crate::mapping::Identity;
+use prost::Message;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read, Seek};
+use std::time::Duration;
+use trunkline_jetstream::config::StreamConfig;
+use trunkline_jetstream::consumer::{PortablePending, PortableProgress, Progress};
+use trunkline_jetstream::foreign::meta::new_consumer;
+use trunkline_jetstream::json::Time;
+use trunkline_jetstream::stream::PortableConsumer;
+use trunkline_log::{CHOSEN_SEQUENCE_MAX, Sequence};
+
+const NEW: u8 = 1;
+const CHANGED: u8 = 2;
+const DELETED: u8 = 3;
+const ACKNOWLEDGED: u8 = 4;
+const SENT: u8 = 5;
+
+/// The durable subscriptions by their ids, each with the messages that it has not acknowledged.
+#[derive(Debug, Default)]
+pub struct Durables(BTreeMap<u64, (Subscription, BTreeSet<Sequence>)>);
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct Subscription {
+    #[prost(uint64, tag = "1")]
+    pub(super) id: u64,
+    #[prost(string, tag = "2")]
+    pub(super) client: String,
+    /// `DURABLE:GROUP` if the group is durable.
+    #[prost(string, tag = "3")]
+    pub(super) group: String,
+    #[prost(int32, tag = "6")]
+    pub(super) window: i32,
+    #[prost(int32, tag = "7")]
+    pub(super) ack_wait_seconds: i32,
+    #[prost(string, tag = "8")]
+    pub(super) durable: String,
+    #[prost(uint64, tag = "9")]
+    pub(super) last_sent: Sequence,
+    /// Early versions set it only for groups.
+    #[prost(bool, tag = "10")]
+    pub(super) is_durable: bool,
+}
+
+/// The body of the other kinds.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct Event {
+    #[prost(uint64, tag = "1")]
+    pub(super) id: u64,
+    #[prost(uint64, tag = "2")]
+    pub(super) sequence: Sequence,
+}
+
+impl Durables {
+    /// Reads a file up to its end or its first flaw.
+    ///
+    /// # Errors
+    /// If the file cannot be read.
+    pub fn read(file: impl Read + Seek, crc: &Crc) -> io::Result<(Durables, Option<Rest>)> {
+        let mut records = Records::open(file, Framing::WithKinds, crc)?;
+        let mut all = Durables::default();
+        loop {
+            let (offset, bytes) = (records.offset(), records.bytes_left());
+            let applied = match records.read_next()? {
+                Ok(Some(record)) => all.apply(record),
+                Ok(None) => return Ok((all, None)),
+                Err(flaw) => Err(flaw),
+            };
+            if let Err(flaw) = applied {
+                let rest = Rest {
+                    offset,
+                    bytes,
+                    flaw,
+                };
+                return Ok((all, Some(rest)));
+            }
+        }
+    }
+
+    fn apply(&mut self, record: Record<'_>) -> Result<(), Flaw> {
+        match record.kind {
+            NEW | CHANGED => {
+                let new: Subscription = record.decode()?;
+                let old = self.0.remove(&new.id).filter(|_| record.kind == CHANGED);
+                if !new.identity().durable.is_empty() {
+                    let pending = old.map(|(_, pending)| pending).unwrap_or_default();
+                    self.0.insert(new.id, (new, pending));
+                }
+            }
+            DELETED => drop(self.0.remove(&record.decode::<Event>()?.id)),
+            ACKNOWLEDGED | SENT => {
+                let Event { id, sequence } = record.decode()?;
+                match self.0.get_mut(&id) {
+                    Some((own, pending)) if record.kind == SENT => {
+                        own.last_sent = own.last_sent.max(sequence);
+                        pending.insert(sequence);
+                    }
+                    Some((_, pending)) => drop(pending.remove(&sequence)),
+                    None => {}
+                }
+            }
+            _ => return Err(Flaw::Content),
+        }
+        Ok(())
+    }
+
+    /// The consumers of a channel whose first message is `first`. A group gets the pending messages
+    /// of all its members, and the ack wait of the newest one. Pending messages are due at once.
+    ///
+    /// # Errors
+    /// Why JetStream refuses one of them.
+    pub fn consumers(
+        &self,
+        stream: &StreamConfig,
+        first: Sequence,
+        created: Time,
+    ) -> Result<BTreeMap<String, PortableConsumer>, String> {
+        let mut consumers = BTreeMap::new();
+        for (own, pending) in self.0.values().rev() {
+            let identity = own.identity();
+            let name = identity.consumer_name().expect("it is durable");
+            let consumer = match consumers.entry(name) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => {
+                    let window = own.window.max(1).unsigned_abs();
+                    let wait =
+                        Duration::from_secs(own.ack_wait_seconds.max(1).unsigned_abs().into());
+                    let config = identity.consumer_config(entry.key(), window, wait);
+                    entry.insert(new_consumer(config, created, stream)?)
+                }
+            };
+            let progress = consumer.progress.get_or_insert_default();
+            add_member(progress, own.last_sent, pending.range(first..));
+        }
+        Ok(consumers)
+    }
+}
+
+/// The server does not count deliveries, so the consumer's sequences are those of the stream.
+fn add_member<'a>(
+    progress: &mut PortableProgress,
+    last_sent: Sequence,
+    pending: impl Iterator<Item = &'a Sequence>,
+) {
+    let at = |sequence| Progress {
+        consumer_sequence: sequence,
+        stream_sequence: sequence,
+    };
+    let delivered = |sequence| PortablePending {
+        consumer_sequence: sequence,
+        deliveries: 1,
+        since_seconds: 0,
+    };
+    (progress.pending).extend(pending.map(|sequence| (*sequence, delivered(*sequence))));
+    let newest = progress.pending.keys().next_back().copied().unwrap_or(0);
+    let last = (progress.delivered.stream_sequence).max(last_sent.max(newest));
+    let last = last.min(CHOSEN_SEQUENCE_MAX);
+    let oldest = progress.pending.keys().next();
+    progress.floor = at(oldest.map_or(last, |it| it.saturating_sub(1).min(last)));
+    progress.delivered = at(last);
+}
+
+impl Subscription {
+    fn identity(&self) -> Identity<'_> {
+        let (durable, group) = match self.group.split_once(':') {
+            Some((durable, group)) if self.is_durable && !group.is_empty() => (durable, group),
+            _ if self.group.is_empty() => (&*self.durable, ""),
+            _ => ("", &*self.group),
+        };
+        Identity {
+            client: &self.client,
+            durable,
+            group,
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! A *slice* of a channel: `msgs.N.dat`, whose records are deliveries, and its index `msgs.N.idx`.
+//!
+//! ```text
+//! u32 version (1) | each: u64 sequence, u64 offset, u64 time, u32 size, u32 CRC-32 of these
+//! ```
+//!
+//! The index decides. A publish is acknowledged once both files have it. After a crash, the server
+//! may leave records that the index lacks, and append others with the same sequences behind them.
+//! Where the index ends or is damaged, the records are read one after the other.
+
+use super::records::{BUFFER_BYTES, Crc, Flaw, Framing, HEAD_BYTES, Record, Records, VERSION};
+use crate::protocol::Delivery;
+use std::io::{self, BufReader, ErrorKind, Read, Seek};
+use trunkline_jetstream::foreign::take_array;
+use trunkline_log::{CHOSEN_SEQUENCE_MAX, Sequence};
+
+const ENTRY_BYTES: usize = 32;
+
+#[derive(Debug)]
+pub struct Slice<'a, R> {
+    records: Records<'a, R>,
+    crc: &'a Crc,
+    /// `None` once it has no more entries to use.
+    index: Option<BufReader<R>>,
+    is_index_whole: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Item {
+    /// With the bytes that the server counts for `max_bytes`.
+    Message(Delivery, u64),
+    /// A message that the index names.
+    Lost(Sequence, Flaw),
+    /// With what keeps the rest of the file from being read.
+    End(Option<Rest>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rest {
+    pub offset: u64,
+    pub bytes: u64,
+    pub flaw: Flaw,
+}
+
+impl<'a, R: Read + Seek> Slice<'a, R> {
+    /// # Errors
+    /// If a file cannot be read.
+    pub fn open(messages: R, index: Option<R>, crc: &'a Crc) -> io::Result<Slice<'a, R>> {
+        let mut index = index.map(|file| BufReader::with_capacity(BUFFER_BYTES, file));
+        if index.as_mut().map(read_array).transpose()?.flatten() != Some(VERSION) {
+            index = None;
+        }
+        Ok(Slice {
+            records: Records::open(messages, Framing::Plain, crc)?,
+            crc,
+            is_index_whole: index.is_some(),
+            index,
+        })
+    }
+
+    /// At the end: whether the index was there, and without damage. Then no publisher has got an
+    /// ack for the [`Rest`].
+    pub fn is_index_whole(&self) -> bool {
+        self.is_index_whole
+    }
+
+    /// Whether the last item is from behind the end of an index that is whole.
+    pub fn is_behind_index(&self) -> bool {
+        self.index.is_none() && self.is_index_whole
+    }
+
+    /// The next item, up to an [`Item::End`].
+    ///
+    /// # Errors
+    /// If a file cannot be read.
+    pub fn read_next(&mut self) -> io::Result<Item> {
+        if let Some((sequence, offset, size)) = self.read_entry()? {
+            let read = self.records.read_at(offset, size)?.and_then(message);
+            return Ok(match read {
+                Ok((own, bytes)) if own.sequence == sequence => Item::Message(own, bytes),
+                Ok(_) => Item::Lost(sequence, Flaw::Content),
+                Err(flaw) => Item::Lost(sequence, flaw),
+            });
+        }
+        let (offset, bytes) = (self.records.offset(), self.records.bytes_left());
+        let read = self.records.read_next()?;
+        Ok(match read.and_then(|it| it.map(message).transpose()) {
+            Ok(Some((own, bytes))) => Item::Message(own, bytes),
+            Ok(None) => Item::End(None),
+            Err(flaw) => Item::End(Some(Rest {
+                offset,
+                bytes,
+                flaw,
+            })),
+        })
+    }
+
+    fn read_entry(&mut self) -> io::Result<Option<(Sequence, u64, u32)>> {
+        let bytes = self.index.as_mut().map(read_array).transpose()?.flatten();
+        let bytes = bytes.filter(|bytes| *bytes != [0; ENTRY_BYTES]);
+        let entry = bytes.and_then(|bytes| self.entry_of(&bytes));
+        if entry.is_none() {
+            self.is_index_whole &= bytes.is_none();
+            self.index = None;
+        }
+        Ok(entry)
+    }
+
+    /// Entries must not overlap, so no byte is read twice.
+    fn entry_of(&self, bytes: &[u8]) -> Option<(Sequence, u64, u32)> {
+        let (mut rest, sum) = bytes.split_last_chunk()?;
+        let is_intact = self.crc.of(rest) == u32::from_le_bytes(*sum);
+        let mut number = || take_array(&mut rest).map(u64::from_le_bytes);
+        let (sequence, offset, _time) = (number()?, number()?, number()?);
+        let size = u32::from_le_bytes(take_array(&mut rest)?);
+        let is_behind = offset >= self.records.offset().max(VERSION.len() as u64);
+        (is_intact && is_behind && is_sequence(sequence)).then_some((sequence, offset, size))
+    }
+}
+
+fn message(record: Record<'_>) -> Result<(Delivery, u64), Flaw> {
+    let message: Delivery = record.decode()?;
+    let bytes = HEAD_BYTES + (record.body.len() + ENTRY_BYTES) as u64;
+    match is_sequence(message.sequence) {
+        true => Ok((message, bytes)),
+        false => Err(Flaw::Content),
+    }
+}
+
+fn is_sequence(number: u64) -> bool {
+    (1..CHOSEN_SEQUENCE_MAX).contains(&number)
+}
+
+/// `None` if the file ends earlier.
+fn read_array<const BYTES: usize>(file: &mut impl Read) -> io::Result<Option<[u8; BYTES]>> {
+    let mut bytes = [0; BYTES];
+    match file.read_exact(&mut bytes) {
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(None),
+        read => read.map(|()| Some(bytes)),
+    }
+}

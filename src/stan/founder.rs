@@ -1,0 +1,103 @@
+//! Creates the stream of the clients when no adapter serves: at the first start, and if it was
+//! deleted. Each server has a founder. *Control path.*
+
+use super::calls::{NAME_IN_USE, outcome};
+use super::mapping::{CLIENTS_STREAM, clients_config};
+use super::subjects::{OWN_PREFIX, presence};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_jetstream::api::Server;
+use trunkline_jetstream::consumer::Interest;
+use trunkline_jetstream::json;
+use trunkline_jetstream::stream::service::{Founder, FounderEffect};
+use trunkline_jetstream::stream::{Ask, Publication};
+
+/// How soon it looks for the adapter, at first and at last.
+const LOOK_SOON: Duration = Duration::from_millis(2);
+const LOOK_LATE: Duration = Duration::from_millis(250);
+const LOOK_WHILE_SERVED: Duration = Duration::from_secs(1);
+
+const ASK_EVERY: Duration = Duration::from_millis(500);
+/// When the stream exists, and only its leader is missing.
+const ASK_SELDOM: Duration = Duration::from_secs(5);
+
+/// The servers of a cluster start one after the other, so earlier refusals are usual.
+const REPORT_AFTER: Duration = Duration::from_secs(5);
+
+const READY: FounderEffect = FounderEffect::Notice("Streaming Server is ready");
+
+#[derive(Debug)]
+pub(super) struct StreamFounder {
+    inbox: String,
+    look_at: Now,
+    ask_at: Now,
+    /// [`Now::NEVER`] while an adapter serves.
+    missed_since: Now,
+    is_served: bool,
+}
+
+impl StreamFounder {
+    pub(super) fn new(seed: u64) -> StreamFounder {
+        StreamFounder {
+            inbox: format!("{OWN_PREFIX}founder.{seed:x}"),
+            look_at: Now::ZERO,
+            ask_at: Now::ZERO,
+            missed_since: Now::NEVER,
+            is_served: false,
+        }
+    }
+}
+
+impl Founder for StreamFounder {
+    fn inbox(&self) -> &str {
+        &self.inbox
+    }
+
+    fn next_time(&self) -> Now {
+        self.look_at
+    }
+
+    fn run(
+        &mut self,
+        server: &Server,
+        now: Now,
+        clients: &mut dyn Interest,
+    ) -> Option<FounderEffect> {
+        if clients.has_receiver(presence(server.site).as_bytes(), b"") {
+            (self.missed_since, self.ask_at) = (Now::NEVER, now);
+            self.look_at = now.after(LOOK_WHILE_SERVED);
+            return (!std::mem::replace(&mut self.is_served, true)).then_some(READY);
+        }
+        (self.missed_since, self.is_served) = (self.missed_since.min(now), false);
+        self.look_at = now.after((now.since(self.missed_since) / 4).clamp(LOOK_SOON, LOOK_LATE));
+        let options = server.streaming.as_ref().filter(|_| self.ask_at <= now)?;
+        self.ask_at = now.after(ASK_EVERY);
+        Some(FounderEffect::Send(Ask {
+            to: format!("$JS.API.STREAM.CREATE.{CLIENTS_STREAM}").into_bytes(),
+            reply: self.inbox.clone(),
+            payload: json::write(&clients_config(options)),
+            is_for_origin: true,
+            ..Ask::default()
+        }))
+    }
+
+    fn handle_answer(&mut self, answer: &Publication<'_>, now: Now) -> Option<String> {
+        match outcome(answer) {
+            Err(failure) if failure.code != NAME_IN_USE => {
+                (now.since(self.missed_since) >= REPORT_AFTER).then(|| {
+                    format!(
+                        "NATS Streaming serves no clients: the stream {CLIENTS_STREAM:?} cannot be \
+                         created: {}",
+                        failure.text
+                    )
+                })
+            }
+            _ => {
+                if self.missed_since < Now::NEVER {
+                    self.ask_at = now.after(ASK_SELDOM);
+                }
+                None
+            }
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! Channels as streams, and subscriptions as consumers: their names and configurations.
+
+use data_encoding::HEXLOWER;
+use sha2::{Digest, Sha256};
+use std::fmt::Write;
+use std::time::Duration;
+use trunkline_configuration::config::streaming::Streaming;
+use trunkline_jetstream::config::{Storage, StreamConfig};
+use trunkline_jetstream::consumer::config::{AckPolicy, ConsumerConfig};
+use trunkline_jetstream::json::Nanos;
+
+pub use trunkline_jetstream::config::channel::{CHANNEL_KEY, channel_of, is_channel};
+
+/// The stream whose messages are the clients and their subscriptions.
+pub const CLIENTS_STREAM: &str = "$STAN_clients";
+
+/// The limits that the configuration had when they were last applied. While they stay the same, a
+/// start leaves a user's changes to the stream alone.
+const LIMITS_KEY: &str = "stan.limits";
+/// The same for its replicas.
+const REPLICAS_KEY: &str = "stan.replicas";
+
+/// In the metadata of a consumer: the parts of its [`Identity`] that are not empty.
+pub const CLIENT_KEY: &str = "stan.client";
+pub const DURABLE_KEY: &str = "stan.durable";
+pub const GROUP_KEY: &str = "stan.group";
+
+/// The header with the reply subject of a message, which few programs set.
+pub const REPLY_HEADER: &str = "Stan-Reply";
+
+/// What a stream counts for a message beside its subject, headers and payload.
+const MESSAGE_OVERHEAD: usize = 34;
+/// No message is larger, whatever `max_payload` is.
+const PAYLOAD_MAX: u64 = 65 << 20;
+
+/// Longer names end in a hash.
+const NAME_BYTES_MAX: usize = 200;
+
+/// Tells which subscriptions share a consumer.
+#[derive(Clone, Copy, Debug)]
+pub struct Identity<'a> {
+    /// It counts only without a group.
+    pub client: &'a str,
+    pub durable: &'a str,
+    pub group: &'a str,
+}
+
+pub fn stream_name(channel: &str) -> String {
+    let tokens: Vec<_> = channel.split('.').map(escaped).collect();
+    shortened(format!("STAN_{}", tokens.join("~")))
+}
+
+pub fn channel_config(channel: &str, options: &Streaming) -> StreamConfig {
+    let mut config = StreamConfig {
+        name: stream_name(channel),
+        subjects: vec![format!("{}.{channel}", options.subject_prefix)],
+        metadata: [(CHANNEL_KEY.to_owned(), channel.to_owned())].into(),
+        ..common_config(options)
+    };
+    apply_limits(&mut config, options);
+    config
+}
+
+pub fn clients_config(options: &Streaming) -> StreamConfig {
+    let mut config = StreamConfig {
+        name: CLIENTS_STREAM.to_owned(),
+        description: "Clients and subscriptions of NATS Streaming".to_owned(),
+        subjects: vec!["$STAN.none".to_owned()],
+        ..common_config(options)
+    };
+    apply_limits(&mut config, options);
+    config
+}
+
+fn common_config(options: &Streaming) -> StreamConfig {
+    StreamConfig {
+        storage: match options.is_in_memory {
+            true => Storage::Memory,
+            false => Storage::File,
+        },
+        max_consumers: -1,
+        max_msgs: -1,
+        max_bytes: -1,
+        max_msgs_per_subject: -1,
+        max_msg_size: -1,
+        ..StreamConfig::default()
+    }
+}
+
+/// Gives a stream the configured replicas, and a channel its limits, if they are not the ones
+/// that it got last. Returns whether that has changed it.
+pub(super) fn apply_limits(config: &mut StreamConfig, options: &Streaming) -> bool {
+    let limits = channel_of(config).map(|channel| options.limits_of(channel));
+    let mut is_new = |key: &str, value: String| {
+        config.metadata.insert(key.to_owned(), value.clone()) != Some(value)
+    };
+    let has_new_replicas = is_new(REPLICAS_KEY, options.replicas.to_string());
+    let limits = limits.filter(|it| {
+        let age = it.max_age.as_nanos();
+        is_new(
+            LIMITS_KEY,
+            format!("{},{},{age}", it.max_msgs, it.max_bytes),
+        )
+    });
+    if has_new_replicas {
+        config.num_replicas = options.replicas.into();
+    }
+    if let Some(limits) = limits {
+        let limit = |max: u64| i64::try_from(max).ok().filter(|it| *it > 0).unwrap_or(-1);
+        (config.max_msgs, config.max_bytes) = (limit(limits.max_msgs), limit(limits.max_bytes));
+        // The stream would acknowledge a larger message, and remove it with all others.
+        let overhead = MESSAGE_OVERHEAD + config.subjects.first().map_or(0, String::len);
+        let size = limits.max_bytes.saturating_sub(overhead as u64).max(1);
+        config.max_msg_size = match limits.max_bytes {
+            1..=PAYLOAD_MAX => i32::try_from(size).expect("it is small"),
+            _ => -1,
+        };
+        config.max_age = nanos(match limits.max_age {
+            Duration::ZERO => Duration::ZERO,
+            age => age.max(Duration::from_millis(100)),
+        });
+        if config.max_age.0 > 0 && config.duplicate_window.0 > config.max_age.0 {
+            config.duplicate_window = config.max_age;
+        }
+    }
+    has_new_replicas || limits.is_some()
+}
+
+impl Identity<'_> {
+    /// The name of its consumer. `None` unless it is durable.
+    pub fn consumer_name(&self) -> Option<String> {
+        let (client, durable) = (escaped(self.client), escaped(self.durable));
+        (!durable.is_empty()).then(|| match self.group {
+            "" => shortened(format!("d~{client}~{durable}")),
+            group => shortened(format!("q~{durable}~{}", escaped(group))),
+        })
+    }
+
+    /// The configuration of a new consumer of this name, which begins with the first message.
+    pub fn consumer_config(&self, name: &str, window: u32, ack_wait: Duration) -> ConsumerConfig {
+        let client = if self.group.is_empty() {
+            self.client
+        } else {
+            ""
+        };
+        let keys = [
+            (CLIENT_KEY, client),
+            (DURABLE_KEY, self.durable),
+            (GROUP_KEY, self.group),
+        ];
+        let keys = keys.into_iter().filter(|(_, value)| !value.is_empty());
+        let mut config = ConsumerConfig {
+            name: name.to_owned(),
+            ack_policy: AckPolicy::Explicit,
+            max_deliver: -1,
+            max_ack_pending: -1,
+            metadata: keys
+                .map(|(key, value)| (key.into(), value.into()))
+                .collect(),
+            ..ConsumerConfig::default()
+        };
+        match self.durable {
+            // Removes it if a crash has kept the server from doing so.
+            "" => config.inactive_threshold = Nanos::from_secs(3600),
+            _ => config.durable = name.to_owned(),
+        }
+        self.apply_terms(&mut config, window, ack_wait);
+        config
+    }
+
+    /// The members of a group have a window each, which their consumer does not know.
+    pub(super) fn apply_terms(&self, config: &mut ConsumerConfig, window: u32, wait: Duration) {
+        config.ack_wait = nanos(wait);
+        if self.group.is_empty() {
+            config.max_ack_pending = window.into();
+        }
+    }
+}
+
+fn nanos(duration: Duration) -> Nanos {
+    Nanos(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX))
+}
+
+/// Only ASCII that the names of streams and consumers may have, without `~`.
+fn escaped(text: &str) -> String {
+    let mut name = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        match byte.is_ascii_graphic() && !br".*>/\~%".contains(&byte) {
+            true => name.push(byte.into()),
+            false => _ = write!(name, "%{byte:02X}"),
+        }
+    }
+    name
+}
+
+fn shortened(mut name: String) -> String {
+    if name.len() > NAME_BYTES_MAX {
+        let hash = HEXLOWER.encode(&Sha256::digest(&name)[..16]);
+        name.truncate(NAME_BYTES_MAX - hash.len());
+        // No shorter name has this length.
+        name = format!("{name}~{hash}");
+    }
+    name
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn different_channels_have_different_streams() {
+        assert_eq!(stream_name("orders.eu"), "STAN_orders~eu");
+        assert_eq!(stream_name("orders~eu"), "STAN_orders%7Eeu");
+        assert_eq!(stream_name("gr\u{fc}n\\"), "STAN_gr%C3%BCn%5C");
+        let long = |end: &str| stream_name(&("x".repeat(300) + end));
+        assert_ne!(long("a"), long("b"));
+        assert_eq!(long("a").len(), NAME_BYTES_MAX + 1);
+    }
+
+    #[test]
+    fn a_channel_is_a_subject_without_wildcards_and_slashes() {
+        assert!(["a", "a.b-c_d", "$x.\u{fc}"].into_iter().all(is_channel));
+        assert!(
+            !["", ".", "a..b", "a.", "a*", "a.>", "a/b", "a b", "a\n"]
+                .into_iter()
+                .any(is_channel)
+        );
+    }
+
+    #[test]
+    fn a_users_limits_stay_until_the_configured_ones_change() {
+        let mut options = Streaming::default();
+        let mut config = channel_config("a", &options);
+        config.max_msgs = 5_000_000;
+        assert!(!apply_limits(&mut config, &options));
+        options.replicas = 3;
+        assert!(apply_limits(&mut config, &options));
+        assert_eq!((config.max_msgs, config.num_replicas), (5_000_000, 3));
+        options.limits.max_msgs = 0;
+        assert!(apply_limits(&mut config, &options));
+        assert_eq!(config.max_msgs, -1);
+    }
+}

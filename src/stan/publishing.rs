@@ -1,0 +1,249 @@
+//! Messages on their way into a channel. *Hot path.*
+//!
+//! Invariants
+//! - The messages of a channel reach its stream in the order in which they came.
+//! - A publisher gets no ack but that of the stream. No message is sent twice.
+
+use super::calls::{self, PATIENCE};
+use super::channels::TOO_MANY_CHANNELS;
+use super::mapping::{REPLY_HEADER, is_channel};
+use super::subjects::STORED;
+use super::timers::Timer;
+use super::{Adapter, Io, TEXT_BYTES_MAX};
+use crate::protocol::{Message, Publish, PublishAck};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_jetstream::errors::{CLUSTER_NOT_AVAILABLE, STREAM_TOO_MANY_REQUESTS};
+use trunkline_jetstream::stream::{Ask, Publication, Want};
+
+const INVALID: &str = "stan: invalid publish request";
+const NO_SUBJECTS: &str = "the stream of the channel has no subjects";
+
+/// Publishers are paused long before so many bytes wait.
+const WAITING_BYTES_MAX: u64 = 128 << 20;
+/// What a publish takes while it waits, beside its own bytes.
+const PUBLISH_BYTES: usize = 192;
+
+/// The buffers of a larger publish are freed.
+const REUSED_BYTES_MAX: usize = 64 << 10;
+
+/// Libraries wait so long for an ack.
+const ACK_WAIT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(super) struct Publishes {
+    /// Those that are sent to their streams, oldest first.
+    sent: BTreeMap<u64, Receipt>,
+    /// Of these, and of the unsent ones of all channels.
+    bytes: u64,
+    /// Of the last publish: its reply subject, which is checked, and its buffers.
+    last_reply: Vec<u8>,
+    last: Publish,
+}
+
+/// What the answer to a publish needs.
+#[derive(Debug)]
+struct Receipt {
+    to: Vec<u8>,
+    guid: String,
+    bytes: u64,
+    came_at: Now,
+}
+
+/// A publish that waits for the stream of its channel.
+#[derive(Debug)]
+pub(super) struct Unsent {
+    receipt: Receipt,
+    headers: String,
+    data: Vec<u8>,
+}
+
+impl Adapter {
+    /// Bytes of the publishes without an answer.
+    pub fn waiting_bytes(&self) -> u64 {
+        self.publishes.bytes
+    }
+
+    pub(super) fn publish(&mut self, message: &Publication<'_>, io: &mut Io<'_>) {
+        if self.publishes.last_reply != message.reply {
+            self.publishes.last_reply = self.reply_of(message);
+        }
+        let to = self.publishes.last_reply.clone();
+        let mut publish = std::mem::take(&mut self.publishes.last);
+        publish.clear();
+        match publish.merge(message.payload) {
+            Ok(()) => self.accept(&mut publish, to, message, io),
+            Err(_) => self.acknowledge(to, String::new(), INVALID),
+        }
+        if message.payload.len() <= REUSED_BYTES_MAX {
+            self.publishes.last = publish;
+        }
+    }
+
+    fn accept(
+        &mut self,
+        publish: &mut Publish,
+        to: Vec<u8>,
+        message: &Publication<'_>,
+        io: &mut Io<'_>,
+    ) {
+        let guid = std::mem::take(&mut publish.guid);
+        let known = self.channels.find(&publish.channel);
+        // Otherwise the permission for one channel would open all.
+        let named = message
+            .subject
+            .as_bytes()
+            .get(self.subjects.publishes.len()..);
+        if named != Some(publish.channel.as_bytes())
+            || known.is_none() && !is_channel(&publish.channel)
+            || !(1..=TEXT_BYTES_MAX).contains(&guid.len())
+            || publish.reply.len() > TEXT_BYTES_MAX
+            || publish.reply.contains(['\r', '\n'])
+            || !(self.clients).knows(&publish.connection_id, &publish.client_id)
+        {
+            return self.acknowledge(to, guid, INVALID);
+        }
+        if self.publishes.bytes > WAITING_BYTES_MAX {
+            return self.acknowledge(to, guid, &STREAM_TOO_MANY_REQUESTS.description);
+        }
+        if known.is_none() && self.channels.are_at(self.options.max_channels) {
+            return self.acknowledge(to, guid, TOO_MANY_CHANNELS);
+        }
+        self.counts.in_msgs += 1;
+        self.counts.in_bytes += message.payload.len() as u64;
+        let bytes =
+            (PUBLISH_BYTES + message.payload.len() + message.subject.as_bytes().len()) as u64;
+        self.publishes.bytes += bytes;
+        let unsent = Unsent {
+            receipt: Receipt {
+                to,
+                guid,
+                bytes,
+                came_at: self.time.now,
+            },
+            headers: match &*publish.reply {
+                "" => String::new(),
+                reply => format!("NATS/1.0\r\n{REPLY_HEADER}: {reply}\r\n\r\n"),
+            },
+            data: std::mem::take(&mut publish.data),
+        };
+        let number = known.unwrap_or_else(|| self.channel_for(&publish.channel));
+        let is_heard = self.is_heard(number, io);
+        let channel = self.channels.get_mut(number);
+        channel.active_at = self.time.now;
+        if is_heard && channel.unsent.is_empty() {
+            let subject = channel.subject.0.clone();
+            self.store(subject, unsent);
+        } else {
+            channel.unsent.push_back(unsent);
+            self.channels.touch(number);
+        }
+    }
+
+    /// Whether the stream of a channel takes messages now. Between two leaders it does not.
+    fn is_heard(&mut self, number: u64, io: &mut Io<'_>) -> bool {
+        let channel = self.channels.get_mut(number);
+        let is_heard = channel.is_open()
+            && (channel.heard_at == self.time.now
+                || match &channel.subject {
+                    (subject, true) => io.clients.has_receiver(subject, b""),
+                    (subject, false) => io.clients.exists(subject),
+                });
+        if is_heard {
+            channel.heard_at = self.time.now;
+        }
+        is_heard
+    }
+
+    fn store(&mut self, to: Vec<u8>, unsent: Unsent) {
+        let number = self.new_number();
+        if self.publishes.sent.is_empty() {
+            let at = self.time.now.after(ACK_WAIT);
+            self.timers.set_at_latest(Timer::Publishes, at);
+        }
+        self.publishes.sent.insert(number, unsent.receipt);
+        self.wants.push_back(Want::Send(Ask {
+            to,
+            reply: self.subjects.own(STORED, number),
+            headers: unsent.headers,
+            payload: unsent.data,
+            is_for_origin: false,
+        }));
+    }
+
+    /// Sends one slice of what has waited for a channel. Returns whether that must wait on.
+    pub(super) fn send_unsent(&mut self, number: u64, io: &mut Io<'_>) -> bool {
+        let channel = self.channels.get(number);
+        if channel.unsent.is_empty() {
+            return false;
+        }
+        if channel.is_open() && channel.subject.0.is_empty() {
+            self.refuse_unsent(number, Now::NEVER, NO_SUBJECTS);
+            return false;
+        }
+        if !self.is_heard(number, io) {
+            let before = self.time.now.since(Now::ZERO).saturating_sub(PATIENCE);
+            let error = &CLUSTER_NOT_AVAILABLE.description;
+            self.refuse_unsent(number, Now::from_duration(before), error);
+            return true;
+        }
+        let (slice, subject) = (io.log.slice(), self.channels.get(number).subject.0.clone());
+        while !io.log.meter.has_reached(slice)
+            && let Some(unsent) = self.channels.get_mut(number).unsent.pop_front()
+        {
+            let steps = price::STORED + unsent.data.len() / price::COPIED;
+            io.log.meter.count(steps);
+            self.store(subject.clone(), unsent);
+        }
+        let channel = self.channels.get_mut(number);
+        match channel.unsent.is_empty() {
+            true => channel.unsent.shrink_to_fit(),
+            false => self.channels.touch(number),
+        }
+        false
+    }
+
+    /// Refuses the publishes that have waited for a channel since before a time.
+    pub(super) fn refuse_unsent(&mut self, number: u64, before: Now, error: &str) {
+        let all = &mut self.channels.get_mut(number).unsent;
+        let old = all.partition_point(|it| it.receipt.came_at < before);
+        for unsent in all.drain(..old).collect::<Vec<_>>() {
+            self.publishes.bytes -= unsent.receipt.bytes;
+            self.acknowledge(unsent.receipt.to, unsent.receipt.guid, error);
+        }
+    }
+
+    /// Passes the answer of a stream on.
+    pub(super) fn take_stored(&mut self, number: u64, answer: &Publication<'_>) {
+        let error = match answer.payload.starts_with(br#"{"stream":"#) {
+            true => String::new(),
+            false => match calls::outcome(answer) {
+                Err(failure) if failure.code != 0 || !answer.headers.is_empty() => failure.text,
+                // A subscriber of the subject has answered. The stream will do so too.
+                _ => return,
+            },
+        };
+        if let Some(receipt) = self.publishes.sent.remove(&number) {
+            self.publishes.bytes -= receipt.bytes;
+            self.acknowledge(receipt.to, receipt.guid, &error);
+        }
+    }
+
+    /// Whether these are stored is not known, so their publishers get no answer.
+    pub(super) fn forget_old_publishes(&mut self) {
+        while let Some(oldest) = self.publishes.sent.first_entry() {
+            let ends_at = oldest.get().came_at.after(ACK_WAIT);
+            if ends_at > self.time.now {
+                return self.timers.set(Timer::Publishes, ends_at);
+            }
+            self.publishes.bytes -= oldest.remove().bytes;
+        }
+    }
+
+    fn acknowledge(&mut self, to: Vec<u8>, guid: String, error: &str) {
+        let error = error.to_owned();
+        self.answer(to, &PublishAck { guid, error });
+    }
+}

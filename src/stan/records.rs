@@ -1,0 +1,173 @@
+//! What the log has of clients and subscriptions: one message of JSON for each. *Control path.*
+
+use super::subscribing::Terms;
+use super::{Adapter, Io, Stage};
+use data_encoding::BASE64;
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use trunkline_base::budget::price;
+use trunkline_base::subject::Subject;
+use trunkline_jetstream::json;
+use trunkline_jetstream::stream::Rest;
+use trunkline_log::{Filter, Found, Log, Lookup, NewMessage, Position, Sequence};
+
+const CLIENT: &[u8] = b"$STAN.client";
+const SUBSCRIPTION: &[u8] = b"$STAN.subscription";
+
+#[derive(Debug, Serialize, Deserialize)]
+struct ClientRecord {
+    id: String,
+    heartbeat_inbox: String,
+    /// In Base64.
+    connection_id: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SubscriptionRecord {
+    /// The sequence of its client's record.
+    pub(super) client: Sequence,
+    /// The end of its ack inbox.
+    pub(super) member: u64,
+    pub(super) consumer: String,
+    pub(super) terms: Terms,
+}
+
+/// What happens when the changes before it are durable.
+#[derive(Debug)]
+pub(super) enum Effect {
+    /// The subject, and the payload.
+    Answer(Vec<u8>, Vec<u8>),
+    /// This member gets its first messages.
+    Start(u64),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Records {
+    /// The index of an old record may have to be read first.
+    removals: VecDeque<Sequence>,
+    /// Effects whose changes are not all in the log yet.
+    unplaced: Vec<Effect>,
+    placed: VecDeque<(Position, Effect)>,
+    /// Whether a removal waits for a read.
+    is_reading: bool,
+}
+
+impl Records {
+    pub(super) fn remove(&mut self, record: Sequence) {
+        self.removals.push_back(record);
+    }
+
+    pub(super) fn when_durable(&mut self, effect: Effect) {
+        self.unplaced.push(effect);
+    }
+
+    pub(super) fn can_go_on(&self, log: &Log) -> bool {
+        let has_changes = !self.removals.is_empty() || !self.unplaced.is_empty();
+        has_changes && !self.is_reading
+            || (self.placed.front()).is_some_and(|(at, _)| *at <= log.durable())
+    }
+}
+
+pub(super) fn add_client(id: &str, inbox: &str, connection: &[u8], io: &mut Io<'_>) -> Sequence {
+    let record = ClientRecord {
+        id: id.to_owned(),
+        heartbeat_inbox: inbox.to_owned(),
+        connection_id: BASE64.encode(connection),
+    };
+    append(CLIENT, &record, io)
+}
+
+pub(super) fn add_subscription(record: &SubscriptionRecord, io: &mut Io<'_>) -> Sequence {
+    append(SUBSCRIPTION, record, io)
+}
+
+fn append(subject: &[u8], record: &impl Serialize, io: &mut Io<'_>) -> Sequence {
+    io.log.meter.count(price::SESSION);
+    let time = io.time.wall.max(io.log.state().last_time);
+    io.log.append(&NewMessage {
+        subject: Subject::new(subject).expect("it is a constant"),
+        headers: b"",
+        payload: &json::write(record),
+        time,
+    })
+}
+
+impl Adapter {
+    /// Whether something waits until the log is durable.
+    pub fn awaits_log(&self) -> bool {
+        !self.records.placed.is_empty() || self.lease.awaits_log()
+    }
+
+    /// Reads one slice of the records.
+    pub(super) fn load_some(&mut self, mut from: Sequence, io: &mut Io<'_>) -> Rest {
+        let slice = io.log.slice();
+        while !io.log.meter.has_reached(slice) {
+            let Found::Message(sequence) = io.log.next(from, &Filter::all()) else {
+                return Rest::Idle;
+            };
+            io.log.meter.count(price::SESSION);
+            let is_read = match io.log.get(sequence) {
+                Lookup::Reading => return Rest::Reading,
+                Lookup::Ready(message) => self.load(sequence, message.subject, message.payload()),
+                Lookup::Damaged | Lookup::Gone => None,
+            };
+            if is_read.is_none() {
+                self.warn("has a client or a subscription that cannot be read".to_owned());
+            }
+            from = sequence + 1;
+            self.stage = Stage::Loading(from);
+        }
+        Rest::More
+    }
+
+    fn load(&mut self, sequence: Sequence, subject: &[u8], payload: &[u8]) -> Option<()> {
+        if subject == CLIENT {
+            let record: ClientRecord = serde_json::from_slice(payload).ok()?;
+            let connection = BASE64.decode(record.connection_id.as_bytes()).ok()?;
+            let inbox = record.heartbeat_inbox;
+            (self.subjects.may_send_to(inbox.as_bytes()))
+                .then(|| self.add_client(sequence, record.id, inbox, connection))
+        } else if subject == SUBSCRIPTION {
+            self.restore_member(sequence, serde_json::from_slice(payload).ok()?)
+        } else {
+            None
+        }
+    }
+
+    /// Removes one slice of the records that have ended, and carries out what is durable.
+    pub(super) fn confirm_some(&mut self, io: &mut Io<'_>) -> Rest {
+        let (own, slice) = (&mut self.records, io.log.slice());
+        own.is_reading = false;
+        while !io.log.meter.has_reached(slice)
+            && let Some(&record) = own.removals.front()
+        {
+            if !io.log.is_indexed(record) {
+                own.is_reading = true;
+                break;
+            }
+            io.log.meter.count(price::STORED);
+            io.log.remove(record, io.time);
+            own.removals.pop_front();
+        }
+        if own.removals.is_empty() && self.departures.is_empty() {
+            let end = io.log.end();
+            own.placed
+                .extend(own.unplaced.drain(..).map(|it| (end, it)));
+        }
+        let durable = io.log.durable();
+        while !io.log.meter.has_reached(slice)
+            && (self.records.placed.front()).is_some_and(|(at, _)| *at <= durable)
+            && let Some((_, effect)) = self.records.placed.pop_front()
+        {
+            io.log.meter.count(price::LOOK_UP);
+            match effect {
+                Effect::Answer(to, payload) => self.send(to, payload),
+                Effect::Start(member) => self.start_member(member),
+            }
+        }
+        match self.records.is_reading {
+            true => Rest::Reading,
+            false => Rest::Idle,
+        }
+    }
+}

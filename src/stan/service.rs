@@ -1,0 +1,132 @@
+//! Runs the adapter as the service of the stream of the clients. *Hot path* of these clients.
+
+use super::founder::StreamFounder;
+use super::mapping::CLIENTS_STREAM;
+use super::subjects::Line;
+use super::{Adapter, Io};
+use std::collections::VecDeque;
+use trunkline_base::clock::Now;
+use trunkline_base::rng::Rng;
+use trunkline_jetstream::api::Server;
+use trunkline_jetstream::consumer::Moment;
+use trunkline_jetstream::home::Home;
+use trunkline_jetstream::stream::service::{
+    Founder, Service, ServiceContext, ServiceFactory, ServiceSubscription,
+};
+use trunkline_jetstream::stream::{Publication, Rest, Want};
+
+/// Registers NATS Streaming with JetStream.
+#[derive(Debug)]
+pub struct StanFactory;
+
+impl ServiceFactory for StanFactory {
+    fn claims(&self, stream: &str) -> bool {
+        stream == CLIENTS_STREAM
+    }
+
+    fn create(&self, _stream: &str) -> Box<dyn Service> {
+        Box::<StanService>::default()
+    }
+
+    fn founder(&self, account: &str, server: &Server, rng: &mut Rng) -> Option<Box<dyn Founder>> {
+        server
+            .streaming
+            .as_ref()
+            .filter(|it| it.account == account)?;
+        Some(Box::new(StreamFounder::new(rng.next_u64())))
+    }
+}
+
+/// The adapter, if it runs in this home.
+pub fn adapter_in(home: &Home) -> Option<&Adapter> {
+    home.service::<StanService>(CLIENTS_STREAM)?
+        .adapter
+        .as_ref()
+}
+
+#[derive(Debug, Default)]
+struct StanService {
+    /// `None` unless the stream serves, in the account that NATS Streaming is configured for.
+    adapter: Option<Adapter>,
+    /// The effects that an adapter has left when it ended.
+    wants: VecDeque<Want>,
+}
+
+impl StanService {
+    #[inline]
+    fn with_adapter<T>(
+        &mut self,
+        context: ServiceContext<'_>,
+        act: impl FnOnce(&mut Adapter, &mut Io<'_>) -> T,
+    ) -> Option<T> {
+        let adapter = self.adapter.as_mut()?;
+        let (allowance, before) = (context.allowance, adapter.bytes());
+        let mut io = Io {
+            log: context.log,
+            clients: context.clients,
+            time: context.time,
+            may_grow: *allowance > 0 && !context.is_disk_full,
+        };
+        let result = act(adapter, &mut io);
+        *allowance = allowance.saturating_sub(adapter.bytes().saturating_sub(before));
+        Some(result)
+    }
+}
+
+impl Service for StanService {
+    fn run(&mut self, account: &str, context: ServiceContext<'_>) -> Rest {
+        let server = context.server;
+        let options = server.streaming.as_ref();
+        match (
+            &mut self.adapter,
+            options.filter(|it| it.account == account),
+        ) {
+            (Some(adapter), Some(options)) => {
+                adapter.set_options(options);
+                adapter.set_max_pending(server.max_pending);
+            }
+            (None, Some(_)) => {
+                self.adapter =
+                    Adapter::new(server, context.created.nanos(), context.random.child());
+            }
+            (_, None) => self.stop(),
+        }
+        self.with_adapter(context, Adapter::run)
+            .unwrap_or(Rest::Idle)
+    }
+
+    fn handle_message(
+        &mut self,
+        subscription: ServiceSubscription,
+        message: &Publication<'_>,
+        context: ServiceContext<'_>,
+    ) {
+        let line = Line::of(subscription);
+        self.with_adapter(context, |adapter, io| adapter.take(line, message, io));
+    }
+
+    fn stop(&mut self) {
+        self.wants
+            .extend(self.adapter.take().into_iter().flat_map(Adapter::end));
+    }
+
+    fn poll_effect(&mut self) -> Option<Want> {
+        (self.wants.pop_front()).or_else(|| self.adapter.as_mut()?.next_want())
+    }
+
+    fn next_time(&self, _time: Moment) -> Now {
+        self.adapter.as_ref().map_or(Now::NEVER, Adapter::next_time)
+    }
+
+    fn asset_bytes(&self) -> u64 {
+        self.adapter.as_ref().map_or(0, Adapter::bytes)
+    }
+
+    fn waiting_bytes(&self) -> u64 {
+        self.adapter.as_ref().map_or(0, Adapter::waiting_bytes)
+    }
+
+    fn awaits_log(&self) -> bool {
+        self.adapter.as_ref().is_some_and(Adapter::awaits_log)
+    }
+}

@@ -1,0 +1,206 @@
+//! Where the adapter listens, and where it may send. *Hot path* of its clients.
+
+use super::TEXT_BYTES_MAX;
+use data_encoding::HEXLOWER;
+use trunkline_base::subject::Subject;
+use trunkline_configuration::config::streaming::Streaming;
+use trunkline_jetstream::consumer::BULK_CLIENT_PREFIX;
+use trunkline_jetstream::stream;
+use trunkline_jetstream::stream::service::{ServiceSubscription, Traffic};
+
+/// Names a subscription of the adapter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Line {
+    Connects,
+    Pings,
+    Closes,
+    Publishes,
+    Subscribes,
+    Unsubscribes,
+    SubscriptionCloses,
+    /// Acks and answers to heartbeats.
+    Inbox,
+    /// Of JetStream, to publishes and requests.
+    Answers,
+    Advisories,
+    /// Nothing is sent there. It shows all servers that the adapter serves.
+    Presence,
+    /// Of one consumer.
+    Deliveries(u32),
+}
+
+impl Line {
+    /// A client that can connect finds all others.
+    pub(super) const FIXED: [Line; 11] = [
+        Line::Inbox,
+        Line::Answers,
+        Line::Advisories,
+        Line::Pings,
+        Line::Closes,
+        Line::Publishes,
+        Line::Subscribes,
+        Line::Unsubscribes,
+        Line::SubscriptionCloses,
+        Line::Connects,
+        Line::Presence,
+    ];
+
+    /// The name under which the host knows the subscription.
+    pub(super) fn for_host(self) -> stream::Line {
+        let (kind, number, traffic) = match self {
+            Line::Connects => (0, 0, Traffic::Registrations),
+            Line::Pings => (1, 0, Traffic::Requests),
+            Line::Closes => (2, 0, Traffic::Requests),
+            Line::Publishes => (3, 0, Traffic::Publishes),
+            Line::Subscribes => (4, 0, Traffic::Registrations),
+            Line::Unsubscribes => (5, 0, Traffic::Requests),
+            Line::SubscriptionCloses => (6, 0, Traffic::Requests),
+            Line::Inbox => (7, 0, Traffic::Requests),
+            Line::Answers => (8, 0, Traffic::Answers),
+            Line::Advisories => (9, 0, Traffic::Answers),
+            Line::Presence => (10, 0, Traffic::Requests),
+            Line::Deliveries(number) => (11, number, Traffic::Deliveries),
+        };
+        let named = ServiceSubscription {
+            kind,
+            number,
+            traffic,
+        };
+        debug_assert_eq!(Line::of(named), self);
+        stream::Line::Service(named)
+    }
+
+    /// The reverse of [`Line::for_host`].
+    #[inline]
+    pub(super) fn of(named: ServiceSubscription) -> Line {
+        match named.kind {
+            0 => Line::Connects,
+            1 => Line::Pings,
+            2 => Line::Closes,
+            3 => Line::Publishes,
+            4 => Line::Subscribes,
+            5 => Line::Unsubscribes,
+            6 => Line::SubscriptionCloses,
+            7 => Line::Inbox,
+            8 => Line::Answers,
+            9 => Line::Advisories,
+            10 => Line::Presence,
+            _ => Line::Deliveries(named.number),
+        }
+    }
+}
+
+/// Begins the subjects on which JetStream answers the adapter.
+pub(super) const OWN_PREFIX: &str = BULK_CLIENT_PREFIX;
+
+/// The kinds of subjects for [`Line::Inbox`].
+pub(super) const ACK: u8 = b'a';
+pub(super) const HEARTBEAT: u8 = b'h';
+pub(super) const PROBE: u8 = b'p';
+/// The kinds of subjects for [`Line::Answers`].
+pub(super) const STORED: u8 = b's';
+pub(super) const ANSWER: u8 = b'c';
+
+/// Where libraries await the acks of their publishes.
+const PUBLISH_ACKS: &[u8] = b"_STAN.acks.";
+
+pub(super) const ADVISORIES: &str = "$JS.EVENT.ADVISORY.STREAM.";
+
+#[derive(Debug)]
+pub(super) struct Subjects {
+    cluster_id: String,
+    discover: String,
+    presence: String,
+    /// With its last dot, as the next two.
+    pub(super) publishes: String,
+    /// The same after a restart and on each replica. Permissions for inboxes cover it.
+    inbox: String,
+    /// Another one at each start.
+    own: String,
+    /// The beginnings of subjects to which no client may make the server send.
+    closed: [String; 4],
+}
+
+/// See [`Line::Presence`].
+pub(super) fn presence(site: Option<u32>) -> String {
+    format!("{OWN_PREFIX}adapter.{}", site.unwrap_or(0))
+}
+
+impl Subjects {
+    pub(super) fn new(options: &Streaming, site: Option<u32>, created: i64, run: u64) -> Subjects {
+        let cluster_id = options.cluster_id.clone();
+        Subjects {
+            discover: format!("{}.{cluster_id}", options.discover_prefix),
+            presence: presence(site),
+            publishes: format!("_STAN.pub.{cluster_id}."),
+            inbox: format!("_INBOX.STAN{created:x}."),
+            own: format!("{OWN_PREFIX}{run:x}."),
+            closed: [
+                "$".to_owned(),
+                "_STAN.".to_owned(),
+                format!("{}.{cluster_id}", options.discover_prefix),
+                format!("{}.", options.subject_prefix),
+            ],
+            cluster_id,
+        }
+    }
+
+    pub(super) fn pattern(&self, line: Line) -> String {
+        let request = |kind: &str| format!("_STAN.{kind}.{}", self.cluster_id);
+        match line {
+            Line::Connects => self.discover.clone(),
+            Line::Pings => format!("{}.pings", self.discover),
+            Line::Closes => request("close"),
+            Line::Publishes => format!("{}>", self.publishes),
+            Line::Subscribes => request("sub"),
+            Line::Unsubscribes => request("unsub"),
+            Line::SubscriptionCloses => request("subclose"),
+            Line::Inbox => format!("{}*", self.inbox),
+            Line::Answers => format!("{}*", self.own),
+            Line::Advisories => format!("{ADVISORIES}*.*"),
+            Line::Presence => self.presence.clone(),
+            Line::Deliveries(number) => format!("{}next.{number}", self.own),
+        }
+    }
+
+    pub(super) fn inbox(&self, kind: u8, number: u64) -> String {
+        numbered(&self.inbox, kind, number)
+    }
+
+    pub(super) fn read_inbox(&self, subject: &[u8]) -> Option<(u8, u64)> {
+        read_numbered(&self.inbox, subject)
+    }
+
+    pub(super) fn own(&self, kind: u8, number: u64) -> String {
+        numbered(&self.own, kind, number)
+    }
+
+    pub(super) fn read_own(&self, subject: &[u8]) -> Option<(u8, u64)> {
+        read_numbered(&self.own, subject)
+    }
+
+    /// Whether a client may name this inbox. The server sends there without its permissions.
+    pub(super) fn may_send_to(&self, inbox: &[u8]) -> bool {
+        let is_literal = |subject: Subject<'_>| subject.tokens().all(|it| it != b"*" && it != b">");
+        inbox.len() <= TEXT_BYTES_MAX
+            && inbox.iter().fold(true, |all, byte| all & (*byte > b' '))
+            && Subject::new(inbox).is_some_and(is_literal)
+            && (inbox.starts_with(PUBLISH_ACKS)
+                || !(self.closed.iter()).any(|prefix| inbox.starts_with(prefix.as_bytes())))
+    }
+}
+
+fn numbered(prefix: &str, kind: u8, number: u64) -> String {
+    let mut subject = String::with_capacity(prefix.len() + 17);
+    subject.push_str(prefix);
+    subject.push(kind.into());
+    HEXLOWER.encode_append(&number.to_be_bytes(), &mut subject);
+    subject
+}
+
+fn read_numbered(prefix: &str, subject: &[u8]) -> Option<(u8, u64)> {
+    let (kind, digits) = subject.strip_prefix(prefix.as_bytes())?.split_first()?;
+    let (digits, mut number) = (<&[u8; 16]>::try_from(digits).ok()?, [0; 8]);
+    HEXLOWER.decode_mut(digits, &mut number).ok()?;
+    Some((*kind, u64::from_be_bytes(number)))
+}

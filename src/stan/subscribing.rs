@@ -1,0 +1,337 @@
+//! Requests to begin and to end subscriptions. Each subscription is a *member* of a group, and
+//! a plain one is the only member. *Control path.*
+//!
+//! The number of a member is random, and ends its ack inbox.
+
+use super::clients::UNKNOWN_CLIENT;
+use super::groups::{Join, Step};
+use super::mapping::{Identity, is_channel};
+use super::records::{Effect, SubscriptionRecord};
+use super::subjects::ACK;
+use super::windows::{Member, Presence};
+use super::{Adapter, Io, NO_RESOURCES, TEXT_BYTES_MAX};
+use crate::protocol::{
+    Message, SubscriptionRequest, SubscriptionResponse, UnsubscribeRequest, start,
+};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_jetstream::consumer::Bulk;
+use trunkline_jetstream::stream::{Publication, Rest};
+use trunkline_log::Sequence;
+
+const INVALID_REQUEST: &str = "stan: invalid subscription request";
+const NO_CLIENT_ID: &str = "stan: clientID missing";
+const INVALID_ACK_WAIT: &str = "stan: invalid ack wait time, should be >= 1s";
+const INVALID_WINDOW: &str = "stan: invalid MaxInflight, should be >= 1";
+const INVALID_START: &str = "stan: invalid start position";
+const INVALID_CHANNEL: &str = "stan: invalid subject";
+const COLON_IN_DURABLE: &str =
+    "stan: durable name of a durable queue subscriber can't contain the character ':'";
+const DUPLICATE_DURABLE: &str = "stan: duplicate durable registration";
+const TOO_MANY_SUBSCRIPTIONS: &str = "too many subscriptions per channel";
+const INVALID_UNSUBSCRIBE: &str = "stan: invalid unsubscribe request";
+const UNKNOWN_CHANNEL: &str = "stan: unknown channel";
+pub(super) const INVALID_SUBSCRIPTION: &str = "stan: invalid subscription";
+
+/// What a member takes beside its texts, with a group of its own.
+const MEMBER_BYTES: usize = 2048;
+
+/// What a client has asked for, as far as it outlasts the request.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Terms {
+    pub(super) client_id: String,
+    pub(super) channel: String,
+    /// Each of these two may be empty.
+    pub(super) durable: String,
+    pub(super) group: String,
+    pub(super) inbox: String,
+    pub(super) window: u32,
+    /// In seconds.
+    pub(super) ack_wait: u32,
+}
+
+/// Members that leave, and the requests that wait for this.
+#[derive(Debug, Default)]
+pub(super) struct Departures {
+    /// Members of clients that have ended, each with the number of its farewell.
+    members: VecDeque<(u64, u64)>,
+    farewells: BTreeMap<u64, Farewell>,
+}
+
+/// The answer to a close or an unsubscribe.
+#[derive(Debug)]
+struct Farewell {
+    to: Vec<u8>,
+    /// Members that have not left yet.
+    left: usize,
+    /// Empty for a success.
+    payload: Vec<u8>,
+}
+
+impl Terms {
+    pub(super) fn identity(&self) -> Identity<'_> {
+        Identity {
+            client: &self.client_id,
+            durable: &self.durable,
+            group: &self.group,
+        }
+    }
+
+    /// Members of a channel with the same key are one group. `None`: it is alone.
+    pub(super) fn key(&self) -> Option<String> {
+        let of_group = || (!self.group.is_empty()).then(|| format!("g~{}", self.group));
+        self.identity().consumer_name().or_else(of_group)
+    }
+
+    pub(super) fn wait(&self) -> Duration {
+        Duration::from_secs(self.ack_wait.into())
+    }
+
+    fn bytes(&self) -> u64 {
+        let texts = [&self.client_id, &self.channel, &self.durable, &self.inbox];
+        (MEMBER_BYTES + texts.map(String::len).iter().sum::<usize>() + 3 * self.group.len()) as u64
+    }
+}
+
+impl Departures {
+    pub(super) fn is_empty(&self) -> bool {
+        self.members.is_empty()
+    }
+}
+
+impl Adapter {
+    pub(super) fn subscribe(&mut self, message: &Publication<'_>, io: &mut Io<'_>) {
+        io.log.meter.count(price::SESSION);
+        let reply = self.reply_of(message);
+        let Ok(request) = SubscriptionRequest::decode(message.payload) else {
+            return self.refuse_subscription(reply, INVALID_REQUEST);
+        };
+        let (client, terms) = match self.check(&request, io) {
+            Ok(checked) => checked,
+            Err(error) => return self.refuse_subscription(reply, error),
+        };
+        let member = self.random.next_u64();
+        let group = self.add_member(member, client, terms, None);
+        let join = Join::new(member, reply, &request, self.time);
+        self.groups.get_mut(group).steps.push_back(Step::Join(join));
+    }
+
+    /// Returns the client and the terms. A durable that the request replaces has left then.
+    fn check(
+        &mut self,
+        request: &SubscriptionRequest,
+        io: &Io<'_>,
+    ) -> Result<(Sequence, Terms), &'static str> {
+        let positive = |number: i32| u32::try_from(number).ok().filter(|it| *it > 0);
+        let require = |holds: bool, error| if holds { Ok(()) } else { Err(error) };
+        require(!request.client_id.is_empty(), NO_CLIENT_ID)?;
+        let ack_wait = positive(request.ack_wait).ok_or(INVALID_ACK_WAIT)?;
+        let window = positive(request.max_in_flight).ok_or(INVALID_WINDOW)?;
+        let starts = start::NEW_ONLY..=start::FIRST;
+        require(starts.contains(&request.start_position), INVALID_START)?;
+        require(is_channel(&request.channel), INVALID_CHANNEL)?;
+        let client = *(self.clients.by_id.get(&request.client_id)).ok_or(UNKNOWN_CLIENT)?;
+        let has_colon = !request.group.is_empty() && request.durable.contains(':');
+        require(!has_colon, COLON_IN_DURABLE)?;
+        let are_short = request.durable.len().max(request.group.len()) <= TEXT_BYTES_MAX;
+        let is_inbox = self.subjects.may_send_to(request.inbox.as_bytes());
+        require(are_short && is_inbox, INVALID_REQUEST)?;
+        let terms = Terms {
+            client_id: request.client_id.clone(),
+            channel: request.channel.clone(),
+            durable: request.durable.clone(),
+            group: request.group.clone(),
+            inbox: request.inbox.clone(),
+            window,
+            ack_wait,
+        };
+        if let Some(channel) = self.channels.find(&terms.channel) {
+            let same = self.groups.find(channel, &terms);
+            let same = same.filter(|_| terms.group.is_empty());
+            let members = same.map(|group| self.groups.get(group).windows.members());
+            if let Some(&earlier) = members.and_then(|all| all.keys().next()) {
+                require(self.options.replaces_durables, DUPLICATE_DURABLE)?;
+                self.leave(earlier, false, 0);
+                return Ok((client, terms));
+            }
+            let max = self.options.limits_of(&terms.channel).max_subscriptions;
+            let has_room = max == 0 || self.channels.get(channel).members < max;
+            require(has_room, TOO_MANY_SUBSCRIPTIONS)?;
+        }
+        require(io.may_grow && io.log.fault().is_none(), NO_RESOURCES)?;
+        Ok((client, terms))
+    }
+
+    pub(super) fn refuse_subscription(&mut self, to: Vec<u8>, error: &str) {
+        self.send(to, refusal(error));
+    }
+
+    /// Returns its group. `consumer` is the name in its record.
+    fn add_member(&mut self, id: u64, client: u64, terms: Terms, consumer: Option<String>) -> u64 {
+        let channel = self.channel_for(&terms.channel);
+        let group = self.group_for(channel, &terms, consumer);
+        self.channels.get_mut(channel).members += 1;
+        self.channels.touch(channel);
+        self.bytes += terms.bytes();
+        let mut member = Member::new(client, terms);
+        let client = self.clients.all.get_mut(&client).expect("it is checked");
+        client.members.insert(id);
+        member.is_failing = client.failures > 0;
+        self.groups.add_member(group, id, member);
+        group
+    }
+
+    /// Takes a member from the log. `None` if the record is wrong.
+    pub(super) fn restore_member(
+        &mut self,
+        at: Sequence,
+        record: SubscriptionRecord,
+    ) -> Option<()> {
+        let (id, terms) = (record.member, record.terms);
+        if !self.clients.all.contains_key(&record.client) {
+            // The server has stopped while its client was leaving.
+            self.records.remove(at);
+            return Some(());
+        }
+        let is_sound = is_channel(&terms.channel)
+            && self.subjects.may_send_to(terms.inbox.as_bytes())
+            && self.groups.of_member(id).is_none();
+        is_sound.then(|| {
+            let group = self.add_member(id, record.client, terms, Some(record.consumer));
+            let windows = &mut self.groups.get_mut(group).windows;
+            windows.change(id, |member| member.record = Some(at));
+            self.start_member(id);
+        })
+    }
+
+    /// From now on it gets messages whenever a connection listens at its inbox.
+    pub(super) fn start_member(&mut self, id: u64) {
+        if let Some(number) = self.groups.of_member(id) {
+            let group = self.groups.get_mut(number);
+            (group.windows).change(id, |member| member.presence = Presence::Absent);
+            group.flow.look_at_once();
+            self.groups.touch(number);
+        }
+    }
+
+    /// `is_for_good`: the request is an unsubscribe, not a close.
+    pub(super) fn unsubscribe(
+        &mut self,
+        message: &Publication<'_>,
+        is_for_good: bool,
+        io: &Io<'_>,
+    ) {
+        let reply = self.reply_of(message);
+        match self.find_member(message.payload, io) {
+            Ok(member) => {
+                let farewell = self.begin_farewell(reply, 1);
+                self.leave(member, is_for_good, farewell);
+            }
+            Err(error) => self.refuse_subscription(reply, error),
+        }
+    }
+
+    fn find_member(&self, request: &[u8], io: &Io<'_>) -> Result<u64, &'static str> {
+        let request = UnsubscribeRequest::decode(request).map_err(|_| INVALID_UNSUBSCRIBE)?;
+        (self.channels.find(&request.channel)).ok_or(UNKNOWN_CHANNEL)?;
+        let client = self.clients.by_id.get(&request.client_id);
+        let own = &self.clients.all[client.ok_or(UNKNOWN_CLIENT)?].members;
+        let terms = |id: u64| &self.groups.member(id).1.terms;
+        let found = match self.subjects.read_inbox(request.inbox.as_bytes()) {
+            Some((ACK, id)) => own.get(&id),
+            _ => {
+                io.log.meter.count(own.len() * price::NODE);
+                own.iter().find(|id| terms(**id).inbox == request.inbox)
+            }
+        };
+        let found = found.filter(|id| terms(**id).channel == request.channel);
+        found.copied().ok_or(INVALID_SUBSCRIPTION)
+    }
+
+    /// Closes the subscriptions of a client that has ended.
+    pub(super) fn depart(&mut self, members: BTreeSet<u64>, reply: Option<Vec<u8>>) {
+        let farewell = reply.map_or(0, |to| self.begin_farewell(to, members.len() + 1));
+        let members = members.into_iter().map(|member| (member, farewell));
+        self.departures.members.extend(members);
+        self.count_for_farewell(farewell, None);
+    }
+
+    pub(super) fn depart_some(&mut self, io: &mut Io<'_>) -> Rest {
+        let slice = io.log.slice();
+        while let Some((member, farewell)) = self.departures.members.pop_front() {
+            let messages = self.leave(member, false, farewell);
+            io.log.meter.count(price::SESSION + messages);
+            if io.log.meter.has_reached(slice) {
+                return Rest::More;
+            }
+        }
+        Rest::Idle
+    }
+
+    /// Takes a member out. A farewell of 0 is none. Returns how many messages were looked at.
+    pub(super) fn leave(&mut self, id: u64, is_for_good: bool, farewell: u64) -> usize {
+        let Some(number) = self.groups.of_member(id) else {
+            self.count_for_farewell(farewell, None);
+            return 0;
+        };
+        self.send_acks(number);
+        let (member, messages) = self.groups.remove_member(id);
+        self.bytes -= member.terms.bytes();
+        if let Some(client) = self.clients.all.get_mut(&member.client) {
+            client.members.remove(&id);
+        }
+        (member.record.into_iter()).for_each(|record| self.records.remove(record));
+        let group = self.groups.get_mut(number);
+        self.channels.get_mut(group.channel).members -= 1;
+        let (is_last, looked_at) = (group.windows.members().is_empty(), group.windows.len());
+        let is_durable = !member.terms.durable.is_empty();
+        let deletes = is_last && (is_for_good || !is_durable);
+        match (is_durable, deletes) {
+            (true, true) => group.steps.push_back(Step::Delete(farewell)),
+            (true, false) => group.steps.push_back(Step::AwaitAcks(farewell)),
+            (false, true) => group.steps.push_back(Step::Delete(0)),
+            (false, false) => {}
+        }
+        if !is_durable {
+            self.count_for_farewell(farewell, None);
+        }
+        self.end_idle_flow(number);
+        if !deletes {
+            self.tell_consumer(number, Bulk::Again, &messages);
+        }
+        looked_at
+    }
+
+    fn begin_farewell(&mut self, to: Vec<u8>, left: usize) -> u64 {
+        let (number, payload) = (self.new_number(), Vec::new());
+        let farewell = Farewell { to, left, payload };
+        self.departures.farewells.insert(number, farewell);
+        number
+    }
+
+    /// One of the members that a farewell waits for has left. Only an unsubscribe has an error.
+    pub(super) fn count_for_farewell(&mut self, number: u64, error: Option<&str>) {
+        let Some(farewell) = self.departures.farewells.get_mut(&number) else {
+            return;
+        };
+        farewell.left -= 1;
+        if let Some(error) = error {
+            farewell.payload = refusal(error);
+        }
+        if farewell.left == 0
+            && let Some(Farewell { to, payload, .. }) = self.departures.farewells.remove(&number)
+        {
+            self.records.when_durable(Effect::Answer(to, payload));
+        }
+    }
+}
+
+fn refusal(error: &str) -> Vec<u8> {
+    let answer = SubscriptionResponse {
+        error: error.to_owned(),
+        ..SubscriptionResponse::default()
+    };
+    answer.encode_to_vec()
+}
