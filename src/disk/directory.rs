@@ -25,7 +25,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use trunkline_configuration::config::{RAFT_ACCOUNT, StoreKeys};
 use trunkline_log::{FileNumber, StreamDirectory};
-use trunkline_mqtt;
 use trunkline_os::ownership;
 use trunkline_os::progress;
 
@@ -242,7 +241,7 @@ impl StoreDirectory {
 
     /// Raises the format before a stream gets a file, if it is that of MQTT clients.
     pub(super) fn admit(&self, directory: &StreamDirectory) -> io::Result<()> {
-        match directory.stream == mqtt::STREAM {
+        match directory.stream == trunkline_mqtt::STREAM {
             true => self.raise(&self.has_sessions, |format| format.has_sessions = true),
             false => Ok(()),
         }

@@ -49,7 +49,7 @@ struct Waiting {
     headers: usize,
     payload: usize,
     reply: u32,
-    is_of_keeper: bool,
+    is_of_service: bool,
     /// For an answer of the API, the reviews that it may still wait for. Otherwise 0.
     reviews_left: u8,
     /// It promises nothing, so it needs no error in its place.
@@ -64,11 +64,11 @@ impl Answers {
         });
     }
 
-    /// Marks the last answer as a message of the MQTT keeper, and gives it a reply subject.
-    pub fn mark_as_of_keeper(&mut self, reply: &[u8]) {
+    /// Marks the last answer as a message of a service, and gives it a reply subject.
+    pub fn mark_as_of_service(&mut self, reply: &[u8]) {
         let last = self.waiting.back_mut().expect("it has just been pushed");
         last.reply = u32::try_from(reply.len()).expect("it has come in a message");
-        (last.is_of_keeper, last.reviews_left) = (true, 0);
+        (last.is_of_service, last.reviews_left) = (true, 0);
         self.bytes.extend_from_slice(reply);
     }
 
@@ -136,7 +136,7 @@ impl Answers {
             headers: headers.len(),
             payload: self.bytes.len() - before,
             reply: 0,
-            is_of_keeper: false,
+            is_of_service: false,
             reviews_left: 0,
             is_report: false,
         });
@@ -163,7 +163,7 @@ impl Answers {
     }
 
     /// Takes the next durable answer with its reply subject, which few have, and tells whether the
-    /// MQTT keeper says it.
+    /// service says it.
     #[inline]
     pub fn pop_with_reply(&mut self, durable: Position) -> Option<(Answer<'_>, &[u8], bool)> {
         if !self.is_ready(durable) {
@@ -180,7 +180,7 @@ impl Answers {
             headers,
             payload,
         };
-        Some((answer, reply, next.is_of_keeper))
+        Some((answer, reply, next.is_of_service))
     }
 
     /// Bytes that wait.

@@ -1,8 +1,8 @@
-//! The keeper's ends of the channels. *Hot path.*
+//! The session store's ends of the channels. *Hot path.*
 
 use super::channel::{Channel, Frame, Kind, agent_subject};
 use super::records::{News, Record, Request};
-use super::{Io, Keeper, Key};
+use super::{Io, Key, SessionStore};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -42,8 +42,8 @@ impl Agent {
     }
 }
 
-impl Keeper {
-    /// Takes a frame of an agent. [`Keeper::run`] follows its requests.
+impl SessionStore {
+    /// Takes a frame of an agent. [`SessionStore::run`] follows its requests.
     pub fn take(&mut self, bytes: &[u8], io: &mut Io<'_>) {
         let Some(frame) = Frame::read(bytes).filter(|_| self.is_loaded()) else {
             return;

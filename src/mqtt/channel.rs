@@ -1,13 +1,15 @@
-//! A stream of bytes in each direction between an agent and its keeper, as NATS messages. *Hot
-//! path.*
+//! A stream of bytes in each direction between an agent and its session store, as NATS messages.
+//! *Hot path.*
 //!
 //! ```text
 //! frame: kind | agent | generation | offset of its bytes | bytes taken of the other side | bytes
 //! bytes: records, each behind its length
 //! ```
 //!
-//! Nothing is sent twice. When a frame is lost or the keeper is another one, the agent opens the
-//! next *generation*, and its connections claim their sessions again.
+//! Nothing is sent twice. When a frame is lost or the session store is another one, the agent opens
+//! the next *generation*, and its connections claim their sessions again.
+//!
+//! Invariant: no more bytes are confirmed than were sent, whatever a frame claims.
 
 use super::records::Record;
 use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
@@ -26,9 +28,9 @@ pub enum Kind {
     /// The agent asks for a channel.
     Open,
     Data,
-    /// Data that the keeper must answer with a frame.
+    /// Data that the session store must answer with a frame.
     Beat,
-    /// The keeper has no such channel.
+    /// The session store has no such channel.
     Reset,
 }
 
@@ -63,8 +65,8 @@ pub struct Input {
     read: usize,
 }
 
-/// Where the keeper listens: for its own JetStream, or for a domain.
-pub fn keeper_subject(domain: &str) -> String {
+/// Where the session store listens: for its own JetStream, or for a domain.
+pub fn store_subject(domain: &str) -> String {
     match domain {
         "" => format!("{PRIVATE_PREFIX}keeper"),
         domain => format!("{PRIVATE_PREFIX}domain.{domain}"),
@@ -161,6 +163,7 @@ impl Channel {
             self.received += frame.bytes.len() as u64;
             self.confirmed = self.confirmed.max(frame.taken);
         }
+        debug_assert!(self.confirmed <= self.sent);
         is_next
     }
 

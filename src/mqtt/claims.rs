@@ -1,11 +1,11 @@
 //! Who has a client id, the beginning and the end of sessions, and wills. *Per connection.*
 //!
-//! Invariant: a will is published once, by the keeper, unless its client has said goodbye or has
-//! come back within the delay.
+//! Invariant: a will is published once, by the session store, unless its client has said goodbye or
+//! has come back within the delay.
 
-use super::records::{Added, Claim, Content, News, Note, Record, Terms, Will};
+use super::records::{Added, Claim, Content, News, Note, Record, SessionSettings, Will};
 use super::session::{Kept, Session};
-use super::{Io, Keeper, Key, SECOND, state_of};
+use super::{Io, Key, SECOND, SessionStore, state_of};
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::BuildHasher;
 use trunkline_base::budget::price;
@@ -13,7 +13,7 @@ use trunkline_jetstream::stream::Rest;
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::{Reason, sparkplug};
 
-/// A connection whose channel or keeper has ended counts as lost after this time.
+/// A connection whose channel or session store has ended counts as lost after this time.
 const RENEWAL_WAIT: u64 = 30 * SECOND;
 
 /// The connections whose wills were lately published or cancelled. A farewell can still come from
@@ -43,7 +43,7 @@ impl Mourned {
     }
 }
 
-impl Keeper {
+impl SessionStore {
     pub(super) fn with_id(&self, id: &[u8]) -> Option<Key> {
         let hash = self.hasher.hash_bytes(id);
         self.by_id.find(hash, |key| *self.sessions[key].id == *id)
@@ -169,7 +169,7 @@ impl Keeper {
         }
         let granted = News::Granted {
             handle,
-            keeper: self.id,
+            store_id: self.id,
             has_session,
             walks: u32::try_from(walks).expect("they have a limit"),
             subscriptions: &subscriptions,
@@ -229,7 +229,7 @@ impl Keeper {
             return;
         }
         let Some(key) = self.with_id(id) else {
-            // The connection may be older than this keeper.
+            // The connection may be older than this session store.
             if let Some(will) = will.filter(|_| self.mourned.insert(token, io.time.wall)) {
                 self.publish_will(will.content, io);
             }
@@ -237,7 +237,7 @@ impl Keeper {
         };
         let session = &self.sessions[key];
         if session.token == token && session.is_held() {
-            let terms = Terms {
+            let terms = SessionSettings {
                 expiry_seconds,
                 ..session.terms
             };
@@ -247,7 +247,13 @@ impl Keeper {
     }
 
     /// Lets a session go on without its connection, or ends it if it is not persistent.
-    fn release(&mut self, key: Key, terms: Terms, will: Option<Will<'_>>, io: &mut Io<'_>) {
+    fn release(
+        &mut self,
+        key: Key,
+        terms: SessionSettings,
+        will: Option<Will<'_>>,
+        io: &mut Io<'_>,
+    ) {
         io.log.meter.count(price::SESSION);
         self.detach(key);
         let (id, token) = (self.sessions[key].id.clone(), self.sessions[key].token);
@@ -266,7 +272,7 @@ impl Keeper {
             return self.end(key, io);
         }
         self.return_shared(key, false);
-        // The messages queued for its shared subscriptions may now go to another keeper.
+        // The messages queued for its shared subscriptions may now go to another session store.
         self.wake_with_groups(key);
         self.review_left(key, io);
     }

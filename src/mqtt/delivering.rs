@@ -10,7 +10,7 @@
 use super::records::{Addition, Content, Delivery, News, Note, Retain, Sent};
 use super::session::{Flow, Session, Subscribed};
 use super::storing::Removal;
-use super::{Io, Keeper, Key, QUEUED, RETAINED, SECOND};
+use super::{Io, Key, QUEUED, RETAINED, SECOND, SessionStore};
 use trunkline_base::budget::price;
 use trunkline_base::fnv;
 use trunkline_jetstream::stream::Rest;
@@ -132,13 +132,13 @@ impl Session {
     }
 
     /// The subscriptions that want a message from the session's own queue, or from that of the
-    /// shared subscription `from`. A clean session gets the messages of other keepers than `keeper`
-    /// from the router, so that it needs no copies.
+    /// shared subscription `from`. A clean session gets the messages of other session stores than
+    /// `keeper` from the router, so that it needs no copies.
     fn subscribed_to(
         &self,
         from: &Session,
         message: &Loaded<'_>,
-        (keeper, sequence): (u64, Sequence),
+        (store_id, sequence): (u64, Sequence),
     ) -> Vec<Subscribed> {
         let Some(kept) = &self.kept else {
             return Vec::new();
@@ -153,13 +153,13 @@ impl Session {
             None => kept
                 .wanting(message.content.subject, sequence)
                 .filter(|it| !(is_own && it.options.is_no_local()))
-                .filter(|it| !it.options.asks_for_queue() || message.envelope.keeper == keeper)
+                .filter(|it| !it.options.asks_for_queue() || message.envelope.store_id == store_id)
                 .collect(),
         }
     }
 }
 
-impl Keeper {
+impl SessionStore {
     /// Lets a session send what it can.
     #[inline]
     pub(super) fn wake(&mut self, key: Key) {

@@ -1,13 +1,14 @@
 //! Removes queued and retained messages when their expiry has passed, so that their room is free
 //! also if no client asks for them.
 //!
-//! The index of the log has no expiries. So the keeper reads the messages that are older than
-//! itself, beside its other work. In a large stream it does that only when the room gets short.
+//! The index of the log has no expiries. So the session store reads the messages that are older
+//! than itself, beside its other work. In a large stream it does that only when the room gets
+//! short.
 //!
 //! Invariant: a message that awaits its acknowledgement stays until that comes.
 
 use super::storing::Removal;
-use super::{Io, Keeper, QUEUED, RETAINED, SECOND};
+use super::{Io, QUEUED, RETAINED, SECOND, SessionStore};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use trunkline_base::budget::price;
@@ -29,7 +30,7 @@ pub(super) struct Expiries {
     by_sequence: BTreeMap<Sequence, u64>,
     /// The messages whose expiries are not known yet.
     unread: Range<Sequence>,
-    /// The first expiry waits for a read, whose end lets the keeper run.
+    /// The first expiry waits for a read, whose end lets the session store run.
     is_reading: bool,
 }
 
@@ -106,7 +107,7 @@ impl Expiries {
     }
 }
 
-impl Keeper {
+impl SessionStore {
     /// Does one slice of the expiries that are due. The removals must follow.
     pub(super) fn expire_some(&mut self, io: &mut Io<'_>) -> Rest {
         let rest = match io.log.bytes() <= SMALL_BYTES || io.room < io.log.bytes() {

@@ -1,4 +1,4 @@
-//! The log of a keeper, as the MQTT streams of nats-server. *In `trunkline store export`.*
+//! The log of a session store, as the MQTT streams of nats-server. *In `trunkline store export`.*
 //!
 //! Queued and retained messages keep their sequences. Each subscription of QoS 1 or 2 gets a
 //! consumer that stands where its queue begins, and has its messages in flight as pending ones.
@@ -26,7 +26,7 @@ const PENDING_OF_SESSION_MAX: usize = 0xffff;
 
 type Each<'a, E> = dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), E> + 'a;
 
-/// Makes one of nats-server's five streams from the log of a keeper.
+/// Makes one of nats-server's five streams from the log of a session store.
 #[derive(Debug)]
 pub struct Export {
     part: Part,
@@ -64,10 +64,10 @@ struct Reader {
 impl Export {
     /// `keeper` is the stream in `log`. `domain` is that of nats-server's JetStream, or empty.
     /// `now` is the time of day in nanoseconds.
-    pub fn new(part: Part, (log, keeper): (&Log, &PortableStream), domain: &str, now: u64) -> Self {
+    pub fn new(part: Part, (log, source): (&Log, &PortableStream), domain: &str, now: u64) -> Self {
         let mut own = Export {
             part,
-            stream: part.stream(keeper.created),
+            stream: part.stream(source.created),
             clients: Vec::new(),
             in_flight: BTreeMap::new(),
             domain: domain.to_owned(),
@@ -76,7 +76,7 @@ impl Export {
             notes: Vec::new(),
         };
         if matches!(part, Part::Queued | Part::Retained) {
-            (own.stream.last, own.stream.last_time) = (keeper.last, keeper.last_time);
+            (own.stream.last, own.stream.last_time) = (source.last, source.last_time);
         }
         for (name, saved) in log.states() {
             if let Some(session) = number_in(name).and_then(|it| Session::read(it, saved)) {

@@ -2,14 +2,15 @@
 //!
 //! Such a *guest* has a clean session or QoS 0, and gets its messages from the router. Once the
 //! subscription has a queue, for another member, each message would come on both ways. So the
-//! keeper asks the guests to join the queue. It also does if another keeper has one (`sharing`).
+//! session store asks the guests to join the queue. It also does if another session store has one
+//! (`sharing`).
 //!
 //! Invariant: a guest has a connection, which names its subscriptions again on a new channel.
 
 use super::records::{News, Word, packed};
 use super::session::{Text, group_id};
 use super::sharing::ALL;
-use super::{Io, Keeper, Key};
+use super::{Io, Key, SessionStore};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::price;
 
@@ -64,7 +65,7 @@ fn bytes_of(id: &[u8]) -> u64 {
     ENTRY_BYTES + 2 * id.len() as u64
 }
 
-impl Keeper {
+impl SessionStore {
     pub(super) fn add_guest(&mut self, key: Key, group: &[u8], pattern: &[u8], io: &Io<'_>) {
         let id = group_id(group, pattern);
         if self.with_id(&id).is_some() {
@@ -75,7 +76,7 @@ impl Keeper {
         self.guests.insert(key, id.into());
     }
 
-    /// A shared subscription has got a queue, here or at another keeper.
+    /// A shared subscription has got a queue, here or at another session store.
     pub(super) fn invite_guests(&mut self, group: &[u8], pattern: &[u8], io: &Io<'_>) {
         let keys = self.guests.by_group.get(&group_id(group, pattern)[..]);
         for key in keys.cloned().unwrap_or_default() {

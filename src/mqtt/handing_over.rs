@@ -1,20 +1,22 @@
-//! The messages of a shared subscription go to another keeper, while no member is connected here.
+//! The messages of a shared subscription go to another session store, while no member is connected
+//! here.
 //!
-//! The keeper asks who has a connected member, and offers that one a batch at a time. When the last
-//! member has gone for good, the queue stays for a while, and goes to any keeper that has a member.
+//! The session store asks who has a connected member, and offers that one a batch at a time. When
+//! the last member has gone for good, the queue stays for a while, and goes to any session store
+//! that has a member.
 //!
 //! Invariants
-//! - A message leaves its queue only when the other keeper has it on disk.
+//! - A message leaves its queue only when the other session store has it on disk.
 //! - An offer is taken whole or not at all. While its receipt is awaited, no member gets a message.
-//! - After a time without a receipt, the keeper asks again before it offers again. Then it repeats
-//!   the offer, and turns to another keeper only if the first one stays silent.
+//! - After a time without a receipt, the session store asks again before it offers again. Then it
+//!   repeats the offer, and turns to another session store only if the first one stays silent.
 //! - A repeat gets the receipt that the offer has got, and is not stored again.
 
 use super::delivering::{Loaded, Step};
 use super::records::{Content, Note, Offer, Record, Word, packed};
 use super::session::Kept;
 use super::sharing::{ALL, GROUPS, mark_of};
-use super::{Io, Keeper, Key, QUEUED, SECOND};
+use super::{Io, Key, QUEUED, SECOND, SessionStore};
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_base::fnv::fnv_1a_64;
@@ -30,17 +32,18 @@ const RECEIPT_WAIT: u64 = 5 * SECOND;
 /// The pause after a question doubles from two seconds on, for so many questions. Then a queue
 /// without members ends, after about a minute in all.
 const QUESTIONS_MAX: u32 = 5;
-/// After so many waits in vain, the messages of an offer may go to another keeper.
+/// After so many waits in vain, the messages of an offer may go to another session store.
 const SILENCES_MAX: u32 = 4;
 const RECEIPTS_MAX: usize = 1024;
 
-/// The last receipt for each queue of another keeper, the oldest first. The log does not have them.
+/// The last receipt for each queue of another session store, the oldest first. The log does not
+/// have them.
 #[derive(Debug, Default)]
 pub(super) struct Receipts(VecDeque<Receipt>);
 
 #[derive(Debug)]
 struct Receipt {
-    /// The keeper, and the hash of the id of the shared subscription.
+    /// The session store, and the hash of the id of the shared subscription.
     queue: (u64, u64),
     number: u64,
     is_taken: bool,
@@ -65,28 +68,29 @@ impl Receipts {
     }
 }
 
-/// A shared subscription keeps its knowledge of other keepers here. The log does not have it.
+/// A shared subscription keeps its knowledge of other session stores here. The log does not have
+/// it.
 #[derive(Debug, Default)]
 pub(super) struct Relief {
-    /// Whether another keeper has told of a queue.
+    /// Whether another session store has told of a queue.
     is_shared: bool,
-    /// The keeper that would take messages.
+    /// The session store that would take messages.
     taker: Option<u64>,
     /// The messages of the last offer, until its receipt comes.
     offered: Vec<Sequence>,
-    /// The keeper that has got that offer, and its number.
+    /// The session store that has got that offer, and its number.
     offered_to: u64,
     number: u64,
     /// How many waits have ended since it was sent.
     silences: u32,
     awaits_receipt: bool,
-    /// How often this keeper has asked in vain.
+    /// How often this session store has asked in vain.
     pub(super) questions: u32,
-    /// When a copy makes this keeper tell of its queue again.
+    /// When a copy makes this session store tell of its queue again.
     pub(super) remind_at: u64,
 }
 
-impl Keeper {
+impl SessionStore {
     fn kept_of(&mut self, shared: Key) -> &mut Kept {
         let kept = self.sessions[shared].kept.as_mut();
         kept.expect("a shared subscription is persistent")
@@ -137,12 +141,12 @@ impl Keeper {
         self.wake(shared);
     }
 
-    pub(super) fn note_other_queue(&mut self, shared: Key, keeper: u64, is_served: bool) {
+    pub(super) fn note_other_queue(&mut self, shared: Key, store_id: u64, is_served: bool) {
         let is_deserted = self.is_deserted(shared);
         let is_open = !self.still_offered(shared).is_empty();
         let relief = self.relief(shared);
         let is_last_chance = is_deserted && relief.questions == QUESTIONS_MAX;
-        let would_take = if is_open && keeper == relief.offered_to {
+        let would_take = if is_open && store_id == relief.offered_to {
             // Only its receipt tells whether it has the messages.
             true
         } else if is_open && relief.silences < SILENCES_MAX && !is_last_chance {
@@ -152,7 +156,7 @@ impl Keeper {
         };
         relief.is_shared = true;
         if would_take && !relief.awaits_receipt {
-            relief.taker = Some(keeper);
+            relief.taker = Some(store_id);
             self.wake(shared);
         }
     }
@@ -209,7 +213,7 @@ impl Keeper {
             io.log.meter.count(sequences.len() * price::NODE);
         } else {
             sequences = self.waiting(shared).take(OFFERED_MAX).collect();
-            // By the clock, a keeper that starts anew uses no number again.
+            // By the clock, a session store that starts anew uses no number again.
             self.last_offer = io.time.wall.max(self.last_offer + 1);
         }
         let number = match is_repeat {
@@ -320,7 +324,7 @@ impl Keeper {
             self.forget_offered(shared, offered);
             self.set_due(shared, None);
         } else {
-            // A keeper without room would answer the next question, and refuse again.
+            // A session store without room would answer the next question, and refuse again.
             relief.taker = None;
             let pause = SECOND << relief.questions;
             self.set_due(shared, Some(io.time.wall + pause));
@@ -344,8 +348,8 @@ impl Keeper {
     }
 }
 
-/// Appends a message as the other keeper stores it: for this shared subscription only, and with the
-/// time that it has left.
+/// Appends a message as the other session store stores it: for this shared subscription only, and
+/// with the time that it has left.
 fn write_offered(message: &Loaded<'_>, id: &[u8], into: &mut Vec<u8>) {
     let only = format!("+{}", mark_of(id));
     let mut block = headers::with(message.content.headers, GROUPS, only.trim_end().as_bytes());

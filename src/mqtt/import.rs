@@ -1,13 +1,13 @@
-//! The MQTT streams of nats-server, as the log of a keeper. *In `trunkline store import`.*
+//! The MQTT streams of nats-server, as the log of a session store. *In `trunkline store import`.*
 //!
 //! There each subscription has a consumer, which may have gaps. Here it gets all messages from one
 //! sequence on. So it begins behind the last message that it has been sent, and those before that
 //! which it still needs are in flight.
 //!
-//! nats-server holds a message of QoS 2 back until its release, and the keeper does not. So held
-//! messages are published now, and their identifiers stay in use.
+//! nats-server holds a message of QoS 2 back until its release, and the session store does not. So
+//! held messages are published now, and their identifiers stay in use.
 
-use super::records::{NEVER, Note, Sent, Subscription, Terms};
+use super::records::{NEVER, Note, Sent, SessionSettings, Subscription};
 use super::session::Session;
 use super::{QUEUED, RETAINED, STREAM, state_of, stream_config};
 use serde_json::json;
@@ -27,7 +27,8 @@ use trunkline_protocols::protocol::mqtt::properties::Properties;
 use trunkline_protocols::protocol::mqtt::topic;
 use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
 
-/// The most messages in flight that a session brings along. The keeper needs free identifiers too.
+/// The most messages in flight that a session brings along. The session store needs free
+/// identifiers too.
 const IN_FLIGHT_MAX: usize = KEPT_ID_MAX as usize / 2;
 
 /// Takes the streams of one account in the order of [`Part::ALL`], a missing one as an empty one.
@@ -101,7 +102,7 @@ struct Counts {
     stray_releases: u64,
 }
 
-/// The empty stream of a keeper, as an agent would create it on a single server.
+/// The empty stream of a session store, as an agent would create it on a single server.
 pub fn new_stream(created: Time) -> PortableStream {
     let mut config = stream_config(1);
     config["Created"] = json!(created);
@@ -449,10 +450,10 @@ impl Import {
             id: client.record.id.as_bytes(),
             token: 0,
             // Its next connection brings those of the configuration.
-            terms: Terms {
+            terms: SessionSettings {
                 expiry_seconds: NEVER,
                 queue_bytes_max: Mqtt::default().max_session_bytes + backlog,
-                ..Terms::default()
+                ..SessionSettings::default()
             },
             left_at: now.max(1),
             will: None,

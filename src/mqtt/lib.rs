@@ -1,18 +1,18 @@
 //! The state of MQTT, as a service on a stream, sans-IO.
 //!
-//! The *keeper* of an account's MQTT clients: it says who has a client id, and keeps persistent
-//! sessions, their messages, retained messages and wills. It is a part of the stream [`STREAM`],
-//! and runs where that stream leads (docs/decisions/0027).
+//! The *session store* of an account's MQTT clients: it says who has a client id, and keeps
+//! persistent sessions, their messages, retained messages and wills. It is a part of the stream
+//! [`STREAM`], and runs where that stream leads (docs/decisions/0027).
 //!
 //! On each shard with clients, an *agent* speaks for them, over a *channel* of NATS messages.
 //!
 //! | file | what |
 //! |---|---|
-//! | `service` | the registration with JetStream, and the subscriptions of the keeper |
+//! | `service` | the registration with JetStream, and the subscriptions of the store |
 //! | `channel` | frames: a stream of bytes in each direction, which notices a loss |
-//! | `records` | what agents and keeper say, and what the log has of a session |
+//! | `records` | what agents and store say, and what the log has of a session |
 //! | `session` | the state of one client id, or of one shared subscription |
-//! | `agents` | the keeper's ends of the channels |
+//! | `agents` | the store's ends of the channels |
 //! | `claims` | who has an id; the beginning and the end of sessions; wills |
 //! | `takeovers` | claims that wait for the end of the old connection |
 //! | `subscribing` | the subscriptions of persistent sessions |
@@ -23,14 +23,15 @@
 //! | `walking` | the search for the retained messages of a subscription |
 //! | `peers` | copies for, and from, the sessions of other JetStreams |
 //! | `sharing` | shared subscriptions with members in several JetStreams |
-//! | `handing_over` | their messages on the way to a keeper with a connected member |
+//! | `handing_over` | their messages on the way to a store with a connected member |
 //! | `loading` | the start from a log |
 //! | `import`, `export` | from and to the streams of nats-server |
 //!
 //! Invariants
-//! - Nothing that the keeper says leaves before the log is durable up to there.
+//! - Nothing that the session store says leaves before the log is durable up to there.
 //! - A call leaves no change half done, so a wave has all of it or nothing.
 //! - A persistent session changes only by [`Note`]s, at a start as at any other time.
+//! - Each number of a persistent session names a session in memory.
 //! - Only the connection that holds a session acts in it.
 //!
 //! The other parts of MQTT
@@ -109,8 +110,9 @@ const SECOND: u64 = 1_000_000_000;
 type Key = u32;
 
 #[derive(Debug)]
-pub struct Keeper {
-    /// The id of this keeper. It is the same after a restart and on each replica, and never 0.
+pub struct SessionStore {
+    /// The id of this session store. It is the same after a restart and on each replica, and never
+    /// 0.
     id: u64,
     hasher: Keyed,
     sessions: Slab<Session>,
@@ -138,7 +140,7 @@ pub struct Keeper {
     /// The shared subscriptions that the last stored message has matched, on a server with links.
     matched_groups: Vec<Key>,
     unfinished: Unfinished,
-    /// The number of the last offer that this keeper has made.
+    /// The number of the last offer that this session store has made.
     last_offer: u64,
     receipts: Receipts,
     mourned: Mourned,
@@ -161,7 +163,7 @@ pub struct Keeper {
     pub warnings: Vec<String>,
 }
 
-/// What the keeper may use during a call.
+/// What the session store may use during a call.
 pub struct Io<'a> {
     pub log: ServiceLog<'a>,
     pub time: Moment,
@@ -212,11 +214,11 @@ fn state_of(number: u64) -> Vec<u8> {
     format!("{STATE}{number}").into_bytes()
 }
 
-impl Keeper {
+impl SessionStore {
     /// `created` is the time of the stream, and `seed` a secret.
-    pub fn new(log: &Log, created: i64, seed: u64) -> Keeper {
+    pub fn new(log: &Log, created: i64, seed: u64) -> SessionStore {
         let states = log.states().keys().filter(|name| is_state(name));
-        Keeper {
+        SessionStore {
             id: created.unsigned_abs() % SECOND + 1,
             hasher: Keyed::with_seed(seed),
             sessions: Slab::new(),
@@ -256,7 +258,7 @@ impl Keeper {
         self.id
     }
 
-    /// Whether the keeper has read its log, and so takes frames.
+    /// Whether the session store has read its log, and so takes frames.
     pub fn is_loaded(&self) -> bool {
         self.loading.is_none()
     }
@@ -283,6 +285,14 @@ impl Keeper {
             );
         }
         self.speak(io);
+        debug_assert!(
+            self.notes.is_empty(),
+            "the log has all changes of this call"
+        );
+        debug_assert!(
+            self.by_number.len() <= self.sessions.len(),
+            "each number has its session"
+        );
         if self.ready.is_empty() {
             rest
         } else {
@@ -290,7 +300,7 @@ impl Keeper {
         }
     }
 
-    /// When [`Keeper::run`] has something to do, if no event comes first.
+    /// When [`SessionStore::run`] has something to do, if no event comes first.
     pub fn next_time(&self, time: Moment) -> Now {
         let wait = |at: u64| Duration::from_nanos(at.saturating_sub(time.wall));
         let all = [self.due.first().map(|(at, _)| *at), self.expiries.next()];

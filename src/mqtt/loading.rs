@@ -1,16 +1,16 @@
-//! The start of a keeper from its log. *After a restart, and on a new leader.*
+//! The start of a session store from its log. *After a restart, and on a new leader.*
 //!
 //! It reads the states of the sessions, then the index of the queued messages. It reads no message.
 
 use super::session::{Session, Text};
 use super::storing::{Needed, Removal};
-use super::{Io, Keeper, Key, QUEUED, number_in};
+use super::{Io, Key, QUEUED, SessionStore, number_in};
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;
 use trunkline_jetstream::stream::Rest;
 use trunkline_log::{Filter, Found, Sequence};
 
-impl Keeper {
+impl SessionStore {
     /// Does one slice of the start.
     pub(super) fn load_some(&mut self, io: &mut Io<'_>) -> Rest {
         let (mut states, mut next) = self.loading.take().expect("it loads");
@@ -118,7 +118,7 @@ impl Keeper {
             io.log
                 .meter
                 .count(price::STORED + takers.len() * price::LOOK_UP);
-            takers.retain(|key| self.wants(*key, subject, sequence));
+            takers.retain(|key| self.effects(*key, subject, sequence));
             if self.has_unreadable {
                 self.needed
                     .entry(sequence)

@@ -1,14 +1,14 @@
 //! Copies for the sessions of other JetStreams, behind leaf nodes or on nats-servers.
 //!
-//! Their streams and this keeper listen to the subjects under which nats-server stores messages,
-//! and the copies have its headers.
+//! Their streams and this session store listen to the subjects under which nats-server stores
+//! messages, and the copies have its headers.
 //!
-//! Invariant: a keeper sends copies of its own clients' messages only, so none goes round.
+//! Invariant: a session store sends copies of its own clients' messages only, so none goes round.
 
 use super::records::Content;
 use super::sharing::PEERS;
 use super::storing::fits;
-use super::{Io, Keeper, QUEUED, RETAINED};
+use super::{Io, QUEUED, RETAINED, SessionStore};
 use trunkline_log::MESSAGE_BYTES_MAX;
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::{self, Envelope};
@@ -19,11 +19,11 @@ use trunkline_protocols::protocol::mqtt::{Reason, topic};
 const FLAGS: &str = "Nmqtt-RFlags";
 const TOPIC: &str = "Nmqtt-RTopic";
 
-impl Keeper {
+impl SessionStore {
     /// Turns the copies on, for a server with links. `site` tells its JetStream from others, and is
     /// not 0.
     pub fn join(&mut self, site: u32) {
-        self.id = envelope::keeper_at(site, self.id);
+        self.id = envelope::store_id_at(site, self.id);
     }
 
     #[inline]
@@ -31,7 +31,7 @@ impl Keeper {
         envelope::site_of(self.id) != 0
     }
 
-    /// Sends copies of a client's message that this keeper has just stored.
+    /// Sends copies of a client's message that this session store has just stored.
     #[inline]
     pub(super) fn tell_peers(&mut self, content: Content<'_>, io: &Io<'_>) {
         if !self.has_peers() {
@@ -59,16 +59,18 @@ impl Keeper {
             if fits(&block, payload, io) {
                 self.say(&[RETAINED, subject].concat(), &block, payload);
             } else if envelope.qos == 0 {
-                // Other keepers retain this copy too. Only nats-server needs the further headers.
+                // Other session stores retain this copy too. Only nats-server needs the further
+                // headers.
                 self.say(&[QUEUED, subject].concat(), content.headers, payload);
             }
         }
     }
 
-    /// Takes a message to one of the subjects for copies or words. [`Keeper::run`] must follow.
+    /// Takes a message to one of the subjects for copies or words. [`SessionStore::run`] must
+    /// follow.
     pub fn take_copy(&mut self, copy: Content<'_>, io: &mut Io<'_>) {
         let mut envelope = Envelope::read(copy.headers);
-        if !self.is_loaded() || envelope.keeper == self.id {
+        if !self.is_loaded() || envelope.store_id == self.id {
             return;
         } else if copy.subject.starts_with(PEERS.as_bytes()) {
             return self.take_part(copy.payload, io);

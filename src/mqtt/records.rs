@@ -1,7 +1,9 @@
-//! What agents and the keeper say to each other, and what the log has of a session. *Hot path.*
+//! What agents and the session store say to each other, and what the log has of a session. *Hot
+//! path.*
 //!
 //! A record is a byte for its kind, then its fields as numbers and strings (`codec`). A connection
-//! has a random *token*, by which the keeper knows it, and a *handle*, by which its agent finds it.
+//! has a random *token*, by which the session store knows it, and a *handle*, by which its agent
+//! finds it.
 //!
 //! Invariant: kinds and fields stay as they are. Stores have them, and so do other servers.
 //! Older versions skip a request or news of a new kind, and an [`Added`] field. They cannot skip a
@@ -169,7 +171,7 @@ record! {
 
 record! {
     /// What a connection and its server's options ask of a session.
-    struct Terms {
+    struct SessionSettings {
         /// How long it outlives the connection. 0: it is not persistent.
         expiry_seconds: u32,
         in_flight_max: u16,
@@ -187,7 +189,7 @@ record! {
         is_clean_start: bool,
         /// The connection has had the session on an earlier channel.
         is_renewal: bool,
-        terms: Terms,
+        terms: SessionSettings,
         will: Option<Will<'a>>,
         /// `max_pending` of its server: with more bytes waiting, it is a slow consumer.
         outbox_bytes_max: u32,
@@ -212,7 +214,7 @@ record! {
 }
 
 record! {
-    /// A message from one keeper to another. It has a [`Word`], or a piece of a long one.
+    /// A message from one session store to another. It has a [`Word`], or a piece of a long one.
     struct Part<'a> {
         from: u64,
         offset: u64,
@@ -222,7 +224,7 @@ record! {
 }
 
 record! {
-    /// Messages of a shared subscription, for another keeper.
+    /// Messages of a shared subscription, for another session store.
     struct Offer<'a> {
         id: &'a [u8],
         /// Names the offer among those of its sender. A repeat has the same number, and no message
@@ -236,9 +238,10 @@ record! {
 }
 
 record! {
-    /// Keepers of different JetStreams tell each other of their shared subscriptions in words.
+    /// Session stores of different JetStreams tell each other of their shared subscriptions in
+    /// words.
     enum Word {
-        /// The sender has members without a queue. A keeper with a queue answers.
+        /// The sender has members without a queue. A session store with a queue answers.
         Guests = 1 { group: &'a [u8], pattern: &'a [u8] },
         /// The sender has a queue. `is_served`: one of its members is connected.
         Queue = 2 { group: &'a [u8], pattern: &'a [u8], is_served: bool, wants_answer: bool },
@@ -289,8 +292,8 @@ record! {
         Claim = 0 { claim: Claim<'a> },
         /// The connection has ended. `will` is to be published.
         Leave = 1 { token: u64, id: &'a [u8], expiry_seconds: u32, will: Option<Will<'a>> },
-        /// `id` is that of a QoS 2 message of a persistent session, or 0. With one, the keeper also
-        /// publishes the message, once, with the reply subject `reply`.
+        /// `id` is that of a QoS 2 message of a persistent session, or 0. With one, the session
+        /// store also publishes the message, once, with the reply subject `reply`.
         Publish = 2 { token: u64, id: u16, content: Content<'a>, reply: Added<&'a [u8]> },
         Release = 3 { token: u64, id: u16 },
         /// With `wants_retained`, [`News::Walked`] follows those messages.
@@ -301,20 +304,20 @@ record! {
         Done = 7 { token: u64, id: u16 },
         /// The answer to [`News::Mark`].
         Drained = 8 { token: u64 },
-        /// A NATS client wants the keeper to store and to publish a message. `is_unheard`: it has
-        /// no subscriber, and the client wants "no responders" unless it is stored.
+        /// A NATS client wants the session store to store and to publish a message. `is_unheard`:
+        /// it has no subscriber, and the client wants "no responders" unless it is stored.
         Inject = 9 { reply: &'a [u8], content: Content<'a>, is_unheard: Added<bool> },
     }
 }
 
 record! {
-    /// A message from the keeper to an agent.
+    /// A message from the session store to an agent.
     enum News {
         /// `subscriptions` has one [`Subscription`] after the other. So many `walks` of an earlier
-        /// connection go on, and each ends with [`News::Walked`]. `can_queue`: the keeper knows
-        /// the option of a subscription that asks for a queue.
+        /// connection go on, and each ends with [`News::Walked`]. `can_queue`: the session store
+        /// knows the option of a subscription that asks for a queue.
         Granted = 0 {
-            handle: u64, keeper: u64, has_session: bool, walks: u32, subscriptions: &'a [u8],
+            handle: u64, store_id: u64, has_session: bool, walks: u32, subscriptions: &'a [u8],
             can_queue: Added<bool>
         },
         /// The connection does not hold its session. With a reason code of MQTT 5.
@@ -335,7 +338,9 @@ record! {
     /// A change of a persistent session. Its state is a run of these.
     enum Note {
         /// `left_at` is 0 while a connection holds it. Times are nanoseconds since the Unix epoch.
-        Held = 0 { id: &'a [u8], token: u64, terms: Terms, left_at: u64, will: Option<Will<'a>> },
+        Held = 0 {
+            id: &'a [u8], token: u64, terms: SessionSettings, left_at: u64, will: Option<Will<'a>>
+        },
         /// It gets the messages from the sequence `since` on.
         Subscribed = 1 { subscription: Subscription<'a>, since: u64 },
         Unsubscribed = 2 { group: &'a [u8], pattern: &'a [u8] },

@@ -6,7 +6,7 @@
 use super::Key;
 use super::handing_over::Relief;
 use super::records::{
-    ADDITION, Addition, NEVER, Note, Record, Sent, Subscription, Terms, Will, packed,
+    ADDITION, Addition, NEVER, Note, Record, Sent, SessionSettings, Subscription, Will, packed,
 };
 use super::walking::Walk;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,11 +24,11 @@ pub(super) struct Session {
     pub(super) token: u64,
     /// The agent of that connection, and its handle there. `None` while neither is known.
     pub(super) address: Option<(u64, u64)>,
-    pub(super) terms: Terms,
+    pub(super) terms: SessionSettings,
     pub(super) will: Option<Box<[u8]>>,
     /// [`super::records::Claim::outbox_bytes_max`] of that connection.
     pub(super) outbox_bytes_max: u32,
-    /// The time of the session's entry in [`super::Keeper::due`], or 0.
+    /// The time of the session's entry in [`super::SessionStore::due`], or 0.
     pub(super) due: u64,
     pub(super) is_ready: bool,
     /// Whether the session has begun with the claim of that connection.
@@ -140,7 +140,7 @@ impl Session {
         Will::read(&mut self.will.as_deref()?)
     }
 
-    /// Whether a connection holds it, as far as the keeper knows.
+    /// Whether a connection holds it, as far as the session store knows.
     pub(super) fn is_held(&self) -> bool {
         self.kept.as_ref().is_none_or(|kept| kept.left_at == 0)
     }

@@ -1,26 +1,28 @@
-//! Shared subscriptions that have members in several JetStreams, each with a keeper of its own.
+//! Shared subscriptions that have members in several JetStreams, each with a session store of its
+//! own.
 //!
-//! The keeper that takes a message first queues it for its shared subscriptions, and names these in
-//! its copy. Other keepers leave them out. While it has no member to give the message to, it hands
-//! it over (`handing_over`). Keepers tell each other of their queues in [`Word`]s, so that guests
-//! join a queue too.
+//! The session store that takes a message first queues it for its shared subscriptions, and names
+//! these in its copy. Other session stores leave them out. While it has no member to give the
+//! message to, it hands it over (`handing_over`). Session stores tell each other of their queues in
+//! [`Word`]s, so that guests join a queue too.
 //!
 //! Invariant: a copy names only those shared subscriptions whose queues have the message. So a word
-//! that is lost, or that an older keeper does not hear, can repeat a message but not lose it.
+//! that is lost, or that an older session store does not hear, can repeat a message but not lose
+//! it.
 
 use super::records::{Part, Record, Word, packed};
 use super::session::group_id;
 use super::storing::fits;
-use super::{Io, Keeper, Key, SECOND};
+use super::{Io, Key, SECOND, SessionStore};
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_log::MESSAGE_BYTES_MAX;
 use trunkline_protocols::protocol::headers;
 
-/// All keepers listen to this subject, and each to its own [`peer_subject`].
+/// All session stores listen to this subject, and each to its own [`peer_subject`].
 pub const PEERS: &str = "$MQTT.TL.peers";
-/// In place of the id of a keeper.
+/// In place of the id of a session store.
 pub(super) const ALL: u64 = 0;
 
 /// `-` and the marks of the shared subscriptions that a message is not for, or `+` and the mark of
@@ -28,17 +30,18 @@ pub(super) const ALL: u64 = 0;
 pub(super) const GROUPS: &str = "Nmqtt-Groups";
 /// A copy names at most so many shared subscriptions.
 const NAMED_MAX: usize = 256;
-/// A keeper does not know the `max_payload` of the servers on the way, so its parts are small.
+/// A session store does not know the `max_payload` of the servers on the way, so its parts are
+/// small.
 const PART_BYTES_MAX: usize = 4 << 10;
-/// So many keepers can be in the middle of a word.
+/// So many session stores can be in the middle of a word.
 const UNFINISHED_MAX: usize = 64;
 /// The fields of a [`Part`] take less, beside its bytes.
 const PART_HEAD_BYTES: usize = 64;
 /// While copies come for a queue, the others hear of it this often. A link may have been down.
 const REMINDER_PAUSE: u64 = 10 * SECOND;
 
-pub fn peer_subject(keeper: u64) -> String {
-    format!("{PEERS}.{keeper}")
+pub fn peer_subject(store_id: u64) -> String {
+    format!("{PEERS}.{store_id}")
 }
 
 pub(super) fn mark_of(id: &[u8]) -> String {
@@ -97,7 +100,7 @@ impl Unfinished {
     }
 }
 
-impl Keeper {
+impl SessionStore {
     #[inline]
     pub(super) fn addressees<'a>(&self, block: &'a [u8]) -> Addressees<'a> {
         if !self.has_peers() {
@@ -168,7 +171,7 @@ impl Keeper {
         io.log.meter.count(price::STORED + offset / price::COPIED);
     }
 
-    /// Takes a message of another keeper.
+    /// Takes a message of another session store.
     pub(super) fn take_part(&mut self, mut payload: &[u8], io: &mut Io<'_>) {
         let Some(part) = Part::read(&mut payload).filter(|it| ![ALL, self.id].contains(&it.from))
         else {
@@ -246,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn the_words_of_several_keepers_may_be_mixed_up_to_a_limit() {
+    fn the_words_of_several_stores_may_be_mixed_up_to_a_limit() {
         let (mut unfinished, last) = (Unfinished::default(), UNFINISHED_MAX as u64);
         for from in 0..=last {
             assert_eq!(unfinished.add(&part(from, 0, false)), None);

@@ -3,13 +3,14 @@
 //!
 //! Invariants
 //! - A message is in the log once, however many queues have it, and goes with the last of them.
+//! - Each queue is in the order of the log, and the store counts all its entries.
 //! - Of the retained messages of a subject, only the last one counts. An empty one means none. So
 //!   a crash before the removal of the others brings nothing back.
 //! - A retained message stays while a delivery of it awaits its acknowledgement.
 
 use super::records::{Content, News, Note, Sent};
 use super::sharing::GROUPS;
-use super::{Io, Keeper, Key, QUEUED, RETAINED, STREAM};
+use super::{Io, Key, QUEUED, RETAINED, STREAM, SessionStore};
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_base::subject::{Subject, has_white_space};
@@ -49,7 +50,7 @@ pub(super) enum Removal {
     Queue(VecDeque<Sequence>),
 }
 
-impl Keeper {
+impl SessionStore {
     /// Stores a message of a client. `id`: see [`super::records::Request::Publish`].
     #[inline]
     pub(super) fn publish(
@@ -88,7 +89,8 @@ impl Keeper {
     }
 
     /// Stores and publishes a will, or the message of a NATS client. That keeps its reply subject,
-    /// so streams and services answer for themselves. The keeper answers only for what it stores.
+    /// so streams and services answer for themselves. The session store answers only for what it
+    /// stores.
     pub(super) fn inject(
         &mut self,
         reply: &[u8],
@@ -100,7 +102,7 @@ impl Keeper {
         let marked = (envelope.qos > 0 || envelope.is_retained)
             .then(|| envelope::stored_by(content.headers, self.id, content.subject))
             .map(|block| match headers::has(&block, GROUPS) {
-                // Only a keeper says whom a message is for.
+                // Only a session store says whom a message is for.
                 true => headers::with(&block, GROUPS, b""),
                 false => block,
             });
@@ -149,7 +151,7 @@ impl Keeper {
             takers = self.patterns.matching(subject, &io.log.meter);
             takers.retain(|key| self.takes_messages(*key));
             if subject.starts_with(b"$") {
-                takers.retain(|key| self.wants(*key, subject, Sequence::MAX));
+                takers.retain(|key| self.effects(*key, subject, Sequence::MAX));
             }
             if self.has_peers() && !takers.is_empty() {
                 let is_shared = |key: &&Key| self.sessions[**key].id.starts_with(b"\0");
@@ -193,7 +195,7 @@ impl Keeper {
     }
 
     /// Whether a message belongs into the queue of a session.
-    pub(super) fn wants(&self, key: Key, subject: &[u8], sequence: Sequence) -> bool {
+    pub(super) fn effects(&self, key: Key, subject: &[u8], sequence: Sequence) -> bool {
         let kept = self.sessions[key].kept.as_ref();
         kept.is_some_and(|kept| {
             kept.next <= sequence && kept.wanting(subject, sequence).next().is_some()
@@ -249,6 +251,7 @@ impl Keeper {
             payload: content.payload,
             time: io.time.wall.max(io.log.last_time()),
         };
+        debug_assert!(name.starts_with(QUEUED) || name.starts_with(RETAINED));
         let sequence = io.log.append(&message);
         self.expiries.add(sequence, message.time, expiry);
         sequence
@@ -267,6 +270,7 @@ impl Keeper {
                 .kept
                 .as_mut()
                 .expect("only such sessions have patterns");
+            debug_assert!(kept.queue.back().is_none_or(|last| *last <= sequence));
             kept.queue.push_back(sequence);
             kept.queue_bytes += bytes;
             self.wake(*key);
@@ -281,6 +285,10 @@ impl Keeper {
         if kept.queue.is_empty() {
             kept.queue = VecDeque::new();
         }
+        debug_assert!(
+            self.queued > kept.queue.len() as u64,
+            "each entry is counted"
+        );
         self.queued -= 1;
         self.note(key, Note::Passed { next: sequence + 1 });
         Some(sequence)
@@ -317,6 +325,7 @@ impl Keeper {
             .needed
             .get_mut(&sequence)
             .expect("each user is counted");
+        debug_assert!(needed.users > 0, "a message goes with its last user");
         needed.users -= 1;
         if needed.users == 0 {
             self.needed.remove(&sequence);
@@ -394,7 +403,7 @@ impl Keeper {
     }
 }
 
-/// Whether a message that the keeper has grown still passes every link.
+/// Whether a message that the session store has grown still passes every link.
 pub(super) fn fits(headers: &[u8], payload: &[u8], io: &Io<'_>) -> bool {
     headers.len() + payload.len() <= io.payload_max
 }

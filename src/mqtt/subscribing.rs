@@ -6,7 +6,7 @@
 
 use super::records::{NEVER, Note, Subscription};
 use super::session::{Kept, Subscribed, group_id};
-use super::{Io, Keeper, Key};
+use super::{Io, Key, SessionStore};
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::mqtt::{Reason, topic};
@@ -14,7 +14,7 @@ use trunkline_protocols::protocol::mqtt::{Reason, topic};
 /// Subscriptions of one connection whose retained messages are still to come.
 const WALKS_MAX: usize = 16_384;
 
-impl Keeper {
+impl SessionStore {
     pub(super) fn subscribe(
         &mut self,
         key: Key,

@@ -1,13 +1,13 @@
 //! Claims that wait until the connection which holds their session has ended. *Per connection.*
 //!
 //! A client may send `DISCONNECT` and connect again at once, on another shard or server. Its claim
-//! can then reach the keeper before the farewell that cancels its will. So the keeper dismisses a
-//! connection with a will first, and grants the claim when that connection has left.
+//! can then reach the session store before the farewell that cancels its will. So the session store
+//! dismisses a connection with a will first, and grants the claim when that connection has left.
 //!
 //! Invariant: at most one claim waits for a client id, and its agent has the same channel still.
 
 use super::records::{Claim, News, Record, packed};
-use super::{Io, Keeper, Key};
+use super::{Io, Key, SessionStore};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -56,7 +56,7 @@ impl Takeovers {
     }
 }
 
-impl Keeper {
+impl SessionStore {
     /// Makes a claim wait if another connection holds the session `key` with a will. Returns
     /// whether it waits. It takes the place of a claim that waits already.
     pub(super) fn defer(&mut self, key: Key, agent: u64, claim: &Claim<'_>, now: Now) -> bool {

@@ -5,7 +5,7 @@
 
 use super::records::{Addition, News, Subscription};
 use super::session::{Flow, Subscribed};
-use super::{Io, Keeper, Key, RETAINED};
+use super::{Io, Key, RETAINED, SessionStore};
 use std::cmp::Reverse;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;
@@ -143,7 +143,7 @@ impl Flow {
     }
 }
 
-impl Keeper {
+impl SessionStore {
     /// Begins a walk. It replaces those for the same pattern that an earlier connection has left.
     pub(super) fn begin_walk(&mut self, key: Key, subscription: Subscription<'_>, io: &Io<'_>) {
         let (session, since) = (&mut self.sessions[key], io.log.next_sequence());

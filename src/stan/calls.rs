@@ -13,7 +13,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::errors;
 use trunkline_jetstream::json::{self, UnknownFields};
-use trunkline_jetstream::stream::{Ask, Publication, Want};
+use trunkline_jetstream::stream::{OutboundMessage, Publication, StreamEffect};
 
 pub(super) const STREAM_NOT_FOUND: u16 = errors::STREAM_NOT_FOUND.err_code;
 pub(super) const CONSUMER_NOT_FOUND: u16 = errors::CONSUMER_NOT_FOUND.err_code;
@@ -116,12 +116,12 @@ impl Adapter {
     }
 
     fn send_call(&mut self, number: u64, call: Call) {
-        self.wants.push_back(Want::Send(Ask {
+        self.effects.push_back(StreamEffect::Send(OutboundMessage {
             to: call.subject.clone(),
             reply: self.subjects.own(ANSWER, number),
             payload: call.body.clone(),
             is_for_origin: true,
-            ..Ask::default()
+            ..OutboundMessage::default()
         }));
         let waited = self.time.now.since(call.began);
         self.wake(Timer::Call(number), REPEAT_FIRST.max(waited / 2));

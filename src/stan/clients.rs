@@ -2,14 +2,14 @@
 //!
 //! The sequence of its record is the number of a client.
 
-use super::records::{self, Effect};
-use super::subjects::{HEARTBEAT, Line};
+use super::records::{self, WhenDurable};
+use super::subjects::{AdapterSubscription, HEARTBEAT};
 use super::timers::Timer;
 use super::{Adapter, Io, NO_RESOURCES, TEXT_BYTES_MAX};
 use crate::protocol::{CloseRequest, ConnectRequest, ConnectResponse, Message, Outcome, Ping};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use trunkline_jetstream::stream::{Ask, Publication, Want};
+use trunkline_jetstream::stream::{OutboundMessage, Publication, StreamEffect};
 use trunkline_log::Sequence;
 
 const INVALID_CONNECT: &str = "stan: invalid connection request";
@@ -115,18 +115,18 @@ impl Adapter {
         if io.log.fault().is_some() {
             return self.refuse_connect(reply, NO_RESOURCES);
         }
-        let pattern = |line| self.subjects.pattern(line);
+        let pattern = |subscription| self.subjects.pattern(subscription);
         let mut answer = ConnectResponse {
             publish_prefix: self.subjects.publishes.trim_end_matches('.').to_owned(),
-            subscribe_subject: pattern(Line::Subscribes),
-            unsubscribe_subject: pattern(Line::Unsubscribes),
-            close_subject: pattern(Line::Closes),
-            close_subscription_subject: pattern(Line::SubscriptionCloses),
+            subscribe_subject: pattern(AdapterSubscription::Subscribes),
+            unsubscribe_subject: pattern(AdapterSubscription::Unsubscribes),
+            close_subject: pattern(AdapterSubscription::Closes),
+            close_subscription_subject: pattern(AdapterSubscription::SubscriptionCloses),
             protocol: 1,
             ..ConnectResponse::default()
         };
         if request.protocol >= 1 {
-            answer.ping_subject = pattern(Line::Pings);
+            answer.ping_subject = pattern(AdapterSubscription::Pings);
             answer.ping_interval = request.ping_interval;
             answer.ping_max_out = request.ping_max_out;
         }
@@ -134,7 +134,7 @@ impl Adapter {
         let client = records::add_client(&id, &inbox, &request.connection_id, io);
         self.add_client(client, id, inbox, request.connection_id);
         self.wake(Timer::Client(client), self.options.heartbeat_interval);
-        let answer = Effect::Answer(reply, answer.encode_to_vec());
+        let answer = WhenDurable::Answer(reply, answer.encode_to_vec());
         self.records.when_durable(answer);
     }
 
@@ -237,10 +237,10 @@ impl Adapter {
         let client = self.client(number);
         client.awaits_answer = true;
         let to = client.heartbeat_inbox.clone().into_bytes();
-        self.wants.push_back(Want::Send(Ask {
+        self.effects.push_back(StreamEffect::Send(OutboundMessage {
             to,
             reply: self.subjects.inbox(HEARTBEAT, number),
-            ..Ask::default()
+            ..OutboundMessage::default()
         }));
         self.wake(Timer::Client(number), wait);
     }

@@ -5,7 +5,7 @@
 
 use super::groups::ConsumerInfo;
 use super::mapping::REPLY_HEADER;
-use super::subjects::Line;
+use super::subjects::AdapterSubscription;
 use super::timers::Timer;
 use super::{Adapter, Io};
 use crate::protocol::{Ack, Delivery, Message};
@@ -14,7 +14,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::consumer::config::ConsumerConfig;
 use trunkline_jetstream::consumer::{Bulk, DeliveryNumbers, read_ack};
-use trunkline_jetstream::stream::{Ask, Publication, Want};
+use trunkline_jetstream::stream::{OutboundMessage, Publication, StreamEffect};
 use trunkline_log::Sequence;
 use trunkline_protocols::protocol::headers;
 
@@ -39,8 +39,8 @@ const LOOK_LATE: Duration = Duration::from_millis(500);
 /// The traffic of a group with its consumer.
 #[derive(Debug, Default)]
 pub(super) struct Flow {
-    /// The number of its [`Line::Deliveries`], while a member is present.
-    line: Option<u32>,
+    /// The number of its [`AdapterSubscription::Deliveries`], while a member is present.
+    inbox: Option<u32>,
     pull: Option<Pull>,
     /// Doubles the bytes of its pulls, for messages from the time of a higher `max_payload`.
     doublings: u32,
@@ -120,48 +120,51 @@ impl Adapter {
         flow.pull = Some(pull);
         let stream = &self.channels.get(group.channel).stream;
         let to = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{}", group.consumer);
-        let line = flow.line.unwrap_or_else(|| self.begin_flow(number));
+        let inbox = flow.inbox.unwrap_or_else(|| self.begin_flow(number));
         io.log.meter.count(price::LOOK_UP);
-        self.wants.push_back(Want::Send(Ask {
+        self.effects.push_back(StreamEffect::Send(OutboundMessage {
             to: to.into_bytes(),
-            reply: self.subjects.pattern(Line::Deliveries(line)),
+            reply: self
+                .subjects
+                .pattern(AdapterSubscription::Deliveries(inbox)),
             payload,
             is_for_origin: true,
-            ..Ask::default()
+            ..OutboundMessage::default()
         }));
     }
 
     /// No member has the messages that are pending now, so they come first.
     fn begin_flow(&mut self, number: u64) -> u32 {
         let own = &mut self.groups;
-        while own.by_line.contains_key(&own.last_line) {
-            own.last_line = own.last_line.wrapping_add(1);
+        while own.by_inbox.contains_key(&own.last_inbox) {
+            own.last_inbox = own.last_inbox.wrapping_add(1);
         }
-        let line = own.last_line;
-        own.last_line = line.wrapping_add(1);
-        own.by_line.insert(line, number);
-        own.get_mut(number).flow.line = Some(line);
-        self.listen(Line::Deliveries(line));
+        let inbox = own.last_inbox;
+        own.last_inbox = inbox.wrapping_add(1);
+        own.by_inbox.insert(inbox, number);
+        own.get_mut(number).flow.inbox = Some(inbox);
+        self.listen(AdapterSubscription::Deliveries(inbox));
         self.send_to_consumer(number, (0, 0), Bulk::AllAgain, &[]);
-        line
+        inbox
     }
 
     /// Ends the pull of a group of which no member is present.
     pub(super) fn end_idle_flow(&mut self, number: u64) {
         let group = self.groups.get_mut(number);
-        if let Some(line) = group.flow.line.take_if(|_| !group.windows.has_present()) {
+        if let Some(inbox) = group.flow.inbox.take_if(|_| !group.windows.has_present()) {
             group.flow.pull = None;
             group.windows.clear();
-            self.groups.by_line.remove(&line);
-            let line = Line::Deliveries(line).for_host();
-            self.wants.push_back(Want::Listen(line, None));
+            self.groups.by_inbox.remove(&inbox);
+            let subscription = AdapterSubscription::Deliveries(inbox).for_host();
+            self.effects
+                .push_back(StreamEffect::Listen(subscription, None));
         }
     }
 
     /// A pull and deliveries may have been lost with the leader of the channel.
     pub(super) fn resume_flow(&mut self, number: u64, info: &ConsumerInfo) {
         let group = self.groups.get_mut(number);
-        let has_lost = group.flow.line.is_some() && info.num_ack_pending > group.windows.len();
+        let has_lost = group.flow.inbox.is_some() && info.num_ack_pending > group.windows.len();
         if has_lost || info.num_waiting == 0 {
             group.flow.pull = None;
         }
@@ -170,8 +173,8 @@ impl Adapter {
         }
     }
 
-    pub(super) fn take_delivery(&mut self, line: u32, message: &Publication<'_>, io: &mut Io<'_>) {
-        let Some(&number) = self.groups.by_line.get(&line) else {
+    pub(super) fn take_delivery(&mut self, inbox: u32, message: &Publication<'_>, io: &mut Io<'_>) {
+        let Some(&number) = self.groups.by_inbox.get(&inbox) else {
             return;
         };
         self.groups.touch(number);
@@ -221,18 +224,18 @@ impl Adapter {
             }
             self.counts.out_msgs += 1;
             self.counts.out_bytes += payload.len() as u64;
-            self.wants.push_back(Want::Send(Ask {
+            self.effects.push_back(StreamEffect::Send(OutboundMessage {
                 to: member.terms.inbox.clone().into_bytes(),
                 payload,
-                ..Ask::default()
+                ..OutboundMessage::default()
             }));
         }
     }
 
     /// Each status ends the pull.
     fn take_status(&mut self, number: u64, headers: &[u8]) {
-        let line = headers.split(|byte| *byte == b'\r').next();
-        let status = line.and_then(|it| str::from_utf8(it.strip_prefix(b"NATS/1.0 ")?).ok());
+        let first = headers.split(|byte| *byte == b'\r').next();
+        let status = first.and_then(|it| str::from_utf8(it.strip_prefix(b"NATS/1.0 ")?).ok());
         let (Some(status), group) = (status, self.groups.get_mut(number)) else {
             return;
         };
@@ -294,11 +297,11 @@ impl Adapter {
     }
 
     fn send_to_consumer(&mut self, number: u64, highest: (u64, u64), what: Bulk, of: &[Sequence]) {
-        self.wants.push_back(Want::Send(Ask {
+        self.effects.push_back(StreamEffect::Send(OutboundMessage {
             to: self.ack_subject(number, highest),
             payload: what.body(of),
             is_for_origin: true,
-            ..Ask::default()
+            ..OutboundMessage::default()
         }));
     }
 

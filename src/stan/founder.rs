@@ -10,7 +10,7 @@ use trunkline_jetstream::api::Server;
 use trunkline_jetstream::consumer::Interest;
 use trunkline_jetstream::json;
 use trunkline_jetstream::stream::service::{Founder, FounderEffect};
-use trunkline_jetstream::stream::{Ask, Publication};
+use trunkline_jetstream::stream::{OutboundMessage, Publication};
 
 /// How soon it looks for the adapter, at first and at last.
 const LOOK_SOON: Duration = Duration::from_millis(2);
@@ -72,12 +72,12 @@ impl Founder for StreamFounder {
         self.look_at = now.after((now.since(self.missed_since) / 4).clamp(LOOK_SOON, LOOK_LATE));
         let options = server.streaming.as_ref().filter(|_| self.ask_at <= now)?;
         self.ask_at = now.after(ASK_EVERY);
-        Some(FounderEffect::Send(Ask {
+        Some(FounderEffect::Send(OutboundMessage {
             to: format!("$JS.API.STREAM.CREATE.{CLIENTS_STREAM}").into_bytes(),
             reply: self.inbox.clone(),
             payload: json::write(&clients_config(options)),
             is_for_origin: true,
-            ..Ask::default()
+            ..OutboundMessage::default()
         }))
     }
 

@@ -4,9 +4,9 @@
 use super::calls::{self, CONSUMER_NOT_FOUND, Failure, Outcome, Purpose, STREAM_NOT_FOUND};
 use super::channels::StreamInfo;
 use super::delivering::Flow;
-use super::records::{self, Effect, SubscriptionRecord};
-use super::subjects::{ACK, Line};
-use super::subscribing::{INVALID_SUBSCRIPTION, Terms};
+use super::records::{self, SubscriptionRecord, WhenDurable};
+use super::subjects::{ACK, AdapterSubscription};
+use super::subscribing::{INVALID_SUBSCRIPTION, MemberOptions};
 use super::timers::Timer;
 use super::unacked::Unacked;
 use super::windows::{Member, Windows};
@@ -24,12 +24,12 @@ use trunkline_log::Sequence;
 #[derive(Debug, Default)]
 pub(super) struct Groups {
     all: BTreeMap<u64, Group>,
-    /// By channel and [`Terms::key`].
+    /// By channel and [`MemberOptions::key`].
     by_key: BTreeMap<(u64, String), u64>,
     by_member: BTreeMap<u64, u64>,
-    /// By the number of their [`Line::Deliveries`].
-    pub(super) by_line: BTreeMap<u32, u64>,
-    pub(super) last_line: u32,
+    /// By the number of their [`AdapterSubscription::Deliveries`].
+    pub(super) by_inbox: BTreeMap<u32, u64>,
+    pub(super) last_inbox: u32,
     due: VecDeque<u64>,
     unacked: Unacked,
 }
@@ -131,7 +131,7 @@ impl Group {
     }
 
     /// The terms of the member that the first step lets join.
-    fn joining(&self) -> Option<&Terms> {
+    fn joining(&self) -> Option<&MemberOptions> {
         match self.steps.front()? {
             Step::Join(join) => Some(&self.windows.members().get(&join.member)?.terms),
             _ => None,
@@ -148,7 +148,7 @@ impl Groups {
         self.all.get_mut(&number).expect("it is in use")
     }
 
-    pub(super) fn find(&self, channel: u64, terms: &Terms) -> Option<u64> {
+    pub(super) fn find(&self, channel: u64, terms: &MemberOptions) -> Option<u64> {
         self.by_key.get(&(channel, terms.key()?)).copied()
     }
 
@@ -165,8 +165,11 @@ impl Groups {
         self.by_member.len()
     }
 
-    pub(super) fn lines(&self) -> impl Iterator<Item = Line> {
-        self.by_line.keys().copied().map(Line::Deliveries)
+    pub(super) fn subscriptions(&self) -> impl Iterator<Item = AdapterSubscription> {
+        self.by_inbox
+            .keys()
+            .copied()
+            .map(AdapterSubscription::Deliveries)
     }
 
     pub(super) fn add_member(&mut self, number: u64, id: u64, member: Member) {
@@ -211,7 +214,12 @@ impl Groups {
 
 impl Adapter {
     /// The group for a member with these terms. `restored` is the consumer in its record.
-    pub(super) fn group_for(&mut self, channel: u64, of: &Terms, restored: Option<String>) -> u64 {
+    pub(super) fn group_for(
+        &mut self,
+        channel: u64,
+        of: &MemberOptions,
+        restored: Option<String>,
+    ) -> u64 {
         self.groups.find(channel, of).unwrap_or_else(|| {
             let (number, key) = (self.new_number(), of.key());
             let is_in_doubt = restored.is_some();
@@ -427,8 +435,8 @@ impl Adapter {
             ack_inbox: self.subjects.inbox(ACK, join.member),
             error: String::new(),
         };
-        (self.records).when_durable(Effect::Answer(join.reply, answer.encode_to_vec()));
-        self.records.when_durable(Effect::Start(join.member));
+        (self.records).when_durable(WhenDurable::Answer(join.reply, answer.encode_to_vec()));
+        self.records.when_durable(WhenDurable::Start(join.member));
     }
 
     fn refuse_join(&mut self, join: Join, error: &str) {
@@ -461,8 +469,8 @@ impl Adapter {
         let members: Vec<_> = members.map(|(id, member)| (*id, member.client)).collect();
         if !members.is_empty() {
             let (name, channel) = (&group.consumer, &self.channels.get(group.channel).name);
-            self.wants
-                .push_back(trunkline_jetstream::stream::Want::Warn(format!(
+            self.effects
+                .push_back(trunkline_jetstream::stream::StreamEffect::Warn(format!(
                     "closes the clients of consumer {name:?} of channel {channel:?}, as it is gone"
                 )));
         }
@@ -475,13 +483,13 @@ impl Adapter {
 }
 
 /// The configuration with the terms of a new member, if they change it.
-fn with_terms(config: &ConsumerConfig, terms: &Terms) -> Option<ConsumerConfig> {
+fn with_terms(config: &ConsumerConfig, terms: &MemberOptions) -> Option<ConsumerConfig> {
     let mut new = config.clone();
     (terms.identity()).apply_terms(&mut new, terms.window, terms.wait());
     (new != *config).then_some(new)
 }
 
-fn new_config(name: &str, terms: &Terms, start: Start) -> ConsumerConfig {
+fn new_config(name: &str, terms: &MemberOptions, start: Start) -> ConsumerConfig {
     let mut config = (terms.identity()).consumer_config(name, terms.window, terms.wait());
     match start {
         Start::By(policy) => config.deliver_policy = policy,

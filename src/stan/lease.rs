@@ -27,7 +27,7 @@ struct Question {
     position: Position,
     asked_at: Now,
     /// All wants before it.
-    wants: usize,
+    effects: usize,
 }
 
 impl Lease {
@@ -42,14 +42,14 @@ impl Lease {
             self.until = Now::ZERO;
         }
         if let Some(answered) = self.question.take_if(|it| it.position <= log.durable()) {
-            (self.until, self.confirmed) = (answered.asked_at.after(TERM), answered.wants);
+            (self.until, self.confirmed) = (answered.asked_at.after(TERM), answered.effects);
         }
         if waiting > 0 && self.question.is_none() && self.until <= now.after(TERM / 2) {
             log.confirm_lead();
             self.question = Some(Question {
                 position: log.end(),
                 asked_at: now,
-                wants: self.sent + waiting,
+                effects: self.sent + waiting,
             });
         }
     }

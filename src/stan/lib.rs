@@ -74,7 +74,7 @@ pub use service::{StanFactory, adapter_in};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
-use subjects::Line;
+use subjects::AdapterSubscription;
 use subjects::Subjects;
 use subscribing::Departures;
 use timers::{Timer, Timers};
@@ -84,7 +84,7 @@ use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::streaming::Streaming;
 use trunkline_jetstream::consumer::{Interest, Moment};
 use trunkline_jetstream::stream::service::ServiceLog;
-use trunkline_jetstream::stream::{Ask, Publication, Rest, Want};
+use trunkline_jetstream::stream::{OutboundMessage, Publication, Rest, StreamEffect};
 use trunkline_log::Sequence;
 
 /// Bytes of a name, an id or an inbox.
@@ -120,7 +120,7 @@ pub struct Adapter {
     counts: Counts,
     /// About the memory of its clients, channels and subscriptions.
     bytes: u64,
-    wants: VecDeque<Want>,
+    effects: VecDeque<StreamEffect>,
     lease: Lease,
 }
 
@@ -180,7 +180,7 @@ impl Adapter {
             timers: Timers::default(),
             counts: Counts::default(),
             bytes: 0,
-            wants: VecDeque::new(),
+            effects: VecDeque::new(),
             lease: Lease::default(),
         })
     }
@@ -201,32 +201,41 @@ impl Adapter {
     }
 
     /// Takes what one of its subscriptions has got. It must run then.
-    fn take(&mut self, line: Line, message: &Publication<'_>, io: &mut Io<'_>) {
+    fn take(
+        &mut self,
+        subscription: AdapterSubscription,
+        message: &Publication<'_>,
+        io: &mut Io<'_>,
+    ) {
         self.time = io.time;
-        match line {
-            Line::Publishes => self.publish(message, io),
-            Line::Deliveries(number) => self.take_delivery(number, message, io),
-            Line::Inbox => match self.subjects.read_inbox(message.subject.as_bytes()) {
-                Some((subjects::ACK, member)) => self.take_ack(member, message.payload),
-                // Only the status "no responders" has a header.
-                _ if !message.headers.is_empty() => {}
-                Some((subjects::HEARTBEAT, client)) => self.heartbeat_answered(client),
-                Some((subjects::PROBE, _)) if self.stage == Stage::Probing => self.yield_id(),
-                _ => {}
-            },
-            Line::Answers => match self.subjects.read_own(message.subject.as_bytes()) {
-                Some((subjects::STORED, ticket)) => self.take_stored(ticket, message),
-                Some((subjects::ANSWER, call)) => self.take_answer(call, message, io),
-                _ => {}
-            },
-            Line::Pings => self.ping(message),
-            Line::Connects => self.connect(message, io),
-            Line::Closes => self.close(message, io),
-            Line::Subscribes => self.subscribe(message, io),
-            Line::Unsubscribes => self.unsubscribe(message, true, io),
-            Line::SubscriptionCloses => self.unsubscribe(message, false, io),
-            Line::Advisories => self.take_advisory(message.subject.as_bytes()),
-            Line::Presence => {}
+        match subscription {
+            AdapterSubscription::Publishes => self.publish(message, io),
+            AdapterSubscription::Deliveries(number) => self.take_delivery(number, message, io),
+            AdapterSubscription::Inbox => {
+                match self.subjects.read_inbox(message.subject.as_bytes()) {
+                    Some((subjects::ACK, member)) => self.take_ack(member, message.payload),
+                    // Only the status "no responders" has a header.
+                    _ if !message.headers.is_empty() => {}
+                    Some((subjects::HEARTBEAT, client)) => self.heartbeat_answered(client),
+                    Some((subjects::PROBE, _)) if self.stage == Stage::Probing => self.yield_id(),
+                    _ => {}
+                }
+            }
+            AdapterSubscription::Answers => {
+                match self.subjects.read_own(message.subject.as_bytes()) {
+                    Some((subjects::STORED, ticket)) => self.take_stored(ticket, message),
+                    Some((subjects::ANSWER, call)) => self.take_answer(call, message, io),
+                    _ => {}
+                }
+            }
+            AdapterSubscription::Pings => self.ping(message),
+            AdapterSubscription::Connects => self.connect(message, io),
+            AdapterSubscription::Closes => self.close(message, io),
+            AdapterSubscription::Subscribes => self.subscribe(message, io),
+            AdapterSubscription::Unsubscribes => self.unsubscribe(message, true, io),
+            AdapterSubscription::SubscriptionCloses => self.unsubscribe(message, false, io),
+            AdapterSubscription::Advisories => self.take_advisory(message.subject.as_bytes()),
+            AdapterSubscription::Presence => {}
         }
     }
 
@@ -235,7 +244,7 @@ impl Adapter {
         self.time = io.time;
         let rest = self.run_slice(io);
         self.lease
-            .review(&mut io.log, self.time.now, self.wants.len());
+            .review(&mut io.log, self.time.now, self.effects.len());
         rest
     }
 
@@ -279,17 +288,17 @@ impl Adapter {
 
     /// Begins to serve, unless another server answers for the cluster id.
     fn probe(&mut self, io: &mut Io<'_>) {
-        self.listen(Line::Inbox);
-        let discover = self.subjects.pattern(Line::Connects);
+        self.listen(AdapterSubscription::Inbox);
+        let discover = self.subjects.pattern(AdapterSubscription::Connects);
         if !io.clients.has_receiver(discover.as_bytes(), b"") {
             return self.begin_serving();
         }
         self.stage = Stage::Probing;
         self.wake(Timer::Probe, PROBE_WAIT);
-        self.wants.push_back(Want::Send(Ask {
+        self.effects.push_back(StreamEffect::Send(OutboundMessage {
             to: discover.into_bytes(),
             reply: self.subjects.inbox(subjects::PROBE, 0),
-            ..Ask::default()
+            ..OutboundMessage::default()
         }));
     }
 
@@ -304,24 +313,30 @@ impl Adapter {
 
     fn begin_serving(&mut self) {
         self.stage = Stage::Serving;
-        Line::FIXED.into_iter().for_each(|line| self.listen(line));
+        AdapterSubscription::FIXED
+            .into_iter()
+            .for_each(|subscription| self.listen(subscription));
         self.list_channels(0);
         self.begin_heartbeats();
     }
 
     /// Returns what is left to do for its host: the end of its subscriptions.
-    pub fn end(mut self) -> VecDeque<Want> {
-        self.wants.retain(|want| !matches!(want, Want::Send(_)));
-        let lines = Line::FIXED.into_iter().chain(self.groups.lines());
-        let ends = lines.map(|line| Want::Listen(line.for_host(), None));
-        self.wants.extend(ends);
-        self.wants
+    pub fn end(mut self) -> VecDeque<StreamEffect> {
+        self.effects
+            .retain(|effect| !matches!(effect, StreamEffect::Send(_)));
+        let subscriptions = AdapterSubscription::FIXED
+            .into_iter()
+            .chain(self.groups.subscriptions());
+        let ends =
+            subscriptions.map(|subscription| StreamEffect::Listen(subscription.for_host(), None));
+        self.effects.extend(ends);
+        self.effects
     }
 
     #[inline]
-    pub fn next_want(&mut self) -> Option<Want> {
-        let passes = !self.wants.is_empty() && self.lease.lets_pass(self.time.now);
-        passes.then(|| self.wants.pop_front())?
+    pub fn poll_effect(&mut self) -> Option<StreamEffect> {
+        let passes = !self.effects.is_empty() && self.lease.lets_pass(self.time.now);
+        passes.then(|| self.effects.pop_front())?
     }
 
     /// When [`Adapter::run`] has something to do, if no event comes first.
@@ -343,9 +358,10 @@ impl Adapter {
         self.timers.set(timer, self.time.now.after(after));
     }
 
-    fn listen(&mut self, line: Line) {
-        let pattern = Some(self.subjects.pattern(line));
-        self.wants.push_back(Want::Listen(line.for_host(), pattern));
+    fn listen(&mut self, subscription: AdapterSubscription) {
+        let pattern = Some(self.subjects.pattern(subscription));
+        self.effects
+            .push_back(StreamEffect::Listen(subscription.for_host(), pattern));
     }
 
     /// The reply subject of a request. Empty if the adapter must not send there.
@@ -359,10 +375,10 @@ impl Adapter {
     /// Sends to a subject that was checked, unless that is empty.
     fn send(&mut self, to: Vec<u8>, payload: Vec<u8>) {
         if !to.is_empty() {
-            self.wants.push_back(Want::Send(Ask {
+            self.effects.push_back(StreamEffect::Send(OutboundMessage {
                 to,
                 payload,
-                ..Ask::default()
+                ..OutboundMessage::default()
             }));
         }
     }
@@ -373,7 +389,7 @@ impl Adapter {
 
     /// `what` is the rest of a sentence about its stream.
     fn warn(&mut self, what: String) {
-        self.wants.push_back(Want::Warn(what));
+        self.effects.push_back(StreamEffect::Warn(what));
     }
 }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::errors::{CLUSTER_NOT_AVAILABLE, STREAM_TOO_MANY_REQUESTS};
-use trunkline_jetstream::stream::{Ask, Publication, Want};
+use trunkline_jetstream::stream::{OutboundMessage, Publication, StreamEffect};
 
 const INVALID: &str = "stan: invalid publish request";
 const NO_SUBJECTS: &str = "the stream of the channel has no subjects";
@@ -164,7 +164,7 @@ impl Adapter {
             self.timers.set_at_latest(Timer::Publishes, at);
         }
         self.publishes.sent.insert(number, unsent.receipt);
-        self.wants.push_back(Want::Send(Ask {
+        self.effects.push_back(StreamEffect::Send(OutboundMessage {
             to,
             reply: self.subjects.own(STORED, number),
             headers: unsent.headers,

@@ -1,6 +1,6 @@
 //! What the log has of clients and subscriptions: one message of JSON for each. *Control path.*
 
-use super::subscribing::Terms;
+use super::subscribing::MemberOptions;
 use super::{Adapter, Io, Stage};
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
@@ -29,12 +29,12 @@ pub(super) struct SubscriptionRecord {
     /// The end of its ack inbox.
     pub(super) member: u64,
     pub(super) consumer: String,
-    pub(super) terms: Terms,
+    pub(super) terms: MemberOptions,
 }
 
 /// What happens when the changes before it are durable.
 #[derive(Debug)]
-pub(super) enum Effect {
+pub(super) enum WhenDurable {
     /// The subject, and the payload.
     Answer(Vec<u8>, Vec<u8>),
     /// This member gets its first messages.
@@ -46,8 +46,8 @@ pub(super) struct Records {
     /// The index of an old record may have to be read first.
     removals: VecDeque<Sequence>,
     /// Effects whose changes are not all in the log yet.
-    unplaced: Vec<Effect>,
-    placed: VecDeque<(Position, Effect)>,
+    unplaced: Vec<WhenDurable>,
+    placed: VecDeque<(Position, WhenDurable)>,
     /// Whether a removal waits for a read.
     is_reading: bool,
 }
@@ -57,7 +57,7 @@ impl Records {
         self.removals.push_back(record);
     }
 
-    pub(super) fn when_durable(&mut self, effect: Effect) {
+    pub(super) fn when_durable(&mut self, effect: WhenDurable) {
         self.unplaced.push(effect);
     }
 
@@ -161,8 +161,8 @@ impl Adapter {
         {
             io.log.meter.count(price::LOOK_UP);
             match effect {
-                Effect::Answer(to, payload) => self.send(to, payload),
-                Effect::Start(member) => self.start_member(member),
+                WhenDurable::Answer(to, payload) => self.send(to, payload),
+                WhenDurable::Start(member) => self.start_member(member),
             }
         }
         match self.records.is_reading {

@@ -2,7 +2,7 @@
 
 use super::founder::StreamFounder;
 use super::mapping::CLIENTS_STREAM;
-use super::subjects::Line;
+use super::subjects::AdapterSubscription;
 use super::{Adapter, Io};
 use std::collections::VecDeque;
 use trunkline_base::clock::Now;
@@ -13,7 +13,7 @@ use trunkline_jetstream::home::Home;
 use trunkline_jetstream::stream::service::{
     Founder, Service, ServiceContext, ServiceFactory, ServiceSubscription,
 };
-use trunkline_jetstream::stream::{Publication, Rest, Want};
+use trunkline_jetstream::stream::{Publication, Rest, StreamEffect};
 
 /// Registers NATS Streaming with JetStream.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ struct StanService {
     /// `None` unless the stream serves, in the account that NATS Streaming is configured for.
     adapter: Option<Adapter>,
     /// The effects that an adapter has left when it ended.
-    wants: VecDeque<Want>,
+    effects: VecDeque<StreamEffect>,
 }
 
 impl StanService {
@@ -101,17 +101,19 @@ impl Service for StanService {
         message: &Publication<'_>,
         context: ServiceContext<'_>,
     ) {
-        let line = Line::of(subscription);
-        self.with_adapter(context, |adapter, io| adapter.take(line, message, io));
+        let subscription = AdapterSubscription::of(subscription);
+        self.with_adapter(context, |adapter, io| {
+            adapter.take(subscription, message, io)
+        });
     }
 
     fn stop(&mut self) {
-        self.wants
+        self.effects
             .extend(self.adapter.take().into_iter().flat_map(Adapter::end));
     }
 
-    fn poll_effect(&mut self) -> Option<Want> {
-        (self.wants.pop_front()).or_else(|| self.adapter.as_mut()?.next_want())
+    fn poll_effect(&mut self) -> Option<StreamEffect> {
+        (self.effects.pop_front()).or_else(|| self.adapter.as_mut()?.poll_effect())
     }
 
     fn next_time(&self, _time: Moment) -> Now {

@@ -10,7 +10,7 @@ use trunkline_jetstream::stream::service::{ServiceSubscription, Traffic};
 
 /// Names a subscription of the adapter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Line {
+pub(super) enum AdapterSubscription {
     Connects,
     Pings,
     Closes,
@@ -29,63 +29,63 @@ pub(super) enum Line {
     Deliveries(u32),
 }
 
-impl Line {
+impl AdapterSubscription {
     /// A client that can connect finds all others.
-    pub(super) const FIXED: [Line; 11] = [
-        Line::Inbox,
-        Line::Answers,
-        Line::Advisories,
-        Line::Pings,
-        Line::Closes,
-        Line::Publishes,
-        Line::Subscribes,
-        Line::Unsubscribes,
-        Line::SubscriptionCloses,
-        Line::Connects,
-        Line::Presence,
+    pub(super) const FIXED: [AdapterSubscription; 11] = [
+        AdapterSubscription::Inbox,
+        AdapterSubscription::Answers,
+        AdapterSubscription::Advisories,
+        AdapterSubscription::Pings,
+        AdapterSubscription::Closes,
+        AdapterSubscription::Publishes,
+        AdapterSubscription::Subscribes,
+        AdapterSubscription::Unsubscribes,
+        AdapterSubscription::SubscriptionCloses,
+        AdapterSubscription::Connects,
+        AdapterSubscription::Presence,
     ];
 
     /// The name under which the host knows the subscription.
-    pub(super) fn for_host(self) -> stream::Line {
+    pub(super) fn for_host(self) -> stream::StreamSubscription {
         let (kind, number, traffic) = match self {
-            Line::Connects => (0, 0, Traffic::Registrations),
-            Line::Pings => (1, 0, Traffic::Requests),
-            Line::Closes => (2, 0, Traffic::Requests),
-            Line::Publishes => (3, 0, Traffic::Publishes),
-            Line::Subscribes => (4, 0, Traffic::Registrations),
-            Line::Unsubscribes => (5, 0, Traffic::Requests),
-            Line::SubscriptionCloses => (6, 0, Traffic::Requests),
-            Line::Inbox => (7, 0, Traffic::Requests),
-            Line::Answers => (8, 0, Traffic::Answers),
-            Line::Advisories => (9, 0, Traffic::Answers),
-            Line::Presence => (10, 0, Traffic::Requests),
-            Line::Deliveries(number) => (11, number, Traffic::Deliveries),
+            AdapterSubscription::Connects => (0, 0, Traffic::Registrations),
+            AdapterSubscription::Pings => (1, 0, Traffic::Requests),
+            AdapterSubscription::Closes => (2, 0, Traffic::Requests),
+            AdapterSubscription::Publishes => (3, 0, Traffic::Publishes),
+            AdapterSubscription::Subscribes => (4, 0, Traffic::Registrations),
+            AdapterSubscription::Unsubscribes => (5, 0, Traffic::Requests),
+            AdapterSubscription::SubscriptionCloses => (6, 0, Traffic::Requests),
+            AdapterSubscription::Inbox => (7, 0, Traffic::Requests),
+            AdapterSubscription::Answers => (8, 0, Traffic::Answers),
+            AdapterSubscription::Advisories => (9, 0, Traffic::Answers),
+            AdapterSubscription::Presence => (10, 0, Traffic::Requests),
+            AdapterSubscription::Deliveries(number) => (11, number, Traffic::Deliveries),
         };
         let named = ServiceSubscription {
             kind,
             number,
             traffic,
         };
-        debug_assert_eq!(Line::of(named), self);
-        stream::Line::Service(named)
+        debug_assert_eq!(AdapterSubscription::of(named), self);
+        stream::StreamSubscription::Service(named)
     }
 
-    /// The reverse of [`Line::for_host`].
+    /// The reverse of [`AdapterSubscription::for_host`].
     #[inline]
-    pub(super) fn of(named: ServiceSubscription) -> Line {
+    pub(super) fn of(named: ServiceSubscription) -> AdapterSubscription {
         match named.kind {
-            0 => Line::Connects,
-            1 => Line::Pings,
-            2 => Line::Closes,
-            3 => Line::Publishes,
-            4 => Line::Subscribes,
-            5 => Line::Unsubscribes,
-            6 => Line::SubscriptionCloses,
-            7 => Line::Inbox,
-            8 => Line::Answers,
-            9 => Line::Advisories,
-            10 => Line::Presence,
-            _ => Line::Deliveries(named.number),
+            0 => AdapterSubscription::Connects,
+            1 => AdapterSubscription::Pings,
+            2 => AdapterSubscription::Closes,
+            3 => AdapterSubscription::Publishes,
+            4 => AdapterSubscription::Subscribes,
+            5 => AdapterSubscription::Unsubscribes,
+            6 => AdapterSubscription::SubscriptionCloses,
+            7 => AdapterSubscription::Inbox,
+            8 => AdapterSubscription::Answers,
+            9 => AdapterSubscription::Advisories,
+            10 => AdapterSubscription::Presence,
+            _ => AdapterSubscription::Deliveries(named.number),
         }
     }
 }
@@ -93,11 +93,11 @@ impl Line {
 /// Begins the subjects on which JetStream answers the adapter.
 pub(super) const OWN_PREFIX: &str = BULK_CLIENT_PREFIX;
 
-/// The kinds of subjects for [`Line::Inbox`].
+/// The kinds of subjects for [`AdapterSubscription::Inbox`].
 pub(super) const ACK: u8 = b'a';
 pub(super) const HEARTBEAT: u8 = b'h';
 pub(super) const PROBE: u8 = b'p';
-/// The kinds of subjects for [`Line::Answers`].
+/// The kinds of subjects for [`AdapterSubscription::Answers`].
 pub(super) const STORED: u8 = b's';
 pub(super) const ANSWER: u8 = b'c';
 
@@ -121,7 +121,7 @@ pub(super) struct Subjects {
     closed: [String; 4],
 }
 
-/// See [`Line::Presence`].
+/// See [`AdapterSubscription::Presence`].
 pub(super) fn presence(site: Option<u32>) -> String {
     format!("{OWN_PREFIX}adapter.{}", site.unwrap_or(0))
 }
@@ -145,21 +145,21 @@ impl Subjects {
         }
     }
 
-    pub(super) fn pattern(&self, line: Line) -> String {
+    pub(super) fn pattern(&self, subscription: AdapterSubscription) -> String {
         let request = |kind: &str| format!("_STAN.{kind}.{}", self.cluster_id);
-        match line {
-            Line::Connects => self.discover.clone(),
-            Line::Pings => format!("{}.pings", self.discover),
-            Line::Closes => request("close"),
-            Line::Publishes => format!("{}>", self.publishes),
-            Line::Subscribes => request("sub"),
-            Line::Unsubscribes => request("unsub"),
-            Line::SubscriptionCloses => request("subclose"),
-            Line::Inbox => format!("{}*", self.inbox),
-            Line::Answers => format!("{}*", self.own),
-            Line::Advisories => format!("{ADVISORIES}*.*"),
-            Line::Presence => self.presence.clone(),
-            Line::Deliveries(number) => format!("{}next.{number}", self.own),
+        match subscription {
+            AdapterSubscription::Connects => self.discover.clone(),
+            AdapterSubscription::Pings => format!("{}.pings", self.discover),
+            AdapterSubscription::Closes => request("close"),
+            AdapterSubscription::Publishes => format!("{}>", self.publishes),
+            AdapterSubscription::Subscribes => request("sub"),
+            AdapterSubscription::Unsubscribes => request("unsub"),
+            AdapterSubscription::SubscriptionCloses => request("subclose"),
+            AdapterSubscription::Inbox => format!("{}*", self.inbox),
+            AdapterSubscription::Answers => format!("{}*", self.own),
+            AdapterSubscription::Advisories => format!("{ADVISORIES}*.*"),
+            AdapterSubscription::Presence => self.presence.clone(),
+            AdapterSubscription::Deliveries(number) => format!("{}next.{number}", self.own),
         }
     }
 

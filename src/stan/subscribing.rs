@@ -6,7 +6,7 @@
 use super::clients::UNKNOWN_CLIENT;
 use super::groups::{Join, Step};
 use super::mapping::{Identity, is_channel};
-use super::records::{Effect, SubscriptionRecord};
+use super::records::{SubscriptionRecord, WhenDurable};
 use super::subjects::ACK;
 use super::windows::{Member, Presence};
 use super::{Adapter, Io, NO_RESOURCES, TEXT_BYTES_MAX};
@@ -40,7 +40,7 @@ const MEMBER_BYTES: usize = 2048;
 
 /// What a client has asked for, as far as it outlasts the request.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Terms {
+pub(super) struct MemberOptions {
     pub(super) client_id: String,
     pub(super) channel: String,
     /// Each of these two may be empty.
@@ -70,7 +70,7 @@ struct Farewell {
     payload: Vec<u8>,
 }
 
-impl Terms {
+impl MemberOptions {
     pub(super) fn identity(&self) -> Identity<'_> {
         Identity {
             client: &self.client_id,
@@ -123,7 +123,7 @@ impl Adapter {
         &mut self,
         request: &SubscriptionRequest,
         io: &Io<'_>,
-    ) -> Result<(Sequence, Terms), &'static str> {
+    ) -> Result<(Sequence, MemberOptions), &'static str> {
         let positive = |number: i32| u32::try_from(number).ok().filter(|it| *it > 0);
         let require = |holds: bool, error| if holds { Ok(()) } else { Err(error) };
         require(!request.client_id.is_empty(), NO_CLIENT_ID)?;
@@ -138,7 +138,7 @@ impl Adapter {
         let are_short = request.durable.len().max(request.group.len()) <= TEXT_BYTES_MAX;
         let is_inbox = self.subjects.may_send_to(request.inbox.as_bytes());
         require(are_short && is_inbox, INVALID_REQUEST)?;
-        let terms = Terms {
+        let terms = MemberOptions {
             client_id: request.client_id.clone(),
             channel: request.channel.clone(),
             durable: request.durable.clone(),
@@ -169,7 +169,13 @@ impl Adapter {
     }
 
     /// Returns its group. `consumer` is the name in its record.
-    fn add_member(&mut self, id: u64, client: u64, terms: Terms, consumer: Option<String>) -> u64 {
+    fn add_member(
+        &mut self,
+        id: u64,
+        client: u64,
+        terms: MemberOptions,
+        consumer: Option<String>,
+    ) -> u64 {
         let channel = self.channel_for(&terms.channel);
         let group = self.group_for(channel, &terms, consumer);
         self.channels.get_mut(channel).members += 1;
@@ -323,7 +329,7 @@ impl Adapter {
         if farewell.left == 0
             && let Some(Farewell { to, payload, .. }) = self.departures.farewells.remove(&number)
         {
-            self.records.when_durable(Effect::Answer(to, payload));
+            self.records.when_durable(WhenDurable::Answer(to, payload));
         }
     }
 }

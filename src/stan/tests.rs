@@ -135,7 +135,7 @@ impl World {
             };
         }
         let mut said: Vec<Sent> = Vec::new();
-        while let Some(it) = self.home.next_ask() {
+        while let Some(it) = self.home.next_outbound() {
             said.push([
                 it.to.clone(),
                 it.to,

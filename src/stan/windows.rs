@@ -5,7 +5,7 @@
 //! - A member has no room while its client has too many bytes to acknowledge (`unacked`).
 //! - `ready` has exactly the members that are present and have room, and `room` is their sum.
 
-use super::subscribing::Terms;
+use super::subscribing::MemberOptions;
 use super::unacked::{OWN_BYTES, Unacked};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use trunkline_base::clock::Now;
@@ -16,7 +16,7 @@ pub(super) struct Member {
     pub(super) client: Sequence,
     /// `None` until its consumer exists.
     pub(super) record: Option<Sequence>,
-    pub(super) terms: Terms,
+    pub(super) terms: MemberOptions,
     pub(super) presence: Presence,
     /// Whether its client has missed the last heartbeat.
     pub(super) is_failing: bool,
@@ -72,7 +72,7 @@ pub(super) struct Windows {
 }
 
 impl Member {
-    pub(super) fn new(client: Sequence, terms: Terms) -> Member {
+    pub(super) fn new(client: Sequence, terms: MemberOptions) -> Member {
         Member {
             client,
             record: None,
@@ -297,10 +297,10 @@ mod tests {
     use std::time::Duration;
 
     fn join(windows: &mut Windows, id: u64, window: u32) {
-        let terms = Terms {
+        let terms = MemberOptions {
             inbox: id.to_string(),
             window,
-            ..Terms::default()
+            ..MemberOptions::default()
         };
         windows.add(id, Member::new(1, terms));
         windows.change(id, |member| member.presence = Presence::Present);

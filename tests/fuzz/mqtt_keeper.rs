@@ -5,21 +5,21 @@ use arbitrary::{Result, Unstructured};
 use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::jetstream::consumer::Moment;
+use trunkline::jetstream::stream::Rest;
 use trunkline::jetstream::stream::service::ServiceLog;
+use trunkline::log::Log;
 use trunkline::mqtt::channel::{Channel, Frame, Kind};
 use trunkline::mqtt::records::{
-    Added, Claim, Content, News, Note, Record, Request, Subscription, Terms, Will, packed,
+    Added, Claim, Content, News, Note, Record, Request, SessionSettings, Subscription, Will, packed,
 };
-use trunkline::mqtt::{Io, Keeper, is_readable};
-use trunkline::jetstream::stream::Rest;
-use trunkline::log::Log;
+use trunkline::mqtt::{Io, SessionStore, is_readable};
 
 const RUNS_MAX: usize = 10_000;
 
 /// An agent and its keeper.
 struct Pair {
     log: Log,
-    keeper: Keeper,
+    store: SessionStore,
     channel: Channel,
     seconds: u64,
 }
@@ -78,7 +78,7 @@ fn will(input: &mut Unstructured<'_>) -> Result<Option<Will<'static>>> {
 impl Pair {
     fn new(log: Log) -> Pair {
         let mut pair = Pair {
-            keeper: Keeper::new(&log, 1, 1),
+            store: SessionStore::new(&log, 1, 1),
             log,
             channel: Channel::new(1, 0),
             seconds: 1,
@@ -94,7 +94,7 @@ impl Pair {
     }
 
     /// What the keeper says to the agent must be news.
-    fn call<T>(&mut self, act: impl FnOnce(&mut Keeper, &mut Io<'_>) -> T) -> T {
+    fn call<T>(&mut self, act: impl FnOnce(&mut SessionStore, &mut Io<'_>) -> T) -> T {
         let channel = &mut self.channel;
         let mut say = |_: &Log, [subject, .., payload]: [&[u8]; 4]| {
             if subject == b"$MQTT.TL.agent.1"
@@ -118,15 +118,15 @@ impl Pair {
             payload_max: 200,
             say: &mut say,
         };
-        act(&mut self.keeper, &mut io)
+        act(&mut self.store, &mut io)
     }
 
     fn take(&mut self, frame: &[u8]) {
-        self.call(|keeper, io| keeper.take(frame, io));
+        self.call(|store, io| store.take(frame, io));
     }
 
     fn run(&mut self) {
-        assert!((0..RUNS_MAX).any(|_| self.call(Keeper::run) == Rest::Idle));
+        assert!((0..RUNS_MAX).any(|_| self.call(SessionStore::run) == Rest::Idle));
     }
 
     fn flush(&mut self) {
@@ -154,7 +154,7 @@ impl Pair {
                     id: name,
                     is_clean_start: input.arbitrary()?,
                     is_renewal: input.arbitrary()?,
-                    terms: Terms {
+                    terms: SessionSettings {
                         expiry_seconds,
                         in_flight_max: id,
                         resend_millis: *input.choose(&[0, 1_000])?,
@@ -206,7 +206,7 @@ impl Pair {
                     10 => self.seconds += *input.choose(&[2, 40])?,
                     11 => self.open(),
                     12 => {
-                        self.keeper = Keeper::new(&self.log, 1, 1);
+                        self.store = SessionStore::new(&self.log, 1, 1);
                         self.run();
                         self.open();
                     }

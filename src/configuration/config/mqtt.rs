@@ -86,7 +86,7 @@ impl Mqtt {
     }
 
     /// How long a client waits for the keeper.
-    pub fn keeper_timeout(&self) -> Duration {
+    pub fn session_store_timeout(&self) -> Duration {
         self.api_timeout.unwrap_or(Duration::from_secs(5))
     }
 
@@ -130,7 +130,7 @@ impl Options {
     }
 
     /// Whether the devices of other servers may have the same keeper as those of this one.
-    pub fn shares_mqtt_keeper(&self, account: &str) -> bool {
+    pub fn shares_mqtt_session_store(&self, account: &str) -> bool {
         self.cluster.is_some()
             || self.gateway.is_some()
             || self

@@ -19,7 +19,6 @@ use trunkline_log::{
     Checkpoint, Doubt, FileError, FileNumber, FileOp, FileResult, LogState, Opened, Opening,
     Report, Step, Work,
 };
-use trunkline_mqtt;
 
 /// Checks all streams. Returns whether they are good.
 pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
@@ -303,7 +302,10 @@ impl Checked {
             self.faults.push(fault);
         }
         for (name, doubt) in &report.doubts {
-            let (is_session, name) = (mqtt::is_state(name), String::from_utf8_lossy(name));
+            let (is_session, name) = (
+                trunkline_mqtt::is_state(name),
+                String::from_utf8_lossy(name),
+            );
             let what = match name.strip_suffix('.') {
                 _ if is_session => format!("the MQTT session {name:?}"),
                 Some("") => "its configuration".to_owned(),

@@ -106,7 +106,7 @@ pub struct ParentStream<'a> {
 
 /// What may change for a consumer from one call to the next.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Terms {
+pub struct ConsumerContext {
     /// Whether the stream keeps messages only for its consumers.
     pub releases: bool,
     /// Whether the consumers of the account have all the memory that they may take. Then each one
@@ -135,7 +135,7 @@ pub struct Consumer {
     /// The memory that it takes.
     config_bytes: usize,
     /// The stream sets them before each call.
-    pub terms: Terms,
+    pub terms: ConsumerContext,
     message_bytes_max: u64,
     waits: AckWaits,
     /// Sampled acks in percent, and how far the next one is.
@@ -262,7 +262,7 @@ impl Consumer {
             name: name.into(),
             config: Box::default(),
             config_bytes: 0,
-            terms: Terms::default(),
+            terms: ConsumerContext::default(),
             message_bytes_max: stream.message_bytes_max,
             waits: AckWaits::default(),
             sampling: (0, 0),

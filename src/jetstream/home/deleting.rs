@@ -73,7 +73,7 @@ impl Host {
     /// Ends a stream in any state. Its name and its subjects are free at once.
     pub(super) fn delete(&mut self, key: u32, mut farewell: Farewell) {
         self.stay(key);
-        self.end_lines(key, false);
+        self.end_background(key, false);
         let of_restore = self.streams[key]
             .held()
             .and_then(|it| it.stream.restore_farewell());

@@ -7,7 +7,7 @@ use crate::capacity::Shortage;
 use crate::config::Storage;
 use crate::errors::STREAM_TOO_MANY_REQUESTS;
 use crate::stream::service::{Service, Traffic};
-use crate::stream::{Line, Publication};
+use crate::stream::{Publication, StreamSubscription};
 
 /// A limit of an account or of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,12 +119,17 @@ impl Host {
         else {
             return;
         };
-        if matches!(role, Role::Line(Line::Feed(_) | Line::FeedAnswers(_))) {
+        if matches!(
+            role,
+            Role::Requested(StreamSubscription::Feed(_) | StreamSubscription::FeedAnswers(_))
+        ) {
             // The feed notices the gap, and asks again.
             return;
         }
         self.note_backlog_refusals(key, 1);
-        if matches!(role, Role::Line(Line::Service(it)) if !it.traffic.is_refused_with_status()) {
+        if let Role::Requested(StreamSubscription::Service(it)) = role
+            && !it.traffic.is_refused_with_status()
+        {
             return;
         }
         match self.streams[key].config() {
@@ -148,7 +153,9 @@ impl Host {
     pub(super) fn waiting_bytes(&self, id: InterestId) -> u64 {
         let key = match self.interests.get(id) {
             Some((key, Role::Messages)) => key,
-            Some((key, Role::Line(Line::Service(it)))) if it.traffic == Traffic::Publishes => {
+            Some((key, Role::Requested(StreamSubscription::Service(it))))
+                if it.traffic == Traffic::Publishes =>
+            {
                 let service = self.streams[key].held().and_then(|it| it.stream.service());
                 return service.map_or(0, Service::waiting_bytes);
             }

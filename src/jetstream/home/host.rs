@@ -9,7 +9,7 @@ use super::backlog::{BACKLOG_BYTES_MAX, QueuedMessage};
 use super::deleting::Remains;
 use super::duty::Clustered;
 use super::full::Refusals;
-use super::interests::{InterestId, Interests, Place, Role, api_patterns};
+use super::interests::{InterestId, InterestKind, Interests, Role, api_patterns};
 use super::letters::ToFront;
 use super::moving::Moves;
 use super::responder::Responder;
@@ -22,7 +22,7 @@ use crate::api::{Call, Server};
 use crate::config::AccountLimits;
 use crate::consumer::{Interest, read_ack};
 use crate::stream::service::Services;
-use crate::stream::{Ask, Outgoing, Publication};
+use crate::stream::{OutboundMessage, Outgoing, Publication};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use trunkline_base::budget::price;
@@ -38,7 +38,7 @@ pub(super) struct Host {
     /// For the front.
     pub(super) letters: VecDeque<ToFront>,
     /// Of feeds and transfers.
-    pub(super) asks: VecDeque<Ask>,
+    pub(super) outbound: VecDeque<OutboundMessage>,
     pub(super) services: Services,
     pub(super) limits: AccountLimits,
     /// For keys that no client sees.
@@ -98,7 +98,7 @@ impl Host {
             responder: Responder::new(account, server, rng.next_u64()),
             interests: Interests::new(FIRST_OF_HOST, rng.next_u64()),
             letters: VecDeque::new(),
-            asks: VecDeque::new(),
+            outbound: VecDeque::new(),
             services: Services::NONE,
             limits,
             rng,
@@ -177,22 +177,22 @@ impl Host {
     }
 
     /// Where the subscriptions for the direct gets of a stream belong.
-    fn place_of_gets(&self, key: u32) -> Place {
+    fn kind_of_gets(&self, key: u32) -> InterestKind {
         let slot = &self.streams[key];
         // It may answer for its origin under these very subjects, in the queue group.
         let origin = slot.config().and_then(|it| it.mirror.as_ref());
         let is_namesake = origin.is_some_and(|origin| origin.name == slot.name);
         match self.cluster.is_some() || is_namesake || slot.has_stand_in {
-            true => Place::Shared,
-            false => Place::Own,
+            true => InterestKind::Shared,
+            false => InterestKind::Own,
         }
     }
 
     /// Takes the direct gets of a stream into the queue group of a mirror, or out of it.
     pub(super) fn share_gets(&mut self, key: u32, has_stand_in: bool) {
-        let before = self.place_of_gets(key);
+        let before = self.kind_of_gets(key);
         self.streams[key].has_stand_in = has_stand_in;
-        let place = self.place_of_gets(key);
+        let place = self.kind_of_gets(key);
         if place != before {
             self.interests.move_to(place, (key, Role::DirectGets));
         }
@@ -200,7 +200,7 @@ impl Host {
 
     #[cold]
     pub(super) fn serve(&mut self, key: u32, consumers: bool, direct_gets: bool) {
-        let place_of_gets = self.place_of_gets(key);
+        let kind_of_gets = self.kind_of_gets(key);
         let slot = &mut self.streams[key];
         (slot.serves_consumers, slot.serves_direct_gets) = (consumers, direct_gets);
         let (name, domain) = (&slot.name, &self.responder.server.domain);
@@ -230,8 +230,8 @@ impl Host {
         ] {
             let patterns = if is_served { &patterns[..] } else { &[] };
             let place = match role {
-                Role::DirectGets => place_of_gets,
-                _ => Place::Own,
+                Role::DirectGets => kind_of_gets,
+                _ => InterestKind::Own,
             };
             self.interests.set_in(place, (key, role), patterns);
         }
@@ -301,7 +301,9 @@ impl Host {
                 held.stream.publish(message, &room, self.responder.time);
                 self.touch(key);
             }
-            Role::Line(line) => self.take_on_line(key, line, message, clients),
+            Role::Requested(subscription) => {
+                self.take_on_subscription(key, subscription, message, clients)
+            }
             Role::DirectGets if self.cluster.is_some() && self.put_off_read(key, message) => {}
             Role::Pulls | Role::DirectGets | Role::GetsOfOrigin => {
                 self.request(key, message, None, clients)
@@ -381,7 +383,7 @@ impl Host {
         let is_served = (serves_consumers || stream.consumers().is_empty())
             && serves_gets == stream.config().allow_direct;
         let (shortage, storage) = (stream.shortages.take(), stream.config().storage);
-        let (refused, has_lines) = (stream.take_busy_refusals(), stream.has_lines());
+        let (refused, may_have_effects) = (stream.take_busy_refusals(), stream.may_have_effects());
         slot.steps += (price::STORED + steps) as u64;
         self.scheduler.active.add(key);
         if refused > 0 {
@@ -393,8 +395,8 @@ impl Host {
         if !is_served {
             self.follow_state(key);
         }
-        if has_lines {
-            self.serve_lines(key);
+        if may_have_effects {
+            self.apply_effects(key);
         }
         self.count_duty(key);
     }
@@ -458,16 +460,17 @@ impl Host {
             room.account = cluster.room(&self.limits, held.stream.config());
         }
         held.stream.allow_memory(self.usage.assets.allowance());
-        if held.stream.has_lines() {
-            self.run_lines(key, room, clients);
+        if held.stream.may_have_effects() {
+            self.run_background(key, room, clients);
         }
         let slot = &mut self.streams[key];
         let held = slot.held_mut().expect("it has just been used");
         let was_ready = held.stream.is_ready();
         let has_more = held.run(&room, time, clients);
-        // Its lines have run before it, and may have waited for this.
-        let frees_lines = !was_ready && held.stream.is_ready() && held.stream.has_lines();
-        if has_more || frees_lines {
+        // Its feeds and its service have run before it, and may have waited for this.
+        let frees_background =
+            !was_ready && held.stream.is_ready() && held.stream.may_have_effects();
+        if has_more || frees_background {
             self.scheduler.busy.add(key);
         }
         self.usage.cache.update(key, held);
@@ -624,7 +627,7 @@ impl Host {
         self.scheduler.is_closing = true;
         self.run_moves(Now::NEVER);
         for key in self.by_name.values().copied().collect::<Vec<_>>() {
-            self.end_lines(key, false);
+            self.end_background(key, false);
             let held = self.streams[key].held_mut();
             if let Some(held) = held.filter(|held| !held.stream.consumers().is_empty()) {
                 held.stream.shut_down();
@@ -645,7 +648,7 @@ impl Host {
     }
 
     pub(super) fn stop_stream(&mut self, key: u32) {
-        self.end_lines(key, false);
+        self.end_background(key, false);
         if let Some(held) = self.streams[key].held_mut() {
             held.stream.note_consumers();
             held.stream.log_mut().retry_removals();

@@ -5,7 +5,7 @@
 //!
 //! Invariant: of the subscriptions for requests and acks, at most one gets a message to act on.
 
-use crate::stream::Line;
+use crate::stream::StreamSubscription;
 use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::keyed::Keyed;
@@ -44,20 +44,20 @@ pub enum InterestChange {
 
 /// Which kind of [`InterestChange`] begins a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum InterestKind {
     Own,
     Deliveries,
     Shared,
     System,
 }
 
-impl Place {
+impl InterestKind {
     fn add(self, id: InterestId, pattern: Box<str>) -> InterestChange {
         match self {
-            Place::Own => InterestChange::Add { id, pattern },
-            Place::Deliveries => InterestChange::AddForDeliveries { id, pattern },
-            Place::Shared => InterestChange::AddShared { id, pattern },
-            Place::System => InterestChange::AddInSystem { id, pattern },
+            InterestKind::Own => InterestChange::Add { id, pattern },
+            InterestKind::Deliveries => InterestChange::AddForDeliveries { id, pattern },
+            InterestKind::Shared => InterestChange::AddShared { id, pattern },
+            InterestKind::System => InterestChange::AddInSystem { id, pattern },
         }
     }
 }
@@ -73,8 +73,9 @@ pub(super) enum Role {
     /// The same two with the domain and the account in their subjects.
     NewerAcks,
     NewerFlowControl,
-    /// A feed or a transfer, and the direct gets that a mirror answers for its origin.
-    Line(Line),
+    /// The stream has asked for it, for a feed, a transfer, dead letters or its service.
+    Requested(StreamSubscription),
+    /// The direct gets that a mirror answers for its origin.
     GetsOfOrigin,
     /// In a cluster: the frames of its group, and the requests for its leader.
     Frames,
@@ -131,10 +132,10 @@ impl<T: Copy + Ord> Interests<T> {
 
     /// Replaces the patterns for one purpose.
     pub(super) fn set(&mut self, purpose: T, patterns: &[String]) {
-        self.set_in(Place::Own, purpose, patterns);
+        self.set_in(InterestKind::Own, purpose, patterns);
     }
 
-    pub(super) fn set_in(&mut self, kind: Place, purpose: T, patterns: &[String]) {
+    pub(super) fn set_in(&mut self, kind: InterestKind, purpose: T, patterns: &[String]) {
         let known = self.ids.range((purpose, Box::default())..);
         let known = known.take_while(|((other, _), _)| *other == purpose);
         let known: Vec<_> = known.map(|(place, id)| (place.clone(), *id)).collect();
@@ -158,7 +159,7 @@ impl<T: Copy + Ord> Interests<T> {
     }
 
     /// Subscribes anew for one purpose. The ids stay, so messages on their way are still taken.
-    pub(super) fn move_to(&mut self, kind: Place, purpose: T) {
+    pub(super) fn move_to(&mut self, kind: InterestKind, purpose: T) {
         let known = self.ids.range((purpose, Box::default())..);
         for ((_, pattern), &id) in known.take_while(|((other, _), _)| *other == purpose) {
             let changes = [InterestChange::Remove { id }, kind.add(id, pattern.clone())];

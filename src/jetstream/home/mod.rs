@@ -41,13 +41,13 @@ mod deleting;
 mod duty;
 mod failed;
 
+mod effects;
 mod front;
 mod full;
 mod held;
 mod host;
 mod interests;
 mod letters;
-mod lines;
 mod loading;
 mod moving;
 mod ready_queue;
@@ -68,7 +68,7 @@ use super::cluster::ToCoordinator;
 use super::config::AccountLimits;
 use super::consumer::{Interest, Moment};
 use super::stream::{Outgoing, Publication, Resting};
-use crate::stream::Line;
+use crate::stream::StreamSubscription;
 use front::Front;
 use host::Host;
 use interests::Role;
@@ -313,9 +313,12 @@ impl Home {
     pub fn is_for_messages(&self, id: InterestId) -> bool {
         let role = self.host.interests.get(id).map(|(_, role)| role);
         match role.or_else(|| self.host.retired_role(id)) {
-            Some(Role::Messages | Role::Line(Line::Feed(_) | Line::DeadLetters)) => true,
-            Some(Role::Line(Line::FeedAnswers(_))) => true,
-            Some(Role::Line(Line::Service(it))) => it.traffic.is_from_streams(),
+            Some(
+                Role::Messages
+                | Role::Requested(StreamSubscription::Feed(_) | StreamSubscription::DeadLetters),
+            ) => true,
+            Some(Role::Requested(StreamSubscription::FeedAnswers(_))) => true,
+            Some(Role::Requested(StreamSubscription::Service(it))) => it.traffic.is_from_streams(),
             _ => id == OF_FOUNDER,
         }
     }

@@ -295,7 +295,7 @@ impl Host {
             // A purge of the account has removed it.
             return self.responder.answer(&farewell.to, b"", &farewell.payload);
         };
-        self.end_lines(key, true);
+        self.end_background(key, true);
         self.delete(key, farewell);
         let (name, action) = (&*self.streams[key].name, Action::Delete);
         let advisory = Advisory::Stream { name, action };

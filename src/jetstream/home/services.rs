@@ -49,7 +49,7 @@ impl Home {
         let due = |it: &&mut Box<Founding>| it.founder.next_time() <= time.now;
         if let Some(own) = self.founding.as_mut().filter(due) {
             match (own.founder).run(&self.host.responder.server, time.now, clients) {
-                Some(FounderEffect::Send(ask)) => self.host.asks.push_back(ask),
+                Some(FounderEffect::Send(message)) => self.host.outbound.push_back(message),
                 Some(FounderEffect::Notice(line)) => own.notice = Some(line),
                 None => {}
             }

@@ -32,6 +32,7 @@ mod consumers;
 mod copied_ids;
 mod damage;
 mod disk;
+mod effects;
 mod following;
 mod header_walk;
 mod ids;
@@ -55,7 +56,6 @@ mod subject_walk;
 mod timers;
 mod traced;
 mod update;
-mod wants;
 
 use super::answers::Answers;
 use super::api::{Cluster, Server};
@@ -83,6 +83,7 @@ use trunkline_log::{Log, LogState};
 
 pub use admission::{BATCHES_BYTES_MAX, Quota};
 pub use consumers::Consumers;
+pub use effects::{OutboundMessage, StreamEffect, StreamSubscription};
 pub use following::Role;
 pub use mending::{Mended, States};
 pub use outgoing::Outgoing;
@@ -93,7 +94,6 @@ pub use resting::Resting;
 pub(crate) use saved::save_as_single;
 pub use saved::{has_been_in_cluster, has_open_damage, is_readable};
 pub use trunkline_log::Rest;
-pub use wants::{Ask, Line, Want};
 
 /// A message for a stream. Without a reply subject nothing is ever answered.
 #[derive(Clone, Copy, Debug)]

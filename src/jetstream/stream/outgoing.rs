@@ -18,8 +18,8 @@ pub struct Outgoing<'a> {
     /// Empty: none.
     pub headers: &'a [u8],
     pub payload: &'a [u8],
-    /// The MQTT keeper itself says it, so it may go to the subjects of keepers and agents.
-    pub is_of_keeper: bool,
+    /// The service of the stream says it, so it may go to the private subjects of services.
+    pub is_of_service: bool,
 }
 
 impl<'a> From<Answer<'a>> for Outgoing<'a> {
@@ -30,7 +30,7 @@ impl<'a> From<Answer<'a>> for Outgoing<'a> {
             reply: b"",
             headers: answer.headers,
             payload: answer.payload,
-            is_of_keeper: false,
+            is_of_service: false,
         }
     }
 }
@@ -80,10 +80,10 @@ impl Stream {
         if self.replies.is_ready(durable) {
             outputs.forget_last();
             let answers = self.replies.next_queue(durable);
-            let (answer, reply, is_of_keeper) = answers.pop_with_reply(durable)?;
+            let (answer, reply, is_of_service) = answers.pop_with_reply(durable)?;
             return Some(Outgoing {
                 reply,
-                is_of_keeper,
+                is_of_service,
                 ..answer.into()
             });
         }

@@ -96,11 +96,11 @@ impl Replies {
         self.ordered.push(log.end(), answer);
     }
 
-    /// Holds back a message of the MQTT keeper. It may have a reply subject.
+    /// Holds back a message of the service. It may have a reply subject.
     pub(super) fn publish(&mut self, log: &Log, [to, reply, headers, payload]: [&[u8]; 4]) {
         self.answer(log, to, headers, payload);
         if !to.is_empty() {
-            self.ordered.mark_as_of_keeper(reply);
+            self.ordered.mark_as_of_service(reply);
         }
     }
 

@@ -1,8 +1,8 @@
-//! The *agent* of an account on one shard: it speaks to the keeper of MQTT sessions for all MQTT
+//! The *agent* of an account on one shard: it speaks to the MQTT session store for all MQTT
 //! clients there (`trunkline_mqtt`). *Hot path* of QoS 1 and 2.
 //!
 //! Connections put their requests into its [`Uplink`]. The shard then lets the agent send them
-//! together, and hands the keeper's news to the connections (`shard::agents`).
+//! together, and hands the session store's news to the connections (`shard::agents`).
 //!
 //! Invariants
 //! - Requests wait while the channel is not open. They are given up with their generation, except
@@ -24,7 +24,7 @@ use trunkline_base::ids::{AccountId, ConnectionId, Slot};
 use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::config::mqtt::{Mqtt, PRIVATE_PREFIX};
-use trunkline_mqtt::channel::{Channel, Frame, Kind, agent_subject, keeper_subject};
+use trunkline_mqtt::channel::{Channel, Frame, Kind, agent_subject, store_subject};
 use trunkline_mqtt::records::{Record, Request, packed};
 use trunkline_mqtt::{STREAM, stream_config};
 use trunkline_protocols::protocol::message::Message;
@@ -74,7 +74,7 @@ pub(crate) struct Uplink {
     /// The next slot whose connection is told of a new generation, or of a refusal.
     pub(crate) renews_from: Option<Slot>,
     pub(super) connections: usize,
-    /// Whether the keeper has answered on this channel, and when it last did.
+    /// Whether the session store has answered on this channel, and when it last did.
     pub(super) is_open: bool,
     pub(super) heard_at: Now,
     /// How often in a row JetStream has refused to create the stream.
@@ -92,7 +92,7 @@ pub struct Agent {
     endpoint: Endpoint,
     account: AccountId,
     subscriptions: Subscriptions,
-    keeper: String,
+    store_subject: String,
     memo: Memo,
     pause: Duration,
     /// When it sends a beat, or tries to open the channel.
@@ -180,7 +180,7 @@ impl Agent {
             endpoint: Endpoint::new(id, NUMBER, PeerAddress::Network(NOWHERE), now),
             account,
             subscriptions,
-            keeper: keeper_subject(context.settings.options.mqtt_domain(name)),
+            store_subject: store_subject(context.settings.options.mqtt_domain(name)),
             memo: Memo::default(),
             pause: OPEN_EVERY[0],
             next_at: now,
@@ -220,10 +220,10 @@ impl Agent {
         }
     }
 
-    /// Publishes a frame. Returns whether the keeper seems to listen.
+    /// Publishes a frame. Returns whether the session store seems to listen.
     fn publish(&mut self, frame: &[u8], router: &mut Router) -> bool {
         let mut tail = Vec::with_capacity(frame.len() + 16);
-        let message = Message::write(self.keeper.as_bytes(), b"", b"", frame, &mut tail);
+        let message = Message::write(self.store_subject.as_bytes(), b"", b"", frame, &mut tail);
         router.charge(price::STORED + frame.len() / price::COPIED);
         let publisher = Publisher {
             sender: Sender::server(router.lanes.shard()),
@@ -359,7 +359,7 @@ impl Role for Agent {
         Ok(bytes.len())
     }
 
-    /// Takes the keeper's frames from the sink. The keeper's credit bounds this work.
+    /// Takes the session store's frames from the sink. The session store's credit bounds this work.
     fn take_in(&mut self, context: &mut Context<'_>) -> Handled {
         let slot = self.endpoint.id.slot;
         while let Some(batch) = context.router.outboxes.take_from_sink(slot) {
@@ -400,7 +400,7 @@ impl Role for Agent {
             .options
             .mqtt
             .as_ref()
-            .map(Mqtt::keeper_timeout);
+            .map(Mqtt::session_store_timeout);
         if self.next_at > now {
             return Ok(());
         } else if !is_open {

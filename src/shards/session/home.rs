@@ -19,7 +19,7 @@ use super::close::CloseReason;
 use super::endpoint::Endpoint;
 use super::intake::Intake;
 use super::places::COORDINATOR_SHARD;
-use super::port::{Arrival, Port, Receiver, is_for_keepers, is_reserved};
+use super::port::{Arrival, Port, Receiver, is_for_session_stores, is_reserved};
 use super::role::{Context, Ending, FileDone, FileWork, Handled, Role};
 use super::settings::Settings;
 use std::collections::VecDeque;
@@ -150,7 +150,7 @@ impl Interest for Clients<'_> {
     fn has_receiver(&mut self, subject: &[u8], group: &[u8]) -> bool {
         let scope = Scope::published(self.account);
         !is_reserved(subject)
-            && !is_for_keepers(subject)
+            && !is_for_session_stores(subject)
             && self
                 .router
                 .has_subscription(self.account, subject, group.is_empty())
@@ -336,7 +336,7 @@ impl AccountHome {
         while let Some((subject, payload)) = self.home.next_system_message() {
             self.port.publish_in_system(&subject, &payload, context);
         }
-        while let Some(ask) = self.home.next_ask() {
+        while let Some(ask) = self.home.next_outbound() {
             self.port.ask(&ask, context);
         }
         while let Some(outgoing) = self.home.next_message() {

@@ -10,7 +10,7 @@
 //! | `client` | a NATS or MQTT client |
 //! | `internal_client` | the server as a client of its own system account |
 //! | `home` | the streams of an account |
-//! | `agent` | speaks for the MQTT clients of an account to their keeper |
+//! | `agent` | speaks for the MQTT clients of an account to their store |
 //! | `coordinator` | the server as a member of a JetStream cluster |
 //! | `route` | a link to another server: a route, a leaf node or a gateway |
 //!

@@ -15,7 +15,7 @@ pub enum Immovable {
     /// Its messages name it by shard and slot. One that is handed on within a queue group would not
     /// know it on another shard, and reach it.
     WithoutEcho,
-    /// Its window, and its requests to the keeper, are bound to its shard.
+    /// Its window, and its requests to the session store, are bound to its shard.
     Mqtt,
     /// The server is about to stop.
     Stopping,

@@ -9,7 +9,8 @@
 //!   stream. So a stream whose disk is behind holds up no request and no other stream. Its own
 //!   publishers are paused instead (`holds`).
 //! - No answer and no delivery is a request to JetStream. Only [`Port::ask`] makes one.
-//! - Only the MQTT keeper itself publishes to the subjects of keepers and their agents.
+//! - Only the MQTT session store itself publishes to the subjects of session stores and their
+//!   agents.
 
 mod holds;
 
@@ -25,7 +26,7 @@ use trunkline_base::log::Level;
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, is_copy};
 use trunkline_jetstream::home::{InterestChange, InterestId};
-use trunkline_jetstream::stream::{Ask, Outgoing, Publication};
+use trunkline_jetstream::stream::{OutboundMessage, Outgoing, Publication};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_routing::interest::{Memo, SYSTEM_QUEUE, Scope, SubscriptionId};
 use trunkline_routing::router::{
@@ -178,9 +179,9 @@ impl Port {
             reply,
             headers,
             payload,
-            is_of_keeper,
+            is_of_service,
         } = outgoing;
-        if is_for_keepers(to) && !is_of_keeper && !is_for_api_answers(to) {
+        if is_for_session_stores(to) && !is_of_service && !is_for_api_answers(to) {
             router.counters.dropped_no_interest += 1;
             return false;
         }
@@ -208,9 +209,9 @@ impl Port {
     }
 
     /// Publishes a message of a feed or a transfer. It is the server that asks an origin.
-    pub(super) fn ask(&mut self, ask: &Ask, context: &mut Context<'_>) {
+    pub(super) fn ask(&mut self, ask: &OutboundMessage, context: &mut Context<'_>) {
         let (reply, headers) = (ask.reply.as_bytes(), ask.headers.as_bytes());
-        if !ask.is_for_origin || is_for_keepers(&ask.to) {
+        if !ask.is_for_origin || is_for_session_stores(&ask.to) {
             self.publish(
                 &Outgoing {
                     to: &ask.to,
@@ -218,7 +219,7 @@ impl Port {
                     reply,
                     headers,
                     payload: &ask.payload,
-                    is_of_keeper: false,
+                    is_of_service: false,
                 },
                 context,
             );
@@ -242,7 +243,7 @@ impl Port {
         context: &mut Context<'_>,
     ) {
         let (router, system) = (&mut *context.router, context.settings.accounts.system());
-        if is_reserved(subject.as_bytes()) || is_for_keepers(subject.as_bytes()) {
+        if is_reserved(subject.as_bytes()) || is_for_session_stores(subject.as_bytes()) {
             return;
         }
         self.tail.clear();
@@ -420,10 +421,10 @@ pub(super) fn is_reserved(subject: &[u8]) -> bool {
     subject.starts_with(b"$JS.") && (is_for_jetstream(subject) || subject.starts_with(b"$JS.FC."))
 }
 
-/// Whether MQTT keepers or their agents believe what comes to this subject. Over a link they cannot
-/// see whether a stream has said it, to a subject that a client has chosen.
+/// Whether MQTT session stores or their agents believe what comes to this subject. Over a link they
+/// cannot see whether a stream has said it, to a subject that a client has chosen.
 #[inline]
-pub(super) fn is_for_keepers(subject: &[u8]) -> bool {
+pub(super) fn is_for_session_stores(subject: &[u8]) -> bool {
     subject.starts_with(b"$M")
         && (subject.starts_with(PRIVATE_PREFIX.as_bytes()) || is_copy(subject))
 }

@@ -231,7 +231,7 @@ pub struct Requests {
     pub framings: Vec<(ConnectionId, bool)>,
     /// Links that want to know how far their bytes have come.
     pub measurements: Vec<ConnectionId>,
-    /// What MQTT clients have for their keepers.
+    /// What MQTT clients have for their session stores.
     pub uplinks: Uplinks,
     /// Other sessions that are to be closed.
     pub dismissed: Vec<(ConnectionId, CloseReason)>,

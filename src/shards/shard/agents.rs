@@ -40,7 +40,8 @@ impl Sessions {
         self.requests.uplinks.by_account.get_mut(&account)
     }
 
-    /// Gives connections the keeper's news, as far as the budget allows. Returns whether all.
+    /// Gives connections the session store's news, as far as the budget allows. Returns whether
+    /// all.
     fn hand_out_news(&mut self, account: AccountId) -> bool {
         let Some(uplink) = self.uplink(account).filter(|uplink| uplink.has_news) else {
             return true;
@@ -59,7 +60,7 @@ impl Sessions {
                     },
                     |session, context| match session {
                         Session::Client(client) if client.is_of_uplink(account) => {
-                            client.hear_keeper(news, context)
+                            client.hear_store(news, context)
                         }
                         _ => Ok(()),
                     },

@@ -12,15 +12,15 @@ use trunkline::jetstream::consumer::config::ConsumerConfig;
 use trunkline::jetstream::foreign::block::{self, Content, Records};
 use trunkline::jetstream::foreign::index::Index;
 use trunkline::jetstream::foreign::sealing::{Owner, Seed};
+use trunkline::jetstream::foreign::survey::Survey;
+use trunkline::jetstream::foreign::{Checksum, meta, progress, sources};
+use trunkline::jetstream::json::Time;
+use trunkline::jetstream::stream::SourcePositions;
 use trunkline::stan::file_store::ServerInfo;
 use trunkline::stan::file_store::durables::Durables;
 use trunkline::stan::file_store::records::{Crc, VERSION};
 use trunkline::stan::file_store::sealing::{ChannelKey, seems_sealed};
 use trunkline::stan::file_store::slice::{Item, Slice};
-use trunkline::jetstream::foreign::survey::Survey;
-use trunkline::jetstream::foreign::{Checksum, meta, progress, sources};
-use trunkline::jetstream::json::Time;
-use trunkline::jetstream::stream::SourcePositions;
 use trunkline::wire::s2::S2;
 
 fn packed(plain: &[u8]) -> Vec<u8> {

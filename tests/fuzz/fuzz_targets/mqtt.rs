@@ -5,10 +5,10 @@
 //! follow.
 #![no_main]
 
-#[path = "../mqtt_keeper.rs"]
-mod keeper;
 #[path = "../mqtt_oracle.rs"]
 mod oracle;
+#[path = "../mqtt_keeper.rs"]
+mod session_store;
 
 use libfuzzer_sys::fuzz_target;
 use oracle::{Fields, number};
@@ -16,7 +16,7 @@ use trunkline::protocol::mqtt::delivery::{Delivery, Scratch};
 use trunkline::protocol::mqtt::envelope::Envelope;
 use trunkline::protocol::mqtt::packet::{self, Packet, Publish};
 use trunkline::protocol::mqtt::properties::{self as kind, FORWARDED, Properties};
-use trunkline::protocol::mqtt::window::{Taken, Terms, Window};
+use trunkline::protocol::mqtt::window::{Taken, Window, WindowSettings};
 use trunkline::protocol::mqtt::{Fault, Version, topic};
 use trunkline::subject::{Pattern, has_white_space};
 
@@ -38,8 +38,8 @@ fuzz_target!(|input: &[u8]| {
         [1, first, body @ ..] => compare(*first, body, Version::V5),
         [2, bytes @ ..] => check_head(bytes),
         [3, bytes @ ..] => check_topic(bytes),
-        [4, bytes @ ..] => keeper::read_records(bytes),
-        [5, bytes @ ..] => keeper::follow(bytes),
+        [4, bytes @ ..] => session_store::read_records(bytes),
+        [5, bytes @ ..] => session_store::follow(bytes),
         _ => {}
     }
 });
@@ -196,11 +196,11 @@ fn deliver(sent: &Publish<'_>, version: Version) {
         is_retained: sent.is_retained,
         ..Delivery::default()
     };
-    let mut window = Window::new(Terms {
+    let mut window = Window::new(WindowSettings {
         version,
         in_flight_max: 1,
         packet_bytes_max: u32::MAX,
-        keeper: 0,
+        store_id: 0,
         own: 0,
     });
     let taken = window.take_kept(delivery, false, &mut Scratch::default(), &mut bytes);

@@ -41,7 +41,7 @@ const STREAM: ParentStream<'_> = ParentStream {
     message_bytes_max: 1000,
 };
 
-const TERMS: Terms = Terms {
+const TERMS: ConsumerContext = ConsumerContext {
     releases: true,
     is_short_of_memory: false,
     has_replicas: false,

@@ -17,7 +17,7 @@ use crate::errors::{
 use crate::home::StreamId;
 use crate::home::front::REQUESTS;
 use crate::home::host::Host;
-use crate::home::interests::{InterestId, Place, Role, api_patterns};
+use crate::home::interests::{InterestId, InterestKind, Role, api_patterns};
 use crate::home::letters::Forwarded;
 use crate::home::requests::REQUEST_BYTES_MAX;
 use crate::stream::{Publication, refusal};
@@ -57,7 +57,7 @@ impl Host {
         let endings = [&REQUESTS[..], &["CONSUMER.PEER.*.*.*"]].concat();
         let patterns = api_patterns(&self.responder.server.domain, &endings);
         self.interests
-            .set_in(Place::Shared, (FRONT, Role::Front), &patterns);
+            .set_in(InterestKind::Shared, (FRONT, Role::Front), &patterns);
     }
 
     /// Takes what a subscription has got that only a host in a cluster has.

@@ -11,7 +11,7 @@ use crate::consumer::Interest;
 use crate::errors::{ApiError, STREAM_OFFLINE};
 use crate::home::deleting::Farewell;
 use crate::home::host::Host;
-use crate::home::interests::{Place, Role};
+use crate::home::interests::{InterestKind, Role};
 use crate::home::slot::State;
 use crate::home::{Restored, StreamId};
 use crate::json::Time;
@@ -62,7 +62,7 @@ impl Host {
                         let (name, action) = (&slot.name.clone(), Action::Delete);
                         self.responder
                             .tell(&Advisory::Stream { name, action }, clients);
-                        self.end_lines(key, true);
+                        self.end_background(key, true);
                     }
                     self.end_replica(key, None);
                 }
@@ -280,7 +280,7 @@ impl Host {
         let roster = self.roster();
         let subject = subjects::replica(roster.cluster, roster.me, duty.assignment.number);
         self.interests
-            .set_in(Place::System, (key, Role::Frames), &[subject]);
+            .set_in(InterestKind::System, (key, Role::Frames), &[subject]);
         self.streams[key].duty = Some(duty);
         self.scheduler.busy.add(key);
         let now = self.responder.time.now;

@@ -14,7 +14,7 @@ use crate::consumer::{Interest, Status};
 use crate::errors::ApiError;
 use crate::home::held::Held;
 use crate::home::host::Host;
-use crate::home::interests::{Place, Role as Purpose};
+use crate::home::interests::{InterestKind, Role as Purpose};
 use crate::home::slot::{Cause, Closed, State};
 use crate::json::Time;
 use crate::stream::{Rest, Role};
@@ -522,7 +522,7 @@ impl Host {
         }
         match is_serving {
             true => self.scheduler.busy.add(key),
-            false => self.end_lines(key, false),
+            false => self.end_background(key, false),
         }
         let stream = &duty.assignment;
         let config = self.streams[key].config().unwrap_or(&stream.config);
@@ -551,7 +551,7 @@ impl Host {
         self.follow_state(key);
         // Last, so that a server which finds the leader has heard of its subjects.
         self.interests
-            .set_in(Place::System, (key, Purpose::Requests), &requests);
+            .set_in(InterestKind::System, (key, Purpose::Requests), &requests);
         self.recount(key, duty);
     }
 }

@@ -13,7 +13,7 @@ mod restore;
 mod snapshot;
 
 use super::Rest;
-use super::{Line, Publication, Quota, Stream, Want};
+use super::{Publication, Quota, Stream, StreamEffect, StreamSubscription};
 use crate::advisory::Transfer;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{ArchivedProgress, Interest, Moment};
@@ -28,7 +28,7 @@ use trunkline_base::clock::Now;
 pub(super) struct Backups {
     snapshots: BTreeMap<u8, Snapshot>,
     restore: Option<Box<Restore>>,
-    pub(super) wants: VecDeque<Want>,
+    pub(super) effects: VecDeque<StreamEffect>,
     events: VecDeque<Transfer>,
 }
 
@@ -76,10 +76,15 @@ impl Stream {
     }
 
     /// Takes what the subscription of a transfer has got.
-    pub fn take_for_transfer(&mut self, line: Line, message: &Publication<'_>, time: Moment) {
+    pub fn take_for_transfer(
+        &mut self,
+        subscription: StreamSubscription,
+        message: &Publication<'_>,
+        time: Moment,
+    ) {
         self.time = time;
-        self.with_backups(|own, stream| match line {
-            Line::Snapshot(number) => own.take_ack(number, time.now),
+        self.with_backups(|own, stream| match subscription {
+            StreamSubscription::Snapshot(number) => own.take_ack(number, time.now),
             _ => own.take_chunk(stream, message),
         });
     }
@@ -108,7 +113,7 @@ impl Stream {
         self.backups.take_if(|own| {
             own.snapshots.is_empty()
                 && own.restore.is_none()
-                && own.wants.is_empty()
+                && own.effects.is_empty()
                 && own.events.is_empty()
         });
         event

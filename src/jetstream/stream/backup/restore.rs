@@ -18,7 +18,9 @@ use crate::stream::publish::STORED_TOKENS_MAX;
 use crate::stream::readers::Show;
 use crate::stream::saved::{STREAM, config_of};
 use crate::stream::sourcing::Learned;
-use crate::stream::{Ask, Line, Publication, Quota, Stream, Want};
+use crate::stream::{
+    OutboundMessage, Publication, Quota, Stream, StreamEffect, StreamSubscription,
+};
 use std::collections::BTreeMap;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -93,8 +95,10 @@ impl Stream {
         self.await_archive(Step::Entries, time);
         self.save(STREAM);
         let own = self.backups.get_or_insert_default();
-        own.wants
-            .push_back(Want::Listen(Line::Restore, Some(subject.clone())));
+        own.effects.push_back(StreamEffect::Listen(
+            StreamSubscription::Restore,
+            Some(subject.clone()),
+        ));
         own.events.push_back(Transfer::RestoreBegins {});
         let shown = RestoreShown {
             deliver_subject: subject,
@@ -110,8 +114,8 @@ impl Stream {
         let what = "is deleted: its restore was not finished".to_owned();
         self.backups
             .get_or_insert_default()
-            .wants
-            .extend([Want::Warn(what), Want::GiveUp]);
+            .effects
+            .extend([StreamEffect::Warn(what), StreamEffect::GiveUp]);
     }
 
     fn await_archive(&mut self, step: Step, time: Moment) {
@@ -198,9 +202,9 @@ impl Backups {
             Ok(Rest::Idle) => {
                 let answered = own.owed.len() - usize::from(own.has_last_chunk);
                 for to in own.owed.drain(..answered) {
-                    self.wants.push_back(Want::Send(Ask {
+                    self.effects.push_back(StreamEffect::Send(OutboundMessage {
                         to,
-                        ..Ask::default()
+                        ..OutboundMessage::default()
                     }));
                     own.idle_since = stream.time.now;
                 }
@@ -216,8 +220,10 @@ impl Backups {
 
     fn conclude(&mut self, stream: &mut Stream) -> Rest {
         let own = self.restore.take().expect("it is restored");
-        self.wants
-            .extend([Want::Listen(Line::Restore, None), Want::Open]);
+        self.effects.extend([
+            StreamEffect::Listen(StreamSubscription::Restore, None),
+            StreamEffect::Open,
+        ]);
         self.events.push_back(own.end(stream));
         let to = own.owed.last().expect("the last chunk has a reply subject");
         stream.begin_showing(Show::new(
@@ -239,7 +245,8 @@ impl Backups {
     fn fail(&mut self, stream: &Stream, error: ApiError) {
         let what = format!("is deleted: {:?}", error.description);
         if self.end_restore(stream, error) {
-            self.wants.extend([Want::Warn(what), Want::GiveUp]);
+            self.effects
+                .extend([StreamEffect::Warn(what), StreamEffect::GiveUp]);
         }
     }
 
@@ -255,7 +262,8 @@ impl Backups {
         (own.step, own.reader, own.content) =
             (Step::Failed(error), Reader::default(), Content::default());
         own.older = None;
-        self.wants.push_back(Want::Listen(Line::Restore, None));
+        self.effects
+            .push_back(StreamEffect::Listen(StreamSubscription::Restore, None));
         self.events.push_back(own.end(stream));
         true
     }

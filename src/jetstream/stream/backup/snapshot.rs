@@ -11,7 +11,7 @@ use crate::consumer::{ArchivedProgress, ConsumerState, Interest};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
 use crate::stream::Rest;
-use crate::stream::{Ask, Line, Quota, Request, Stream, Want};
+use crate::stream::{OutboundMessage, Quota, Request, Stream, StreamEffect, StreamSubscription};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -120,8 +120,8 @@ impl Stream {
             self.random.name()
         );
         let (now, own) = (self.time.now, self.backups.get_or_insert_default());
-        own.wants.push_back(Want::Listen(
-            Line::Snapshot(number),
+        own.effects.push_back(StreamEffect::Listen(
+            StreamSubscription::Snapshot(number),
             Some(format!("{acks}.>")),
         ));
         own.events.push_back(Transfer::SnapshotBegins {
@@ -201,7 +201,7 @@ impl Backups {
                 continue;
             }
             match snapshot.run(stream, clients, &mut |chunk| {
-                self.wants.push_back(Want::Send(chunk))
+                self.effects.push_back(StreamEffect::Send(chunk))
             }) {
                 Ok(Some(own)) => rest = rest.or(own),
                 Ok(None) => ended.push((*number, None)),
@@ -233,17 +233,19 @@ impl Backups {
         let error = failure
             .and_then(|it| it.split_once(' '))
             .map(|(_, why)| why.to_lowercase());
-        let end = Ask {
+        let end = OutboundMessage {
             to: snapshot.to,
             headers,
-            ..Ask::default()
+            ..OutboundMessage::default()
         };
-        self.wants
-            .extend([Want::Send(end), Want::Listen(Line::Snapshot(number), None)]);
-        self.wants.extend(
+        self.effects.extend([
+            StreamEffect::Send(end),
+            StreamEffect::Listen(StreamSubscription::Snapshot(number), None),
+        ]);
+        self.effects.extend(
             error
                 .iter()
-                .map(|why| Want::Warn(format!("has not sent its backup: {why}"))),
+                .map(|why| StreamEffect::Warn(format!("has not sent its backup: {why}"))),
         );
         self.events.push_back(Transfer::SnapshotEnds {
             start: snapshot.start,
@@ -259,7 +261,7 @@ impl Snapshot {
         &mut self,
         stream: &mut Stream,
         clients: &mut dyn Interest,
-        send: &mut dyn FnMut(Ask),
+        send: &mut dyn FnMut(OutboundMessage),
     ) -> Result<Option<Rest>, String> {
         let (now, slice) = (stream.time.now, stream.log.slice());
         if let Some(until) = self.waits_until {
@@ -296,19 +298,19 @@ impl Snapshot {
                     .log
                     .meter
                     .count(price::OPERATION + chunk.len() / price::COPIED);
-                send(Ask {
+                send(OutboundMessage {
                     to: self.to.clone(),
                     reply,
                     payload: chunk.to_vec(),
-                    ..Ask::default()
+                    ..OutboundMessage::default()
                 });
                 taken += chunk.len();
             } else if self.view.is_none() {
                 if !packed.is_empty() {
-                    send(Ask {
+                    send(OutboundMessage {
                         to: self.to.clone(),
                         payload: packed.to_vec(),
-                        ..Ask::default()
+                        ..OutboundMessage::default()
                     });
                 }
                 break Ok(None);

@@ -6,7 +6,9 @@ use crate::api::ConsumerInfo;
 use crate::config::Retention;
 use crate::consumer::Status;
 use crate::consumer::config::ConsumerConfig;
-use crate::consumer::{ClientAck, Consumer, Event, Interest, Moment, Output, ParentStream, Terms};
+use crate::consumer::{
+    ClientAck, Consumer, ConsumerContext, Event, Interest, Moment, Output, ParentStream,
+};
 use crate::json::Time;
 use crate::stream::Rest;
 use crate::stream::Role;
@@ -202,8 +204,8 @@ impl Stream {
         }
     }
 
-    fn terms(&self) -> Terms {
-        Terms {
+    fn terms(&self) -> ConsumerContext {
+        ConsumerContext {
             releases: self.config.retention != Retention::Limits,
             is_short_of_memory: self.allowance == 0,
             has_replicas: self.config.num_replicas > 1,

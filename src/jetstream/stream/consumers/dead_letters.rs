@@ -5,7 +5,7 @@
 
 use super::outputs::FromConsumer;
 use crate::consumer::{Action, DeadLetter, Moment, UNANSWERED_LETTERS};
-use crate::stream::{Line, Publication, Stream, Want};
+use crate::stream::{Publication, Stream, StreamEffect, StreamSubscription};
 use serde::Deserialize;
 use trunkline_base::budget::price;
 
@@ -17,7 +17,7 @@ const ANSWER_BYTES_MAX: usize = 4096;
 pub(in crate::stream) struct LetterInbox {
     /// The beginning of its subjects. `None` after its end.
     prefix: Option<String>,
-    want: Option<Want>,
+    effect: Option<StreamEffect>,
     /// For the log. One at a time is enough, because letters are repeated.
     warning: Option<String>,
 }
@@ -41,8 +41,8 @@ impl Stream {
         let inbox = self.letter_inbox.get_or_insert_default();
         let prefix = inbox.prefix.get_or_insert_with(|| {
             let prefix = format!("$JSC.R.{}", self.random.name());
-            inbox.want = Some(Want::Listen(
-                Line::DeadLetters,
+            inbox.effect = Some(StreamEffect::Listen(
+                StreamSubscription::DeadLetters,
                 Some(format!("{prefix}.*.*")),
             ));
             prefix
@@ -116,14 +116,17 @@ impl Stream {
     /// The stream ceases to serve here.
     pub fn close_letter_inbox(&mut self) {
         if let Some(inbox) = &mut self.letter_inbox {
-            (inbox.prefix, inbox.want) = (None, Some(Want::Listen(Line::DeadLetters, None)));
+            (inbox.prefix, inbox.effect) = (
+                None,
+                Some(StreamEffect::Listen(StreamSubscription::DeadLetters, None)),
+            );
         }
     }
 
-    pub(in crate::stream) fn next_want_for_letters(&mut self) -> Option<Want> {
+    pub(in crate::stream) fn poll_effect_for_letters(&mut self) -> Option<StreamEffect> {
         let inbox = self.letter_inbox.as_mut()?;
-        let want = (inbox.want.take()).or_else(|| inbox.warning.take().map(Want::Warn));
+        let effect = (inbox.effect.take()).or_else(|| inbox.warning.take().map(StreamEffect::Warn));
         self.letter_inbox.take_if(|inbox| inbox.prefix.is_none());
-        want
+        effect
     }
 }

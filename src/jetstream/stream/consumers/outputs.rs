@@ -160,7 +160,7 @@ impl Outputs {
                     reply: &self.reply,
                     headers,
                     payload,
-                    is_of_keeper: false,
+                    is_of_service: false,
                 };
                 if delivery.headers_only || delivery.pin.is_some() {
                     self.headers = changed_headers(delivery, &message);
@@ -183,7 +183,7 @@ impl Outputs {
                     reply: letter.reply.as_bytes(),
                     headers: &letter.headers,
                     payload: &letter.payload,
-                    is_of_keeper: false,
+                    is_of_service: false,
                 });
             }
             Action::Event(_)
@@ -197,7 +197,7 @@ impl Outputs {
             reply,
             headers,
             payload: b"",
-            is_of_keeper: false,
+            is_of_service: false,
         })
     }
 

@@ -6,7 +6,7 @@ use super::outputs::FromConsumer;
 use crate::consumer::Unfilled;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{
-    self, Action, Consumer, Interest, LOOK_EVERY_MIN, Moment, Output, Status, Terms,
+    self, Action, Consumer, ConsumerContext, Interest, LOOK_EVERY_MIN, Moment, Output, Status,
 };
 use crate::stream::Rest;
 use crate::stream::job::Slice;
@@ -49,7 +49,7 @@ impl Consumers {
         &mut self,
         name: &str,
         log: &mut Log,
-        terms: Terms,
+        terms: ConsumerContext,
         tell: impl FnOnce(&mut Consumer, &mut Log, &mut Vec<Output>),
     ) -> bool {
         let Some(key) = self.names.get(name).copied() else {
@@ -68,7 +68,7 @@ impl Consumers {
     pub(super) fn run(
         &mut self,
         log: &mut Log,
-        terms: Terms,
+        terms: ConsumerContext,
         time: Moment,
         interest: &mut dyn Interest,
     ) -> Rest {

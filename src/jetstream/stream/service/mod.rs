@@ -19,7 +19,7 @@ mod context;
 mod registry;
 mod running;
 
-use super::{Publication, Rest, Want};
+use super::{Publication, Rest, StreamEffect};
 use crate::consumer::Moment;
 use std::any::Any;
 use std::fmt::Debug;
@@ -47,7 +47,7 @@ pub trait Service: Any + Debug + Send {
     fn stop(&mut self);
 
     /// The next thing that the host must do for the service.
-    fn poll_effect(&mut self) -> Option<Want>;
+    fn poll_effect(&mut self) -> Option<StreamEffect>;
 
     /// When [`Service::run`] has something to do, if no event comes first.
     fn next_time(&self, time: Moment) -> Now;

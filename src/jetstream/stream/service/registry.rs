@@ -3,7 +3,7 @@
 use super::Service;
 use crate::api::Server;
 use crate::consumer::Interest;
-use crate::stream::{Ask, Publication};
+use crate::stream::{OutboundMessage, Publication};
 use std::fmt::Debug;
 use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
@@ -69,7 +69,7 @@ pub trait Founder: Debug + Send {
 /// Something that the home of a [`Founder`] must do.
 #[derive(Debug)]
 pub enum FounderEffect {
-    Send(Ask),
+    Send(OutboundMessage),
     /// A line for the log that tells of no trouble.
     Notice(&'static str),
 }

@@ -10,7 +10,7 @@ use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Nanos, Time};
 use crate::stream::admission::Backlog;
-use crate::stream::{Ask, Line, Publication, Stream, Want};
+use crate::stream::{OutboundMessage, Publication, Stream, StreamEffect, StreamSubscription};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -219,7 +219,7 @@ impl Sourcing {
             attempts.remove(0);
         }
         attempts.push((deliver_subject, now));
-        let ask = Ask {
+        let ask = OutboundMessage {
             to: feed.source.api_subject(&request).into_bytes(),
             reply: reply.clone(),
             headers,
@@ -227,9 +227,9 @@ impl Sourcing {
             is_for_origin: true,
         };
         let wait = (ANSWER_WAIT_MIN * (1 << feed.failures.min(4))).min(ANSWER_WAIT_MAX);
-        self.wants.extend([
-            Want::Listen(Line::FeedAnswers(id), Some(reply.clone())),
-            Want::Send(ask),
+        self.effects.extend([
+            StreamEffect::Listen(StreamSubscription::FeedAnswers(id), Some(reply.clone())),
+            StreamEffect::Send(ask),
         ]);
         let feed = self.feed(id);
         feed.phase = Phase::Asking;
@@ -254,8 +254,9 @@ impl Sourcing {
 
     pub(super) fn end_request(&mut self, id: FeedId) {
         if self.feed(id).request.take().is_some() {
-            let line = Line::FeedAnswers(id);
-            self.wants.push_back(Want::Listen(line, None));
+            let subscription = StreamSubscription::FeedAnswers(id);
+            self.effects
+                .push_back(StreamEffect::Listen(subscription, None));
         }
     }
 
@@ -363,7 +364,7 @@ impl Sourcing {
         let text = format!(
             "copies {name:?} from its beginning: that stream was made anew, or has started again"
         );
-        self.wants.push_back(Want::Warn(text));
+        self.effects.push_back(StreamEffect::Warn(text));
     }
 
     /// The origin has nothing for the feed up to `passed`.
@@ -410,8 +411,10 @@ impl Sourcing {
             stalled: None,
         }));
         (feed.error, feed.heard_at) = (None, Some(stream.time.now));
-        self.wants
-            .push_back(Want::Listen(Line::Feed(id), Some(subject)));
+        self.effects.push_back(StreamEffect::Listen(
+            StreamSubscription::Feed(id),
+            Some(subject),
+        ));
         self.wake_at(id, stream.time.now);
         self.review_direct_gets(stream);
     }
@@ -431,11 +434,11 @@ impl Sourcing {
             _ => feed.consumer_name(stream, account),
         };
         let request = format!("CONSUMER.DELETE.{}.{name}", feed.source.name);
-        self.wants.push_back(Want::Send(Ask {
+        self.effects.push_back(StreamEffect::Send(OutboundMessage {
             to: feed.source.api_subject(&request).into_bytes(),
             reply: format!("$JSC.R.{}", stream.random_token()),
             is_for_origin: true,
-            ..Ask::default()
+            ..OutboundMessage::default()
         }));
     }
 }

@@ -12,7 +12,7 @@ use super::{FeedId, Sourcing};
 use crate::consumer::DeliveryNumbers;
 use crate::errors::ApiError;
 use crate::json::Time;
-use crate::stream::{Stream, Want};
+use crate::stream::{Stream, StreamEffect};
 use trunkline_log::{LogState, Sequence};
 use trunkline_protocols::protocol::headers;
 
@@ -123,7 +123,7 @@ impl Sourcing {
         self.positions.change(id, feed);
         let name = &feed.source.name;
         let text = format!("goes back in {name:?}: that stream uses its sequences again");
-        self.wants.push_back(Want::Warn(text));
+        self.effects.push_back(StreamEffect::Warn(text));
         is_durable
     }
 

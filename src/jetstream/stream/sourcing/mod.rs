@@ -1,7 +1,7 @@
 //! Mirrors and sources: how a stream copies the messages of others. *Hot path* of such streams.
 //!
 //! Each origin has a [`Feed`]. It makes a push consumer there through the API, so the origin may be
-//! in any account, domain or brand of server. The host does what the feeds [`Want`].
+//! in any account, domain or brand of server. The host does what the feeds [`StreamEffect`].
 //!
 //! | file | what it does |
 //! |---|---|
@@ -26,7 +26,7 @@ mod silence;
 mod taking;
 
 use super::Rest;
-use super::{Ask, Line, Publication, Quota, Role, Stream, Want};
+use super::{OutboundMessage, Publication, Quota, Role, Stream, StreamEffect, StreamSubscription};
 use crate::api::SourceInfo;
 use crate::config::StreamSource;
 use crate::consumer::Moment;
@@ -59,9 +59,9 @@ pub(super) struct Sourcing {
     /// The feeds whose deliveries wait, and the bytes of those.
     behind: VecDeque<FeedId>,
     queued_bytes: usize,
-    wants: VecDeque<Want>,
+    effects: VecDeque<StreamEffect>,
     /// Answers to flow control, each with what must be durable first.
-    acks: VecDeque<(Position, Ask)>,
+    acks: VecDeque<(Position, OutboundMessage)>,
     answers_for_origin: bool,
     /// For the headers of a message.
     headers: Vec<u8>,
@@ -191,14 +191,16 @@ impl Stream {
 
 impl Sourcing {
     #[inline]
-    pub(super) fn next_want(&mut self, log: &Log) -> Option<Want> {
-        if let Some(want) = self.wants.pop_front() {
-            return Some(want);
+    pub(super) fn poll_effect(&mut self, log: &Log) -> Option<StreamEffect> {
+        if let Some(effect) = self.effects.pop_front() {
+            return Some(effect);
         }
         self.acks
             .front()
             .filter(|(position, _)| *position <= log.durable())?;
-        self.acks.pop_front().map(|(_, ask)| Want::Send(ask))
+        self.acks
+            .pop_front()
+            .map(|(_, ask)| StreamEffect::Send(ask))
     }
 
     /// Whether an answer to flow control waits until the log is durable.
@@ -299,10 +301,13 @@ impl Sourcing {
         if let Some(reading) = feed.reading.take() {
             self.queued_bytes -= reading.queue.bytes();
             self.behind.retain(|other| *other != id);
-            self.wants.push_back(Want::Listen(Line::Feed(id), None));
+            self.effects
+                .push_back(StreamEffect::Listen(StreamSubscription::Feed(id), None));
             if reading.probe.is_some() {
-                self.wants
-                    .push_back(Want::Listen(Line::FeedAnswers(id), None));
+                self.effects.push_back(StreamEffect::Listen(
+                    StreamSubscription::FeedAnswers(id),
+                    None,
+                ));
             }
         }
     }
@@ -340,7 +345,7 @@ impl Sourcing {
             let (name, why) = (&feed.source.name, &error.description);
             let text = format!("copies nothing from {name:?}: {why:?}");
             feed.error = Some(error);
-            self.wants.push_back(Want::Warn(text));
+            self.effects.push_back(StreamEffect::Warn(text));
         }
     }
 
@@ -362,7 +367,7 @@ impl Sourcing {
 
     fn answer_for(&mut self, origin: Option<String>) {
         if std::mem::replace(&mut self.answers_for_origin, origin.is_some()) != origin.is_some() {
-            self.wants.push_back(Want::AnswerFor(origin));
+            self.effects.push_back(StreamEffect::AnswerFor(origin));
         }
     }
 }

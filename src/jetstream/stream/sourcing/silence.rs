@@ -15,7 +15,7 @@
 use super::asking::is_token;
 use super::feed::{Feed, Phase};
 use super::{FeedId, Sourcing};
-use crate::stream::{Ask, Line, Stream, Want};
+use crate::stream::{OutboundMessage, Stream, StreamEffect, StreamSubscription};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
@@ -81,15 +81,15 @@ impl Sourcing {
         let request = format!("CONSUMER.INFO.{}.{consumer}", feed.source.name);
         let new = || format!("$JSC.R.{}", stream.random_token());
         let reply = feed.reading().probe.get_or_insert_with(new).clone();
-        let ask = Ask {
+        let ask = OutboundMessage {
             to: feed.source.api_subject(&request).into_bytes(),
             reply: reply.clone(),
             is_for_origin: true,
-            ..Ask::default()
+            ..OutboundMessage::default()
         };
-        self.wants.extend([
-            Want::Listen(Line::FeedAnswers(id), Some(reply)),
-            Want::Send(ask),
+        self.effects.extend([
+            StreamEffect::Listen(StreamSubscription::FeedAnswers(id), Some(reply)),
+            StreamEffect::Send(ask),
         ]);
         self.wake_at(id, stream.time.now.after(PROBE_EVERY));
     }

@@ -12,7 +12,7 @@ use crate::errors::{self, ApiError};
 use crate::stream::Rest;
 use crate::stream::admission::{Declined, Origin, below, copy_for_origin};
 use crate::stream::job::Slice;
-use crate::stream::{Ask, Publication, Quota, Stream};
+use crate::stream::{OutboundMessage, Publication, Quota, Stream};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::bytes::write_decimal;
@@ -249,13 +249,13 @@ impl Sourcing {
         }
         let feed = self.feed(id);
         let (position, delivered) = (feed.position_in(stream), feed.reading().delivered);
-        let ask = Ask {
+        let ask = OutboundMessage {
             to: to.to_vec(),
             headers: format!(
                 "NATS/1.0\r\nNats-Last-Consumer: {delivered}\r\nNats-Last-Stream: {position}\r\n\r\n"
             ),
             is_for_origin: true,
-            ..Ask::default()
+            ..OutboundMessage::default()
         };
         self.acks.push_back((stream.log.end(), ask));
     }

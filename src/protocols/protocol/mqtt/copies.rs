@@ -1,8 +1,9 @@
-//! Whether a message of QoS 1 or 2 is followed by its copy for the keepers of other JetStreams.
+//! Whether a message of QoS 1 or 2 is followed by its copy for the session stores of other
+//! JetStreams.
 //!
 //! A subscription with a queue waits for that copy, and skips the message itself. Without further
-//! knowledge, it expects one from each keeper of another site. Servers note in `Nmqtt-Copy` where
-//! that is wrong. Older servers ignore the header.
+//! knowledge, it expects one from each session store of another site. Servers note in `Nmqtt-Copy`
+//! where that is wrong. Older servers ignore the header.
 //!
 //! Invariant: a note is only replaced by one that is later in [`Copied`]. A copy that has stayed
 //! behind does not come back.
@@ -23,7 +24,8 @@ pub enum Copied {
     /// It passes the same leaf node links. This is noted only for clusters without a domain, which
     /// all have the same site.
     Along,
-    /// It cannot pass a link, but the keeper that makes it may be behind that. The sites decide.
+    /// It cannot pass a link, but the session store that makes it may be behind that. The sites
+    /// decide.
     Unclear,
     /// An import or a permission has left it behind.
     Missing,
@@ -50,7 +52,7 @@ impl Copied {
         let envelope = Envelope::read(block);
         let is_needed = envelope.has_copy(subject)
             && !is_ack(reply)
-            && (self == Copied::Missing || site_of(envelope.keeper) == u64::from(site_named("")))
+            && (self == Copied::Missing || site_of(envelope.store_id) == u64::from(site_named("")))
             && self > Copied::of(block);
         let value = match self {
             Copied::Along => b"1",

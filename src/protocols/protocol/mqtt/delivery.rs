@@ -40,11 +40,12 @@ pub struct Delivery<'a> {
     pub properties: &'a [u8],
 }
 
-/// Which messages of QoS 1 and 2 a subscription gets from its keeper, and not from the router.
+/// Which messages of QoS 1 and 2 a subscription gets from its session store, and not from the
+/// router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Queued {
     None = 0,
-    /// Those that were published at this keeper.
+    /// Those that were published at this session store.
     Own = 1,
     /// Also the copies from other JetStreams.
     All = 2,

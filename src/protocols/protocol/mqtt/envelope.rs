@@ -4,9 +4,9 @@
 //! |---|---|
 //! | `Nmqtt-Pub` | the QoS of the publisher, as in nats-server |
 //! | `Nmqtt-Retain` | `1` if the publisher has set the flag |
-//! | `Nmqtt-Stored` | the keeper that has the message for persistent sessions; 0 for none |
-//! | `Nmqtt-For` | a hash of the subject under which that keeper has it |
-//! | `Nmqtt-Copy` | whether other keepers get a copy ([`super::copies`]) |
+//! | `Nmqtt-Stored` | the store that has the message for persistent sessions; 0 for none |
+//! | `Nmqtt-For` | a hash of the subject under which that store has it |
+//! | `Nmqtt-Copy` | whether other stores get a copy ([`super::copies`]) |
 //! | `Nmqtt-From` | a hash of the id of a persistent publisher, for "no local" |
 //! | `Nmqtt-Expiry` | seconds |
 //! | `Nmqtt-Properties` | all forwarded properties as they have come, in base64 |
@@ -47,9 +47,10 @@ const RESERVED: [&[u8]; 4] = [PREFIX, OF_REPUBLISHED, b"Nats-Trace", OF_REQUEST]
 pub struct Envelope<'a> {
     pub qos: u8,
     pub is_retained: bool,
-    /// The id of the keeper that has the message. This and the next two fields are 0 for none.
-    pub keeper: u64,
-    /// The [`hash_of`] the subject under which the keeper has it.
+    /// The id of the session store that has the message. This and the next two fields are 0 for
+    /// none.
+    pub store_id: u64,
+    /// The [`hash_of`] the subject under which the session store has it.
     pub subject: u32,
     pub from: u64,
     pub expiry: Option<u32>,
@@ -74,7 +75,7 @@ impl<'a> Envelope<'a> {
             match (name.strip_prefix(PREFIX).unwrap_or_default(), value) {
                 (b"Pub", [digit @ b'0'..=b'2']) => own.qos = digit - b'0',
                 (b"Retain", b"1") => own.is_retained = true,
-                (b"Stored", _) => own.keeper = number(value).unwrap_or(0),
+                (b"Stored", _) => own.store_id = number(value).unwrap_or(0),
                 (b"For", _) => {
                     own.subject = number(value).and_then(|it| it.try_into().ok()).unwrap_or(0);
                 }
@@ -85,24 +86,24 @@ impl<'a> Envelope<'a> {
             }
         }
         if OF_NATS_SERVER.contains(&block) {
-            own.keeper = u64::MAX;
+            own.store_id = u64::MAX;
         } else if is_republished && own.subject == 0 {
-            // The keeper has it under its first subject only.
-            own.keeper = 0;
+            // The session store has it under its first subject only.
+            own.store_id = 0;
         }
         own
     }
 
-    /// Whether [`Envelope::keeper`] is about this subject. Older servers name no subject.
+    /// Whether [`Envelope::store_id`] is about this subject. Older servers name no subject.
     #[inline]
     pub fn is_for(&self, subject: &[u8]) -> bool {
         self.subject == 0 || self.subject == hash_of(subject)
     }
 
-    /// Whether a keeper has taken it for the queues under this subject, and so makes a copy.
+    /// Whether a session store has taken it for the queues under this subject, and so makes a copy.
     #[inline]
     pub fn has_copy(&self, subject: &[u8]) -> bool {
-        self.qos > 0 && self.keeper != 0 && self.is_for(subject)
+        self.qos > 0 && self.store_id != 0 && self.is_for(subject)
     }
 
     /// Appends the block of headers.
@@ -116,7 +117,7 @@ impl<'a> Envelope<'a> {
         };
         for (name, value) in [
             (&b"\r\nNmqtt-Retain:"[..], u64::from(self.is_retained)),
-            (b"\r\nNmqtt-Stored:", self.keeper),
+            (b"\r\nNmqtt-Stored:", self.store_id),
             (b"\r\nNmqtt-For:", self.subject.into()),
             (b"\r\nNmqtt-From:", self.from),
         ] {
@@ -167,21 +168,21 @@ pub fn hash_of(subject: &[u8]) -> u32 {
     fnv_1a_32(subject) | 1 << 31
 }
 
-/// The headers of a message that this keeper has under this subject.
-pub fn stored_by(block: &[u8], keeper: u64, subject: &[u8]) -> Vec<u8> {
-    let block = headers::with(block, STORED, keeper.to_string().as_bytes());
+/// The headers of a message that this session store has under this subject.
+pub fn stored_by(block: &[u8], store_id: u64, subject: &[u8]) -> Vec<u8> {
+    let block = headers::with(block, STORED, store_id.to_string().as_bytes());
     headers::with(&block, FOR, hash_of(subject).to_string().as_bytes())
 }
 
 /// Whether the headers of a NATS client ask that its message be queued or retained. Those that it
 /// passes on from another message do not: the server has given them `Nmqtt-Stored`.
-pub fn asks_for_keeper(block: &[u8]) -> bool {
+pub fn asks_for_store(block: &[u8]) -> bool {
     let envelope = Envelope::read(block);
     (envelope.qos > 0 || envelope.is_retained) && !headers::has(block, STORED)
 }
 
-/// The headers of a NATS client, if they name a keeper or a publisher: with zeros in their place.
-/// The block keeps its length, and still shows that it was passed on.
+/// The headers of a NATS client, if they name a session store or a publisher: with zeros in their
+/// place. The block keeps its length, and still shows that it was passed on.
 pub fn without_claims(block: &[u8]) -> Option<Vec<u8>> {
     let mut changed = block.to_vec();
     for line in changed.split_mut(|byte| *byte == b'\n') {
@@ -193,14 +194,14 @@ pub fn without_claims(block: &[u8]) -> Option<Vec<u8>> {
     (changed != block).then_some(changed)
 }
 
-/// The id of a keeper with its site, which all keepers of one JetStream share.
-pub fn keeper_at(site: u32, id: u64) -> u64 {
+/// The id of a session store with its site, which all session stores of one JetStream share.
+pub fn store_id_at(site: u32, id: u64) -> u64 {
     u64::from(site) << 32 | id & u64::from(u32::MAX)
 }
 
 #[inline]
-pub fn site_of(keeper: u64) -> u64 {
-    keeper >> 32
+pub fn site_of(store_id: u64) -> u64 {
+    store_id >> 32
 }
 
 fn number(digits: &[u8]) -> Option<u64> {

@@ -7,7 +7,7 @@
 //! | `write` | writes the packets of the server, except `PUBLISH` |
 //! | `topic` | topics and filters as subjects, and back |
 //! | `envelope` | what a message has beside its topic and payload, as NATS headers |
-//! | `copies` | whether the keepers of other JetStreams get a copy of a message |
+//! | `copies` | whether the stores of other JetStreams get a copy of a message |
 //! | `delivery` | writes a NATS message as `PUBLISH` |
 //! | `window` | the deliveries of one connection that wait, or await their acknowledgement |
 //! | `sparkplug` | the births and deaths of Sparkplug B |
@@ -86,8 +86,8 @@ pub struct SubscriptionOptions(pub u8);
 impl SubscriptionOptions {
     /// What a bridge of Mosquitto gets without asking.
     pub const OF_BRIDGE: u8 = 0b1100;
-    /// The server's own bit, which the standard reserves. The keeper queues the messages of QoS 1
-    /// and 2 for the subscription, although its session is clean or its QoS is 0.
+    /// The server's own bit, which the standard reserves. The session store queues the messages of
+    /// QoS 1 and 2 for the subscription, although its session is clean or its QoS is 0.
     pub const QUEUED: u8 = 0x80;
 
     pub fn asks_for_queue(self) -> bool {

@@ -147,10 +147,10 @@ proptest! {
     fn properties_come_back_from_their_headers(
         sent in forwarded(),
         (qos, is_retained, expiry) in (0..3u8, any::<bool>(), option::of(any::<u32>())),
-        (keeper, subject, from) in (1..3u64, any::<u32>(), any::<u64>()),
+        (store_id, subject, from) in (1..3u64, any::<u32>(), any::<u64>()),
     ) {
         let envelope =
-            Envelope { qos, is_retained, keeper, subject, from, expiry, properties: None };
+            Envelope { qos, is_retained, store_id, subject, from, expiry, properties: None };
         let (mut block, mut bytes) = (Vec::new(), Vec::new());
         envelope.write(Properties::new(&sent, FORWARDED).unwrap(), &mut block);
         // No user property ends the block early, or passes for a header of the server.

@@ -1,11 +1,12 @@
 //! The deliveries of one connection that wait, or await their acknowledgement. *Hot path.*
 //!
 //! A *live* message comes from the router, and ends with the connection. A *kept* one comes from
-//! the keeper, which chooses its identifier and can send it again.
+//! the session store, which chooses its identifier and can send it again.
 //!
 //! Invariants
 //! - No more messages await their acknowledgement than the client allows.
-//! - The identifiers of the keeper are at most [`KEPT_ID_MAX`], and those of live messages above.
+//! - The identifiers of the session store are at most [`KEPT_ID_MAX`], and those of live messages
+//!   above.
 //! - Live messages wait while retained ones are to come, so no old value follows a new one.
 //! - A message whose expiry passes while it waits is not sent.
 
@@ -30,7 +31,7 @@ const QUEUE_KEPT: usize = 8;
 
 #[derive(Debug)]
 pub struct Window {
-    terms: Terms,
+    terms: WindowSettings,
     /// How many lists of retained messages are to come.
     pub holds: u32,
     /// The time of the present call.
@@ -45,12 +46,12 @@ pub struct Window {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Terms {
+pub struct WindowSettings {
     pub version: Version,
     /// How many messages may await their acknowledgement. At most [`KEPT_ID_MAX`].
     pub in_flight_max: u16,
     pub packet_bytes_max: u32,
-    pub keeper: u64,
+    pub store_id: u64,
     /// For a persistent session its [`Envelope::from`], otherwise 0.
     pub own: u64,
 }
@@ -72,7 +73,7 @@ pub enum Taken {
     Skipped,
     /// Its subject is no topic, or it is larger than the client allows.
     Unfit,
-    /// The keeper has not heard that the client has received it.
+    /// The session store has not heard that the client has received it.
     Received,
 }
 
@@ -95,7 +96,7 @@ impl Waiting {
 }
 
 impl Window {
-    pub fn new(terms: Terms) -> Window {
+    pub fn new(terms: WindowSettings) -> Window {
         assert!((1..=KEPT_ID_MAX).contains(&terms.in_flight_max));
         Window {
             terms,
@@ -114,9 +115,9 @@ impl Window {
         self.waiting_bytes
     }
 
-    /// The stream of the keeper may have been made anew.
-    pub fn set_keeper(&mut self, keeper: u64) {
-        self.terms.keeper = keeper;
+    /// The stream of the session store may have been made anew.
+    pub fn set_store_id(&mut self, store_id: u64) {
+        self.terms.store_id = store_id;
     }
 
     /// Takes a message of the router. `is_own`: this connection has published it. `lacks_copy`
@@ -147,7 +148,7 @@ impl Window {
         delivery.qos = options.qos().min(envelope.qos);
         if sid.skips_dollar && subject.starts_with(b"$")
             || options.is_no_local() && (is_own || is_persistent && envelope.from == self.terms.own)
-            || self.comes_from_keeper(sid.queued, &delivery, lacks_copy)
+            || self.comes_from_store(sid.queued, &delivery, lacks_copy)
         {
             return Taken::Skipped;
         }
@@ -168,16 +169,16 @@ impl Window {
         self.take(&mut delivery, false, scratch, into)
     }
 
-    /// Whether its own keeper sends a message too. That gets copies from other JetStreams, unless
-    /// they stay behind on the way, and nothing that a consumer delivers.
+    /// Whether its own session store sends a message too. That gets copies from other JetStreams,
+    /// unless they stay behind on the way, and nothing that a consumer delivers.
     #[inline]
-    fn comes_from_keeper(
+    fn comes_from_store(
         &self,
         queued: Queued,
         message: &Delivery<'_>,
         lacks_copy: impl FnOnce() -> bool,
     ) -> bool {
-        let (own, other) = (self.terms.keeper, message.envelope.keeper);
+        let (own, other) = (self.terms.store_id, message.envelope.store_id);
         let is_copied = || match Copied::of(message.headers) {
             Copied::Along => true,
             Copied::Missing => false,
@@ -215,7 +216,7 @@ impl Window {
         self.take(&mut delivery, false, scratch, into)
     }
 
-    /// Takes a message of the keeper. `is_reminder`: it is sent although the client has it.
+    /// Takes a message of the session store. `is_reminder`: it is sent although the client has it.
     pub fn take_kept(
         &mut self,
         mut delivery: Delivery<'_>,
@@ -316,8 +317,8 @@ impl Window {
         passed
     }
 
-    /// Drops the next message of the keeper if it has expired, and returns its identifier for the
-    /// keeper. To be called after [`Window::finish`], until there is none.
+    /// Drops the next message of the session store if it has expired, and returns its identifier
+    /// for the session store. To be called after [`Window::finish`], until there is none.
     #[inline]
     pub fn drop_expired(&mut self, into: &mut Vec<u8>) -> Option<u16> {
         let [kept, _] = self.waiting.as_deref_mut()?;
@@ -328,7 +329,7 @@ impl Window {
         Some(id)
     }
 
-    /// Notes that `PUBREC` has come for a message of the keeper.
+    /// Notes that `PUBREC` has come for a message of the session store.
     pub fn note_received(&mut self, id: u16) {
         if self.received.len() < self.in_flight.len() {
             self.received.push_back(id);

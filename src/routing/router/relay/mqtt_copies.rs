@@ -15,7 +15,7 @@ use trunkline_protocols::protocol::message::Run;
 use trunkline_protocols::protocol::mqtt::copies::{Copied, subject_of_copy};
 
 /// The subjects by which the devices on one side of a link can use a keeper on the other side.
-const OF_KEEPERS: &[u8] = b"$MQTT.TL.>";
+const OF_SESSION_STORES: &[u8] = b"$MQTT.TL.>";
 
 /// Whether `importer` also imports the copy of the message that `exporter` has under `subject`.
 pub(in crate::router) fn imports_copy(
@@ -33,7 +33,7 @@ impl LinkTerms {
     pub fn incoming_copy(&self, account: AccountId, subject: &[u8]) -> Copied {
         if self.imports(account, &subject_of_copy(subject)) {
             Copied::Along
-        } else if self.asks_for(account, OF_KEEPERS) {
+        } else if self.asks_for(account, OF_SESSION_STORES) {
             Copied::Unclear
         } else {
             Copied::Missing
@@ -44,7 +44,8 @@ impl LinkTerms {
     pub(super) fn outgoing_copy(&self, account: AccountId, subject: &[u8]) -> Copied {
         if self.exports(account, &subject_of_copy(subject), b"") {
             Copied::Along
-        } else if Pattern::new(OF_KEEPERS).is_some_and(|all| self.admits(account, all, b"")) {
+        } else if Pattern::new(OF_SESSION_STORES).is_some_and(|all| self.admits(account, all, b""))
+        {
             Copied::Unclear
         } else {
             Copied::Missing

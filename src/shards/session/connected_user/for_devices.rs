@@ -1,8 +1,8 @@
-//! Publishing in steps, for MQTT: the keeper needs the subject after the mappings, and only of
-//! messages that are allowed. *Hot path* of MQTT.
+//! Publishing in steps, for MQTT: the session store needs the subject after the mappings, and only
+//! of messages that are allowed. *Hot path* of MQTT.
 
 use super::ConnectedUser;
-use crate::session::port::is_for_keepers;
+use crate::session::port::is_for_session_stores;
 use crate::session::role::Context;
 use std::borrow::Cow;
 use trunkline_base::budget::price;
@@ -16,8 +16,8 @@ use trunkline_protocols::protocol::route::marks::may_be_marked;
 use trunkline_routing::router::Sender;
 
 /// Begin the subjects of the server's own services, and of replies. Their messages are never for
-/// the keeper, whatever their headers say.
-const NOT_FOR_KEEPER: [&[u8]; 6] = [b"$JS.", b"$KV.", b"$O.", b"$SYS.", b"_INBOX.", b"_R_."];
+/// the session store, whatever their headers say.
+const NOT_FOR_STORE: [&[u8]; 6] = [b"$JS.", b"$KV.", b"$O.", b"$SYS.", b"_INBOX.", b"_R_."];
 
 /// Why a message is not published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,10 @@ pub(in crate::session) enum Withheld {
 
 /// Whether only the server may choose such a reply subject.
 pub(in crate::session) fn is_reserved_reply(reply: &[u8]) -> bool {
-    reply.starts_with(b"_R_.") || is_ack(reply) || may_be_marked(reply) || is_for_keepers(reply)
+    reply.starts_with(b"_R_.")
+        || is_ack(reply)
+        || may_be_marked(reply)
+        || is_for_session_stores(reply)
 }
 
 impl ConnectedUser {
@@ -97,9 +100,9 @@ impl ConnectedUser {
             let mut tail = Vec::new();
             let message = Message::write(message.subject, reply, &headers, payload, &mut tail);
             self.publish_checked(&Run::of_one(message), None, context);
-        } else if !envelope::asks_for_keeper(headers)
+        } else if !envelope::asks_for_store(headers)
             || self.may_ask_for_trace(run)
-            || NOT_FOR_KEEPER
+            || NOT_FOR_STORE
                 .iter()
                 .any(|it| message.subject.starts_with(it))
         {

@@ -13,7 +13,7 @@ use trunkline_base::clock::Now;
 use trunkline_configuration::config::mqtt::Mqtt;
 use trunkline_configuration::model::Secret;
 use trunkline_mqtt::from_of;
-use trunkline_mqtt::records::{Content, NEVER, Record, Terms, Will, packed};
+use trunkline_mqtt::records::{Content, NEVER, Record, SessionSettings, Will, packed};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::packet::{self, Connect, Publish};
 use trunkline_protocols::protocol::mqtt::properties::{self as kind, Properties, Value};
@@ -23,10 +23,10 @@ use trunkline_routing::auth::Nonce;
 
 /// The room for the headers that the server gives a message. They count against `max_payload`.
 const OWN_HEADER_BYTES: u32 = 128;
-/// The room for the headers that the keeper adds when it publishes a will.
+/// The room for the headers that the session store adds when it publishes a will.
 const WILL_GROWTH_BYTES: usize = 96;
 const NKEY_METHOD: &[u8] = b"nats-nkey";
-/// The limit of a client id, which goes into log lines, pages and the keeper's log.
+/// The limit of a client id, which goes into log lines, pages and the session store's log.
 const CLIENT_ID_BYTES_MAX: usize = 1024;
 
 pub(super) const QOS_2_REJECTED: Fault = Fault(
@@ -87,7 +87,7 @@ impl Client {
             .number(kind::RECEIVE_MAXIMUM)
             .and_then(|it| it.try_into().ok());
         let resend = Some(options.resend_after().as_millis()).filter(|_| version == Version::V311);
-        device.terms = Terms {
+        device.terms = SessionSettings {
             expiry_seconds: wanted_expiry.min(expiry_max(options)),
             in_flight_max: window
                 .unwrap_or(u16::MAX)
@@ -270,7 +270,7 @@ impl Client {
                 .is_some_and(|account| account.jetstream.is_none())
     }
 
-    /// Sends `CONNACK` and opens the window, when the keeper has granted the session.
+    /// Sends `CONNACK` and opens the window, when the session store has granted the session.
     pub(super) fn accept_device(&mut self, has_session: bool, context: &mut Context<'_>) {
         let (slot, payload_max) = (
             self.user.endpoint.id.slot,
@@ -281,11 +281,11 @@ impl Client {
         let has_session = has_session && !device.is_clean_start;
         device.is_persistent = has_session || device.terms.expiry_seconds > 0;
         (device.stage, device.is_kept) = (Stage::Connected, device.is_persistent);
-        let window = Window::new(window::Terms {
+        let window = Window::new(window::WindowSettings {
             version: device.version,
             in_flight_max: device.terms.in_flight_max,
             packet_bytes_max: device.packet_bytes_max,
-            keeper: device.keeper,
+            store_id: device.store_id,
             own: if device.is_persistent { from_of(id) } else { 0 },
         });
         context.router.outboxes.open_window(slot, window);

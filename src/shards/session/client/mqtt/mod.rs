@@ -9,22 +9,23 @@
 //! | `connect` | `CONNECT` and `AUTH`, up to `CONNACK` |
 //! | `publish` | `PUBLISH` and acknowledgements |
 //! | `subscribe` | filters |
-//! | `keeper` | requests to the keeper, and its news |
+//! | `session_store` | requests to the store, and its news |
 //!
 //! Invariants
-//! - Answers leave in the order of their packets, each after the keeper's answer if it needs one.
+//! - Answers leave in the order of their packets, each after the session store's answer if it needs
+//!   one.
 //! - A device whose request may be lost is closed. Its client then sends it again. A request for
 //!   which the client awaits no answer never closes it.
 
 mod connect;
-mod keeper;
 mod publish;
+mod session_store;
 mod subscribe;
 
 use super::Client;
 use crate::session::close::CloseReason;
 use crate::session::role::{Context, Handled};
-use keeper::Pending;
+use session_store::Pending;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use subscribe::Filter;
@@ -32,7 +33,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::limits::UNPROVEN_BYTES_MAX;
 use trunkline_configuration::config::mqtt::Mqtt;
-use trunkline_mqtt::records::Terms;
+use trunkline_mqtt::records::SessionSettings;
 use trunkline_protocols::protocol::mqtt::packet::{self, Head, Packet};
 use trunkline_protocols::protocol::mqtt::properties::{self, Properties, Value};
 use trunkline_protocols::protocol::mqtt::{Fault, Reason, Version, write};
@@ -57,7 +58,7 @@ pub(super) struct Device {
     heard_at: Now,
     /// The keep-alive time in seconds, or 0 for none.
     keep_alive: u16,
-    /// When the device next checks its time limits, and since when it waits for the keeper.
+    /// When the device next checks its time limits, and since when it waits for the session store.
     check_at: Now,
     waits_since: Now,
     is_held: bool,
@@ -66,17 +67,17 @@ pub(super) struct Device {
     is_bridge: bool,
     is_clean_start: bool,
     is_persistent: bool,
-    /// Whether the keeper has its subscriptions: it is persistent, or has asked for a queue.
+    /// Whether the session store has its subscriptions: it is persistent, or has asked for a queue.
     is_kept: bool,
-    /// Whether its keeper gives queues to clean sessions. An older one does not.
+    /// Whether its session store gives queues to clean sessions. An older one does not.
     can_queue: bool,
     has_assigned_id: bool,
     packet_bytes_max: u32,
-    terms: Terms,
+    terms: SessionSettings,
     token: u64,
     /// The generation of the channel on which it has claimed its session.
     generation: u64,
-    keeper: u64,
+    store_id: u64,
     will: Option<Box<[u8]>>,
     /// Its filters, sorted by name.
     filters: Vec<Filter>,
@@ -134,10 +135,10 @@ impl Device {
             can_queue: false,
             has_assigned_id: false,
             packet_bytes_max: u32::MAX,
-            terms: Terms::default(),
+            terms: SessionSettings::default(),
             token: 0,
             generation: 0,
-            keeper: 0,
+            store_id: 0,
             will: None,
             filters: Vec::new(),
             filters_made: 0,
@@ -259,7 +260,7 @@ impl Client {
         Sender::new(context.router.lanes.shard(), self.user.endpoint.id)
     }
 
-    /// Whether the next packet must wait for the keeper.
+    /// Whether the next packet must wait for the session store.
     #[inline]
     fn must_wait(&mut self, context: &mut Context<'_>) -> bool {
         let account = self.user.account();
@@ -268,7 +269,7 @@ impl Client {
             return device.stage == Stage::Claiming;
         }
         let uplink = context.requests.uplinks.of(account);
-        // Messages of QoS 0 go on while the keeper is away.
+        // Messages of QoS 0 go on while the session store is away.
         (uplink.is_open || device.awaited > 0)
             && (device.pending.len() >= PENDING_MAX.into() || uplink.channel.is_congested())
     }
@@ -477,7 +478,7 @@ impl Client {
         }
     }
 
-    /// Tells the client why its connection ends, and the keeper that it does.
+    /// Tells the client why its connection ends, and the session store that it does.
     pub(super) fn end_device(&mut self, why: CloseReason, context: &mut Context<'_>) {
         let fault = self.device().rare.as_ref().and_then(|rare| rare.fault);
         let Device {
@@ -526,7 +527,7 @@ impl Client {
             });
         }
         if stage >= Stage::Claiming {
-            self.leave_keeper(context);
+            self.leave_store(context);
         }
     }
 }

@@ -1,13 +1,13 @@
 //! `PUBLISH` and acknowledgements. *Hot path.*
 //!
 //! A message goes to the subscribers that are there at once, as a NATS message. If it has a QoS or
-//! is retained, it also goes to the keeper, and its acknowledgement waits for that.
+//! is retained, it also goes to the session store, and its acknowledgement waits for that.
 //!
-//! Invariant: a persistent session's message of QoS 2 goes to the keeper only, which publishes it
-//! when it is durable. So no subscriber gets it twice, also after a crash.
+//! Invariant: a persistent session's message of QoS 2 goes to the session store only, which
+//! publishes it when it is durable. So no subscriber gets it twice, also after a crash.
 
 use super::connect::QOS_2_REJECTED;
-use super::keeper::{Answer, Pending};
+use super::session_store::{Answer, Pending};
 use super::{PENDING_MAX, options_of};
 use crate::session::client::Client;
 use crate::session::connected_user::{Withheld, is_reserved_reply};
@@ -63,12 +63,12 @@ impl Client {
             ..
         } = publish;
         self.write_subject(&publish, subject)?;
-        let (is_persistent, keeper) = (self.device().is_persistent, self.device().keeper);
+        let (is_persistent, store_id) = (self.device().is_persistent, self.device().store_id);
         let mut envelope = Envelope {
             qos,
             is_retained: publish.is_retained,
-            keeper: if qos > 0 || publish.is_retained {
-                keeper
+            store_id: if qos > 0 || publish.is_retained {
+                store_id
             } else {
                 0
             },
@@ -148,7 +148,7 @@ impl Client {
         self.ask(&request, pending, context)
     }
 
-    /// Whether the keeper is away, and no further message of QoS 0 can wait for it.
+    /// Whether the session store is away, and no further message of QoS 0 can wait for it.
     fn cannot_retain(&self, context: &mut Context<'_>) -> bool {
         let uplink = context.requests.uplinks.of(self.user.account());
         let is_full = !uplink.is_open && uplink.channel.is_congested();
@@ -254,7 +254,7 @@ impl Client {
             Ack::Pubrel => self.release_id(id, context),
             Ack::Pubrec if !reason.is_failure() && is_kept => {
                 outboxes.with_window(slot, |window, _, _| window.note_received(id));
-                self.tell_keeper(&Request::Received { token, id }, context)
+                self.tell_store(&Request::Received { token, id }, context)
             }
             Ack::Pubrec if !reason.is_failure() => {
                 outboxes.with_window(slot, |window, _, into| window.release(id, into));
@@ -264,12 +264,12 @@ impl Client {
                 let passed = outboxes.with_window(slot, |window, _, into| window.finish(id, into));
                 context.router.charge(passed.unwrap_or(0) / 8);
                 if is_kept {
-                    self.tell_keeper(&Request::Done { token, id }, context)?;
+                    self.tell_store(&Request::Done { token, id }, context)?;
                 }
                 while let Some(Some(id)) = (context.router.outboxes)
                     .with_window(slot, |window, _, into| window.drop_expired(into))
                 {
-                    self.tell_keeper(&Request::Done { token, id }, context)?;
+                    self.tell_store(&Request::Done { token, id }, context)?;
                 }
                 Ok(())
             }

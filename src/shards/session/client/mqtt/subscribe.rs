@@ -1,17 +1,18 @@
 //! The filters of a device. *Per subscription.*
 //!
-//! A filter is one NATS subscription, or two if it ends in `/#`. The keeper hears of it if the
-//! session is in its log, if the filter is shared, or if retained messages are wanted.
+//! A filter is one NATS subscription, or two if it ends in `/#`. The session store hears of it if
+//! the session is in its log, if the filter is shared, or if retained messages are wanted.
 //!
 //! A clean session gets its messages from the router, unless it *asks for a queue*:
 //! - with QoS 1 or 2 among several servers. Another server may not know the subscription yet, and a
-//!   route may lose messages. But each acknowledged message has passed the keeper.
+//!   route may lose messages. But each acknowledged message has passed the session store.
 //! - for a shared subscription whose other members have a queue, so that each message comes once.
 //!
 //! Where leaf node links can exist, a shared subscription has only the second reason. Its queue
-//! would depend on the copies of other keepers, and an older server does not say whether they come.
+//! would depend on the copies of other session stores, and an older server does not say whether
+//! they come.
 
-use super::keeper::{Answer, Pending};
+use super::session_store::{Answer, Pending};
 use super::{Device, options_of};
 use crate::session::client::Client;
 use crate::session::role::Context;
@@ -181,7 +182,7 @@ impl Client {
     }
 
     /// Takes a shared filter without a queue out of the router, and returns whether it has. If the
-    /// other members have a queue, it would get their messages too until the keeper says so.
+    /// other members have a queue, it would get their messages too until the session store says so.
     fn rest_filter(&mut self, group: &[u8], pattern: &[u8], context: &mut Context<'_>) -> bool {
         let own = self.device().filter(group, pattern);
         let Some(own) = own.filter(|own| own.queued == Queued::None).cloned() else {
@@ -214,7 +215,7 @@ impl Client {
     ) -> Result<(), Fault> {
         let options = SubscriptionOptions(subscription.options);
         if !options.asks_for_queue() && self.awaits_invitation(subscription.group, context) {
-            // With a higher QoS, the keeper gives a queue to any session that is in its log.
+            // With a higher QoS, the session store gives a queue to any session that is in its log.
             subscription.options = options.granted(0).0;
         }
         let request = Request::Subscribe {
@@ -227,7 +228,7 @@ impl Client {
         Ok(())
     }
 
-    /// Whether a member of this group leaves the router only when the keeper tells it to.
+    /// Whether a member of this group leaves the router only when the session store tells it to.
     fn awaits_invitation(&mut self, group: &[u8], context: &Context<'_>) -> bool {
         let has_leaf_links = context.settings.options.leafnodes.is_some();
         has_leaf_links && !group.is_empty() && !self.device().is_persistent
@@ -252,14 +253,14 @@ impl Client {
             return !device.is_persistent;
         }
         // The other members may be NATS clients, which know no queue. If they are devices with a
-        // queue, the keeper says so.
+        // queue, the session store says so.
         let mut has_members = || {
             let scope = Scope::published(account);
             let is_open_to_nats = !group.is_empty() && topic::queue_group(group, pattern) == group;
             is_open_to_nats && context.router.is_heard_in_group(scope, pattern, group)
         };
         let name = settings.accounts.name(account);
-        device.can_queue && settings.options.shares_mqtt_keeper(name) && !has_members()
+        device.can_queue && settings.options.shares_mqtt_session_store(name) && !has_members()
     }
 
     /// Asks for the queue that the other members of a shared subscription have.
@@ -285,7 +286,7 @@ impl Client {
         self.ask_to_subscribe(subscription, false, pending, context)
     }
 
-    /// Tells the keeper of the shared subscriptions without a queue, on each new channel.
+    /// Tells the session store of the shared subscriptions without a queue, on each new channel.
     pub(super) fn name_shared_filters(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
         let device = self.device();
         let is_guest = |own: &&Filter| own.queued == Queued::None && own.name.contains(&b' ');
@@ -298,7 +299,7 @@ impl Client {
                 && SubscriptionOptions(own.options).qos() > 0
                 && !self.awaits_invitation(own.group, context)
             {
-                // The keeper would give it a queue without being asked.
+                // The session store would give it a queue without being asked.
                 self.join_queue(own.group, own.pattern, context)?;
             } else {
                 let pending = Pending::now(Answer::None, 0, Reason::SUCCESS);
@@ -396,7 +397,7 @@ impl Client {
         }
     }
 
-    /// Removes the filter with this number, which the keeper has refused.
+    /// Removes the filter with this number, which the session store has refused.
     pub(super) fn take_filter_back(&mut self, number: u32, context: &mut Context<'_>) {
         if let Some(place) = self
             .device()

@@ -7,7 +7,7 @@ use super::sourcing::FeedId;
 
 /// Names a subscription that a stream has asked its host for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Line {
+pub enum StreamSubscription {
     /// The deliveries of a feed, and the answers to its requests.
     Feed(FeedId),
     FeedAnswers(FeedId),
@@ -21,10 +21,10 @@ pub enum Line {
 
 /// Something that the host must do. It keeps the order of the effects.
 #[derive(Debug)]
-pub enum Want {
+pub enum StreamEffect {
     /// Sets the one subject of a subscription, or ends the subscription.
-    Listen(Line, Option<String>),
-    Send(Ask),
+    Listen(StreamSubscription, Option<String>),
+    Send(OutboundMessage),
     /// A mirror answers the direct gets for this stream.
     AnswerFor(Option<String>),
     /// The rest of a sentence about the stream, for the log.
@@ -37,7 +37,7 @@ pub enum Want {
 
 /// A message that may have a reply subject. Empty parts are left out.
 #[derive(Debug, Default)]
-pub struct Ask {
+pub struct OutboundMessage {
     pub to: Vec<u8>,
     pub reply: String,
     pub headers: String,
@@ -47,23 +47,23 @@ pub struct Ask {
 }
 
 impl Stream {
-    /// Whether it may have a [`Want`].
+    /// Whether it may have a [`StreamEffect`].
     #[inline]
-    pub fn has_lines(&self) -> bool {
+    pub fn may_have_effects(&self) -> bool {
         self.sourcing.is_some()
             || self.backups.is_some()
             || self.service.is_some()
             || self.letter_inbox.is_some()
     }
 
-    pub fn next_want(&mut self) -> Option<Want> {
+    pub fn poll_effect(&mut self) -> Option<StreamEffect> {
         let of_feeds = self
             .sourcing
             .as_mut()
-            .and_then(|own| own.next_want(&self.log));
+            .and_then(|own| own.poll_effect(&self.log));
         of_feeds
-            .or_else(|| self.backups.as_mut()?.wants.pop_front())
+            .or_else(|| self.backups.as_mut()?.effects.pop_front())
             .or_else(|| self.service.as_mut()?.poll_effect())
-            .or_else(|| self.next_want_for_letters())
+            .or_else(|| self.poll_effect_for_letters())
     }
 }

@@ -1,4 +1,5 @@
-//! What a device asks of the keeper, and what it does with its news. *Hot path* of QoS 1 and 2.
+//! What a device asks of the session store, and what it does with its news. *Hot path* of QoS 1 and
+//! 2.
 
 use super::{Stage, options_of};
 use crate::session::client::Client;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
-use trunkline_mqtt::records::{self, Claim, News, Record, Request, Terms, Will};
+use trunkline_mqtt::records::{self, Claim, News, Record, Request, SessionSettings, Will};
 use trunkline_protocols::protocol::mqtt::delivery::Delivery;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::window::Taken;
@@ -45,9 +46,10 @@ const FULL: Fault = Fault(
 pub(super) struct Pending {
     pub(super) answer: Answer,
     pub(super) id: u16,
-    /// The reason code of the answer, unless the keeper refuses the request.
+    /// The reason code of the answer, unless the session store refuses the request.
     pub(super) reason: Reason,
-    /// Whether the answer waits for the keeper. Otherwise it waits for the answers before it.
+    /// Whether the answer waits for the session store. Otherwise it waits for the answers before
+    /// it.
     pub(super) is_asked: bool,
 }
 
@@ -79,7 +81,7 @@ impl Pending {
         }
     }
 
-    /// Whether the connection cannot go on without the keeper's answer.
+    /// Whether the connection cannot go on without the session store's answer.
     fn is_awaited(&self) -> bool {
         self.is_asked && self.answer != Answer::None
     }
@@ -142,9 +144,9 @@ impl Client {
             id: self.user.profile.options.name.as_bytes(),
             is_clean_start: device.is_clean_start,
             is_renewal: device.stage == Stage::Connected,
-            // A keeper refuses the renewal of a session with an expiry if it has lost that session.
-            // That is right for a clean one with a queue too. A renewal changes no terms.
-            terms: Terms {
+            // A session store refuses the renewal of a session with an expiry if it has lost that
+            // session. That is right for a clean one with a queue too. A renewal changes no terms.
+            terms: SessionSettings {
                 expiry_seconds: device.terms.expiry_seconds.max(device.is_kept.into()),
                 ..device.terms
             },
@@ -162,7 +164,7 @@ impl Client {
         uplink.channel.push(&Request::Claim { claim });
     }
 
-    pub(super) fn leave_keeper(&mut self, context: &mut Context<'_>) {
+    pub(super) fn leave_store(&mut self, context: &mut Context<'_>) {
         let device = self.device.as_deref().expect("it speaks MQTT");
         let will = device
             .will
@@ -189,7 +191,7 @@ impl Client {
 
     /// Sends a request that gets no answer.
     #[inline]
-    pub(super) fn tell_keeper(
+    pub(super) fn tell_store(
         &mut self,
         request: &Request<'_>,
         context: &mut Context<'_>,
@@ -206,7 +208,7 @@ impl Client {
         Ok(())
     }
 
-    /// Sends a request. The client gets its answer after that of the keeper.
+    /// Sends a request. The client gets its answer after that of the session store.
     #[inline]
     pub(super) fn ask(
         &mut self,
@@ -214,7 +216,7 @@ impl Client {
         pending: Pending,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        self.tell_keeper(request, context)?;
+        self.tell_store(request, context)?;
         let pending = Pending {
             is_asked: true,
             ..pending
@@ -306,7 +308,7 @@ impl Client {
     #[inline]
     pub(super) fn begin_to_wait(&mut self, context: &mut Context<'_>) {
         self.device().waits_since = context.now;
-        self.check_within(options_of(context).keeper_timeout(), context);
+        self.check_within(options_of(context).session_store_timeout(), context);
     }
 
     #[inline]
@@ -318,7 +320,7 @@ impl Client {
         }
     }
 
-    /// Checks the time limit for the keeper's answer, a takeover, and whether the outbox has
+    /// Checks the time limit for the session store's answer, a takeover, and whether the outbox has
     /// drained.
     pub(super) fn check_waits(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
         let heard_at = context.requests.uplinks.of(self.user.account()).heard_at;
@@ -326,9 +328,9 @@ impl Client {
         if device.is_taken_over {
             return Err(self.log_takeover(context));
         } else if device.stage == Stage::Claiming || device.awaited > 0 {
-            // The keeper speaks in order. While it is heard, the answer comes nearer.
-            let ends_at: Now =
-                (device.waits_since.max(heard_at)).after(options_of(context).keeper_timeout());
+            // The session store speaks in order. While it is heard, the answer comes nearer.
+            let ends_at: Now = (device.waits_since.max(heard_at))
+                .after(options_of(context).session_store_timeout());
             if ends_at <= context.now {
                 return Err(NO_ANSWER);
             }
@@ -349,7 +351,7 @@ impl Client {
             return Ok(());
         }
         let token = self.device().token;
-        self.tell_keeper(&Request::Drained { token }, context)
+        self.tell_store(&Request::Drained { token }, context)
     }
 
     fn go_on_if_held(&mut self, context: &mut Context<'_>) {
@@ -363,11 +365,11 @@ impl Client {
     }
 
     #[inline]
-    pub fn hear_keeper(&mut self, news: News<'_>, context: &mut Context<'_>) -> Handled {
+    pub fn hear_store(&mut self, news: News<'_>, context: &mut Context<'_>) -> Handled {
         let slot = self.user.endpoint.id.slot;
         let heard = match news {
             News::Granted {
-                keeper,
+                store_id,
                 has_session,
                 walks,
                 subscriptions,
@@ -375,9 +377,9 @@ impl Client {
                 ..
             } => {
                 let device = self.device();
-                (device.keeper, device.can_queue) = (keeper, can_queue.0);
+                (device.store_id, device.can_queue) = (store_id, can_queue.0);
                 let outboxes = &mut context.router.outboxes;
-                outboxes.with_window(slot, |window, _, _| window.set_keeper(keeper));
+                outboxes.with_window(slot, |window, _, _| window.set_store_id(store_id));
                 if self.device().stage == Stage::Connected
                     && self.device().is_persistent
                     && !has_session
@@ -530,12 +532,12 @@ impl Client {
                         true => Request::Received { token, id: kept.id },
                         false => Request::Done { token, id: kept.id },
                     };
-                    return self.tell_keeper(&request, context);
+                    return self.tell_store(&request, context);
                 }
             }
             Some(Taken::Received) => {
                 let token = self.device().token;
-                return self.tell_keeper(&Request::Received { token, id: kept.id }, context);
+                return self.tell_store(&Request::Received { token, id: kept.id }, context);
             }
             Some(Taken::Skipped) | None => {}
         }

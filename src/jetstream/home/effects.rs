@@ -3,19 +3,19 @@
 
 use super::Home;
 use super::host::Host;
-use super::interests::{Place, Role, api_patterns};
+use super::interests::{InterestKind, Role, api_patterns};
 use super::letters::ToFront;
 use crate::advisory::Advisory;
 use crate::consumer::Interest;
 use crate::stream::service::{ServiceSubscription, Traffic};
-use crate::stream::{Ask, Line, Publication, Quota, Rest, Want};
+use crate::stream::{OutboundMessage, Publication, Quota, Rest, StreamEffect, StreamSubscription};
 
 impl Host {
     /// Gives a stream a message of one of its subscriptions.
-    pub(super) fn take_on_line(
+    pub(super) fn take_on_subscription(
         &mut self,
         key: u32,
-        line: Line,
+        subscription: StreamSubscription,
         message: &Publication<'_>,
         clients: &mut dyn Interest,
     ) {
@@ -23,15 +23,15 @@ impl Host {
             return;
         };
         held.stream.allow_memory(self.usage.assets.allowance());
-        if let Line::Feed(id) = line {
+        if let StreamSubscription::Feed(id) = subscription {
             let mut room = self.usage.room(held, Some(message));
             if let Some(cluster) = &self.cluster {
                 room.account = cluster.room(&self.limits, held.stream.config());
             }
             held.stream.take_from_origin(id, message, &room, time);
-        } else if let Line::FeedAnswers(id) = line {
+        } else if let StreamSubscription::FeedAnswers(id) = subscription {
             held.stream.take_answer_of_origin(id, message, time);
-        } else if let Line::Service(subscription) = line {
+        } else if let StreamSubscription::Service(subscription) = subscription {
             let mut room = Quota::UNLIMITED;
             if subscription.traffic == Traffic::Copies {
                 // The service may store the message several times.
@@ -46,17 +46,17 @@ impl Host {
                 self.scheduler.busy.add(key);
                 return;
             }
-        } else if line == Line::DeadLetters {
+        } else if subscription == StreamSubscription::DeadLetters {
             held.stream.take_for_dead_letters(message, time);
         } else {
-            held.stream.take_for_transfer(line, message, time);
+            held.stream.take_for_transfer(subscription, message, time);
         }
         self.touch(key);
     }
 
     /// Does one slice of the feeds, the service and the transfers of a stream.
     #[inline(never)]
-    pub(super) fn run_lines(&mut self, key: u32, mut room: Quota, clients: &mut dyn Interest) {
+    pub(super) fn run_background(&mut self, key: u32, mut room: Quota, clients: &mut dyn Interest) {
         let (slot, time) = (&mut self.streams[key], self.responder.time);
         let is_serving = (self.cluster.is_none() || slot.is_serving) && !self.scheduler.is_closing;
         let stream = &mut slot.held_mut().expect("only an open stream runs").stream;
@@ -74,42 +74,42 @@ impl Host {
     }
 
     /// Ends the feeds, transfers and service of a stream. `is_for_good`: a user has deleted it.
-    pub(super) fn end_lines(&mut self, key: u32, is_for_good: bool) {
+    pub(super) fn end_background(&mut self, key: u32, is_for_good: bool) {
         if let Some(held) = self.streams[key].held_mut() {
             held.stream.stop_feeds(is_for_good);
             held.stream.stop_transfers();
             held.stream.stop_service();
             held.stream.close_letter_inbox();
-            self.serve_lines(key);
+            self.apply_effects(key);
         }
     }
 
     /// Carries out the effects of a stream.
     #[inline(never)]
-    pub(super) fn serve_lines(&mut self, key: u32) {
-        while let Some(want) = self.streams[key]
+    pub(super) fn apply_effects(&mut self, key: u32) {
+        while let Some(effect) = self.streams[key]
             .held_mut()
-            .and_then(|it| it.stream.next_want())
+            .and_then(|it| it.stream.poll_effect())
         {
             let slot = &self.streams[key];
-            match want {
-                Want::Listen(
-                    line @ (Line::Feed(_)
-                    | Line::Service(ServiceSubscription {
+            match effect {
+                StreamEffect::Listen(
+                    subscription @ (StreamSubscription::Feed(_)
+                    | StreamSubscription::Service(ServiceSubscription {
                         traffic: Traffic::Deliveries,
                         ..
                     })),
                     subject,
                 ) => self.interests.set_in(
-                    Place::Deliveries,
-                    (key, Role::Line(line)),
+                    InterestKind::Deliveries,
+                    (key, Role::Requested(subscription)),
                     subject.as_slice(),
                 ),
-                Want::Listen(line, subject) => self
+                StreamEffect::Listen(subscription, subject) => self
                     .interests
-                    .set((key, Role::Line(line)), subject.as_slice()),
-                Want::Send(ask) => self.asks.push_back(ask),
-                Want::AnswerFor(origin) => {
+                    .set((key, Role::Requested(subscription)), subject.as_slice()),
+                StreamEffect::Send(message) => self.outbound.push_back(message),
+                StreamEffect::AnswerFor(origin) => {
                     let mirror = slot.config().and_then(|it| it.mirror.as_ref());
                     let is_external = mirror.is_some_and(|it| it.external.is_some());
                     if self.cluster.is_none() && (is_external || origin.is_none()) {
@@ -121,21 +121,25 @@ impl Host {
                         api_patterns(&self.responder.server.domain, &[&get, &format!("{get}.>")])
                     });
                     let purpose = (key, Role::GetsOfOrigin);
-                    self.interests
-                        .set_in(Place::Shared, purpose, &patterns.unwrap_or_default());
+                    self.interests.set_in(
+                        InterestKind::Shared,
+                        purpose,
+                        &patterns.unwrap_or_default(),
+                    );
                 }
-                Want::Warn(what) => {
+                StreamEffect::Warn(what) => {
                     let (name, account) = (&slot.name, &self.responder.account);
-                    let line = format!("JetStream stream {name:?} of account {account:?} {what}");
-                    self.refusals.warnings.push(line);
+                    let warning =
+                        format!("JetStream stream {name:?} of account {account:?} {what}");
+                    self.refusals.warnings.push(warning);
                 }
                 // In a cluster, its duty tells the catalog.
-                Want::Open | Want::GiveUp if self.cluster.is_some() => {}
-                Want::Open => {
+                StreamEffect::Open | StreamEffect::GiveUp if self.cluster.is_some() => {}
+                StreamEffect::Open => {
                     let subjects = slot.config().map_or(&[][..], |it| &it.subjects);
                     self.interests.set((key, Role::Messages), subjects);
                 }
-                Want::GiveUp => self
+                StreamEffect::GiveUp => self
                     .letters
                     .push_back(ToFront::GivenUp(slot.id, slot.name.clone())),
             }
@@ -158,7 +162,7 @@ impl Host {
 impl Home {
     /// The next message of a feed, a transfer or a service.
     #[inline]
-    pub fn next_ask(&mut self) -> Option<Ask> {
-        self.host.asks.pop_front()
+    pub fn next_outbound(&mut self) -> Option<OutboundMessage> {
+        self.host.outbound.pop_front()
     }
 }
