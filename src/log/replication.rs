@@ -9,12 +9,12 @@
 //!   that entry is committed. So a leader that is deposed opens its files again, as after a crash.
 //! - Each wave says which entries the files have then: the state [`MARK_STATE`].
 
-use super::changes::Change;
-use super::checkpointing::Checkpoints;
-use super::record::Record;
-use super::rollback::Undo;
 use super::{FileOp, Log, Position, SavedState, Sequence};
 use crate::codec::{Put, Take};
+use crate::files::checkpointing::Checkpoints;
+use crate::format::changes::Change;
+use crate::format::record::Record;
+use crate::log::rollback::Undo;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The name of the state with the [`Applied`] of the files. It is not replicated.
@@ -32,41 +32,41 @@ pub struct Applied {
 }
 
 #[derive(Debug)]
-pub(super) struct Replication {
+pub(crate) struct Replication {
     applied: Applied,
     /// That of the last wave that has begun, and of the last one that is durable.
     submitted: Applied,
     stored: Applied,
     /// Counts recorded changes and reads. The log's own housekeeping does not move it.
     position: u64,
-    pub(super) lead: Option<Box<Lead>>,
+    pub(crate) lead: Option<Box<Lead>>,
     /// The orders of a wave whose last entry is not committed.
     held: Vec<FileOp>,
     /// A follower has applied a part of an entry.
     is_amid_entry: bool,
     /// The states of a log in memory.
-    pub(super) states: Checkpoints,
+    pub(crate) states: Checkpoints,
 }
 
 /// What a leader has not committed.
 #[derive(Debug)]
-pub(super) struct Lead {
+pub(crate) struct Lead {
     open: Vec<u8>,
     has_erased: bool,
     closed: VecDeque<Boundary>,
     closed_bytes: usize,
-    pub(super) committed: Boundary,
+    pub(crate) committed: Boundary,
     /// For a log in memory, by the position of the change.
-    pub(super) undo: VecDeque<(u64, Undo)>,
+    pub(crate) undo: VecDeque<(u64, Undo)>,
 }
 
 /// The log at the end of an entry, or at a read.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Boundary {
+pub(crate) struct Boundary {
     position: u64,
-    pub(super) next: Sequence,
-    pub(super) last_time: u64,
-    pub(super) applied: Applied,
+    pub(crate) next: Sequence,
+    pub(crate) last_time: u64,
+    pub(crate) applied: Applied,
     /// The number of the read that must be confirmed; 0 for an entry.
     read: u64,
     bytes: usize,
@@ -86,16 +86,16 @@ impl Applied {
 }
 
 impl Replication {
-    pub(super) fn end(&self) -> Position {
+    pub(crate) fn end(&self) -> Position {
         Position(self.position)
     }
 
-    pub(super) fn durable(&self) -> Position {
+    pub(crate) fn durable(&self) -> Position {
         let lead = self.lead.as_ref();
         Position(lead.map_or(self.position, |lead| lead.committed.position))
     }
 
-    pub(super) fn position_of(&self, sequence: Sequence) -> Position {
+    pub(crate) fn position_of(&self, sequence: Sequence) -> Position {
         let Some(lead) = &self.lead else {
             return self.end();
         };
@@ -105,16 +105,16 @@ impl Replication {
     }
 
     /// Whether the log has changes that no entry has.
-    pub(super) fn has_open_changes(&self) -> bool {
+    pub(crate) fn has_open_changes(&self) -> bool {
         self.is_amid_entry || self.lead.as_ref().is_some_and(|lead| !lead.open.is_empty())
     }
 
-    pub(super) fn uncommitted_bytes(&self) -> u64 {
+    pub(crate) fn uncommitted_bytes(&self) -> u64 {
         let lead = self.lead.as_ref();
         lead.map_or(0, |lead| (lead.open.len() + lead.closed_bytes) as u64)
     }
 
-    pub(super) fn wave_is_durable(&mut self) {
+    pub(crate) fn wave_is_durable(&mut self) {
         self.stored = self.submitted;
     }
 }
@@ -374,7 +374,7 @@ impl Log {
 
     /// Notes a change that is about to be made, if the log leads.
     #[inline]
-    pub(super) fn record(&mut self, change: &Change<'_>) {
+    pub(crate) fn record(&mut self, change: &Change<'_>) {
         if self.is_leading() {
             self.record_now(change);
         }
@@ -403,7 +403,7 @@ impl Log {
     }
 
     /// Adds the mark to the wave that begins.
-    pub(super) fn append_mark(&mut self) {
+    pub(crate) fn append_mark(&mut self) {
         let Some(own) = &mut self.replication else {
             return;
         };
@@ -423,7 +423,7 @@ impl Log {
     }
 
     /// Holds the orders of a wave, among those from `from` on, until its last entry is committed.
-    pub(super) fn hold_uncommitted(&mut self, orders: &mut Vec<FileOp>, from: usize) {
+    pub(crate) fn hold_uncommitted(&mut self, orders: &mut Vec<FileOp>, from: usize) {
         let Some(own) = &mut self.replication else {
             return;
         };

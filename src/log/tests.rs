@@ -10,7 +10,7 @@ mod replicas;
 mod views;
 
 use super::*;
-use saving::{NamesRead, NamesWritten};
+use messages::saving::{NamesRead, NamesWritten};
 use testing::model::{self, Message, Model};
 use testing::operations::{change, drop_leading};
 use trunkline_base::rng::Rng;

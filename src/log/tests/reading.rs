@@ -1,7 +1,7 @@
 //! How much of a file is read for a message.
 
 use super::super::Lookup;
-use super::super::segment::Segment;
+use crate::messages::segment::Segment;
 use crate::testing::model::Message;
 use crate::testing::run::Run;
 

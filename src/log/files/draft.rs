@@ -1,0 +1,144 @@
+//! A checkpoint that is being written, a slice in each turn. *Control path.*
+//!
+//! It describes the log at the moment of its beginning: the head, the states and the open segment
+//! are noted then. The closed segments and the owner's memo follow while the log goes on, so they
+//! may lack messages that were removed meanwhile. A start replays these removals anyway. The last
+//! part says how far the segments must reach for that.
+//!
+//! ```text
+//! for each segment: a field with base u64, salt u32, other bytes u32, and the files with its
+//!                   removals, u32 each; then its messages, unless it has none
+//! | where the states are | the last manifest, behind its file's number u32
+//! | the parts of the memo | an empty part | the newest file u32, and its length u32
+//! ```
+//!
+//! Invariant: no segment is copied meanwhile, and a wave that fails ends the draft.
+
+use crate::Log;
+use crate::files::checkpointing::{MemoPlace, MemoSource};
+use crate::format::body::{BodyWriter, add_field};
+use crate::format::checkpoint::Checkpoint;
+use crate::format::file_op::FileNumber;
+use crate::messages::saving::NamesWritten;
+use crate::messages::segment::Segment;
+use std::collections::VecDeque;
+
+#[derive(Debug)]
+pub(crate) struct Draft {
+    pub(crate) file: BodyWriter,
+    pub(crate) has_body: bool,
+    /// Closed segments that are still to come, each with its length and its field.
+    closed: VecDeque<(FileNumber, u32, Vec<u8>)>,
+    names: NamesWritten,
+    /// The parts that follow them.
+    noted: VecDeque<Vec<u8>>,
+    /// `None` when the memo is complete.
+    memo: Option<MemoPlace>,
+    /// What it says rests on so many changes.
+    changes: u64,
+}
+
+impl Draft {
+    pub(crate) fn of_head(log: &Log, head: &Checkpoint, stream: u64) -> Draft {
+        Draft {
+            file: BodyWriter::after(head.to_bytes(stream)),
+            has_body: false,
+            closed: VecDeque::new(),
+            names: NamesWritten::default(),
+            noted: VecDeque::new(),
+            memo: None,
+            changes: log.changes,
+        }
+    }
+
+    pub(crate) fn with_body(mut self, log: &Log) -> Draft {
+        let files = log.files.as_ref().expect("the log is in files");
+        let note = |segment: &Segment| (segment.number(), segment.content.end(), field_of(segment));
+        self.closed = log.segments.iter().map(note).collect();
+        let (.., mut open) = self.closed.pop_back().expect("a log has a segment");
+        // Its subjects may be gone by its turn, so it has names of its own.
+        save_messages(
+            log,
+            self.closed.len(),
+            &mut NamesWritten::default(),
+            &mut open,
+        );
+        let (mut places, mut manifest) = (Vec::new(), Vec::new());
+        files.states.save(&mut places);
+        if let Some(written) = &files.manifests.written {
+            manifest.extend(written.file.0.to_le_bytes());
+            manifest.extend(written.to_bytes());
+        }
+        self.noted = [open, places, manifest].into();
+        self.memo = Some(MemoPlace::before(log.next));
+        self.has_body = true;
+        self
+    }
+
+    /// Adds the next part. Returns `false` if only the last one is left.
+    pub(crate) fn add_part(&mut self, log: &Log, memo: &mut MemoSource<'_>) -> bool {
+        if let Some((number, end, field)) = self.closed.pop_front() {
+            let index = log.segments.with_file(number);
+            let is_same = |index: usize| log.segments[index].content.end() == end;
+            assert!(index.is_none_or(is_same), "a segment changes under a draft");
+            self.file.add(|out| {
+                out.extend(field);
+                if let Some(index) = index {
+                    save_messages(log, index, &mut self.names, out);
+                }
+            });
+        } else if let Some(part) = self.noted.pop_front() {
+            self.file.add(|out| out.extend(part));
+        } else if let Some(place) = &mut self.memo {
+            if self.file.add(|out| memo(place, out)) == 0 {
+                self.memo = None;
+            }
+        } else {
+            return false;
+        }
+        self.changes = log.changes;
+        true
+    }
+
+    /// Adds the last part, if all that the others say is durable. Returns whether it is.
+    pub(crate) fn finish(&mut self, log: &Log) -> bool {
+        // A start from this checkpoint would not know what is still to be overwritten.
+        if log.written().0 < self.changes || log.has_erasures_up_to(self.changes) {
+            return false;
+        }
+        if self.has_body {
+            let (file, bytes) = log.durable_place();
+            let numbers = [file.0, bytes].into_iter().flat_map(u32::to_le_bytes);
+            self.file.add(|out| out.extend(numbers));
+        }
+        true
+    }
+}
+
+fn field_of(segment: &Segment) -> Vec<u8> {
+    let file = segment.file.as_ref().expect("the log is in files");
+    let mut field = Vec::new();
+    add_field(&mut field, |out| {
+        out.extend(segment.base.to_le_bytes());
+        out.extend(file.salt.0.to_le_bytes());
+        out.extend(file.other_bytes.to_le_bytes());
+        out.extend(file.removed_in.iter().flat_map(|file| file.0.to_le_bytes()));
+    });
+    field
+}
+
+fn save_messages(log: &Log, index: usize, names: &mut NamesWritten, out: &mut Vec<u8>) {
+    if log.segments[index].alive() > 0 {
+        log.save_messages(index, names, out);
+    }
+}
+
+impl Log {
+    /// The newest file with a wave, and how much of it is durable.
+    pub(crate) fn durable_place(&self) -> (FileNumber, u32) {
+        let files = self.segments.iter().rev();
+        let mut files = files.filter_map(|segment| segment.file.as_ref());
+        let newest = files.find(|file| file.durable > 0);
+        newest.map_or((FileNumber(0), 0), |file| (file.number, file.durable))
+    }
+}

@@ -1,0 +1,86 @@
+//! The *end mark*: a small file that says how far the log had come at a clean stop. *Control path.*
+//!
+//! Only a later wave or segment proves that a wave was durable. So without the mark, damage at the
+//! end of the newest segment looks like a write that a crash has torn, and the sequences there
+//! would be given again.
+//!
+//! The mark has the form of the head of a next segment: it names the newest file with its length,
+//! and the next sequence. It stays true when the log goes on, as the least that must be there. It
+//! is not synced: without a valid mark, a start does what it does after a crash.
+
+use crate::Log;
+use crate::files::Purpose;
+use crate::format::file_op::{FileNumber, Work};
+use crate::format::head::Head;
+use crate::format::record::Salt;
+use crate::messages::segment::Segment;
+
+#[derive(Debug, Default)]
+pub(crate) struct EndMark {
+    /// What the file has, or is about to get.
+    written: Option<Head>,
+    /// The server stops.
+    pub(crate) is_wanted: bool,
+    /// Writes that have failed.
+    failures: u32,
+}
+
+/// The server is about to end, so a write that fails is repeated at once, and not for long.
+const ATTEMPTS: u32 = 3;
+
+impl EndMark {
+    pub(crate) fn found(written: Option<Head>) -> EndMark {
+        EndMark {
+            written,
+            ..EndMark::default()
+        }
+    }
+
+    pub(crate) fn note_failure(&mut self) {
+        self.written = None;
+        self.failures += 1;
+    }
+}
+
+impl Log {
+    /// The server stops: the end of the log is marked as soon as no wave is in flight.
+    pub fn mark_end(&mut self) {
+        if let Some(files) = &mut self.files {
+            files.end_mark.is_wanted = true;
+        }
+    }
+
+    pub(crate) fn write_end_mark(&mut self) {
+        let Some(files) = self.files.as_mut().filter(|files| files.end_mark.is_wanted) else {
+            return;
+        };
+        let is_writing = |purpose: &Purpose| matches!(purpose, Purpose::Wave(_) | Purpose::MarkEnd);
+        if files.orders.purposes().any(is_writing) || files.end_mark.failures >= ATTEMPTS {
+            return;
+        }
+        let is_written =
+            |segment: &Segment| segment.file.as_ref().is_some_and(|file| file.durable > 0);
+        let Some(newest) = self.segments.iter().rposition(is_written) else {
+            return;
+        };
+        let (base, last_time) = files.waves.durable_end();
+        let mark = Head {
+            stream: files.orders.directory.number,
+            number: FileNumber::END_MARK,
+            salt: Salt(0),
+            base,
+            last_time,
+            previous: self.segments.previous_of(newest + 1),
+            is_copy: false,
+        };
+        let before = files.end_mark.written.replace(mark);
+        if before == Some(mark) {
+            return;
+        }
+        let pieces = vec![mark.to_bytes().into()];
+        let make = before.is_none().then_some(Work::Make);
+        let works = make.into_iter().chain([Work::Write { offset: 0, pieces }]);
+        let works = works.map(|work| (FileNumber::END_MARK, work));
+        files.orders.add(Purpose::MarkEnd, works.collect());
+    }
+}

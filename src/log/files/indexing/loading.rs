@@ -1,0 +1,123 @@
+//! Brings the entries of evicted segments back: from the index file, or else from the segment.
+//! *Control path.*
+
+use super::{Indexing, Part};
+use crate::Log;
+use crate::format::file_op::{FileNumber, FileResult, Work};
+use crate::messages::content::Need;
+
+/// Reads of whole indexes that are out at once.
+const WHOLE_READS_MAX: usize = 4;
+
+impl Log {
+    /// Orders the reads of entries that are wanted.
+    pub(super) fn order_index_reads(&mut self) {
+        let files = self.files.as_mut().expect("the log is in files");
+        let mut wanted = files.index.wanted.take();
+        let are_whole = wanted
+            .iter()
+            .filter(|((_, part), is_out)| *part == Part::Whole && **is_out);
+        let mut whole_reads = are_whole.count();
+        wanted.retain(|(number, part), is_out| {
+            if *is_out {
+                return true;
+            }
+            let segment = self.segments.with_file(*number);
+            let segment = segment.map(|index| &self.segments[index]);
+            let Some(segment) = segment.filter(|segment| segment.is_evicted()) else {
+                files.index.rebuilds.remove(number);
+                return false;
+            };
+            let is_whole = *part == Part::Whole;
+            if is_whole && (whole_reads >= WHOLE_READS_MAX || files.index.is_unreadable(*number)) {
+                return true;
+            }
+            let (purpose, work) = match (&segment.index_file, *part) {
+                (Some(file), _) => {
+                    let place = file.place_of(match *part {
+                        Part::Whole => file.all_blocks(),
+                        Part::Block(block) => block..block + 1,
+                    });
+                    let (offset, bytes) = (place.start, place.end - place.start);
+                    let purpose = Indexing::Read(*part, file.stamp);
+                    (purpose, Work::ReadIndex { offset, bytes })
+                }
+                (None, Part::Whole) => {
+                    let rebuild = files.index.rebuilds.entry(*number).or_default();
+                    (Indexing::Rebuild, rebuild.next_read(segment))
+                }
+                // The whole segment is on its way.
+                (None, Part::Block(_)) => return false,
+            };
+            files.order_index(*number, purpose, work);
+            whole_reads += usize::from(is_whole);
+            *is_out = true;
+            true
+        });
+        files.index.wanted.replace(wanted);
+    }
+
+    pub(super) fn finish_index_read(
+        &mut self,
+        file: FileNumber,
+        part: Part,
+        stamp: u32,
+        read: &FileResult,
+    ) {
+        let index = &mut self.files.as_mut().expect("the log is in files").index;
+        index.wanted.get_mut().remove(&(file, part));
+        let segment = self
+            .segments
+            .with_file(file)
+            .map(|at| &mut self.segments[at]);
+        let Some(segment) = segment.filter(|segment| segment.is_evicted()) else {
+            return;
+        };
+        if segment
+            .index_file
+            .as_ref()
+            .is_some_and(|known| known.stamp == stamp)
+        {
+            let loaded = read.as_ref().ok().and_then(|bytes| match part {
+                Part::Whole => segment.load(bytes),
+                Part::Block(block) => segment.load_block(block, bytes),
+            });
+            if loaded.is_some() {
+                segment.need.set(Need::Awaited);
+                index.cache(segment);
+                index.recount(segment);
+                if part == Part::Whole {
+                    self.age_before(file);
+                }
+                return;
+            }
+            segment.index_file = None;
+        }
+        index.want(file, Part::Whole);
+    }
+
+    pub(super) fn finish_rebuild_read(&mut self, file: FileNumber, read: &FileResult) {
+        let index = &mut self.files.as_mut().expect("the log is in files").index;
+        index.wanted.get_mut().remove(&(file, Part::Whole));
+        let mut rebuild = index.rebuilds.remove(&file).expect("its read was out");
+        let segment = self
+            .segments
+            .with_file(file)
+            .map(|at| &mut self.segments[at]);
+        let Some(segment) = segment.filter(|segment| segment.is_evicted()) else {
+            return;
+        };
+        match read {
+            Ok(bytes) if rebuild.take_in(bytes, segment, &self.subjects) => {
+                segment.load_collected(rebuild.found);
+                segment.need.set(Need::Awaited);
+                index.write_later(file);
+                return index.recount(segment);
+            }
+            Ok(_) => rebuild.failures = 0,
+            Err(_) => rebuild.failures += 1,
+        }
+        index.rebuilds.insert(file, rebuild);
+        index.want(file, Part::Whole);
+    }
+}

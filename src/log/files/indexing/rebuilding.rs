@@ -1,0 +1,77 @@
+//! Finds the entries of an evicted segment in its own file, when the index file is of no use.
+//! *Control path.*
+//!
+//! Invariant: a read that fails says nothing about a message, and is tried again. A message counts
+//! as damaged only if the bytes were read, and its record is not among them.
+
+use crate::format::file_op::Work;
+use crate::format::head;
+use crate::format::record::{self, Record, length};
+use crate::messages::segment::{Entry, Segment};
+use crate::messages::subjects::Subjects;
+
+#[derive(Debug)]
+pub(super) struct Rebuild {
+    /// What to read next.
+    offset: u32,
+    bytes: u32,
+    pub(super) found: Vec<Entry>,
+    /// Reads that have failed since the last [`crate::Log::retry`].
+    pub(super) failures: u32,
+}
+
+const SLICE_BYTES: u32 = 256 << 10;
+
+impl Default for Rebuild {
+    fn default() -> Rebuild {
+        Rebuild {
+            offset: head::HEAD_BYTES,
+            bytes: SLICE_BYTES,
+            found: Vec::new(),
+            failures: 0,
+        }
+    }
+}
+
+impl Rebuild {
+    pub(super) fn next_read(&self, segment: &Segment) -> Work {
+        let (offset, bytes) = (self.offset, self.wanted(segment));
+        Work::Read { offset, bytes }
+    }
+
+    fn wanted(&self, segment: &Segment) -> u32 {
+        let left = segment.content.end().saturating_sub(self.offset);
+        self.bytes.min(left)
+    }
+
+    /// Takes in what was read. Returns whether the file has ended.
+    pub(super) fn take_in(&mut self, mut rest: &[u8], segment: &Segment, names: &Subjects) -> bool {
+        let salt = segment.file.as_ref().expect("it has a file").salt;
+        // Damage may have cut the file short.
+        let end = match length(rest.len()) < self.wanted(segment) {
+            true => self.offset + length(rest.len()),
+            false => segment.content.end().max(self.offset),
+        };
+        self.bytes = SLICE_BYTES;
+        while rest.len() >= record::HEAD_BYTES {
+            let bytes = record::u32_at(rest, 0).unwrap_or(0);
+            let is_possible = record::has_kind(rest) && bytes <= end - self.offset;
+            if is_possible && bytes as usize > rest.len() {
+                self.bytes = SLICE_BYTES.max(bytes);
+                return false;
+            }
+            let verified = is_possible.then(|| record::verified(rest, salt, self.offset));
+            let verified = verified.flatten();
+            if let Some(Record::Message(message)) = verified.and_then(record::parse)
+                && let Some(id) = names.find(message.subject)
+            {
+                segment.collect(&mut self.found, &message, id, (self.offset, bytes));
+            }
+            // After damage, the next record may begin at any byte.
+            let step = verified.map_or(1, <[u8]>::len);
+            rest = &rest[step..];
+            self.offset += length(step);
+        }
+        ((end - self.offset) as usize) < record::HEAD_BYTES
+    }
+}

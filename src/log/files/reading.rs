@@ -1,0 +1,208 @@
+//! Reads records from the files. *Hot path.*
+//!
+//! Invariant: a read that fails says nothing about a message. Only bytes that were read and have a
+//! wrong checksum are damage.
+
+use crate::files::indexing::Part;
+use crate::files::{Files, Purpose};
+use crate::format::file_op::{FileNumber, FileResult, Work};
+use crate::format::record;
+use crate::messages::content::{Need, PIECE_BYTES};
+use crate::messages::segment::{Entry, Segment};
+use crate::messages::segments::Segments;
+use crate::{Log, Lookup, Sequence};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Range, RangeInclusive};
+
+/// What earlier reads have shown.
+#[derive(Debug, Default)]
+pub(crate) struct Reads {
+    /// Where the last one has ended.
+    last: Option<(FileNumber, u32)>,
+    /// How often reads from these places have failed since the last [`Log::retry`].
+    failed: BTreeMap<(FileNumber, u32), u32>,
+    damaged: BTreeSet<Sequence>,
+    /// From the first to the last damaged message of which the owner has not heard.
+    untold: Option<RangeInclusive<Sequence>>,
+}
+
+/// Reads of a message that fail before the next one waits for [`Log::retry`].
+pub(crate) const READ_ATTEMPTS: u32 = 3;
+
+impl Reads {
+    pub(crate) fn have_failed(&self) -> bool {
+        !self.failed.is_empty()
+    }
+
+    pub(crate) fn retry(&mut self) {
+        self.failed.clear();
+    }
+
+    fn failures(&self, file: FileNumber, offset: u32) -> u32 {
+        self.failed.get(&(file, offset)).copied().unwrap_or(0)
+    }
+}
+
+impl Log {
+    /// Whether reads of this message have failed just now, and the next one is some time away.
+    pub fn is_unreadable(&self, sequence: Sequence) -> bool {
+        let segment = self
+            .segments
+            .index_of(sequence)
+            .map(|at| &self.segments[at]);
+        let Some((files, segment)) = self.files.as_ref().zip(segment) else {
+            return false;
+        };
+        let has_failed =
+            |entry: &Entry| files.reads.failures(segment.number(), entry.offset) >= READ_ATTEMPTS;
+        segment.entry(sequence).is_some_and(has_failed)
+            || files.index.is_unreadable(segment.number()) && segment.contains(sequence)
+    }
+
+    /// Whether any read has failed since the last [`Log::retry`].
+    pub fn has_failed_reads(&self) -> bool {
+        let files = self.files.as_ref();
+        files.is_some_and(|files| files.reads.have_failed() || files.index.has_failed_reads())
+    }
+
+    /// The first and the last message that reads have found to be damaged since the last call.
+    pub fn take_new_damage(&mut self) -> Option<RangeInclusive<Sequence>> {
+        self.files.as_mut()?.reads.untold.take()
+    }
+}
+
+/// What is read for a message at a random place, such as the value of a key. Each byte that is read
+/// is verified, and takes the place of another one in the cache.
+const RANDOM_READ_BYTES: usize = 4 << 10;
+
+impl Files {
+    /// How much to read from `offset` on: a whole piece if a reader seems to go through the file.
+    /// It does if it comes from a piece in memory, or has skipped little since the last read.
+    fn read_ahead(&self, segment: &Segment, offset: u32) -> usize {
+        if self.reads.failures(segment.number(), offset) > 0 {
+            // A bad block may lie behind the message.
+            return 0;
+        }
+        let last = self
+            .reads
+            .last
+            .filter(|(file, _)| *file == segment.number());
+        let skipped = last.and_then(|(_, end)| offset.checked_sub(end));
+        let is_near = skipped.is_some_and(|bytes| (bytes as usize) < PIECE_BYTES / 4);
+        match is_near || segment.content.has_piece_before(offset) {
+            true => self.cache.room.clamp(RANDOM_READ_BYTES, PIECE_BYTES),
+            false => RANDOM_READ_BYTES,
+        }
+    }
+
+    /// Orders the entry of a message in an evicted segment.
+    pub(crate) fn read_entry(&self, segment: &Segment, sequence: Sequence) -> Lookup<'static> {
+        let part = segment.block_for(sequence).map_or(Part::Whole, Part::Block);
+        self.index.want(segment.number(), part);
+        Lookup::Reading
+    }
+
+    /// The answer for a message of which the segment has no record.
+    pub(crate) fn read_lost(
+        &mut self,
+        file: FileNumber,
+        sequence: Sequence,
+        entry: &Entry,
+    ) -> Lookup<'static> {
+        self.note_damage(file, sequence, entry.record_bytes());
+        Lookup::Damaged
+    }
+
+    /// Orders what is missing to read a message.
+    pub(crate) fn read(
+        &mut self,
+        segment: &Segment,
+        sequence: Sequence,
+        offset: u32,
+    ) -> Lookup<'static> {
+        if self.reads.damaged.contains(&sequence) {
+            return Lookup::Damaged;
+        }
+        let number = segment.number();
+        if self.compactor.is_replacing(number)
+            || self.reads.failures(number, offset) >= READ_ATTEMPTS
+        {
+            return Lookup::Reading;
+        }
+        let mut range = segment.to_read(offset, self.read_ahead(segment, offset));
+        for purpose in self.orders.purposes() {
+            if let Purpose::Read(file, out) = purpose
+                && *file == number
+            {
+                if out.contains(&offset) {
+                    return Lookup::Reading;
+                }
+                if out.start > offset {
+                    range.end = range.end.min(out.start);
+                }
+            }
+        }
+        let work = Work::Read {
+            offset: range.start,
+            bytes: range.end - range.start,
+        };
+        self.cache.room = self.cache.room.saturating_sub(range.len());
+        self.reads.last = Some((number, range.end));
+        let purpose = Purpose::Read(number, range);
+        self.orders.add(purpose, vec![(number, work)]);
+        Lookup::Reading
+    }
+
+    pub(crate) fn finish_read(
+        &mut self,
+        segments: &mut Segments,
+        number: FileNumber,
+        range: Range<u32>,
+        result: FileResult,
+    ) {
+        let index = segments.with_file(number);
+        let Some(segment) = index.and_then(|index| segments.get_mut(index)) else {
+            return;
+        };
+        let wanted = (range.end - range.start) as usize;
+        let messages = segment.messages_in(range.start, wanted);
+        let Ok(bytes) = result else {
+            // The caller asks again.
+            *self.reads.failed.entry((number, range.start)).or_default() += 1;
+            return;
+        };
+        self.reads.failed.remove(&(number, range.start));
+        let mut bytes = Vec::from(bytes);
+        bytes.resize(wanted, 0);
+        for (sequence, entry) in messages {
+            let start = (entry.offset - range.start) as usize;
+            if let Some(rest) = bytes.get_mut(start..)
+                && !segment.is_intact(entry, rest)
+            {
+                // Without a head it is no record, so it is never read as one.
+                rest.iter_mut()
+                    .take(record::HEAD_BYTES)
+                    .for_each(|byte| *byte = 0);
+                self.note_damage(number, sequence, entry.record_bytes());
+            }
+        }
+        segment.content.insert(range.start, bytes.into());
+        segment.need.set(Need::Awaited);
+        self.cache.add_read(number, range);
+        self.cache.note_miss();
+    }
+
+    fn note_damage(&mut self, file: FileNumber, sequence: Sequence, bytes: usize) {
+        if !self.reads.damaged.insert(sequence) {
+            return;
+        }
+        let untold = self.reads.untold.take().unwrap_or(sequence..=sequence);
+        self.reads.untold = Some(sequence.min(*untold.start())..=sequence.max(*untold.end()));
+        let report = self.report.get_or_insert_default();
+        report.lost.push(sequence..=sequence);
+        match report.damaged.last_mut() {
+            Some((last, sum)) if *last == file => *sum += bytes as u64,
+            _ => report.damaged.push((file, bytes as u64)),
+        }
+    }
+}

@@ -1,0 +1,412 @@
+//! Where the states beside the messages stand in the files. *Both paths.*
+//!
+//! The log notes which file has the latest complete value of each. That file, and all after it,
+//! cannot go. The values themselves are kept for checkpoints: `checkpointing.rs`.
+//!
+//! A state that was removed stays noted too, as long as older files may have a value of it: without
+//! the record of its removal, it would come back with the next start.
+//!
+//! The copy of a file has the states that were in use then. When copies have much more of them than
+//! is in use now, the oldest one is given up as their place, and may be copied again.
+
+use crate::Log;
+use crate::files::Files;
+use crate::format::body::{add_field, next_field};
+use crate::format::changes::Change;
+use crate::format::file_op::FileNumber;
+use crate::format::record::{Record, u32_at, u64_at};
+use crate::messages::segments::Segments;
+use hashbrown::HashMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+use trunkline_base::keyed::Keyed;
+
+#[derive(Debug, Default)]
+pub(crate) struct States {
+    by_name: HashMap<Box<[u8]>, State, Keyed>,
+    /// By the file with the latest value.
+    values: BTreeSet<(FileNumber, Box<[u8]>)>,
+    /// Those that were removed, by the file that says so.
+    removals: BTreeSet<(FileNumber, Box<[u8]>)>,
+    /// What it takes to write all of them anew.
+    bytes: u64,
+    /// Removals that are not durable yet, each with the number of its change.
+    fresh_removals: VecDeque<(u64, Box<[u8]>)>,
+    /// Bytes of values and their changes in each copy of a file, and the sum.
+    in_copies: BTreeMap<FileNumber, u32>,
+    in_copies_bytes: u64,
+}
+
+/// The memory for a removed state, with a name of the greatest length.
+const REMOVAL_BYTES: u64 = 640;
+
+/// What a state takes at most beside its name and value: the head of its record, and perhaps a
+/// wave and a file of its own.
+const STATE_EXTRA_BYTES: usize = 160;
+
+#[derive(Clone, Copy, Debug)]
+struct State {
+    /// The file with the latest value, or with its removal.
+    latest: FileNumber,
+    /// No older file has a record of it.
+    oldest: FileNumber,
+    is_removed: bool,
+    /// The number of the change that has removed it; 0 if that is not known.
+    removed_by: u64,
+    bytes: u64,
+}
+
+/// What keeps a file from being removed.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Hold {
+    /// A state has its latest value there, or earlier. Its owner must write it anew.
+    Value,
+    /// The removal of this state must be written anew.
+    Removal(Box<[u8]>),
+}
+
+impl States {
+    /// Appends the part of a checkpoint. All removals are durable when that is written.
+    pub(crate) fn save(&self, out: &mut Vec<u8>) {
+        add_field(out, |out| {
+            for (file, bytes) in &self.in_copies {
+                out.extend([file.0, *bytes].into_iter().flat_map(u32::to_le_bytes));
+            }
+        });
+        for (_, name) in self.values.iter().chain(&self.removals) {
+            let state = &self.by_name[name];
+            add_field(out, |out| {
+                out.extend(state.latest.0.to_le_bytes());
+                out.extend(state.oldest.0.to_le_bytes());
+                out.extend(state.bytes.to_le_bytes());
+                out.push(state.is_removed.into());
+                out.extend_from_slice(name);
+            });
+        }
+    }
+
+    /// The reverse of [`States::save`].
+    pub(crate) fn restore(mut rest: &[u8], exists: impl Fn(FileNumber) -> bool) -> Option<States> {
+        let mut states = States::default();
+        for copy in next_field(&mut rest)?.chunks_exact(8) {
+            let file = FileNumber(u32_at(copy, 0)?);
+            if exists(file) {
+                states.take_copied(file);
+                states.add_copied(file, u32_at(copy, 4)?);
+            }
+        }
+        while !rest.is_empty() {
+            let (fields, name) = next_field(&mut rest)?.split_at_checked(17)?;
+            let state = State {
+                latest: FileNumber(u32_at(fields, 0)?),
+                oldest: FileNumber(u32_at(fields, 4)?),
+                is_removed: fields[16] == 1,
+                removed_by: 0,
+                bytes: u64_at(fields, 8).filter(|bytes| *bytes <= u32::MAX.into())?,
+            };
+            states.forget(name);
+            if !state.is_removed || state.oldest < state.latest {
+                states.bytes += state.bytes;
+                states.by_name.insert(name.into(), state);
+                states.like(state).insert((state.latest, name.into()));
+            }
+        }
+        Some(states)
+    }
+
+    /// The files with the latest values.
+    pub(crate) fn files_with_values(&self) -> impl Iterator<Item = FileNumber> {
+        self.values.iter().map(|(file, _)| *file)
+    }
+
+    /// Notes in which file a record of a state is.
+    pub(crate) fn note(&mut self, record: &Record<'_>, file: FileNumber) {
+        match record {
+            Record::PutState { name, value } => self.put(name, value, file),
+            Record::RemoveState { name } => self.remove(name, file),
+            _ => {}
+        }
+    }
+
+    /// Notes a record with the complete value of a state.
+    fn put(&mut self, name: &[u8], value: &[u8], file: FileNumber) {
+        self.set(name, Some(value), file);
+    }
+
+    /// Notes a record that removes a state.
+    fn remove(&mut self, name: &[u8], file: FileNumber) {
+        if self.by_name.contains_key(name) {
+            self.set(name, None, file);
+        }
+    }
+
+    /// The file with the latest value of a state, or with its removal.
+    pub(crate) fn latest(&self, name: &[u8]) -> Option<FileNumber> {
+        self.by_name.get(name).map(|state| state.latest)
+    }
+
+    pub(crate) fn is_removed(&self, name: &[u8]) -> bool {
+        self.by_name.get(name).is_some_and(|state| state.is_removed)
+    }
+
+    /// The oldest file with the latest value of a state.
+    pub(crate) fn oldest_value(&self) -> Option<FileNumber> {
+        self.values.first().map(|(file, _)| *file)
+    }
+
+    /// Notes that only damage in `file` tells of a state. So the file stays until the owner has
+    /// dealt with it.
+    pub(crate) fn note_lost(&mut self, name: &[u8], file: FileNumber) {
+        if self.latest(name).is_none() || self.is_removed(name) {
+            self.put(name, b"", file);
+        }
+    }
+
+    pub(crate) fn removals_bytes(&self) -> u64 {
+        self.removals.len() as u64 * REMOVAL_BYTES
+    }
+
+    /// What keeps `file` from being removed. `has_any` says whether a file exists
+    /// whose number is in a range.
+    pub(crate) fn hold(
+        &mut self,
+        file: FileNumber,
+        has_any: impl Fn(Range<FileNumber>) -> bool,
+    ) -> Option<Hold> {
+        if self.value_up_to(file).is_some() {
+            return Some(Hold::Value);
+        }
+        loop {
+            let (latest, name) = self
+                .removals
+                .first()
+                .filter(|(latest, _)| *latest <= file)?;
+            let name = name.clone();
+            if has_any(self.by_name.get(&name)?.oldest..*latest) {
+                return Some(Hold::Removal(name));
+            }
+            self.forget(&name);
+        }
+    }
+
+    /// The state with the oldest value, if that is in `file` or before it.
+    fn value_up_to(&self, file: FileNumber) -> Option<&[u8]> {
+        let first = self.values.first().filter(|(latest, _)| *latest <= file);
+        first.map(|(_, name)| &**name)
+    }
+
+    /// So many changes are durable.
+    pub(crate) fn mark_durable(&mut self, changes: u64) {
+        while let Some((change, _)) = self.fresh_removals.front()
+            && *change <= changes
+            && let Some((change, name)) = self.fresh_removals.pop_front()
+        {
+            if self
+                .by_name
+                .get(&name)
+                .is_some_and(|state| state.removed_by == change)
+            {
+                self.removal_is_durable(&name);
+            }
+        }
+    }
+
+    /// Forgets a removed state if it has begun and ended in one file.
+    pub(crate) fn removal_is_durable(&mut self, name: &[u8]) {
+        if self
+            .by_name
+            .get(name)
+            .is_some_and(|state| state.oldest == state.latest)
+        {
+            self.forget(name);
+        }
+    }
+
+    /// Notes that the copy of a file has these further bytes of values and their changes.
+    pub(crate) fn add_copied(&mut self, file: FileNumber, bytes: u32) {
+        *self.in_copies.entry(file).or_default() += bytes;
+        self.in_copies_bytes += u64::from(bytes);
+    }
+
+    /// Takes back all that was noted for the copy of a file, and returns it.
+    pub(crate) fn take_copied(&mut self, file: FileNumber) -> u32 {
+        let bytes = self.in_copies.remove(&file).unwrap_or(0);
+        self.in_copies_bytes -= u64::from(bytes);
+        bytes
+    }
+
+    /// The oldest copy with states, if most of those in copies are not in use.
+    fn outdated_copy(&self) -> Option<FileNumber> {
+        let oldest = self.in_copies.keys().next().copied();
+        oldest.filter(|_| self.in_copies_bytes > 2 * self.bytes)
+    }
+
+    /// Without a value, the state is removed.
+    fn set(&mut self, name: &[u8], value: Option<&[u8]>, file: FileNumber) {
+        let state = State {
+            latest: file,
+            oldest: self.forget(name).map_or(file, |state| state.oldest),
+            is_removed: value.is_none(),
+            removed_by: 0,
+            bytes: (STATE_EXTRA_BYTES + name.len() + value.map_or(0, <[u8]>::len)) as u64,
+        };
+        self.bytes += state.bytes;
+        self.by_name.insert(name.into(), state);
+        self.like(state).insert((file, name.into()));
+    }
+
+    fn forget(&mut self, name: &[u8]) -> Option<State> {
+        let (name, state) = self.by_name.remove_entry(name)?;
+        self.like(state).remove(&(state.latest, name));
+        self.bytes -= state.bytes;
+        Some(state)
+    }
+
+    /// The values or the removals.
+    fn like(&mut self, state: State) -> &mut BTreeSet<(FileNumber, Box<[u8]>)> {
+        match state.is_removed {
+            true => &mut self.removals,
+            false => &mut self.values,
+        }
+    }
+}
+
+impl Log {
+    /// Keeps `value` under `name`: the state of a consumer, or the stream's configuration. After a
+    /// restart the log gives it back, with the changes since.
+    pub fn put_state(&mut self, name: &[u8], value: &[u8]) {
+        self.record(&Change::PutState(name, value));
+        self.write_state(&Record::PutState { name, value });
+    }
+
+    /// Adds a change to a state. The log does not look into it.
+    pub fn change_state(&mut self, name: &[u8], change: &[u8]) {
+        self.record(&Change::ChangeState(name, change));
+        self.write_state(&Record::ChangeState { name, change });
+    }
+
+    pub fn remove_state(&mut self, name: &[u8]) {
+        self.record(&Change::RemoveState(name));
+        self.write_state(&Record::RemoveState { name });
+        if let Some(files) = &mut self.files
+            && let Some(state) = files.states.by_name.get_mut(name)
+        {
+            state.removed_by = self.changes;
+            files
+                .states
+                .fresh_removals
+                .push_back((self.changes, name.into()));
+        }
+    }
+
+    /// A state of which the value keeps space on the disk from being freed, until its owner puts it
+    /// anew.
+    pub fn outdated_state(&mut self) -> Option<Box<[u8]>> {
+        let (files, segments) = (self.files.as_mut()?, &mut self.segments);
+        let in_empty_file = files.state_in_empty_file(segments);
+        in_empty_file.or_else(|| files.state_in_outdated_copy(segments, self.segment_bytes_max))
+    }
+
+    pub(crate) fn write_state(&mut self, record: &Record<'_>) {
+        self.changes += 1;
+        if self.files.is_none() {
+            if let Some(own) = &mut self.replication {
+                own.states.note_state(record);
+            }
+            return;
+        }
+        let segment = self.open_segment(0);
+        let number = segment.number();
+        let closed = segment.append_record(record);
+        self.note_closed(number, closed);
+        if let Some(files) = &mut self.files {
+            files.states.note(record, number);
+            files.checkpoints.note_state(record);
+        }
+    }
+}
+
+impl Files {
+    /// A state that keeps a copy from losing the states that it has. Copies that no state keeps are
+    /// looked at for being copied again.
+    fn state_in_outdated_copy(
+        &mut self,
+        segments: &mut Segments,
+        bytes_max: usize,
+    ) -> Option<Box<[u8]>> {
+        loop {
+            let copy = self.states.outdated_copy()?;
+            if let Some(name) = self.states.value_up_to(copy) {
+                return Some(name.into());
+            }
+            let bytes = self.states.take_copied(copy);
+            if let Some(index) = segments.with_file(copy) {
+                segments[index].discount_other_bytes(bytes);
+                self.compactor.look_at(&segments[index], bytes_max);
+            }
+        }
+    }
+
+    /// A state that keeps a file without messages.
+    ///
+    /// There is none while such files take less than twice the bytes of all states. Otherwise
+    /// states that fill a file would be written anew without end: the new file has no messages
+    /// either.
+    fn state_in_empty_file(&self, segments: &Segments) -> Option<Box<[u8]>> {
+        let last = segments.back()?.number();
+        let empty = self.emptied.newest_before(last)?;
+        let name = self.states.value_up_to(empty)?;
+        let mut held_bytes = 0;
+        for number in self.emptied.among(self.states.latest(name)?..last) {
+            if let Some(index) = segments.with_file(number)
+                && segments[index].alive() == 0
+            {
+                held_bytes += u64::from(segments[index].content.end());
+            }
+            if held_bytes > 2 * self.states.bytes {
+                return Some(name.into());
+            }
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn held(states: &mut States, file: u32, there: &[u32]) -> Option<Hold> {
+        states.hold(FileNumber(file), |range| {
+            there
+                .iter()
+                .any(|number| range.contains(&FileNumber(*number)))
+        })
+    }
+
+    #[test]
+    fn a_file_is_held_by_the_latest_value() {
+        let mut states = States::default();
+        states.put(b"a", b"", FileNumber(1));
+        assert_eq!(held(&mut states, 0, &[]), None);
+        // A file between the value and now may have changes of it.
+        assert_eq!(held(&mut states, 2, &[1, 2]), Some(Hold::Value));
+        states.put(b"a", b"", FileNumber(3));
+        assert_eq!(held(&mut states, 2, &[1, 2]), None);
+    }
+
+    #[test]
+    fn a_removal_is_kept_while_an_older_file_has_the_value() {
+        let mut states = States::default();
+        states.put(b"a", b"", FileNumber(1));
+        states.put(b"a", b"", FileNumber(2));
+        states.remove(b"a", FileNumber(3));
+        states.remove(b"never there", FileNumber(3));
+        assert_eq!(
+            held(&mut states, 3, &[1, 3]),
+            Some(Hold::Removal((*b"a").into()))
+        );
+        assert_eq!(held(&mut states, 3, &[3]), None);
+        assert!(states.by_name.is_empty() && states.removals.is_empty());
+        assert_eq!(states.bytes, 0);
+    }
+}

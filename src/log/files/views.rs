@@ -1,0 +1,328 @@
+//! A *view* gives the messages that a log had at one moment, in order, while the log goes on.
+//! *Control path*; without a view, a removal pays one comparison.
+//!
+//! A view reads the log itself, and *keeps* each message that is removed before its turn. Of one in
+//! a file it keeps the place, and neighbours share a *run*: so a work queue that is emptied
+//! meanwhile takes next to no memory. Of any other it keeps a copy.
+//!
+//! Invariants
+//! - While there is a view, messages are removed one by one.
+//! - A file with a run is not removed, copied or overwritten. A copy that is taking its place just
+//!   then has the messages of the run.
+//! - A view that would keep more than [`KEPT_BYTES_MAX`] is lost, and says so. It never leaves out
+//!   a message.
+
+use crate::files::{Files, Purpose};
+use crate::format::file_op::{FileNumber, FileResult, Work};
+use crate::format::record::{self, Record, Salt, length};
+use crate::messages::segment::{Copied, Segment};
+use crate::{Log, Lookup, Sequence};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::ops::{Range, RangeInclusive};
+
+/// Names a view of one log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ViewId(u64);
+
+/// What comes next in a view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InView {
+    Message(Sequence),
+    End,
+    /// Too much was removed before its turn.
+    Lost,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Views {
+    open: BTreeMap<ViewId, View>,
+    /// How many there have been.
+    count: u64,
+}
+
+#[derive(Debug, Default)]
+struct View {
+    /// The messages before this one have had their turn.
+    next: Sequence,
+    last: Sequence,
+    /// Whole records.
+    copies: BTreeMap<Sequence, Box<[u8]>>,
+    /// By file and first sequence.
+    runs: BTreeMap<(FileNumber, Sequence), Run>,
+    kept_bytes: usize,
+    window: Window,
+}
+
+/// Messages of one file with consecutive sequences.
+#[derive(Debug)]
+struct Run {
+    last: Sequence,
+    /// Of a record at or before the next message.
+    offset: u32,
+}
+
+/// What a view has last read for its runs.
+#[derive(Debug, Default)]
+struct Window {
+    file: FileNumber,
+    start: u32,
+    bytes: Bytes,
+    is_read_out: bool,
+    /// The next read waits for [`Log::retry`].
+    has_failed: bool,
+}
+
+/// How far the search for the record of a message has come.
+enum Search {
+    /// It is at the offset of the run.
+    Found,
+    /// So many bytes are needed from the offset of the run on.
+    Unread(u32),
+    Damaged,
+}
+
+const KEPT_BYTES_MAX: usize = 64 << 20;
+/// The memory of a run, and of a copy beside its record.
+const KEPT_EXTRA_BYTES: usize = 64;
+const WINDOW_BYTES: u32 = 64 << 10;
+
+impl Log {
+    /// Begins a view of the messages that there are now. It lasts until [`Log::close_view`].
+    pub fn open_view(&mut self) -> ViewId {
+        let state = self.state();
+        let view = View {
+            next: state.first,
+            last: state.last,
+            ..View::default()
+        };
+        self.views.count += 1;
+        let id = ViewId(self.views.count);
+        self.views.open.insert(id, view);
+        id
+    }
+
+    pub fn close_view(&mut self, id: ViewId) {
+        self.views.open.remove(&id);
+    }
+
+    /// The memory of what a view keeps.
+    pub fn view_bytes(&self, id: ViewId) -> usize {
+        self.views.open.get(&id).map_or(0, |view| view.kept_bytes)
+    }
+
+    /// The first message of a view that has not had its turn.
+    pub fn next_in_view(&self, id: ViewId) -> InView {
+        let Some(view) = self.views.open.get(&id) else {
+            return InView::Lost;
+        };
+        let candidates = [
+            self.first_in(view.next, view.last),
+            view.copies.keys().next().copied(),
+            (view.runs.keys().next()).map(|(_, first)| view.next.max(*first)),
+        ];
+        let next = candidates.into_iter().flatten().min();
+        next.map_or(InView::End, InView::Message)
+    }
+
+    /// Reads the message that [`Log::next_in_view`] has named.
+    pub fn get_in_view(&mut self, id: ViewId, sequence: Sequence) -> Lookup<'_> {
+        if self.contains(sequence) {
+            return self.get(sequence);
+        }
+        let view = self.views.open.get_mut(&id).expect("it has a next message");
+        if view.copies.contains_key(&sequence) {
+            return message_in(Some(&*view.copies[&sequence]));
+        }
+        let files = self.files.as_mut().expect("only files have runs");
+        let ((number, _), run) = view.runs.iter_mut().next().expect("the message is kept");
+        let index = self.segments.with_file(*number);
+        let file = index.and_then(|index| self.segments[index].file.as_ref());
+        let (number, file) = (*number, file.expect("a file with a run stays"));
+        if files.compactor.is_replacing(number) {
+            return Lookup::Reading;
+        }
+        match view.window.search(number, file.durable, run, sequence) {
+            Search::Found => view.window.message_at(run.offset, file.salt),
+            Search::Damaged => Lookup::Damaged,
+            Search::Unread(_) if view.window.is_read_out || view.window.has_failed => {
+                Lookup::Reading
+            }
+            Search::Unread(needed) => {
+                let offset = run.offset;
+                let bytes = needed.max(WINDOW_BYTES).min(file.durable - offset);
+                view.window.is_read_out = true;
+                let purpose = Purpose::ReadForView(id, number, offset..offset + bytes);
+                let works = vec![(number, Work::Read { offset, bytes })];
+                files.orders.add(purpose, works);
+                Lookup::Reading
+            }
+        }
+    }
+
+    /// The message that [`Log::next_in_view`] has named has had its turn.
+    pub fn pass_in_view(&mut self, id: ViewId, sequence: Sequence) {
+        let view = self.views.open.get_mut(&id).expect("it has a next message");
+        assert!(view.next <= sequence, "a view goes forward");
+        view.next = sequence + 1;
+        if let Some(copy) = view.copies.remove(&sequence) {
+            view.kept_bytes -= KEPT_EXTRA_BYTES + copy.len();
+        } else if let Some(run) = view.runs.first_entry()
+            && run.get().last == sequence
+        {
+            run.remove();
+            view.kept_bytes -= KEPT_EXTRA_BYTES;
+        }
+    }
+}
+
+fn message_in(bytes: Option<&[u8]>) -> Lookup<'_> {
+    match bytes.and_then(record::parse) {
+        Some(Record::Message(message)) => Lookup::Ready(message),
+        _ => Lookup::Damaged,
+    }
+}
+
+impl Views {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// The memory of what all views keep.
+    #[inline]
+    pub(crate) fn bytes(&self) -> u64 {
+        self.open.values().map(|view| view.kept_bytes as u64).sum()
+    }
+
+    /// A message of this segment is about to be removed.
+    #[inline(never)]
+    pub(crate) fn keep(&mut self, segment: &Segment, sequence: Sequence) {
+        self.open.retain(|_, view| {
+            if (view.next..=view.last).contains(&sequence) {
+                view.keep(segment, sequence);
+            }
+            view.kept_bytes <= KEPT_BYTES_MAX
+        });
+    }
+
+    /// For each view, the files from its first run to its last one.
+    pub(crate) fn files(&self) -> impl Iterator<Item = RangeInclusive<FileNumber>> {
+        self.open.values().filter_map(|view| {
+            let (first, last) = (view.runs.keys().next()?, view.runs.keys().next_back()?);
+            Some(first.0..=last.0)
+        })
+    }
+
+    /// The messages of a file have other places now.
+    pub(crate) fn file_is_replaced(&mut self, file: FileNumber, copied: &Copied) {
+        for view in self.open.values_mut() {
+            for (_, run) in view.runs.range_mut((file, 0)..=(file, Sequence::MAX)) {
+                let place = copied.place_of(run.offset);
+                run.offset = place.expect("it was removed after the copy was complete");
+            }
+            if view.window.file == file {
+                view.window.bytes = Bytes::new();
+            }
+        }
+    }
+
+    pub(crate) fn finish_read(
+        &mut self,
+        id: ViewId,
+        file: FileNumber,
+        range: Range<u32>,
+        result: FileResult,
+    ) {
+        let Some(View { window, .. }) = self.open.get_mut(&id) else {
+            return;
+        };
+        (window.is_read_out, window.has_failed) = (false, result.is_err());
+        if let Ok(bytes) = result {
+            // What a file lacks is damaged.
+            let mut bytes = Vec::from(bytes);
+            bytes.resize(range.len(), 0);
+            (window.file, window.start, window.bytes) = (file, range.start, bytes.into());
+        }
+    }
+
+    pub(crate) fn have_failed_reads(&self) -> bool {
+        self.open.values().any(|view| view.window.has_failed)
+    }
+
+    pub(crate) fn retry(&mut self) {
+        for view in self.open.values_mut() {
+            view.window.has_failed = false;
+        }
+    }
+}
+
+impl View {
+    fn keep(&mut self, segment: &Segment, sequence: Sequence) {
+        let Some(entry) = segment.indexed_entry(sequence) else {
+            return;
+        };
+        let (offset, bytes) = (entry.offset, entry.record_bytes());
+        let file = segment.file.as_ref().filter(|_| !entry.is_lost());
+        // A wave that fails moves the records that are not durable, and leaves removed ones out.
+        let Some(file) = file.filter(|file| offset + length(bytes) <= file.durable) else {
+            let copy = segment.content.get(offset, bytes);
+            let copy = copy.filter(|_| !entry.is_lost()).unwrap_or_default();
+            self.kept_bytes += KEPT_EXTRA_BYTES + copy.len();
+            self.copies.insert(sequence, copy.into());
+            return;
+        };
+        let key = (file.number, sequence);
+        match self.runs.range_mut((file.number, 0)..key).next_back() {
+            Some((_, run)) if run.last + 1 == sequence => run.last = sequence,
+            _ => {
+                let last = sequence;
+                self.runs.insert(key, Run { last, offset });
+                self.kept_bytes += KEPT_EXTRA_BYTES;
+            }
+        }
+    }
+}
+
+impl Window {
+    /// Moves a run to the record of its message `sequence`. The records of the file go up to `end`.
+    fn search(&self, file: FileNumber, end: u32, run: &mut Run, sequence: Sequence) -> Search {
+        let head_bytes = length(record::HEAD_BYTES);
+        loop {
+            let left = end.saturating_sub(run.offset);
+            if left < head_bytes {
+                return Search::Damaged;
+            }
+            let rest = self.rest(run.offset).filter(|_| self.file == file);
+            let Some((bytes, found)) = rest.and_then(record::peek) else {
+                return Search::Unread(head_bytes);
+            };
+            if !(head_bytes..=left).contains(&bytes) || found > Some(sequence) {
+                return Search::Damaged;
+            }
+            if found == Some(sequence) {
+                return match rest.and_then(record::first) {
+                    Some(_) => Search::Found,
+                    None => Search::Unread(bytes),
+                };
+            }
+            run.offset += bytes;
+        }
+    }
+
+    fn message_at(&self, offset: u32, salt: Salt) -> Lookup<'_> {
+        let rest = self.rest(offset).unwrap_or_default();
+        message_in(record::verified(rest, salt, offset))
+    }
+
+    fn rest(&self, offset: u32) -> Option<&[u8]> {
+        self.bytes.get(offset.checked_sub(self.start)? as usize..)
+    }
+}
+
+impl Files {
+    /// Whether a view may have a run in this file.
+    pub(crate) fn is_viewed(&self, file: FileNumber) -> bool {
+        self.viewed.iter().any(|files| files.contains(&file))
+    }
+}

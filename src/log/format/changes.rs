@@ -1,0 +1,168 @@
+//! The changes of a log, as one replica tells them to another. *Hot path* of replicated streams.
+//!
+//! ```text
+//! 1 sequence, time u64, subject, headers, payload | 2 next, last time | 3 first, count - 1
+//! | 4 sequence | 5 name, value | 6 name, change | 7 name
+//! ```
+//!
+//! Invariant: a change of messages may be applied twice. A message below the next sequence is
+//! skipped, and so is the removal of an absent one.
+
+use crate::codec::{Put, Take};
+use crate::{
+    Forgotten, Log, MESSAGE_BYTES_MAX, NewMessage, Removal, SEQUENCE_MAX, Sequence, Stored,
+};
+use trunkline_base::subject::Subject;
+
+/// One change.
+#[derive(Clone, Copy, Debug)]
+pub enum Change<'a> {
+    Append(Sequence, NewMessage<'a>),
+    /// The next sequence, and the time of the last message.
+    SkipTo(Sequence, u64),
+    /// All messages from the first to the last one.
+    Remove(Sequence, Sequence),
+    Erase(Sequence),
+    PutState(&'a [u8], &'a [u8]),
+    ChangeState(&'a [u8], &'a [u8]),
+    RemoveState(&'a [u8]),
+}
+
+const APPEND: u8 = 1;
+const SKIP_TO: u8 = 2;
+const REMOVE: u8 = 3;
+const ERASE: u8 = 4;
+const PUT_STATE: u8 = 5;
+const CHANGE_STATE: u8 = 6;
+const REMOVE_STATE: u8 = 7;
+
+impl<'a> Change<'a> {
+    /// The change that stores a message again. `None` if its subject is none.
+    pub(crate) fn of(stored: &Stored<'a>) -> Option<Change<'a>> {
+        let message = NewMessage {
+            subject: Subject::new(stored.subject)?,
+            headers: stored.headers(),
+            payload: stored.payload(),
+            time: stored.time,
+        };
+        Some(Change::Append(stored.sequence, message))
+    }
+
+    #[inline]
+    pub fn write(&self, out: &mut Vec<u8>) {
+        let mut with = |kind: u8, numbers: &[u64], strings: &[&[u8]]| {
+            out.push(kind);
+            out.numbers(numbers);
+            strings.iter().for_each(|string| out.string(string));
+        };
+        match *self {
+            Change::Append(sequence, message) => {
+                out.push(APPEND);
+                out.number(sequence);
+                out.extend_from_slice(&message.time.to_le_bytes());
+                out.string(message.subject.as_bytes());
+                out.string(message.headers);
+                out.string(message.payload);
+            }
+            Change::SkipTo(next, last_time) => with(SKIP_TO, &[next, last_time], &[]),
+            Change::Remove(first, last) => with(REMOVE, &[first, last - first], &[]),
+            Change::Erase(sequence) => with(ERASE, &[sequence], &[]),
+            Change::PutState(name, value) => with(PUT_STATE, &[], &[name, value]),
+            Change::ChangeState(name, change) => with(CHANGE_STATE, &[], &[name, change]),
+            Change::RemoveState(name) => with(REMOVE_STATE, &[], &[name]),
+        }
+    }
+
+    /// Takes the first change of `rest`. `None` if it is none that a log could take.
+    #[inline]
+    pub fn read(rest: &mut &'a [u8]) -> Option<Change<'a>> {
+        let sequence = |rest: &mut &[u8]| rest.number().filter(|at| *at < SEQUENCE_MAX);
+        let name = |rest: &mut &'a [u8]| {
+            let name = rest.string();
+            name.filter(|name| (1..=usize::from(u16::MAX)).contains(&name.len()))
+        };
+        Some(match rest.byte()? {
+            APPEND => {
+                let at = sequence(rest)?;
+                let message = NewMessage {
+                    time: u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?),
+                    subject: Subject::new(name(rest)?)?,
+                    headers: rest.string()?,
+                    payload: rest.string()?,
+                };
+                let bytes = message.headers.len() + message.payload.len();
+                (bytes <= MESSAGE_BYTES_MAX).then_some(Change::Append(at, message))?
+            }
+            SKIP_TO => Change::SkipTo(sequence(rest)?, rest.number()?),
+            REMOVE => {
+                let first = sequence(rest)?;
+                Change::Remove(first, first.checked_add(rest.number()?)?)
+            }
+            ERASE => Change::Erase(sequence(rest)?),
+            PUT_STATE => Change::PutState(name(rest)?, rest.string()?),
+            CHANGE_STATE => Change::ChangeState(name(rest)?, rest.string()?),
+            REMOVE_STATE => Change::RemoveState(name(rest)?),
+            _ => return None,
+        })
+    }
+}
+
+impl Log {
+    /// Makes a change that another log has made. A removal may need further calls.
+    #[inline]
+    pub fn apply(&mut self, change: &Change<'_>) -> Forgotten {
+        match *change {
+            Change::Append(sequence, message) if sequence >= self.next => {
+                self.next = sequence;
+                self.append(&message);
+            }
+            Change::Append(..) => {}
+            Change::SkipTo(next, last_time) if next >= self.next => {
+                self.skip_to(next);
+                self.last_time = last_time;
+            }
+            Change::SkipTo(..) => {}
+            Change::Remove(first, last) if first == last => {
+                return self.apply_removal(first, Removal::Plain);
+            }
+            Change::Remove(first, last) => return self.apply_range(first, last),
+            Change::Erase(sequence) => return self.apply_removal(sequence, Removal::Erase),
+            Change::PutState(name, value) => self.put_state(name, value),
+            Change::ChangeState(name, change) => self.change_state(name, change),
+            Change::RemoveState(name) => self.remove_state(name),
+        }
+        Forgotten::All
+    }
+
+    #[inline]
+    fn apply_removal(&mut self, sequence: Sequence, how: Removal) -> Forgotten {
+        if !self.is_indexed(sequence) {
+            return Forgotten::Waiting;
+        }
+        self.remove(sequence, how);
+        Forgotten::All
+    }
+
+    /// The files hear only of what is gone, so a wave may begin between two calls.
+    fn apply_range(&mut self, first: Sequence, last: Sequence) -> Forgotten {
+        let Some(from) = self.first_in(first, last) else {
+            return Forgotten::All;
+        };
+        let forgotten = self.forget_some(&mut (from..=last));
+        let end = self
+            .first_in(from, last)
+            .unwrap_or_else(|| last.min(self.next - 1) + 1);
+        if end > from {
+            self.changes += 1;
+            if let Some(files) = &mut self.files {
+                files.removed.add(from, end - 1);
+            }
+        }
+        forgotten
+    }
+
+    /// The first message in a range.
+    pub fn first_in(&self, first: Sequence, last: Sequence) -> Option<Sequence> {
+        self.segments.first_from(first).filter(|at| *at <= last)
+    }
+}

@@ -1,0 +1,232 @@
+//! What is known of a log whose files were not read yet. *Control path.*
+//!
+//! The *head* of a checkpoint names the segments with their lengths, and has the log's figures and
+//! states. It is right as long as the lengths are. This is enough: each change makes a file longer,
+//! or adds or removes one. Messages are overwritten only after a record of their removal, and a
+//! copy is shorter than its file.
+//!
+//! ```text
+//! magic and version [8] | stream u64 | first, first time, last, last time, messages, bytes,
+//! subjects: u64 each | files u32, each with number u32, length u64 |
+//! states, each with name length u16, name, values u32, each with length u32, value | crc u32
+//! ```
+//!
+//! A large log has another form, which may add a *body* from which the log is opened: `body.rs`.
+//!
+//! ```text
+//! magic and version [8] | length of the head u32 | head | body
+//! ```
+
+use crate::format::body::{add_field, next_field};
+use crate::format::file_op::FileNumber;
+use crate::format::record::{length, sequence_at, u32_at, u64_at};
+use crate::{LogState, SavedState};
+use std::collections::BTreeMap;
+
+/// The last byte is the version of the format.
+const MAGIC: [u8; 8] = *b"TRKLCHK\x01";
+const MAGIC_OF_LARGE: [u8; 8] = *b"TRKLCHK\x02";
+
+/// A log as its files have it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Checkpoint {
+    /// Ascending.
+    pub files: Vec<(FileNumber, u64)>,
+    pub state: LogState,
+    /// It has the form for a large log, which replaces it as soon as the configuration changes.
+    pub is_large: bool,
+    /// As they are written: there can be many, and few are asked for.
+    states: Box<[u8]>,
+}
+
+/// How the segments of a log compare with its checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fit {
+    Exact,
+    /// The log has gone on, or there is no checkpoint.
+    Behind,
+    /// They have its lengths, but another program has changed them later.
+    Touched,
+}
+
+impl Checkpoint {
+    pub fn new(
+        files: Vec<(FileNumber, u64)>,
+        state: LogState,
+        states: &BTreeMap<Box<[u8]>, SavedState>,
+    ) -> Checkpoint {
+        let mut bytes = Vec::new();
+        for (name, state) in states {
+            bytes.extend(u16::try_from(name.len()).unwrap_or(u16::MAX).to_le_bytes());
+            bytes.extend_from_slice(name);
+            bytes.extend(length(1 + state.changes.len()).to_le_bytes());
+            for value in std::iter::once(&state.value).chain(&state.changes) {
+                bytes.extend(length(value.len()).to_le_bytes());
+                bytes.extend_from_slice(value);
+            }
+        }
+        Checkpoint {
+            files,
+            state,
+            is_large: false,
+            states: bytes.into(),
+        }
+    }
+
+    /// The file up to its body. `stream` is the number of the stream.
+    pub fn to_bytes(&self, stream: u64) -> Vec<u8> {
+        let mut bytes = MAGIC.to_vec();
+        bytes.extend(stream.to_le_bytes());
+        let state = &self.state;
+        let numbers = [
+            state.first,
+            state.first_time,
+            state.last,
+            state.last_time,
+            state.messages,
+            state.bytes,
+            state.subjects,
+        ];
+        bytes.extend(numbers.into_iter().flat_map(u64::to_le_bytes));
+        bytes.extend(length(self.files.len()).to_le_bytes());
+        for (number, length) in &self.files {
+            bytes.extend(number.0.to_le_bytes());
+            bytes.extend(length.to_le_bytes());
+        }
+        bytes.extend_from_slice(&self.states);
+        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+        if !self.is_large {
+            return bytes;
+        }
+        let mut large = MAGIC_OF_LARGE.to_vec();
+        add_field(&mut large, |out| out.extend(bytes));
+        large
+    }
+
+    /// Reads the checkpoint of a stream. `None` if it is of another one, or if a byte is not what
+    /// was written.
+    pub fn from_bytes(bytes: &[u8], stream: u64) -> Option<Checkpoint> {
+        let (bytes, is_large) = match bytes.strip_prefix(&MAGIC_OF_LARGE) {
+            Some(mut rest) => (next_field(&mut rest)?, true),
+            None => (bytes, false),
+        };
+        let (content, crc) = bytes.split_last_chunk::<4>()?;
+        let is_valid = content.starts_with(&MAGIC)
+            && u64_at(content, 8)? == stream
+            && u32::from_le_bytes(*crc) == crc32c::crc32c(content);
+        if !is_valid {
+            return None;
+        }
+        let state = LogState {
+            first: sequence_at(content, 16)?,
+            first_time: u64_at(content, 24)?,
+            last: sequence_at(content, 32)?,
+            last_time: u64_at(content, 40)?,
+            messages: u64_at(content, 48)?,
+            bytes: u64_at(content, 56)?,
+            subjects: u64_at(content, 64)?,
+        };
+        let (files, states) = content
+            .get(76..)?
+            .split_at_checked(12 * u32_at(content, 72)? as usize)?;
+        let files = files.chunks_exact(12);
+        let files = files.map(|file| Some((FileNumber(u32_at(file, 0)?), u64_at(file, 4)?)));
+        Some(Checkpoint {
+            files: files.collect::<Option<_>>()?,
+            state,
+            is_large,
+            states: states.into(),
+        })
+    }
+
+    /// Bytes at the beginning of the file that tell how far its head reaches.
+    pub const START_BYTES: u64 = 12;
+
+    /// How much of a file that begins with `start` [`Checkpoint::from_bytes`] needs.
+    pub fn head_bytes(start: &[u8]) -> u64 {
+        let head = start.strip_prefix(&MAGIC_OF_LARGE);
+        let head = head.and_then(|rest| u32_at(rest, 0));
+        head.map_or(u64::MAX, |head| Checkpoint::START_BYTES + u64::from(head))
+    }
+
+    /// Whether it tells of a log that has just these files.
+    pub fn fits(&self, listed: &[(FileNumber, u64)]) -> bool {
+        let is_segment = |file: &&(FileNumber, u64)| file.0.is_segment();
+        let mut own = self.files.iter().filter(is_segment).peekable();
+        own.peek().is_some() && own.eq(listed.iter().filter(is_segment))
+    }
+
+    /// The states beside the messages.
+    pub fn states(&self) -> BTreeMap<Box<[u8]>, SavedState> {
+        let mut rest = &self.states[..];
+        let mut states = BTreeMap::new();
+        while let Some((name, state)) = next_state(&mut rest) {
+            states.insert(name, state);
+        }
+        states
+    }
+}
+
+fn next_state(rest: &mut &[u8]) -> Option<(Box<[u8]>, SavedState)> {
+    let name_length = u16::from_le_bytes(*rest.first_chunk()?);
+    let name = take(rest, 2, usize::from(name_length))?;
+    let count = u32_at(rest, 0)?;
+    *rest = rest.get(4..)?;
+    let mut value = || {
+        let length = u32_at(rest, 0)? as usize;
+        take(rest, 4, length).map(<[u8]>::to_vec)
+    };
+    let first = value()?;
+    // The checksum has vouched for the count.
+    let changes = (1..count).map(|_| value()).collect::<Option<_>>()?;
+    let state = SavedState {
+        value: first,
+        changes,
+    };
+    Some((name.into(), state))
+}
+
+/// Takes so many bytes that follow `skipped` others.
+fn take<'a>(rest: &mut &'a [u8], skipped: usize, length: usize) -> Option<&'a [u8]> {
+    let (taken, left) = rest.get(skipped..)?.split_at_checked(length)?;
+    *rest = left;
+    Some(taken)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_comes_back_and_each_byte_counts() {
+        let state = LogState {
+            first: 1,
+            first_time: 2,
+            last: 3,
+            last_time: 4,
+            messages: 5,
+            bytes: 6,
+            subjects: 7,
+        };
+        let saved = |value: &[u8], changes: &[&[u8]]| SavedState {
+            value: value.to_vec(),
+            changes: changes.iter().map(|change| change.to_vec()).collect(),
+        };
+        let states = BTreeMap::from([
+            ((*b".").into(), saved(b"{}", &[])),
+            ((*b"consumer").into(), saved(b"", &[b"a", b""])),
+        ]);
+        let files = vec![(FileNumber(1), 1 << 40), (FileNumber(3), 64)];
+        let checkpoint = Checkpoint::new(files, state, &states);
+        assert_eq!(checkpoint.states(), states);
+        let bytes = checkpoint.to_bytes(7);
+        assert_eq!(Checkpoint::from_bytes(&bytes, 7), Some(checkpoint));
+        assert_eq!(Checkpoint::from_bytes(&bytes, 8), None);
+        for at in 0..bytes.len() {
+            let mut bytes = bytes.clone();
+            bytes[at] ^= 1;
+            assert_eq!(Checkpoint::from_bytes(&bytes, 7), None, "{at}");
+            assert_eq!(Checkpoint::from_bytes(&bytes[..at], 7), None, "{at}");
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! The first 64 bytes of a segment's file. *Control path.*
+//!
+//! ```text
+//! magic and version [8] | stream u64 | number u32 | salt u32 | base u64 | last time u64 |
+//! previous: number u32, length u32, salt u32 | 1 for a copy | 0 [7] | crc u32
+//! ```
+//!
+//! A segment says how long the one before it is, and repeats its salt. So a recovery knows what
+//! must be there, and can read the records behind a damaged head. A copy was complete before it
+//! took the place of the segment, so its own length counts.
+
+use crate::Sequence;
+use crate::format::file_op::FileNumber;
+use crate::format::record::{Salt, sequence_at, u32_at, u64_at};
+
+pub(crate) const HEAD_BYTES: u32 = 64;
+const BYTES: usize = HEAD_BYTES as usize;
+
+/// The last byte is the version of the format.
+const MAGIC: [u8; 8] = *b"TRKLSEG\x01";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Head {
+    /// The stream's number, which is never used again.
+    pub(crate) stream: u64,
+    pub(crate) number: FileNumber,
+    pub(crate) salt: Salt,
+    /// All sequences of the segment are at or above.
+    pub(crate) base: Sequence,
+    /// The time of the last message before the segment.
+    pub(crate) last_time: u64,
+    pub(crate) previous: Option<Previous>,
+    /// The file is a copy of what was left of the segment.
+    pub(crate) is_copy: bool,
+}
+
+/// The segment before, if it was there when this one began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Previous {
+    pub(crate) number: FileNumber,
+    pub(crate) length: u32,
+    pub(crate) salt: Salt,
+}
+
+impl Head {
+    pub(crate) fn to_bytes(self) -> Vec<u8> {
+        let previous = self.previous.map_or([0; 3], |previous| {
+            [previous.number.0, previous.length, previous.salt.0]
+        });
+        let mut bytes = MAGIC.to_vec();
+        bytes.extend(self.stream.to_le_bytes());
+        bytes.extend(self.number.0.to_le_bytes());
+        bytes.extend(self.salt.0.to_le_bytes());
+        bytes.extend(self.base.to_le_bytes());
+        bytes.extend(self.last_time.to_le_bytes());
+        bytes.extend(previous.into_iter().flat_map(u32::to_le_bytes));
+        bytes.push(u8::from(self.is_copy));
+        bytes.resize(BYTES - 4, 0);
+        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+        bytes
+    }
+
+    /// `None` if a byte is not what was written.
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Head> {
+        let bytes: &[u8; BYTES] = bytes.first_chunk()?;
+        let is_valid = bytes.starts_with(&MAGIC)
+            && u32_at(bytes, BYTES - 4)? == crc32c::crc32c(&bytes[..BYTES - 4]);
+        let previous = Previous {
+            number: FileNumber(u32_at(bytes, 40)?),
+            length: u32_at(bytes, 44)?,
+            salt: Salt(u32_at(bytes, 48)?),
+        };
+        let head = Head {
+            stream: u64_at(bytes, 8)?,
+            number: FileNumber(u32_at(bytes, 16)?),
+            salt: Salt(u32_at(bytes, 20)?),
+            base: sequence_at(bytes, 24)?,
+            last_time: u64_at(bytes, 32)?,
+            previous: (previous.length > 0).then_some(previous),
+            is_copy: bytes[52] == 1,
+        };
+        is_valid.then_some(head)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_head_comes_back_and_each_byte_counts() {
+        let head = Head {
+            stream: 1 << 40,
+            number: FileNumber(7),
+            salt: Salt(0x1234_5678),
+            base: 1 << 50,
+            last_time: 1 << 60,
+            previous: Some(Previous {
+                number: FileNumber(6),
+                length: 99,
+                salt: Salt(5),
+            }),
+            is_copy: true,
+        };
+        let bytes = head.to_bytes();
+        assert_eq!((bytes.len(), Head::from_bytes(&bytes)), (BYTES, Some(head)));
+        for at in 0..BYTES {
+            let mut bytes = bytes.clone();
+            bytes[at] ^= 1;
+            assert_eq!(Head::from_bytes(&bytes), None, "{at}");
+        }
+        assert_eq!(Head::from_bytes(&bytes[1..]), None);
+        let first = Head {
+            previous: None,
+            ..head
+        };
+        assert_eq!(Head::from_bytes(&first.to_bytes()), Some(first));
+    }
+}

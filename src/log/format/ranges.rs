@@ -1,0 +1,119 @@
+//! Sequences of removed messages, as ranges. *Hot path.*
+//!
+//! A record of them is sorted. Each range is two numbers of variable length: the distance from the
+//! range before, and its length. So an acknowledged message of a work queue takes two bytes at most
+//! times, and a purge takes a few in all.
+
+use crate::Sequence;
+use std::ops::RangeInclusive;
+
+/// Removed sequences since the last wave.
+#[derive(Debug, Default)]
+pub(crate) struct Ranges(Vec<(Sequence, Sequence)>);
+
+impl Ranges {
+    pub(crate) fn add(&mut self, first: Sequence, last: Sequence) {
+        match self.0.last_mut() {
+            Some(range) if range.1 + 1 == first => range.1 = last,
+            _ => self.0.push((first, last)),
+        }
+    }
+
+    /// Takes out all ranges, sorted, without what lies below `from`.
+    pub(crate) fn take(&mut self, from: Sequence) -> Vec<RangeInclusive<Sequence>> {
+        let mut ranges = std::mem::take(&mut self.0);
+        ranges.sort_unstable();
+        let mut sorted: Vec<RangeInclusive<Sequence>> = Vec::new();
+        for (first, last) in ranges {
+            match sorted.last_mut() {
+                _ if last < from => {}
+                Some(range) if range.end() + 1 >= first => {
+                    *range = *range.start()..=last.max(*range.end());
+                }
+                _ => sorted.push(first.max(from)..=last),
+            }
+        }
+        sorted
+    }
+}
+
+/// Writes sorted ranges.
+pub(crate) fn write(ranges: &[RangeInclusive<Sequence>], out: &mut Vec<u8>) {
+    let mut before = 0;
+    for range in ranges {
+        write_number(range.start() - before, out);
+        write_number(range.end() - range.start(), out);
+        before = *range.end();
+    }
+}
+
+/// The ranges that [`write`] has written. Ends at the first thing that is none.
+pub(crate) fn read(mut bytes: &[u8]) -> impl Iterator<Item = RangeInclusive<Sequence>> {
+    let mut before: Sequence = 0;
+    std::iter::from_fn(move || {
+        let first = before.checked_add(read_number(&mut bytes)?)?;
+        let last = first.checked_add(read_number(&mut bytes)?)?;
+        before = last;
+        Some(first..=last)
+    })
+}
+
+/// Seven bits a byte, the lowest first. The highest bit says that more follow.
+pub(crate) fn write_number(mut number: u64, out: &mut Vec<u8>) {
+    while number > 0x7f {
+        out.push(number.to_le_bytes()[0] | 0x80);
+        number >>= 7;
+    }
+    out.push(number.to_le_bytes()[0]);
+}
+
+pub(crate) fn read_number(bytes: &mut &[u8]) -> Option<u64> {
+    let mut number = 0;
+    for shift in (0..64).step_by(7) {
+        let (byte, rest) = bytes.split_first()?;
+        *bytes = rest;
+        number |= u64::from(byte & 0x7f) << shift;
+        if byte & 0x80 == 0 {
+            return Some(number);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::BTreeSet;
+
+    proptest! {
+        #[test]
+        fn ranges_come_back(
+            added in proptest::collection::vec((1u64..1000, 0u64..5), 0..50),
+            from in 0u64..300,
+        ) {
+            let mut ranges = Ranges::default();
+            let mut model = BTreeSet::new();
+            for (first, more) in added {
+                ranges.add(first, first + more);
+                model.extend((first..=first + more).filter(|sequence| *sequence >= from));
+            }
+            let mut bytes = Vec::new();
+            write(&ranges.take(from), &mut bytes);
+            let found: Vec<u64> = read(&bytes).flatten().collect();
+            prop_assert_eq!(found, model.into_iter().collect::<Vec<_>>());
+        }
+
+        #[test]
+        fn any_bytes_are_read(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
+            prop_assert!(read(&bytes).count() <= bytes.len() / 2);
+        }
+    }
+
+    #[test]
+    fn large_numbers_come_back() {
+        let mut bytes = Vec::new();
+        write(&[1..=u64::MAX - 1], &mut bytes);
+        assert_eq!(read(&bytes).next(), Some(1..=u64::MAX - 1));
+    }
+}

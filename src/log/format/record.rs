@@ -1,0 +1,352 @@
+//! How one entry of a log is written. *Hot path.*
+//!
+//! Little endian, 32 bytes of head, then the content:
+//!
+//! ```text
+//! length u32 | crc u32 | kind u8 | 0 | name length u16 | headers length u32 |
+//! sequence u64 | time u64 | name, content
+//! ```
+//!
+//! The name of a message is its subject. Its headers, its payload and CR LF stand together as the
+//! protocol sends them, so a delivery copies them in one piece.
+//!
+//! The checksum is a CRC-32C. It begins with the salt of the segment and the record's place, so
+//! that a record fits only where it was written: not in another segment, and not in a block of the
+//! disk that had another use before.
+//!
+//! Invariant: no length from a file is used before it has been compared with what is left.
+
+use crate::{NewMessage, SEQUENCE_MAX, Sequence, Stored};
+
+pub(crate) const HEAD_BYTES: usize = 32;
+const LINE_END: &[u8] = b"\r\n";
+
+/// What all records of a message have beside subject, headers and payload.
+pub(crate) const MESSAGE_EXTRA_BYTES: usize = HEAD_BYTES + LINE_END.len();
+
+/// The length of a commit record.
+pub(crate) const COMMIT_BYTES: usize = HEAD_BYTES + 12;
+
+const MESSAGE: u8 = 1;
+const REMOVED: u8 = 2;
+const PUT_STATE: u8 = 3;
+const CHANGE_STATE: u8 = 4;
+const REMOVE_STATE: u8 = 5;
+const COMMIT: u8 = 6;
+const ERASED: u8 = 7;
+
+/// The name of a record of removed messages that are to be overwritten. Earlier versions do not
+/// look at the name, and so take it for any removal.
+const TO_ERASE: &[u8] = b"erase";
+
+/// One entry of a log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Record<'a> {
+    Message(Stored<'a>),
+    /// Messages that are gone, as [`crate::format::ranges`] writes them.
+    Removed(&'a [u8]),
+    /// The same for messages whose bytes have to go. The next record removes them too.
+    ToErase(&'a [u8]),
+    PutState {
+        name: &'a [u8],
+        value: &'a [u8],
+    },
+    ChangeState {
+        name: &'a [u8],
+        change: &'a [u8],
+    },
+    RemoveState {
+        name: &'a [u8],
+    },
+    Commit(Commit),
+    /// Stands where a message was whose bytes had to go.
+    Erased,
+}
+
+impl<'a> Record<'a> {
+    /// The state that it is about.
+    pub(crate) fn state_name(&self) -> Option<&'a [u8]> {
+        match *self {
+            Record::PutState { name, .. }
+            | Record::ChangeState { name, .. }
+            | Record::RemoveState { name } => Some(name),
+            _ => None,
+        }
+    }
+}
+
+/// Ends a wave. Without it, the wave is not valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Commit {
+    /// Where the wave begins. Everything before is durable.
+    pub(crate) start: u32,
+    /// No message is left before this sequence.
+    pub(crate) first: Sequence,
+    /// The sequence that comes next.
+    pub(crate) next: Sequence,
+    /// The time of the last message.
+    pub(crate) last_time: u64,
+}
+
+/// What checksums of a segment begin with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Salt(pub(crate) u32);
+
+/// The record's length.
+pub(crate) fn message_bytes(message: &NewMessage<'_>) -> usize {
+    let subject = message.subject.as_bytes().len();
+    MESSAGE_EXTRA_BYTES + subject + message.headers.len() + message.payload.len()
+}
+
+/// Appends a message, without its checksum.
+pub(crate) fn write_message(out: &mut Vec<u8>, message: &NewMessage<'_>, sequence: Sequence) {
+    let subject = message.subject.as_bytes();
+    let mut head = head(MESSAGE, subject, message_bytes(message));
+    head[12..16].copy_from_slice(&length(message.headers.len()).to_le_bytes());
+    head[16..24].copy_from_slice(&sequence.to_le_bytes());
+    head[24..].copy_from_slice(&message.time.to_le_bytes());
+    for part in [&head, subject, message.headers, message.payload, LINE_END] {
+        out.extend_from_slice(part);
+    }
+}
+
+/// Appends a record that is no message, without its checksum.
+pub(crate) fn write(out: &mut Vec<u8>, record: &Record<'_>) {
+    let numbers: [u8; 12];
+    let (kind, name, content): (u8, &[u8], &[u8]) = match record {
+        Record::Message(_) | Record::Erased => return,
+        Record::Removed(ranges) => (REMOVED, b"", ranges),
+        Record::ToErase(ranges) => (REMOVED, TO_ERASE, ranges),
+        Record::PutState { name, value } => (PUT_STATE, name, value),
+        Record::ChangeState { name, change } => (CHANGE_STATE, name, change),
+        Record::RemoveState { name } => (REMOVE_STATE, name, b""),
+        Record::Commit(commit) => {
+            let [start, first] = [u64::from(commit.start), commit.first].map(u64::to_le_bytes);
+            numbers = std::array::from_fn(|at| if at < 4 { start[at] } else { first[at - 4] });
+            (COMMIT, b"", &numbers)
+        }
+    };
+    let mut head = head(kind, name, HEAD_BYTES + name.len() + content.len());
+    if let Record::Commit(commit) = record {
+        head[16..24].copy_from_slice(&commit.next.to_le_bytes());
+        head[24..].copy_from_slice(&commit.last_time.to_le_bytes());
+    }
+    for part in [&head, name, content] {
+        out.extend_from_slice(part);
+    }
+}
+
+/// A record that takes the place of one with `bytes` bytes.
+pub(crate) fn erased(bytes: usize, salt: Salt, offset: u32) -> Vec<u8> {
+    let mut record = head(ERASED, b"", bytes).to_vec();
+    record.resize(bytes, 0);
+    seal(&mut record, salt, offset);
+    record
+}
+
+/// If `bytes` are one such record for `offset`, lets `fill` replace its zeros. A stream cipher must
+/// not cover known bytes where it has covered a message.
+pub fn refill_erased(bytes: &mut [u8], offset: u32, fill: impl FnOnce(&mut [u8])) {
+    let is_one = first(bytes).is_some_and(|record| record.len() == bytes.len());
+    if is_one && bytes[8] == ERASED {
+        let before = checksum(bytes, Salt(0), offset);
+        fill(&mut bytes[HEAD_BYTES..]);
+        // A checksum changes by the same bits with any salt.
+        let crc = u32_at(bytes, 4).unwrap_or(0) ^ before ^ checksum(bytes, Salt(0), offset);
+        bytes[4..8].copy_from_slice(&crc.to_le_bytes());
+    }
+}
+
+fn head(kind: u8, name: &[u8], bytes: usize) -> [u8; HEAD_BYTES] {
+    let mut head = [0; HEAD_BYTES];
+    head[..4].copy_from_slice(&length(bytes).to_le_bytes());
+    head[8] = kind;
+    let name_length = u16::try_from(name.len()).unwrap_or(u16::MAX);
+    head[10..12].copy_from_slice(&name_length.to_le_bytes());
+    head
+}
+
+/// Sets the checksum of a record that stands at `offset` of its segment.
+pub(crate) fn seal(record: &mut [u8], salt: Salt, offset: u32) {
+    let crc = checksum(record, salt, offset);
+    if let Some(place) = record.get_mut(4..8) {
+        place.copy_from_slice(&crc.to_le_bytes());
+    }
+}
+
+/// The first record of `bytes`, which stands at `offset` of its segment. `None` if there is none,
+/// or if a byte of it is not what was written.
+pub(crate) fn verified(bytes: &[u8], salt: Salt, offset: u32) -> Option<&[u8]> {
+    let record = first(bytes)?;
+    let crc = u32_at(record, 4)?;
+    (crc == checksum(record, salt, offset)).then_some(record)
+}
+
+/// The first record of `bytes`, without a look at its checksum.
+pub(crate) fn first(bytes: &[u8]) -> Option<&[u8]> {
+    let length = u32_at(bytes, 0)? as usize;
+    bytes.get(..length).filter(|_| length >= HEAD_BYTES)
+}
+
+/// The length of the record that `bytes` begin with, and its sequence if it is a message, without a
+/// look at its checksum. `None` if they do not have its whole head.
+pub(crate) fn peek(bytes: &[u8]) -> Option<(u32, Option<Sequence>)> {
+    let head = bytes.first_chunk::<HEAD_BYTES>()?;
+    let sequence = u64_at(head, 16).filter(|_| head[8] == MESSAGE);
+    Some((u32_at(head, 0)?, sequence))
+}
+
+/// Whether a record may be of a known kind.
+pub(crate) fn has_kind(record: &[u8]) -> bool {
+    matches!(record.get(8..10), Some([MESSAGE..=ERASED, 0]))
+}
+
+/// Whether a record, which may be damaged, is of a kind that is not about a state.
+pub(crate) fn is_without_state(record: &[u8]) -> bool {
+    matches!(record.get(8), Some(&(MESSAGE | REMOVED | COMMIT | ERASED)))
+}
+
+fn checksum(record: &[u8], salt: Salt, offset: u32) -> u32 {
+    let start = salt.0 ^ place(record, offset);
+    crc32c::crc32c_append(start, record.get(8..).unwrap_or_default())
+}
+
+fn place(record: &[u8], offset: u32) -> u32 {
+    // An odd factor keeps all offsets different.
+    offset.wrapping_mul(0x9e37_79b1) ^ length(record.len()).rotate_left(16)
+}
+
+/// Of CRC-32C, with the lowest bit first.
+const POLYNOMIAL: u32 = 0x82f6_3b78;
+
+/// The longest record in which a wrong bit is looked for: that takes about a millisecond.
+const MENDED_BYTES_MAX: usize = 64 << 10;
+
+/// The first record of `bytes` as it was written, if only its length or one bit is wrong. A record
+/// with a wrong length must fill `bytes`.
+pub(crate) fn mended(bytes: &[u8], salt: Salt, offset: u32) -> Option<Vec<u8>> {
+    let difference = |record: &[u8]| Some(u32_at(record, 4)? ^ checksum(record, salt, offset));
+    let is_possible = |record: &&[u8]| (HEAD_BYTES..=MENDED_BYTES_MAX).contains(&record.len());
+    if is_possible(&bytes) && difference(bytes)? == 0 {
+        return Some(bytes.to_vec());
+    }
+    let mut record = first(bytes).filter(is_possible)?.to_vec();
+    let difference = difference(&record)?;
+    if difference.is_power_of_two() {
+        return Some(record);
+    }
+    // What a wrong bit does to the checksum depends only on its distance from the end.
+    let mut effect = 1;
+    for bit in (8 * 8..8 * record.len()).rev() {
+        effect = (effect >> 1) ^ (POLYNOMIAL * (effect & 1));
+        if effect == difference {
+            record[bit / 8] ^= 1 << (bit % 8);
+            return Some(record);
+        }
+    }
+    None
+}
+
+/// The salt with which a short record at `offset` is good. There is one for any bytes, so only a
+/// second record can confirm it.
+pub(crate) fn salt_of(record: &[u8], offset: u32) -> Option<Salt> {
+    let mut register = !u32_at(record, 4)?;
+    for byte in record.get(8..)?.iter().rev() {
+        for _ in 0..8 {
+            let lowest = register >> 31;
+            register = ((register ^ (POLYNOMIAL * lowest)) << 1) | lowest;
+        }
+        register ^= u32::from(*byte);
+    }
+    Some(Salt(!register ^ place(record, offset)))
+}
+
+/// What a record says. `None` if the lengths in its head do not fit, or if its kind is unknown.
+pub(crate) fn parse(record: &[u8]) -> Option<Record<'_>> {
+    let (head, content) = record.split_first_chunk::<HEAD_BYTES>()?;
+    let name_length = u16::from_le_bytes([head[10], head[11]]);
+    let (name, content) = content.split_at_checked(usize::from(name_length))?;
+    Some(match head[8] {
+        MESSAGE => Record::Message(message(head, name, content)?),
+        REMOVED if name == TO_ERASE => Record::ToErase(content),
+        REMOVED => Record::Removed(content),
+        PUT_STATE => Record::PutState {
+            name,
+            value: content,
+        },
+        CHANGE_STATE => Record::ChangeState {
+            name,
+            change: content,
+        },
+        REMOVE_STATE => Record::RemoveState { name },
+        COMMIT => Record::Commit(Commit {
+            start: u32_at(content, 0)?,
+            first: sequence_at(content, 4)?,
+            next: sequence_at(head, 16)?,
+            last_time: u64_at(head, 24)?,
+        }),
+        ERASED => Record::Erased,
+        _ => return None,
+    })
+}
+
+fn message<'a>(head: &[u8; HEAD_BYTES], subject: &'a [u8], body: &'a [u8]) -> Option<Stored<'a>> {
+    let headers_length = u32_at(head, 12)? as usize;
+    let is_whole = headers_length.checked_add(LINE_END.len())? <= body.len();
+    Some(Stored {
+        sequence: sequence_at(head, 16)?,
+        time: u64_at(head, 24)?,
+        subject,
+        headers_length,
+        body,
+    })
+    .filter(|_| is_whole)
+}
+
+pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+    let bytes = bytes.get(at..)?.first_chunk()?;
+    Some(u32::from_le_bytes(*bytes))
+}
+
+pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
+    let bytes = bytes.get(at..)?.first_chunk()?;
+    Some(u64::from_le_bytes(*bytes))
+}
+
+pub(crate) fn sequence_at(bytes: &[u8], at: usize) -> Option<Sequence> {
+    u64_at(bytes, at).filter(|sequence| *sequence <= SEQUENCE_MAX)
+}
+
+/// A length as records have it. [`crate::MESSAGE_BYTES_MAX`] is far below the limit.
+pub(crate) fn length(bytes: usize) -> u32 {
+    u32::try_from(bytes).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_erased_record_stays_good_with_other_content() {
+        let mut record = erased(100, Salt(77), 64);
+        refill_erased(&mut record, 64, |content| content.fill(9));
+        assert!(verified(&record, Salt(77), 64).is_some() && record.ends_with(&[9; 68]));
+    }
+
+    #[test]
+    fn a_record_tells_its_salt_and_what_it_was_before_one_bit_changed() {
+        let (mut record, salt, offset) = (Vec::new(), Salt(0x8765_4321), 4711);
+        let (name, value) = (&b"c."[..], &b"a value"[..]);
+        write(&mut record, &Record::PutState { name, value });
+        seal(&mut record, salt, offset);
+        assert_eq!(salt_of(&record, offset), Some(salt));
+        for bit in 0..8 * record.len() {
+            let mut damaged = record.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            let mended = mended(&damaged, salt, offset).expect("one bit");
+            assert_eq!(mended[8..], record[8..], "{bit}");
+        }
+        record[33] ^= 3;
+        assert_eq!(mended(&record, salt, offset), None);
+    }
+}

@@ -1,0 +1,99 @@
+//! Reads a log as changes, for a replica that is too far behind for entries. *Control path.*
+
+use crate::format::changes::Change;
+use crate::replication::MARK_STATE;
+use crate::{Log, Lookup, Sequence};
+use trunkline_base::budget::price;
+
+/// Why [`Log::copy_messages`] has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Copied {
+    All,
+    More,
+    /// The next message is on its way into memory.
+    Reading,
+    /// The next message is damaged.
+    Damaged,
+}
+
+/// Messages that one search for holes passes.
+const PASSED_A_SLICE: usize = 8192;
+
+impl Log {
+    /// The sequence of the next message.
+    pub fn next_sequence(&self) -> Sequence {
+        self.next
+    }
+
+    /// Appends the messages from `from` on and before `end`, until `out` has `bytes`. Moves `from`.
+    pub fn copy_messages(
+        &mut self,
+        from: &mut Sequence,
+        end: Sequence,
+        bytes: usize,
+        out: &mut Vec<u8>,
+    ) -> Copied {
+        while out.len() < bytes {
+            let Some(sequence) = self.first_in(*from, end - 1) else {
+                *from = end.max(*from);
+                return Copied::All;
+            };
+            *from = sequence;
+            match self.get(sequence) {
+                Lookup::Ready(stored) => match Change::of(&stored) {
+                    Some(change) => change.write(out),
+                    None => return Copied::Damaged,
+                },
+                Lookup::Reading => return Copied::Reading,
+                Lookup::Damaged => return Copied::Damaged,
+                Lookup::Gone => {}
+            }
+            self.meter.count(price::LOOK_UP);
+            *from += 1;
+        }
+        Copied::More
+    }
+
+    /// Appends some removals of the sequences from `from` on and before `end` that have no message.
+    /// Moves `from`.
+    pub fn copy_holes(&self, from: &mut Sequence, end: Sequence, out: &mut Vec<u8>) {
+        for _ in 0..PASSED_A_SLICE {
+            if *from >= end {
+                return;
+            }
+            let next = self.first_in(*from, end - 1).unwrap_or(end);
+            if next > *from {
+                Change::Remove(*from, next - 1).write(out);
+            }
+            *from = match self.segments.index_of(next) {
+                Some(index) if next < end => {
+                    let after = self.segments.get(index + 1);
+                    let (segment, limit) = (&self.segments[index], after.map(|next| next.base));
+                    let limit = limit.unwrap_or(self.next);
+                    match segment.alive() as u64 == limit - segment.base {
+                        true => limit,
+                        false => next + 1,
+                    }
+                }
+                _ => next + 1,
+            };
+        }
+        self.meter.count(price::SLICE);
+    }
+
+    /// Appends all replicated states, and where the log ends.
+    pub fn copy_states(&self, out: &mut Vec<u8>) {
+        Change::SkipTo(self.next, self.last_time).write(out);
+        for (name, state) in self
+            .states()
+            .iter()
+            .filter(|(name, _)| &***name != MARK_STATE)
+        {
+            Change::PutState(name, &state.value).write(out);
+            for change in &state.changes {
+                Change::ChangeState(name, change).write(out);
+            }
+        }
+        self.meter.count(out.len() / price::COPIED);
+    }
+}

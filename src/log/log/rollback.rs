@@ -1,0 +1,125 @@
+//! Takes back what a deposed leader has changed in a log in memory. *Off the hot path.*
+//!
+//! Such a log has no files to open again. So its leader keeps what uncommitted changes have taken
+//! away, and a rollback builds a new log from the old one and from that.
+
+use crate::format::changes::Change;
+use crate::format::record::Record;
+use crate::replication::Boundary;
+use crate::{Log, Lookup, SavedState, Sequence};
+use std::collections::BTreeMap;
+use trunkline_base::budget::price;
+
+/// What a change has taken away.
+#[derive(Debug)]
+pub(crate) enum Undo {
+    /// A message, as the change that stores it.
+    Message(Sequence, Vec<u8>),
+    /// The state of this name as it was.
+    State(Box<[u8]>, Option<SavedState>),
+    /// The state of this name had one change less.
+    Change(Box<[u8]>),
+}
+
+/// A log that is being built from another one.
+#[derive(Debug)]
+pub struct Rollback {
+    log: Log,
+    committed: Boundary,
+    removed: BTreeMap<Sequence, Vec<u8>>,
+    states: BTreeMap<Box<[u8]>, SavedState>,
+}
+
+impl Log {
+    pub(crate) fn undo_of(&mut self, change: &Change<'_>) -> Option<Undo> {
+        match *change {
+            Change::Append(..) | Change::SkipTo(..) => None,
+            Change::Remove(sequence, _) | Change::Erase(sequence) => {
+                let Lookup::Ready(stored) = self.get_again(sequence) else {
+                    return None;
+                };
+                let mut bytes = Vec::new();
+                Change::of(&stored)?.write(&mut bytes);
+                Some(Undo::Message(sequence, bytes))
+            }
+            Change::PutState(name, _) | Change::RemoveState(name) => {
+                Some(Undo::State(name.into(), self.states().get(name).cloned()))
+            }
+            Change::ChangeState(name, _) => Some(Undo::Change(name.into())),
+        }
+    }
+
+    /// Whether messages must be removed one by one, so that a rollback can bring them back or a
+    /// view can keep them.
+    pub fn needs_single_removals(&self) -> bool {
+        self.files.is_none() && self.is_leading() || !self.views.is_empty()
+    }
+}
+
+impl Rollback {
+    /// Begins with a log in memory that leads. That log is of no other use afterwards.
+    pub fn new(old: &mut Log, seed: u64) -> Rollback {
+        assert!(old.files.is_none(), "files are opened again");
+        let mut own = old.replication.take().expect("it is a replica");
+        let lead = own.lead.take().expect("it leads");
+        let (mut states, mut removed) = (own.states.values, BTreeMap::new());
+        for (_, undo) in lead.undo.into_iter().rev() {
+            match undo {
+                Undo::Message(sequence, bytes) => drop(removed.insert(sequence, bytes)),
+                Undo::State(name, Some(state)) => drop(states.insert(name, state)),
+                Undo::State(name, None) => drop(states.remove(&name)),
+                Undo::Change(name) => drop(states.get_mut(&name).map(|it| it.changes.pop())),
+            }
+        }
+        let mut log = Log::in_memory(1, seed);
+        log.replicate(lead.committed.applied, None);
+        Rollback {
+            log,
+            committed: lead.committed,
+            removed,
+            states,
+        }
+    }
+
+    /// Does one slice. Returns whether it was the last one.
+    pub fn step(&mut self, old: &mut Log) -> bool {
+        let slice = old.slice();
+        while !old.meter.has_reached(slice) {
+            let kept = old.first_in(self.log.next, Sequence::MAX);
+            let next = kept
+                .into_iter()
+                .chain(self.removed.keys().next().copied())
+                .min();
+            let Some(sequence) = next.filter(|next| *next < self.committed.next) else {
+                return true;
+            };
+            let removed = self.removed.remove(&sequence);
+            let change = match (&removed, old.get_again(sequence)) {
+                (Some(bytes), _) => Change::read(&mut &bytes[..]),
+                (None, Lookup::Ready(stored)) => Change::of(&stored),
+                (None, _) => None,
+            };
+            let before = self.log.bytes;
+            self.log
+                .apply(&change.expect("a log in memory has all its records"));
+            let bytes = usize::try_from(self.log.bytes - before).unwrap_or(0);
+            old.meter.count(price::STORED + bytes / price::COPIED);
+        }
+        false
+    }
+
+    /// The log with the committed changes, as a follower.
+    pub fn finish(mut self) -> Log {
+        let Boundary {
+            next, last_time, ..
+        } = self.committed;
+        self.log.apply(&Change::SkipTo(next, last_time));
+        for (name, SavedState { value, changes }) in &self.states {
+            self.log.write_state(&Record::PutState { name, value });
+            for change in changes {
+                self.log.write_state(&Record::ChangeState { name, change });
+            }
+        }
+        self.log
+    }
+}

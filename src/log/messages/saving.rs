@@ -1,0 +1,161 @@
+//! What memory holds about the messages of one segment, as a checkpoint keeps it. *Control path.*
+//!
+//! ```text
+//! new subjects, each with the length of its name and the name | 0 | then one of
+//!     0 | entries, each with the distance from the sequence before, and the rest: `entry.rs`
+//!     1 | summary
+//!     2   it has lost records: the next start must read the segments
+//! ```
+//!
+//! Lengths and distances have 7 bits a byte. The segments of a checkpoint number their subjects
+//! together, in the order in which the names come. The checkpoint has the checksum.
+
+use crate::format::ranges::{read_number, write_number};
+use crate::format::record::length;
+use crate::messages::segment::Entry;
+use crate::messages::subjects::{SubjectId, Subjects};
+use crate::{Log, SEQUENCE_MAX, Storage};
+use std::collections::BTreeMap;
+use trunkline_base::subject::Subject;
+
+const ENTRIES: u8 = 0;
+const SUMMARY: u8 = 1;
+const DAMAGED: u8 = 2;
+
+/// The subjects that earlier segments of a checkpoint have named.
+///
+/// The log may change between two segments, as long as these get no new messages: the number of a
+/// subject is then not used again among them.
+#[derive(Debug, Default)]
+pub(crate) struct NamesWritten {
+    /// By the number in the log, the one in the checkpoint.
+    numbers: Vec<SubjectId>,
+    count: u32,
+}
+
+/// The same while a checkpoint is read.
+#[derive(Debug, Default)]
+pub(crate) struct NamesRead {
+    /// By the number in the checkpoint, the one in the log.
+    numbers: Vec<SubjectId>,
+    /// Subjects of segments that are gone. They have no number in the log yet.
+    passed: BTreeMap<u32, Box<[u8]>>,
+}
+
+impl NamesWritten {
+    /// Appends the names that are new.
+    fn write(&mut self, ids: impl Iterator<Item = SubjectId>, all: &Subjects, out: &mut Vec<u8>) {
+        let mut name = Vec::new();
+        for id in ids {
+            let index = id.0 as usize;
+            if index >= self.numbers.len() {
+                self.numbers.resize(index + 1, SubjectId::NONE);
+            }
+            if self.numbers[index] == SubjectId::NONE {
+                self.numbers[index] = SubjectId(self.count);
+                self.count += 1;
+                all.name(id, &mut name);
+                write_number(name.len() as u64, out);
+                out.extend_from_slice(&name);
+            }
+        }
+        out.push(0);
+    }
+
+    fn number(&self, id: SubjectId) -> SubjectId {
+        self.numbers[id.0 as usize]
+    }
+}
+
+impl NamesRead {
+    /// Takes only the names from what [`Log::save_messages`] has written: the segment is gone.
+    pub(crate) fn pass(&mut self, mut saved: &[u8]) -> Option<()> {
+        while let name @ [_, ..] = next_name(&mut saved)? {
+            self.passed.insert(length(self.numbers.len()), name.into());
+            self.numbers.push(SubjectId::NONE);
+        }
+        Some(())
+    }
+
+    fn read(&mut self, rest: &mut &[u8], all: &mut Subjects) -> Option<()> {
+        while let name @ [_, ..] = next_name(rest)? {
+            self.numbers.push(all.number(Subject::new(name)?));
+        }
+        Some(())
+    }
+
+    #[inline]
+    fn number(&mut self, saved: SubjectId, all: &mut Subjects) -> Option<SubjectId> {
+        let id = self.numbers.get_mut(saved.0 as usize)?;
+        if *id == SubjectId::NONE {
+            *id = all.number(Subject::new(&self.passed.remove(&saved.0)?)?);
+        }
+        Some(*id)
+    }
+}
+
+fn next_name<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let bytes = usize::try_from(read_number(rest)?).ok()?;
+    rest.split_off(..bytes)
+}
+
+impl Log {
+    /// Appends what is known of the messages of the segment at `index`.
+    pub(crate) fn save_messages(&self, index: usize, names: &mut NamesWritten, out: &mut Vec<u8>) {
+        let (segment, files) = (&self.segments[index], self.files.as_ref());
+        if files.is_some_and(|files| files.index.is_in_files(segment)) {
+            let mut subjects = segment.subjects();
+            names.write(subjects.iter().map(|(id, _)| *id), &self.subjects, out);
+            for (id, _) in &mut subjects {
+                *id = names.number(*id);
+            }
+            subjects.sort_unstable_by_key(|(id, _)| *id);
+            out.push(SUMMARY);
+            return segment.save_summary(&subjects, out);
+        }
+        let ids = segment.from(0).map(|(_, entry)| entry.subject());
+        names.write(ids, &self.subjects, out);
+        if segment.has_lost() {
+            return out.push(DAMAGED);
+        }
+        out.push(ENTRIES);
+        let mut before = (segment.base, &Entry::ORIGIN);
+        for (sequence, entry) in segment.from(0) {
+            write_number(sequence - before.0, out);
+            entry.write(before.1, names.number(entry.subject()), out);
+            before = (sequence, entry);
+        }
+    }
+
+    /// Puts what [`Log::save_messages`] has written into the last segment, which is empty. `None`:
+    /// it does not fit, and the log is of no use any more.
+    pub(crate) fn restore_messages(&mut self, saved: &[u8], names: &mut NamesRead) -> Option<()> {
+        let (mut rest, segment) = (saved, self.segments.back_mut()?);
+        names.read(&mut rest, &mut self.subjects)?;
+        match *rest.split_off_first()? {
+            SUMMARY => segment.restore_summary(rest, |saved, state| {
+                self.next = self.next.max(state.last + 1);
+                let id = names.number(saved, &mut self.subjects)?;
+                self.subjects.add_many(id, state).then_some(id)
+            })?,
+            ENTRIES => {
+                let (mut sequence, mut entry) = (segment.base, Entry::ORIGIN);
+                while !rest.is_empty() {
+                    sequence = sequence.checked_add(read_number(&mut rest)?)?;
+                    entry = Entry::read(&mut rest, &entry)?;
+                    if !(self.next..=SEQUENCE_MAX).contains(&sequence) {
+                        return None;
+                    }
+                    let id = names.number(entry.subject(), &mut self.subjects)?;
+                    self.subjects.add_to(id, sequence);
+                    segment.push(sequence, id, entry);
+                    self.next = sequence + 1;
+                }
+            }
+            _ => return None,
+        }
+        self.messages += segment.alive() as u64;
+        self.bytes += segment.counted_bytes(Storage::File);
+        Some(())
+    }
+}

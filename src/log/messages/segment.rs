@@ -1,0 +1,673 @@
+//! One part of a log: its messages by sequence, and their records as far as they are in memory.
+//! *Hot path.*
+//!
+//! Invariants
+//! - Entries ascend by sequence, by place and, as far as the owner of the log sees to it, by time.
+//! - Entries of removed messages go when they are more than half. So a segment of which little is
+//!   left takes little memory.
+//! - An *evicted* segment has a summary, and at most some blocks of its entries.
+
+mod by_subject;
+mod entry;
+mod eviction;
+mod index_file;
+mod rows;
+mod saved;
+mod summary;
+
+pub(crate) use entry::Entry;
+pub(crate) use eviction::InFiles;
+pub(crate) use index_file::IndexFile;
+pub(crate) use summary::Summary;
+
+use crate::format::file_op::FileNumber;
+use crate::format::head::{self, Previous};
+use crate::format::record::{self, Record, Salt, length};
+use crate::messages::content::{Content, Need};
+use crate::messages::subjects::SubjectId;
+use crate::messages::tally::tally;
+use crate::{NewMessage, Sequence, Storage, Stored, SubjectState};
+use by_subject::BySubject;
+use entry::{FAR, REMOVED};
+use std::cell::Cell;
+use std::ops::{Range, RangeInclusive};
+
+/// Sequences and bytes at which a segment is closed.
+pub(crate) const SEQUENCES_MAX: u64 = 1 << 16;
+pub(crate) const BYTES_MAX: usize = 64 << 20;
+
+/// Removed entries that are never worth a pass.
+const REMOVED_KEPT: usize = 64;
+
+#[derive(Debug)]
+pub(crate) struct Segment {
+    /// All its sequences are at or above this one, and below the next segment's.
+    pub(crate) base: Sequence,
+    entries: Vec<Entry>,
+    /// The sequences that are too far from the base for an entry, ascending. A purge can skip any
+    /// number of them in the middle of a wave, when no new segment can begin.
+    far: Vec<Sequence>,
+    /// Entries before this one are removed.
+    first: usize,
+    alive: usize,
+    /// Bytes of the records of messages that are left.
+    alive_bytes: u32,
+    /// Messages with headers that are left.
+    with_headers: usize,
+    /// It was found to have too many subjects to be dropped at once.
+    pub(crate) has_many_subjects: bool,
+    /// The time of its last message, also if that is removed.
+    newest_time: Option<u64>,
+    /// From an eviction until the next removal.
+    summary: Option<Box<Summary>>,
+    is_evicted: bool,
+    /// A message was removed since it was begun or evicted.
+    pub(crate) has_new_removals: bool,
+    by_subject: Option<Box<BySubject>>,
+    /// The file that has its entries.
+    pub(crate) index_file: Option<IndexFile>,
+    /// Its part of the log's sum.
+    pub(crate) in_files: InFiles,
+    /// What has happened to its entries since the cache last looked.
+    pub(crate) need: Cell<Need>,
+    pub(crate) content: Content,
+    /// `None` in a log in memory.
+    pub(crate) file: Option<SegmentFile>,
+}
+
+/// What is known of a segment's file.
+#[derive(Debug)]
+pub(crate) struct SegmentFile {
+    pub(crate) number: FileNumber,
+    pub(crate) salt: Salt,
+    /// Up to here a crash takes nothing back. 0: the file has no content yet.
+    pub(crate) durable: u32,
+    /// Up to here waves have taken the records.
+    pub(crate) submitted: u32,
+    /// For this length there is space.
+    pub(crate) allocated: u32,
+    /// After `durable` there may be records that were never valid, or are valid elsewhere.
+    pub(crate) has_leftovers: bool,
+    /// Later files that say which messages of this one are removed.
+    pub(crate) removed_in: Vec<FileNumber>,
+    /// The length before a copy took its place. As long as a crash can bring the old file back,
+    /// later segments must name this length. A copy knows its own. The same for a file that damage
+    /// has cut short: so each start notices what is missing.
+    pub(crate) former_length: Option<u32>,
+    /// In a copy: bytes of records that are no messages. Another copy would have them too.
+    pub(crate) other_bytes: u32,
+    /// The segment before it, if that is missing. The head names it, so that it can be put back.
+    pub(crate) missing_previous: Option<Previous>,
+}
+
+/// Where messages were in a file, and where they are in its copy.
+#[derive(Debug, Default)]
+pub(crate) struct Copied {
+    places: Vec<(u32, u32)>,
+    /// Bytes of the messages.
+    bytes: u32,
+}
+
+impl Copied {
+    /// Adds the next message.
+    pub(crate) fn add(&mut self, old: u32, new: u32, bytes: u32) {
+        self.places.push((old, new));
+        self.bytes += bytes;
+    }
+
+    /// The new place of a message. `None` if it was not copied.
+    pub(crate) fn place_of(&self, old: u32) -> Option<u32> {
+        let index = self.places.binary_search_by_key(&old, |(old, _)| *old);
+        index.ok().map(|index| self.places[index].1)
+    }
+}
+
+impl SegmentFile {
+    pub(crate) fn new(number: FileNumber, salt: Salt) -> SegmentFile {
+        SegmentFile {
+            number,
+            salt,
+            durable: 0,
+            submitted: head::HEAD_BYTES,
+            allocated: 0,
+            has_leftovers: false,
+            removed_in: Vec::new(),
+            former_length: None,
+            other_bytes: 0,
+            missing_previous: None,
+        }
+    }
+}
+
+impl Segment {
+    pub(crate) fn new(base: Sequence, file: Option<SegmentFile>) -> Segment {
+        let place = file.as_ref().map_or(0, |_| head::HEAD_BYTES);
+        Segment {
+            base,
+            entries: Vec::new(),
+            far: Vec::new(),
+            first: 0,
+            alive: 0,
+            alive_bytes: 0,
+            with_headers: 0,
+            has_many_subjects: false,
+            newest_time: None,
+            summary: None,
+            is_evicted: false,
+            has_new_removals: false,
+            by_subject: None,
+            index_file: None,
+            in_files: InFiles::default(),
+            need: Cell::new(Need::Unused),
+            content: Content::new(place),
+            file,
+        }
+    }
+
+    /// All records up to `end` are in the file, and durable. New ones follow there.
+    pub(crate) fn ends_at(&mut self, end: u32) {
+        self.content = Content::new(end);
+        self.entries.shrink_to_fit();
+        if let Some(file) = &mut self.file {
+            (file.durable, file.submitted, file.allocated) = (end, end, end);
+        }
+    }
+
+    pub(crate) fn alive(&self) -> usize {
+        self.alive
+    }
+
+    pub(crate) fn alive_bytes(&self) -> u32 {
+        self.alive_bytes
+    }
+
+    /// Bytes of its file that a copy would not have. 0 in memory.
+    pub(crate) fn removed_bytes(&self) -> u32 {
+        let others = |file: &SegmentFile| head::HEAD_BYTES + file.other_bytes;
+        let kept = self.file.as_ref().map_or(u32::MAX, others);
+        let messages = self.content.end().saturating_sub(kept);
+        messages.saturating_sub(self.alive_bytes)
+    }
+
+    /// Another copy would lack these bytes of records that are no messages.
+    pub(crate) fn discount_other_bytes(&mut self, bytes: u32) {
+        if let Some(file) = &mut self.file {
+            file.other_bytes = file.other_bytes.saturating_sub(bytes);
+        }
+    }
+
+    /// The file can not be copied.
+    pub(crate) fn keep_file(&mut self) {
+        if let Some(file) = &mut self.file {
+            file.other_bytes = file.durable;
+        }
+    }
+
+    /// A copy with `end` bytes has taken the place of the file.
+    pub(crate) fn replace_file(&mut self, copied: &Copied, end: u32) {
+        self.index_file = None;
+        let mut copies = copied.places.iter().peekable();
+        self.entries.retain_mut(|entry| {
+            while copies.next_if(|(old, _)| *old < entry.offset).is_some() {}
+            let copy = copies.next_if(|(old, _)| *old == entry.offset);
+            entry.offset = copy.map_or(entry.offset, |(_, new)| *new);
+            entry.is_alive()
+        });
+        self.first = 0;
+        self.content = Content::new(end);
+        if let Some(file) = &mut self.file {
+            file.former_length = file.former_length.or(Some(file.durable));
+            file.other_bytes = end - head::HEAD_BYTES - copied.bytes;
+            (file.durable, file.submitted, file.allocated) = (end, end, end);
+        }
+    }
+
+    /// The number of its file, or 0.
+    pub(crate) fn number(&self) -> FileNumber {
+        self.file.as_ref().map_or(FileNumber(0), |file| file.number)
+    }
+
+    /// Whether it must stay the open segment: a wave is in one segment, and the head of the next
+    /// one could not name a file that no wave has made.
+    pub(crate) fn must_stay_open(&self) -> bool {
+        let end = self.content.end();
+        let file = self.file.as_ref();
+        file.is_some_and(|file| {
+            end > file.submitted || file.durable == 0 && end == head::HEAD_BYTES
+        })
+    }
+
+    /// Whether its file may be longer than its records.
+    pub(crate) fn has_tail(&self) -> bool {
+        let file = self.file.as_ref();
+        file.is_some_and(|file| file.has_leftovers || file.allocated > self.content.end())
+    }
+
+    /// Whether a message with this sequence may still be added.
+    pub(crate) fn has_room(
+        &self,
+        sequence: Sequence,
+        record_bytes: usize,
+        bytes_max: usize,
+    ) -> bool {
+        let used = self.content.end() as usize;
+        sequence - self.base < SEQUENCES_MAX
+            && (used <= head::HEAD_BYTES as usize || used + record_bytes <= bytes_max)
+    }
+
+    /// Adds a message. Returns the range of a piece that was closed for it.
+    pub(crate) fn append(
+        &mut self,
+        message: &NewMessage<'_>,
+        sequence: Sequence,
+        id: SubjectId,
+    ) -> Option<Range<u32>> {
+        let bytes = record::message_bytes(message);
+        let write = |out: &mut Vec<u8>| record::write_message(out, message, sequence);
+        let (offset, closed) = self.write(bytes, write);
+        let has_headers = !message.headers.is_empty();
+        self.add(sequence, message.time, id, offset, bytes, has_headers);
+        closed
+    }
+
+    /// Adds a record that is no message.
+    pub(crate) fn append_record(&mut self, record: &Record<'_>) -> Option<Range<u32>> {
+        self.write(0, |out| record::write(out, record)).1
+    }
+
+    /// Adds a record as it is, with a new checksum, and its message.
+    pub(crate) fn append_copy(&mut self, record: &[u8], message: Option<(&Stored<'_>, SubjectId)>) {
+        let (offset, _) = self.write(record.len(), |out| out.extend_from_slice(record));
+        if let Some((message, id)) = message {
+            self.restore(message, id, offset, record.len());
+        }
+    }
+
+    /// Adds a message whose record stands at `offset` already.
+    pub(crate) fn restore(
+        &mut self,
+        message: &Stored<'_>,
+        id: SubjectId,
+        offset: u32,
+        bytes: usize,
+    ) {
+        let has_headers = !message.headers().is_empty();
+        self.add(
+            message.sequence,
+            message.time,
+            id,
+            offset,
+            bytes,
+            has_headers,
+        );
+    }
+
+    fn write(
+        &mut self,
+        bytes: usize,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) -> (u32, Option<Range<u32>>) {
+        let mut closed = None;
+        let tail = self.content.room(bytes, &mut closed);
+        let start = tail.len();
+        write(tail);
+        let offset = self
+            .content
+            .seal(start, self.file.as_ref().map(|file| file.salt));
+        if self.file.is_none()
+            && let Some(closed) = &closed
+            && let Some(sparse) = self.content.if_sparse(closed.start)
+        {
+            self.compact(sparse);
+        }
+        (offset, closed)
+    }
+
+    fn add(
+        &mut self,
+        sequence: Sequence,
+        time: u64,
+        id: SubjectId,
+        offset: u32,
+        bytes: usize,
+        has_headers: bool,
+    ) {
+        self.push(
+            sequence,
+            id,
+            Entry::new(time, offset, length(bytes), has_headers),
+        );
+    }
+
+    /// Adds the entry of the newest message.
+    #[inline]
+    pub(crate) fn push(&mut self, sequence: Sequence, id: SubjectId, entry: Entry) {
+        assert!(self.summary.is_none(), "it is open");
+        let distance = self.distance_to(sequence);
+        if distance >= FAR {
+            self.far.push(sequence);
+        }
+        self.entries.push(Entry {
+            distance,
+            subject: id.0,
+            ..entry
+        });
+        self.alive += 1;
+        self.alive_bytes += length(entry.record_bytes());
+        self.with_headers += usize::from(entry.has_headers());
+        self.newest_time = Some(entry.time);
+    }
+
+    /// Bytes of the messages that are left, as limits count them.
+    pub(crate) fn counted_bytes(&self, storage: Storage) -> u64 {
+        let content = self.alive_bytes as usize - self.alive * record::MESSAGE_EXTRA_BYTES;
+        let extra = |count: usize, headers| count as u64 * storage.counted_bytes(0, headers);
+        content as u64
+            + extra(self.with_headers, true)
+            + extra(self.alive - self.with_headers, false)
+    }
+
+    /// The subjects of the messages that are left, ascending.
+    pub(crate) fn subjects(&self) -> Vec<(SubjectId, SubjectState)> {
+        match &self.summary {
+            Some(summary) => summary.subjects.iter().collect(),
+            None => tally(self.from(0)),
+        }
+    }
+
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.is_evicted
+    }
+
+    /// The summary, if it stands for the entries.
+    #[inline]
+    pub(crate) fn evicted(&self) -> Option<&Summary> {
+        self.summary.as_deref().filter(|_| self.is_evicted)
+    }
+
+    pub(crate) fn has_headers(&self) -> bool {
+        self.with_headers > 0
+    }
+
+    /// Whether it has messages without a record.
+    pub(crate) fn has_lost(&self) -> bool {
+        self.from(0).any(|(_, entry)| entry.is_lost())
+    }
+
+    pub(crate) fn contains(&self, sequence: Sequence) -> bool {
+        match self.evicted() {
+            Some(summary) => sequence >= self.base && summary.contains(self.distance_to(sequence)),
+            None => self.index_of(sequence).is_some(),
+        }
+    }
+
+    /// The sequence and the time of the first message.
+    #[inline]
+    pub(crate) fn first_message(&self) -> Option<(Sequence, u64)> {
+        match self.evicted() {
+            Some(summary) => Some((summary.first(), summary.first_time)),
+            None => self.from(0).next().map(|(at, entry)| (at, entry.time)),
+        }
+    }
+
+    /// The first message at or after `from`.
+    #[inline]
+    pub(crate) fn first_from(&self, from: Sequence) -> Option<Sequence> {
+        match self.evicted() {
+            Some(summary) => Some(self.sequence_at(summary.from(self.distance_to(from)).next()?)),
+            None => self.from(from).next().map(|(sequence, _)| sequence),
+        }
+    }
+
+    /// How many messages are at or after `from`.
+    pub(crate) fn count_from(&self, from: Sequence) -> usize {
+        match &self.summary {
+            Some(summary) => summary.count_from(self.distance_to(from)),
+            None => self.from(from).count(),
+        }
+    }
+
+    /// No message follows. Only what happens from now on counts as a use of its entries.
+    pub(crate) fn close(&mut self) {
+        self.entries.shrink_to_fit();
+        self.need.set(Need::Unused);
+    }
+
+    /// Checks that its entries ascend and add up to its counts.
+    pub(crate) fn audit(&self) {
+        let ascend = |one: &Entry, next: &Entry| one.distance < next.distance;
+        assert!(self.entries.is_sorted_by(ascend), "entries ascend");
+        if !self.is_evicted {
+            let alive: Vec<Entry> = self.from(0).map(|(_, entry)| *entry).collect();
+            assert!(self.add_up(&alive), "entries add up");
+        }
+    }
+
+    /// Removes all messages.
+    pub(crate) fn clear(&mut self) {
+        self.set_entries(Vec::new());
+        (self.summary, self.is_evicted) = (None, false);
+        (self.alive, self.alive_bytes, self.with_headers) = (0, 0, 0);
+    }
+
+    fn set_entries(&mut self, entries: Vec<Entry>) {
+        (self.entries, self.first, self.by_subject) = (entries, 0, None);
+    }
+
+    /// The entry of a message, with its subject.
+    pub(crate) fn indexed_entry(&self, sequence: Sequence) -> Option<&Entry> {
+        self.entries.get(self.indexed(sequence)?)
+    }
+
+    #[inline]
+    fn indexed(&self, sequence: Sequence) -> Option<usize> {
+        assert!(
+            !self.is_evicted || !self.contains(sequence),
+            "the message is indexed"
+        );
+        self.index_of(sequence)
+    }
+
+    /// The entry of a message, if it is in memory. In an evicted segment it has no subject.
+    pub(crate) fn entry(&self, sequence: Sequence) -> Option<&Entry> {
+        let index = self.index_of(sequence)?;
+        self.entries.get(index)
+    }
+
+    /// The message, if its record is in memory.
+    #[inline]
+    pub(crate) fn read(&self, entry: &Entry) -> Option<Stored<'_>> {
+        let record = self.content.get(entry.offset, entry.record_bytes())?;
+        match record::parse(record)? {
+            Record::Message(message) => Some(message),
+            _ => None,
+        }
+    }
+
+    /// Removes a message. In a log in memory, its record goes too.
+    pub(crate) fn remove(&mut self, sequence: Sequence) -> Option<Entry> {
+        let index = self.indexed(sequence)?;
+        (self.summary, self.has_new_removals) = (None, true);
+        self.need.set(Need::Used);
+        let entry = &mut self.entries[index];
+        let removed = *entry;
+        entry.subject = REMOVED;
+        self.alive -= 1;
+        self.alive_bytes -= length(removed.record_bytes());
+        self.with_headers -= usize::from(removed.has_headers());
+        if self.file.is_none()
+            && let Some(piece) = self.content.release(removed.offset, removed.record_bytes())
+        {
+            self.compact(piece);
+        }
+        while self
+            .entries
+            .get(self.first)
+            .is_some_and(|entry| !entry.is_alive())
+        {
+            self.first += 1;
+        }
+        if self.entries.len() > 2 * self.alive + REMOVED_KEPT {
+            self.entries.retain(Entry::is_alive);
+            self.entries.shrink_to(self.alive * 2);
+            self.first = 0;
+        }
+        Some(removed)
+    }
+
+    /// Forgets everything from `place` on.
+    pub(crate) fn truncate(&mut self, place: u32) {
+        let end = self.entries.partition_point(|entry| entry.offset < place);
+        self.entries.truncate(end);
+        self.newest_time = self.entries.last().map(|entry| entry.time);
+        self.by_subject = None;
+        self.first = self.first.min(end);
+        let alive = self.entries.iter().filter(|entry| entry.is_alive());
+        self.alive = alive.clone().count();
+        self.with_headers = alive.clone().filter(|entry| entry.has_headers()).count();
+        self.alive_bytes = alive.map(|entry| length(entry.record_bytes())).sum();
+        self.content.truncate(place);
+    }
+
+    /// The messages at or after `from`, ascending.
+    pub(crate) fn from(&self, from: Sequence) -> impl Iterator<Item = (Sequence, &Entry)> {
+        assert!(!self.is_evicted, "its entries are in memory");
+        let start = self.lower_bound(from).max(self.first);
+        self.iterate(start..self.entries.len())
+    }
+
+    /// The messages before `before`, descending.
+    pub(crate) fn before(&self, before: Sequence) -> impl Iterator<Item = (Sequence, &Entry)> {
+        assert!(!self.is_evicted, "its entries are in memory");
+        let end = self.lower_bound(before).max(self.first);
+        self.iterate(self.first..end).rev()
+    }
+
+    /// The sequences from the base to `end` without a message.
+    pub(crate) fn holes(&self, end: Sequence) -> impl Iterator<Item = RangeInclusive<Sequence>> {
+        let mut next = self.base;
+        let ends = std::iter::successors(self.first_from(0), |at| self.first_from(at + 1));
+        let ends = ends.chain([end]);
+        ends.filter_map(move |sequence| {
+            let hole = next..=sequence.saturating_sub(1);
+            next = sequence + 1;
+            (!hole.is_empty()).then_some(hole)
+        })
+    }
+
+    pub(crate) fn newest_time(&self) -> Option<u64> {
+        self.newest_time
+    }
+
+    /// The first message that is not older than `time`.
+    pub(crate) fn at_time(&self, time: u64) -> Option<Sequence> {
+        let start = self.entries.partition_point(|entry| entry.time < time);
+        let mut found = self.iterate(start..self.entries.len());
+        found.next().map(|(sequence, _)| sequence)
+    }
+
+    /// What to read from the file to get the record at `offset`: it and those behind it, up to
+    /// `bytes_max` or to the next one that is in memory.
+    pub(crate) fn to_read(&self, offset: u32, bytes_max: usize) -> Range<u32> {
+        let limit = self.content.next_in_memory(offset);
+        let start = self.entries.partition_point(|entry| entry.offset < offset);
+        // Each message that is read is verified by its entry, and the next block may be missing.
+        let file = self.index_file.as_ref().filter(|_| self.is_evicted);
+        let end = match file.zip(self.entries.get(start)) {
+            Some((file, entry)) => file.distances_of(file.block_of(entry.distance)).end,
+            None if self.is_evicted => 0,
+            None => u32::MAX,
+        };
+        let later = self.entries[start..]
+            .iter()
+            .filter(|entry| !entry.is_lost());
+        let later = later.take_while(|entry| entry.distance < end || entry.offset == offset);
+        let later = later.map(Entry::end);
+        let is_near = |end: &u32| *end <= limit && (*end - offset) as usize <= bytes_max;
+        let first = later.clone().next().unwrap_or(offset);
+        offset..later.take_while(is_near).last().unwrap_or(first)
+    }
+
+    /// The messages whose records begin in `bytes`, which stand at `start` of the file.
+    pub(crate) fn messages_in(
+        &self,
+        start: u32,
+        bytes: usize,
+    ) -> impl Iterator<Item = (Sequence, &Entry)> {
+        let first = self.entries.partition_point(|entry| entry.offset < start);
+        let end = start + length(bytes);
+        let end = self.entries.partition_point(|entry| entry.offset < end);
+        self.iterate(first..end)
+            .filter(|(_, entry)| !entry.is_lost())
+    }
+
+    /// Whether `rest` begins with the record of a message, as it was written.
+    pub(crate) fn is_intact(&self, entry: &Entry, rest: &[u8]) -> bool {
+        let salt = self.file.as_ref().map_or(Salt(0), |file| file.salt);
+        let record = record::verified(rest, salt, entry.offset);
+        record.is_some_and(|record| record.len() == entry.record_bytes())
+    }
+
+    fn iterate(&self, range: Range<usize>) -> impl DoubleEndedIterator<Item = (Sequence, &Entry)> {
+        let entries = self.entries.get(range).unwrap_or_default().iter();
+        let alive = entries.filter(|entry| entry.is_alive());
+        alive.map(|entry| (self.sequence_of(entry), entry))
+    }
+
+    #[inline]
+    fn sequence_of(&self, entry: &Entry) -> Sequence {
+        self.sequence_at(entry.distance)
+    }
+
+    #[inline]
+    fn sequence_at(&self, distance: u32) -> Sequence {
+        match distance.checked_sub(FAR) {
+            None => self.base + u64::from(distance),
+            Some(place) => self.far[place as usize],
+        }
+    }
+
+    /// The least distance that an entry at or after `sequence` can have.
+    #[inline]
+    fn distance_to(&self, sequence: Sequence) -> u32 {
+        match u32::try_from(sequence.saturating_sub(self.base)) {
+            Ok(distance @ ..FAR) => distance,
+            // A segment has fewer messages than bytes.
+            _ => FAR + length(self.far.partition_point(|far| *far < sequence)),
+        }
+    }
+
+    fn index_of(&self, sequence: Sequence) -> Option<usize> {
+        let index = self.lower_bound(sequence);
+        let entry = self.entries.get(index)?;
+        let is_it = self.sequence_of(entry) == sequence && entry.is_alive();
+        is_it.then_some(index)
+    }
+
+    /// The index of the first entry at or after `sequence`.
+    #[inline]
+    fn lower_bound(&self, sequence: Sequence) -> usize {
+        entry::lower_bound(&self.entries, self.distance_to(sequence))
+    }
+
+    /// Writes the records of a piece anew that are still needed.
+    fn compact(&mut self, piece: Range<u32>) {
+        let start = self
+            .entries
+            .partition_point(|entry| entry.offset < piece.start);
+        let end = self
+            .entries
+            .partition_point(|entry| entry.offset < piece.end);
+        let mut kept = Vec::new();
+        for entry in self.entries.get_mut(start..end).unwrap_or_default() {
+            // The entries of removed messages move too, so that places go on ascending.
+            let place = piece.start + length(kept.len());
+            let record = self.content.get(entry.offset, entry.record_bytes());
+            if let (true, Some(record)) = (entry.is_alive(), record) {
+                kept.extend_from_slice(record);
+            }
+            entry.offset = place;
+        }
+        self.content.replace(piece.start, kept);
+    }
+}

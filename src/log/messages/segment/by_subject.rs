@@ -1,0 +1,106 @@
+//! Finds the neighbour of a message among those of its subject. *Hot path.*
+//!
+//! With few subjects it is some entries away. Where searches turn out long, the segment sorts its
+//! entries by subject once.
+
+use super::{Entry, Segment};
+use crate::messages::subjects::Unknown;
+use crate::{Sequence, SubjectId};
+
+#[derive(Debug, Default)]
+pub(super) struct BySubject {
+    /// Subject and distance of the entries before `end`. Some may have been removed since.
+    sorted: Vec<(u32, u32)>,
+    end: Sequence,
+    /// Entries that long searches have visited since the sorting.
+    visits: usize,
+}
+
+/// A search that visits more entries is long.
+const SHORT_VISITS: usize = 512;
+
+/// To sort an entry costs about so many visits.
+const SORT_VISITS: usize = 16;
+
+impl Segment {
+    /// The first message of a subject after `gone`, or its last one before it. If the segment is
+    /// evicted, `gone` lies outside it. Adds its work to `visits`.
+    pub(crate) fn neighbour(
+        &mut self,
+        id: SubjectId,
+        end: Unknown,
+        gone: Sequence,
+        visits: &mut usize,
+    ) -> Option<Sequence> {
+        *visits += SORT_VISITS;
+        if let Some(summary) = &self.summary {
+            let state = summary.subjects.get(id)?;
+            assert!(gone < state.first || gone > state.last, "a removal ends it");
+            return Some(match end {
+                Unknown::First => state.first,
+                Unknown::Last => state.last,
+            });
+        }
+        let sorted_end = self.by_subject.as_ref().map_or(0, |sorted| sorted.end);
+        let mut visited = 0;
+        let is_it = |(_, entry): &(Sequence, &Entry)| {
+            visited += 1;
+            entry.subject() == id
+        };
+        let found = match end {
+            Unknown::First => self.among_sorted(id, end, gone).or_else(|| {
+                let found = self.from(sorted_end.max(gone + 1)).find(is_it);
+                found.map(|(sequence, _)| sequence)
+            }),
+            Unknown::Last => {
+                let mut unsorted = self.before(gone).take_while(|(at, _)| *at >= sorted_end);
+                let found = unsorted.find(is_it).map(|(sequence, _)| sequence);
+                found.or_else(|| self.among_sorted(id, end, gone))
+            }
+        };
+        *visits += visited;
+        if visited > SHORT_VISITS {
+            self.note_long_search(visited);
+        }
+        found
+    }
+
+    fn among_sorted(&self, id: SubjectId, end: Unknown, gone: Sequence) -> Option<Sequence> {
+        let sorted = &self.by_subject.as_ref()?.sorted;
+        let from = (
+            id.0,
+            self.distance_to(gone + u64::from(end == Unknown::First)),
+        );
+        let (before, after) = sorted.split_at(sorted.partition_point(|key| *key < from));
+        let is_its = |(subject, _): &&(u32, u32)| *subject == id.0;
+        let if_left = |(_, distance): &(u32, u32)| {
+            let sequence = self.sequence_at(*distance);
+            self.entry(sequence).map(|_| sequence)
+        };
+        match end {
+            Unknown::First => after.iter().take_while(is_its).find_map(if_left),
+            Unknown::Last => before.iter().rev().take_while(is_its).find_map(if_left),
+        }
+    }
+
+    #[cold]
+    fn note_long_search(&mut self, visited: usize) {
+        let mut by_subject = self.by_subject.take().unwrap_or_default();
+        by_subject.visits += visited;
+        if by_subject.visits > self.alive * SORT_VISITS {
+            let keys = self
+                .from(0)
+                .map(|(_, entry)| (entry.subject, entry.distance));
+            let mut sorted = Vec::with_capacity(self.alive);
+            sorted.extend(keys);
+            sorted.sort_unstable();
+            let last = self.entries.last();
+            *by_subject = BySubject {
+                sorted,
+                end: last.map_or(0, |last| self.sequence_of(last) + 1),
+                visits: 0,
+            };
+        }
+        self.by_subject = Some(by_subject);
+    }
+}

@@ -1,0 +1,115 @@
+//! What is known of a message without reading it. *Hot path.*
+//!
+//! In a file, an entry has these numbers, with 7 bits a byte: time since the entry before | gap
+//! between their records | twice its size, and 1 if it has headers | subject.
+
+use crate::Storage;
+use crate::format::ranges::{read_number, write_number};
+use crate::format::record::{MESSAGE_EXTRA_BYTES, length};
+use crate::messages::subjects::SubjectId;
+
+/// Where a message is, with its size, time and subject. 24 bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Entry {
+    pub(crate) time: u64,
+    /// Of its sequence from the segment's base. From [`FAR`] on, it counts the far sequences.
+    pub(super) distance: u32,
+    pub(crate) offset: u32,
+    /// The length of the record, with [`HAS_HEADERS`] and [`LOST`].
+    pub(super) size: u32,
+    /// [`REMOVED`], or the subject.
+    pub(super) subject: u32,
+}
+
+pub(super) const REMOVED: u32 = u32::MAX;
+pub(super) const HAS_HEADERS: u32 = 1 << 31;
+/// In the size of an entry whose record a rebuild has not found. Its place means nothing.
+pub(super) const LOST: u32 = 1 << 30;
+pub(super) const FAR: u32 = 1 << 31;
+
+impl Entry {
+    /// What the first entry of a list counts from.
+    pub(crate) const ORIGIN: Entry = Entry::new(0, 0, 0, false);
+
+    /// An entry without sequence and subject.
+    pub(super) const fn new(time: u64, offset: u32, bytes: u32, has_headers: bool) -> Entry {
+        Entry {
+            time,
+            distance: 0,
+            offset,
+            size: bytes | if has_headers { HAS_HEADERS } else { 0 },
+            subject: 0,
+        }
+    }
+
+    /// Appends all but its sequence, with the number that the file has for its subject.
+    #[inline]
+    pub(crate) fn write(&self, before: &Entry, subject: SubjectId, out: &mut Vec<u8>) {
+        let gap = self.offset.checked_sub(before.end());
+        let numbers = [
+            self.time.wrapping_sub(before.time),
+            u64::from(gap.expect("records ascend by their place")),
+            (self.record_bytes() as u64) << 1 | u64::from(self.has_headers()),
+            u64::from(subject.0),
+        ];
+        for number in numbers {
+            write_number(number, out);
+        }
+    }
+
+    /// The reverse of [`Entry::write`]. `None` if no file can have such a record.
+    #[inline]
+    pub(crate) fn read(rest: &mut &[u8], before: &Entry) -> Option<Entry> {
+        let time = before.time.wrapping_add(read_number(rest)?);
+        let mut number = || u32::try_from(read_number(rest)?).ok();
+        let (offset, size) = (before.end().checked_add(number()?)?, number()?);
+        let entry = Entry {
+            subject: number()?,
+            ..Entry::new(time, offset, size >> 1, size & 1 == 1)
+        };
+        let is_possible =
+            size >> 1 >= length(MESSAGE_EXTRA_BYTES) && offset.checked_add(size >> 1)? < LOST;
+        is_possible.then_some(entry)
+    }
+
+    pub(crate) fn subject(&self) -> SubjectId {
+        SubjectId(self.subject)
+    }
+
+    pub(crate) fn has_headers(&self) -> bool {
+        self.size & HAS_HEADERS != 0
+    }
+
+    pub(crate) fn record_bytes(&self) -> usize {
+        (self.size & (LOST - 1)) as usize
+    }
+
+    /// The size of the message, as limits count it.
+    pub(crate) fn counted_bytes(&self, storage: Storage) -> u64 {
+        let content = self.record_bytes() - MESSAGE_EXTRA_BYTES;
+        storage.counted_bytes(content, self.has_headers())
+    }
+
+    pub(crate) fn is_lost(&self) -> bool {
+        self.size & LOST != 0
+    }
+
+    pub(super) fn end(&self) -> u32 {
+        self.offset + length(self.record_bytes())
+    }
+
+    pub(super) fn is_alive(&self) -> bool {
+        self.subject != REMOVED
+    }
+}
+
+/// The index of the first of `entries` with this distance or a greater one.
+#[inline]
+pub(super) fn lower_bound(entries: &[Entry], wanted: u32) -> usize {
+    // Without holes the distance is the index.
+    let guess = wanted as usize;
+    if entries.get(guess).is_some_and(|one| one.distance == wanted) {
+        return guess;
+    }
+    entries[..entries.len().min(guess)].partition_point(|entry| entry.distance < wanted)
+}

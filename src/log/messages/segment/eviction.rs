@@ -1,0 +1,275 @@
+//! Takes the entries of a closed segment out of memory, and puts them back. *Control path.*
+//!
+//! Invariant: entries come back only if they add up to the summary. So the counts of a log stay
+//! exact, whatever has happened to its files.
+
+use super::entry::{LOST, lower_bound};
+use super::summary::SPAN_MAX;
+use super::{Entry, IndexFile, Segment, Summary};
+use crate::format::record::{MESSAGE_EXTRA_BYTES, length};
+use crate::messages::subjects::{SubjectId, SubjectState};
+use crate::messages::tally::tally;
+use crate::{Sequence, Stored};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+
+/// The subject of an entry of a single block. Such entries serve only to read messages.
+const UNKNOWN_SUBJECT: u32 = u32::MAX - 1;
+
+/// Messages whose entries are in index files, and the memory that they take all the same.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct InFiles {
+    pub(crate) messages: u64,
+    pub(crate) bytes: u64,
+}
+
+impl Segment {
+    /// The index file for its entries, unless a summary cannot describe them.
+    pub(crate) fn write_index(&self) -> Option<(IndexFile, Vec<u8>)> {
+        let entries = || self.from(0).map(|(_, entry)| entry);
+        let can_be_written = self.entries.last()?.distance < SPAN_MAX && !self.has_lost();
+        let file = self.file.as_ref().filter(|_| can_be_written)?;
+        Some(IndexFile::write(entries(), file))
+    }
+
+    /// Whether [`Segment::evict`] takes no time.
+    pub(crate) fn has_summary(&self) -> bool {
+        self.summary.is_some()
+    }
+
+    /// Frees the entries. The index file has them.
+    pub(crate) fn evict(&mut self) {
+        assert!(
+            self.index_file.is_some() || self.is_evicted,
+            "it has an index"
+        );
+        if self.summary.is_none() {
+            self.summary = Some(Box::new(self.summarise(&self.subjects())));
+        }
+        self.set_entries(Vec::new());
+        (self.is_evicted, self.has_new_removals) = (true, false);
+    }
+
+    pub(super) fn summarise(&self, subjects: &[(SubjectId, SubjectState)]) -> Summary {
+        let (_, first_time) = self.first_message().expect("it has messages");
+        let distances = self.from(0).map(|(_, entry)| entry.distance);
+        Summary::new(self.base, first_time, distances, subjects)
+    }
+
+    /// The memory of its entries.
+    pub(crate) fn entries_bytes(&self) -> u64 {
+        (self.entries.capacity() * size_of::<Entry>()) as u64
+    }
+
+    /// The memory that stays when its entries go.
+    pub(crate) fn summary_bytes(&self) -> u64 {
+        let summary = self.summary.as_ref().map_or(0, |summary| summary.bytes());
+        let blocks = self.index_file.as_ref().map(|file| &*file.blocks);
+        (size_of::<Segment>() + summary + blocks.map_or(0, size_of_val)) as u64
+    }
+
+    /// The block to read for a message. `None`: read all, because the message before it is known
+    /// and a consumer seems to go through the segment, or because there is no index file.
+    pub(crate) fn block_for(&self, sequence: Sequence) -> Option<usize> {
+        let file = self.index_file.as_ref()?;
+        let before = self.entries[..self.lower_bound(sequence)].last();
+        let next = before.and_then(|entry| self.first_from(self.sequence_of(entry) + 1));
+        let is_alone = next != Some(sequence) && file.blocks.len() > 1;
+        is_alone.then(|| file.block_of(self.distance_to(sequence)))
+    }
+
+    /// Takes in one block of the index file. `None` if it does not fit.
+    pub(crate) fn load_block(&mut self, block: usize, bytes: &[u8]) -> Option<()> {
+        let (file, summary) = (self.index_file.as_ref()?, self.evicted()?);
+        let mut entries = file.read(block..block + 1, bytes, self.file.as_ref()?)?;
+        let range = file.distances_of(block);
+        entries.retain(|entry| range.contains(&entry.distance) && summary.contains(entry.distance));
+        if entries.len() != summary.count_from(range.start) - summary.count_from(range.end) {
+            return None;
+        }
+        let [start, end] = [range.start, range.end]
+            .map(|at| self.entries.partition_point(|entry| entry.distance < at));
+        let entries = entries.into_iter().map(|entry| Entry {
+            subject: UNKNOWN_SUBJECT,
+            ..entry
+        });
+        self.entries.splice(start..end, entries);
+        Some(())
+    }
+
+    /// Takes in all blocks of the index file. `None` if they do not fit.
+    pub(crate) fn load(&mut self, bytes: &[u8]) -> Option<()> {
+        let (file, summary) = (self.index_file.as_ref()?, self.evicted()?);
+        let mut entries = file.read(file.all_blocks(), bytes, self.file.as_ref()?)?;
+        entries.retain(|entry| summary.contains(entry.distance));
+        self.has_sums_of(&entries).then_some(())?;
+        self.renumber(&mut entries, summary)?;
+        self.take_back(entries);
+        Some(())
+    }
+
+    /// Gives entries the numbers that their subjects have now: a restart changes them. The first
+    /// message of a subject tells its old one. `None` if the subjects are not those of the summary.
+    fn renumber(&self, entries: &mut [Entry], summary: &Summary) -> Option<()> {
+        let (mut is_done, mut several) = (vec![false; entries.len()], Vec::new());
+        for (id, state) in summary.subjects.iter() {
+            let wanted = self.distance_to(state.first);
+            let index = lower_bound(entries, wanted);
+            let entry = entries
+                .get_mut(index)
+                .filter(|one| one.distance == wanted)?;
+            if std::mem::replace(&mut is_done[index], true) {
+                return None;
+            }
+            let old = std::mem::replace(&mut entry.subject, id.0);
+            several.extend((state.count > 1).then_some((old, id, state)));
+        }
+        several.sort_unstable_by_key(|(old, ..)| *old);
+        for (entry, _) in entries.iter_mut().zip(is_done).filter(|(_, done)| !done) {
+            let place = several.binary_search_by_key(&entry.subject, |(old, ..)| *old);
+            let (_, id, left) = &mut several[place.ok()?];
+            let sequence = self.sequence_of(entry);
+            left.count = Some(left.count - 1).filter(|count| *count > 0)?;
+            if sequence < left.first || (left.count == 1) != (sequence == left.last) {
+                return None;
+            }
+            entry.subject = id.0;
+        }
+        Some(())
+    }
+
+    /// Adds the entry of a record of its file to `found`, if the message is one of those left.
+    pub(crate) fn collect(
+        &self,
+        found: &mut Vec<Entry>,
+        message: &Stored<'_>,
+        id: SubjectId,
+        (offset, bytes): (u32, u32),
+    ) {
+        let distance = self.distance_to(message.sequence);
+        let is_next = found.last().is_none_or(|last| last.distance < distance);
+        if is_next && self.contains(message.sequence) {
+            found.push(Entry {
+                distance,
+                subject: id.0,
+                ..Entry::new(message.time, offset, bytes, !message.headers().is_empty())
+            });
+        }
+    }
+
+    /// Takes in what [`Segment::collect`] has found in the whole file. Messages that it lacks stay,
+    /// as damaged ones.
+    pub(crate) fn load_collected(&mut self, found: Vec<Entry>) {
+        if self.add_up(&found) {
+            return self.take_back(found);
+        }
+        let completed = self.complete(&found).filter(|all| self.add_up(all));
+        let completed = completed.or_else(|| self.complete(&[]));
+        self.take_back(completed.expect("a summary adds up"));
+    }
+
+    fn take_back(&mut self, entries: Vec<Entry>) {
+        self.set_entries(entries);
+        self.is_evicted = false;
+    }
+
+    /// Whether these are entries for just the messages of the summary.
+    pub(super) fn add_up(&self, entries: &[Entry]) -> bool {
+        let messages = entries.iter().map(|entry| (self.sequence_of(entry), entry));
+        self.has_sums_of(entries) && tally(messages) == self.subjects()
+    }
+
+    fn has_sums_of(&self, entries: &[Entry]) -> bool {
+        let bytes: usize = entries.iter().map(Entry::record_bytes).sum();
+        let with_headers = entries.iter().filter(|entry| entry.has_headers()).count();
+        (entries.len(), bytes, with_headers)
+            == (self.alive, self.alive_bytes as usize, self.with_headers)
+    }
+
+    /// Adds entries for the messages that `found` lacks. They share the bytes and the subjects that
+    /// are left over, so that their removal leaves all counts right.
+    fn complete(&self, found: &[Entry]) -> Option<Vec<Entry>> {
+        let summary = self.evicted()?;
+        let mut left: BTreeMap<SubjectId, SubjectState> = summary.subjects.iter().collect();
+        let (mut bytes, mut with_headers) = (self.alive_bytes, self.with_headers);
+        for entry in found {
+            let state = left.get_mut(&entry.subject())?;
+            state.count = state.count.checked_sub(1)?;
+            bytes = bytes.checked_sub(length(entry.record_bytes()))?;
+            with_headers = with_headers.checked_sub(usize::from(entry.has_headers()))?;
+        }
+        let mut missing = length(self.alive - found.len());
+        let mut subjects = LeftOver::new(left, |sequence| {
+            let distance = self.distance_to(sequence);
+            let index = found.binary_search_by_key(&distance, |entry| entry.distance);
+            index.is_err()
+        });
+        let mut found = found.iter().peekable();
+        let (mut all, mut time, mut offset) = (Vec::new(), summary.first_time, 0);
+        for distance in summary.from(0) {
+            if let Some(entry) = found.next_if(|entry| entry.distance == distance) {
+                (time, offset) = (entry.time, entry.end());
+                all.push(*entry);
+                continue;
+            }
+            let share = bytes.checked_div(missing)?;
+            if (share as usize) < MESSAGE_EXTRA_BYTES {
+                return None;
+            }
+            all.push(Entry {
+                distance,
+                subject: subjects.take(self.base + u64::from(distance))?.0,
+                ..Entry::new(time, offset, share | LOST, with_headers > 0)
+            });
+            (bytes, missing) = (bytes - share, missing - 1);
+            with_headers = with_headers.saturating_sub(1);
+        }
+        Some(all)
+    }
+}
+
+/// Subjects for messages whose records are lost.
+struct LeftOver {
+    /// The first and the last message of a subject are known.
+    ends: BTreeMap<Sequence, SubjectId>,
+    /// Subjects with further messages, descending by their first one.
+    later: Vec<(SubjectId, SubjectState)>,
+    /// Those that have begun, with their last message and their count. The one that ends first gets
+    /// the next message, so each finds its messages between its ends.
+    begun: BinaryHeap<Reverse<(Sequence, SubjectId, u64)>>,
+}
+
+impl LeftOver {
+    fn new(
+        mut left: BTreeMap<SubjectId, SubjectState>,
+        is_missing: impl Fn(Sequence) -> bool,
+    ) -> LeftOver {
+        let mut ends = BTreeMap::new();
+        for (id, state) in &mut left {
+            for end in [state.first, state.last] {
+                if state.count > 0 && is_missing(end) && ends.insert(end, *id).is_none() {
+                    state.count -= 1;
+                }
+            }
+        }
+        let mut later = Vec::from_iter(left.into_iter().filter(|(_, state)| state.count > 0));
+        later.sort_unstable_by_key(|(_, state)| Reverse(state.first));
+        let begun = BinaryHeap::new();
+        LeftOver { ends, later, begun }
+    }
+
+    /// The subject of the next lost message.
+    fn take(&mut self, sequence: Sequence) -> Option<SubjectId> {
+        if let Some(id) = self.ends.get(&sequence) {
+            return Some(*id);
+        }
+        while let Some((id, state)) = self.later.pop_if(|(_, state)| state.first < sequence) {
+            self.begun.push(Reverse((state.last, id, state.count)));
+        }
+        let Reverse((last, id, count)) = self.begun.pop()?;
+        if count > 1 {
+            self.begun.push(Reverse((last, id, count - 1)));
+        }
+        Some(id)
+    }
+}

@@ -1,0 +1,122 @@
+//! The subjects of a summary, each with its count, its first message and its last one. *Both
+//! paths.*
+//!
+//! ```text
+//! row: twice the distance from the subject before, and 1 if it has several messages | first |
+//!      if several: count, distance from the first to the last. All with 7 bits a byte
+//! ```
+//!
+//! A stream with many subjects has a row for nearly each message, so rows are packed: 4 to 8 bytes.
+
+use crate::Sequence;
+use crate::format::ranges::{read_number, write_number};
+use crate::format::record::length;
+use crate::messages::subjects::{SubjectId, SubjectState};
+
+/// Ascending by subject.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Rows {
+    /// What sequences count from.
+    base: Sequence,
+    len: usize,
+    bytes: Box<[u8]>,
+    /// Where a search can begin, beside the first row: the subject before a row, and its place.
+    marks: Box<[(SubjectId, u32)]>,
+}
+
+const ROWS_A_MARK: usize = 32;
+
+impl Rows {
+    pub(super) fn new(base: Sequence, subjects: &[(SubjectId, SubjectState)]) -> Rows {
+        let (mut bytes, mut marks, mut before) = (Vec::new(), Vec::new(), SubjectId(0));
+        for (index, (id, state)) in subjects.iter().enumerate() {
+            if index > 0 && index % ROWS_A_MARK == 0 {
+                marks.push((before, length(bytes.len())));
+            }
+            let has_several = state.count > 1;
+            let step = u64::from(id.0 - before.0);
+            write_number(step << 1 | u64::from(has_several), &mut bytes);
+            write_number(state.first - base, &mut bytes);
+            if has_several {
+                write_number(state.count, &mut bytes);
+                write_number(state.last - state.first, &mut bytes);
+            }
+            before = *id;
+        }
+        Rows {
+            base,
+            len: subjects.len(),
+            bytes: bytes.as_slice().into(),
+            marks: marks.into(),
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.bytes.len() + size_of_val(&*self.marks)
+    }
+
+    /// What [`read`] takes.
+    pub(super) fn as_bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (SubjectId, SubjectState)> {
+        read(&self.bytes, self.base, SubjectId(0))
+    }
+
+    pub(crate) fn get(&self, id: SubjectId) -> Option<SubjectState> {
+        let passed = self.marks.partition_point(|(before, _)| *before < id);
+        let mark = self.marks[..passed].last().copied();
+        let (before, place) = mark.unwrap_or((SubjectId(0), 0));
+        let mut rows = read(&self.bytes[place as usize..], self.base, before);
+        let (found, state) = rows.find(|(other, _)| *other >= id)?;
+        (found == id).then_some(state)
+    }
+}
+
+/// The rows in `bytes`, which follow that of the subject `before`. Ends at the first thing that is
+/// none.
+pub(super) fn read(
+    mut bytes: &[u8],
+    base: Sequence,
+    mut before: SubjectId,
+) -> impl Iterator<Item = (SubjectId, SubjectState)> {
+    std::iter::from_fn(move || {
+        let step = read_number(&mut bytes)?;
+        before = SubjectId(before.0.checked_add(u32::try_from(step >> 1).ok()?)?);
+        let first = base.checked_add(read_number(&mut bytes)?)?;
+        let (count, span) = match step & 1 {
+            0 => (1, 0),
+            _ => (read_number(&mut bytes)?, read_number(&mut bytes)?),
+        };
+        let last = first.checked_add(span)?;
+        Some((before, SubjectState { count, first, last }))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::collection::btree_map;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn behaves_like_a_map(map in btree_map(0..400_u32, (1..4_u64, 0..70_000_u64), 0..200)) {
+            let state = |(count, distance): (u64, u64)| {
+                let first = 9 + distance;
+                SubjectState { count, first, last: first + (count - 1) * 100 }
+            };
+            let all: Vec<_> = map.iter().map(|(id, one)| (SubjectId(*id), state(*one))).collect();
+            let rows = Rows::new(9, &all);
+            prop_assert_eq!(rows.iter().collect::<Vec<_>>(), all);
+            for id in 0..=400 {
+                prop_assert_eq!(rows.get(SubjectId(id)), map.get(&id).copied().map(state));
+            }
+        }
+    }
+}

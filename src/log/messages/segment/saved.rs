@@ -1,0 +1,127 @@
+//! The summary of a segment as a checkpoint keeps it. *Control path.*
+//!
+//! ```text
+//! first time, newest time, bytes, messages with headers | bytes of the subjects: `rows.rs` |
+//! runs of messages, each with gap and length | stamp | blocks, each with first entry and length
+//! ```
+//!
+//! All numbers have 7 bits a byte. Sequences are distances from the base, and a list begins with
+//! its length. A segment without an index file has no blocks.
+
+use super::entry::LOST;
+use super::index_file::Block;
+use super::rows::{self, Rows};
+use super::summary::SPAN_MAX;
+use super::{IndexFile, Segment, Summary};
+use crate::format::ranges::{read_number, write_number};
+use crate::format::record::MESSAGE_EXTRA_BYTES;
+use crate::messages::subjects::{SubjectId, SubjectState};
+
+impl Segment {
+    /// Appends its summary. `subjects` are its own, with the numbers that the file has for them.
+    pub(crate) fn save_summary(&self, subjects: &[(SubjectId, SubjectState)], out: &mut Vec<u8>) {
+        let made = self.summary.is_none().then(|| self.summarise(subjects));
+        let summary = self.summary.as_deref().or(made.as_ref());
+        let (summary, rows) = (
+            summary.expect("it was made"),
+            Rows::new(self.base, subjects),
+        );
+        let rows = rows.as_bytes();
+        let numbers = [
+            summary.first_time,
+            self.newest_time.unwrap_or(0),
+            self.alive_bytes.into(),
+            self.with_headers as u64,
+            rows.len() as u64,
+        ];
+        for number in numbers {
+            write_number(number, out);
+        }
+        out.extend_from_slice(rows);
+        let mut write = |numbers: &[u64]| numbers.iter().for_each(|one| write_number(*one, out));
+        let (runs, mut before) = (summary.runs(), 0);
+        write(&[runs.len() as u64]);
+        for run in runs {
+            write(&[(run.start - before).into(), run.len() as u64]);
+            before = run.end;
+        }
+        let file = self.index_file.as_ref();
+        let (stamp, blocks) = file.map_or((0, &[][..]), |file| (file.stamp, &file.blocks));
+        write(&[stamp.into(), blocks.len() as u64]);
+        let mut before = 0;
+        for block in blocks {
+            write(&[block.first.into(), (block.end - before).into()]);
+            before = block.end;
+        }
+    }
+
+    /// Makes an empty segment an evicted one. `add` gets each subject with the number that it had,
+    /// and returns the one that it has now.
+    pub(crate) fn restore_summary(
+        &mut self,
+        mut saved: &[u8],
+        mut add: impl FnMut(SubjectId, SubjectState) -> Option<SubjectId>,
+    ) -> Option<()> {
+        let rest = &mut saved;
+        let (first_time, newest_time) = (read_number(rest)?, read_number(rest)?);
+        let (bytes, with_headers) = (below(rest, LOST)?, below(rest, SPAN_MAX + 1)? as usize);
+        let rows_bytes = below(rest, LOST)? as usize;
+        let mut rows = Vec::new();
+        for (old, state) in rows::read(rest.split_off(..rows_bytes)?, self.base, SubjectId(0)) {
+            let most = state.last - state.first + 1;
+            let is_near = state.last - self.base < u64::from(SPAN_MAX);
+            if !is_near || !(most.min(2)..=most).contains(&state.count) {
+                return None;
+            }
+            rows.push((add(old, state)?, state));
+        }
+        rows.sort_unstable_by_key(|(id, _)| *id);
+        let (mut runs, mut end) = (Vec::new(), 0);
+        for _ in 0..below(rest, SPAN_MAX)? {
+            let start = end + below(rest, SPAN_MAX - end)?;
+            end = start + below(rest, SPAN_MAX + 1 - start)?;
+            runs.push(start..end);
+        }
+        let states = || rows.iter().map(|(_, state)| state);
+        let alive: usize = runs.iter().map(ExactSizeIterator::len).sum();
+        let adds_up = states().map(|state| state.count).sum::<u64>() == alive as u64
+            && states().map(|state| state.first).min()? - self.base
+                == u64::from(runs.first()?.start)
+            && states().map(|state| state.last).max()? - self.base + 1 == u64::from(end)
+            && rows.is_sorted_by(|one, next| one.0 < next.0)
+            && with_headers <= alive
+            && alive * MESSAGE_EXTRA_BYTES <= bytes as usize;
+        if !adds_up {
+            return None;
+        }
+        self.index_file = read_index_file(rest).filter(|_| rest.is_empty())?;
+        let summary = Summary::new(self.base, first_time, runs.into_iter().flatten(), &rows);
+        (self.summary, self.is_evicted) = (Some(Box::new(summary)), true);
+        (self.alive, self.alive_bytes, self.with_headers) = (alive, bytes, with_headers);
+        self.newest_time = Some(newest_time);
+        Some(())
+    }
+}
+
+fn below(rest: &mut &[u8], end: u32) -> Option<u32> {
+    let number = u32::try_from(read_number(rest)?).ok();
+    number.filter(|number| *number < end)
+}
+
+fn read_index_file(rest: &mut &[u8]) -> Option<Option<IndexFile>> {
+    let mut number = || u32::try_from(read_number(rest)?).ok();
+    let stamp = number()?;
+    let mut blocks: Vec<Block> = Vec::new();
+    for _ in 0..number()? {
+        let before = blocks.last();
+        let (first, bytes) = (number()?, number()?);
+        let end = before.map_or(0, |before| before.end).checked_add(bytes)?;
+        // A block has a checksum and an entry.
+        if bytes < 9 || end >= LOST || before.is_some_and(|before| before.first >= first) {
+            return None;
+        }
+        blocks.push(Block { first, end });
+    }
+    let blocks: Box<[Block]> = blocks.into();
+    Some((!blocks.is_empty()).then_some(IndexFile { stamp, blocks }))
+}

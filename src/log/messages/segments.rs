@@ -1,0 +1,131 @@
+//! The segments of a log, ascending by sequence and by the number of their file. There is at least
+//! one, and the last one is open: new messages go there. *Hot path.*
+
+use crate::Sequence;
+use crate::format::file_op::FileNumber;
+use crate::format::head::Previous;
+use crate::messages::segment::{Segment, SegmentFile};
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::ops::{Deref, DerefMut, RangeInclusive};
+
+#[derive(Debug)]
+pub(crate) struct Segments {
+    all: VecDeque<Segment>,
+    /// No message is before this sequence. After a purge, many segments wait for their removal.
+    empty_before: Cell<Sequence>,
+    /// The last result of a search by sequence. Readers stay in a segment for long.
+    last_found: Cell<usize>,
+}
+
+impl Segments {
+    pub(crate) fn new(open: Segment) -> Segments {
+        Segments {
+            all: VecDeque::from([open]),
+            empty_before: Cell::new(0),
+            last_found: Cell::new(0),
+        }
+    }
+
+    /// The index of the first segment that has messages.
+    #[inline]
+    pub(crate) fn oldest(&self) -> Option<usize> {
+        if self.front()?.alive() > 0 {
+            return Some(0);
+        }
+        let start = self.nearest(self.empty_before.get());
+        let index = (start..self.len()).find(|index| self[*index].alive() > 0)?;
+        self.empty_before.set(self[index].base);
+        Some(index)
+    }
+
+    /// The segments that may have messages at or after `from`.
+    #[inline]
+    pub(crate) fn from(&self, from: Sequence) -> impl Iterator<Item = &Segment> {
+        self.range(self.nearest(from.max(self.empty_before.get()))..)
+    }
+
+    /// The first message at or after `from`.
+    pub(crate) fn first_from(&self, from: Sequence) -> Option<Sequence> {
+        self.from(from).find_map(|segment| segment.first_from(from))
+    }
+
+    /// The index of the segment in which `sequence` is, or else of the first one.
+    pub(crate) fn nearest(&self, sequence: Sequence) -> usize {
+        self.index_of(sequence).unwrap_or(0)
+    }
+
+    /// The index of the segment in which `sequence` is, if it has a message.
+    #[inline]
+    pub(crate) fn index_of(&self, sequence: Sequence) -> Option<usize> {
+        let last = self.len().checked_sub(1)?;
+        if self[last].base <= sequence {
+            return Some(last);
+        }
+        let hint = self.last_found.get();
+        if hint < last && (self[hint].base..self[hint + 1].base).contains(&sequence) {
+            return Some(hint);
+        }
+        let end = self.partition_point(|segment| segment.base <= sequence);
+        let index = end.checked_sub(1)?;
+        self.last_found.set(index);
+        Some(index)
+    }
+
+    pub(crate) fn with_file(&self, number: FileNumber) -> Option<usize> {
+        let index = self.partition_point(|segment| segment.number() < number);
+        (self.get(index)?.number() == number).then_some(index)
+    }
+
+    pub(crate) fn file_mut(&mut self, number: FileNumber) -> Option<&mut SegmentFile> {
+        let index = self.with_file(number)?;
+        self[index].file.as_mut()
+    }
+
+    /// The segment before `index`, as the head of this one names it.
+    pub(crate) fn previous_of(&self, index: usize) -> Option<Previous> {
+        let own = self.get(index).and_then(|segment| segment.file.as_ref());
+        if let Some(missing) = own.and_then(|file| file.missing_previous) {
+            return Some(missing);
+        }
+        let file = self.get(index.checked_sub(1)?)?.file.as_ref()?;
+        Some(Previous {
+            number: file.number,
+            length: file.former_length.unwrap_or(file.durable),
+            salt: file.salt,
+        })
+    }
+
+    /// Notes that the last segment says which messages of earlier ones are removed.
+    pub(crate) fn note_removed(&mut self, removed: &[RangeInclusive<Sequence>]) {
+        let last = self.len() - 1;
+        let number = self[last].number();
+        for range in removed {
+            let first = self.nearest(*range.start());
+            for segment in self.range_mut(first.min(last)..last) {
+                if segment.base > *range.end() {
+                    break;
+                }
+                if let Some(file) = &mut segment.file
+                    && file.removed_in.last() != Some(&number)
+                {
+                    file.removed_in.push(number);
+                }
+            }
+        }
+    }
+}
+
+impl Deref for Segments {
+    type Target = VecDeque<Segment>;
+
+    fn deref(&self) -> &VecDeque<Segment> {
+        &self.all
+    }
+}
+
+impl DerefMut for Segments {
+    fn deref_mut(&mut self) -> &mut VecDeque<Segment> {
+        &mut self.all
+    }
+}

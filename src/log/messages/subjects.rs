@@ -1,0 +1,579 @@
+//! The subjects of a log, each with its number of messages, its first one and its last one. *Hot
+//! path.*
+//!
+//! A trie of tokens, so that a pattern visits the matching part only. All edges are in one hash
+//! table with (parent, token) as its key, and a node is half a cache line. Siblings are linked,
+//! because `*` and `>` need all children.
+//!
+//! Invariants
+//! - First and last message of a subject are known at any time, without a search. Limits per
+//!   subject remove the first one with each publish, and compare-and-set asks for the last one.
+//! - For this, subjects of up to [`LISTED_MAX`] messages have a list of those between first and
+//!   last. Subjects with more are *dense*: a search from one message to the next is short, and
+//!   [`crate::Log`] does it.
+//! - A subject without messages is forgotten with the next change. So its name can still be read
+//!   after the removal of its last message.
+
+mod node;
+mod tokens;
+
+use crate::Sequence;
+use crate::buffers::is_oversized;
+use node::{Details, Holds, Node};
+use std::collections::VecDeque;
+use tokens::Tokens;
+use trunkline_base::budget::price;
+use trunkline_base::key_table::KeyTable;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::slab::Slab;
+use trunkline_base::subject::{self, Subject};
+
+/// Stands for a subject as long as the log has messages of it. Then the number may be used again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SubjectId(pub(crate) u32);
+
+impl SubjectId {
+    /// Stands for no subject.
+    pub(crate) const NONE: SubjectId = SubjectId(NONE);
+}
+
+/// What a log knows about one subject.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SubjectState {
+    pub count: u64,
+    pub first: Sequence,
+    pub last: Sequence,
+}
+
+impl SubjectState {
+    pub(crate) fn of_one(sequence: Sequence) -> SubjectState {
+        SubjectState {
+            count: 1,
+            first: sequence,
+            last: sequence,
+        }
+    }
+}
+
+/// The end of a dense subject that a removal has left unknown: the log searches for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Unknown {
+    First,
+    Last,
+}
+
+#[derive(Debug)]
+pub(crate) struct Subjects {
+    nodes: Slab<Node>,
+    details: Slab<Details>,
+    tokens: Tokens,
+    edges: KeyTable,
+    hasher: Keyed,
+    /// The first node without a parent.
+    top: u32,
+    len: usize,
+    /// A subject that has lost its last message, or `NONE`.
+    emptied: u32,
+    /// About the memory of the nodes.
+    bytes: usize,
+    /// Nodes that have come or gone, and are not paid for.
+    changes: usize,
+}
+
+const NONE: u32 = u32::MAX;
+
+const NO_MESSAGES: SubjectState = SubjectState {
+    count: 0,
+    first: 0,
+    last: 0,
+};
+
+/// Bytes that take as long to hash as a node takes to visit.
+const TOKEN_BYTES_A_VISIT: usize = 128;
+
+/// Messages of a subject, beside the first and the last, that are listed. At 8 bytes each, and a
+/// removal moves half of them at most.
+const LISTED_MAX: usize = 1024;
+
+impl Subjects {
+    pub(crate) fn new(seed: u64) -> Subjects {
+        Subjects::with_hasher(Keyed::with_seed(seed))
+    }
+
+    fn with_hasher(hasher: Keyed) -> Subjects {
+        Subjects {
+            nodes: Slab::new(),
+            details: Slab::new(),
+            tokens: Tokens::default(),
+            edges: KeyTable::new(),
+            hasher,
+            top: NONE,
+            len: 0,
+            emptied: NONE,
+            bytes: 0,
+            changes: 0,
+        }
+    }
+
+    /// Leaves no subject, and returns them all.
+    pub(crate) fn take(&mut self) -> Subjects {
+        let empty = Subjects::with_hasher(self.hasher.clone());
+        std::mem::replace(self, empty)
+    }
+
+    /// Frees a part of subjects that are not used any more. Returns whether it was the last one.
+    pub(crate) fn free_some(&mut self) -> bool {
+        self.nodes.drop_some() && self.details.drop_some() && self.tokens.free_some()
+    }
+
+    /// The number of subjects with messages.
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// The work of changes since the last call. A node that comes or goes costs more than one that
+    /// is visited.
+    #[inline]
+    pub(crate) fn take_steps(&mut self) -> usize {
+        std::mem::take(&mut self.changes) * 2 * price::NODE
+    }
+
+    /// About their memory, without the lists of messages. Few nodes may keep that of many.
+    pub(crate) fn bytes(&self) -> usize {
+        let nodes = self.nodes.further_capacity() * size_of::<Node>();
+        let details = self.details.len().max(self.details.further_capacity());
+        self.bytes.max(nodes) + details * size_of::<Details>()
+    }
+
+    pub(crate) fn find(&self, name: &[u8]) -> Option<SubjectId> {
+        let mut at = NONE;
+        for token in subject::tokens(name) {
+            at = self.child(at, token, self.hasher.hash_bytes(token))?;
+        }
+        self.state(SubjectId(at)).map(|_| SubjectId(at))
+    }
+
+    /// `None` if the log has no message of it.
+    #[inline]
+    pub(crate) fn state(&self, id: SubjectId) -> Option<SubjectState> {
+        match self.nodes.get(id.0)?.holds() {
+            Holds::Nothing | Holds::Children(_) => None,
+            Holds::Message(sequence) => Some(SubjectState::of_one(sequence)),
+            Holds::Details(key) => Some(self.details[key].state),
+        }
+    }
+
+    /// Writes the name of a subject to `name`.
+    pub(crate) fn name(&self, id: SubjectId, name: &mut Vec<u8>) {
+        name.clear();
+        let mut at = id.0;
+        while let Some(node) = self.nodes.get(at) {
+            // From the last token to the first one, each backwards.
+            if !name.is_empty() {
+                name.push(b'.');
+            }
+            name.extend(self.tokens.bytes(&node.token).iter().rev());
+            at = node.parent;
+        }
+        name.reverse();
+    }
+
+    /// Notes a message, which is the newest of the log.
+    #[inline]
+    pub(crate) fn add(&mut self, subject: Subject<'_>, sequence: Sequence) -> SubjectId {
+        let id = self.number(subject);
+        self.add_to(id, sequence);
+        id
+    }
+
+    /// Finds the number of a subject, or gives it one. A message of it must be added next.
+    #[inline]
+    pub(crate) fn number(&mut self, subject: Subject<'_>) -> SubjectId {
+        let mut at = NONE;
+        for token in subject.tokens() {
+            let hash = self.hasher.hash_bytes(token);
+            at = match self.child(at, token, hash) {
+                Some(child) => child,
+                None => self.insert(at, token, hash),
+            };
+        }
+        SubjectId(at)
+    }
+
+    #[inline]
+    pub(crate) fn add_to(&mut self, id: SubjectId, sequence: Sequence) {
+        let node = &mut self.nodes[id.0];
+        if node.holds() == Holds::Nothing {
+            node.hold(Holds::Message(sequence));
+            self.len += 1;
+        } else {
+            let Details { state, between, .. } = self.details_of(id.0);
+            assert!(state.last < sequence, "sequences ascend");
+            if state.count == 2 || !between.is_empty() {
+                between.push_back(state.last);
+                if between.len() > LISTED_MAX {
+                    *between = VecDeque::new();
+                }
+            }
+            (state.count, state.last) = (state.count + 1, sequence);
+            if state.count == 1 {
+                state.first = sequence;
+                self.len += 1;
+            }
+        }
+        if self.emptied != NONE {
+            self.forget_emptied();
+        }
+    }
+
+    /// Notes the messages of a summary, which are the newest of the log. Returns `false` if the
+    /// subject has newer ones.
+    pub(crate) fn add_many(&mut self, id: SubjectId, more: SubjectState) -> bool {
+        if more.count == 1 && self.state(id).is_none() {
+            self.add_to(id, more.first);
+            return true;
+        }
+        let Details { state, between, .. } = self.details_of(id.0);
+        *between = VecDeque::new();
+        match state.count {
+            0 => {
+                *state = more;
+                self.len += 1;
+            }
+            _ if state.last >= more.first => return false,
+            _ => (state.count, state.last) = (state.count + more.count, more.last),
+        }
+        self.shrink(id.0);
+        true
+    }
+
+    /// Makes these subjects dense: their lists would grow with the messages on the disk.
+    pub(crate) fn drop_lists(&mut self, ids: impl Iterator<Item = SubjectId>) {
+        for id in ids {
+            if let Holds::Details(key) = self.nodes[id.0].holds() {
+                self.details[key].between = VecDeque::new();
+            }
+        }
+    }
+
+    /// Notes that a message is gone.
+    pub(crate) fn remove(&mut self, id: SubjectId, sequence: Sequence) -> Option<Unknown> {
+        self.forget_emptied();
+        let node = &mut self.nodes[id.0];
+        let Holds::Details(key) = node.holds() else {
+            assert!(node.holds() == Holds::Message(sequence), "it has it");
+            node.hold(Holds::Nothing);
+            (self.len, self.emptied) = (self.len - 1, id.0);
+            return None;
+        };
+        let Details { state, between, .. } = &mut self.details[key];
+        assert!((state.first..=state.last).contains(&sequence), "it has it");
+        state.count -= 1;
+        let (is_first, is_last) = (sequence == state.first, sequence == state.last);
+        match state.count {
+            0 => (self.len, self.emptied) = (self.len - 1, id.0),
+            1 if is_first => state.first = state.last,
+            1 => state.last = state.first,
+            _ if between.is_empty() && is_first => return Some(Unknown::First),
+            _ if between.is_empty() => return is_last.then_some(Unknown::Last),
+            _ => {
+                if is_first {
+                    state.first = between.pop_front().expect("it is not empty");
+                } else if is_last {
+                    state.last = between.pop_back().expect("it is not empty");
+                } else {
+                    between.remove(between.binary_search(&sequence).expect("it is listed"));
+                }
+                if is_oversized(between.len(), between.capacity()) {
+                    between.shrink_to(between.len() * 2);
+                }
+                return None;
+            }
+        }
+        self.shrink(id.0);
+        None
+    }
+
+    /// Notes that the messages `gone` of a subject are gone, and that it has none between them.
+    /// Returns the end that the log must search for.
+    pub(crate) fn remove_many(&mut self, id: SubjectId, gone: SubjectState) -> Option<Unknown> {
+        self.forget_emptied();
+        let Details { state, between, .. } = self.details_of(id.0);
+        *between = VecDeque::new();
+        let left = state.count.checked_sub(gone.count);
+        state.count = left.expect("a subject loses only what it has");
+        let is_first = gone.first == state.first;
+        match state.count {
+            0 => (self.len, self.emptied) = (self.len - 1, id.0),
+            1 if is_first => state.first = state.last,
+            1 => state.last = state.first,
+            _ if is_first => return Some(Unknown::First),
+            _ => return (gone.last == state.last).then_some(Unknown::Last),
+        }
+        self.shrink(id.0);
+        None
+    }
+
+    /// What the search for an unknown end has found.
+    pub(crate) fn found(&mut self, id: SubjectId, end: Unknown, sequence: Sequence) {
+        let state = &mut self.details_of(id.0).state;
+        match end {
+            Unknown::First => state.first = sequence,
+            Unknown::Last => state.last = sequence,
+        }
+        assert!(state.first < state.last, "it has several messages");
+    }
+
+    /// Gives a node details if it has none. [`Subjects::shrink`] takes them back.
+    #[inline]
+    fn details_of(&mut self, at: u32) -> &mut Details {
+        let node = &mut self.nodes[at];
+        let (state, child) = match node.holds() {
+            Holds::Details(key) => return &mut self.details[key],
+            Holds::Nothing => (NO_MESSAGES, NONE),
+            Holds::Message(sequence) => (SubjectState::of_one(sequence), NONE),
+            Holds::Children(first) => (NO_MESSAGES, first),
+        };
+        let key = self.details.insert(Details {
+            state,
+            between: VecDeque::new(),
+            child,
+        });
+        node.hold(Holds::Details(key));
+        &mut self.details[key]
+    }
+
+    /// Frees the details of a node, if the node itself can say the same.
+    #[inline]
+    fn shrink(&mut self, at: u32) {
+        let node = &mut self.nodes[at];
+        let Holds::Details(key) = node.holds() else {
+            return;
+        };
+        let Details { state, child, .. } = &self.details[key];
+        node.hold(match (state.count, *child) {
+            (0, NONE) => Holds::Nothing,
+            (0, first) => Holds::Children(first),
+            (1, NONE) => Holds::Message(state.last),
+            _ => return,
+        });
+        self.details.remove(key);
+    }
+
+    /// Adds the subjects that match `pattern` to `found`. Each node takes one of `visits`, and a
+    /// long token more. Returns `false` if they do not suffice.
+    pub(crate) fn matching(
+        &self,
+        pattern: &[u8],
+        visits: &mut usize,
+        found: &mut Vec<SubjectId>,
+    ) -> bool {
+        let wanted: Vec<&[u8]> = subject::tokens(pattern).collect();
+        // Nodes whose children are looked at, each with the place of their token.
+        let mut waiting = vec![(NONE, 0)];
+        while let Some((parent, depth)) = waiting.pop() {
+            let token = wanted.get(depth).copied().unwrap_or(b">");
+            let is_last = depth + 1 >= wanted.len();
+            let (is_rest, is_literal) = (token == b">", token != b">" && token != b"*");
+            let mut at = match is_literal {
+                true => {
+                    *visits = visits.saturating_sub(token.len() / TOKEN_BYTES_A_VISIT);
+                    self.child(parent, token, self.hasher.hash_bytes(token))
+                }
+                false => Some(self.first_child(parent)),
+            };
+            if *visits == 0 {
+                return false;
+            }
+            while let Some(node) = at.and_then(|at| self.nodes.get(at)) {
+                let id = at.unwrap_or(NONE);
+                let Some(left) = visits.checked_sub(1) else {
+                    return false;
+                };
+                *visits = left;
+                if is_last && self.state(SubjectId(id)).is_some() {
+                    found.push(SubjectId(id));
+                }
+                if (is_rest || !is_last) && self.first_child(id) != NONE {
+                    waiting.push((id, depth + 1));
+                }
+                at = (!is_literal).then_some(node.next);
+            }
+        }
+        true
+    }
+
+    /// The subjects among the nodes from `from` on, at most `count` nodes, and the node to go on
+    /// with.
+    pub(crate) fn slice(&self, from: u32, count: u32) -> (impl Iterator<Item = SubjectId>, u32) {
+        let end = self.nodes.bound().min(from.saturating_add(count));
+        let ids = (from..end).map(SubjectId);
+        (ids.filter(|id| self.state(*id).is_some()), end)
+    }
+
+    /// Whether [`Subjects::slice`] has nothing from `from` on.
+    pub(crate) fn is_end(&self, from: u32) -> bool {
+        from >= self.nodes.bound()
+    }
+
+    fn first_child(&self, parent: u32) -> u32 {
+        match self.nodes.get(parent).map(Node::holds) {
+            None => self.top,
+            Some(Holds::Nothing | Holds::Message(_)) => NONE,
+            Some(Holds::Children(first)) => first,
+            Some(Holds::Details(key)) => self.details[key].child,
+        }
+    }
+
+    #[inline]
+    fn child(&self, parent: u32, token: &[u8], token_hash: u64) -> Option<u32> {
+        let is_it = |key: u32| {
+            let node = &self.nodes[key];
+            node.parent == parent && self.tokens.is(&node.token, token)
+        };
+        self.edges.find(edge_hash(parent, token_hash), is_it)
+    }
+
+    fn insert(&mut self, parent: u32, token: &[u8], token_hash: u64) -> u32 {
+        self.changes += 1;
+        self.bytes += node_bytes(token);
+        let next = self.first_child(parent);
+        let key = self
+            .nodes
+            .insert(Node::new(self.tokens.add(token), parent, next));
+        if let Some(next) = self.nodes.get_mut(next) {
+            next.previous = key;
+        }
+        self.set_first_child(parent, key);
+        self.edges.insert(edge_hash(parent, token_hash), key);
+        key
+    }
+
+    fn set_first_child(&mut self, parent: u32, child: u32) {
+        match self.nodes.get_mut(parent) {
+            None => self.top = child,
+            Some(node) if matches!(node.holds(), Holds::Nothing | Holds::Children(_)) => {
+                node.hold(match child {
+                    NONE => Holds::Nothing,
+                    first => Holds::Children(first),
+                });
+            }
+            Some(_) => {
+                self.details_of(parent).child = child;
+                self.shrink(parent);
+            }
+        }
+    }
+
+    /// Removes the nodes of a subject without messages that no other subject needs.
+    fn forget_emptied(&mut self) {
+        let mut at = std::mem::replace(&mut self.emptied, NONE);
+        while self.nodes.get(at).map(Node::holds) == Some(Holds::Nothing) {
+            let node = self.nodes.remove(at).expect("it is there");
+            let token = self.tokens.bytes(&node.token);
+            self.changes += 1;
+            self.bytes -= node_bytes(token);
+            let hash = edge_hash(node.parent, self.hasher.hash_bytes(token));
+            assert!(self.edges.remove(hash, at), "each node has an edge");
+            self.tokens.remove(&node.token);
+            if let Some(next) = self.nodes.get_mut(node.next) {
+                next.previous = node.previous;
+            }
+            match self.nodes.get_mut(node.previous) {
+                Some(previous) => previous.next = node.next,
+                None => self.set_first_child(node.parent, node.next),
+            }
+            at = node.parent;
+        }
+    }
+}
+
+/// A node with its edge and its token.
+fn node_bytes(token: &[u8]) -> usize {
+    size_of::<Node>() + 16 + tokens::extra_bytes(token)
+}
+
+/// The hash of an edge. The token's hash is keyed, so a client cannot make edges collide.
+#[inline]
+fn edge_hash(parent: u32, token_hash: u64) -> u64 {
+    token_hash ^ u64::from(parent).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::BTreeMap;
+    use trunkline_base::subject::matches;
+
+    fn name(subjects: &Subjects, id: SubjectId) -> String {
+        let mut name = Vec::new();
+        subjects.name(id, &mut name);
+        String::from_utf8(name).expect("text")
+    }
+
+    #[test]
+    fn a_key_with_one_message_takes_half_a_cache_line() {
+        assert_eq!(size_of::<Option<Node>>(), 32);
+        let mut subjects = Subjects::new(1);
+        let key = Subject::new(b"bucket.key").expect("a subject");
+        let id = subjects.add(key, 1);
+        subjects.add(key, 2);
+        subjects.remove(id, 1);
+        assert_eq!(subjects.state(id), Some(SubjectState::of_one(2)));
+        assert!(subjects.details.is_empty());
+    }
+
+    #[test]
+    fn a_subject_keeps_its_name_until_the_next_change() {
+        let mut subjects = Subjects::new(1);
+        let id = subjects.add(Subject::new(b"a.b").expect("a subject"), 1);
+        subjects.remove(id, 1);
+        assert_eq!((subjects.len(), name(&subjects, id).as_str()), (0, "a.b"));
+        assert_eq!(subjects.find(b"a.b"), None);
+        subjects.add(Subject::new(b"a.c").expect("a subject"), 2);
+        assert_eq!(subjects.nodes.len(), 2);
+    }
+
+    proptest! {
+        /// Against a map of lists. Names share tokens, and some are the beginning of others.
+        #[test]
+        fn behaves_like_a_map_of_lists(
+            operations in proptest::collection::vec((0u8..3, "[ab](\\.([abc]|c{12}|c{23})){0,2}", any::<prop::sample::Index>()), 1..200),
+            pattern in "([ab*](\\.[abc*]){0,2}(\\.>)?|>)",
+        ) {
+            let mut subjects = Subjects::new(7);
+            let mut model: BTreeMap<String, Vec<Sequence>> = BTreeMap::new();
+            let mut last = 0;
+            for (kind, subject, index) in operations {
+                if kind > 0 {
+                    last += 1;
+                    subjects.add(Subject::new(subject.as_bytes()).expect("a subject"), last);
+                    model.entry(subject).or_default().push(last);
+                } else if let Some((subject, sequences)) = model.iter_mut().nth(index.index(7)) {
+                    let id = subjects.find(subject.as_bytes()).expect("it has messages");
+                    let sequence = sequences.remove(index.index(sequences.len()));
+                    prop_assert_eq!(subjects.remove(id, sequence), None);
+                    model.retain(|_, sequences| !sequences.is_empty());
+                }
+                prop_assert_eq!(subjects.len(), model.len());
+                for (subject, sequences) in &model {
+                    let id = subjects.find(subject.as_bytes()).expect("it has messages");
+                    let state = subjects.state(id).expect("it has messages");
+                    prop_assert_eq!(state.count, sequences.len() as u64);
+                    prop_assert_eq!(Some(&state.first), sequences.first());
+                    prop_assert_eq!(Some(&state.last), sequences.last());
+                }
+            }
+            let mut found = Vec::new();
+            prop_assert!(subjects.matching(pattern.as_bytes(), &mut 1000, &mut found));
+            let mut found: Vec<String> = found.into_iter().map(|id| name(&subjects, id)).collect();
+            found.sort();
+            let wanted = |subject: &&String| matches(pattern.as_bytes(), subject.as_bytes());
+            prop_assert_eq!(found, model.keys().filter(wanted).cloned().collect::<Vec<_>>());
+            let (all, end) = subjects.slice(0, 1000);
+            prop_assert_eq!(all.count(), model.len());
+            prop_assert!(subjects.is_end(end));
+        }
+    }
+}

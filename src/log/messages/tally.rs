@@ -1,0 +1,43 @@
+//! The subjects of one segment, each with its number of messages, its first one and its last one.
+//! *Control path.*
+
+use crate::messages::segment::Entry;
+use crate::{Sequence, SubjectId, SubjectState};
+
+/// Subjects with numbers below this one are counted in a table. Others are sorted.
+const TABLE_SUBJECTS: u32 = 16_384;
+
+/// Counts `messages`, which ascend. The result ascends by subject.
+pub(crate) fn tally<'a>(
+    messages: impl Iterator<Item = (Sequence, &'a Entry)>,
+) -> Vec<(SubjectId, SubjectState)> {
+    let mut table: Vec<Option<SubjectState>> = Vec::new();
+    let mut others = Vec::new();
+    for (sequence, entry) in messages {
+        let id = entry.subject();
+        if id.0 >= TABLE_SUBJECTS {
+            others.push((id, sequence));
+            continue;
+        }
+        let index = id.0 as usize;
+        if index >= table.len() {
+            table.resize(index + 1, None);
+        }
+        match &mut table[index] {
+            Some(state) => (state.count, state.last) = (state.count + 1, sequence),
+            none => *none = Some(SubjectState::of_one(sequence)),
+        }
+    }
+    let in_table = (0..).map(SubjectId).zip(table);
+    let mut all: Vec<_> = in_table
+        .filter_map(|(id, state)| Some((id, state?)))
+        .collect();
+    others.sort_unstable();
+    for (id, sequence) in others {
+        match all.last_mut().filter(|(last, _)| *last == id) {
+            Some((_, state)) => (state.count, state.last) = (state.count + 1, sequence),
+            None => all.push((id, SubjectState::of_one(sequence))),
+        }
+    }
+    all
+}

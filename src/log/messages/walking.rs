@@ -1,0 +1,44 @@
+//! Reads all messages of a log from its segments, without the cache and without orders: the log
+//! may be in a store that must not change. *In commands that move a store.*
+
+use crate::format::changes::Change;
+use crate::format::file_op::FileNumber;
+use crate::format::head::HEAD_BYTES;
+use crate::format::record::{self, Record};
+use crate::{Log, NewMessage, Sequence};
+
+impl Log {
+    /// The files that have messages, in order, each with the length of its records.
+    pub fn files_with_messages(&self) -> Vec<(FileNumber, u32)> {
+        let segments = self.segments.iter().filter(|segment| segment.alive() > 0);
+        segments
+            .map(|segment| (segment.number(), segment.content.end()))
+            .collect()
+    }
+
+    /// The intact messages in the `bytes` of one of these files that are not removed.
+    pub fn messages_in_file<'a>(
+        &'a self,
+        file: FileNumber,
+        bytes: &'a [u8],
+    ) -> impl Iterator<Item = (Sequence, NewMessage<'a>)> {
+        let segment = self.segments.with_file(file).map(|at| &self.segments[at]);
+        let mut offset = HEAD_BYTES;
+        std::iter::from_fn(move || {
+            let (segment, salt) = (segment?, segment?.file.as_ref()?.salt);
+            loop {
+                let rest = bytes.get(offset as usize..)?;
+                let found = record::has_kind(rest).then(|| record::verified(rest, salt, offset));
+                let found = found.flatten();
+                // Behind damage, a record may begin at any byte.
+                offset += found.map_or(1, |found| record::length(found.len()));
+                if let Some(Record::Message(stored)) = found.and_then(record::parse)
+                    && segment.contains(stored.sequence)
+                    && let Some(Change::Append(sequence, message)) = Change::of(&stored)
+                {
+                    return Some((sequence, message));
+                }
+            }
+        })
+    }
+}

@@ -1,0 +1,92 @@
+//! The index files while a log is opened. *Control path.*
+//!
+//! A removal behind the checkpoint may need entries that are on the disk: the opening waits for
+//! them. An opening that reads all segments writes their index files and evicts as it goes, so its
+//! memory does not grow with the messages. Entries that a removal has brought back stay, or each
+//! segment could make it read all others again.
+
+use super::{Opening, Step};
+use crate::format::file_op::{FileError, FileNumber, FileResult, Ticket};
+use std::collections::BTreeSet;
+
+#[derive(Debug, Default)]
+pub(super) struct Indexer {
+    /// The orders that are out for the log.
+    out: BTreeSet<Ticket>,
+    /// Segments up to this one have had their turn to be evicted.
+    evicted: FileNumber,
+    is_eager: bool,
+}
+
+/// The newest segments stay in memory: most removals are of their messages.
+const SEGMENTS_KEPT: usize = 8;
+
+/// With fewer messages for each subject, eviction frees little, and the log may be a bucket.
+const MESSAGES_A_SUBJECT_MIN: u64 = 4;
+
+impl Indexer {
+    /// For an opening that begins again.
+    pub(super) fn renewed(&self) -> Indexer {
+        Indexer {
+            is_eager: self.is_eager,
+            ..Indexer::default()
+        }
+    }
+}
+
+impl Opening {
+    /// For tests: each segment that was read is evicted at once.
+    pub fn evicting_eagerly(mut self) -> Opening {
+        self.indexer.is_eager = true;
+        self
+    }
+
+    /// A segment was read to its end.
+    pub(super) fn evict_older(&mut self) {
+        let (Some(log), indexer) = (&mut self.log, &mut self.indexer) else {
+            return;
+        };
+        let is_worth = self.resumed_bytes.is_none()
+            && log.messages > MESSAGES_A_SUBJECT_MIN * log.subjects.len() as u64;
+        let kept = match (indexer.is_eager, is_worth) {
+            (true, _) => 1,
+            (false, true) => SEGMENTS_KEPT,
+            (false, false) => return,
+        };
+        if indexer.is_eager {
+            log.evict_eagerly();
+        }
+        let is_done = |number| number <= indexer.evicted;
+        let start = log.segments.partition_point(|one| is_done(one.number()));
+        for index in start..log.segments.len().saturating_sub(kept) {
+            indexer.evicted = log.segments[index].number();
+            log.evict_soon(index);
+        }
+    }
+
+    /// Gives out the orders of the log. `None` if the opening can go on.
+    pub(super) fn work_on_index(&mut self) -> Option<Step> {
+        if !self.indexer.out.is_empty() {
+            return Some(Step::Waiting);
+        }
+        let log = self.log.as_mut()?;
+        if log.index_has_failed() {
+            return Some(Step::Failed(FileError::Failed));
+        }
+        log.files.as_mut()?.orders.set_next_ticket(self.next_ticket);
+        log.order_index_work();
+        log.files.as_mut()?.orders.take_due(&mut self.orders);
+        self.next_ticket += self.orders.len() as u64;
+        let tickets = self.orders.iter().map(|order| order.ticket);
+        self.indexer.out.extend(tickets);
+        (!self.orders.is_empty()).then_some(Step::More)
+    }
+
+    /// Passes a result on to the log, if the order was the log's.
+    pub(super) fn index_work_completed(&mut self, ticket: Ticket, result: &FileResult) {
+        if self.indexer.out.remove(&ticket) {
+            let log = self.log.as_mut().expect("it has given the order");
+            log.completed(ticket, result.clone());
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! Takes a log from its checkpoint, so that only later waves are read. *Control path.*
+//!
+//! `draft.rs` has the parts of the body. Segments that are gone since are left out: the manifest
+//! tells whether they may be. A closed segment that was copied since is read.
+//!
+//! Invariant: an opening that has used a checkpoint reports no damage. Whatever is not as the
+//! checkpoint says, or is damaged behind it, makes it begin again and read all segments.
+
+use super::{HEAD_BYTES, Opening, Phase, Report, Step};
+use crate::files::checkpointing::Memo;
+use crate::files::states::States;
+use crate::format::body::{BodyReader, CHECKPOINT_BYTES_MAX, Lack, next_field};
+use crate::format::checkpoint::Checkpoint;
+use crate::format::file_op::{FileNumber, FileResult, Work};
+use crate::format::manifest::Manifest;
+use crate::format::record::{self, COMMIT_BYTES, Salt, sequence_at, u32_at};
+use crate::messages::saving::NamesRead;
+use crate::messages::segment::{Segment, SegmentFile};
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// A checkpoint whose body is being taken in.
+#[derive(Debug)]
+pub(super) struct Resuming {
+    head: Checkpoint,
+    body: BodyReader,
+    /// The segments that are left, with their lengths.
+    segments: VecDeque<(FileNumber, u64)>,
+    names: NamesRead,
+    /// Segments that were copied since.
+    copies: Vec<FileNumber>,
+    /// The parts behind those of the segments.
+    parts: VecDeque<Bytes>,
+}
+
+/// Where the messages of a segment come from.
+enum Source {
+    Checkpoint,
+    Copy,
+}
+
+/// The places of the states and the manifest stand before the memo.
+const PARTS_BEFORE_MEMO: usize = 2;
+
+/// One step takes in parts until it has so many bytes.
+const SLICE_BYTES: usize = 64 << 10;
+
+impl Opening {
+    /// Begins to read the checkpoint. Without one, goes on with the first segment.
+    pub(super) fn read_checkpoint(&mut self) -> Step {
+        let may_use = self.may_use_checkpoint && self.report == Report::default();
+        let file = self.listed.last().filter(|(number, bytes)| {
+            may_use && *number == FileNumber::CHECKPOINT && *bytes <= CHECKPOINT_BYTES_MAX
+        });
+        match file.and_then(|(_, bytes)| u32::try_from(*bytes).ok()) {
+            Some(bytes) => self.read_head(BodyReader::new(bytes), Vec::new()),
+            None => self.read_next(),
+        }
+    }
+
+    pub(super) fn read_head(&mut self, mut body: BodyReader, mut results: Vec<FileResult>) -> Step {
+        if let Some(read) = results.pop() {
+            body.feed(read.unwrap_or_default());
+        }
+        // The others are those of files that are out of the way.
+        if let Some(error) = results.into_iter().find_map(Result::err) {
+            return Step::Failed(error);
+        }
+        match body.head(self.directory.number) {
+            Ok(head) if head.is_large && !body.is_over() => {
+                self.resumed_bytes = Some(body.file_bytes().into());
+                self.phase = Phase::Resuming(Box::new(Resuming {
+                    segments: head.files.iter().copied().collect(),
+                    head,
+                    body,
+                    names: NamesRead::default(),
+                    copies: Vec::new(),
+                    parts: VecDeque::new(),
+                }));
+            }
+            Ok(head) => {
+                self.has_unused_checkpoint = head.is_large;
+                return self.read_next();
+            }
+            Err(Lack::Invalid) => return self.read_next(),
+            Err(Lack::Unread { offset, bytes }) => {
+                self.order(FileNumber::CHECKPOINT, Work::Read { offset, bytes }, false);
+                self.phase = Phase::Checkpoint(body);
+            }
+        }
+        Step::More
+    }
+
+    /// Takes in some parts.
+    pub(super) fn resume(&mut self, mut own: Box<Resuming>, mut results: Vec<FileResult>) -> Step {
+        if let Some(read) = results.pop() {
+            own.body.feed(read.unwrap_or_default());
+        }
+        let mut used_bytes = 0;
+        while used_bytes < SLICE_BYTES {
+            let part = match own.body.next_part() {
+                Ok(part) => part,
+                Err(Lack::Invalid) => return self.begin_again(),
+                Err(Lack::Unread { offset, bytes }) => {
+                    self.order(FileNumber::CHECKPOINT, Work::Read { offset, bytes }, false);
+                    break;
+                }
+            };
+            used_bytes += part.len() + 1;
+            if !own.segments.is_empty() {
+                match self.resume_segment(&mut own, &part) {
+                    Some(Source::Checkpoint) => continue,
+                    Some(Source::Copy) => {
+                        self.paused = Some(own);
+                        return self.read_first_file();
+                    }
+                    None => return self.begin_again(),
+                }
+            }
+            if own.parts.len() > PARTS_BEFORE_MEMO && own.parts.back().is_some_and(Bytes::is_empty)
+            {
+                own.parts.pop_back();
+                return match self.resume_rest(*own, &part) {
+                    Some(()) => self.read_next(),
+                    None => self.begin_again(),
+                };
+            }
+            own.parts.push_back(part);
+        }
+        self.phase = Phase::Resuming(own);
+        Step::More
+    }
+
+    fn resume_segment(&mut self, own: &mut Resuming, mut part: &[u8]) -> Option<Source> {
+        let (number, length) = own.segments.pop_front()?;
+        let (length, is_last) = (u32::try_from(length).ok()?, own.segments.is_empty());
+        let (field, messages) = (next_field(&mut part)?, part);
+        let file = self.files.front_mut()?;
+        if file.number > number && !is_last {
+            pass(&mut own.names, messages)?;
+            return Some(Source::Checkpoint);
+        }
+        let (head, salt) = (file.head?, Salt(u32_at(field, 8)?));
+        let next = self.log.as_ref().map_or(1, |log| log.next);
+        let base = sequence_at(field, 0).filter(|base| *base >= next)?;
+        if file.number != number || head.salt != salt {
+            return None;
+        }
+        if let Some(log) = &mut self.log {
+            log.next = base;
+        }
+        if head.is_copy && file.bytes < length && !is_last {
+            pass(&mut own.names, messages)?;
+            own.copies.push(number);
+            return Some(Source::Copy);
+        }
+        let fits = match is_last {
+            true => !head.is_copy && file.known.is_none_or(|known| known >= length),
+            false => file.known.unwrap_or(file.bytes) == length,
+        };
+        if !fits || !(HEAD_BYTES + record::length(COMMIT_BYTES)..=file.bytes).contains(&length) {
+            return None;
+        }
+        let mut restored = SegmentFile::new(number, salt);
+        restored.has_leftovers = file.known.is_some_and(|known| known < file.bytes);
+        restored.other_bytes = u32_at(field, 12).filter(|bytes| *bytes <= length)?;
+        let removed_in = field.get(16..)?.chunks_exact(4);
+        restored.removed_in = removed_in
+            .map(|file| u32_at(file, 0).map(FileNumber))
+            .collect::<Option<_>>()?;
+        match is_last {
+            true => (file.resumed, own.names) = (Some(length), NamesRead::default()),
+            false => drop(self.files.pop_front()),
+        }
+        match &mut self.log {
+            Some(log) => log.segments.push_back(Segment::new(base, Some(restored))),
+            None => self.log = Some(self.new_log(base, Some(restored))),
+        }
+        let log = self.log.as_mut()?;
+        if !messages.is_empty() {
+            log.restore_messages(messages, &mut own.names)?;
+        }
+        log.segments.back_mut()?.ends_at(length);
+        self.starts.push((number, base));
+        (self.last_written, self.is_copy) = (number, false);
+        Some(Source::Checkpoint)
+    }
+
+    /// Takes in what is about the whole log. `end` is the last part.
+    fn resume_rest(&mut self, mut own: Resuming, end: &[u8]) -> Option<()> {
+        let (log, state) = (self.log.as_mut()?, &own.head.state);
+        let (places, manifest) = (own.parts.pop_front()?, own.parts.pop_front()?);
+        let next = Some(state.last + 1).filter(|next| *next >= log.next)?;
+        (log.next, log.last_time) = (next, state.last_time);
+        let files = log.files.as_mut()?;
+        let is_as_it_was = |file: FileNumber| {
+            log.segments.with_file(file).is_some() && own.copies.binary_search(&file).is_err()
+        };
+        let mut states = States::restore(&places, is_as_it_was)?;
+        for copy in &own.copies {
+            let bytes = files.states.take_copied(*copy);
+            states.add_copied(*copy, bytes);
+        }
+        files.states = states;
+        let parts = own.parts;
+        files.checkpoints.memo = Some(Memo { next, parts });
+        if let Some(file) = u32_at(&manifest, 0) {
+            let manifest = Manifest::from_bytes(FileNumber(file), manifest.get(4..)?)?;
+            self.manifest = Some((manifest, (file, HEAD_BYTES)));
+        }
+        self.resumed_end = (FileNumber(u32_at(end, 0)?), u32_at(end, 4)?);
+        self.states = own.head.states();
+        self.resumed_config = self.states.get(super::CONFIG_STATE).cloned();
+        self.first_alive = state.first;
+        self.has_unused_checkpoint = false;
+        Some(())
+    }
+
+    /// Gives up the checkpoint, and reads all segments.
+    pub(super) fn begin_again(&mut self) -> Step {
+        let (directory, files) = (Arc::clone(&self.directory), self.listed.clone());
+        // What was ordered so far is done, and only files without a use are gone.
+        let is_unchanged = !self.has_changed_files;
+        let again = match is_unchanged {
+            true => Opening::new(directory, files, self.first, self.seed),
+            false => Opening::listing(directory, self.seed),
+        };
+        let is_durable = self.is_durable && is_unchanged;
+        *self = Opening {
+            first: self.first,
+            is_durable,
+            indexer: self.indexer.renewed(),
+            ..again.without_checkpoint()
+        };
+        Step::More
+    }
+}
+
+/// The messages of a segment are not needed, but the subjects that it names may be.
+fn pass(names: &mut NamesRead, messages: &[u8]) -> Option<()> {
+    match messages.is_empty() {
+        true => Some(()),
+        false => names.pass(messages),
+    }
+}

@@ -1,0 +1,138 @@
+//! Finds the intact records in files that an opening has given up, because no head tells their
+//! salt. *In `trunkline store repair`.*
+//!
+//! Any bytes fit some salt, but two records in a row fit the same one only if it is theirs. The
+//! search takes the salt of the last such pair that ends with a commit record: a payload may look
+//! like records, but a commit record follows it.
+
+use crate::format::changes::Change;
+use crate::format::ranges::{self, Ranges};
+use crate::format::record::{self, COMMIT_BYTES, Record, Salt, length};
+use crate::{NewMessage, SavedState, Sequence};
+use bytes::Bytes;
+use memchr::memmem;
+use std::collections::BTreeMap;
+
+/// What such files have.
+#[derive(Debug, Default)]
+pub struct Salvage {
+    messages: BTreeMap<Sequence, Bytes>,
+    /// The last sequence of each range of removed ones, by its first.
+    removed: BTreeMap<Sequence, Sequence>,
+    pub states: BTreeMap<Box<[u8]>, SavedState>,
+    /// The last sequence that was used, and its time.
+    pub last: (Sequence, u64),
+}
+
+/// Checksums are computed of this many times the file at most: each byte may look like the
+/// beginning of a long record.
+const WORK_FACTOR: usize = 16;
+
+impl Salvage {
+    /// Takes in a file that was written after those before.
+    pub fn add(&mut self, file: &Bytes) {
+        let Some(salt) = salt_in(file) else {
+            return;
+        };
+        let (mut at, mut work, mut removed) = (0, WORK_FACTOR * file.len(), Ranges::default());
+        while at < file.len() && work > 0 {
+            let found = candidate(file, at).and_then(|bytes| {
+                work = work.saturating_sub(bytes.len());
+                record::parse(record::verified(bytes, salt, length(at))?).zip(Some(bytes))
+            });
+            at += found.map_or(1, |(_, bytes)| bytes.len());
+            match found {
+                Some((Record::Message(message), bytes)) => {
+                    self.messages
+                        .insert(message.sequence, file.slice_ref(bytes));
+                    self.last = self.last.max((message.sequence, message.time));
+                }
+                Some((Record::Removed(all), _)) => {
+                    ranges::read(all)
+                        .filter(|range| *range.end() < Sequence::MAX)
+                        .for_each(|range| removed.add(*range.start(), *range.end()));
+                }
+                Some((Record::Commit(commit), _)) => {
+                    removed.add(0, commit.first.saturating_sub(1));
+                    self.last = self
+                        .last
+                        .max((commit.next.saturating_sub(1), commit.last_time));
+                }
+                Some((state, _)) => self.note(&state),
+                None => {}
+            }
+        }
+        self.removed
+            .iter()
+            .for_each(|(first, last)| removed.add(*first, *last));
+        self.removed = removed
+            .take(0)
+            .into_iter()
+            .map(|range| range.into_inner())
+            .collect();
+    }
+
+    fn note(&mut self, record: &Record<'_>) {
+        match *record {
+            Record::PutState { name, value } => {
+                let (value, changes) = (value.to_vec(), Vec::new());
+                self.states
+                    .insert(name.into(), SavedState { value, changes });
+            }
+            Record::ChangeState { name, change } => {
+                if let Some(state) = self.states.get_mut(name) {
+                    state.changes.push(change.to_vec());
+                }
+            }
+            Record::RemoveState { name } => drop(self.states.remove(name)),
+            _ => {}
+        }
+    }
+
+    /// Whether the files say that all these messages are removed, in whichever file they are.
+    pub fn are_removed(&self, first: Sequence, last: Sequence) -> bool {
+        let before = self.removed.range(..=first).next_back();
+        before.is_some_and(|(_, end)| last <= *end)
+    }
+
+    /// The messages that are not removed, in order.
+    pub fn messages(&self) -> impl Iterator<Item = (Sequence, NewMessage<'_>)> {
+        let left = self
+            .messages
+            .iter()
+            .filter(|(sequence, _)| !self.are_removed(**sequence, **sequence));
+        left.filter_map(|(_, bytes)| {
+            let Record::Message(stored) = record::parse(bytes)? else {
+                return None;
+            };
+            match Change::of(&stored)? {
+                Change::Append(sequence, message) => Some((sequence, message)),
+                _ => None,
+            }
+        })
+    }
+}
+
+fn candidate(file: &[u8], at: usize) -> Option<&[u8]> {
+    record::first(&file[at..]).filter(|record| record::has_kind(record))
+}
+
+fn salt_in(file: &[u8]) -> Option<Salt> {
+    let (wanted, mut work) = (length(COMMIT_BYTES).to_le_bytes(), WORK_FACTOR * file.len());
+    let mut places = memmem::rfind_iter(file, &wanted);
+    places.find_map(|at| {
+        let commit = candidate(file, at)?;
+        let Record::Commit(_) = record::parse(commit)? else {
+            return None;
+        };
+        let salt = record::salt_of(commit, length(at))?;
+        // The record before it is one whose length ends here.
+        let mut starts = (0..at).rev().take_while(|_| {
+            work = work.saturating_sub(1);
+            work > 0
+        });
+        let start = starts
+            .find(|start| candidate(file, *start).is_some_and(|it| start + it.len() == at))?;
+        record::verified(&file[start..], salt, length(start)).map(|_| salt)
+    })
+}
