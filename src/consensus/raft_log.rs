@@ -145,7 +145,7 @@ impl RaftLog {
     }
 
     fn with(mut log: Log) -> RaftLog {
-        log.forget_state_values();
+        log.upkeep().forget_state_values();
 
         RaftLog {
             log,
@@ -185,7 +185,7 @@ impl RaftLog {
 
     /// Whether a new value would let a file go.
     pub(super) fn wants_rewrite(&mut self) -> bool {
-        self.log.outdated_state().is_some()
+        self.log.upkeep().outdated_state().is_some()
     }
 
     pub(super) fn is_too_long_to_rest(&self) -> bool {
@@ -221,7 +221,7 @@ impl RaftLog {
     fn free_cache(&mut self) {
         // One lap closes the tail, one marks it, and one frees it.
         for _ in 0..3 {
-            self.log.free_cache(Shortage::None);
+            self.log.cache().free(Shortage::None);
         }
     }
 
@@ -250,7 +250,7 @@ impl RaftLog {
     pub fn take_orders(&mut self, now: Now, orders: &mut Vec<FileOp>) {
         let before = orders.len();
         if now == Now::NEVER {
-            self.log.mark_end();
+            self.log.upkeep().mark_end();
         } else if self.retry_at <= now {
             self.retry_at = Now::NEVER;
             self.log.retry();
@@ -266,7 +266,7 @@ impl RaftLog {
     pub fn completed(&mut self, ticket: Ticket, result: FileResult, now: Now) {
         self.orders_out -= 1;
         self.log.completed(ticket, result);
-        if self.log.cache_bytes() > CACHED_BYTES_MAX {
+        if self.log.files().cache_bytes() > CACHED_BYTES_MAX {
             self.free_cache();
         }
         if self.log.wants_retry() {

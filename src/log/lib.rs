@@ -1,37 +1,52 @@
 //! The log of a stream: its messages in the order of their sequences, by subject, counted. *Hot
 //! path.*
 //!
-//! `store` knows records, not what a message means. It enforces no limit, and it does not know
+//! The log knows records, not what a message means. It enforces no limit, and it does not know
 //! consumers. It does no I/O: it reads no clock, and work for files goes out as values.
+//!
+//! Each module uses only those in the rows below its own.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | [`testing`] | simulates a disk, and has a model of the log |
+//! | `recovery` | makes a log of its files: [`Opening`] |
+//! | `log` | passes each change to the parts below: [`Log`] |
+//! | `files` | writes, reads, caches, compacts, erases, and takes checkpoints |
+//! | `replication` | knows which changes of a replica are committed: [`Replication`] |
+//! | `messages` | indexes the messages by sequence and subject, and searches: [`Messages`] |
+//! | `states` | keeps the values of the states |
+//! | `report` | describes damage: [`Report`] |
+//! | `format` | encodes records, checkpoints, changes, and work on files |
+//! | [`buffers`] | says when buffers give memory back |
 //!
 //! How to use a [`Log`]
 //! - [`Log::append`] stores a message and returns its sequence. Whether it may be stored is for the
 //!   stream to say. Then the stream removes what its limits do not allow, with
 //!   [`Log::remove`].
-//! - [`Log::next`] finds messages by filter, [`Log::get`] reads one. The bytes may not be in
+//! - [`Messages::next`] finds messages by filter, [`Log::get`] reads one. The bytes may not be in
 //!   memory: then the answer is [`Lookup::Reading`], and the caller asks again in a later turn.
 //! - Whatever the stream says to the outside rests on a [`Position`]: the end of the log after the
 //!   change that it states. It leaves when [`Log::durable`] has reached this position.
 //! - Long work is done in slices. [`Found::More`], or `None` where it says so, means: call again in
 //!   a later slice, with the same value.
-//! - Searches count their work in [`Log::meter`]. A loop over searches ends at [`Log::slice`].
+//! - Searches count their work in [`Messages::meter`]. A loop over searches ends at [`Messages::slice`].
 //! - A log in files needs [`Log::flush`] at the end of a turn in which something rests on it. Then
 //!   [`Log::take_orders`] gives the work for files, and [`Log::completed`] takes the results.
 //!   [`Opening`] makes a log of the files that are there.
 //! - Work on files that has failed is tried again after [`Log::retry`]. The owner calls that once a
 //!   second while [`Log::wants_retry`].
 //! - A log may be one of several replicas: `replication.rs`.
-//! - [`Log::open_view`] gives the messages of one moment, whatever is removed meanwhile.
-//! - Records of files stay in memory until [`Log::free_cache`] frees them.
+//! - [`LogViews::open`] gives the messages of one moment, whatever is removed meanwhile.
+//! - Records of files stay in memory until [`LogCache::free`] frees them.
 //!
 //! Choices that shape it
-//! - A commit record ends each wave, and its absence makes the wave invalid. See `waves.rs`.
+//! - A commit record ends each wave, and its absence makes the wave invalid. See `files/writer.rs`.
 //! - Files have a number as their name, not the first sequence: after a failed write, two files can
 //!   begin with the same sequence.
 //! - Consumers, configuration and sources are *states* under a name. The log does not look into
 //!   them.
 //! - The place, size, time and subject of a message are its *entry*, 24 bytes. Those of a closed
-//!   segment may be on the disk only, so a search or a removal may have to wait: `indexing.rs`.
+//!   segment may be on the disk only, so a search or a removal may have to wait: `files/indexing.rs`.
 //!
 //! Invariants
 //! - No sequence is used twice, and the sequences of messages ascend.
@@ -48,31 +63,39 @@ mod log;
 mod messages;
 mod recovery;
 mod replication;
+mod report;
+mod states;
 pub mod testing;
 
-pub use files::cache::Shortage;
-pub use files::checkpointing::{CONFIG_STATE, Memo, MemoPlace, MemoSource, SMALL_LOG_BYTES};
+pub use files::cache::LogCache;
+pub use files::checkpointing::{Checkpointer, Memo, MemoPlace, MemoSource, SMALL_LOG_BYTES};
 pub use files::indexing::Pinned;
 pub use files::space::DiskSpace;
-pub use files::views::{InView, ViewId};
+pub use files::status::FileStatus;
+pub use files::upkeep::Upkeep;
+pub use files::views::{InView, LogViews, ViewId};
 pub use format::changes::Change;
-pub use format::checkpoint::{Checkpoint, Fit};
+pub use format::checkpoint::{Checkpoint, Fit, SavedState};
 pub use format::file_op::{
     FileError, FileNumber, FileOp, FileResult, StreamDirectory, Ticket, Work,
 };
 pub use format::record::refill_erased;
 pub use log::Log;
 pub use log::copying::Copied;
-pub use log::dropping::{Dropped, Forgotten, Leading};
+pub use log::dropping::Forgotten;
 pub use log::rest::Rest;
 pub use log::rollback::Rollback;
+pub use messages::Messages;
+pub use messages::content::Shortage;
 pub use messages::filter::Filter;
+pub use messages::removing::{Dropped, Leading};
 pub use messages::search::Count;
 pub use messages::subjects::{SubjectId, SubjectState};
-pub use recovery::doubts::{Doubt, Place};
-pub use recovery::opening::{Opened, Opening, Report, SavedState, Step};
+pub use recovery::opening::{Opened, Opening, Step};
 pub use recovery::salvage::Salvage;
-pub use replication::{Applied, MARK_STATE};
+pub use replication::{Applied, MARK_STATE, Replication, Replicator};
+pub use report::{Doubt, Place, Report};
+pub use states::CONFIG_STATE;
 
 use trunkline_base::subject::Subject;
 
@@ -139,7 +162,7 @@ impl<'a> Stored<'a> {
 pub enum Lookup<'a> {
     Ready(Stored<'a>),
     /// The message is on its way into memory: ask again in a later turn. If reads fail, this is the
-    /// answer until one succeeds. A caller that cannot wait asks [`Log::is_unreadable`].
+    /// answer until one succeeds. A caller that cannot wait asks [`FileStatus::is_unreadable`].
     Reading,
     /// Its bytes were read, and are not what was written. It is kept, so that an operator can look
     /// at the file. [`Log::damage`] names it.

@@ -30,11 +30,14 @@ fn saved_messages_come_back() {
             change(&mut log, &mut model, &mut rng, 4, Removal::Plain, 1000);
         }
         let mut saved = Vec::new();
-        log.save_messages(0, &mut NamesWritten::default(), &mut saved);
-        let restore = |log: &mut Log, saved| log.restore_messages(saved, &mut NamesRead::default());
+        log.save_messages(0, false, &mut NamesWritten::default(), &mut saved);
+        let restore = |log: &mut Log, saved| {
+            log.messages
+                .restore_messages(saved, &mut NamesRead::default())
+        };
         assert_eq!(restore(&mut new(), &saved[..saved.len() - 1]), None);
         assert_eq!(restore(&mut restored, &saved), Some(()));
-        (restored.next, restored.last_time) = (log.next, log.last_time);
+        (restored.messages.next, restored.messages.last_time) = (log.next, log.last_time);
         model.compare(&restored, &mut rng);
         let mut range = 20..=80;
         model.messages.retain(|one| !range.contains(&one.sequence));

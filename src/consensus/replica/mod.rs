@@ -148,9 +148,9 @@ impl Replica {
                 }
             });
             let log = machine.log();
-            log.set_amid_entry(rest != Some(Rest::Idle));
+            log.replicator().set_amid_entry(rest != Some(Rest::Idle));
             match rest {
-                Some(Rest::Idle) => log.set_applied(applied),
+                Some(Rest::Idle) => log.replicator().set_applied(applied),
                 rest => {
                     self.applying = Some((applied, bytes));
                     if rest.is_none() {
@@ -181,20 +181,25 @@ impl Replica {
         now: Now,
     ) -> bool {
         let mut is_news = self.commit(log, now);
-        let open = log.open_bytes().filter(|_| self.group.can_propose());
+        let open = log
+            .replication()
+            .and_then(|own| own.open_bytes())
+            .filter(|_| self.group.can_propose());
         match open {
             None => self.close_at = Now::NEVER,
             Some(bytes) => {
                 self.close_at = self.close_at.min(now.after(CLOSE_AFTER));
                 let is_wanted = is_awaited || self.close_at <= now || self.holds_copies();
-                let is_due =
-                    is_wanted && log.closed_count() < UNCOMMITTED_MAX || bytes >= ENTRY_BYTES;
+                let is_due = is_wanted
+                    && log.replication().map_or(0, |own| own.closed_count()) < UNCOMMITTED_MAX
+                    || bytes >= ENTRY_BYTES;
                 if is_due && !is_amid_change {
                     log.meter.count(price::LOOK_UP + 4 * bytes / price::COPIED);
-                    log.close_entry(|changes| match changes.is_empty() {
-                        true => self.group.read(now),
-                        false => self.group.propose(&changes, now),
-                    });
+                    log.replicator()
+                        .close_entry(|changes| match changes.is_empty() {
+                            true => self.group.read(now),
+                            false => self.group.propose(&changes, now),
+                        });
                     self.close_at = Now::NEVER;
                     is_news |= self.commit(log, now);
                 } else if self.close_at <= now {
@@ -207,8 +212,13 @@ impl Replica {
 
     fn commit(&mut self, log: &mut Log, now: Now) -> bool {
         self.group.advance(now);
-        let is_news = log.commit(self.group.committed(), self.group.confirmed_read());
-        self.stalled_since = match (log.closed_count(), is_news) {
+        let is_news = log
+            .replicator()
+            .commit(self.group.committed(), self.group.confirmed_read());
+        self.stalled_since = match (
+            log.replication().map_or(0, |own| own.closed_count()),
+            is_news,
+        ) {
             (0, _) => Now::NEVER,
             (_, true) => now,
             (_, false) => self.stalled_since.min(now),

@@ -191,7 +191,7 @@ fn apply_end(mut rest: &[u8], machine: &mut impl Machine) -> Option<((u64, u64),
         {
             machine.apply(&change);
         }
-        machine.log().set_applied(Applied {
+        machine.log().replicator().set_applied(Applied {
             index,
             erased_at,
             ..before

@@ -200,7 +200,9 @@ impl Point {
         } else {
             applied.index
         };
-        if log.is_amid_entry() || !is_leading && index > group.committed() {
+        if log.replication().is_some_and(|own| own.has_open_changes())
+            || !is_leading && index > group.committed()
+        {
             return None;
         }
         let (term, members) = group

@@ -132,7 +132,11 @@ impl Test {
             };
             let last = leader.replica.group.last().0;
             let mut others = trio.nodes.iter().filter(|it| !it.owner.log.is_leading());
-            !leader.owner.log.has_uncommitted()
+            !leader
+                .owner
+                .log
+                .replication()
+                .is_some_and(|own| own.has_uncommitted())
                 && others.clone().count() == 2
                 && others.all(|it| it.owner.log.applied().index == last)
         });

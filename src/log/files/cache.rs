@@ -1,7 +1,7 @@
 //! Which pieces of a log's files are in memory, and which of them go next. *Both paths.*
 //!
-//! A log has no limit of its own. Its owner counts [`Log::cache_bytes`], and calls
-//! [`Log::free_cache`] when all logs together hold too much.
+//! A log has no limit of its own. Its owner counts `FileStatus::cache_bytes`, and calls
+//! [`LogCache::free`] when all logs together hold too much.
 //!
 //! This is CLOCK. A *lap* visits each piece once, in the order in which the pieces came. A piece
 //! that was used since the last visit stays for another lap. At the end of a lap, the tail of the
@@ -15,10 +15,14 @@
 //! - A piece that was read for a client stays until the client has got it, or until a lap for
 //!   [`Shortage::None`]. So readers make progress with a cache of any size.
 
-use crate::files::Purpose;
+use super::Files;
+use super::indexing::Pinned;
+use super::orders::{Orders, Purpose};
+use crate::Sequence;
 use crate::format::file_op::FileNumber;
-use crate::messages::content::PIECE_BYTES;
-use crate::{Log, Sequence};
+use crate::messages::Messages;
+use crate::messages::content::{PIECE_BYTES, Shortage};
+use crate::messages::segments::Segments;
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -45,15 +49,6 @@ pub(crate) struct Cache {
 /// Written bytes that stay in memory while messages are read, and while none is.
 const WRITTEN_FOR_READERS: u64 = 32 << 20;
 const WRITTEN_WITHOUT_READERS: u64 = 4 << 20;
-
-/// Why the owner of a log frees its cache.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shortage {
-    /// So many bytes are needed now.
-    Bytes(u64),
-    /// Some time has passed: all pieces go that were not used in it.
-    None,
-}
 
 /// What a piece takes beside its records: its entries in two lists, and the allocator's share.
 const PIECE_EXTRA_BYTES: u64 = 128;
@@ -93,7 +88,7 @@ impl Cache {
     }
 
     /// Notes a piece that was read.
-    pub(crate) fn add_read(&mut self, file: FileNumber, range: Range<u32>) {
+    pub(super) fn add_read(&mut self, file: FileNumber, range: Range<u32>) {
         self.bytes += bytes_of(&range);
         self.pieces.push_back((file, range));
     }
@@ -119,13 +114,13 @@ impl Cache {
     }
 
     /// A read has ended. Its client looks the message up again, which is no hit.
-    pub(crate) fn note_miss(&mut self) {
+    pub(super) fn note_miss(&mut self) {
         self.misses += 1;
     }
 
     /// A message was looked up, and is in memory.
     #[inline]
-    pub(crate) fn note_found(&mut self) {
+    pub(super) fn note_found(&mut self) {
         self.unread_bytes = 0;
         match self.misses {
             0 => self.hits += 1,
@@ -167,55 +162,29 @@ impl Cache {
         }
         self.unvisited == 0
     }
-}
 
-/// The cache.
-impl Log {
-    /// The memory that records of its files take, with the reads that are out. 0 for a log in
-    /// memory.
-    pub fn cache_bytes(&self) -> u64 {
-        let (Some(files), Some(open)) = (&self.files, self.segments.back()) else {
-            return 0;
-        };
-        let reads = files.orders.purposes().map(|purpose| match purpose {
+    /// The memory of the pieces, with the reads that are out.
+    pub(super) fn bytes_with_reads(&self, orders: &Orders) -> u64 {
+        let reads = orders.purposes().map(|purpose| match purpose {
             Purpose::Read(_, range) => bytes_of(range),
             _ => 0,
         });
-        self.index_cache_bytes()
-            + files.cache.bytes
-            + open.content.tail_bytes() as u64
-            + reads.sum::<u64>()
-    }
-
-    /// Says how much room the cache has. The log reads no further ahead.
-    pub fn set_cache_room(&mut self, bytes: u64) {
-        if let Some(files) = &mut self.files {
-            files.cache.room = usize::try_from(bytes).unwrap_or(usize::MAX);
-        }
-    }
-
-    /// How often a message was found in memory since the last call.
-    pub fn take_cache_hits(&mut self) -> u64 {
-        let files = self.files.as_mut();
-        files.map_or(0, |files| std::mem::take(&mut files.cache.hits))
+        self.bytes + reads.sum::<u64>()
     }
 
     /// Frees the durable pieces that the end of the log has left behind.
-    pub(crate) fn free_written(&mut self) {
-        let Some(cache) = self.files.as_mut().map(|files| &mut files.cache) else {
-            return;
-        };
-        let kept = match cache.unread_bytes > WRITTEN_FOR_READERS {
+    pub(super) fn free_written(&mut self, segments: &mut Segments) {
+        let kept = match self.unread_bytes > WRITTEN_FOR_READERS {
             true => WRITTEN_WITHOUT_READERS,
             false => WRITTEN_FOR_READERS,
         };
-        while cache.written_bytes > kept
-            && let Some(piece) = cache.written.front().cloned()
+        while self.written_bytes > kept
+            && let Some(piece) = self.written.front().cloned()
         {
             let (number, range) = &piece;
-            let place = cache.pieces.iter().rposition(|other| *other == piece);
-            if let Some((place, index)) = place.zip(self.segments.with_file(*number)) {
-                let segment = &mut self.segments[index];
+            let place = self.pieces.iter().rposition(|other| *other == piece);
+            if let Some((place, index)) = place.zip(segments.with_file(*number)) {
+                let segment = &mut segments[index];
                 if segment
                     .file
                     .as_ref()
@@ -225,21 +194,63 @@ impl Log {
                 }
                 // The first visit only takes back that it was used.
                 if (0..2).any(|_| segment.content.free(range.start, Shortage::Bytes(1))) {
-                    cache.remove(place);
+                    self.remove(place);
                 }
             }
-            cache.written.pop_front();
-            cache.written_bytes -= bytes_of(range);
+            self.written.pop_front();
+            self.written_bytes -= bytes_of(range);
         }
+    }
+}
+
+/// The records and entries of a log's files that are in memory, for the owner that limits them. It
+/// does nothing for a log in memory.
+#[derive(Debug)]
+pub struct LogCache<'a> {
+    pub(crate) files: Option<&'a mut Files>,
+    pub(crate) messages: &'a mut Messages,
+}
+
+impl LogCache<'_> {
+    /// Says which entries must stay in memory. Until this is called, all do.
+    pub fn pin_index(&mut self, pinned: Pinned) {
+        if let Some(files) = &mut self.files
+            && files.index.pinned != pinned
+        {
+            files.index.pinned = pinned;
+            files.index.review(&mut self.messages.segments);
+        }
+    }
+
+    /// For tests: segments of any size get an index, and entries go as soon as they may.
+    pub fn evict_eagerly(&mut self) {
+        if let Some(files) = &mut self.files {
+            files.index.is_eager = true;
+        }
+    }
+
+    /// Says how much room the cache has. The log reads no further ahead.
+    pub fn set_room(&mut self, bytes: u64) {
+        if let Some(files) = &mut self.files {
+            files.cache.room = usize::try_from(bytes).unwrap_or(usize::MAX);
+        }
+    }
+
+    /// How often a message was found in memory since the last call.
+    pub fn take_hits(&mut self) -> u64 {
+        let files = self.files.as_mut();
+        files.map_or(0, |files| std::mem::take(&mut files.cache.hits))
     }
 
     /// Frees the piece of a message, which was read for a reader that will not come back. So a
     /// backup neither grows the cache nor pushes out what others use.
     pub fn free_passed(&mut self, sequence: Sequence) {
-        let (Some(files), Some(index)) = (&mut self.files, self.segments.index_of(sequence)) else {
+        let (Some(files), Some(index)) =
+            (&mut self.files, self.messages.segments.index_of(sequence))
+        else {
             return;
         };
-        let (cache, segment) = (&mut files.cache, &mut self.segments[index]);
+        let (cache, segment) = (&mut files.cache, &mut self.messages.segments[index]);
         let (number, offset) = (
             segment.number(),
             segment.entry(sequence).map(|it| it.offset),
@@ -256,8 +267,8 @@ impl Log {
     }
 
     /// Does a slice of a lap. Returns whether the lap is over.
-    pub fn free_cache(&mut self, shortage: Shortage) -> bool {
-        let (Some(files), segments) = (&mut self.files, &mut self.segments) else {
+    pub fn free(&mut self, shortage: Shortage) -> bool {
+        let (Some(files), segments) = (&mut self.files, &mut self.messages.segments) else {
             return true;
         };
         let wanted = match shortage {
@@ -280,7 +291,7 @@ impl Log {
             files.cache.add(file.number, closed);
         }
         if is_over {
-            self.free_index(shortage);
+            files.indexer(self.messages).free(shortage);
         }
         is_over
     }

@@ -12,13 +12,18 @@
 //!
 //! Invariant: a checkpoint never says more than the segments do.
 
-use crate::files::Purpose;
-use crate::files::draft::Draft;
-use crate::format::checkpoint::Checkpoint;
+use super::Files;
+use super::draft::Draft;
+use super::orders::Purpose;
+use super::views::Views;
+use crate::Sequence;
+use crate::format::checkpoint::{Checkpoint, SavedState};
 use crate::format::file_op::{FileError, FileNumber, Work};
 use crate::format::record::Record;
+use crate::messages::Messages;
 use crate::messages::segment::Segment;
-use crate::{Log, Report, SavedState, Sequence};
+use crate::report::Report;
+use crate::states::{CONFIG_STATE, StateValues};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::budget::price;
@@ -26,13 +31,9 @@ use trunkline_base::budget::price;
 /// What a log keeps for its checkpoints.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
-    /// The states, as the records so far have them, and their memory.
-    pub(crate) values: BTreeMap<Box<[u8]>, SavedState>,
-    values_bytes: usize,
+    pub(crate) values: StateValues,
     /// The owner takes no checkpoints, and has the states itself.
     keeps_no_values: bool,
-    /// States with so many changes that a new value would be shorter.
-    overgrown: Vec<Box<[u8]>>,
     draft: Option<Box<Draft>>,
     /// The file of the draft may exist.
     pub(crate) has_draft_file: bool,
@@ -105,9 +106,6 @@ enum Out {
     Removal,
 }
 
-/// The name of the state that is the configuration of the log's owner.
-pub const CONFIG_STATE: &[u8] = b".";
-
 /// Segments that are as long as this together get no body.
 pub const SMALL_LOG_BYTES: u64 = 4 << 20;
 
@@ -125,61 +123,30 @@ const SLICE_BYTES: usize = 128 << 10;
 /// An outdated checkpoint is replaced again at once after so many failures at most.
 const ATTEMPTS: u32 = 3;
 
-/// After so many changes, a state is written anew if they are longer than its value.
-const CHANGES_STEP: usize = 128;
-
-/// The memory of a value or a change beside its bytes.
-const VALUE_EXTRA_BYTES: usize = 40;
-
-fn memory_of(state: &SavedState) -> usize {
-    let values = std::iter::once(&state.value).chain(&state.changes);
-    values.map(|value| value.len() + VALUE_EXTRA_BYTES).sum()
-}
-
 impl Checkpoints {
-    /// The states that an opening has found.
-    pub(crate) fn set_values(&mut self, values: &BTreeMap<Box<[u8]>, SavedState>) {
-        self.values.clone_from(values);
-        self.values_bytes = values.values().map(memory_of).sum();
-    }
-
     /// Follows a record of a state.
     pub(crate) fn note_state(&mut self, record: &Record<'_>) {
         if self.keeps_no_values {
             return;
         }
-        let replaced = match *record {
-            Record::PutState { name, value } => {
-                let (value, changes) = (value.to_vec(), Vec::new());
-                let state = SavedState { value, changes };
-                self.is_outdated |=
-                    self.is_large && name == CONFIG_STATE && self.values.get(name) != Some(&state);
-                self.values_bytes += memory_of(&state);
-                self.values.insert(name.into(), state)
-            }
-            Record::ChangeState { name, change } => return self.note_change(name, change),
-            Record::RemoveState { name } => self.values.remove(name),
-            _ => None,
-        };
-        self.values_bytes -= replaced.as_ref().map_or(0, memory_of);
+        if let Record::PutState { name, value } = *record
+            && self.is_large
+            && name == CONFIG_STATE
+        {
+            let is_same = |state: &SavedState| state.value == value && state.changes.is_empty();
+            self.is_outdated |= !self.values.all().get(name).is_some_and(is_same);
+        }
+        self.values.note(record);
     }
 
-    fn note_change(&mut self, name: &[u8], change: &[u8]) {
-        let Some(state) = self.values.get_mut(name) else {
-            return;
-        };
-        state.changes.push(change.to_vec());
-        self.values_bytes += change.len() + VALUE_EXTRA_BYTES;
-        let bytes = || state.changes.iter().map(Vec::len).sum::<usize>();
-        let is_long = change.len() > 1024 || state.changes.len() % CHANGES_STEP == 0;
-        let is_known = || self.overgrown.last().is_some_and(|last| **last == *name);
-        if is_long && bytes() > state.value.len() && !is_known() {
-            self.overgrown.push(name.into());
-        }
+    /// Keeps no copy of the states from now on.
+    pub(super) fn forget_values(&mut self) {
+        self.values.set(&BTreeMap::new());
+        self.keeps_no_values = true;
     }
 
     /// Work on files is done. A checkpoint that could not be written costs only time.
-    pub(crate) fn note_result(&mut self, purpose: &Purpose, error: Option<FileError>) {
+    pub(super) fn note_result(&mut self, purpose: &Purpose, error: Option<FileError>) {
         match (purpose, error) {
             (Purpose::Wave(wave), None) => self.written_since += wave.bytes(),
             (Purpose::Wave(_), Some(_)) => self.give_up(),
@@ -203,7 +170,7 @@ impl Checkpoints {
     }
 
     /// Whether the copy of a segment must not begin.
-    pub(crate) fn is_pending(&self) -> bool {
+    pub(super) fn is_pending(&self) -> bool {
         self.draft.is_some() || self.is_waiting
     }
 
@@ -216,34 +183,77 @@ impl Checkpoints {
     }
 }
 
-impl Log {
+/// A log in files, as a checkpoint reads it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CheckpointSource<'a> {
+    pub(crate) files: &'a Files,
+    pub(crate) messages: &'a Messages,
+    pub(crate) views: &'a Views,
+    /// How many changes the log has had.
+    pub(crate) changes: u64,
+}
+
+impl CheckpointSource<'_> {
+    /// Whether a checkpoint is due or unfinished, and none of its orders is out.
+    #[inline]
+    pub(crate) fn has_work(&self) -> bool {
+        let own = &self.files.checkpoints;
+        let has_work = || own.is_pending() || own.has_draft_file || self.due().is_some();
+        own.out.is_none() && !self.files.is_deleted && has_work()
+    }
+
+    #[inline]
+    fn due(&self) -> Option<Kind> {
+        let files = self.files;
+        let own = &files.checkpoints;
+        if files.report.as_deref().is_some_and(Report::is_lasting) {
+            return (!own.is_void || own.is_outdated).then_some(Kind::Void);
+        }
+        if files.end_mark.is_wanted {
+            let bytes = self.messages.segments.bytes();
+            let is_due = own.is_outdated || own.last != Some((self.changes, bytes));
+            return is_due.then_some(match own.is_eager || bytes > SMALL_LOG_BYTES {
+                true => Kind::Whole,
+                false => Kind::Head,
+            });
+        }
+        if own.is_eager {
+            let is_due = own.is_outdated || own.written_since > own.last_bytes;
+            return is_due.then_some(Kind::Whole);
+        }
+        let has_become_large = !own.is_large && self.messages.bytes() > SMALL_LOG_BYTES;
+        let is_oversized = own.last_bytes > SMALL_LOG_BYTES + self.messages.bytes();
+        let must_replace = own.is_outdated || has_become_large || is_oversized;
+        if !must_replace && own.written_since <= BETWEEN_BYTES_MIN {
+            return None;
+        }
+        let index = self.messages.index_bytes(files.index.in_files) + self.views.bytes();
+        let expected = index / INDEX_FACTOR;
+        let between = BETWEEN_BYTES_MIN.max(BETWEEN_FACTOR * own.last_bytes.max(expected));
+        // A start reads all of a log that is no longer than that.
+        match self.messages.bytes() > between {
+            true => (must_replace || own.written_since > between).then_some(Kind::Whole),
+            false => must_replace.then_some(Kind::Head),
+        }
+    }
+}
+
+/// Writes the checkpoints of a log. It does nothing for a log in memory.
+#[derive(Debug)]
+pub struct Checkpointer<'a> {
+    pub(crate) files: Option<&'a mut Files>,
+    pub(crate) messages: &'a mut Messages,
+    pub(crate) views: &'a Views,
+    /// How many changes the log has had.
+    pub(crate) changes: u64,
+}
+
+impl Checkpointer<'_> {
     /// Lets even a small log take whole checkpoints, often, and in small slices. For tests.
-    pub fn checkpoint_eagerly(&mut self) {
+    pub fn write_eagerly(&mut self) {
         if let Some(files) = &mut self.files {
             files.checkpoints.is_eager = true;
         }
-    }
-
-    /// A state that its owner should put anew, because the log keeps all its changes in memory.
-    pub fn take_overgrown_state(&mut self) -> Option<Box<[u8]>> {
-        match &mut self.files {
-            Some(files) => files.checkpoints.overgrown.pop(),
-            None => self.replication.as_mut()?.states.overgrown.pop(),
-        }
-    }
-
-    /// For an owner that takes no checkpoints: the log keeps no copy of the states.
-    pub fn forget_state_values(&mut self) {
-        if let Some(files) = &mut self.files {
-            files.checkpoints.set_values(&BTreeMap::new());
-            files.checkpoints.keeps_no_values = true;
-        }
-    }
-
-    /// The memory of the states, which the log keeps for checkpoints.
-    pub fn states_bytes(&self) -> u64 {
-        let files = self.files.as_ref();
-        files.map_or(0, |files| files.checkpoints.values_bytes as u64)
     }
 
     /// What the owner has given to the checkpoint from which the log was opened.
@@ -251,19 +261,8 @@ impl Log {
         self.files.as_mut()?.checkpoints.memo.take()
     }
 
-    /// Whether the owner must call [`Log::write_checkpoint`] or [`Log::put_off_checkpoint`], and
-    /// then take orders again. To be asked after [`Log::take_orders`].
-    #[inline]
-    pub fn wants_checkpoint(&self) -> bool {
-        self.files.as_ref().is_some_and(|files| {
-            let own = &files.checkpoints;
-            let has_work = || own.is_pending() || own.has_draft_file || self.due().is_some();
-            own.out.is_none() && !files.is_deleted && has_work()
-        })
-    }
-
     /// The owner has no memo yet, or the disk is full.
-    pub fn put_off_checkpoint(&mut self) {
+    pub fn put_off(&mut self) {
         if let Some(files) = &mut self.files {
             files.checkpoints.give_up();
         }
@@ -271,8 +270,8 @@ impl Log {
     }
 
     /// Does a slice of the checkpoint that is due. The result of its order leads to the next one.
-    pub fn write_checkpoint(&mut self, memo: &mut MemoSource<'_>) {
-        if !self.wants_checkpoint() {
+    pub fn write(&mut self, memo: &mut MemoSource<'_>) {
+        if self.files.is_none() || !self.source().has_work() {
             return;
         }
         let Some(files) = &mut self.files else {
@@ -290,13 +289,15 @@ impl Log {
         let Some(mut draft) = own.draft.take().or_else(|| self.begin_draft()) else {
             return self.remove_draft_file();
         };
-        let mut has_more = draft.add_part(self, memo);
+        let mut has_more = draft.add_part(self.source(), memo);
         while has_more && draft.file.waiting_bytes() < slice_bytes {
-            has_more = draft.add_part(self, memo);
+            has_more = draft.add_part(self.source(), memo);
         }
-        let is_finished = !has_more && draft.finish(self);
+        let is_finished = !has_more && draft.finish(self.source());
         if has_more || is_finished {
-            self.meter.count(draft.file.waiting_bytes() / price::COPIED);
+            self.messages
+                .meter
+                .count(draft.file.waiting_bytes() / price::COPIED);
             self.order_slice(&mut draft, is_finished);
         }
         if let Some(files) = self.files.as_mut().filter(|_| !is_finished) {
@@ -306,54 +307,17 @@ impl Log {
         }
     }
 
-    #[inline]
-    fn due(&self) -> Option<Kind> {
-        let files = self.files.as_ref()?;
-        let own = &files.checkpoints;
-        if files.report.as_deref().is_some_and(Report::is_lasting) {
-            return (!own.is_void || own.is_outdated).then_some(Kind::Void);
-        }
-        if files.end_mark.is_wanted {
-            let bytes = self.segments_bytes();
-            let is_due = own.is_outdated || own.last != Some((self.changes, bytes));
-            return is_due.then_some(match own.is_eager || bytes > SMALL_LOG_BYTES {
-                true => Kind::Whole,
-                false => Kind::Head,
-            });
-        }
-        if own.is_eager {
-            let is_due = own.is_outdated || own.written_since > own.last_bytes;
-            return is_due.then_some(Kind::Whole);
-        }
-        let has_become_large = !own.is_large && self.bytes() > SMALL_LOG_BYTES;
-        let is_oversized = own.last_bytes > SMALL_LOG_BYTES + self.bytes();
-        let must_replace = own.is_outdated || has_become_large || is_oversized;
-        if !must_replace && own.written_since <= BETWEEN_BYTES_MIN {
-            return None;
-        }
-        let expected = self.memory().index / INDEX_FACTOR;
-        let between = BETWEEN_BYTES_MIN.max(BETWEEN_FACTOR * own.last_bytes.max(expected));
-        // A start reads all of a log that is no longer than that.
-        match self.bytes() > between {
-            true => (must_replace || own.written_since > between).then_some(Kind::Whole),
-            false => must_replace.then_some(Kind::Head),
-        }
-    }
-
-    /// The length of all segments.
-    pub(crate) fn segments_bytes(&self) -> u64 {
-        let ends = self.segments.iter().map(|segment| segment.content.end());
-        ends.map(u64::from).sum()
-    }
-
     /// `None` if no checkpoint is due, or if this is not the moment for it.
     fn begin_draft(&mut self) -> Option<Box<Draft>> {
-        let open = self.segments.back()?;
+        let open = self.messages.segments.back()?;
         let is_written = open.file.as_ref()?.durable > 0 && !open.must_stay_open();
-        let can_write = is_written && self.fault().is_none();
-        let kind = self.due().filter(|kind| can_write || *kind == Kind::Void);
-        let have_waves_all = self.have_waves_all();
+        let can_write = is_written && self.files.as_ref()?.waves.fault().is_none();
+        let kind = self
+            .source()
+            .due()
+            .filter(|kind| can_write || *kind == Kind::Void);
         let files = self.files.as_mut()?;
+        let has_all = files.waves.has_all(self.changes);
         files.checkpoints.is_waiting = can_write && kind.is_some();
         let (kind, is_stopping) = (kind?, files.end_mark.is_wanted);
         let is_copied = |segment: &Segment| files.compactor.has(segment.number());
@@ -362,19 +326,25 @@ impl Log {
             purposes.all(|purpose| matches!(purpose, Purpose::MarkEnd | Purpose::Read(..)))
         };
         let can_begin = || {
-            have_waves_all && !self.segments.iter().any(is_copied) && (!is_stopping || is_at_rest())
+            has_all
+                && !self.messages.segments.iter().any(is_copied)
+                && (!is_stopping || is_at_rest())
         };
         if kind != Kind::Void && !can_begin() {
             return None;
         }
-        let (files, bytes) = (self.files.as_ref()?, self.segments_bytes());
-        let named = self.segments.iter().filter(|_| kind != Kind::Void);
+        let (files, bytes) = (self.files.as_ref()?, self.messages.segments.bytes());
+        let named = self.messages.segments.iter().filter(|_| kind != Kind::Void);
         let named = named.map(|segment| (segment.number(), segment.content.end().into()));
-        let mut head = Checkpoint::new(named.collect(), self.state(), &files.checkpoints.values);
-        head.is_large = kind == Kind::Whole || bytes.max(self.bytes()) > SMALL_LOG_BYTES;
-        let mut draft = Draft::of_head(self, &head, files.orders.directory.number);
+        let mut head = Checkpoint::new(
+            named.collect(),
+            self.messages.state(),
+            files.checkpoints.values.all(),
+        );
+        head.is_large = kind == Kind::Whole || bytes.max(self.messages.bytes()) > SMALL_LOG_BYTES;
+        let mut draft = Draft::of_head(self.changes, &head, files.orders.directory.number);
         if kind == Kind::Whole {
-            draft = draft.with_body(self);
+            draft = draft.with_body(self.source());
         }
         let own = &mut self.files.as_mut()?.checkpoints;
         // One in the background leaves the reserved space, so the stop needs another.
@@ -405,7 +375,7 @@ impl Log {
         if is_last
             && files.end_mark.is_wanted
             && files.orders.wave().is_none()
-            && let Some(open) = self.segments.back_mut()
+            && let Some(open) = self.messages.segments.back_mut()
             && let Some(file) = open.file.as_mut()
             && file.durable > 0
             && file.allocated > file.durable
@@ -444,6 +414,15 @@ impl Log {
             files.checkpoints.out = Some(Out::Removal);
             let works = vec![(FileNumber::CHECKPOINT_DRAFT, Work::Remove)];
             files.orders.add(Purpose::Checkpoint, works);
+        }
+    }
+
+    fn source(&self) -> CheckpointSource<'_> {
+        CheckpointSource {
+            files: self.files.as_deref().expect("the log is in files"),
+            messages: self.messages,
+            views: self.views,
+            changes: self.changes,
         }
     }
 }

@@ -26,17 +26,20 @@
 //! - Messages that clients have deleted are overwritten before the copying or after it. Blocks of
 //!   the disk that no file has any more may still hold them.
 
-use crate::files::indexing::Part;
-use crate::files::states::States;
-use crate::files::views::Views;
-use crate::files::{Files, Purpose};
-use crate::format::file_op::{FileNumber, FileResult, Work};
+use super::leftovers::Leftovers;
+use super::names::FileNames;
+use super::orders::{Orders, Purpose};
+use super::states::StateLocations;
+use super::views::Viewed;
+use crate::Sequence;
+use crate::format::file_op::{FileNumber, Work};
 use crate::format::head::{HEAD_BYTES, Head};
 use crate::format::ranges;
 use crate::format::record::{self, Commit, Record, Salt, length};
+use crate::messages::Messages;
 use crate::messages::segment::{Copied, Segment};
 use crate::messages::segments::Segments;
-use crate::{Log, Sequence};
+use crate::messages::wanted::Part;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -51,7 +54,7 @@ pub(crate) struct Compactor {
     pub(crate) packed: Option<FileNumber>,
     /// Copies that have failed, one after the other.
     failures: u32,
-    /// After a failure, the work goes on after so many calls of [`crate::Log::retry`].
+    /// After a failure, the work goes on after so many calls of `Log::retry`.
     rests: u32,
     /// The room on the disk, if that is little.
     scarce_room: Option<u64>,
@@ -102,6 +105,15 @@ pub(crate) enum Copying {
     Slice,
     Replace,
     SyncNames,
+}
+
+/// The step that follows the copy of a slice.
+#[derive(Debug)]
+pub(crate) enum AfterSlice {
+    Order(Vec<(FileNumber, Work)>),
+    /// The copy is complete.
+    Wait,
+    GiveUp,
 }
 
 /// Parts of a full segment: what a copy must free at least, what is read at once, and the length
@@ -158,89 +170,60 @@ impl Compactor {
     }
 
     /// Whether a file of so many bytes may be written beside its segment now.
-    pub(crate) fn can_pack(&self, bytes: u32) -> bool {
+    pub(super) fn can_pack(&self, bytes: u32) -> bool {
         let has_room = self.scarce_room.is_none_or(|room| room > u64::from(bytes));
         self.packed.is_none() && self.present.is_none() && !self.is_resting() && has_room
     }
 
     /// Whether messages of this file cannot be read at the moment.
-    pub(crate) fn is_replacing(&self, file: FileNumber) -> bool {
+    pub(super) fn is_replacing(&self, file: FileNumber) -> bool {
         let present = self.present.as_ref().filter(|present| present.old == file);
         present.is_some_and(|present| present.stage == Stage::Replacing)
     }
-}
 
-impl Log {
-    /// Says how much room the disk has for new messages.
-    pub fn set_disk_room(&mut self, room: u64) {
-        let is_scarce = room < self.bytes() / SCARCE_PART;
-        if let Some(files) = &mut self.files {
-            files.compactor.scarce_room = is_scarce.then_some(room);
-        }
+    /// The file that is being copied.
+    pub(super) fn copied_file(&self) -> Option<FileNumber> {
+        self.present.as_ref().map(|present| present.old)
     }
 
-    /// The room on the disk that new messages must leave, so that the log can free more.
+    /// Notes the room on the disk, for a log that holds `bytes`.
+    pub(super) fn set_disk_room(&mut self, room: u64, bytes: u64) {
+        self.scarce_room = (room < bytes / SCARCE_PART).then_some(room);
+    }
+
+    /// The room on the disk that new messages must leave, so that copies can free more.
     #[inline]
-    pub fn room_for_copies(&self) -> u64 {
-        let compactor = self.files.as_ref().map(|files| &files.compactor);
-        let pressed = compactor.filter(|compactor| compactor.scarce_room.is_some());
-        pressed.map_or(0, |compactor| compactor.room_wanted)
-    }
-}
-
-impl Files {
-    /// Whether nothing else is to be done to the file of a closed segment.
-    pub(crate) fn is_settled(&self, segment: &Segment) -> bool {
-        segment.file.as_ref().is_some_and(|file| {
-            file.durable == segment.content.end()
-                && !self.leftovers.has_tail(file.number)
-                && !self.has_erasures(file.number)
-                && !self.is_viewed(file.number)
-        })
+    pub(super) fn room_wanted(&self) -> u64 {
+        self.scarce_room.map_or(0, |_| self.room_wanted)
     }
 
-    /// While room is scarce: the segment before `end` whose copy frees most for what it writes.
-    fn sparsest(&self, segments: &Segments, end: usize, bytes_max: usize) -> Option<usize> {
-        let room = self.compactor.scarce_room? + FULL_DISK_ROOM;
-        let gains = segments
-            .range(..end)
-            .enumerate()
-            .filter_map(|(index, segment)| {
-                let removed = u64::from(segment.removed_bytes());
-                let alive = u64::from(segment.alive_bytes());
-                // Limits and work queues empty the oldest one by themselves.
-                let part = if index == 0 { 1 } else { SCARCE_GAIN_PART };
-                let is_worth = removed > (bytes_max / GAIN_PART) as u64 && removed * part > alive;
-                let can_begin = (1..=room).contains(&alive) && self.is_settled(segment);
-                (is_worth && can_begin).then(|| ((removed << 16) / alive, index))
-            });
-        gains.max().map(|(_, index)| index)
-    }
-
-    /// Goes on with the copy of a segment, or begins one.
-    pub(crate) fn compact(&mut self, segments: &Segments, bytes_max: usize) {
-        let compactor = &self.compactor;
-        if compactor.sparse.is_empty()
-            && compactor.present.is_none()
-            && compactor.scarce_room.is_none()
-        {
-            return;
+    /// Goes on with the present copy. Returns `true` if there is none, and one may be worth it.
+    pub(crate) fn advance(
+        &mut self,
+        durable: u64,
+        viewed: &Viewed,
+        leftovers: &mut Leftovers,
+        orders: &mut Orders,
+    ) -> bool {
+        if self.sparse.is_empty() && self.present.is_none() && self.scarce_room.is_none() {
+            return false;
         }
         let is_working = |purpose: &Purpose| matches!(purpose, Purpose::Copy(_));
-        if self.orders.purposes().any(is_working) {
-            return;
+        if orders.purposes().any(is_working) {
+            return false;
         }
-        if let Some(present) = &self.compactor.present
+        if let Some(present) = &self.present
             && present.stage == Stage::Complete
-            && self.is_viewed(present.old)
+            && viewed.has(present.old)
         {
             // The copy may lack a message that a view keeps.
-            self.compactor.sparse.insert(present.old);
-            return self.give_up(false);
+            self.sparse.insert(present.old);
+            self.give_up(false, leftovers);
+            return false;
         }
-        let (durable, is_resting) = (self.waves.durable(), self.compactor.is_resting());
-        let Some(present) = &mut self.compactor.present else {
-            return self.begin_compaction(segments, bytes_max);
+        let is_resting = self.is_resting();
+        let Some(present) = &mut self.present else {
+            return true;
         };
         let (old, new) = (present.old, present.new);
         match present.stage {
@@ -249,42 +232,45 @@ impl Files {
                 present.stage = Stage::Replacing;
                 let is_read =
                     |purpose: &Purpose| matches!(purpose, Purpose::Read(file, _) if *file == old);
-                if !self.orders.purposes().any(is_read) {
+                if !orders.purposes().any(is_read) {
                     let works = vec![(old, Work::Replace { by: new })];
-                    self.orders.add(Purpose::Copy(Copying::Replace), works);
+                    orders.add(Purpose::Copy(Copying::Replace), works);
                 }
             }
             Stage::Complete | Stage::Replacing => {}
             Stage::Replaced if !is_resting => {
                 let works = vec![(old, Work::SyncDirectory)];
-                self.orders.add(Purpose::Copy(Copying::SyncNames), works);
+                orders.add(Purpose::Copy(Copying::SyncNames), works);
             }
             Stage::Replaced => {}
         }
+        false
     }
 
-    fn begin_compaction(&mut self, segments: &Segments, bytes_max: usize) {
-        self.compactor.room_wanted = 0;
-        if self.compactor.is_resting()
-            || self.checkpoints.is_pending()
-            || self.compactor.packed.is_some()
-        {
-            return;
+    /// The segment to copy next. None begins while a checkpoint is pending.
+    pub(super) fn choose(
+        &mut self,
+        segments: &Segments,
+        bytes_max: usize,
+        is_checkpoint_pending: bool,
+        is_settled: impl Fn(&Segment) -> bool,
+    ) -> Option<usize> {
+        self.room_wanted = 0;
+        if self.is_resting() || is_checkpoint_pending || self.packed.is_some() {
+            return None;
         }
         // Not the last segment, and not the last closed one.
-        let Some(newest) = segments.len().checked_sub(2) else {
-            return;
-        };
+        let newest = segments.len().checked_sub(2)?;
         let is_followed = segments.iter().skip(newest).all(|segment| {
             let file = segment.file.as_ref();
             file.is_some_and(|file| file.durable > HEAD_BYTES)
         });
         if !is_followed {
-            return;
+            return None;
         }
         let oldest = segments.oldest();
         let mut are_dense = Vec::new();
-        let mut sparse = self.compactor.sparse.range(..segments[newest].number());
+        let mut sparse = self.sparse.range(..segments[newest].number());
         let index = sparse.find_map(|number| {
             let index = segments.with_file(*number);
             let segment = index.map(|index| &segments[index]);
@@ -301,24 +287,58 @@ impl Files {
             } else {
                 1
             };
-            let can_begin = self.is_settled(segment) && segment.is_sparse(bytes_max, factor);
+            let can_begin = is_settled(segment) && segment.is_sparse(bytes_max, factor);
             can_begin.then_some(index)
         });
         for number in are_dense {
-            self.compactor.sparse.remove(&number);
+            self.sparse.remove(&number);
         }
-        let Some(index) = index.or_else(|| self.sparsest(segments, newest, bytes_max)) else {
-            return;
-        };
-        self.compactor.room_wanted = segments[index].content.end().into();
+        index.or_else(|| self.sparsest(segments, newest, bytes_max, is_settled))
+    }
+
+    /// While room is scarce: the segment before `end` whose copy frees most for what it writes.
+    fn sparsest(
+        &self,
+        segments: &Segments,
+        end: usize,
+        bytes_max: usize,
+        is_settled: impl Fn(&Segment) -> bool,
+    ) -> Option<usize> {
+        let room = self.scarce_room? + FULL_DISK_ROOM;
+        let gains = segments
+            .range(..end)
+            .enumerate()
+            .filter_map(|(index, segment)| {
+                let removed = u64::from(segment.removed_bytes());
+                let alive = u64::from(segment.alive_bytes());
+                // Limits and work queues empty the oldest one by themselves.
+                let part = if index == 0 { 1 } else { SCARCE_GAIN_PART };
+                let is_worth = removed > (bytes_max / GAIN_PART) as u64 && removed * part > alive;
+                let can_begin = (1..=room).contains(&alive) && is_settled(segment);
+                (is_worth && can_begin).then(|| ((removed << 16) / alive, index))
+            });
+        gains.max().map(|(_, index)| index)
+    }
+
+    /// Begins to copy the segment at `index`, or asks for its entries.
+    pub(crate) fn begin(
+        &mut self,
+        messages: &Messages,
+        index: usize,
+        bytes_max: usize,
+        names: &mut FileNames,
+        orders: &mut Orders,
+    ) {
+        let segments = &messages.segments;
+        self.room_wanted = segments[index].content.end().into();
         let Some(file) = &segments[index].file else {
             return;
         };
         let (old, salt) = (file.number, file.salt);
         if segments[index].is_evicted() {
-            return self.index.want(old, Part::Whole);
+            return messages.wanted.add(old, Part::Whole);
         }
-        self.compactor.sparse.remove(&old);
+        self.sparse.remove(&old);
         let rests_on_old = |index: &usize| {
             let file = segments[*index].file.as_ref();
             file.is_some_and(|file| file.removed_in.contains(&old))
@@ -326,7 +346,7 @@ impl Files {
         let older = (0..index).filter(rests_on_old);
         let older = older.map(|older| segments[older].base..=segments[older + 1].base - 1);
         let head = Head {
-            stream: self.orders.directory.number,
+            stream: orders.directory.number,
             number: old,
             salt,
             base: segments[index].base,
@@ -335,7 +355,7 @@ impl Files {
             previous: segments.previous_of(index),
             is_copy: true,
         };
-        let new = self.next_number();
+        let new = names.next_number();
         let compaction = Compaction {
             old,
             new,
@@ -367,88 +387,83 @@ impl Files {
             (new, Work::Sync),
             compaction.read_next(compaction.slice_bytes),
         ];
-        self.orders.add(Purpose::Copy(Copying::Slice), works);
-        self.compactor.present = Some(Box::new(compaction));
+        orders.add(Purpose::Copy(Copying::Slice), works);
+        self.present = Some(Box::new(compaction));
     }
 
-    /// A part of the work is done. `changes` and `first` are the log's.
-    pub(crate) fn finish_copying(
+    /// A slice was copied, and the next one was read. `changes` and `first` are the log's. Returns
+    /// the work that follows.
+    pub(super) fn finish_slice(
         &mut self,
-        segments: &mut Segments,
-        views: &mut Views,
-        part: Copying,
-        result: FileResult,
+        segment: &mut Segment,
+        slice: &[u8],
+        states: &StateLocations,
         changes: u64,
         first: Sequence,
-    ) {
-        let present = self.compactor.present.as_mut().expect("its work was out");
-        let Some(index) = segments.with_file(present.old) else {
-            return self.give_up(false);
-        };
-        match (part, result) {
-            // A checkpoint tells a copy from its file by the length.
-            (Copying::Slice, Ok(_)) if present.to >= present.end => {
-                segments[index].keep_file();
-                self.give_up(false);
-            }
-            (Copying::Slice, Ok(_)) if present.from >= present.end => {
-                present.stage = Stage::Complete;
-            }
-            (Copying::Slice, Ok(_)) if present.from == HEAD_BYTES && segments[index].has_lost() => {
-                segments[index].keep_file();
-                self.give_up(false);
-            }
-            (Copying::Slice, Ok(bytes)) if segments[index].alive() > 0 => {
-                present.due = changes;
-                match present.copy(&bytes, &segments[index], &self.states, first) {
-                    Some(works) => self.orders.add(Purpose::Copy(Copying::Slice), works),
-                    None => {
-                        segments[index].keep_file();
-                        self.give_up(false);
-                    }
-                }
-            }
-            (Copying::Slice, Ok(_)) => self.give_up(false),
-            (Copying::Slice | Copying::Replace, Err(_)) => self.give_up(true),
-            (Copying::Replace, Ok(_)) => {
-                present.stage = Stage::Replaced;
-                let copied = std::mem::take(&mut present.copied);
-                self.states.take_copied(present.old);
-                self.states.add_copied(present.old, present.state_bytes);
-                self.erasures.file_is_replaced(present.old, &copied);
-                views.file_is_replaced(present.old, &copied);
-                self.cache.forget(|number| number == present.old);
-                segments[index].replace_file(&copied, present.to);
-                self.index.write_later(present.old);
-                self.packer.look_again(present.old);
-                self.index.recount(&mut segments[index]);
-            }
-            (Copying::SyncNames, Ok(_)) => {
-                if let Some(file) = &mut segments[index].file {
-                    let open = present.open;
-                    file.removed_in.retain(|removed_in| *removed_in >= open);
-                }
-                self.compactor.present = None;
-                self.compactor.failures = 0;
-            }
-            (Copying::SyncNames, Err(_)) => self.compactor.rest(),
+    ) -> AfterSlice {
+        let present = self.present.as_mut().expect("its work was out");
+        // A checkpoint tells a copy from its file by the length.
+        if present.to >= present.end {
+            segment.keep_file();
+            return AfterSlice::GiveUp;
         }
+        if present.from >= present.end {
+            present.stage = Stage::Complete;
+            return AfterSlice::Wait;
+        }
+        if present.from == HEAD_BYTES && segment.has_lost() {
+            segment.keep_file();
+            return AfterSlice::GiveUp;
+        }
+        if segment.alive() == 0 {
+            return AfterSlice::GiveUp;
+        }
+        present.due = changes;
+        match present.copy(slice, segment, states, first) {
+            Some(works) => AfterSlice::Order(works),
+            None => {
+                segment.keep_file();
+                AfterSlice::GiveUp
+            }
+        }
+    }
+
+    /// The copy has taken the place of the segment's file. Returns where the messages are now.
+    pub(super) fn finish_replacing(
+        &mut self,
+        segment: &mut Segment,
+        states: &mut StateLocations,
+    ) -> Copied {
+        let present = self.present.as_mut().expect("its work was out");
+        present.stage = Stage::Replaced;
+        let copied = std::mem::take(&mut present.copied);
+        states.take_copied(present.old);
+        states.add_copied(present.old, present.state_bytes);
+        segment.replace_file(&copied, present.to);
+        copied
+    }
+
+    /// No crash can bring the segment's old file back.
+    pub(crate) fn finish(&mut self, segment: &mut Segment) {
+        let open = self.present.take().expect("its work was out").open;
+        if let Some(file) = &mut segment.file {
+            file.removed_in.retain(|removed_in| *removed_in >= open);
+        }
+        self.failures = 0;
     }
 
     /// Removes the copy. After a failure, it is tried again later.
-    fn give_up(&mut self, has_failed: bool) {
-        let Some(present) = self.compactor.present.take() else {
+    pub(super) fn give_up(&mut self, has_failed: bool, leftovers: &mut Leftovers) {
+        let Some(present) = self.present.take() else {
             return;
         };
         if has_failed {
-            self.compactor.sparse.insert(present.old);
-            self.compactor.rest();
+            self.sparse.insert(present.old);
+            self.rest();
         }
-        self.leftovers.add_stray(present.new);
+        leftovers.add_stray(present.new);
     }
-}
 
-impl Compactor {
     pub(crate) fn rest(&mut self) {
         self.rests = 1 << self.failures.min(REST_DOUBLINGS_MAX);
         self.failures += 1;
@@ -475,7 +490,7 @@ impl Compaction {
         &mut self,
         slice: &[u8],
         segment: &Segment,
-        states: &States,
+        states: &StateLocations,
         first: Sequence,
     ) -> Option<Vec<(FileNumber, Work)>> {
         let (start, mut rest) = (self.to, slice);

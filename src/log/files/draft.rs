@@ -14,8 +14,7 @@
 //!
 //! Invariant: no segment is copied meanwhile, and a wave that fails ends the draft.
 
-use crate::Log;
-use crate::files::checkpointing::{MemoPlace, MemoSource};
+use super::checkpointing::{CheckpointSource, MemoPlace, MemoSource};
 use crate::format::body::{BodyWriter, add_field};
 use crate::format::checkpoint::Checkpoint;
 use crate::format::file_op::FileNumber;
@@ -26,7 +25,7 @@ use std::collections::VecDeque;
 #[derive(Debug)]
 pub(crate) struct Draft {
     pub(crate) file: BodyWriter,
-    pub(crate) has_body: bool,
+    pub(super) has_body: bool,
     /// Closed segments that are still to come, each with its length and its field.
     closed: VecDeque<(FileNumber, u32, Vec<u8>)>,
     names: NamesWritten,
@@ -39,7 +38,7 @@ pub(crate) struct Draft {
 }
 
 impl Draft {
-    pub(crate) fn of_head(log: &Log, head: &Checkpoint, stream: u64) -> Draft {
+    pub(super) fn of_head(changes: u64, head: &Checkpoint, stream: u64) -> Draft {
         Draft {
             file: BodyWriter::after(head.to_bytes(stream)),
             has_body: false,
@@ -47,14 +46,14 @@ impl Draft {
             names: NamesWritten::default(),
             noted: VecDeque::new(),
             memo: None,
-            changes: log.changes,
+            changes,
         }
     }
 
-    pub(crate) fn with_body(mut self, log: &Log) -> Draft {
-        let files = log.files.as_ref().expect("the log is in files");
+    pub(super) fn with_body(mut self, log: CheckpointSource<'_>) -> Draft {
+        let files = log.files;
         let note = |segment: &Segment| (segment.number(), segment.content.end(), field_of(segment));
-        self.closed = log.segments.iter().map(note).collect();
+        self.closed = log.messages.segments.iter().map(note).collect();
         let (.., mut open) = self.closed.pop_back().expect("a log has a segment");
         // Its subjects may be gone by its turn, so it has names of its own.
         save_messages(
@@ -70,16 +69,20 @@ impl Draft {
             manifest.extend(written.to_bytes());
         }
         self.noted = [open, places, manifest].into();
-        self.memo = Some(MemoPlace::before(log.next));
+        self.memo = Some(MemoPlace::before(log.messages.next));
         self.has_body = true;
         self
     }
 
     /// Adds the next part. Returns `false` if only the last one is left.
-    pub(crate) fn add_part(&mut self, log: &Log, memo: &mut MemoSource<'_>) -> bool {
+    pub(super) fn add_part(
+        &mut self,
+        log: CheckpointSource<'_>,
+        memo: &mut MemoSource<'_>,
+    ) -> bool {
         if let Some((number, end, field)) = self.closed.pop_front() {
-            let index = log.segments.with_file(number);
-            let is_same = |index: usize| log.segments[index].content.end() == end;
+            let index = log.messages.segments.with_file(number);
+            let is_same = |index: usize| log.messages.segments[index].content.end() == end;
             assert!(index.is_none_or(is_same), "a segment changes under a draft");
             self.file.add(|out| {
                 out.extend(field);
@@ -101,13 +104,18 @@ impl Draft {
     }
 
     /// Adds the last part, if all that the others say is durable. Returns whether it is.
-    pub(crate) fn finish(&mut self, log: &Log) -> bool {
+    pub(crate) fn finish(&mut self, log: CheckpointSource<'_>) -> bool {
         // A start from this checkpoint would not know what is still to be overwritten.
-        if log.written().0 < self.changes || log.has_erasures_up_to(self.changes) {
+        if log.files.waves.durable() < self.changes
+            || log
+                .files
+                .eraser
+                .has_any_up_to(self.changes, &log.files.orders)
+        {
             return false;
         }
         if self.has_body {
-            let (file, bytes) = log.durable_place();
+            let (file, bytes) = log.messages.segments.durable_place();
             let numbers = [file.0, bytes].into_iter().flat_map(u32::to_le_bytes);
             self.file.add(|out| out.extend(numbers));
         }
@@ -127,18 +135,15 @@ fn field_of(segment: &Segment) -> Vec<u8> {
     field
 }
 
-fn save_messages(log: &Log, index: usize, names: &mut NamesWritten, out: &mut Vec<u8>) {
-    if log.segments[index].alive() > 0 {
-        log.save_messages(index, names, out);
-    }
-}
-
-impl Log {
-    /// The newest file with a wave, and how much of it is durable.
-    pub(crate) fn durable_place(&self) -> (FileNumber, u32) {
-        let files = self.segments.iter().rev();
-        let mut files = files.filter_map(|segment| segment.file.as_ref());
-        let newest = files.find(|file| file.durable > 0);
-        newest.map_or((FileNumber(0), 0), |file| (file.number, file.durable))
+fn save_messages(
+    log: CheckpointSource<'_>,
+    index: usize,
+    names: &mut NamesWritten,
+    out: &mut Vec<u8>,
+) {
+    let segment = &log.messages.segments[index];
+    if segment.alive() > 0 {
+        let is_in_files = log.files.index.is_in_files(segment);
+        log.messages.save_messages(index, is_in_files, names, out);
     }
 }

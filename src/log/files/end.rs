@@ -8,12 +8,13 @@
 //! and the next sequence. It stays true when the log goes on, as the least that must be there. It
 //! is not synced: without a valid mark, a start does what it does after a crash.
 
-use crate::Log;
-use crate::files::Purpose;
+use super::orders::{Orders, Purpose};
+use super::writer::Waves;
 use crate::format::file_op::{FileNumber, Work};
 use crate::format::head::Head;
 use crate::format::record::Salt;
 use crate::messages::segment::Segment;
+use crate::messages::segments::Segments;
 
 #[derive(Debug, Default)]
 pub(crate) struct EndMark {
@@ -36,44 +37,36 @@ impl EndMark {
         }
     }
 
-    pub(crate) fn note_failure(&mut self) {
+    pub(super) fn note_failure(&mut self) {
         self.written = None;
         self.failures += 1;
     }
-}
 
-impl Log {
-    /// The server stops: the end of the log is marked as soon as no wave is in flight.
-    pub fn mark_end(&mut self) {
-        if let Some(files) = &mut self.files {
-            files.end_mark.is_wanted = true;
-        }
-    }
-
-    pub(crate) fn write_end_mark(&mut self) {
-        let Some(files) = self.files.as_mut().filter(|files| files.end_mark.is_wanted) else {
+    /// Orders the mark if it is wanted, as soon as no wave is in flight.
+    pub(crate) fn write(&mut self, segments: &Segments, waves: &Waves, orders: &mut Orders) {
+        if !self.is_wanted {
             return;
-        };
+        }
         let is_writing = |purpose: &Purpose| matches!(purpose, Purpose::Wave(_) | Purpose::MarkEnd);
-        if files.orders.purposes().any(is_writing) || files.end_mark.failures >= ATTEMPTS {
+        if orders.purposes().any(is_writing) || self.failures >= ATTEMPTS {
             return;
         }
         let is_written =
             |segment: &Segment| segment.file.as_ref().is_some_and(|file| file.durable > 0);
-        let Some(newest) = self.segments.iter().rposition(is_written) else {
+        let Some(newest) = segments.iter().rposition(is_written) else {
             return;
         };
-        let (base, last_time) = files.waves.durable_end();
+        let (base, last_time) = waves.durable_end();
         let mark = Head {
-            stream: files.orders.directory.number,
+            stream: orders.directory.number,
             number: FileNumber::END_MARK,
             salt: Salt(0),
             base,
             last_time,
-            previous: self.segments.previous_of(newest + 1),
+            previous: segments.previous_of(newest + 1),
             is_copy: false,
         };
-        let before = files.end_mark.written.replace(mark);
+        let before = self.written.replace(mark);
         if before == Some(mark) {
             return;
         }
@@ -81,6 +74,6 @@ impl Log {
         let make = before.is_none().then_some(Work::Make);
         let works = make.into_iter().chain([Work::Write { offset: 0, pieces }]);
         let works = works.map(|work| (FileNumber::END_MARK, work));
-        files.orders.add(Purpose::MarkEnd, works.collect());
+        orders.add(Purpose::MarkEnd, works.collect());
     }
 }

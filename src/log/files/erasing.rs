@@ -9,22 +9,21 @@
 //! - The wave of the removal says that the message is to be overwritten, and no checkpoint passes
 //!   that wave before it is. So the next start does what a crash has left undone.
 
-use crate::files::{Files, Purpose};
+use super::orders::{Orders, Purpose};
+use crate::Sequence;
 use crate::format::file_op::{FileNumber, Work};
-use crate::format::ranges::{self, Ranges};
+use crate::format::ranges::Ranges;
 use crate::format::record;
-use crate::format::record::Record;
 use crate::messages::segment::Copied;
 use crate::messages::segments::Segments;
-use crate::{Forgotten, Log, Sequence};
 use std::ops::{Range, RangeInclusive};
 
 /// What is to be overwritten.
 #[derive(Debug, Default)]
-pub(crate) struct Erasures {
+pub(crate) struct Eraser {
     waiting: Vec<Erasure>,
     /// Those since the last wave.
-    pub(crate) unrecorded: Ranges,
+    unrecorded: Ranges,
     /// Where the last wave begins that is durable.
     last_wave: (FileNumber, u32),
 }
@@ -38,22 +37,54 @@ pub(crate) struct Erasure {
     due: u64,
 }
 
-impl Erasures {
-    pub(crate) fn extend(&mut self, place: Option<(FileNumber, Range<u32>)>, due: u64) {
-        let erasure = place.map(|(file, range)| Erasure { file, range, due });
-        self.waiting.extend(erasure);
+impl Eraser {
+    /// Notes that a message is to be overwritten when `due` changes are durable.
+    pub(crate) fn add(&mut self, sequence: Sequence, place: (FileNumber, Range<u32>), due: u64) {
+        self.unrecorded.add(sequence, sequence);
+        self.add_recorded(place, due);
+    }
+
+    /// Notes a record that is to be overwritten, and of which the files say so already.
+    pub(crate) fn add_recorded(&mut self, (file, range): (FileNumber, Range<u32>), due: u64) {
+        self.waiting.push(Erasure { file, range, due });
+    }
+
+    /// The messages of which the next wave must say that they are to be overwritten.
+    pub(super) fn take_unrecorded(&mut self) -> Vec<RangeInclusive<Sequence>> {
+        self.unrecorded.take(0)
+    }
+
+    /// Whether a message that the first so many changes have removed is still to be overwritten.
+    pub(super) fn has_any_up_to(&self, changes: u64, orders: &Orders) -> bool {
+        let mut all = self.waiting.iter().chain(orders.erasures());
+        all.any(|erasure| erasure.due <= changes)
+    }
+
+    /// Whether something in this file is to be overwritten, or is just now.
+    pub(super) fn has_any_in(&self, file: FileNumber, orders: &Orders) -> bool {
+        let mut all = self.waiting.iter().chain(orders.erasures());
+        all.any(|erasure| erasure.file == file)
+    }
+
+    /// Whether a message in the last wave is to be overwritten, and no further wave is in flight.
+    #[inline]
+    pub(crate) fn needs_wave(&self, durable: u64, orders: &Orders) -> bool {
+        let is_in_last = |erasure: &Erasure| {
+            erasure.due <= durable && (erasure.file, erasure.range.start) >= self.last_wave
+        };
+        self.waiting.iter().any(is_in_last) && orders.wave().is_none()
     }
 
     pub(crate) fn wave_is_durable(&mut self, file: FileNumber, start: u32) {
         self.last_wave = (file, start);
     }
 
-    pub(crate) fn retry_later(&mut self, erasures: Vec<Erasure>) {
+    pub(super) fn retry_later(&mut self, erasures: Vec<Erasure>) {
         self.waiting.extend(erasures);
     }
 
     /// The messages of a file have other places now.
-    pub(crate) fn file_is_replaced(&mut self, file: FileNumber, copied: &Copied) {
+    pub(super) fn file_is_replaced(&mut self, file: FileNumber, copied: &Copied) {
         self.waiting.retain_mut(|erasure| {
             if erasure.file != file {
                 return true;
@@ -76,93 +107,19 @@ impl Erasures {
         };
         self.waiting.extract_if(.., is_due).collect()
     }
-}
 
-impl Log {
-    /// Whether removed messages are still to be overwritten.
-    pub fn has_erasures(&self) -> bool {
-        self.has_erasures_up_to(u64::MAX)
-    }
-
-    /// The same for those that the first so many changes have removed.
-    pub(crate) fn has_erasures_up_to(&self, changes: u64) -> bool {
-        self.files.as_ref().is_some_and(|files| {
-            let mut all = files.erasures.waiting.iter().chain(files.erasing());
-            all.any(|erasure| erasure.due <= changes)
-        })
-    }
-
-    /// Asks for a wave if a message in the last one is to be overwritten.
-    #[inline]
-    pub(crate) fn flush_for_erasures(&mut self) {
-        let Some(files) = &self.files else {
-            return;
-        };
-        let (own, durable) = (&files.erasures, files.waves.durable());
-        let needs_wave = |erasure: &Erasure| {
-            erasure.due <= durable && (erasure.file, erasure.range.start) >= own.last_wave
-        };
-        if own.waiting.iter().any(needs_wave) && files.orders.wave().is_none() {
-            self.changes += u64::from(durable == self.changes);
-            self.flush();
-        }
-    }
-
-    /// Writes down which messages are to be overwritten.
-    pub(crate) fn append_erasures(&mut self) {
-        let files = self.files.as_mut().expect("the log is in files");
-        let unrecorded = files.erasures.unrecorded.take(0);
-        if unrecorded.is_empty() {
+    /// Orders what is due when `durable` changes are, but for files that are busy.
+    pub(crate) fn order(
+        &mut self,
+        segments: &Segments,
+        durable: u64,
+        is_busy: impl Fn(FileNumber) -> bool,
+        orders: &mut Orders,
+    ) {
+        if self.waiting.is_empty() || orders.erasures().next().is_some() {
             return;
         }
-        let mut bytes = Vec::new();
-        ranges::write(&unrecorded, &mut bytes);
-        let segment = self.segments.back_mut().expect("one segment is open");
-        let number = segment.number();
-        let closed = segment.append_record(&Record::ToErase(&bytes));
-        self.note_closed(number, closed);
-    }
-
-    /// An opening has found that the messages of `range` are to be overwritten. Notes the first one
-    /// that it has read nevertheless, and moves the start of the range past it.
-    pub(crate) fn erase_again(&mut self, range: &mut RangeInclusive<Sequence>) -> Forgotten {
-        let Some(sequence) = self.first_in(*range.start(), *range.end()) else {
-            return Forgotten::All;
-        };
-        if !self.is_indexed(sequence) {
-            return Forgotten::Waiting;
-        }
-        let files = self.files.as_mut().expect("the log is in files");
-        files.erasures.extend(self.segments.place_of(sequence), 0);
-        *range = sequence + 1..=*range.end();
-        Forgotten::More
-    }
-}
-
-impl Files {
-    /// Whether something in this file is to be overwritten, or is just now.
-    pub(crate) fn has_erasures(&self, file: FileNumber) -> bool {
-        let mut all = self.erasures.waiting.iter().chain(self.erasing());
-        all.any(|erasure| erasure.file == file)
-    }
-
-    /// What is being overwritten.
-    fn erasing(&self) -> impl Iterator<Item = &Erasure> {
-        self.orders.purposes().flat_map(|purpose| match purpose {
-            Purpose::Erase(erasures) => &erasures[..],
-            _ => &[],
-        })
-    }
-
-    /// Orders what is due.
-    pub(crate) fn erase(&mut self, segments: &Segments) {
-        if self.erasures.waiting.is_empty() || self.erasing().next().is_some() {
-            return;
-        }
-        let durable = self.waves.durable();
-        let is_viewed = |file: FileNumber| self.viewed.iter().any(|all| all.contains(&file));
-        let is_busy = |file: FileNumber| self.compactor.has(file) || is_viewed(file);
-        let mut due = self.erasures.take_due(durable, is_busy);
+        let mut due = self.take_due(durable, is_busy);
         let file_of = |erasure: &Erasure| {
             let segment = &segments[segments.with_file(erasure.file)?];
             segment.file.as_ref()
@@ -187,18 +144,7 @@ impl Files {
             works.push((number, Work::Sync));
         }
         if !works.is_empty() {
-            self.orders.add(Purpose::Erase(due), works);
+            orders.add(Purpose::Erase(due), works);
         }
-    }
-}
-
-impl Segments {
-    /// Where the record of a message is, in a log in files.
-    pub(crate) fn place_of(&self, sequence: Sequence) -> Option<(FileNumber, Range<u32>)> {
-        let segment = &self[self.index_of(sequence)?];
-        let entry = segment.entry(sequence).filter(|entry| !entry.is_lost())?;
-        let end = entry.offset + record::length(entry.record_bytes());
-        let file = segment.file.as_ref()?;
-        Some((file.number, entry.offset..end))
     }
 }

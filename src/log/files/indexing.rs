@@ -15,14 +15,18 @@ mod loading;
 mod rebuilding;
 mod writing;
 
-use crate::files::reading::READ_ATTEMPTS;
-use crate::files::{Files, Purpose};
-use crate::format::file_op::{FileNumber, FileResult, Work};
-use crate::messages::content::Need;
+use super::Files;
+use super::checkpointing::Checkpoints;
+use super::compaction::Compactor;
+use super::orders::Orders;
+use super::reading::READ_ATTEMPTS;
+use crate::format::file_op::{FileNumber, FileResult};
+use crate::messages::Messages;
+use crate::messages::content::{Need, Shortage};
 use crate::messages::segment::{InFiles, IndexFile, Segment};
-use crate::{Log, Sequence, Shortage};
+use crate::messages::segments::Segments;
+use crate::messages::wanted::Part;
 use rebuilding::Rebuild;
-use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Which entries stay in memory, used or not.
@@ -40,33 +44,23 @@ pub enum Pinned {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Index {
-    pinned: Pinned,
-    is_eager: bool,
+pub(crate) struct IndexFiles {
+    pub(super) pinned: Pinned,
+    pub(crate) is_eager: bool,
     pub(crate) is_disk_full: bool,
     /// Closed segments that are to get an index file.
     unwritten: BTreeSet<FileNumber>,
     /// The segment whose index file is being written.
     pub(crate) writing: Option<FileNumber>,
-    /// Writes that have failed one after the other, and calls of [`Log::retry`] before the next.
+    /// Writes that have failed one after the other, and calls of `Log::retry` before the next.
     failures: u32,
     rests: u32,
-    /// What is to be read, and whether the read is out.
-    wanted: RefCell<BTreeMap<(FileNumber, Part), bool>>,
-    /// The segment at which the last search has stopped.
-    awaited: Cell<Option<FileNumber>>,
     rebuilds: BTreeMap<FileNumber, Rebuild>,
     /// Segments with entries that can go, and their memory.
     cached: BTreeMap<FileNumber, u64>,
-    cached_bytes: u64,
+    pub(super) cached_bytes: u64,
     /// The sum of all segments.
     pub(crate) in_files: InFiles,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Part {
-    Whole,
-    Block(usize),
 }
 
 /// What an order about an index is for.
@@ -79,18 +73,7 @@ pub(crate) enum Indexing {
     Rebuild,
 }
 
-/// When removals leave so many messages in a segment, the entries of the next one are fetched.
-const FETCH_AHEAD_AT: usize = 16_384;
-
-impl Index {
-    /// Notes that all entries of a segment are needed, or a block.
-    pub(crate) fn want(&self, file: FileNumber, part: Part) {
-        let mut wanted = self.wanted.borrow_mut();
-        if !wanted.contains_key(&(file, Part::Whole)) {
-            wanted.entry((file, part)).or_insert(false);
-        }
-    }
-
+impl IndexFiles {
     /// A segment was closed or copied, or its index file is of no use.
     pub(crate) fn write_later(&mut self, file: FileNumber) {
         self.uncache(file);
@@ -108,7 +91,7 @@ impl Index {
     }
 
     /// An opening has ended. The owner of the log chooses what is pinned.
-    pub(crate) fn pin_all(&mut self) {
+    pub(super) fn pin_all(&mut self) {
         self.pinned = Pinned::All;
     }
 
@@ -137,13 +120,13 @@ impl Index {
         sum.bytes = sum.bytes + new.bytes - old.bytes;
     }
 
-    /// Whether the entries of this segment cannot be read before the next [`Log::retry`].
+    /// Whether the entries of this segment cannot be read before the next `Log::retry`.
     pub(crate) fn is_unreadable(&self, file: FileNumber) -> bool {
         let rebuild = self.rebuilds.get(&file);
         rebuild.is_some_and(|rebuild| rebuild.failures >= READ_ATTEMPTS)
     }
 
-    pub(crate) fn has_failed_reads(&self) -> bool {
+    pub(super) fn has_failed_reads(&self) -> bool {
         self.rebuilds.values().any(|rebuild| rebuild.failures > 0)
     }
 
@@ -167,162 +150,96 @@ impl Index {
     fn uncache(&mut self, file: FileNumber) {
         self.cached_bytes -= self.cached.remove(&file).unwrap_or(0);
     }
-}
-
-impl Files {
-    fn order_index(&mut self, file: FileNumber, purpose: Indexing, work: Work) {
-        let purpose = Purpose::Index(file, purpose);
-        self.orders.add(purpose, vec![(file, work)]);
-    }
-}
-
-/// What callers ask.
-impl Log {
-    /// Whether there is a message with this sequence. It never waits.
-    pub fn contains(&self, sequence: Sequence) -> bool {
-        let index = self.segments.index_of(sequence);
-        index.is_some_and(|index| self.segments[index].contains(sequence))
-    }
-
-    /// Whether the entry of a message is in memory, or there is no such message. If not, the read
-    /// is ordered. An entry stays until the log next gives orders, gets results or frees its cache.
-    #[inline]
-    pub fn is_indexed(&self, sequence: Sequence) -> bool {
-        let index = self.segments.index_of(sequence);
-        index
-            .map(|index| &self.segments[index])
-            .is_none_or(|segment| {
-                segment.is_evicted() && !segment.contains(sequence) || self.has_entries(segment)
-            })
-    }
-
-    /// Whether the last search has stopped for an index that is on its way.
-    pub fn awaits_index(&self) -> bool {
-        self.files.as_ref().is_some_and(|files| {
-            let wanted = files.index.wanted.borrow();
-            let awaited = files.index.awaited.get();
-            awaited.is_some_and(|file| wanted.contains_key(&(file, Part::Whole)))
-        })
-    }
 
     /// Whether entries that are needed cannot be read at the moment.
-    pub fn index_has_failed(&self) -> bool {
-        self.files.as_ref().is_some_and(|files| {
-            let mut rebuilt = files.index.rebuilds.keys();
-            rebuilt.any(|file| files.index.is_unreadable(*file))
-        })
+    pub(super) fn has_failed(&self) -> bool {
+        self.rebuilds.keys().any(|file| self.is_unreadable(*file))
     }
 
-    /// Says which entries must stay in memory. Until this is called, all do.
-    pub fn pin_index(&mut self, pinned: Pinned) {
-        if let Some(files) = &mut self.files
-            && files.index.pinned != pinned
-        {
-            files.index.pinned = pinned;
-            self.review_index();
-        }
-    }
-
-    /// For tests: segments of any size get an index, and entries go as soon as they may.
-    pub fn evict_eagerly(&mut self) {
-        if let Some(files) = &mut self.files {
-            files.index.is_eager = true;
-        }
-    }
-
-    pub(crate) fn begin_search(&self) {
-        if let Some(files) = &self.files {
-            files.index.awaited.set(None);
-        }
-    }
-
-    /// Whether all entries of a segment are in memory. If not, the read is ordered.
-    #[inline]
-    pub(crate) fn has_entries(&self, segment: &Segment) -> bool {
-        match self.files.as_ref().filter(|_| segment.is_evicted()) {
-            Some(files) => {
-                files.index.want(segment.number(), Part::Whole);
-                files.index.awaited.set(Some(segment.number()));
-            }
-            None => segment.need.set(Need::Used),
-        }
-        !segment.is_evicted()
-    }
-
-    /// A message of this segment was removed. Limits, expiry and work queues go on with the next.
-    #[inline]
-    pub(crate) fn fetch_ahead(&self, index: usize) {
-        if self.segments[index].alive() == FETCH_AHEAD_AT
-            && let (Some(files), Some(next)) = (&self.files, self.segments.get(index + 1))
-            && next.is_evicted()
-            && self.leading_index() == Some(index)
-        {
-            files.index.want(next.number(), Part::Whole);
-        }
-    }
-}
-
-/// The files.
-impl Log {
     /// Looks at all closed segments: which need an index file, and which entries can go.
-    pub(crate) fn review_index(&mut self) {
-        let Some(files) = &mut self.files else {
-            return;
-        };
-        files.index.unwritten.clear();
-        let closed = self.segments.len() - 1;
-        for segment in self.segments.range_mut(..closed) {
+    pub(super) fn review(&mut self, segments: &mut Segments) {
+        self.unwritten.clear();
+        let closed = segments.len() - 1;
+        for segment in segments.range_mut(..closed) {
             match &segment.index_file {
-                Some(_) if segment.entries_bytes() > 0 => files.index.cache(segment),
-                None if !segment.is_evicted() => files.index.write_later(segment.number()),
+                Some(_) if segment.entries_bytes() > 0 => self.cache(segment),
+                None if !segment.is_evicted() => self.write_later(segment.number()),
                 _ => {}
             }
-            files.index.recount(segment);
+            self.recount(segment);
         }
     }
 
     /// Lets an opening evict a closed segment, as soon as its index file is written.
-    pub(crate) fn evict_soon(&mut self, index: usize) {
-        let (files, segment) = (self.files.as_mut(), &self.segments[index]);
-        let files = files.expect("the log is in files");
-        files.index.pinned = Pinned::Nothing;
+    pub(crate) fn evict_soon(&mut self, segment: &Segment) {
+        self.pinned = Pinned::Nothing;
         if segment.index_file.is_none() && !segment.is_evicted() {
             segment.need.set(Need::Unused);
-            files.index.write_later(segment.number());
+            self.write_later(segment.number());
         }
     }
 
+    /// With debug assertions, checks that the sum of the segments is right.
+    pub(crate) fn audit(&self, segments: &Segments) {
+        if cfg!(debug_assertions) {
+            let counted = segments.iter().filter(|one| self.is_in_files(one));
+            let counted = counted.map(Segment::alive).sum::<usize>();
+            assert_eq!(counted as u64, self.in_files.messages);
+        }
+    }
+}
+
+/// The index files with the messages that they describe. It writes them, reads them and evicts.
+#[derive(Debug)]
+pub(crate) struct Indexer<'a> {
+    index: &'a mut IndexFiles,
+    messages: &'a mut Messages,
+    orders: &'a mut Orders,
+    compactor: &'a Compactor,
+    checkpoints: &'a mut Checkpoints,
+}
+
+impl Files {
+    pub(crate) fn indexer<'a>(&'a mut self, messages: &'a mut Messages) -> Indexer<'a> {
+        Indexer {
+            index: &mut self.index,
+            messages,
+            orders: &mut self.orders,
+            compactor: &self.compactor,
+            checkpoints: &mut self.checkpoints,
+        }
+    }
+}
+
+impl Indexer<'_> {
     /// Orders what is due.
-    pub(crate) fn order_index_work(&mut self) {
-        let Some(files) = &self.files else {
-            return;
-        };
-        let index = &files.index;
+    pub(crate) fn order_work(&mut self) {
+        let (index, messages) = (&*self.index, &*self.messages);
         if index.pinned == Pinned::Oldest
             && index.in_files.messages > 0
-            && let Some(oldest) = self.leading_index().map(|at| &self.segments[at])
+            && let Some(oldest) = messages.leading_index().map(|at| &messages.segments[at])
             && oldest.is_evicted()
         {
-            index.want(oldest.number(), Part::Whole);
+            messages.wanted.add(oldest.number(), Part::Whole);
         }
-        let has_reads = !index.wanted.borrow().is_empty();
+        let has_reads = !messages.wanted.is_empty();
         let has_writes = index.writing.is_none() && !index.unwritten.is_empty();
         if index.is_eager {
-            self.free_index(Shortage::Bytes(u64::MAX));
+            self.free(Shortage::Bytes(u64::MAX));
         }
         if has_reads {
-            self.order_index_reads();
+            self.order_reads();
         }
         if has_writes {
-            self.order_index_write();
+            self.order_write();
         }
     }
 
-    pub(crate) fn finish_indexing(&mut self, file: FileNumber, done: Indexing, result: FileResult) {
+    pub(crate) fn finish(&mut self, file: FileNumber, done: Indexing, result: &FileResult) {
         match done {
-            Indexing::Write(written, end) => self.finish_index_write(file, written, end, &result),
-            Indexing::Read(part, stamp) => self.finish_index_read(file, part, stamp, &result),
-            Indexing::Rebuild => self.finish_rebuild_read(file, &result),
+            Indexing::Write(written, end) => self.finish_write(file, written, end, result),
+            Indexing::Read(part, stamp) => self.finish_read(file, part, stamp, result),
+            Indexing::Rebuild => self.finish_rebuild_read(file, result),
         }
     }
 }

@@ -8,7 +8,7 @@
 //! Invariant: the segment after the records of a failed wave stays until these are gone for good.
 //! Only its head tells a recovery that they are not valid.
 
-use crate::files::{Files, Purpose};
+use super::orders::{Orders, Purpose};
 use crate::format::file_op::{FileNumber, Work};
 use crate::messages::segments::Segments;
 use std::collections::BTreeSet;
@@ -28,7 +28,7 @@ impl Leftovers {
         self.tails.insert(file);
     }
 
-    pub(crate) fn add_stray(&mut self, file: FileNumber) {
+    pub(super) fn add_stray(&mut self, file: FileNumber) {
         self.strays.insert(file);
     }
 
@@ -37,62 +37,60 @@ impl Leftovers {
         self.tails.contains(&file)
     }
 
-    pub(crate) fn has_stray_among(&self, files: Range<FileNumber>) -> bool {
+    pub(super) fn has_stray_among(&self, files: Range<FileNumber>) -> bool {
         self.strays.range(files).next().is_some()
     }
 
-    pub(crate) fn mark_cut(&mut self, number: FileNumber, segments: &mut Segments) {
+    pub(super) fn mark_cut(&mut self, number: FileNumber, segments: &mut Segments) {
         self.tails.remove(&number);
         if let Some(file) = segments.file_mut(number) {
             (file.has_leftovers, file.allocated) = (false, file.durable);
         }
     }
 
-    pub(crate) fn forget_removed(&mut self, strays: &[FileNumber]) {
+    pub(super) fn forget_removed(&mut self, strays: &[FileNumber]) {
         for stray in strays {
             self.strays.remove(stray);
         }
     }
-}
 
-impl Files {
     /// Orders what is due.
-    pub(crate) fn clear_leftovers(&mut self, segments: &Segments) {
-        if !self.leftovers.tails.is_empty() {
-            self.cut_tail(segments);
+    pub(crate) fn clear(&mut self, segments: &Segments, orders: &mut Orders) {
+        if !self.tails.is_empty() {
+            self.cut_tail(segments, orders);
         }
         let is_removing = |purpose: &Purpose| matches!(purpose, Purpose::RemoveStrays(_));
-        if let Some(any) = self.leftovers.strays.first().copied()
-            && !self.orders.purposes().any(is_removing)
+        if let Some(any) = self.strays.first().copied()
+            && !orders.purposes().any(is_removing)
         {
-            let strays = self.leftovers.strays.iter().take(STRAYS_AT_ONCE);
+            let strays = self.strays.iter().take(STRAYS_AT_ONCE);
             let strays: Vec<FileNumber> = strays.copied().collect();
             let works = strays.iter().map(|stray| (*stray, Work::Remove));
             let works = works.chain([(any, Work::SyncDirectory)]).collect();
-            self.orders.add(Purpose::RemoveStrays(strays), works);
+            orders.add(Purpose::RemoveStrays(strays), works);
         }
     }
 
-    fn cut_tail(&mut self, segments: &Segments) {
+    fn cut_tail(&mut self, segments: &Segments, orders: &mut Orders) {
         let is_cutting = |purpose: &Purpose| matches!(purpose, Purpose::CutOff(_));
-        if self.orders.purposes().any(is_cutting) {
+        if orders.purposes().any(is_cutting) {
             return;
         }
-        while let Some(number) = self.leftovers.tails.first().copied() {
+        while let Some(number) = self.tails.first().copied() {
             let segment = segments.with_file(number).map(|index| &segments[index]);
             let Some(file) = segment.and_then(|segment| segment.file.as_ref()) else {
                 // Its first wave has failed.
-                self.leftovers.tails.remove(&number);
+                self.tails.remove(&number);
                 continue;
             };
-            if self.orders.wave().is_some_and(|wave| wave.file == number) {
+            if orders.wave().is_some_and(|wave| wave.file == number) {
                 return;
             }
             let bytes = file.durable;
             let mut works = vec![(number, Work::Truncate { bytes })];
             // Reserved space does no harm if a crash brings it back.
             works.extend(file.has_leftovers.then_some((number, Work::Sync)));
-            return self.orders.add(Purpose::CutOff(number), works);
+            return orders.add(Purpose::CutOff(number), works);
         }
     }
 }

@@ -3,14 +3,19 @@
 //! Invariant: a read that fails says nothing about a message. Only bytes that were read and have a
 //! wrong checksum are damage.
 
-use crate::files::indexing::Part;
-use crate::files::{Files, Purpose};
+use super::Files;
+use super::cache::Cache;
+use super::compaction::Compactor;
+use super::orders::{Orders, Purpose};
 use crate::format::file_op::{FileNumber, FileResult, Work};
 use crate::format::record;
+use crate::messages::Messages;
 use crate::messages::content::{Need, PIECE_BYTES};
 use crate::messages::segment::{Entry, Segment};
 use crate::messages::segments::Segments;
-use crate::{Log, Lookup, Sequence};
+use crate::messages::wanted::Part;
+use crate::report::Report;
+use crate::{Lookup, Sequence};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 
@@ -19,18 +24,18 @@ use std::ops::{Range, RangeInclusive};
 pub(crate) struct Reads {
     /// Where the last one has ended.
     last: Option<(FileNumber, u32)>,
-    /// How often reads from these places have failed since the last [`Log::retry`].
+    /// How often reads from these places have failed since the last `Log::retry`.
     failed: BTreeMap<(FileNumber, u32), u32>,
     damaged: BTreeSet<Sequence>,
     /// From the first to the last damaged message of which the owner has not heard.
     untold: Option<RangeInclusive<Sequence>>,
 }
 
-/// Reads of a message that fail before the next one waits for [`Log::retry`].
+/// Reads of a message that fail before the next one waits for `Log::retry`.
 pub(crate) const READ_ATTEMPTS: u32 = 3;
 
 impl Reads {
-    pub(crate) fn have_failed(&self) -> bool {
+    pub(super) fn have_failed(&self) -> bool {
         !self.failed.is_empty()
     }
 
@@ -41,33 +46,14 @@ impl Reads {
     fn failures(&self, file: FileNumber, offset: u32) -> u32 {
         self.failed.get(&(file, offset)).copied().unwrap_or(0)
     }
-}
 
-impl Log {
-    /// Whether reads of this message have failed just now, and the next one is some time away.
-    pub fn is_unreadable(&self, sequence: Sequence) -> bool {
-        let segment = self
-            .segments
-            .index_of(sequence)
-            .map(|at| &self.segments[at]);
-        let Some((files, segment)) = self.files.as_ref().zip(segment) else {
-            return false;
-        };
-        let has_failed =
-            |entry: &Entry| files.reads.failures(segment.number(), entry.offset) >= READ_ATTEMPTS;
-        segment.entry(sequence).is_some_and(has_failed)
-            || files.index.is_unreadable(segment.number()) && segment.contains(sequence)
+    /// Whether the next read from this place waits for `Log::retry`.
+    pub(super) fn has_given_up(&self, file: FileNumber, offset: u32) -> bool {
+        self.failures(file, offset) >= READ_ATTEMPTS
     }
 
-    /// Whether any read has failed since the last [`Log::retry`].
-    pub fn has_failed_reads(&self) -> bool {
-        let files = self.files.as_ref();
-        files.is_some_and(|files| files.reads.have_failed() || files.index.has_failed_reads())
-    }
-
-    /// The first and the last message that reads have found to be damaged since the last call.
-    pub fn take_new_damage(&mut self) -> Option<RangeInclusive<Sequence>> {
-        self.files.as_mut()?.reads.untold.take()
+    pub(super) fn take_untold(&mut self) -> Option<RangeInclusive<Sequence>> {
+        self.untold.take()
     }
 }
 
@@ -75,7 +61,68 @@ impl Log {
 /// is verified, and takes the place of another one in the cache.
 const RANDOM_READ_BYTES: usize = 4 << 10;
 
+/// Reads a message, or orders what that needs. If it `is_counted`, it is a hit of the cache.
+#[inline]
+pub(crate) fn look_up<'a>(
+    messages: &'a Messages,
+    mut files: Option<&mut Files>,
+    sequence: Sequence,
+    is_counted: bool,
+) -> Lookup<'a> {
+    let Some(segment) = messages
+        .segments
+        .index_of(sequence)
+        .map(|index| &messages.segments[index])
+    else {
+        return Lookup::Gone;
+    };
+    let entry = match (segment.entry(sequence), &mut files) {
+        (Some(entry), Some(files)) if entry.is_lost() => {
+            return files.reader().read_lost(segment.number(), sequence, entry);
+        }
+        (Some(entry), _) => entry,
+        (None, Some(_)) if segment.contains(sequence) => {
+            let part = segment.block_for(sequence).map_or(Part::Whole, Part::Block);
+            messages.wanted.add(segment.number(), part);
+            return Lookup::Reading;
+        }
+        (None, _) => return Lookup::Gone,
+    };
+    segment.need.set(Need::Used);
+    match (segment.read(entry), files) {
+        (Some(message), Some(files)) if is_counted => {
+            files.cache.note_found();
+            Lookup::Ready(message)
+        }
+        (Some(message), _) => Lookup::Ready(message),
+        (None, Some(files)) => files.reader().read(segment, sequence, entry.offset),
+        (None, None) => unreachable!("a log in memory has all its records"),
+    }
+}
+
+/// The parts of the files that the read of a record concerns.
+#[derive(Debug)]
+pub(crate) struct Reader<'a> {
+    reads: &'a mut Reads,
+    cache: &'a mut Cache,
+    orders: &'a mut Orders,
+    compactor: &'a Compactor,
+    report: &'a mut Option<Box<Report>>,
+}
+
 impl Files {
+    pub(crate) fn reader(&mut self) -> Reader<'_> {
+        Reader {
+            reads: &mut self.reads,
+            cache: &mut self.cache,
+            orders: &mut self.orders,
+            compactor: &self.compactor,
+            report: &mut self.report,
+        }
+    }
+}
+
+impl Reader<'_> {
     /// How much to read from `offset` on: a whole piece if a reader seems to go through the file.
     /// It does if it comes from a piece in memory, or has skipped little since the last read.
     fn read_ahead(&self, segment: &Segment, offset: u32) -> usize {
@@ -95,15 +142,8 @@ impl Files {
         }
     }
 
-    /// Orders the entry of a message in an evicted segment.
-    pub(crate) fn read_entry(&self, segment: &Segment, sequence: Sequence) -> Lookup<'static> {
-        let part = segment.block_for(sequence).map_or(Part::Whole, Part::Block);
-        self.index.want(segment.number(), part);
-        Lookup::Reading
-    }
-
     /// The answer for a message of which the segment has no record.
-    pub(crate) fn read_lost(
+    pub(super) fn read_lost(
         &mut self,
         file: FileNumber,
         sequence: Sequence,
@@ -124,9 +164,7 @@ impl Files {
             return Lookup::Damaged;
         }
         let number = segment.number();
-        if self.compactor.is_replacing(number)
-            || self.reads.failures(number, offset) >= READ_ATTEMPTS
-        {
+        if self.compactor.is_replacing(number) || self.reads.has_given_up(number, offset) {
             return Lookup::Reading;
         }
         let mut range = segment.to_read(offset, self.read_ahead(segment, offset));
@@ -153,7 +191,7 @@ impl Files {
         Lookup::Reading
     }
 
-    pub(crate) fn finish_read(
+    pub(super) fn finish_read(
         &mut self,
         segments: &mut Segments,
         number: FileNumber,

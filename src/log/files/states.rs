@@ -1,7 +1,7 @@
 //! Where the states beside the messages stand in the files. *Both paths.*
 //!
 //! The log notes which file has the latest complete value of each. That file, and all after it,
-//! cannot go. The values themselves are kept for checkpoints: `checkpointing.rs`.
+//! cannot go. The values themselves are `StateValues`.
 //!
 //! A state that was removed stays noted too, as long as older files may have a value of it: without
 //! the record of its removal, it would come back with the next start.
@@ -9,10 +9,9 @@
 //! The copy of a file has the states that were in use then. When copies have much more of them than
 //! is in use now, the oldest one is given up as their place, and may be copied again.
 
-use crate::Log;
-use crate::files::Files;
+use super::compaction::Compactor;
+use super::emptied::Emptied;
 use crate::format::body::{add_field, next_field};
-use crate::format::changes::Change;
 use crate::format::file_op::FileNumber;
 use crate::format::record::{Record, u32_at, u64_at};
 use crate::messages::segments::Segments;
@@ -22,7 +21,7 @@ use std::ops::Range;
 use trunkline_base::keyed::Keyed;
 
 #[derive(Debug, Default)]
-pub(crate) struct States {
+pub(crate) struct StateLocations {
     by_name: HashMap<Box<[u8]>, State, Keyed>,
     /// By the file with the latest value.
     values: BTreeSet<(FileNumber, Box<[u8]>)>,
@@ -65,9 +64,9 @@ pub(crate) enum Hold {
     Removal(Box<[u8]>),
 }
 
-impl States {
+impl StateLocations {
     /// Appends the part of a checkpoint. All removals are durable when that is written.
-    pub(crate) fn save(&self, out: &mut Vec<u8>) {
+    pub(super) fn save(&self, out: &mut Vec<u8>) {
         add_field(out, |out| {
             for (file, bytes) in &self.in_copies {
                 out.extend([file.0, *bytes].into_iter().flat_map(u32::to_le_bytes));
@@ -85,9 +84,12 @@ impl States {
         }
     }
 
-    /// The reverse of [`States::save`].
-    pub(crate) fn restore(mut rest: &[u8], exists: impl Fn(FileNumber) -> bool) -> Option<States> {
-        let mut states = States::default();
+    /// The reverse of [`StateLocations::save`].
+    pub(crate) fn restore(
+        mut rest: &[u8],
+        exists: impl Fn(FileNumber) -> bool,
+    ) -> Option<StateLocations> {
+        let mut states = StateLocations::default();
         for copy in next_field(&mut rest)?.chunks_exact(8) {
             let file = FileNumber(u32_at(copy, 0)?);
             if exists(file) {
@@ -141,7 +143,7 @@ impl States {
     }
 
     /// The file with the latest value of a state, or with its removal.
-    pub(crate) fn latest(&self, name: &[u8]) -> Option<FileNumber> {
+    pub(super) fn latest(&self, name: &[u8]) -> Option<FileNumber> {
         self.by_name.get(name).map(|state| state.latest)
     }
 
@@ -150,7 +152,7 @@ impl States {
     }
 
     /// The oldest file with the latest value of a state.
-    pub(crate) fn oldest_value(&self) -> Option<FileNumber> {
+    pub(super) fn oldest_value(&self) -> Option<FileNumber> {
         self.values.first().map(|(file, _)| *file)
     }
 
@@ -196,7 +198,7 @@ impl States {
     }
 
     /// So many changes are durable.
-    pub(crate) fn mark_durable(&mut self, changes: u64) {
+    pub(super) fn mark_durable(&mut self, changes: u64) {
         while let Some((change, _)) = self.fresh_removals.front()
             && *change <= changes
             && let Some((change, name)) = self.fresh_removals.pop_front()
@@ -269,80 +271,32 @@ impl States {
             false => &mut self.values,
         }
     }
-}
 
-impl Log {
-    /// Keeps `value` under `name`: the state of a consumer, or the stream's configuration. After a
-    /// restart the log gives it back, with the changes since.
-    pub fn put_state(&mut self, name: &[u8], value: &[u8]) {
-        self.record(&Change::PutState(name, value));
-        self.write_state(&Record::PutState { name, value });
-    }
-
-    /// Adds a change to a state. The log does not look into it.
-    pub fn change_state(&mut self, name: &[u8], change: &[u8]) {
-        self.record(&Change::ChangeState(name, change));
-        self.write_state(&Record::ChangeState { name, change });
-    }
-
-    pub fn remove_state(&mut self, name: &[u8]) {
-        self.record(&Change::RemoveState(name));
-        self.write_state(&Record::RemoveState { name });
-        if let Some(files) = &mut self.files
-            && let Some(state) = files.states.by_name.get_mut(name)
-        {
-            state.removed_by = self.changes;
-            files
-                .states
-                .fresh_removals
-                .push_back((self.changes, name.into()));
+    /// Notes that the change with this number has removed a state.
+    pub(crate) fn note_removed_by(&mut self, name: &[u8], change: u64) {
+        if let Some(state) = self.by_name.get_mut(name) {
+            state.removed_by = change;
+            self.fresh_removals.push_back((change, name.into()));
         }
     }
 
-    /// A state of which the value keeps space on the disk from being freed, until its owner puts it
-    /// anew.
-    pub fn outdated_state(&mut self) -> Option<Box<[u8]>> {
-        let (files, segments) = (self.files.as_mut()?, &mut self.segments);
-        let in_empty_file = files.state_in_empty_file(segments);
-        in_empty_file.or_else(|| files.state_in_outdated_copy(segments, self.segment_bytes_max))
-    }
-
-    pub(crate) fn write_state(&mut self, record: &Record<'_>) {
-        self.changes += 1;
-        if self.files.is_none() {
-            if let Some(own) = &mut self.replication {
-                own.states.note_state(record);
-            }
-            return;
-        }
-        let segment = self.open_segment(0);
-        let number = segment.number();
-        let closed = segment.append_record(record);
-        self.note_closed(number, closed);
-        if let Some(files) = &mut self.files {
-            files.states.note(record, number);
-            files.checkpoints.note_state(record);
-        }
-    }
-}
-
-impl Files {
     /// A state that keeps a copy from losing the states that it has. Copies that no state keeps are
     /// looked at for being copied again.
-    fn state_in_outdated_copy(
+    pub(super) fn in_outdated_copy(
         &mut self,
         segments: &mut Segments,
+        compactor: &mut Compactor,
         bytes_max: usize,
     ) -> Option<Box<[u8]>> {
         loop {
-            let copy = self.states.outdated_copy()?;
-            if let Some(name) = self.states.value_up_to(copy) {
+            let copy = self.outdated_copy()?;
+            if let Some(name) = self.value_up_to(copy) {
                 return Some(name.into());
             }
-            let bytes = self.states.take_copied(copy);
+            let bytes = self.take_copied(copy);
             if let Some(index) = segments.with_file(copy) {
                 segments[index].discount_other_bytes(bytes);
-                self.compactor.look_at(&segments[index], bytes_max);
+                compactor.look_at(&segments[index], bytes_max);
             }
         }
     }
@@ -352,18 +306,22 @@ impl Files {
     /// There is none while such files take less than twice the bytes of all states. Otherwise
     /// states that fill a file would be written anew without end: the new file has no messages
     /// either.
-    fn state_in_empty_file(&self, segments: &Segments) -> Option<Box<[u8]>> {
+    pub(super) fn in_empty_file(
+        &self,
+        segments: &Segments,
+        emptied: &Emptied,
+    ) -> Option<Box<[u8]>> {
         let last = segments.back()?.number();
-        let empty = self.emptied.newest_before(last)?;
-        let name = self.states.value_up_to(empty)?;
+        let empty = emptied.newest_before(last)?;
+        let name = self.value_up_to(empty)?;
         let mut held_bytes = 0;
-        for number in self.emptied.among(self.states.latest(name)?..last) {
+        for number in emptied.among(self.latest(name)?..last) {
             if let Some(index) = segments.with_file(number)
                 && segments[index].alive() == 0
             {
                 held_bytes += u64::from(segments[index].content.end());
             }
-            if held_bytes > 2 * self.states.bytes {
+            if held_bytes > 2 * self.bytes {
                 return Some(name.into());
             }
         }
@@ -375,7 +333,7 @@ impl Files {
 mod tests {
     use super::*;
 
-    fn held(states: &mut States, file: u32, there: &[u32]) -> Option<Hold> {
+    fn held(states: &mut StateLocations, file: u32, there: &[u32]) -> Option<Hold> {
         states.hold(FileNumber(file), |range| {
             there
                 .iter()
@@ -385,7 +343,7 @@ mod tests {
 
     #[test]
     fn a_file_is_held_by_the_latest_value() {
-        let mut states = States::default();
+        let mut states = StateLocations::default();
         states.put(b"a", b"", FileNumber(1));
         assert_eq!(held(&mut states, 0, &[]), None);
         // A file between the value and now may have changes of it.
@@ -396,7 +354,7 @@ mod tests {
 
     #[test]
     fn a_removal_is_kept_while_an_older_file_has_the_value() {
-        let mut states = States::default();
+        let mut states = StateLocations::default();
         states.put(b"a", b"", FileNumber(1));
         states.put(b"a", b"", FileNumber(2));
         states.remove(b"a", FileNumber(3));

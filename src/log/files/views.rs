@@ -12,11 +12,14 @@
 //! - A view that would keep more than [`KEPT_BYTES_MAX`] is lost, and says so. It never leaves out
 //!   a message.
 
-use crate::files::{Files, Purpose};
+use super::Files;
+use super::orders::Purpose;
+use super::reading::look_up;
 use crate::format::file_op::{FileNumber, FileResult, Work};
 use crate::format::record::{self, Record, Salt, length};
+use crate::messages::Messages;
 use crate::messages::segment::{Copied, Segment};
-use crate::{Log, Lookup, Sequence};
+use crate::{Lookup, Sequence};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
@@ -69,7 +72,7 @@ struct Window {
     start: u32,
     bytes: Bytes,
     is_read_out: bool,
-    /// The next read waits for [`Log::retry`].
+    /// The next read waits for `Log::retry`.
     has_failed: bool,
 }
 
@@ -87,10 +90,18 @@ const KEPT_BYTES_MAX: usize = 64 << 20;
 const KEPT_EXTRA_BYTES: usize = 64;
 const WINDOW_BYTES: u32 = 64 << 10;
 
-impl Log {
-    /// Begins a view of the messages that there are now. It lasts until [`Log::close_view`].
-    pub fn open_view(&mut self) -> ViewId {
-        let state = self.state();
+/// The views of a log, with the parts of the log from which they read.
+#[derive(Debug)]
+pub struct LogViews<'a> {
+    pub(crate) views: &'a mut Views,
+    pub(crate) messages: &'a Messages,
+    pub(crate) files: Option<&'a mut Files>,
+}
+
+impl<'a> LogViews<'a> {
+    /// Begins a view of the messages that there are now. It lasts until `Self::close`.
+    pub fn open(&mut self) -> ViewId {
+        let state = self.messages.state();
         let view = View {
             next: state.first,
             last: state.last,
@@ -102,22 +113,22 @@ impl Log {
         id
     }
 
-    pub fn close_view(&mut self, id: ViewId) {
+    pub fn close(&mut self, id: ViewId) {
         self.views.open.remove(&id);
     }
 
     /// The memory of what a view keeps.
-    pub fn view_bytes(&self, id: ViewId) -> usize {
+    pub fn kept_bytes(&self, id: ViewId) -> usize {
         self.views.open.get(&id).map_or(0, |view| view.kept_bytes)
     }
 
     /// The first message of a view that has not had its turn.
-    pub fn next_in_view(&self, id: ViewId) -> InView {
+    pub fn next(&self, id: ViewId) -> InView {
         let Some(view) = self.views.open.get(&id) else {
             return InView::Lost;
         };
         let candidates = [
-            self.first_in(view.next, view.last),
+            self.messages.first_in(view.next, view.last),
             view.copies.keys().next().copied(),
             (view.runs.keys().next()).map(|(_, first)| view.next.max(*first)),
         ];
@@ -125,19 +136,19 @@ impl Log {
         next.map_or(InView::End, InView::Message)
     }
 
-    /// Reads the message that [`Log::next_in_view`] has named.
-    pub fn get_in_view(&mut self, id: ViewId, sequence: Sequence) -> Lookup<'_> {
-        if self.contains(sequence) {
-            return self.get(sequence);
+    /// Reads the message that `Self::next` has named.
+    pub fn get(self, id: ViewId, sequence: Sequence) -> Lookup<'a> {
+        if self.messages.contains(sequence) {
+            return look_up(self.messages, self.files, sequence, true);
         }
         let view = self.views.open.get_mut(&id).expect("it has a next message");
         if view.copies.contains_key(&sequence) {
             return message_in(Some(&*view.copies[&sequence]));
         }
-        let files = self.files.as_mut().expect("only files have runs");
+        let files = self.files.expect("only files have runs");
         let ((number, _), run) = view.runs.iter_mut().next().expect("the message is kept");
-        let index = self.segments.with_file(*number);
-        let file = index.and_then(|index| self.segments[index].file.as_ref());
+        let index = self.messages.segments.with_file(*number);
+        let file = index.and_then(|index| self.messages.segments[index].file.as_ref());
         let (number, file) = (*number, file.expect("a file with a run stays"));
         if files.compactor.is_replacing(number) {
             return Lookup::Reading;
@@ -160,8 +171,8 @@ impl Log {
         }
     }
 
-    /// The message that [`Log::next_in_view`] has named has had its turn.
-    pub fn pass_in_view(&mut self, id: ViewId, sequence: Sequence) {
+    /// The message that `Self::next` has named has had its turn.
+    pub fn pass(&mut self, id: ViewId, sequence: Sequence) {
         let view = self.views.open.get_mut(&id).expect("it has a next message");
         assert!(view.next <= sequence, "a view goes forward");
         view.next = sequence + 1;
@@ -207,7 +218,7 @@ impl Views {
     }
 
     /// For each view, the files from its first run to its last one.
-    pub(crate) fn files(&self) -> impl Iterator<Item = RangeInclusive<FileNumber>> {
+    fn files(&self) -> impl Iterator<Item = RangeInclusive<FileNumber>> {
         self.open.values().filter_map(|view| {
             let (first, last) = (view.runs.keys().next()?, view.runs.keys().next_back()?);
             Some(first.0..=last.0)
@@ -215,7 +226,7 @@ impl Views {
     }
 
     /// The messages of a file have other places now.
-    pub(crate) fn file_is_replaced(&mut self, file: FileNumber, copied: &Copied) {
+    pub(super) fn file_is_replaced(&mut self, file: FileNumber, copied: &Copied) {
         for view in self.open.values_mut() {
             for (_, run) in view.runs.range_mut((file, 0)..=(file, Sequence::MAX)) {
                 let place = copied.place_of(run.offset);
@@ -227,7 +238,7 @@ impl Views {
         }
     }
 
-    pub(crate) fn finish_read(
+    pub(super) fn finish_read(
         &mut self,
         id: ViewId,
         file: FileNumber,
@@ -320,9 +331,18 @@ impl Window {
     }
 }
 
-impl Files {
+/// The files that views need, as of the last time that the log gave out orders.
+#[derive(Debug, Default)]
+pub(crate) struct Viewed(Vec<RangeInclusive<FileNumber>>);
+
+impl Viewed {
+    pub(crate) fn update(&mut self, views: &Views) {
+        self.0.clear();
+        self.0.extend(views.files());
+    }
+
     /// Whether a view may have a run in this file.
-    pub(crate) fn is_viewed(&self, file: FileNumber) -> bool {
-        self.viewed.iter().any(|files| files.contains(&file))
+    pub(crate) fn has(&self, file: FileNumber) -> bool {
+        self.0.iter().any(|files| files.contains(&file))
     }
 }

@@ -13,13 +13,15 @@
 //!   its wave was durable, and a recovery can tell a torn wave from damage.
 //! - A file that has failed is not written again. What was not durable goes to a new file.
 
-use crate::files::{Orders, Purpose};
+use super::cache::Cache;
+use super::orders::{Orders, Purpose};
+use crate::Sequence;
 use crate::format::file_op::{FileError, FileNumber, Work};
 use crate::format::head::{HEAD_BYTES, Head};
-use crate::format::record::{self, Commit, Record};
-use crate::format::{manifest, ranges};
-use crate::messages::segment::{Segment, SegmentFile};
-use crate::{Log, Position, Sequence};
+use crate::format::ranges::Ranges;
+use crate::format::record::{Commit, Record};
+use crate::messages::Messages;
+use crate::messages::segments::Segments;
 use bytes::Bytes;
 use std::ops::RangeInclusive;
 
@@ -38,14 +40,16 @@ pub(crate) struct Waves {
     /// Waves that failed, one after the other.
     failures: u32,
     fault: Option<FileError>,
+    /// Messages that were removed since the last wave.
+    pub(crate) removed: Ranges,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wave {
     pub(crate) file: FileNumber,
-    start: u32,
+    pub(crate) start: u32,
     end: u32,
-    changes: u64,
+    pub(crate) changes: u64,
     next: Sequence,
     last_time: u64,
 }
@@ -85,166 +89,69 @@ impl Waves {
     }
 
     /// The files have all sequences before `next`.
-    pub(crate) fn begin_after(&mut self, next: Sequence, last_time: u64) {
+    pub(super) fn begin_after(&mut self, next: Sequence, last_time: u64) {
         (self.durable_next, self.durable_last_time) = (next, last_time);
     }
 
     /// The stream's directory is gone, or could not be removed.
-    pub(crate) fn stream_is_removed(&mut self, error: Option<FileError>, changes: u64) {
+    pub(super) fn stream_is_removed(&mut self, error: Option<FileError>, changes: u64) {
         self.fault = error;
         if error.is_none() {
             self.durable = changes;
         }
     }
-}
 
-impl Orders {
-    /// The wave in flight.
-    pub(crate) fn wave(&self) -> Option<&Wave> {
-        self.purposes().find_map(|purpose| match purpose {
-            Purpose::Wave(wave) => Some(wave),
+    pub(crate) fn flush(&mut self) {
+        self.is_flush_wanted = true;
+    }
+
+    pub(crate) fn hold_back(&mut self, is_held_back: bool) {
+        self.is_held_back = is_held_back;
+    }
+
+    /// Whether each of so many changes is durable, or in the wave in flight.
+    pub(crate) fn has_all(&self, changes: u64) -> bool {
+        self.submitted == changes && !self.is_held_back
+    }
+
+    /// The changes that make a message durable. `None` if no wave has taken the message.
+    pub(crate) fn changes_for(&self, sequence: Sequence, orders: &Orders) -> Option<u64> {
+        match orders.wave() {
+            _ if sequence < self.durable_next => Some(self.durable),
+            Some(wave) if sequence < wave.next => Some(wave.changes),
             _ => None,
-        })
-    }
-}
-
-/// Durability.
-impl Log {
-    /// The position after all changes so far.
-    #[inline]
-    pub fn end(&self) -> Position {
-        self.replication
-            .as_ref()
-            .map_or(Position(self.changes), |own| own.end())
-    }
-
-    /// The same for the files. Only a replica counts them apart.
-    pub fn changed(&self) -> Position {
-        Position(self.changes)
-    }
-
-    /// A crash takes back nothing that happened before this position.
-    #[inline]
-    pub fn durable(&self) -> Position {
-        self.replication
-            .as_ref()
-            .map_or_else(|| self.written(), |own| own.durable())
-    }
-
-    /// How much of [`Log::changed`] is in the files.
-    #[inline]
-    pub fn written(&self) -> Position {
-        let files = self.files.as_ref();
-        Position(files.map_or(self.changes, |files| files.waves.durable))
-    }
-
-    /// The position that makes a message durable. Until then it must not be shown.
-    pub fn position_of(&self, sequence: Sequence) -> Position {
-        if let Some(own) = &self.replication {
-            return own.position_of(sequence);
-        }
-        let Some(files) = &self.files else {
-            return self.durable();
-        };
-        match files.orders.wave() {
-            _ if sequence < files.waves.durable_next => Position(files.waves.durable),
-            Some(wave) if sequence < wave.next => Position(wave.changes),
-            _ => self.end(),
         }
     }
 
-    /// Bytes of changes that are not durable. The stream slows its publishers down if there are
-    /// many.
-    pub fn waiting_bytes(&self) -> u64 {
-        if let (Some(own), None) = (&self.replication, &self.files) {
-            return own.uncommitted_bytes();
+    /// Takes the wish for a flush, if a wave can begin now. Returns whether the log's `changes` need
+    /// one. While `is_cutting`, a checkpoint cuts the open segment to its length.
+    pub(crate) fn take_flush(&mut self, changes: u64, is_cutting: bool, orders: &Orders) -> bool {
+        let can_begin = !self.is_held_back && self.fault.is_none() && !is_cutting;
+        if !self.is_flush_wanted || !can_begin || orders.wave().is_some() {
+            return false;
         }
-        let durable = |file: &SegmentFile| file.durable.max(HEAD_BYTES);
-        let waiting = |segment: &Segment| {
-            let durable = segment.file.as_ref().map(durable)?;
-            Some(u64::from(segment.content.end() - durable)).filter(|bytes| *bytes > 0)
-        };
-        self.segments.iter().rev().map_while(waiting).sum()
+        self.is_flush_wanted = false;
+        assert!(self.submitted <= changes, "positions ascend");
+        self.submitted < changes
     }
 
-    /// Why the log can store nothing at the moment. Messages that are stored meanwhile wait in
-    /// memory.
-    pub fn fault(&self) -> Option<FileError> {
-        self.files.as_ref()?.waves.fault
+    /// Begins a wave with so many changes. Returns the removals from `first` on that it must record.
+    pub(crate) fn begin(&mut self, changes: u64, first: Sequence) -> Vec<RangeInclusive<Sequence>> {
+        self.submitted = changes;
+        self.removed.take(first)
     }
 
-    /// Lets all changes so far become durable. The owner calls this at the end of a turn in which
-    /// something rests on them. Smaller changes can wait for others.
-    pub fn flush(&mut self) {
-        if let Some(files) = &mut self.files {
-            files.waves.is_flush_wanted = true;
-        }
-    }
-
-    /// While waves are held back, none begins. So all changes meanwhile are durable together, or
-    /// not at all.
-    pub fn hold_back_waves(&mut self, is_held_back: bool) {
-        if let Some(files) = &mut self.files {
-            files.waves.is_held_back = is_held_back;
-        }
-    }
-}
-
-/// Waves.
-impl Log {
-    /// Whether each change so far is durable, or in the wave in flight.
-    pub(crate) fn have_waves_all(&self) -> bool {
-        let waves = self.files.as_ref().map(|files| &files.waves);
-        waves.is_some_and(|waves| waves.submitted == self.changes && !waves.is_held_back)
-    }
-
-    /// Begins a wave, if one is wanted and none is in flight.
-    pub(crate) fn submit(&mut self) {
-        if self
-            .replication
-            .as_ref()
-            .is_some_and(|own| own.has_open_changes())
-        {
-            return;
-        }
-        let (first, changes) = (self.state().first, self.changes);
-        let Some(files) = &mut self.files else {
-            return;
-        };
-        let waves = &mut files.waves;
-        let can_begin =
-            !waves.is_held_back && waves.fault.is_none() && !files.checkpoints.is_cutting;
-        if !waves.is_flush_wanted || !can_begin || files.orders.wave().is_some() {
-            return;
-        }
-        waves.is_flush_wanted = false;
-        if waves.submitted == changes {
-            return;
-        }
-        assert!(waves.submitted < changes, "positions ascend");
-        self.append_mark();
-        let (changes, files) = (
-            self.changes,
-            self.files.as_mut().expect("the log is in files"),
-        );
-        files.waves.submitted = changes;
-        let removed = files.removed.take(first);
-        self.audit();
-        let is_done = |last: &Segment| {
-            last.content.end() as usize > self.closing_bytes()
-                || last.is_worn(self.segment_bytes_max)
-        };
-        if self.segments.back().is_some_and(is_done) {
-            // Waves with nothing but removals and skipped sequences would let it grow for ever.
-            self.open_segment(0);
-        }
-        self.append_erasures();
-        self.append_removed(&removed);
-        self.append_manifest();
-        let (next, last_time) = (self.next, self.last_time);
-        let previous = self.segments.previous_of(self.segments.len() - 1);
-        let files = self.files.as_mut().expect("the log is in files");
-        let segment = self.segments.back_mut().expect("one segment is open");
+    /// Ends the wave with its commit record, and orders its write. `first` is the first message.
+    pub(crate) fn submit(
+        &self,
+        messages: &mut Messages,
+        first: Sequence,
+        cache: &mut Cache,
+        orders: &mut Orders,
+    ) {
+        let (next, last_time) = (messages.next, messages.last_time);
+        let previous = messages.segments.previous_of(messages.segments.len() - 1);
+        let segment = messages.segments.back_mut().expect("one segment is open");
         let file = segment.file.as_ref().expect("a segment of a log in files");
         let start = file.submitted;
         assert_eq!(
@@ -266,18 +173,18 @@ impl Log {
         assert_eq!(bytes, (end - start) as usize, "a wave is whole in memory");
         let number = file.number;
         if let Some(closed) = closed {
-            files.cache.add(number, closed);
+            cache.add(number, closed);
         }
         file.submitted = end;
         let mut works = Vec::new();
         let mut offset = start;
         if file.durable == 0 {
             let head = Head {
-                stream: files.orders.directory.number,
+                stream: orders.directory.number,
                 number,
                 salt: file.salt,
                 base,
-                last_time: files.waves.durable_last_time,
+                last_time: self.durable_last_time,
                 previous,
                 is_copy: false,
             };
@@ -296,29 +203,21 @@ impl Log {
             file: number,
             start,
             end,
-            changes,
+            changes: self.submitted,
             next,
             last_time,
         };
-        files.orders.add(Purpose::Wave(wave), works);
+        orders.add(Purpose::Wave(wave), works);
     }
 
-    pub(crate) fn wave_is_durable(&mut self, wave: Wave) {
-        if let Some(own) = &mut self.replication {
-            own.wave_is_durable();
-        }
-        if let Some(files) = &mut self.files {
-            files.erasures.wave_is_durable(wave.file, wave.start);
-            files.states.mark_durable(wave.changes);
-            let waves = &mut files.waves;
-            assert!(waves.durable <= wave.changes, "positions ascend");
-            assert!(waves.durable_next <= wave.next, "sequences ascend");
-            waves.durable = wave.changes;
-            waves.durable_next = wave.next;
-            waves.durable_last_time = wave.last_time;
-            waves.failures = 0;
-        }
-        let file = self.segments.file_mut(wave.file);
+    pub(super) fn mark_durable(&mut self, wave: Wave, segments: &mut Segments) {
+        assert!(self.durable <= wave.changes, "positions ascend");
+        assert!(self.durable_next <= wave.next, "sequences ascend");
+        self.durable = wave.changes;
+        self.durable_next = wave.next;
+        self.durable_last_time = wave.last_time;
+        self.failures = 0;
+        let file = segments.file_mut(wave.file);
         let file = file.expect("a segment stays while its wave is in flight");
         assert_eq!(
             file.durable.max(HEAD_BYTES),
@@ -328,90 +227,12 @@ impl Log {
         file.durable = wave.end;
     }
 
-    /// The file of a failed wave gets nothing more. All that is not durable goes to a new one.
-    pub(crate) fn wave_has_failed(&mut self, wave: Wave, error: FileError) {
-        let index = self.segments.with_file(wave.file);
-        let index = index.expect("a segment stays while its wave is in flight");
-        let mut later = self.segments.split_off(index);
-        let files = self.files.as_mut().expect("the log is in files");
-        let waves = &mut files.waves;
-        waves.failures += 1;
+    /// The wave in flight has failed. The next one takes its changes again.
+    pub(super) fn mark_failed(&mut self, error: FileError) {
+        self.failures += 1;
         // The first failure may be that of one file.
-        waves.fault = (waves.failures > 1).then_some(error);
-        waves.is_flush_wanted = true;
-        waves.submitted = waves.durable;
-        let base = waves.durable_next.max(later[0].base);
-        let mut segment = Segment::new(base, Some(files.next_file()));
-        let number = segment.number();
-        let mut removed = Vec::new();
-        for (old, from) in later.iter().zip([wave.start, HEAD_BYTES]) {
-            let content = old.content.from(from).concat();
-            let mut rest = &content[..];
-            while let Some(bytes) = record::first(rest) {
-                rest = &rest[bytes.len()..];
-                match record::parse(bytes) {
-                    Some(Record::Message(message)) => {
-                        if let Some(entry) = old.entry(message.sequence) {
-                            let message = Some((&message, entry.subject()));
-                            segment.append_copy(bytes, message);
-                        }
-                    }
-                    Some(Record::Commit(_)) | None => {}
-                    // The next wave has its own.
-                    Some(record) if record.state_name() == Some(manifest::NAME) => {}
-                    Some(record) => {
-                        if let Record::Removed(ranges) = record {
-                            removed.extend(ranges::read(ranges));
-                        }
-                        files.states.note(&record, number);
-                        segment.append_copy(bytes, None);
-                    }
-                }
-            }
-        }
-        // Its head alone may be the only record of the sequence that comes next.
-        if later[0].file.as_ref().is_some_and(|file| file.durable > 0) {
-            let mut old = later.swap_remove_front(0);
-            if let Some(old) = &mut old {
-                old.truncate(wave.start);
-                if let Some(file) = &mut old.file {
-                    file.has_leftovers = true;
-                }
-                if old.alive() == 0 {
-                    files.emptied.add(wave.file);
-                }
-            }
-            self.segments.extend(old);
-            files.leftovers.add_tail(wave.file);
-            files.index.write_later(wave.file);
-        } else {
-            files.leftovers.add_stray(wave.file);
-        }
-        self.segments.push_back(segment);
-        files.cache.forget(|number| number >= wave.file);
-        for segment in self.segments.range_mut(index..) {
-            if segment.number() == wave.file {
-                segment.content.close_early();
-            }
-            let number = segment.number();
-            let pieces = segment.content.pieces();
-            pieces.for_each(|piece| files.cache.add(number, piece));
-        }
-        self.segments.note_removed(&removed);
-    }
-
-    /// Writes down which messages are removed.
-    fn append_removed(&mut self, removed: &[RangeInclusive<Sequence>]) {
-        if removed.is_empty() {
-            return;
-        }
-        let mut bytes = Vec::new();
-        ranges::write(removed, &mut bytes);
-        if let Some(segment) = self.segments.back_mut() {
-            let (number, record) = (segment.number(), Record::Removed(&bytes));
-            let closed = segment.append_record(&record);
-            self.note_closed(number, closed);
-        }
-        self.segments.note_removed(removed);
+        self.fault = (self.failures > 1).then_some(error);
+        self.is_flush_wanted = true;
+        self.submitted = self.durable;
     }
 }

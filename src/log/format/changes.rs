@@ -9,9 +9,7 @@
 //! skipped, and so is the removal of an absent one.
 
 use crate::codec::{Put, Take};
-use crate::{
-    Forgotten, Log, MESSAGE_BYTES_MAX, NewMessage, Removal, SEQUENCE_MAX, Sequence, Stored,
-};
+use crate::{MESSAGE_BYTES_MAX, NewMessage, SEQUENCE_MAX, Sequence, Stored};
 use trunkline_base::subject::Subject;
 
 /// One change.
@@ -104,65 +102,5 @@ impl<'a> Change<'a> {
             REMOVE_STATE => Change::RemoveState(name(rest)?),
             _ => return None,
         })
-    }
-}
-
-impl Log {
-    /// Makes a change that another log has made. A removal may need further calls.
-    #[inline]
-    pub fn apply(&mut self, change: &Change<'_>) -> Forgotten {
-        match *change {
-            Change::Append(sequence, message) if sequence >= self.next => {
-                self.next = sequence;
-                self.append(&message);
-            }
-            Change::Append(..) => {}
-            Change::SkipTo(next, last_time) if next >= self.next => {
-                self.skip_to(next);
-                self.last_time = last_time;
-            }
-            Change::SkipTo(..) => {}
-            Change::Remove(first, last) if first == last => {
-                return self.apply_removal(first, Removal::Plain);
-            }
-            Change::Remove(first, last) => return self.apply_range(first, last),
-            Change::Erase(sequence) => return self.apply_removal(sequence, Removal::Erase),
-            Change::PutState(name, value) => self.put_state(name, value),
-            Change::ChangeState(name, change) => self.change_state(name, change),
-            Change::RemoveState(name) => self.remove_state(name),
-        }
-        Forgotten::All
-    }
-
-    #[inline]
-    fn apply_removal(&mut self, sequence: Sequence, how: Removal) -> Forgotten {
-        if !self.is_indexed(sequence) {
-            return Forgotten::Waiting;
-        }
-        self.remove(sequence, how);
-        Forgotten::All
-    }
-
-    /// The files hear only of what is gone, so a wave may begin between two calls.
-    fn apply_range(&mut self, first: Sequence, last: Sequence) -> Forgotten {
-        let Some(from) = self.first_in(first, last) else {
-            return Forgotten::All;
-        };
-        let forgotten = self.forget_some(&mut (from..=last));
-        let end = self
-            .first_in(from, last)
-            .unwrap_or_else(|| last.min(self.next - 1) + 1);
-        if end > from {
-            self.changes += 1;
-            if let Some(files) = &mut self.files {
-                files.removed.add(from, end - 1);
-            }
-        }
-        forgotten
-    }
-
-    /// The first message in a range.
-    pub fn first_in(&self, first: Sequence, last: Sequence) -> Option<Sequence> {
-        self.segments.first_from(first).filter(|at| *at <= last)
     }
 }

@@ -17,15 +17,22 @@
 //! magic and version [8] | length of the head u32 | head | body
 //! ```
 
-use crate::format::body::{add_field, next_field};
-use crate::format::file_op::FileNumber;
-use crate::format::record::{length, sequence_at, u32_at, u64_at};
-use crate::{LogState, SavedState};
+use super::body::{add_field, next_field};
+use super::file_op::FileNumber;
+use super::record::{length, sequence_at, u32_at, u64_at};
+use crate::LogState;
 use std::collections::BTreeMap;
 
 /// The last byte is the version of the format.
 const MAGIC: [u8; 8] = *b"TRKLCHK\x01";
 const MAGIC_OF_LARGE: [u8; 8] = *b"TRKLCHK\x02";
+
+/// A state as `Log::put_state` and `Log::change_state` have left it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SavedState {
+    pub value: Vec<u8>,
+    pub changes: Vec<Vec<u8>>,
+}
 
 /// A log as its files have it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,8 +1,9 @@
 //! Reads a log as changes, for a replica that is too far behind for entries. *Control path.*
 
+use super::Log;
 use crate::format::changes::Change;
 use crate::replication::MARK_STATE;
-use crate::{Log, Lookup, Sequence};
+use crate::{Lookup, Sequence};
 use trunkline_base::budget::price;
 
 /// Why [`Log::copy_messages`] has ended.
@@ -20,11 +21,6 @@ pub enum Copied {
 const PASSED_A_SLICE: usize = 8192;
 
 impl Log {
-    /// The sequence of the next message.
-    pub fn next_sequence(&self) -> Sequence {
-        self.next
-    }
-
     /// Appends the messages from `from` on and before `end`, until `out` has `bytes`. Moves `from`.
     pub fn copy_messages(
         &mut self,
@@ -48,7 +44,7 @@ impl Log {
                 Lookup::Damaged => return Copied::Damaged,
                 Lookup::Gone => {}
             }
-            self.meter.count(price::LOOK_UP);
+            self.messages.meter.count(price::LOOK_UP);
             *from += 1;
         }
         Copied::More
@@ -65,11 +61,12 @@ impl Log {
             if next > *from {
                 Change::Remove(*from, next - 1).write(out);
             }
-            *from = match self.segments.index_of(next) {
+            *from = match self.messages.segments.index_of(next) {
                 Some(index) if next < end => {
-                    let after = self.segments.get(index + 1);
-                    let (segment, limit) = (&self.segments[index], after.map(|next| next.base));
-                    let limit = limit.unwrap_or(self.next);
+                    let after = self.messages.segments.get(index + 1);
+                    let (segment, limit) =
+                        (&self.messages.segments[index], after.map(|next| next.base));
+                    let limit = limit.unwrap_or(self.messages.next);
                     match segment.alive() as u64 == limit - segment.base {
                         true => limit,
                         false => next + 1,
@@ -78,12 +75,12 @@ impl Log {
                 _ => next + 1,
             };
         }
-        self.meter.count(price::SLICE);
+        self.messages.meter.count(price::SLICE);
     }
 
     /// Appends all replicated states, and where the log ends.
     pub fn copy_states(&self, out: &mut Vec<u8>) {
-        Change::SkipTo(self.next, self.last_time).write(out);
+        Change::SkipTo(self.messages.next, self.messages.last_time).write(out);
         for (name, state) in self
             .states()
             .iter()
@@ -94,6 +91,6 @@ impl Log {
                 Change::ChangeState(name, change).write(out);
             }
         }
-        self.meter.count(out.len() / price::COPIED);
+        self.messages.meter.count(out.len() / price::COPIED);
     }
 }

@@ -3,23 +3,14 @@
 //! Such a log has no files to open again. So its leader keeps what uncommitted changes have taken
 //! away, and a rollback builds a new log from the old one and from that.
 
+use super::Log;
 use crate::format::changes::Change;
+use crate::format::checkpoint::SavedState;
 use crate::format::record::Record;
-use crate::replication::Boundary;
-use crate::{Log, Lookup, SavedState, Sequence};
+use crate::replication::{Boundary, Undo};
+use crate::{Lookup, Sequence};
 use std::collections::BTreeMap;
 use trunkline_base::budget::price;
-
-/// What a change has taken away.
-#[derive(Debug)]
-pub(crate) enum Undo {
-    /// A message, as the change that stores it.
-    Message(Sequence, Vec<u8>),
-    /// The state of this name as it was.
-    State(Box<[u8]>, Option<SavedState>),
-    /// The state of this name had one change less.
-    Change(Box<[u8]>),
-}
 
 /// A log that is being built from another one.
 #[derive(Debug)]
@@ -31,7 +22,7 @@ pub struct Rollback {
 }
 
 impl Log {
-    pub(crate) fn undo_of(&mut self, change: &Change<'_>) -> Option<Undo> {
+    pub(super) fn undo_of(&mut self, change: &Change<'_>) -> Option<Undo> {
         match *change {
             Change::Append(..) | Change::SkipTo(..) => None,
             Change::Remove(sequence, _) | Change::Erase(sequence) => {
@@ -62,7 +53,7 @@ impl Rollback {
         assert!(old.files.is_none(), "files are opened again");
         let mut own = old.replication.take().expect("it is a replica");
         let lead = own.lead.take().expect("it leads");
-        let (mut states, mut removed) = (own.states.values, BTreeMap::new());
+        let (mut states, mut removed) = (own.states.into_all(), BTreeMap::new());
         for (_, undo) in lead.undo.into_iter().rev() {
             match undo {
                 Undo::Message(sequence, bytes) => drop(removed.insert(sequence, bytes)),
@@ -99,10 +90,10 @@ impl Rollback {
                 (None, Lookup::Ready(stored)) => Change::of(&stored),
                 (None, _) => None,
             };
-            let before = self.log.bytes;
+            let before = self.log.bytes();
             self.log
                 .apply(&change.expect("a log in memory has all its records"));
-            let bytes = usize::try_from(self.log.bytes - before).unwrap_or(0);
+            let bytes = usize::try_from(self.log.bytes() - before).unwrap_or(0);
             old.meter.count(price::STORED + bytes / price::COPIED);
         }
         false

@@ -1,19 +1,19 @@
 //! Checks that the counts of a log add up. Builds with debug assertions do so before each wave, and
 //! when a log is opened. *Control path.*
 
-use crate::Log;
-use crate::messages::segment::Segment;
+use super::Messages;
+use super::segment::Segment;
 
 /// Larger logs would make tests slow. They get only the checks that take no pass over messages.
 const MESSAGES_MAX: u64 = 256;
 
-impl Log {
+impl Messages {
     pub(crate) fn audit(&self) {
         if !cfg!(debug_assertions) {
             return;
         }
         let sum = |of: &dyn Fn(&Segment) -> u64| self.segments.iter().map(of).sum::<u64>();
-        assert_eq!(sum(&|one| one.alive() as u64), self.messages);
+        assert_eq!(sum(&|one| one.alive() as u64), self.count);
         assert_eq!(sum(&|one| one.counted_bytes(self.storage())), self.bytes);
         let oldest = self.segments.iter().position(|one| one.alive() > 0);
         assert_eq!(self.segments.oldest(), oldest);
@@ -22,12 +22,7 @@ impl Log {
             assert!(one.file.is_none() || one.number() < next.number());
             assert_eq!(one.first_from(next.base), None, "segments do not overlap");
         }
-        if let Some(files) = &self.files {
-            let is_counted = |one: &&Segment| files.index.is_in_files(one);
-            let counted = self.segments.iter().filter(is_counted).map(Segment::alive);
-            assert_eq!(counted.sum::<usize>() as u64, files.index.in_files.messages);
-        }
-        if self.messages <= MESSAGES_MAX {
+        if self.count <= MESSAGES_MAX {
             self.segments.iter().for_each(Segment::audit);
         }
     }

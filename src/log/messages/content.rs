@@ -6,7 +6,6 @@
 //! A place is an offset in the segment. A piece keeps its first place for good, also when the
 //! records of removed messages are taken out of it.
 
-use crate::files::cache::Shortage;
 use crate::format::record::{self, Salt, length};
 use bytes::Bytes;
 use std::cell::Cell;
@@ -51,6 +50,15 @@ pub(crate) enum Need {
     Used,
     /// It has come from the file, for a reader that has not got its record yet.
     Awaited,
+}
+
+/// Why the owner of a log frees its cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shortage {
+    /// So many bytes are needed now.
+    Bytes(u64),
+    /// Some time has passed: all pieces go that were not used in it.
+    None,
 }
 
 impl Content {
@@ -134,7 +142,7 @@ impl Content {
 
     /// Notes that a record is not needed any more. Returns the range of a piece of which less than
     /// half is needed: [`Content::replace`] frees the rest.
-    pub(crate) fn release(&mut self, offset: u32, size: usize) -> Option<Range<u32>> {
+    pub(super) fn release(&mut self, offset: u32, size: usize) -> Option<Range<u32>> {
         if offset >= self.tail_start {
             self.tail_removed += size;
             let is_sparse = self.tail_removed > TAIL_REMOVED_KEPT.max(self.tail.len() / 2);
@@ -146,7 +154,7 @@ impl Content {
     }
 
     /// The range of the piece at `offset`, if less than half of it is needed.
-    pub(crate) fn if_sparse(&self, offset: u32) -> Option<Range<u32>> {
+    pub(super) fn if_sparse(&self, offset: u32) -> Option<Range<u32>> {
         let piece = &self.pieces[self.piece_at(offset)?];
         (piece.removed * 2 > piece.bytes.len()).then_some(piece.start..piece.end)
     }
@@ -175,7 +183,7 @@ impl Content {
     }
 
     /// The place of the first record at or after `offset` that is in memory.
-    pub(crate) fn next_in_memory(&self, offset: u32) -> u32 {
+    pub(super) fn next_in_memory(&self, offset: u32) -> u32 {
         let index = self.pieces.partition_point(|piece| piece.end <= offset);
         self.pieces
             .get(index)

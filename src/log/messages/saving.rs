@@ -10,11 +10,12 @@
 //! Lengths and distances have 7 bits a byte. The segments of a checkpoint number their subjects
 //! together, in the order in which the names come. The checkpoint has the checksum.
 
+use super::Messages;
+use super::segment::Entry;
+use super::subjects::{SubjectId, Subjects};
 use crate::format::ranges::{read_number, write_number};
 use crate::format::record::length;
-use crate::messages::segment::Entry;
-use crate::messages::subjects::{SubjectId, Subjects};
-use crate::{Log, SEQUENCE_MAX, Storage};
+use crate::{SEQUENCE_MAX, Storage};
 use std::collections::BTreeMap;
 use trunkline_base::subject::Subject;
 
@@ -68,7 +69,7 @@ impl NamesWritten {
 }
 
 impl NamesRead {
-    /// Takes only the names from what [`Log::save_messages`] has written: the segment is gone.
+    /// Takes only the names from what [`Messages::save_messages`] has written: the segment is gone.
     pub(crate) fn pass(&mut self, mut saved: &[u8]) -> Option<()> {
         while let name @ [_, ..] = next_name(&mut saved)? {
             self.passed.insert(length(self.numbers.len()), name.into());
@@ -99,11 +100,18 @@ fn next_name<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     rest.split_off(..bytes)
 }
 
-impl Log {
-    /// Appends what is known of the messages of the segment at `index`.
-    pub(crate) fn save_messages(&self, index: usize, names: &mut NamesWritten, out: &mut Vec<u8>) {
-        let (segment, files) = (&self.segments[index], self.files.as_ref());
-        if files.is_some_and(|files| files.index.is_in_files(segment)) {
+impl Messages {
+    /// Appends what is known of the messages of the segment at `index`: a summary if its
+    /// entries are in an index file.
+    pub(crate) fn save_messages(
+        &self,
+        index: usize,
+        is_in_files: bool,
+        names: &mut NamesWritten,
+        out: &mut Vec<u8>,
+    ) {
+        let segment = &self.segments[index];
+        if is_in_files {
             let mut subjects = segment.subjects();
             names.write(subjects.iter().map(|(id, _)| *id), &self.subjects, out);
             for (id, _) in &mut subjects {
@@ -127,7 +135,7 @@ impl Log {
         }
     }
 
-    /// Puts what [`Log::save_messages`] has written into the last segment, which is empty. `None`:
+    /// Puts what [`Messages::save_messages`] has written into the last segment, which is empty. `None`:
     /// it does not fit, and the log is of no use any more.
     pub(crate) fn restore_messages(&mut self, saved: &[u8], names: &mut NamesRead) -> Option<()> {
         let (mut rest, segment) = (saved, self.segments.back_mut()?);
@@ -154,7 +162,7 @@ impl Log {
             }
             _ => return None,
         }
-        self.messages += segment.alive() as u64;
+        self.count += segment.alive() as u64;
         self.bytes += segment.counted_bytes(Storage::File);
         Some(())
     }

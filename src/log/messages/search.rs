@@ -1,11 +1,12 @@
 //! What a search over the messages of a log remembers. *Both paths.*
 
-use crate::messages::segment::Summary;
-use crate::messages::subjects::Subjects;
-use crate::{Filter, Sequence, SubjectId, SubjectState};
+use super::filter::Filter;
+use super::segment::Summary;
+use super::subjects::{SubjectId, SubjectState, Subjects};
+use crate::Sequence;
 use trunkline_base::budget::{Meter, price};
 
-/// A count of the messages from a sequence on. [`crate::Log::count`] works on it in slices.
+/// A count of the messages from a sequence on. `Messages::count` works on it in slices.
 ///
 /// Messages that are appended meanwhile are counted too. For those that are removed meanwhile, the
 /// caller must call [`Count::removed`].
@@ -16,7 +17,7 @@ pub struct Count {
     pub(crate) next: Sequence,
     pub(crate) found: u64,
     /// `None` in the first slice: most counts need no other.
-    pub(crate) verdicts: Option<Box<Verdicts>>,
+    pub(super) verdicts: Option<Box<Verdicts>>,
 }
 
 /// Which subjects match the filter of a long count. So each name is compared once, and not for
@@ -42,7 +43,7 @@ impl Verdicts {
 
     /// Whether the subject of a message matches.
     #[inline]
-    pub(crate) fn include(
+    pub(super) fn include(
         &mut self,
         sequence: Sequence,
         id: SubjectId,
@@ -176,7 +177,7 @@ impl<'a> Matches<'a> {
         Some(())
     }
 
-    pub(crate) fn includes(&mut self, id: SubjectId) -> bool {
+    pub(super) fn includes(&mut self, id: SubjectId) -> bool {
         self.work += 1;
         if let Some(literal) = self.literal {
             return literal == id;

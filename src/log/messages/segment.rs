@@ -55,7 +55,7 @@ pub(crate) struct Segment {
     /// Messages with headers that are left.
     with_headers: usize,
     /// It was found to have too many subjects to be dropped at once.
-    pub(crate) has_many_subjects: bool,
+    pub(super) has_many_subjects: bool,
     /// The time of its last message, also if that is removed.
     newest_time: Option<u64>,
     /// From an eviction until the next removal.
@@ -403,7 +403,7 @@ impl Segment {
 
     /// The sequence and the time of the first message.
     #[inline]
-    pub(crate) fn first_message(&self) -> Option<(Sequence, u64)> {
+    pub(super) fn first_message(&self) -> Option<(Sequence, u64)> {
         match self.evicted() {
             Some(summary) => Some((summary.first(), summary.first_time)),
             None => self.from(0).next().map(|(at, entry)| (at, entry.time)),
@@ -420,7 +420,7 @@ impl Segment {
     }
 
     /// How many messages are at or after `from`.
-    pub(crate) fn count_from(&self, from: Sequence) -> usize {
+    pub(super) fn count_from(&self, from: Sequence) -> usize {
         match &self.summary {
             Some(summary) => summary.count_from(self.distance_to(from)),
             None => self.from(from).count(),
@@ -555,7 +555,7 @@ impl Segment {
         })
     }
 
-    pub(crate) fn newest_time(&self) -> Option<u64> {
+    pub(super) fn newest_time(&self) -> Option<u64> {
         self.newest_time
     }
 

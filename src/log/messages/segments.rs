@@ -1,13 +1,14 @@
 //! The segments of a log, ascending by sequence and by the number of their file. There is at least
 //! one, and the last one is open: new messages go there. *Hot path.*
 
+use super::segment::{Segment, SegmentFile};
 use crate::Sequence;
 use crate::format::file_op::FileNumber;
 use crate::format::head::Previous;
-use crate::messages::segment::{Segment, SegmentFile};
+use crate::format::record;
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::ops::{Deref, DerefMut, RangeInclusive};
+use std::ops::{Deref, DerefMut, Range, RangeInclusive};
 
 #[derive(Debug)]
 pub(crate) struct Segments {
@@ -113,6 +114,29 @@ impl Segments {
                 }
             }
         }
+    }
+
+    /// The length of all segments.
+    pub(crate) fn bytes(&self) -> u64 {
+        let ends = self.iter().map(|segment| segment.content.end());
+        ends.map(u64::from).sum()
+    }
+
+    /// The newest file with a wave, and how much of it is durable.
+    pub(crate) fn durable_place(&self) -> (FileNumber, u32) {
+        let files = self.iter().rev();
+        let mut files = files.filter_map(|segment| segment.file.as_ref());
+        let newest = files.find(|file| file.durable > 0);
+        newest.map_or((FileNumber(0), 0), |file| (file.number, file.durable))
+    }
+
+    /// Where the record of a message is, in a log in files.
+    pub(crate) fn place_of(&self, sequence: Sequence) -> Option<(FileNumber, Range<u32>)> {
+        let segment = &self[self.index_of(sequence)?];
+        let entry = segment.entry(sequence).filter(|entry| !entry.is_lost())?;
+        let end = entry.offset + record::length(entry.record_bytes());
+        let file = segment.file.as_ref()?;
+        Some((file.number, entry.offset..end))
     }
 }
 

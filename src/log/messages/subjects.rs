@@ -10,7 +10,7 @@
 //!   subject remove the first one with each publish, and compare-and-set asks for the last one.
 //! - For this, subjects of up to [`LISTED_MAX`] messages have a list of those between first and
 //!   last. Subjects with more are *dense*: a search from one message to the next is short, and
-//!   [`crate::Log`] does it.
+//!   `Messages` does it.
 //! - A subject without messages is forgotten with the next change. So its name can still be read
 //!   after the removal of its last message.
 
@@ -134,7 +134,7 @@ impl Subjects {
     /// The work of changes since the last call. A node that comes or goes costs more than one that
     /// is visited.
     #[inline]
-    pub(crate) fn take_steps(&mut self) -> usize {
+    pub(super) fn take_steps(&mut self) -> usize {
         std::mem::take(&mut self.changes) * 2 * price::NODE
     }
 
@@ -201,7 +201,7 @@ impl Subjects {
     }
 
     #[inline]
-    pub(crate) fn add_to(&mut self, id: SubjectId, sequence: Sequence) {
+    pub(super) fn add_to(&mut self, id: SubjectId, sequence: Sequence) {
         let node = &mut self.nodes[id.0];
         if node.holds() == Holds::Nothing {
             node.hold(Holds::Message(sequence));
@@ -228,7 +228,7 @@ impl Subjects {
 
     /// Notes the messages of a summary, which are the newest of the log. Returns `false` if the
     /// subject has newer ones.
-    pub(crate) fn add_many(&mut self, id: SubjectId, more: SubjectState) -> bool {
+    pub(super) fn add_many(&mut self, id: SubjectId, more: SubjectState) -> bool {
         if more.count == 1 && self.state(id).is_none() {
             self.add_to(id, more.first);
             return true;
@@ -296,7 +296,7 @@ impl Subjects {
 
     /// Notes that the messages `gone` of a subject are gone, and that it has none between them.
     /// Returns the end that the log must search for.
-    pub(crate) fn remove_many(&mut self, id: SubjectId, gone: SubjectState) -> Option<Unknown> {
+    pub(super) fn remove_many(&mut self, id: SubjectId, gone: SubjectState) -> Option<Unknown> {
         self.forget_emptied();
         let Details { state, between, .. } = self.details_of(id.0);
         *between = VecDeque::new();
@@ -412,7 +412,7 @@ impl Subjects {
     }
 
     /// Whether [`Subjects::slice`] has nothing from `from` on.
-    pub(crate) fn is_end(&self, from: u32) -> bool {
+    pub(super) fn is_end(&self, from: u32) -> bool {
         from >= self.nodes.bound()
     }
 

@@ -8,7 +8,7 @@ use crate::{Sequence, SubjectId, SubjectState};
 const TABLE_SUBJECTS: u32 = 16_384;
 
 /// Counts `messages`, which ascend. The result ascends by subject.
-pub(crate) fn tally<'a>(
+pub(super) fn tally<'a>(
     messages: impl Iterator<Item = (Sequence, &'a Entry)>,
 ) -> Vec<(SubjectId, SubjectState)> {
     let mut table: Vec<Option<SubjectState>> = Vec::new();

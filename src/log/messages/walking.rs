@@ -1,13 +1,14 @@
 //! Reads all messages of a log from its segments, without the cache and without orders: the log
 //! may be in a store that must not change. *In commands that move a store.*
 
+use super::Messages;
 use crate::format::changes::Change;
 use crate::format::file_op::FileNumber;
 use crate::format::head::HEAD_BYTES;
 use crate::format::record::{self, Record};
-use crate::{Log, NewMessage, Sequence};
+use crate::{NewMessage, Sequence};
 
-impl Log {
+impl Messages {
     /// The files that have messages, in order, each with the length of its records.
     pub fn files_with_messages(&self) -> Vec<(FileNumber, u32)> {
         let segments = self.segments.iter().filter(|segment| segment.alive() > 0);

@@ -5,23 +5,11 @@
 //!
 //! Nothing of a damaged record is used but its kind and its name.
 
-use crate::SavedState;
+use crate::format::checkpoint::SavedState;
 use crate::format::file_op::FileNumber;
 use crate::format::record::{self, Record, Salt, length};
+use crate::report::{Doubt, Place};
 use std::collections::BTreeMap;
-
-/// A file, and an offset in it.
-pub type Place = (u32, u32);
-
-/// Why a state may not be the one that was written last.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Doubt {
-    /// A record of it is lost, and no later value replaces that.
-    Lost,
-    /// There are gaps after its value. So many changes come before the first one, and before the
-    /// last one.
-    Gaps { first: usize, last: usize },
-}
 
 /// Follows the records of states, and the damage between them.
 #[derive(Debug, Default)]
@@ -61,7 +49,7 @@ impl Doubts {
     }
 
     /// Whether a record of this state may be lost after `place`.
-    pub(crate) fn has_loss_after(&self, name: &[u8], place: Place) -> bool {
+    pub(super) fn has_loss_after(&self, name: &[u8], place: Place) -> bool {
         self.hit.contains_key(name) || self.gaps.iter().any(|gap| *gap > place)
     }
 

@@ -1,5 +1,16 @@
-//! Makes a log of its files.
+//! Makes a log of the files that a stop or a crash has left. *Control path.*
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `opening.rs` | leads through the phases of an opening, and gives out its orders |
+//! | `opening/planning.rs` | decides which files are segments |
+//! | `opening/resuming.rs` | takes the log from its checkpoint |
+//! | `opening/replaying.rs` | takes in the records of the segments |
+//! | `opening/indexing.rs` | reads and writes index files meanwhile |
+//! | `opening/finishing.rs` | reports what is lost |
+//! | `doubts.rs` | finds the states that damage may have cost a record |
+//! | `salvage.rs` | finds the intact records of files that an opening has given up |
 
-pub(crate) mod doubts;
+mod doubts;
 pub(crate) mod opening;
 pub(crate) mod salvage;

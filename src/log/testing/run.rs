@@ -146,18 +146,22 @@ impl Run {
         let mut orders = Vec::new();
         self.log.take_orders(&mut orders);
         if self.takes_checkpoints {
-            self.log.checkpoint_eagerly();
-            self.log.write_checkpoint(&mut write_memo);
+            self.log.checkpointer().write_eagerly();
+            self.log.checkpointer().write(&mut write_memo);
             self.log.take_orders(&mut orders);
         }
         self.disk.submit(orders);
         for _ in 0..3 {
-            let excess = self.log.cache_bytes().saturating_sub(self.cache_bytes_max);
+            let excess = self
+                .log
+                .files()
+                .cache_bytes()
+                .saturating_sub(self.cache_bytes_max);
             if excess > 0 {
-                self.log.free_cache(Shortage::Bytes(excess));
+                self.log.cache().free(Shortage::Bytes(excess));
             }
         }
-        self.log.set_cache_room(u64::MAX);
+        self.log.cache().set_room(u64::MAX);
     }
 
     pub fn one_result(&mut self) -> bool {
@@ -191,7 +195,7 @@ impl Run {
                 Lookup::Damaged => panic!("{sequence} is damaged"),
                 Lookup::Reading => {}
             }
-            if self.log.is_unreadable(sequence) {
+            if self.log.files().is_unreadable(sequence) {
                 self.log.retry();
             }
             self.give_orders();
@@ -236,6 +240,7 @@ impl Run {
         self.report = opened.report;
         self.resumed += u32::from(
             self.log
+                .checkpointer()
                 .take_memo()
                 .is_some_and(|memo| memo.parts == [[0], [1]].map(Vec::from)),
         );
@@ -364,7 +369,7 @@ impl Run {
             3..7 => self.give_orders(),
             7 => self.log.retry(),
             8 => {
-                if let Some(name) = self.log.outdated_state() {
+                if let Some(name) = self.log.upkeep().outdated_state() {
                     self.log.rewrite_state(&name);
                 }
             }

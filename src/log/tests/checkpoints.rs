@@ -26,9 +26,9 @@ fn filled() -> Run {
 
 /// Writes the next slice of a checkpoint. Returns whether there is one.
 fn write_slice(run: &mut Run) -> bool {
-    run.log.checkpoint_eagerly();
+    run.log.checkpointer().write_eagerly();
     let is_wanted = run.log.wants_checkpoint();
-    run.log.write_checkpoint(&mut write_memo);
+    run.log.checkpointer().write(&mut write_memo);
     run.settle();
     is_wanted
 }
@@ -58,18 +58,18 @@ fn segments_that_were_copied_since_do_not_cost_the_checkpoint() {
 fn a_checkpoint_that_has_seen_more_than_the_segments_is_not_used() {
     for is_cut in [false, true] {
         let mut run = filled();
-        let (place, state) = (run.log.durable_place(), run.log.state());
+        let (place, state) = (run.log.segments.durable_place(), run.log.state());
         assert!(write_slice(&mut run));
         run.remove(150);
         run.write_wave(&mut [0; 3]);
-        assert_eq!(run.log.durable_place().0, place.0);
+        assert_eq!(run.log.segments.durable_place().0, place.0);
         write_whole(&mut run);
         run.disk.kill();
         if is_cut {
             run.disk.cut(place.0, place.1 as usize);
         }
         let mut log = run.open().log;
-        assert_eq!(log.take_memo().is_some(), !is_cut);
+        assert_eq!(log.checkpointer().take_memo().is_some(), !is_cut);
         assert_eq!(log.contains(150), is_cut);
         assert_eq!(log.state().messages, state.messages - u64::from(!is_cut));
     }
@@ -83,7 +83,7 @@ fn a_checkpoint_that_is_given_up_leaves_no_file() {
         files.any(|(file, _)| file == FileNumber::CHECKPOINT_DRAFT)
     };
     assert!(write_slice(&mut run) && has_draft(&run));
-    run.log.put_off_checkpoint();
+    run.log.checkpointer().put_off();
     run.settle();
     assert!(!has_draft(&run));
 }
@@ -115,7 +115,7 @@ fn reserved_space_that_comes_back_is_cut_off_without_the_next_segment() {
 #[test]
 fn a_torn_first_wave_costs_no_later_checkpoint() {
     let mut run = filled();
-    let torn = FileNumber(run.log.durable_place().0.0 + 1);
+    let torn = FileNumber(run.log.segments.durable_place().0.0 + 1);
     run.disk.kill();
     run.disk.put(torn, Some([[0; 512], [7; 512]].concat()));
     run.recover_and_compare();

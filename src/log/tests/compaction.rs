@@ -53,7 +53,7 @@ fn removed_states_give_their_space_back_after_they_were_copied() {
         let mut run = Run::new(0);
         let write = |run: &mut Run| {
             run.log.set_segment_bytes_max(20_000);
-            while let Some(name) = run.log.outdated_state() {
+            while let Some(name) = run.log.upkeep().outdated_state() {
                 run.put_state(&name, &[0; 500]);
             }
             run.remember();
@@ -114,7 +114,7 @@ fn states_that_fill_several_files_are_not_written_without_end() {
     for _ in 0..100 {
         put(&mut run, &[0]);
         let mut written = 0;
-        while let Some(name) = run.log.outdated_state() {
+        while let Some(name) = run.log.upkeep().outdated_state() {
             put(&mut run, &name);
             written += 1;
             assert!(written <= 10, "each state once is enough");

@@ -34,7 +34,7 @@ fn crash_at_random(takes_checkpoints: bool) -> u32 {
         for _ in 0..run.rng.below(600) {
             match run.rng.below(30) {
                 0 if seed % 3 == 0 => run.skip_far(),
-                1 if takes_checkpoints && seed % 4 == 1 => run.log.mark_end(),
+                1 if takes_checkpoints && seed % 4 == 1 => run.log.upkeep().mark_end(),
                 0..15 => run.change(removals),
                 15..18 => run.log.flush(),
                 18..22 => run.give_orders(),
@@ -43,7 +43,7 @@ fn crash_at_random(takes_checkpoints: bool) -> u32 {
                 }
                 27 => run.log.retry(),
                 28 => {
-                    if let Some(name) = run.log.outdated_state() {
+                    if let Some(name) = run.log.upkeep().outdated_state() {
                         run.put_state(&name, b"again");
                         run.remember();
                     }
@@ -221,7 +221,7 @@ fn a_read_that_fails_is_tried_again() {
         run.log.completed(read.ticket, Err(FileError::Failed));
     }
     assert_eq!(run.log.get(1), Lookup::Reading);
-    assert!(run.log.is_unreadable(1) && run.log.wants_retry());
+    assert!(run.log.files().is_unreadable(1) && run.log.wants_retry());
     run.give_orders();
     assert!(!run.disk.is_busy(), "the log rests");
     run.log.retry();
@@ -259,7 +259,7 @@ fn no_sequence_is_given_again_after_a_clean_stop() {
             }
         }
         run.store_any();
-        run.log.mark_end();
+        run.log.upkeep().mark_end();
         run.write_wave(&mut [0; 3]);
         run.disk.kill();
         let newest = run.log.segments.back().expect("a segment");
@@ -281,7 +281,7 @@ fn no_sequence_is_given_again_after_a_clean_stop() {
                 run.store_any();
             }
             if run.rng.below(2) == 0 {
-                run.log.mark_end();
+                run.log.upkeep().mark_end();
             }
             run.write_wave(&mut [0; 3]);
             run.disk.kill();

@@ -29,7 +29,7 @@ fn an_erasure_is_done_whenever_the_server_is_killed() {
             run.settle();
             let is_there = run.log.contains(1);
             assert_eq!(run.disk.has(SECRET), is_there, "after {results} results");
-            assert!(!run.log.has_erasures());
+            assert!(!run.log.files().has_erasures());
         }
     }
 }

@@ -13,8 +13,8 @@ impl Run {
     fn evicting(seed: u64, segment_bytes: usize) -> Run {
         let mut run = Run::new(seed);
         run.log.set_segment_bytes_max(segment_bytes);
-        run.log.evict_eagerly();
-        run.log.pin_index(Pinned::Nothing);
+        run.log.cache().evict_eagerly();
+        run.log.cache().pin_index(Pinned::Nothing);
         (run.cache_bytes_max, run.evicts) = (0, true);
         run
     }
@@ -44,8 +44,8 @@ impl Run {
         self.recover_and_compare();
         (self.disk.failures, self.cache_bytes_max) = (failures, 0);
         self.log.set_segment_bytes_max(segment_bytes);
-        self.log.evict_eagerly();
-        self.log.pin_index(Pinned::Nothing);
+        self.log.cache().evict_eagerly();
+        self.log.cache().pin_index(Pinned::Nothing);
     }
 
     fn any_message(&mut self) -> Option<Message> {
@@ -190,16 +190,16 @@ fn summaries_come_back_from_a_checkpoint() {
             let message = run.any_message().expect("a message");
             run.remove_when_indexed(message.sequence);
         }
-        run.log.checkpoint_eagerly();
-        run.log.mark_end();
+        run.log.checkpointer().write_eagerly();
+        run.log.upkeep().mark_end();
         run.write_wave(&mut [0; 3]);
         write_whole(&mut run);
         run.disk.kill();
         run.disk.spoil_index();
         run.log = run.open().log;
         assert!(run.log.segments[0].is_evicted(), "seed {seed}");
-        run.log.evict_eagerly();
-        run.log.pin_index(Pinned::Nothing);
+        run.log.cache().evict_eagerly();
+        run.log.cache().pin_index(Pinned::Nothing);
         (0..30).for_each(|_| run.compare_searches());
     }
 }
@@ -214,7 +214,10 @@ fn a_removal_behind_the_checkpoint_costs_a_start_one_index() {
     run.disk.kill();
     run.evicts = false;
     let mut log = run.open().log;
-    assert!(log.take_memo().is_some(), "it is from the checkpoint");
+    assert!(
+        log.checkpointer().take_memo().is_some(),
+        "it is from the checkpoint"
+    );
     assert_eq!(log.state(), run.model.state(Storage::File));
     assert!(!log.segments[0].is_evicted() && log.segments[1].is_evicted());
 }
@@ -235,7 +238,7 @@ fn index_files_go_with_their_segments() {
 fn writing_opening_and_reading_leave_few_entries_in_memory() {
     let mut run = Run::new(6);
     run.log.set_segment_bytes_max(10_000);
-    run.log.pin_index(Pinned::Nothing);
+    run.log.cache().pin_index(Pinned::Nothing);
     run.cache_bytes_max = u64::MAX;
     let in_memory = |log: &Log| log.segments.iter().filter(|one| !one.is_evicted()).count();
     for _ in 0..30 {
@@ -248,7 +251,7 @@ fn writing_opening_and_reading_leave_few_entries_in_memory() {
     run.disk.indexes.clear();
     run.log = run.open().log;
     assert!(in_memory(&run.log) <= 8);
-    run.log.pin_index(Pinned::Nothing);
+    run.log.cache().pin_index(Pinned::Nothing);
     run.settle();
     for sequence in 1..=run.model.last {
         assert!(run.message(sequence).is_some());
@@ -260,7 +263,7 @@ fn writing_opening_and_reading_leave_few_entries_in_memory() {
 fn random_reads_load_single_blocks() {
     let mut run = Run::new(6);
     run.log.set_segment_bytes_max(1);
-    run.log.pin_index(Pinned::Nothing);
+    run.log.cache().pin_index(Pinned::Nothing);
     run.cache_bytes_max = u64::MAX;
     (0..2).for_each(|_| run.fill(2000, 1));
     for sequence in [100, 600, 1100, 1600] {
@@ -272,7 +275,7 @@ fn random_reads_load_single_blocks() {
 #[test]
 fn a_bucket_keeps_the_entries_of_the_segments_in_which_it_removes() {
     let mut run = Run::evicting(2, 5000);
-    run.log.pin_index(Pinned::Changed);
+    run.log.cache().pin_index(Pinned::Changed);
     (0..4).for_each(|_| run.fill(150, 20));
     run.remove_when_indexed(160);
     run.wait(|log| log.is_indexed(310).then_some(()));

@@ -16,7 +16,7 @@ fn on_disk() -> Run {
     }
     run.log.flush();
     run.settle();
-    assert_eq!(run.log.cache_bytes(), 0);
+    assert_eq!(run.log.files().cache_bytes(), 0);
     run.cache_bytes_max = u64::MAX;
     run
 }
@@ -28,7 +28,7 @@ fn read(sequences: impl Iterator<Item = u64>) -> (usize, u64) {
         reads += usize::from(matches!(run.log.get(sequence), Lookup::Reading));
         run.settle();
     }
-    (reads, run.log.cache_bytes())
+    (reads, run.log.files().cache_bytes())
 }
 
 #[test]
@@ -58,15 +58,15 @@ fn a_reader_that_does_not_come_back_leaves_one_piece() {
             awaited
                 .replace(sequence)
                 .into_iter()
-                .for_each(|it| run.log.free_passed(it));
+                .for_each(|it| run.log.cache().free_passed(it));
             run.settle();
             assert!(matches!(run.log.get(sequence), Lookup::Ready(_)));
         }
     }
     assert!(
-        run.log.cache_bytes() < 600 << 10,
+        run.log.files().cache_bytes() < 600 << 10,
         "{}",
-        run.log.cache_bytes()
+        run.log.files().cache_bytes()
     );
 }
 
@@ -90,6 +90,6 @@ fn the_cache_counts_exactly_what_is_in_memory() {
             (pieces.sum::<usize>() + segment.content.tail_bytes()) as u64
         };
         let in_memory: u64 = run.log.segments.iter().map(bytes).sum();
-        assert_eq!(run.log.cache_bytes(), in_memory, "seed {seed}");
+        assert_eq!(run.log.files().cache_bytes(), in_memory, "seed {seed}");
     }
 }

@@ -47,7 +47,7 @@ impl Leader {
         run.log.lead_new_group();
         run.settle();
         assert_eq!(run.log.stored(), FIRST);
-        run.log.commit(1, 0);
+        run.log.replicator().commit(1, 0);
         run.disk.failures = [0, 0, 30, 200][run.rng.below(4) as usize];
         let first = Entry {
             changes: Vec::new(),
@@ -82,11 +82,11 @@ impl Leader {
 
     fn close(&mut self) {
         let Run { log, model, .. } = &mut self.run;
-        if log.open_bytes().is_none() {
+        if log.replication().and_then(|own| own.open_bytes()).is_none() {
             return;
         }
         let mut applied = self.entries[self.entries.len() - 1].applied;
-        log.close_entry(|changes| {
+        log.replicator().close_entry(|changes| {
             if changes.is_empty() {
                 self.reads += 1;
                 return self.reads;
@@ -119,7 +119,7 @@ impl Leader {
         };
         let log = &mut self.run.log;
         assert!(log.durable() < position);
-        assert!(log.commit(index as u64, read));
+        assert!(log.replicator().commit(index as u64, read));
         assert_eq!(log.durable(), position);
         self.committed = index;
         let last = self.entries[index - 1].model.last;
@@ -151,8 +151,12 @@ impl Leader {
         let run = &mut self.run;
         if run.log.storage() == Storage::File && run.rng.below(2) == 0 {
             run.reopen();
-        } else if !run.log.has_uncommitted() {
-            run.log.follow();
+        } else if !run
+            .log
+            .replication()
+            .is_some_and(|own| own.has_uncommitted())
+        {
+            run.log.replicator().follow();
         } else if run.log.storage() == Storage::File {
             run.reopen();
         } else {
@@ -167,7 +171,7 @@ impl Leader {
         self.entries.truncate(kept);
         follow(run, &self.entries, 0);
         run.model = run.contents();
-        run.log.lead();
+        run.log.replicator().lead();
         self.unique
             .retain(|(sequence, _)| *sequence <= run.model.last);
         self.committed = self.entries.len();
@@ -199,7 +203,7 @@ fn follow(run: &mut Run, entries: &[Entry], mut crashes: u32) {
         let Some(next) = entries.get(count) else {
             break;
         };
-        run.log.set_amid_entry(true);
+        run.log.replicator().set_amid_entry(true);
         let mut rest = &next.changes[..];
         while !rest.is_empty() {
             let mut after = rest;
@@ -215,8 +219,8 @@ fn follow(run: &mut Run, entries: &[Entry], mut crashes: u32) {
                 continue 'entries;
             }
         }
-        run.log.set_amid_entry(false);
-        run.log.set_applied(next.applied);
+        run.log.replicator().set_amid_entry(false);
+        run.log.replicator().set_applied(next.applied);
         (0..run.rng.below(12)).for_each(|_| run.work());
     }
     check(run, entries);

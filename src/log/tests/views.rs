@@ -39,24 +39,24 @@ fn a_view_has_the_messages_of_its_moment() {
         let mut run = Run::new(seed);
         (0..1000).for_each(|_| step(&mut run, 2));
         run.disk.failures = [0, 0, 30][(seed % 3) as usize];
-        let (expected, view) = (run.model.messages.clone(), run.log.open_view());
+        let (expected, view) = (run.model.messages.clone(), run.log.views().open());
         for message in expected {
             let found = (0..1000).find_map(|_| {
                 (0..run.rng.below(8)).for_each(|_| step(&mut run, 6));
-                let next = run.log.next_in_view(view);
+                let next = run.log.views().next(view);
                 assert_eq!(next, InView::Message(message.sequence), "seed {seed}");
-                match run.log.get_in_view(view, message.sequence) {
+                match run.log.views().get(view, message.sequence) {
                     Lookup::Ready(stored) => Some(Message::of(stored)),
                     Lookup::Reading => None,
                     other => panic!("seed {seed}: {other:?}"),
                 }
             });
             assert_eq!(found.as_ref(), Some(&*message), "seed {seed}");
-            run.log.pass_in_view(view, message.sequence);
+            run.log.views().pass(view, message.sequence);
         }
-        assert_eq!(run.log.next_in_view(view), InView::End, "seed {seed}");
-        assert_eq!(run.log.view_bytes(view), 0, "seed {seed}");
-        run.log.close_view(view);
+        assert_eq!(run.log.views().next(view), InView::End, "seed {seed}");
+        assert_eq!(run.log.views().kept_bytes(view), 0, "seed {seed}");
+        run.log.views().close(view);
         run.disk.failures = 0;
         run.disk.crash();
         run.recover_and_compare();
@@ -71,11 +71,11 @@ fn neighbours_in_a_file_take_the_memory_of_one() {
         run.store(Message::random(&mut Rng::from_seed(1), 1, 10));
     }
     run.write_wave(&mut [0; 3]);
-    let view = run.log.open_view();
+    let view = run.log.views().open();
     run.remove(1);
-    let of_one = run.log.view_bytes(view);
+    let of_one = run.log.views().kept_bytes(view);
     (2..=100).for_each(|sequence| run.remove(sequence));
-    assert_eq!(run.log.view_bytes(view), of_one);
+    assert_eq!(run.log.views().kept_bytes(view), of_one);
 }
 
 #[test]
@@ -85,11 +85,11 @@ fn a_view_that_would_keep_too_much_is_lost() {
     for _ in 0..64 {
         log.append(&message.as_new());
     }
-    let view = log.open_view();
+    let view = log.views().open();
     for sequence in 1..=64 {
-        assert_eq!(log.next_in_view(view), InView::Message(1));
+        assert_eq!(log.views().next(view), InView::Message(1));
         log.remove(sequence, Removal::Plain);
     }
-    assert_eq!(log.next_in_view(view), InView::Lost);
-    assert!(log.view_bytes(view) == 0 && !log.needs_single_removals());
+    assert_eq!(log.views().next(view), InView::Lost);
+    assert!(log.views().kept_bytes(view) == 0 && !log.needs_single_removals());
 }

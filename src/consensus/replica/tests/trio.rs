@@ -143,7 +143,7 @@ impl<O: Owner> Node<O> {
             replica.group.reshape(&PEERS, &self.roster, now);
             if replica.is_ready_to_lead(self.owner.log()) {
                 self.owner.take_over();
-                self.owner.log().lead();
+                self.owner.log().replicator().lead();
                 self.term = replica.group.term();
             }
         } else if is_deposed || replica.is_deadlocked(now) {
@@ -163,8 +163,8 @@ impl<O: Owner> Node<O> {
             return;
         }
         self.replica.forget_log();
-        if !log.has_uncommitted() {
-            log.follow();
+        if !log.replication().is_some_and(|own| own.has_uncommitted()) {
+            log.replicator().follow();
         } else if log.storage() == Storage::File {
             self.owner.open_again();
         } else {

@@ -1,19 +1,18 @@
 //! Brings the entries of evicted segments back: from the index file, or else from the segment.
 //! *Control path.*
 
-use super::{Indexing, Part};
-use crate::Log;
+use super::{Indexer, Indexing};
 use crate::format::file_op::{FileNumber, FileResult, Work};
 use crate::messages::content::Need;
+use crate::messages::wanted::Part;
 
 /// Reads of whole indexes that are out at once.
 const WHOLE_READS_MAX: usize = 4;
 
-impl Log {
+impl Indexer<'_> {
     /// Orders the reads of entries that are wanted.
-    pub(super) fn order_index_reads(&mut self) {
-        let files = self.files.as_mut().expect("the log is in files");
-        let mut wanted = files.index.wanted.take();
+    pub(super) fn order_reads(&mut self) {
+        let wanted = self.messages.wanted.parts_mut();
         let are_whole = wanted
             .iter()
             .filter(|((_, part), is_out)| *part == Part::Whole && **is_out);
@@ -22,14 +21,14 @@ impl Log {
             if *is_out {
                 return true;
             }
-            let segment = self.segments.with_file(*number);
-            let segment = segment.map(|index| &self.segments[index]);
+            let segment = self.messages.segments.with_file(*number);
+            let segment = segment.map(|index| &self.messages.segments[index]);
             let Some(segment) = segment.filter(|segment| segment.is_evicted()) else {
-                files.index.rebuilds.remove(number);
+                self.index.rebuilds.remove(number);
                 return false;
             };
             let is_whole = *part == Part::Whole;
-            if is_whole && (whole_reads >= WHOLE_READS_MAX || files.index.is_unreadable(*number)) {
+            if is_whole && (whole_reads >= WHOLE_READS_MAX || self.index.is_unreadable(*number)) {
                 return true;
             }
             let (purpose, work) = match (&segment.index_file, *part) {
@@ -43,33 +42,33 @@ impl Log {
                     (purpose, Work::ReadIndex { offset, bytes })
                 }
                 (None, Part::Whole) => {
-                    let rebuild = files.index.rebuilds.entry(*number).or_default();
+                    let rebuild = self.index.rebuilds.entry(*number).or_default();
                     (Indexing::Rebuild, rebuild.next_read(segment))
                 }
                 // The whole segment is on its way.
                 (None, Part::Block(_)) => return false,
             };
-            files.order_index(*number, purpose, work);
+            self.orders.add_index(*number, purpose, work);
             whole_reads += usize::from(is_whole);
             *is_out = true;
             true
         });
-        files.index.wanted.replace(wanted);
     }
 
-    pub(super) fn finish_index_read(
+    pub(super) fn finish_read(
         &mut self,
         file: FileNumber,
         part: Part,
         stamp: u32,
         read: &FileResult,
     ) {
-        let index = &mut self.files.as_mut().expect("the log is in files").index;
-        index.wanted.get_mut().remove(&(file, part));
+        let index = &mut *self.index;
+        self.messages.wanted.parts_mut().remove(&(file, part));
         let segment = self
+            .messages
             .segments
             .with_file(file)
-            .map(|at| &mut self.segments[at]);
+            .map(|at| &mut self.messages.segments[at]);
         let Some(segment) = segment.filter(|segment| segment.is_evicted()) else {
             return;
         };
@@ -93,22 +92,26 @@ impl Log {
             }
             segment.index_file = None;
         }
-        index.want(file, Part::Whole);
+        self.messages.wanted.add(file, Part::Whole);
     }
 
     pub(super) fn finish_rebuild_read(&mut self, file: FileNumber, read: &FileResult) {
-        let index = &mut self.files.as_mut().expect("the log is in files").index;
-        index.wanted.get_mut().remove(&(file, Part::Whole));
+        let index = &mut *self.index;
+        self.messages
+            .wanted
+            .parts_mut()
+            .remove(&(file, Part::Whole));
         let mut rebuild = index.rebuilds.remove(&file).expect("its read was out");
         let segment = self
+            .messages
             .segments
             .with_file(file)
-            .map(|at| &mut self.segments[at]);
+            .map(|at| &mut self.messages.segments[at]);
         let Some(segment) = segment.filter(|segment| segment.is_evicted()) else {
             return;
         };
         match read {
-            Ok(bytes) if rebuild.take_in(bytes, segment, &self.subjects) => {
+            Ok(bytes) if rebuild.take_in(bytes, segment, &self.messages.subjects) => {
                 segment.load_collected(rebuild.found);
                 segment.need.set(Need::Awaited);
                 index.write_later(file);
@@ -118,6 +121,6 @@ impl Log {
             Err(_) => rebuild.failures += 1,
         }
         index.rebuilds.insert(file, rebuild);
-        index.want(file, Part::Whole);
+        self.messages.wanted.add(file, Part::Whole);
     }
 }

@@ -16,7 +16,7 @@ pub(super) struct Rebuild {
     offset: u32,
     bytes: u32,
     pub(super) found: Vec<Entry>,
-    /// Reads that have failed since the last [`crate::Log::retry`].
+    /// Reads that have failed since the last `Log::retry`.
     pub(super) failures: u32,
 }
 

@@ -10,7 +10,7 @@ use crate::format::file_op::{FileError, FileNumber, FileResult, Ticket};
 use std::collections::BTreeSet;
 
 #[derive(Debug, Default)]
-pub(super) struct Indexer {
+pub(super) struct IndexProgress {
     /// The orders that are out for the log.
     out: BTreeSet<Ticket>,
     /// Segments up to this one have had their turn to be evicted.
@@ -24,12 +24,12 @@ const SEGMENTS_KEPT: usize = 8;
 /// With fewer messages for each subject, eviction frees little, and the log may be a bucket.
 const MESSAGES_A_SUBJECT_MIN: u64 = 4;
 
-impl Indexer {
+impl IndexProgress {
     /// For an opening that begins again.
-    pub(super) fn renewed(&self) -> Indexer {
-        Indexer {
+    pub(super) fn renewed(&self) -> IndexProgress {
+        IndexProgress {
             is_eager: self.is_eager,
-            ..Indexer::default()
+            ..IndexProgress::default()
         }
     }
 }
@@ -47,20 +47,24 @@ impl Opening {
             return;
         };
         let is_worth = self.resumed_bytes.is_none()
-            && log.messages > MESSAGES_A_SUBJECT_MIN * log.subjects.len() as u64;
+            && log.messages.len() > MESSAGES_A_SUBJECT_MIN * log.messages.subjects.len() as u64;
         let kept = match (indexer.is_eager, is_worth) {
             (true, _) => 1,
             (false, true) => SEGMENTS_KEPT,
             (false, false) => return,
         };
         if indexer.is_eager {
-            log.evict_eagerly();
+            log.cache().evict_eagerly();
         }
         let is_done = |number| number <= indexer.evicted;
-        let start = log.segments.partition_point(|one| is_done(one.number()));
-        for index in start..log.segments.len().saturating_sub(kept) {
-            indexer.evicted = log.segments[index].number();
-            log.evict_soon(index);
+        let start = log
+            .messages
+            .segments
+            .partition_point(|one| is_done(one.number()));
+        for index in start..log.messages.segments.len().saturating_sub(kept) {
+            indexer.evicted = log.messages.segments[index].number();
+            let files = log.files.as_mut().expect("the log is in files");
+            files.index.evict_soon(&log.messages.segments[index]);
         }
     }
 
@@ -70,11 +74,11 @@ impl Opening {
             return Some(Step::Waiting);
         }
         let log = self.log.as_mut()?;
-        if log.index_has_failed() {
+        if log.files().index_has_failed() {
             return Some(Step::Failed(FileError::Failed));
         }
         log.files.as_mut()?.orders.set_next_ticket(self.next_ticket);
-        log.order_index_work();
+        log.files.as_mut()?.indexer(&mut log.messages).order_work();
         log.files.as_mut()?.orders.take_due(&mut self.orders);
         self.next_ticket += self.orders.len() as u64;
         let tickets = self.orders.iter().map(|order| order.ticket);

@@ -6,16 +6,19 @@
 //! Invariant: an opening that has used a checkpoint reports no damage. Whatever is not as the
 //! checkpoint says, or is damaged behind it, makes it begin again and read all segments.
 
-use super::{HEAD_BYTES, Opening, Phase, Report, Step};
+use super::{Opening, Phase, Step};
 use crate::files::checkpointing::Memo;
-use crate::files::states::States;
+use crate::files::states::StateLocations;
 use crate::format::body::{BodyReader, CHECKPOINT_BYTES_MAX, Lack, next_field};
 use crate::format::checkpoint::Checkpoint;
 use crate::format::file_op::{FileNumber, FileResult, Work};
+use crate::format::head::HEAD_BYTES;
 use crate::format::manifest::Manifest;
 use crate::format::record::{self, COMMIT_BYTES, Salt, sequence_at, u32_at};
 use crate::messages::saving::NamesRead;
 use crate::messages::segment::{Segment, SegmentFile};
+use crate::report::Report;
+use crate::states::CONFIG_STATE;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -142,13 +145,13 @@ impl Opening {
             return Some(Source::Checkpoint);
         }
         let (head, salt) = (file.head?, Salt(u32_at(field, 8)?));
-        let next = self.log.as_ref().map_or(1, |log| log.next);
+        let next = self.log.as_ref().map_or(1, |log| log.messages.next);
         let base = sequence_at(field, 0).filter(|base| *base >= next)?;
         if file.number != number || head.salt != salt {
             return None;
         }
         if let Some(log) = &mut self.log {
-            log.next = base;
+            log.messages.next = base;
         }
         if head.is_copy && file.bytes < length && !is_last {
             pass(&mut own.names, messages)?;
@@ -174,14 +177,17 @@ impl Opening {
             false => drop(self.files.pop_front()),
         }
         match &mut self.log {
-            Some(log) => log.segments.push_back(Segment::new(base, Some(restored))),
+            Some(log) => log
+                .messages
+                .segments
+                .push_back(Segment::new(base, Some(restored))),
             None => self.log = Some(self.new_log(base, Some(restored))),
         }
         let log = self.log.as_mut()?;
         if !messages.is_empty() {
-            log.restore_messages(messages, &mut own.names)?;
+            log.messages.restore_messages(messages, &mut own.names)?;
         }
-        log.segments.back_mut()?.ends_at(length);
+        log.messages.segments.back_mut()?.ends_at(length);
         self.starts.push((number, base));
         (self.last_written, self.is_copy) = (number, false);
         Some(Source::Checkpoint)
@@ -191,13 +197,14 @@ impl Opening {
     fn resume_rest(&mut self, mut own: Resuming, end: &[u8]) -> Option<()> {
         let (log, state) = (self.log.as_mut()?, &own.head.state);
         let (places, manifest) = (own.parts.pop_front()?, own.parts.pop_front()?);
-        let next = Some(state.last + 1).filter(|next| *next >= log.next)?;
-        (log.next, log.last_time) = (next, state.last_time);
+        let next = Some(state.last + 1).filter(|next| *next >= log.messages.next)?;
+        (log.messages.next, log.messages.last_time) = (next, state.last_time);
         let files = log.files.as_mut()?;
         let is_as_it_was = |file: FileNumber| {
-            log.segments.with_file(file).is_some() && own.copies.binary_search(&file).is_err()
+            log.messages.segments.with_file(file).is_some()
+                && own.copies.binary_search(&file).is_err()
         };
-        let mut states = States::restore(&places, is_as_it_was)?;
+        let mut states = StateLocations::restore(&places, is_as_it_was)?;
         for copy in &own.copies {
             let bytes = files.states.take_copied(*copy);
             states.add_copied(*copy, bytes);
@@ -211,7 +218,7 @@ impl Opening {
         }
         self.resumed_end = (FileNumber(u32_at(end, 0)?), u32_at(end, 4)?);
         self.states = own.head.states();
-        self.resumed_config = self.states.get(super::CONFIG_STATE).cloned();
+        self.resumed_config = self.states.get(CONFIG_STATE).cloned();
         self.first_alive = state.first;
         self.has_unused_checkpoint = false;
         Some(())

@@ -1,0 +1,134 @@
+//! The share that the other parts of the files have in a wave: the records that they add to it, and
+//! what its result means for them. *Hot path.*
+
+use super::Files;
+use super::writer::Wave;
+use crate::Sequence;
+use crate::format::file_op::FileError;
+use crate::format::head::HEAD_BYTES;
+use crate::format::record::{self, Record};
+use crate::format::{manifest, ranges};
+use crate::messages::Messages;
+use crate::messages::segment::Segment;
+use crate::messages::segments::Segments;
+use std::ops::RangeInclusive;
+
+impl Files {
+    /// Adds the records of all parts to the wave that has begun, and orders its write.
+    pub(crate) fn write_wave(
+        &mut self,
+        messages: &mut Messages,
+        first: Sequence,
+        removed: &[RangeInclusive<Sequence>],
+    ) {
+        let segments = &mut messages.segments;
+        let to_erase = self.eraser.take_unrecorded();
+        if !to_erase.is_empty() {
+            let mut bytes = Vec::new();
+            ranges::write(&to_erase, &mut bytes);
+            self.append_record(segments, &Record::ToErase(&bytes));
+        }
+        if !removed.is_empty() {
+            let mut bytes = Vec::new();
+            ranges::write(removed, &mut bytes);
+            self.append_record(segments, &Record::Removed(&bytes));
+            segments.note_removed(removed);
+        }
+        if let Some(change) = &self
+            .manifests
+            .take_changed(segments, &self.emptied, &self.states)
+        {
+            let name = manifest::NAME;
+            self.append_record(segments, &Record::ChangeState { name, change });
+        }
+        self.waves
+            .submit(messages, first, &mut self.cache, &mut self.orders);
+    }
+
+    /// Adds a record to the open segment.
+    fn append_record(&mut self, segments: &mut Segments, record: &Record<'_>) {
+        let segment = segments.back_mut().expect("one segment is open");
+        if let Some(closed) = segment.append_record(record) {
+            self.cache.add(segment.number(), closed);
+        }
+    }
+
+    pub(crate) fn wave_is_durable(&mut self, wave: Wave, segments: &mut Segments) {
+        self.eraser.wave_is_durable(wave.file, wave.start);
+        self.states.mark_durable(wave.changes);
+        self.waves.mark_durable(wave, segments);
+        self.cache.free_written(segments);
+    }
+
+    /// The file of a failed wave gets nothing more. All that is not durable goes to a new one.
+    pub(super) fn wave_has_failed(
+        &mut self,
+        wave: Wave,
+        error: FileError,
+        segments: &mut Segments,
+    ) {
+        let index = segments.with_file(wave.file);
+        let index = index.expect("a segment stays while its wave is in flight");
+        let mut later = segments.split_off(index);
+        self.waves.mark_failed(error);
+        let (durable_next, _) = self.waves.durable_end();
+        let base = durable_next.max(later[0].base);
+        let mut segment = Segment::new(base, Some(self.names.next_file()));
+        let number = segment.number();
+        let mut removed = Vec::new();
+        for (old, from) in later.iter().zip([wave.start, HEAD_BYTES]) {
+            let content = old.content.from(from).concat();
+            let mut rest = &content[..];
+            while let Some(bytes) = record::first(rest) {
+                rest = &rest[bytes.len()..];
+                match record::parse(bytes) {
+                    Some(Record::Message(message)) => {
+                        if let Some(entry) = old.entry(message.sequence) {
+                            let message = Some((&message, entry.subject()));
+                            segment.append_copy(bytes, message);
+                        }
+                    }
+                    Some(Record::Commit(_)) | None => {}
+                    // The next wave has its own.
+                    Some(record) if record.state_name() == Some(manifest::NAME) => {}
+                    Some(record) => {
+                        if let Record::Removed(ranges) = record {
+                            removed.extend(ranges::read(ranges));
+                        }
+                        self.states.note(&record, number);
+                        segment.append_copy(bytes, None);
+                    }
+                }
+            }
+        }
+        // Its head alone may be the only record of the sequence that comes next.
+        if later[0].file.as_ref().is_some_and(|file| file.durable > 0) {
+            let mut old = later.swap_remove_front(0);
+            if let Some(old) = &mut old {
+                old.truncate(wave.start);
+                if let Some(file) = &mut old.file {
+                    file.has_leftovers = true;
+                }
+                if old.alive() == 0 {
+                    self.emptied.add(wave.file);
+                }
+            }
+            segments.extend(old);
+            self.leftovers.add_tail(wave.file);
+            self.index.write_later(wave.file);
+        } else {
+            self.leftovers.add_stray(wave.file);
+        }
+        segments.push_back(segment);
+        self.cache.forget(|number| number >= wave.file);
+        for segment in segments.range_mut(index..) {
+            if segment.number() == wave.file {
+                segment.content.close_early();
+            }
+            let number = segment.number();
+            let pieces = segment.content.pieces();
+            pieces.for_each(|piece| self.cache.add(number, piece));
+        }
+        segments.note_removed(&removed);
+    }
+}

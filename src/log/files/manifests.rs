@@ -1,0 +1,88 @@
+//! Decides when a wave needs a new manifest. *Both paths.*
+//!
+//! Invariant: a file is removed only after a manifest is durable in which it is not needed.
+
+use super::emptied::Emptied;
+use super::states::StateLocations;
+use crate::format::file_op::FileNumber;
+use crate::format::manifest::{Manifest, Standing};
+use crate::messages::segments::Segments;
+use std::collections::BTreeMap;
+
+/// What a log knows of its manifest.
+#[derive(Debug, Default)]
+pub(crate) struct Manifests {
+    /// The last one that a wave has taken.
+    pub(crate) written: Option<Manifest>,
+    /// The files that are missing, each with the one after it.
+    pub(crate) missing: Vec<(FileNumber, FileNumber)>,
+    /// While this stays the same, the manifest does.
+    basis: Option<Basis>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Basis {
+    open: FileNumber,
+    segments: usize,
+    emptyings: u64,
+    oldest_value: Option<FileNumber>,
+}
+
+impl Manifests {
+    /// Whether the removal of a file must wait for a further manifest. The next wave has one then.
+    pub(crate) fn must_release(&mut self, file: FileNumber) -> bool {
+        let standing = self
+            .written
+            .as_ref()
+            .and_then(|last| last.closed.get(&file));
+        let is_needed = standing == Some(&Standing::Needed);
+        if is_needed {
+            self.basis = None;
+        }
+        is_needed
+    }
+
+    /// The manifest for the wave that begins. `None` if the open segment has it.
+    pub(super) fn take_changed(
+        &mut self,
+        segments: &Segments,
+        emptied: &Emptied,
+        states: &StateLocations,
+    ) -> Option<Vec<u8>> {
+        let file = segments.back()?.number();
+        if segments.len() == 1 && self.written.is_none() {
+            return None;
+        }
+        let basis = Basis {
+            open: file,
+            segments: segments.len(),
+            emptyings: emptied.count,
+            oldest_value: states.oldest_value(),
+        };
+        if self.basis.replace(basis) == Some(basis) {
+            return None;
+        }
+        let oldest = segments[0].number();
+        self.missing.retain(|(_, before)| *before >= oldest);
+        let mut closed = BTreeMap::new();
+        for (number, before) in self.missing.iter().copied() {
+            closed.insert(number, Standing::Missing { before });
+        }
+        for segment in segments.range(..basis.segments - 1) {
+            let number = segment.number();
+            let has_states = basis.oldest_value.is_some_and(|oldest| oldest <= number);
+            let standing = match segment.alive() > 0 || has_states {
+                true => Standing::Needed,
+                false => Standing::Spare,
+            };
+            if !emptied.unexpected.contains(&number) {
+                closed.insert(number, standing);
+            }
+        }
+        let manifest = Manifest { file, closed };
+        if self.written.as_ref() == Some(&manifest) {
+            return None;
+        }
+        Some(self.written.insert(manifest).to_bytes())
+    }
+}

@@ -1,0 +1,136 @@
+//! Lets closed segments be overwritten, copied and packed without getting in each other's way.
+//! *Control path.*
+//!
+//! Invariant: no copy and no packing begins on a file that other work is still to change, or that a
+//! view needs.
+
+use super::Files;
+use super::compaction::{AfterSlice, Copying};
+use super::erasing::Eraser;
+use super::leftovers::Leftovers;
+use super::orders::{Orders, Purpose};
+use super::views::{Viewed, Views};
+use crate::format::file_op::{FileNumber, FileResult};
+use crate::messages::Messages;
+use crate::messages::segment::Segment;
+use crate::messages::segments::Segments;
+
+/// The work that may still need the file of a closed segment.
+#[derive(Clone, Copy)]
+struct FileUsers<'a> {
+    leftovers: &'a Leftovers,
+    eraser: &'a Eraser,
+    viewed: &'a Viewed,
+    orders: &'a Orders,
+}
+
+impl FileUsers<'_> {
+    /// Whether nothing else is to be done to the file of a closed segment.
+    fn is_settled(self, segment: &Segment) -> bool {
+        segment.file.as_ref().is_some_and(|file| {
+            file.durable == segment.content.end()
+                && !self.leftovers.has_tail(file.number)
+                && !self.eraser.has_any_in(file.number, self.orders)
+                && !self.viewed.has(file.number)
+        })
+    }
+}
+
+impl Files {
+    /// Orders the erasures that are due.
+    pub(crate) fn erase(&mut self, segments: &Segments) {
+        let is_busy = |file: FileNumber| self.compactor.has(file) || self.viewed.has(file);
+        let durable = self.waves.durable();
+        self.eraser
+            .order(segments, durable, is_busy, &mut self.orders);
+    }
+
+    /// Goes on with the copy of a segment, or begins one.
+    pub(crate) fn compact(&mut self, messages: &Messages, bytes_max: usize) {
+        let (compactor, orders) = (&mut self.compactor, &mut self.orders);
+        if !compactor.advance(
+            self.waves.durable(),
+            &self.viewed,
+            &mut self.leftovers,
+            orders,
+        ) {
+            return;
+        }
+        let users = FileUsers {
+            leftovers: &self.leftovers,
+            eraser: &self.eraser,
+            viewed: &self.viewed,
+            orders,
+        };
+        let is_settled = |segment: &Segment| users.is_settled(segment);
+        let is_pending = self.checkpoints.is_pending();
+        if let Some(index) = compactor.choose(&messages.segments, bytes_max, is_pending, is_settled)
+        {
+            compactor.begin(messages, index, bytes_max, &mut self.names, orders);
+        }
+    }
+
+    /// A part of the copy of a segment is done. `changes` are the log's.
+    pub(super) fn finish_copying(
+        &mut self,
+        messages: &mut Messages,
+        views: &mut Views,
+        part: Copying,
+        result: FileResult,
+        changes: u64,
+    ) {
+        let first = messages.segments.first_from(0).unwrap_or(messages.next);
+        let compactor = &mut self.compactor;
+        let file = compactor.copied_file().expect("its work was out");
+        let Some(index) = messages.segments.with_file(file) else {
+            return compactor.give_up(false, &mut self.leftovers);
+        };
+        let segment = &mut messages.segments[index];
+        match (part, result) {
+            (Copying::Slice, Ok(slice)) => {
+                match compactor.finish_slice(segment, &slice, &self.states, changes, first) {
+                    AfterSlice::Order(works) => {
+                        self.orders.add(Purpose::Copy(Copying::Slice), works)
+                    }
+                    AfterSlice::Wait => {}
+                    AfterSlice::GiveUp => compactor.give_up(false, &mut self.leftovers),
+                }
+            }
+            (Copying::Slice | Copying::Replace, Err(_)) => {
+                compactor.give_up(true, &mut self.leftovers)
+            }
+            (Copying::Replace, Ok(_)) => {
+                let copied = compactor.finish_replacing(segment, &mut self.states);
+                self.eraser.file_is_replaced(file, &copied);
+                views.file_is_replaced(file, &copied);
+                self.cache.forget(|number| number == file);
+                self.index.write_later(file);
+                self.packer.look_again(file);
+                self.index.recount(segment);
+            }
+            (Copying::SyncNames, Ok(_)) => compactor.finish(segment),
+            (Copying::SyncNames, Err(_)) => compactor.rest(),
+        }
+    }
+
+    /// Has the next closed segment packed, if that is due.
+    #[inline]
+    pub(crate) fn pack(&mut self, segments: &Segments) {
+        if !self.packer.is_on || self.end_mark.is_wanted || self.checkpoints.is_pending() {
+            return;
+        }
+        let users = FileUsers {
+            leftovers: &self.leftovers,
+            eraser: &self.eraser,
+            viewed: &self.viewed,
+            orders: &self.orders,
+        };
+        if let Some(segment) = self.packer.next_due(segments)
+            && users.is_settled(segment)
+            && self.compactor.can_pack(segment.content.end())
+        {
+            self.packer
+                .begin(segment.number(), &mut self.compactor, &mut self.orders);
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Tells the owner of a log how its files are doing. *Both paths.*
+
+use super::Files;
+use crate::Sequence;
+use crate::format::file_op::{FileNumber, StreamDirectory};
+use crate::messages::segment::{Entry, Segment};
+use crate::messages::segments::Segments;
+use crate::report::Report;
+use std::sync::Arc;
+
+/// The condition of a log's files. A log in memory has nothing to report.
+#[derive(Clone, Copy, Debug)]
+pub struct FileStatus<'a> {
+    pub(crate) files: Option<&'a Files>,
+    pub(crate) segments: &'a Segments,
+}
+
+impl FileStatus<'_> {
+    /// `None` in memory.
+    pub fn directory(self) -> Option<Arc<StreamDirectory>> {
+        Some(Arc::clone(&self.files?.orders.directory))
+    }
+
+    pub fn has_wave_out(self) -> bool {
+        self.files
+            .is_some_and(|files| files.orders.wave().is_some())
+    }
+
+    /// Whether reads of this message have failed just now, and the next one is some time away.
+    pub fn is_unreadable(self, sequence: Sequence) -> bool {
+        let segment = self
+            .segments
+            .index_of(sequence)
+            .map(|at| &self.segments[at]);
+        let Some((files, segment)) = self.files.zip(segment) else {
+            return false;
+        };
+        let has_failed = |entry: &Entry| files.reads.has_given_up(segment.number(), entry.offset);
+        segment.entry(sequence).is_some_and(has_failed)
+            || files.index.is_unreadable(segment.number()) && segment.contains(sequence)
+    }
+
+    /// Whether any read has failed since the last `Log::retry`.
+    pub fn has_failed_reads(self) -> bool {
+        self.files
+            .is_some_and(|files| files.reads.have_failed() || files.index.has_failed_reads())
+    }
+
+    /// Whether entries that are needed cannot be read at the moment.
+    pub fn index_has_failed(self) -> bool {
+        self.files.is_some_and(|files| files.index.has_failed())
+    }
+
+    /// Whether the next start would find damage again.
+    pub fn has_lasting_damage(self) -> bool {
+        let report = self.files.and_then(|files| files.report.as_deref());
+        report.is_some_and(Report::is_lasting)
+    }
+
+    /// Whether removed messages are still to be overwritten.
+    pub fn has_erasures(self) -> bool {
+        self.files
+            .is_some_and(|files| files.eraser.has_any_up_to(u64::MAX, &files.orders))
+    }
+
+    /// Whether there are closed files without a message.
+    pub fn has_empty_files(self) -> bool {
+        let open = self.segments.back().map_or(FileNumber(0), Segment::number);
+        self.files
+            .is_some_and(|files| files.emptied.newest_before(open).is_some())
+    }
+
+    /// The room on the disk that new messages must leave, so that the log can free more.
+    #[inline]
+    pub fn room_for_copies(self) -> u64 {
+        self.files.map_or(0, |files| files.compactor.room_wanted())
+    }
+
+    /// The memory that records and entries of the files take, with the reads that are out.
+    pub fn cache_bytes(self) -> u64 {
+        let (Some(files), Some(open)) = (self.files, self.segments.back()) else {
+            return 0;
+        };
+        files.index.cached_bytes
+            + files.cache.bytes_with_reads(&files.orders)
+            + open.content.tail_bytes() as u64
+    }
+
+    /// The memory of the states, which the log keeps for checkpoints.
+    pub fn states_bytes(self) -> u64 {
+        self.files
+            .map_or(0, |files| files.checkpoints.values.bytes())
+    }
+}

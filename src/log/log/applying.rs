@@ -1,0 +1,61 @@
+//! Makes the changes that another replica has made. *Hot path* of replicated streams.
+
+use super::Log;
+use super::dropping::Forgotten;
+use crate::format::changes::Change;
+use crate::{Removal, Sequence};
+
+impl Log {
+    /// Makes a change that another log has made. A removal may need further calls.
+    #[inline]
+    pub fn apply(&mut self, change: &Change<'_>) -> Forgotten {
+        match *change {
+            Change::Append(sequence, message) if sequence >= self.messages.next => {
+                self.messages.next = sequence;
+                self.append(&message);
+            }
+            Change::Append(..) => {}
+            Change::SkipTo(next, last_time) if next >= self.messages.next => {
+                self.skip_to(next);
+                self.messages.last_time = last_time;
+            }
+            Change::SkipTo(..) => {}
+            Change::Remove(first, last) if first == last => {
+                return self.apply_removal(first, Removal::Plain);
+            }
+            Change::Remove(first, last) => return self.apply_range(first, last),
+            Change::Erase(sequence) => return self.apply_removal(sequence, Removal::Erase),
+            Change::PutState(name, value) => self.put_state(name, value),
+            Change::ChangeState(name, change) => self.change_state(name, change),
+            Change::RemoveState(name) => self.remove_state(name),
+        }
+        Forgotten::All
+    }
+
+    #[inline]
+    fn apply_removal(&mut self, sequence: Sequence, how: Removal) -> Forgotten {
+        if !self.is_indexed(sequence) {
+            return Forgotten::Waiting;
+        }
+        self.remove(sequence, how);
+        Forgotten::All
+    }
+
+    /// The files hear only of what is gone, so a wave may begin between two calls.
+    fn apply_range(&mut self, first: Sequence, last: Sequence) -> Forgotten {
+        let Some(from) = self.first_in(first, last) else {
+            return Forgotten::All;
+        };
+        let forgotten = self.forget_some(&mut (from..=last));
+        let end = self
+            .first_in(from, last)
+            .unwrap_or_else(|| last.min(self.messages.next - 1) + 1);
+        if end > from {
+            self.changes += 1;
+            if let Some(files) = &mut self.files {
+                files.waves.removed.add(from, end - 1);
+            }
+        }
+        forgotten
+    }
+}

@@ -1,0 +1,240 @@
+//! Makes the changes of a log durable: gives out the orders of its files, and takes their results.
+//! *Hot path.*
+
+use super::Log;
+use crate::files::checkpointing::CheckpointSource;
+use crate::format::file_op::{FileError, FileOp, FileResult, Ticket};
+use crate::format::head::HEAD_BYTES;
+use crate::format::record::Record;
+use crate::messages::segment::{Segment, SegmentFile};
+use crate::replication::MARK_STATE;
+use crate::report::Report;
+use crate::{Position, Sequence};
+
+/// Durability.
+impl Log {
+    /// The position after all changes so far.
+    #[inline]
+    pub fn end(&self) -> Position {
+        self.replication
+            .as_ref()
+            .map_or(Position(self.changes), |own| own.end())
+    }
+
+    /// The same for the files. Only a replica counts them apart.
+    pub fn changed(&self) -> Position {
+        Position(self.changes)
+    }
+
+    /// A crash takes back nothing that happened before this position.
+    #[inline]
+    pub fn durable(&self) -> Position {
+        self.replication
+            .as_ref()
+            .map_or_else(|| self.written(), |own| own.durable())
+    }
+
+    /// How much of [`Log::changed`] is in the files.
+    #[inline]
+    pub fn written(&self) -> Position {
+        let files = self.files.as_ref();
+        Position(files.map_or(self.changes, |files| files.waves.durable()))
+    }
+
+    /// The position that makes a message durable. Until then it must not be shown.
+    pub fn position_of(&self, sequence: Sequence) -> Position {
+        if let Some(own) = &self.replication {
+            return own.position_of(sequence);
+        }
+        let Some(files) = &self.files else {
+            return self.durable();
+        };
+        let changes = files.waves.changes_for(sequence, &files.orders);
+        changes.map_or_else(|| self.end(), Position)
+    }
+
+    /// Bytes of changes that are not durable. The stream slows its publishers down if there are
+    /// many.
+    pub fn waiting_bytes(&self) -> u64 {
+        if let (Some(own), None) = (&self.replication, &self.files) {
+            return own.uncommitted_bytes();
+        }
+        let durable = |file: &SegmentFile| file.durable.max(HEAD_BYTES);
+        let waiting = |segment: &Segment| {
+            let durable = segment.file.as_ref().map(durable)?;
+            Some(u64::from(segment.content.end() - durable)).filter(|bytes| *bytes > 0)
+        };
+        self.messages.segments.iter().rev().map_while(waiting).sum()
+    }
+
+    /// Why the log can store nothing at the moment. Messages that are stored meanwhile wait in
+    /// memory.
+    pub fn fault(&self) -> Option<FileError> {
+        self.files.as_ref()?.waves.fault()
+    }
+
+    /// Lets all changes so far become durable. The owner calls this at the end of a turn in which
+    /// something rests on them. Smaller changes can wait for others.
+    pub fn flush(&mut self) {
+        if let Some(files) = &mut self.files {
+            files.waves.flush();
+        }
+    }
+
+    /// While waves are held back, none begins. So all changes meanwhile are durable together, or
+    /// not at all.
+    pub fn hold_back_waves(&mut self, is_held_back: bool) {
+        if let Some(files) = &mut self.files {
+            files.waves.hold_back(is_held_back);
+        }
+    }
+}
+
+/// Orders and their results.
+impl Log {
+    /// Takes out the orders that are due.
+    pub fn take_orders(&mut self, orders: &mut Vec<FileOp>) {
+        if self.files.as_ref().is_some_and(|files| files.is_deleted) {
+            let is_removed = self.durable() == self.end();
+            if let Some(files) = self.files.as_mut().filter(|_| !is_removed) {
+                files.remove_stream();
+            }
+        } else {
+            if let Some(files) = &mut self.files {
+                files.viewed.update(&self.views);
+                let durable = files.waves.durable();
+                if files.eraser.needs_wave(durable, &files.orders) {
+                    self.changes += u64::from(durable == self.changes);
+                    files.waves.flush();
+                }
+            }
+            self.submit();
+            if let Some(files) = self.files.as_mut().filter(|files| !files.is_resting) {
+                files.erase(&self.messages.segments);
+                files
+                    .leftovers
+                    .clear(&self.messages.segments, &mut files.orders);
+                self.remove_empty_files();
+            }
+            if let Some(files) = &mut self.files {
+                let segments = &self.messages.segments;
+                files
+                    .end_mark
+                    .write(segments, &files.waves, &mut files.orders);
+                files.compact(&self.messages, self.segment_bytes_max);
+                files.pack(segments);
+                files.indexer(&mut self.messages).order_work();
+            }
+        }
+        let before = orders.len();
+        if let Some(files) = &mut self.files {
+            files.orders.take_due(orders);
+        }
+        if let Some(own) = &mut self.replication {
+            own.hold_uncommitted(orders, before);
+        }
+    }
+
+    /// An order is done. Those that were linked to a failed one must be reported too, as failed.
+    pub fn completed(&mut self, ticket: Ticket, result: FileResult) {
+        let files = self.files.as_mut().expect("it has given the order");
+        let (messages, views) = (&mut self.messages, &mut self.views);
+        if files.completed(ticket, result, messages, views, self.changes)
+            && let Some(own) = &mut self.replication
+        {
+            own.wave_is_durable();
+        }
+    }
+
+    /// Whether the owner must call `Checkpointer::write` or `Checkpointer::put_off`, and then take
+    /// orders again. To be asked after [`Log::take_orders`].
+    #[inline]
+    pub fn wants_checkpoint(&self) -> bool {
+        self.files.as_deref().is_some_and(|files| {
+            let source = CheckpointSource {
+                files,
+                messages: &self.messages,
+                views: &self.views,
+                changes: self.changes,
+            };
+            source.has_work()
+        })
+    }
+
+    /// Whether the log waits for [`Log::retry`].
+    pub fn wants_retry(&self) -> bool {
+        self.files.as_ref().is_some_and(|files| {
+            files.wants_retry()
+                || self.views.have_failed_reads()
+                || self.messages.segments.is_spent()
+        })
+    }
+
+    /// Some time has passed: tries again what has failed, and gives up an open segment that is of
+    /// no use any more.
+    pub fn retry(&mut self) {
+        if let Some(files) = &mut self.files {
+            files.retry();
+            self.views.retry();
+            if !files.is_deleted && files.emptied.stays_spent(&self.messages) {
+                self.begin_segment();
+            }
+        }
+    }
+
+    /// The damage that was found when the log was opened or read, if any.
+    pub fn damage(&self) -> Option<&Report> {
+        self.files.as_ref()?.report.as_deref()
+    }
+
+    /// Deletes the stream with all its files. The log can only be dropped after this, when
+    /// [`Log::durable`] has reached [`Log::end`]: then no restart brings the stream back.
+    pub fn delete(&mut self) {
+        self.end_replication();
+        self.changes += 1;
+        if let Some(files) = &mut self.files {
+            files.is_deleted = true;
+            files.waves.forget_fault();
+        }
+    }
+
+    /// Begins a wave, if one is wanted and none is in flight.
+    pub(crate) fn submit(&mut self) {
+        if self
+            .replication
+            .as_ref()
+            .is_some_and(|own| own.has_open_changes())
+        {
+            return;
+        }
+        let first = self.messages.state().first;
+        let Some(files) = &mut self.files else {
+            return;
+        };
+        let is_cutting = files.checkpoints.is_cutting;
+        if !files
+            .waves
+            .take_flush(self.changes, is_cutting, &files.orders)
+        {
+            return;
+        }
+        if let Some(value) = &self.replication.as_mut().map(|own| own.submit_mark()) {
+            let name = MARK_STATE;
+            self.write_state(&Record::PutState { name, value });
+        }
+        let files = self.files.as_mut().expect("the log is in files");
+        let removed = files.waves.begin(self.changes, first);
+        self.messages.audit();
+        files.index.audit(&self.messages.segments);
+        let is_done = |last: &Segment| {
+            last.content.end() as usize > self.closing_bytes()
+                || last.is_worn(self.segment_bytes_max)
+        };
+        if self.messages.segments.back().is_some_and(is_done) {
+            // Waves with nothing but removals and skipped sequences would let it grow for ever.
+            self.open_segment(0);
+        }
+        let files = self.files.as_mut().expect("the log is in files");
+        files.write_wave(&mut self.messages, first, &removed);
+    }
+}

@@ -1,0 +1,97 @@
+//! Makes a log one of several replicas, and records its changes while it leads. *Hot path* of
+//! replicated streams.
+
+use super::Log;
+use crate::format::changes::Change;
+use crate::replication::{Applied, Replication};
+
+impl Log {
+    /// Makes the log a replica that follows. `stored` is what its files say, if anything.
+    pub fn replicate(&mut self, applied: Applied, stored: Option<Applied>) {
+        let own = Replication::new(self.replication.take(), applied, stored, self.changes);
+        self.changes += u64::from(stored != Some(applied));
+        self.replication = Some(Box::new(own));
+    }
+
+    /// The log is a replica no more. A wave that was held never begins.
+    pub fn end_replication(&mut self) {
+        let held = self.replication.take().and_then(|own| own.first_held());
+        if let (Some(files), Some(first)) = (&mut self.files, held) {
+            files.orders.cancel(first);
+        }
+    }
+
+    /// Begins to lead a log that has just become a replica, with all that it has as entry 1. That
+    /// entry is committed when the group has begun. No wave may be out.
+    pub fn lead_new_group(&mut self) {
+        let (durable, files) = (self.written(), self.files.as_ref());
+        let (next, _) = files.map_or((self.messages.next, 0), |files| files.waves.durable_end());
+        self.replicator().lead_with_first_entry(durable, next);
+        self.hold_back_waves(false);
+        self.widen_first_entry();
+    }
+
+    /// Makes the changes so far a part of entry 1, unless the first wave is out. That wave may have
+    /// failed, and no group closes entries before it is durable.
+    pub fn widen_first_entry(&mut self) {
+        if self.files().has_wave_out() {
+            return;
+        }
+        self.replicator().widen_first_entry();
+        self.flush();
+        self.submit();
+    }
+
+    #[inline]
+    pub fn is_replicated(&self) -> bool {
+        self.replication.is_some()
+    }
+
+    /// The entries that it has in memory.
+    pub fn applied(&self) -> Applied {
+        self.replication
+            .as_ref()
+            .map(|own| own.applied)
+            .unwrap_or_default()
+    }
+
+    /// Whether it is a replica that records its changes.
+    pub fn is_leading(&self) -> bool {
+        self.replication().is_some_and(|own| own.lead.is_some())
+    }
+
+    /// The entries that it would have after a crash. For a log in memory: after a rollback.
+    pub fn stored(&self) -> Applied {
+        let stored = self.replication().map(|own| own.stored(self.storage()));
+        stored.unwrap_or_default()
+    }
+
+    /// Lets a wave say which entries the log has, even if these have changed nothing.
+    pub fn store_applied(&mut self) {
+        let own = self.replication.as_ref().expect("it is a replica");
+        self.changes += u64::from(own.has_unsubmitted());
+        self.flush();
+    }
+
+    /// What is said from now on waits until the group has confirmed that this log still leads.
+    pub fn confirm_lead(&mut self) {
+        if let Some(own) = &mut self.replication {
+            own.confirm_lead();
+        }
+    }
+
+    /// Notes a change that is about to be made, if the log leads.
+    #[inline]
+    pub(crate) fn record(&mut self, change: &Change<'_>) {
+        if self.is_leading() {
+            self.record_now(change);
+        }
+    }
+
+    #[inline(never)]
+    fn record_now(&mut self, change: &Change<'_>) {
+        let undo = self.files.is_none().then(|| self.undo_of(change));
+        let own = self.replication.as_mut().expect("it is a replica");
+        own.record(change, undo.flatten());
+    }
+}

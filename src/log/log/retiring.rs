@@ -1,0 +1,114 @@
+//! Prepares the removal of files without messages. *Control path.*
+//!
+//! Such a file may have the only record of the removal of older messages, or of a state. To write
+//! these anew is a change of the log, and the file goes when that change is durable.
+
+use super::Log;
+use crate::files::Files;
+use crate::files::states::Hold;
+use crate::format::file_op::FileNumber;
+use crate::format::head::HEAD_BYTES;
+use std::ops::Range;
+
+impl Log {
+    pub(super) fn remove_empty_files(&mut self) {
+        let Some(files) = &mut self.files else {
+            return;
+        };
+        let Some(emptied) = files
+            .emptied
+            .candidates(&self.messages.segments, &mut files.orders)
+        else {
+            return;
+        };
+        let (durable, first) = (files.waves.durable(), self.messages.state().first);
+        let mut removed = Vec::new();
+        for (number, due) in emptied {
+            let segments = &self.messages.segments;
+            let index = segments.with_file(number);
+            let Some(index) = index.filter(|index| segments[*index].alive() == 0) else {
+                // It was the open segment then, and got messages again. Or a failed wave has
+                // replaced it.
+                let files = self.files.as_mut().expect("the log is in files");
+                files.emptied.forget(number);
+                continue;
+            };
+            // Commit records say that no message is left up to here. Otherwise a file may have the
+            // only record of the removal of earlier messages. Those go one at a time: if a crash
+            // brought back one of two files, it could be the wrong one.
+            let is_oldest = segments[index + 1].base <= first;
+            let due = due.or_else(|| self.prepare_removal(index, is_oldest));
+            // The removal takes the index file along, so it must not overtake its write.
+            let is_indexed = |files: &Files| files.index.writing == Some(number);
+            if self.files.as_deref().is_some_and(is_indexed) {
+                break;
+            }
+            if due.is_some_and(|due| due <= durable) {
+                removed.push(number);
+                if !is_oldest {
+                    break;
+                }
+            }
+        }
+        if let Some(files) = &mut self.files {
+            files.emptied.remove(removed, &mut files.orders);
+        }
+    }
+
+    /// Writes anew what only the segment's file says about others. Returns the changes that must be
+    /// durable before the file goes, or `None` if it is still needed.
+    fn prepare_removal(&mut self, index: usize, is_oldest: bool) -> Option<u64> {
+        let number = self.messages.segments[index].number();
+        if self
+            .files
+            .as_ref()?
+            .has_leftovers_at(&self.messages.segments, index)
+        {
+            return None;
+        }
+        loop {
+            let files = self
+                .files
+                .as_mut()
+                .filter(|files| !files.is_in_use(number))?;
+            let segments = &self.messages.segments;
+            let has_any = |range: Range<FileNumber>| {
+                let next = segments.partition_point(|segment| segment.number() < range.start);
+                segments
+                    .get(next)
+                    .is_some_and(|segment| segment.number() < range.end)
+            };
+            match files.states.hold(number, has_any) {
+                None => break,
+                Some(Hold::Value) => return None,
+                Some(Hold::Removal(name)) => self.remove_state(&name),
+            }
+        }
+        let (files, segments) = (self.files.as_mut()?, &mut self.messages.segments);
+        if !is_oldest {
+            for earlier in 0..index {
+                let end = segments[earlier + 1].base;
+                let segment = &mut segments[earlier];
+                let Some(file) = &mut segment.file else {
+                    continue;
+                };
+                let count = file.removed_in.len();
+                file.removed_in.retain(|removed_in| *removed_in != number);
+                if file.removed_in.len() < count {
+                    for hole in segment.holes(end) {
+                        files.waves.removed.add(*hole.start(), *hole.end());
+                    }
+                    self.changes += 1;
+                }
+            }
+        }
+        let last = segments.back().and_then(|segment| segment.file.as_ref());
+        if last.is_none_or(|file| file.durable <= HEAD_BYTES) {
+            // It needs a commit record first, or this file has the only one.
+            self.changes += 1;
+        }
+        self.changes += u64::from(files.manifests.must_release(number));
+        files.emptied.schedule(number, self.changes);
+        Some(self.changes)
+    }
+}

@@ -1,0 +1,80 @@
+//! Changes the states of a log, and reads them. *Both paths.*
+
+use super::Log;
+use crate::format::changes::Change;
+use crate::format::checkpoint::SavedState;
+use crate::format::record::Record;
+use std::collections::BTreeMap;
+
+impl Log {
+    /// Keeps `value` under `name`: the state of a consumer, or the stream's configuration. After a
+    /// restart the log gives it back, with the changes since.
+    pub fn put_state(&mut self, name: &[u8], value: &[u8]) {
+        self.record(&Change::PutState(name, value));
+        self.write_state(&Record::PutState { name, value });
+    }
+
+    /// Adds a change to a state. The log does not look into it.
+    pub fn change_state(&mut self, name: &[u8], change: &[u8]) {
+        self.record(&Change::ChangeState(name, change));
+        self.write_state(&Record::ChangeState { name, change });
+    }
+
+    pub fn remove_state(&mut self, name: &[u8]) {
+        self.record(&Change::RemoveState(name));
+        self.write_state(&Record::RemoveState { name });
+        if let Some(files) = &mut self.files {
+            files.states.note_removed_by(name, self.changes);
+        }
+    }
+
+    pub(super) fn write_state(&mut self, record: &Record<'_>) {
+        self.changes += 1;
+        if self.files.is_none() {
+            if let Some(own) = &mut self.replication {
+                own.states.note(record);
+            }
+            return;
+        }
+        let segment = self.open_segment(0);
+        let number = segment.number();
+        let closed = segment.append_record(record);
+        self.note_closed(number, closed);
+        if let Some(files) = &mut self.files {
+            files.states.note(record, number);
+            files.checkpoints.note_state(record);
+        }
+    }
+
+    /// The states as the changes so far have them. A log in memory has them only as a replica.
+    pub fn states(&self) -> &BTreeMap<Box<[u8]>, SavedState> {
+        static NONE: BTreeMap<Box<[u8]>, SavedState> = BTreeMap::new();
+        match (&self.files, &self.replication) {
+            (Some(files), _) => files.checkpoints.values.all(),
+            (None, Some(own)) => own.states.all(),
+            (None, None) => &NONE,
+        }
+    }
+
+    /// Writes a state anew as it is. Other replicas do not hear of that.
+    pub fn rewrite_state(&mut self, name: &[u8]) {
+        let Some(SavedState { value, changes }) = self.states().get(name).cloned() else {
+            return self.write_state(&Record::RemoveState { name });
+        };
+        self.write_state(&Record::PutState {
+            name,
+            value: &value,
+        });
+        for change in &changes {
+            self.write_state(&Record::ChangeState { name, change });
+        }
+    }
+
+    /// A state that its owner should put anew, because the log keeps all its changes in memory.
+    pub fn take_overgrown_state(&mut self) -> Option<Box<[u8]>> {
+        match &mut self.files {
+            Some(files) => files.checkpoints.values.take_overgrown(),
+            None => self.replication.as_mut()?.states.take_overgrown(),
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Ends an opening: compares the log with its end mark and its manifest, and reports what is lost.
+//! *Control path.*
+
+use super::{Opened, Opening, Step};
+use crate::files::checkpointing::SMALL_LOG_BYTES;
+use crate::files::end::EndMark;
+use crate::format::file_op::FileNumber;
+use crate::format::manifest::{self, Manifest, Standing};
+use crate::log::Log;
+use crate::log::dropping::Forgotten;
+use crate::messages::segment::Segment;
+use crate::report::Report;
+use crate::states::CONFIG_STATE;
+
+impl Opening {
+    pub(super) fn finish(&mut self) -> Step {
+        let mut log = self
+            .log
+            .take()
+            .unwrap_or_else(|| self.new_log(self.first, None));
+        // Files with older messages may have come back: their removal was not synced.
+        let first = self.first_alive;
+        match log.forget_some(&mut (0..=first.saturating_sub(1))) {
+            Forgotten::All => {}
+            Forgotten::More | Forgotten::Waiting => {
+                self.log = Some(log);
+                return Step::More;
+            }
+        }
+        self.reach_end_mark(&mut log);
+        self.compare_with_manifest(&mut log);
+        self.report_doubts(&mut log);
+        self.report.remove_lost(&(0..=first.saturating_sub(1)));
+        let (bytes, end) = (
+            log.messages.segments.bytes(),
+            log.messages.segments.durable_place(),
+        );
+        let files = log.files.as_mut().expect("the log is in files");
+        let is_there = |file| log.messages.segments.with_file(file).is_some();
+        let has_states = files.states.files_with_values().all(is_there);
+        let is_sound = self.report == Report::default() && has_states && end >= self.resumed_end;
+        if self.resumed_bytes.is_some() && !is_sound {
+            return self.begin_again();
+        }
+        let own = &mut files.checkpoints;
+        own.values.set(&self.states);
+        own.written_since = self.read_bytes;
+        own.last_bytes = self.resumed_bytes.unwrap_or(0);
+        own.is_large = self.resumed_bytes.is_some();
+        own.is_outdated = self.has_unused_checkpoint
+            || own.is_large && self.resumed_config.as_ref() != self.states.get(CONFIG_STATE);
+        let mut listed = self.listed.iter();
+        own.has_draft_file = listed.any(|file| file.0 == FileNumber::CHECKPOINT_DRAFT);
+        let has_all = self.resumed_bytes.is_some() || bytes <= SMALL_LOG_BYTES;
+        own.last = (self.is_durable && has_all).then_some((0, bytes));
+        files.mark_opened(self.next_ticket, &self.report, &mut log.messages);
+        Step::Done(Box::new(Opened {
+            log,
+            states: std::mem::take(&mut self.states),
+            report: std::mem::take(&mut self.report),
+        }))
+    }
+
+    /// Reports what the end mark names and the files lack, and uses up its sequences. Begins a new
+    /// segment if the last one can take no more records.
+    fn reach_end_mark(&mut self, log: &mut Log) {
+        let last = log
+            .messages
+            .segments
+            .back()
+            .and_then(|last| last.file.as_ref());
+        let last = last.filter(|file| file.durable > 0).map(|file| file.number);
+        // The segments after a copy are lost. Nothing can be added to it.
+        let mut is_closed = self.is_copy || self.is_damaged;
+        let mut missing = None;
+        if let Some(mark) = self.end_mark {
+            missing = mark.previous.filter(|newest| Some(newest.number) > last);
+            if let Some(newest) = missing {
+                self.report
+                    .damaged
+                    .push((newest.number, newest.length.into()));
+                self.report.missing.push(newest.number);
+                self.doubts.gaps.push((newest.number.0, 0));
+                is_closed = true;
+            }
+            if log.messages.next < mark.base {
+                self.report.add_lost(log.messages.next, mark.base);
+                (log.messages.next, log.messages.last_time) = (mark.base, mark.last_time);
+            }
+        }
+        if let Some(files) = &mut log.files {
+            files.end_mark = EndMark::found(self.end_mark);
+            if is_closed && last.is_some() {
+                let mut file = files.names.next_file();
+                file.missing_previous = missing;
+                let missing = missing.map(|missing| (missing.number, file.number));
+                files.manifests.missing.extend(missing);
+                log.messages
+                    .segments
+                    .push_back(Segment::new(log.messages.next, Some(file)));
+            }
+        }
+    }
+
+    /// Reports the files that the manifest names and that are not there, and the reverse.
+    fn compare_with_manifest(&mut self, log: &mut Log) {
+        let Some(files) = &mut log.files else {
+            return;
+        };
+        let Some((mut manifest, place)) = self.manifest.take() else {
+            // What is missing must be written down, also beside a single segment.
+            let is_needed = !files.manifests.missing.is_empty();
+            files.manifests.written = is_needed.then(Manifest::default);
+            return;
+        };
+        // After a later one, files may have been removed that this one needs.
+        let is_last = manifest.file == self.last_written
+            && !self.doubts.has_loss_after(manifest::NAME, place);
+        for (number, standing) in &manifest.closed {
+            let index = self.starts.partition_point(|(file, _)| file < number);
+            let Some((next, start)) = self.starts.get(index).filter(|(file, _)| file != number)
+            else {
+                continue;
+            };
+            let before = match standing {
+                Standing::Needed if is_last => *next,
+                Standing::Missing { before } => *before,
+                Standing::Needed | Standing::Spare => continue,
+            };
+            files.manifests.missing.push((*number, before));
+            self.report.missing.push(*number);
+            self.doubts.gaps.push((number.0, 0));
+            let base = log
+                .messages
+                .segments
+                .get(index)
+                .map_or(0, |segment| segment.base);
+            let base = self.headless.get(next).copied().flatten().unwrap_or(base);
+            if !self.report.lost.iter().any(|lost| lost.contains(start)) {
+                self.report.add_lost(*start, base);
+            }
+        }
+        self.report.lost.sort_by_key(|lost| *lost.start());
+        for segment in log
+            .messages
+            .segments
+            .iter()
+            .filter(|segment| segment.alive() == 0)
+        {
+            let number = segment.number();
+            let is_unexpected = match manifest.closed.get(&number) {
+                None => number < manifest.file,
+                Some(standing) => matches!(standing, Standing::Missing { .. }),
+            };
+            if is_unexpected {
+                files.emptied.unexpected.insert(number);
+                self.report.unexpected.push(number);
+            }
+        }
+        if !is_last {
+            // No segment has this number, so the next wave writes a manifest.
+            manifest.file = FileNumber(0);
+        }
+        files.manifests.written = Some(manifest);
+    }
+
+    fn report_doubts(&mut self, log: &mut Log) {
+        self.doubts.forget(manifest::NAME);
+        self.report.doubts = self.doubts.of(&self.states);
+        self.report.gaps.clone_from(&self.doubts.gaps);
+        if let Some(files) = &mut log.files {
+            for (name, file) in self.doubts.lost() {
+                files.states.note_lost(name, file);
+            }
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! The damage that a log has found in its files. *Control path.*
+
+use crate::Sequence;
+use crate::format::file_op::FileNumber;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+/// What an operator should know about the files.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// Messages that were durable and are lost, or sequences that had none.
+    pub lost: Vec<RangeInclusive<Sequence>>,
+    /// Files with bytes that should be records and are none, and how many.
+    pub damaged: Vec<(FileNumber, u64)>,
+    /// Records of messages whose sequence was used before them. They are ignored.
+    pub misplaced: u64,
+    /// Files that belong to no log, or are damaged as a whole.
+    pub quarantined: Vec<FileNumber>,
+    /// Segments that the log needs, and that are not there.
+    pub missing: Vec<FileNumber>,
+    /// Segments that the log had given up. They are set aside when no state rests on them.
+    pub unexpected: Vec<FileNumber>,
+    /// Where records are lost of which nothing is known. Ascending.
+    pub gaps: Vec<Place>,
+    /// The states that may not be as they were written last.
+    pub doubts: BTreeMap<Box<[u8]>, Doubt>,
+}
+
+/// A file, and an offset in it.
+pub type Place = (u32, u32);
+
+/// Why a state may not be the one that was written last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Doubt {
+    /// A record of it is lost, and no later value replaces that.
+    Lost,
+    /// There are gaps after its value. So many changes come before the first one, and before the
+    /// last one.
+    Gaps { first: usize, last: usize },
+}
+
+impl Report {
+    /// Whether a message or a state may be missing. A torn erasure damages only what is gone.
+    pub fn has_losses(&self) -> bool {
+        let has_files = !self.missing.is_empty() || !self.unexpected.is_empty();
+        let has_holes = !self.lost.is_empty() || !self.gaps.is_empty() || !self.doubts.is_empty();
+        has_files || has_holes || self.misplaced > 0
+    }
+
+    /// Whether the next start would find something of it again. Files in quarantine are out of its
+    /// way, and any crash during the first wave of a segment can leave one.
+    pub(crate) fn is_lasting(&self) -> bool {
+        self.has_losses() || !self.damaged.is_empty()
+    }
+
+    /// The sequences from `from` up to `next` may be lost.
+    pub(crate) fn add_lost(&mut self, from: Sequence, next: Sequence) {
+        if from < next {
+            self.lost.push(from..=next - 1);
+        }
+    }
+
+    /// These messages were removed, so they are not lost.
+    pub(crate) fn remove_lost(&mut self, removed: &RangeInclusive<Sequence>) {
+        let lost = std::mem::take(&mut self.lost);
+        for range in lost {
+            let (start, end) = range.into_inner();
+            let before = start..=end.min(removed.start().saturating_sub(1));
+            let after = start.max(removed.end().saturating_add(1))..=end;
+            if *removed.start() > 0 && !before.is_empty() {
+                self.lost.push(before);
+            }
+            if !after.is_empty() {
+                self.lost.push(after);
+            }
+        }
+    }
+}

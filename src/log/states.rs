@@ -1,0 +1,86 @@
+//! The values of the *states*: named byte strings that a log keeps beside its messages. *Both
+//! paths.*
+//!
+//! Invariant: the count of bytes is that of all values and their changes.
+
+use crate::format::checkpoint::SavedState;
+use crate::format::record::Record;
+use std::collections::BTreeMap;
+
+/// The name of the state that is the configuration of the log's owner.
+pub const CONFIG_STATE: &[u8] = b".";
+
+/// The states, as the records so far have them.
+#[derive(Debug, Default)]
+pub(crate) struct StateValues {
+    values: BTreeMap<Box<[u8]>, SavedState>,
+    values_bytes: usize,
+    /// States with so many changes that a new value would be shorter.
+    overgrown: Vec<Box<[u8]>>,
+}
+
+/// After so many changes, a state is written anew if they are longer than its value.
+const CHANGES_STEP: usize = 128;
+
+/// The memory of a value or a change beside its bytes.
+const VALUE_EXTRA_BYTES: usize = 40;
+
+fn memory_of(state: &SavedState) -> usize {
+    let values = std::iter::once(&state.value).chain(&state.changes);
+    values.map(|value| value.len() + VALUE_EXTRA_BYTES).sum()
+}
+
+impl StateValues {
+    pub(crate) fn all(&self) -> &BTreeMap<Box<[u8]>, SavedState> {
+        &self.values
+    }
+
+    pub(crate) fn into_all(self) -> BTreeMap<Box<[u8]>, SavedState> {
+        self.values
+    }
+
+    /// The memory of all values and changes.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.values_bytes as u64
+    }
+
+    pub(crate) fn take_overgrown(&mut self) -> Option<Box<[u8]>> {
+        self.overgrown.pop()
+    }
+
+    /// The states that an opening has found.
+    pub(crate) fn set(&mut self, values: &BTreeMap<Box<[u8]>, SavedState>) {
+        self.values.clone_from(values);
+        self.values_bytes = values.values().map(memory_of).sum();
+    }
+
+    /// Follows a record of a state.
+    pub(crate) fn note(&mut self, record: &Record<'_>) {
+        let replaced = match *record {
+            Record::PutState { name, value } => {
+                let (value, changes) = (value.to_vec(), Vec::new());
+                let state = SavedState { value, changes };
+                self.values_bytes += memory_of(&state);
+                self.values.insert(name.into(), state)
+            }
+            Record::ChangeState { name, change } => return self.note_change(name, change),
+            Record::RemoveState { name } => self.values.remove(name),
+            _ => None,
+        };
+        self.values_bytes -= replaced.as_ref().map_or(0, memory_of);
+    }
+
+    fn note_change(&mut self, name: &[u8], change: &[u8]) {
+        let Some(state) = self.values.get_mut(name) else {
+            return;
+        };
+        state.changes.push(change.to_vec());
+        self.values_bytes += change.len() + VALUE_EXTRA_BYTES;
+        let bytes = || state.changes.iter().map(Vec::len).sum::<usize>();
+        let is_long = change.len() > 1024 || state.changes.len() % CHANGES_STEP == 0;
+        let is_known = || self.overgrown.last().is_some_and(|last| **last == *name);
+        if is_long && bytes() > state.value.len() && !is_known() {
+            self.overgrown.push(name.into());
+        }
+    }
+}
