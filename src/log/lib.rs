@@ -29,7 +29,8 @@
 //!   change that it states. It leaves when [`Log::durable`] has reached this position.
 //! - Long work is done in slices. [`Found::More`], or `None` where it says so, means: call again in
 //!   a later slice, with the same value.
-//! - Searches count their work in [`Messages::meter`]. A loop over searches ends at [`Messages::slice`].
+//! - Searches count their work in [`Messages::meter`]. A loop over searches ends at
+//!   [`Messages::slice`].
 //! - A log in files needs [`Log::flush`] at the end of a turn in which something rests on it. Then
 //!   [`Log::take_orders`] gives the work for files, and [`Log::completed`] takes the results.
 //!   [`Opening`] makes a log of the files that are there.
@@ -40,13 +41,15 @@
 //! - Records of files stay in memory until [`LogCache::free`] frees them.
 //!
 //! Choices that shape it
-//! - A commit record ends each wave, and its absence makes the wave invalid. See `files/writer.rs`.
+//! - Changes are written in *commit batches*. A commit record ends each batch, and its absence
+//!   makes the batch invalid. See `files/writer.rs`.
 //! - Files have a number as their name, not the first sequence: after a failed write, two files can
 //!   begin with the same sequence.
 //! - Consumers, configuration and sources are *states* under a name. The log does not look into
 //!   them.
 //! - The place, size, time and subject of a message are its *entry*, 24 bytes. Those of a closed
-//!   segment may be on the disk only, so a search or a removal may have to wait: `files/indexing.rs`.
+//!   segment may be on the disk only, so a search or a removal may have to wait:
+//!   `files/indexing.rs`.
 //!
 //! Invariants
 //! - No sequence is used twice, and the sequences of messages ascend.

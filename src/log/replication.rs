@@ -5,9 +5,9 @@
 //! The log of a follower gets committed entries only (`Log::apply`).
 //!
 //! Invariants
-//! - Files have committed changes only: a wave ends with an entry, and its orders are held until
+//! - Files have committed changes only: a batch ends with an entry, and its orders are held until
 //!   that entry is committed. So a leader that is deposed opens its files again, as after a crash.
-//! - Each wave says which entries the files have then: the state [`MARK_STATE`].
+//! - Each batch says which entries the files have then: the state [`MARK_STATE`].
 
 use crate::codec::{Put, Take};
 use crate::format::changes::Change;
@@ -36,13 +36,13 @@ pub struct Applied {
 #[derive(Debug)]
 pub struct Replication {
     pub(crate) applied: Applied,
-    /// That of the last wave that has begun, and of the last one that is durable.
+    /// That of the last batch that has begun, and of the last one that is durable.
     submitted: Applied,
     stored: Applied,
     /// Counts recorded changes and reads. The log's own housekeeping does not move it.
     position: u64,
     pub(crate) lead: Option<Box<Lead>>,
-    /// The orders of a wave whose last entry is not committed.
+    /// The orders of a batch whose last entry is not committed.
     held: Vec<FileOp>,
     /// A follower has applied a part of an entry.
     is_amid_entry: bool,
@@ -152,7 +152,7 @@ impl Replication {
         lead.map_or(0, |lead| (lead.open.len() + lead.closed_bytes) as u64)
     }
 
-    pub(crate) fn wave_is_durable(&mut self) {
+    pub(crate) fn batch_is_durable(&mut self) {
         self.stored = self.submitted;
     }
 
@@ -165,7 +165,7 @@ impl Replication {
         }
     }
 
-    /// Whether the log has entries of which no wave tells.
+    /// Whether the log has entries of which no batch tells.
     pub(crate) fn has_unsubmitted(&self) -> bool {
         self.submitted != self.applied
     }
@@ -212,7 +212,7 @@ impl Replication {
         lead.undo.extend(undo.map(|undo| (self.position, undo)));
     }
 
-    /// A wave begins. Returns the value of [`MARK_STATE`] for it.
+    /// A batch begins. Returns the value of [`MARK_STATE`] for it.
     pub(crate) fn submit_mark(&mut self) -> Vec<u8> {
         self.submitted = self.applied;
         let Applied {
@@ -225,7 +225,7 @@ impl Replication {
         value
     }
 
-    /// Holds the orders of a wave, among those from `from` on, until its last entry is committed.
+    /// Holds the orders of a batch, among those from `from` on, until its last entry is committed.
     pub(crate) fn hold_uncommitted(&mut self, orders: &mut Vec<FileOp>, from: usize) {
         let lead = self.lead.as_ref();
         match lead.is_some_and(|lead| lead.committed.applied.index < self.submitted.index) {
@@ -256,7 +256,7 @@ impl Replicator<'_> {
         self.own.applied = applied;
     }
 
-    /// While a follower has applied only a part of an entry, no wave begins.
+    /// While a follower has applied only a part of an entry, no batch begins.
     pub fn set_amid_entry(&mut self, is_amid: bool) {
         self.own.is_amid_entry = is_amid;
     }

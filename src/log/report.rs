@@ -48,7 +48,7 @@ impl Report {
     }
 
     /// Whether the next start would find something of it again. Files in quarantine are out of its
-    /// way, and any crash during the first wave of a segment can leave one.
+    /// way, and any crash during the first batch of a segment can leave one.
     pub(crate) fn is_lasting(&self) -> bool {
         self.has_losses() || !self.damaged.is_empty()
     }

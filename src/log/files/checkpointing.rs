@@ -7,8 +7,8 @@
 //! | a log becomes large, or the configuration of a large one changes | the head at least |
 //! | damage is found | a head that fits no files, so that each start finds the damage again |
 //!
-//! A checkpoint begins when waves have all changes (`draft.rs`). It takes the place of the last one
-//! when all that it says is durable.
+//! A checkpoint begins when batches have all changes (`draft.rs`). It takes the place of the last
+//! one when all that it says is durable.
 //!
 //! Invariant: a checkpoint never says more than the segments do.
 
@@ -54,7 +54,7 @@ pub(crate) struct Checkpoints {
     out: Option<Out>,
     /// Writes that have failed one after the other.
     failures: u32,
-    /// The open segment is being cut to its length, so no wave may begin.
+    /// The open segment is being cut to its length, so no batch may begin.
     pub(crate) is_cutting: bool,
     is_eager: bool,
     /// What the owner has put into the checkpoint from which the log was opened.
@@ -148,8 +148,8 @@ impl Checkpoints {
     /// Work on files is done. A checkpoint that could not be written costs only time.
     pub(super) fn note_result(&mut self, purpose: &Purpose, error: Option<FileError>) {
         match (purpose, error) {
-            (Purpose::Wave(wave), None) => self.written_since += wave.bytes(),
-            (Purpose::Wave(_), Some(_)) => self.give_up(),
+            (Purpose::CommitBatch(batch), None) => self.written_since += batch.bytes(),
+            (Purpose::CommitBatch(_), Some(_)) => self.give_up(),
             (Purpose::Checkpoint, _) => {
                 self.is_cutting = false;
                 match (self.out.take().expect("its orders were out"), error) {
@@ -311,13 +311,13 @@ impl Checkpointer<'_> {
     fn begin_draft(&mut self) -> Option<Box<Draft>> {
         let open = self.messages.segments.back()?;
         let is_written = open.file.as_ref()?.durable > 0 && !open.must_stay_open();
-        let can_write = is_written && self.files.as_ref()?.waves.fault().is_none();
+        let can_write = is_written && self.files.as_ref()?.writer.fault().is_none();
         let kind = self
             .source()
             .due()
             .filter(|kind| can_write || *kind == Kind::Void);
         let files = self.files.as_mut()?;
-        let has_all = files.waves.has_all(self.changes);
+        let has_all = files.writer.has_all(self.changes);
         files.checkpoints.is_waiting = can_write && kind.is_some();
         let (kind, is_stopping) = (kind?, files.end_mark.is_wanted);
         let is_copied = |segment: &Segment| files.compactor.has(segment.number());
@@ -374,13 +374,13 @@ impl Checkpointer<'_> {
         let mut works = Vec::new();
         if is_last
             && files.end_mark.is_wanted
-            && files.orders.wave().is_none()
+            && files.orders.batch().is_none()
             && let Some(open) = self.messages.segments.back_mut()
             && let Some(file) = open.file.as_mut()
             && file.durable > 0
             && file.allocated > file.durable
         {
-            // Without reserved space, any further wave changes the length of the file.
+            // Without reserved space, any further batch changes the length of the file.
             let bytes = file.durable;
             file.allocated = bytes;
             works.push((file.number, Work::Truncate { bytes }));

@@ -1,8 +1,8 @@
-//! The share that the other parts of the files have in a wave: the records that they add to it, and
-//! what its result means for them. *Hot path.*
+//! The share that the other parts of the files have in a batch: the records that they add to it,
+//! and what its result means for them. *Hot path.*
 
 use super::Files;
-use super::writer::Wave;
+use super::writer::CommitBatch;
 use crate::Sequence;
 use crate::format::file_op::FileError;
 use crate::format::head::HEAD_BYTES;
@@ -14,8 +14,8 @@ use crate::messages::segments::Segments;
 use std::ops::RangeInclusive;
 
 impl Files {
-    /// Adds the records of all parts to the wave that has begun, and orders its write.
-    pub(crate) fn write_wave(
+    /// Adds the records of all parts to the batch that has begun, and orders its write.
+    pub(crate) fn write_batch(
         &mut self,
         messages: &mut Messages,
         first: Sequence,
@@ -41,7 +41,7 @@ impl Files {
             let name = manifest::NAME;
             self.append_record(segments, &Record::ChangeState { name, change });
         }
-        self.waves
+        self.writer
             .submit(messages, first, &mut self.cache, &mut self.orders);
     }
 
@@ -53,30 +53,30 @@ impl Files {
         }
     }
 
-    pub(crate) fn wave_is_durable(&mut self, wave: Wave, segments: &mut Segments) {
-        self.eraser.wave_is_durable(wave.file, wave.start);
-        self.states.mark_durable(wave.changes);
-        self.waves.mark_durable(wave, segments);
+    pub(crate) fn batch_is_durable(&mut self, batch: CommitBatch, segments: &mut Segments) {
+        self.eraser.batch_is_durable(batch.file, batch.start);
+        self.states.mark_durable(batch.changes);
+        self.writer.mark_durable(batch, segments);
         self.cache.free_written(segments);
     }
 
-    /// The file of a failed wave gets nothing more. All that is not durable goes to a new one.
-    pub(super) fn wave_has_failed(
+    /// The file of a failed batch gets nothing more. All that is not durable goes to a new one.
+    pub(super) fn batch_has_failed(
         &mut self,
-        wave: Wave,
+        batch: CommitBatch,
         error: FileError,
         segments: &mut Segments,
     ) {
-        let index = segments.with_file(wave.file);
-        let index = index.expect("a segment stays while its wave is in flight");
+        let index = segments.with_file(batch.file);
+        let index = index.expect("a segment stays while its batch is in flight");
         let mut later = segments.split_off(index);
-        self.waves.mark_failed(error);
-        let (durable_next, _) = self.waves.durable_end();
+        self.writer.mark_failed(error);
+        let (durable_next, _) = self.writer.durable_end();
         let base = durable_next.max(later[0].base);
         let mut segment = Segment::new(base, Some(self.names.next_file()));
         let number = segment.number();
         let mut removed = Vec::new();
-        for (old, from) in later.iter().zip([wave.start, HEAD_BYTES]) {
+        for (old, from) in later.iter().zip([batch.start, HEAD_BYTES]) {
             let content = old.content.from(from).concat();
             let mut rest = &content[..];
             while let Some(bytes) = record::first(rest) {
@@ -89,7 +89,7 @@ impl Files {
                         }
                     }
                     Some(Record::Commit(_)) | None => {}
-                    // The next wave has its own.
+                    // The next batch has its own.
                     Some(record) if record.state_name() == Some(manifest::NAME) => {}
                     Some(record) => {
                         if let Record::Removed(ranges) = record {
@@ -105,24 +105,24 @@ impl Files {
         if later[0].file.as_ref().is_some_and(|file| file.durable > 0) {
             let mut old = later.swap_remove_front(0);
             if let Some(old) = &mut old {
-                old.truncate(wave.start);
+                old.truncate(batch.start);
                 if let Some(file) = &mut old.file {
                     file.has_leftovers = true;
                 }
                 if old.alive() == 0 {
-                    self.emptied.add(wave.file);
+                    self.emptied.add(batch.file);
                 }
             }
             segments.extend(old);
-            self.leftovers.add_tail(wave.file);
-            self.index.write_later(wave.file);
+            self.leftovers.add_tail(batch.file);
+            self.index.write_later(batch.file);
         } else {
-            self.leftovers.add_stray(wave.file);
+            self.leftovers.add_stray(batch.file);
         }
         segments.push_back(segment);
-        self.cache.forget(|number| number >= wave.file);
+        self.cache.forget(|number| number >= batch.file);
         for segment in segments.range_mut(index..) {
-            if segment.number() == wave.file {
+            if segment.number() == batch.file {
                 segment.content.close_early();
             }
             let number = segment.number();

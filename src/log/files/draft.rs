@@ -12,7 +12,7 @@
 //! | the parts of the memo | an empty part | the newest file u32, and its length u32
 //! ```
 //!
-//! Invariant: no segment is copied meanwhile, and a wave that fails ends the draft.
+//! Invariant: no segment is copied meanwhile, and a batch that fails ends the draft.
 
 use super::checkpointing::{CheckpointSource, MemoPlace, MemoSource};
 use crate::format::body::{BodyWriter, add_field};
@@ -106,7 +106,7 @@ impl Draft {
     /// Adds the last part, if all that the others say is durable. Returns whether it is.
     pub(crate) fn finish(&mut self, log: CheckpointSource<'_>) -> bool {
         // A start from this checkpoint would not know what is still to be overwritten.
-        if log.files.waves.durable() < self.changes
+        if log.files.writer.durable() < self.changes
             || log
                 .files
                 .eraser

@@ -132,9 +132,9 @@ impl Files {
             || self.leftovers.has_tail(number)
     }
 
-    /// Whether a wave, an erasure, a view or a copy needs a file.
+    /// Whether a batch, an erasure, a view or a copy needs a file.
     pub(crate) fn is_in_use(&self, file: FileNumber) -> bool {
-        self.orders.wave().is_some_and(|wave| wave.file == file)
+        self.orders.batch().is_some_and(|batch| batch.file == file)
             || self.eraser.has_any_in(file, &self.orders)
             || self.viewed.has(file)
             || self.compactor.has(file)

@@ -1,7 +1,7 @@
 //! The *end mark*: a small file that says how far the log had come at a clean stop. *Control path.*
 //!
-//! Only a later wave or segment proves that a wave was durable. So without the mark, damage at the
-//! end of the newest segment looks like a write that a crash has torn, and the sequences there
+//! Only a later batch or segment proves that a batch was durable. So without the mark, damage at
+//! the end of the newest segment looks like a write that a crash has torn, and the sequences there
 //! would be given again.
 //!
 //! The mark has the form of the head of a next segment: it names the newest file with its length,
@@ -9,7 +9,7 @@
 //! is not synced: without a valid mark, a start does what it does after a crash.
 
 use super::orders::{Orders, Purpose};
-use super::writer::Waves;
+use super::writer::CommitWriter;
 use crate::format::file_op::{FileNumber, Work};
 use crate::format::head::Head;
 use crate::format::record::Salt;
@@ -42,12 +42,18 @@ impl EndMark {
         self.failures += 1;
     }
 
-    /// Orders the mark if it is wanted, as soon as no wave is in flight.
-    pub(crate) fn write(&mut self, segments: &Segments, waves: &Waves, orders: &mut Orders) {
+    /// Orders the mark if it is wanted, as soon as no batch is in flight.
+    pub(crate) fn write(
+        &mut self,
+        segments: &Segments,
+        writer: &CommitWriter,
+        orders: &mut Orders,
+    ) {
         if !self.is_wanted {
             return;
         }
-        let is_writing = |purpose: &Purpose| matches!(purpose, Purpose::Wave(_) | Purpose::MarkEnd);
+        let is_writing =
+            |purpose: &Purpose| matches!(purpose, Purpose::CommitBatch(_) | Purpose::MarkEnd);
         if orders.purposes().any(is_writing) || self.failures >= ATTEMPTS {
             return;
         }
@@ -56,7 +62,7 @@ impl EndMark {
         let Some(newest) = segments.iter().rposition(is_written) else {
             return;
         };
-        let (base, last_time) = waves.durable_end();
+        let (base, last_time) = writer.durable_end();
         let mark = Head {
             stream: orders.directory.number,
             number: FileNumber::END_MARK,

@@ -4,10 +4,10 @@
 //!
 //! Invariants
 //! - The removal is durable first. If a crash tears the new record, the message is not missed.
-//! - No record of the last wave is overwritten: a damaged last wave looks torn, and a recovery
-//!   would cut it off. If no other wave comes, an empty one is written.
-//! - The wave of the removal says that the message is to be overwritten, and no checkpoint passes
-//!   that wave before it is. So the next start does what a crash has left undone.
+//! - No record of the last batch is overwritten: a damaged last batch looks torn, and a recovery
+//!   would cut it off. If no other batch comes, an empty one is written.
+//! - The batch of the removal says that the message is to be overwritten, and no checkpoint passes
+//!   that batch before it is. So the next start does what a crash has left undone.
 
 use super::orders::{Orders, Purpose};
 use crate::Sequence;
@@ -22,10 +22,10 @@ use std::ops::{Range, RangeInclusive};
 #[derive(Debug, Default)]
 pub(crate) struct Eraser {
     waiting: Vec<Erasure>,
-    /// Those since the last wave.
+    /// Those since the last batch.
     unrecorded: Ranges,
-    /// Where the last wave begins that is durable.
-    last_wave: (FileNumber, u32),
+    /// Where the last batch begins that is durable.
+    last_batch: (FileNumber, u32),
 }
 
 /// The record of a removed message.
@@ -49,7 +49,7 @@ impl Eraser {
         self.waiting.push(Erasure { file, range, due });
     }
 
-    /// The messages of which the next wave must say that they are to be overwritten.
+    /// The messages of which the next batch must say that they are to be overwritten.
     pub(super) fn take_unrecorded(&mut self) -> Vec<RangeInclusive<Sequence>> {
         self.unrecorded.take(0)
     }
@@ -66,17 +66,17 @@ impl Eraser {
         all.any(|erasure| erasure.file == file)
     }
 
-    /// Whether a message in the last wave is to be overwritten, and no further wave is in flight.
+    /// Whether a message in the last batch is to be overwritten, and no further batch is in flight.
     #[inline]
-    pub(crate) fn needs_wave(&self, durable: u64, orders: &Orders) -> bool {
+    pub(crate) fn needs_batch(&self, durable: u64, orders: &Orders) -> bool {
         let is_in_last = |erasure: &Erasure| {
-            erasure.due <= durable && (erasure.file, erasure.range.start) >= self.last_wave
+            erasure.due <= durable && (erasure.file, erasure.range.start) >= self.last_batch
         };
-        self.waiting.iter().any(is_in_last) && orders.wave().is_none()
+        self.waiting.iter().any(is_in_last) && orders.batch().is_none()
     }
 
-    pub(crate) fn wave_is_durable(&mut self, file: FileNumber, start: u32) {
-        self.last_wave = (file, start);
+    pub(crate) fn batch_is_durable(&mut self, file: FileNumber, start: u32) {
+        self.last_batch = (file, start);
     }
 
     pub(super) fn retry_later(&mut self, erasures: Vec<Erasure>) {
@@ -99,10 +99,10 @@ impl Eraser {
 
     /// Takes out what is due, but for files that are busy.
     fn take_due(&mut self, durable: u64, is_busy: impl Fn(FileNumber) -> bool) -> Vec<Erasure> {
-        let last_wave = self.last_wave;
+        let last_batch = self.last_batch;
         let is_due = |erasure: &mut Erasure| {
             erasure.due <= durable
-                && (erasure.file, erasure.range.start) < last_wave
+                && (erasure.file, erasure.range.start) < last_batch
                 && !is_busy(erasure.file)
         };
         self.waiting.extract_if(.., is_due).collect()
@@ -124,7 +124,7 @@ impl Eraser {
             let segment = &segments[segments.with_file(erasure.file)?];
             segment.file.as_ref()
         };
-        // What a failed wave had written is gone already.
+        // What a failed batch had written is gone already.
         due.retain(|erasure| {
             file_of(erasure).is_some_and(|file| erasure.range.end <= file.durable)
         });

@@ -1,11 +1,11 @@
 //! Clears away what is on the disk and no part of the log. *Control path.*
 //!
-//! - The *tail* of a closed segment: space that was reserved, or the records of a failed wave.
-//! - A *stray*: a file whose first wave has failed, or a copy that was given up.
+//! - The *tail* of a closed segment: space that was reserved, or the records of a failed batch.
+//! - A *stray*: a file whose first batch has failed, or a copy that was given up.
 //!
 //! Work that fails is tried again until it succeeds.
 //!
-//! Invariant: the segment after the records of a failed wave stays until these are gone for good.
+//! Invariant: the segment after the records of a failed batch stays until these are gone for good.
 //! Only its head tells a recovery that they are not valid.
 
 use super::orders::{Orders, Purpose};
@@ -79,11 +79,11 @@ impl Leftovers {
         while let Some(number) = self.tails.first().copied() {
             let segment = segments.with_file(number).map(|index| &segments[index]);
             let Some(file) = segment.and_then(|segment| segment.file.as_ref()) else {
-                // Its first wave has failed.
+                // Its first batch has failed.
                 self.tails.remove(&number);
                 continue;
             };
-            if orders.wave().is_some_and(|wave| wave.file == number) {
+            if orders.batch().is_some_and(|batch| batch.file == number) {
                 return;
             }
             let bytes = file.durable;

@@ -1,18 +1,18 @@
-//! Decides when a wave needs a new manifest. *Both paths.*
+//! Decides when a batch needs a new manifest. *Both paths.*
 //!
 //! Invariant: a file is removed only after a manifest is durable in which it is not needed.
 
 use super::emptied::Emptied;
 use super::states::StateLocations;
 use crate::format::file_op::FileNumber;
-use crate::format::manifest::{Manifest, Standing};
+use crate::format::manifest::{Manifest, SegmentStatus};
 use crate::messages::segments::Segments;
 use std::collections::BTreeMap;
 
 /// What a log knows of its manifest.
 #[derive(Debug, Default)]
 pub(crate) struct Manifests {
-    /// The last one that a wave has taken.
+    /// The last one that a batch has taken.
     pub(crate) written: Option<Manifest>,
     /// The files that are missing, each with the one after it.
     pub(crate) missing: Vec<(FileNumber, FileNumber)>,
@@ -29,20 +29,20 @@ struct Basis {
 }
 
 impl Manifests {
-    /// Whether the removal of a file must wait for a further manifest. The next wave has one then.
+    /// Whether the removal of a file must wait for a further manifest. The next batch has one then.
     pub(crate) fn must_release(&mut self, file: FileNumber) -> bool {
-        let standing = self
+        let status = self
             .written
             .as_ref()
             .and_then(|last| last.closed.get(&file));
-        let is_needed = standing == Some(&Standing::Needed);
+        let is_needed = status == Some(&SegmentStatus::Needed);
         if is_needed {
             self.basis = None;
         }
         is_needed
     }
 
-    /// The manifest for the wave that begins. `None` if the open segment has it.
+    /// The manifest for the batch that begins. `None` if the open segment has it.
     pub(super) fn take_changed(
         &mut self,
         segments: &Segments,
@@ -66,17 +66,17 @@ impl Manifests {
         self.missing.retain(|(_, before)| *before >= oldest);
         let mut closed = BTreeMap::new();
         for (number, before) in self.missing.iter().copied() {
-            closed.insert(number, Standing::Missing { before });
+            closed.insert(number, SegmentStatus::Missing { before });
         }
         for segment in segments.range(..basis.segments - 1) {
             let number = segment.number();
             let has_states = basis.oldest_value.is_some_and(|oldest| oldest <= number);
-            let standing = match segment.alive() > 0 || has_states {
-                true => Standing::Needed,
-                false => Standing::Spare,
+            let status = match segment.alive() > 0 || has_states {
+                true => SegmentStatus::Needed,
+                false => SegmentStatus::Spare,
             };
             if !emptied.unexpected.contains(&number) {
-                closed.insert(number, standing);
+                closed.insert(number, status);
             }
         }
         let manifest = Manifest { file, closed };

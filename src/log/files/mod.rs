@@ -67,14 +67,14 @@ use reading::Reads;
 use states::StateLocations;
 use std::sync::Arc;
 use views::{Viewed, Views};
-use writer::Waves;
+use writer::CommitWriter;
 
 /// The parts that keep a log in files. Its methods are the work that spans several of them.
 #[derive(Debug)]
 pub(crate) struct Files {
     pub(crate) names: FileNames,
     pub(crate) orders: Orders,
-    pub(crate) waves: Waves,
+    pub(crate) writer: CommitWriter,
     pub(crate) states: StateLocations,
     pub(crate) cache: Cache,
     pub(crate) reads: Reads,
@@ -101,7 +101,7 @@ impl Files {
         Files {
             names: FileNames::new(seed),
             orders: Orders::new(directory),
-            waves: Waves::default(),
+            writer: CommitWriter::default(),
             states: StateLocations::default(),
             cache: Cache::default(),
             reads: Reads::default(),
@@ -130,7 +130,7 @@ impl Files {
     ) {
         self.report = (*report != Report::default()).then(|| Box::new(report.clone()));
         self.orders.set_next_ticket(next_ticket);
-        self.waves.begin_after(messages.next, messages.last_time);
+        self.writer.begin_after(messages.next, messages.last_time);
         self.index.pin_all();
         for segment in messages.segments.iter() {
             if segment.has_tail() {
@@ -146,8 +146,8 @@ impl Files {
         self.index.audit(&messages.segments);
     }
 
-    /// Passes the result of an order to the parts that it concerns. `changes` are the log's. Returns
-    /// whether a wave has become durable.
+    /// Passes the result of an order to the parts that it concerns. `changes` are the log's.
+    /// Returns whether a batch has become durable.
     pub(crate) fn completed(
         &mut self,
         ticket: Ticket,
@@ -165,11 +165,13 @@ impl Files {
         self.checkpoints.note_result(&purpose, error);
         let segments = &mut messages.segments;
         match (purpose, error) {
-            (Purpose::Wave(wave), None) => {
-                self.wave_is_durable(wave, segments);
+            (Purpose::CommitBatch(batch), None) => {
+                self.batch_is_durable(batch, segments);
                 return true;
             }
-            (Purpose::Wave(wave), Some(error)) => self.wave_has_failed(wave, error, segments),
+            (Purpose::CommitBatch(batch), Some(error)) => {
+                self.batch_has_failed(batch, error, segments)
+            }
             (Purpose::Read(file, range), _) => {
                 self.reader().finish_read(segments, file, range, result);
             }
@@ -208,7 +210,7 @@ impl Files {
                 self.eraser.retry_later(erasures);
                 self.is_resting = true;
             }
-            (Purpose::RemoveStream, error) => self.waves.stream_is_removed(error, changes),
+            (Purpose::RemoveStream, error) => self.writer.stream_is_removed(error, changes),
         }
         false
     }
@@ -216,7 +218,7 @@ impl Files {
     /// Orders the removal of the stream's directory, once no other order is out: a late one could
     /// create it again.
     pub(crate) fn remove_stream(&mut self) {
-        if self.orders.is_idle() && self.waves.fault().is_none() {
+        if self.orders.is_idle() && self.writer.fault().is_none() {
             let works = vec![(FileNumber(0), Work::RemoveStream)];
             self.orders.add(Purpose::RemoveStream, works);
         }
@@ -224,7 +226,7 @@ impl Files {
 
     /// Whether work has failed, and waits for [`Files::retry`].
     pub(crate) fn wants_retry(&self) -> bool {
-        self.waves.fault().is_some()
+        self.writer.fault().is_some()
             || self.is_resting
             || self.reads.have_failed()
             || self.index.wants_retry()
@@ -233,7 +235,7 @@ impl Files {
 
     pub(crate) fn retry(&mut self) {
         self.is_resting = false;
-        self.waves.retry();
+        self.writer.retry();
         self.reads.retry();
         self.index.retry();
         self.compactor.retry();

@@ -8,7 +8,7 @@ use super::compaction::Copying;
 use super::erasing::Erasure;
 use super::indexing::Indexing;
 use super::views::ViewId;
-use super::writer::Wave;
+use super::writer::CommitBatch;
 use crate::format::file_op::{
     FileError, FileNumber, FileOp, FileResult, StreamDirectory, Ticket, Work,
 };
@@ -36,7 +36,7 @@ struct Job {
 
 #[derive(Clone, Debug)]
 pub(crate) enum Purpose {
-    Wave(Wave),
+    CommitBatch(CommitBatch),
     Read(FileNumber, Range<u32>),
     ReadForView(ViewId, FileNumber, Range<u32>),
     Index(FileNumber, Indexing),
@@ -72,10 +72,10 @@ impl Orders {
         self.jobs.is_empty()
     }
 
-    /// The wave in flight.
-    pub(crate) fn wave(&self) -> Option<&Wave> {
+    /// The batch in flight.
+    pub(crate) fn batch(&self) -> Option<&CommitBatch> {
         self.purposes().find_map(|purpose| match purpose {
-            Purpose::Wave(wave) => Some(wave),
+            Purpose::CommitBatch(batch) => Some(batch),
             _ => None,
         })
     }
@@ -102,7 +102,7 @@ impl Orders {
                 | Purpose::MarkEnd
                 | Purpose::Checkpoint
         );
-        let is_append = matches!(purpose, Purpose::Wave(_));
+        let is_append = matches!(purpose, Purpose::CommitBatch(_));
         for (file, work) in works {
             let ticket = Ticket(self.next_ticket);
             self.next_ticket += 1;

@@ -40,7 +40,7 @@ impl Files {
     /// Orders the erasures that are due.
     pub(crate) fn erase(&mut self, segments: &Segments) {
         let is_busy = |file: FileNumber| self.compactor.has(file) || self.viewed.has(file);
-        let durable = self.waves.durable();
+        let durable = self.writer.durable();
         self.eraser
             .order(segments, durable, is_busy, &mut self.orders);
     }
@@ -49,7 +49,7 @@ impl Files {
     pub(crate) fn compact(&mut self, messages: &Messages, bytes_max: usize) {
         let (compactor, orders) = (&mut self.compactor, &mut self.orders);
         if !compactor.advance(
-            self.waves.durable(),
+            self.writer.durable(),
             &self.viewed,
             &mut self.leftovers,
             orders,

@@ -1,8 +1,8 @@
 //! The space that the disk has left for new messages. *Hot path*, but seldom written.
 //!
 //! The threads that work on files say what is free. Homes say what they have taken in and not
-//! written yet. A message is refused unless the difference has room for it, so a wave does not meet
-//! a full disk, and no publisher waits for space.
+//! written yet. A message is refused unless the difference has room for it, so a batch does not
+//! meet a full disk, and no publisher waits for space.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -14,9 +14,9 @@ pub struct DiskSpace {
     waiting: AtomicU64,
     /// The memory that they may take.
     waiting_max: AtomicU64,
-    /// How many waves the disk was given, and how many of them have ended.
-    waves_begun: AtomicU64,
-    waves_ended: AtomicU64,
+    /// How many batches the disk was given, and how many of them have ended.
+    batches_begun: AtomicU64,
+    batches_ended: AtomicU64,
 }
 
 impl Default for DiskSpace {
@@ -25,8 +25,8 @@ impl Default for DiskSpace {
             free: AtomicU64::new(u64::MAX),
             waiting: AtomicU64::new(0),
             waiting_max: AtomicU64::new(u64::MAX),
-            waves_begun: AtomicU64::new(0),
-            waves_ended: AtomicU64::new(0),
+            batches_begun: AtomicU64::new(0),
+            batches_ended: AtomicU64::new(0),
         }
     }
 }
@@ -53,17 +53,17 @@ impl DiskSpace {
     }
 
     pub fn begin_wave(&self) {
-        self.waves_begun.fetch_add(1, Relaxed);
+        self.batches_begun.fetch_add(1, Relaxed);
     }
 
     pub fn end_wave(&self) {
-        self.waves_ended.fetch_add(1, Relaxed);
+        self.batches_ended.fetch_add(1, Relaxed);
     }
 
-    /// A number that changes with each wave that ends, or `None` if the disk has none to write.
+    /// A number that changes with each batch that ends, or `None` if the disk has none to write.
     pub fn progress(&self) -> Option<u64> {
-        let ended = self.waves_ended.load(Relaxed);
-        (self.waves_begun.load(Relaxed) > ended).then_some(ended)
+        let ended = self.batches_ended.load(Relaxed);
+        (self.batches_begun.load(Relaxed) > ended).then_some(ended)
     }
 
     pub fn set_waiting_max(&self, bytes: u64) {

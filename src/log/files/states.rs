@@ -40,7 +40,7 @@ pub(crate) struct StateLocations {
 const REMOVAL_BYTES: u64 = 640;
 
 /// What a state takes at most beside its name and value: the head of its record, and perhaps a
-/// wave and a file of its own.
+/// batch and a file of its own.
 const STATE_EXTRA_BYTES: usize = 160;
 
 #[derive(Clone, Copy, Debug)]

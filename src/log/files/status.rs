@@ -21,9 +21,9 @@ impl FileStatus<'_> {
         Some(Arc::clone(&self.files?.orders.directory))
     }
 
-    pub fn has_wave_out(self) -> bool {
+    pub fn has_batch_out(self) -> bool {
         self.files
-            .is_some_and(|files| files.orders.wave().is_some())
+            .is_some_and(|files| files.orders.batch().is_some())
     }
 
     /// Whether reads of this message have failed just now, and the next one is some time away.

@@ -50,7 +50,7 @@ impl Upkeep<'_> {
         self.files.as_mut()?.reads.take_untold()
     }
 
-    /// The server stops: the end of the log is marked as soon as no wave is in flight.
+    /// The server stops: the end of the log is marked as soon as no batch is in flight.
     pub fn mark_end(&mut self) {
         if let Some(files) = &mut self.files {
             files.end_mark.is_wanted = true;

@@ -275,7 +275,7 @@ impl View {
         };
         let (offset, bytes) = (entry.offset, entry.record_bytes());
         let file = segment.file.as_ref().filter(|_| !entry.is_lost());
-        // A wave that fails moves the records that are not durable, and leaves removed ones out.
+        // A batch that fails moves the records that are not durable, and leaves removed ones out.
         let Some(file) = file.filter(|file| offset + length(bytes) <= file.durable) else {
             let copy = segment.content.get(offset, bytes);
             let copy = copy.filter(|_| !entry.is_lost()).unwrap_or_default();

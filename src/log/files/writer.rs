@@ -1,16 +1,16 @@
 //! How changes of a log come into its files. *Hot path.*
 //!
-//! What happens to a log since the last *wave* is in memory, at the end of the open segment. A wave
-//! writes all of it and syncs the file, as linked orders. One wave is in flight at most, so waves
-//! grow while a flush takes its time.
+//! What happens to a log since the last *commit batch* is in memory, at the end of the open
+//! segment. A batch writes all of it and syncs the file, as linked orders. One batch is in flight
+//! at most, so batches grow while a flush takes its time.
 //!
-//! A wave ends with a commit record. A record at its beginning would need
-//! the wave's length before it is known. With the record at the end, a wave without a valid
-//! one is not there: waves are whole or absent, and what is in one wave is atomic.
+//! A batch ends with a commit record. A record at its beginning would need
+//! the batch's length before it is known. With the record at the end, a batch without a valid
+//! one is not there: batches are whole or absent, and what is in one batch is atomic.
 //!
 //! Invariants
-//! - A wave begins when the one before is durable. So a commit record proves that everything before
-//!   its wave was durable, and a recovery can tell a torn wave from damage.
+//! - A batch begins when the one before is durable. So a commit record proves that everything
+//!   before its batch was durable, and a recovery can tell a torn batch from damage.
 //! - A file that has failed is not written again. What was not durable goes to a new file.
 
 use super::cache::Cache;
@@ -25,27 +25,28 @@ use crate::messages::segments::Segments;
 use bytes::Bytes;
 use std::ops::RangeInclusive;
 
-/// How far the files have come.
+/// Writes the changes of a log in commit batches, and knows how far the files have come.
 #[derive(Debug, Default)]
-pub(crate) struct Waves {
+pub(crate) struct CommitWriter {
     is_flush_wanted: bool,
-    /// The owner is in the middle of a change that must be in one wave.
+    /// The owner is in the middle of a change that must be in one batch.
     is_held_back: bool,
-    /// The changes that waves have taken.
+    /// The changes that batches have taken.
     submitted: u64,
     /// The changes that are durable, and what the log was like after them.
     durable: u64,
     durable_next: Sequence,
     durable_last_time: u64,
-    /// Waves that failed, one after the other.
+    /// Batches that failed, one after the other.
     failures: u32,
     fault: Option<FileError>,
-    /// Messages that were removed since the last wave.
+    /// Messages that were removed since the last batch.
     pub(crate) removed: Ranges,
 }
 
+/// The changes that one write and one sync make durable.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Wave {
+pub(crate) struct CommitBatch {
     pub(crate) file: FileNumber,
     pub(crate) start: u32,
     end: u32,
@@ -59,13 +60,13 @@ pub(crate) struct Wave {
 const ALLOCATED_PART: u32 = 16;
 const ALLOCATED_UNIT: u32 = 16 << 10;
 
-impl Wave {
+impl CommitBatch {
     pub(crate) fn bytes(&self) -> u64 {
         u64::from(self.end - self.start)
     }
 }
 
-impl Waves {
+impl CommitWriter {
     /// The changes that are durable.
     pub(crate) fn durable(&self) -> u64 {
         self.durable
@@ -109,25 +110,25 @@ impl Waves {
         self.is_held_back = is_held_back;
     }
 
-    /// Whether each of so many changes is durable, or in the wave in flight.
+    /// Whether each of so many changes is durable, or in the batch in flight.
     pub(crate) fn has_all(&self, changes: u64) -> bool {
         self.submitted == changes && !self.is_held_back
     }
 
-    /// The changes that make a message durable. `None` if no wave has taken the message.
+    /// The changes that make a message durable. `None` if no batch has taken the message.
     pub(crate) fn changes_for(&self, sequence: Sequence, orders: &Orders) -> Option<u64> {
-        match orders.wave() {
+        match orders.batch() {
             _ if sequence < self.durable_next => Some(self.durable),
-            Some(wave) if sequence < wave.next => Some(wave.changes),
+            Some(batch) if sequence < batch.next => Some(batch.changes),
             _ => None,
         }
     }
 
-    /// Takes the wish for a flush, if a wave can begin now. Returns whether the log's `changes` need
-    /// one. While `is_cutting`, a checkpoint cuts the open segment to its length.
+    /// Takes the wish for a flush, if a batch can begin now. Returns whether the log's `changes`
+    /// need one. While `is_cutting`, a checkpoint cuts the open segment to its length.
     pub(crate) fn take_flush(&mut self, changes: u64, is_cutting: bool, orders: &Orders) -> bool {
         let can_begin = !self.is_held_back && self.fault.is_none() && !is_cutting;
-        if !self.is_flush_wanted || !can_begin || orders.wave().is_some() {
+        if !self.is_flush_wanted || !can_begin || orders.batch().is_some() {
             return false;
         }
         self.is_flush_wanted = false;
@@ -135,13 +136,14 @@ impl Waves {
         self.submitted < changes
     }
 
-    /// Begins a wave with so many changes. Returns the removals from `first` on that it must record.
+    /// Begins a batch with so many changes. Returns the removals from `first` on that it must
+    /// record.
     pub(crate) fn begin(&mut self, changes: u64, first: Sequence) -> Vec<RangeInclusive<Sequence>> {
         self.submitted = changes;
         self.removed.take(first)
     }
 
-    /// Ends the wave with its commit record, and orders its write. `first` is the first message.
+    /// Ends the batch with its commit record, and orders its write. `first` is the first message.
     pub(crate) fn submit(
         &self,
         messages: &mut Messages,
@@ -157,7 +159,7 @@ impl Waves {
         assert_eq!(
             start,
             file.durable.max(HEAD_BYTES),
-            "the wave before is durable"
+            "the batch before is durable"
         );
         let closed = segment.append_record(&Record::Commit(Commit {
             start,
@@ -170,7 +172,7 @@ impl Waves {
         let base = segment.base;
         let file = segment.file.as_mut().expect("a segment of a log in files");
         let bytes: usize = pieces.iter().map(Bytes::len).sum();
-        assert_eq!(bytes, (end - start) as usize, "a wave is whole in memory");
+        assert_eq!(bytes, (end - start) as usize, "a batch is whole in memory");
         let number = file.number;
         if let Some(closed) = closed {
             cache.add(number, closed);
@@ -199,7 +201,7 @@ impl Waves {
         }
         works.push((number, Work::Write { offset, pieces }));
         works.push((number, Work::Sync));
-        let wave = Wave {
+        let batch = CommitBatch {
             file: number,
             start,
             end,
@@ -207,27 +209,27 @@ impl Waves {
             next,
             last_time,
         };
-        orders.add(Purpose::Wave(wave), works);
+        orders.add(Purpose::CommitBatch(batch), works);
     }
 
-    pub(super) fn mark_durable(&mut self, wave: Wave, segments: &mut Segments) {
-        assert!(self.durable <= wave.changes, "positions ascend");
-        assert!(self.durable_next <= wave.next, "sequences ascend");
-        self.durable = wave.changes;
-        self.durable_next = wave.next;
-        self.durable_last_time = wave.last_time;
+    pub(super) fn mark_durable(&mut self, batch: CommitBatch, segments: &mut Segments) {
+        assert!(self.durable <= batch.changes, "positions ascend");
+        assert!(self.durable_next <= batch.next, "sequences ascend");
+        self.durable = batch.changes;
+        self.durable_next = batch.next;
+        self.durable_last_time = batch.last_time;
         self.failures = 0;
-        let file = segments.file_mut(wave.file);
-        let file = file.expect("a segment stays while its wave is in flight");
+        let file = segments.file_mut(batch.file);
+        let file = file.expect("a segment stays while its batch is in flight");
         assert_eq!(
             file.durable.max(HEAD_BYTES),
-            wave.start,
-            "waves leave no gap"
+            batch.start,
+            "batches leave no gap"
         );
-        file.durable = wave.end;
+        file.durable = batch.end;
     }
 
-    /// The wave in flight has failed. The next one takes its changes again.
+    /// The batch in flight has failed. The next one takes its changes again.
     pub(super) fn mark_failed(&mut self, error: FileError) {
         self.failures += 1;
         // The first failure may be that of one file.

@@ -38,7 +38,7 @@ pub struct FileOp {
     pub is_linked: bool,
     /// Work of other streams goes first.
     pub can_wait: bool,
-    /// The order is part of a wave: it adds to the end of a segment, behind a commit record.
+    /// The order is part of a batch: it adds to the end of a segment, behind a commit record.
     pub is_append: bool,
 }
 
@@ -87,7 +87,7 @@ pub type FileResult = Result<Bytes, FileError>;
 pub enum FileError {
     /// No space is left, or a quota is used up.
     Full,
-    /// The file takes no further wave, and nothing is wrong with the disk.
+    /// The file takes no further batch, and nothing is wrong with the disk.
     Closed,
     Failed,
 }

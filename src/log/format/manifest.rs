@@ -4,8 +4,9 @@
 //! With the manifest, a start can tell a file that is missing from one that was removed, and a file
 //! that somebody has put there from one that is still to be removed.
 //!
-//! It rides in the first wave of each segment, and in each wave before which it has changed. It has
-//! the form of a change of the state with the empty name, which has no value. So copies drop it.
+//! It rides in the first batch of each segment, and in each batch before which it has changed. It
+//! has the form of a change of the state with the empty name, which has no value. So copies drop
+//! it.
 //!
 //! ```text
 //! each file: number u32 | 1 needed, 2 spare, 3 missing | if missing: the file after it u32
@@ -22,11 +23,11 @@ pub(crate) const NAME: &[u8] = b"";
 pub(crate) struct Manifest {
     /// The segment that has the record.
     pub(crate) file: FileNumber,
-    pub(crate) closed: BTreeMap<FileNumber, Standing>,
+    pub(crate) closed: BTreeMap<FileNumber, SegmentStatus>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum SegmentStatus {
     /// It has messages, or states rest on it.
     Needed,
     /// It may be removed at any time.
@@ -39,16 +40,16 @@ impl Manifest {
     pub(crate) fn from_bytes(file: FileNumber, mut bytes: &[u8]) -> Option<Manifest> {
         let mut closed = BTreeMap::new();
         while !bytes.is_empty() {
-            let (standing, length) = match bytes.get(4)? {
-                1 => (Standing::Needed, 5),
-                2 => (Standing::Spare, 5),
+            let (status, length) = match bytes.get(4)? {
+                1 => (SegmentStatus::Needed, 5),
+                2 => (SegmentStatus::Spare, 5),
                 3 => {
                     let before = FileNumber(u32_at(bytes, 5)?);
-                    (Standing::Missing { before }, 9)
+                    (SegmentStatus::Missing { before }, 9)
                 }
                 _ => return None,
             };
-            closed.insert(FileNumber(u32_at(bytes, 0)?), standing);
+            closed.insert(FileNumber(u32_at(bytes, 0)?), status);
             bytes = bytes.get(length..)?;
         }
         Some(Manifest { file, closed })
@@ -56,12 +57,12 @@ impl Manifest {
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        for (number, standing) in &self.closed {
+        for (number, status) in &self.closed {
             bytes.extend(number.0.to_le_bytes());
-            match standing {
-                Standing::Needed => bytes.push(1),
-                Standing::Spare => bytes.push(2),
-                Standing::Missing { before } => {
+            match status {
+                SegmentStatus::Needed => bytes.push(1),
+                SegmentStatus::Spare => bytes.push(2),
+                SegmentStatus::Missing { before } => {
                     bytes.push(3);
                     bytes.extend(before.0.to_le_bytes());
                 }

@@ -1,5 +1,5 @@
-//! The forms in which a log writes: to its files, to other replicas, and to the threads that work on
-//! files. Nothing here knows a log. *Both paths.*
+//! The forms in which a log writes: to its files, to other replicas, and to the threads that work
+//! on files. Nothing here knows a log. *Both paths.*
 //!
 //! | file | what it has |
 //! |---|---|

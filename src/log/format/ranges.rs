@@ -7,7 +7,7 @@
 use crate::Sequence;
 use std::ops::RangeInclusive;
 
-/// Removed sequences since the last wave.
+/// Removed sequences since the last batch.
 #[derive(Debug, Default)]
 pub(crate) struct Ranges(Vec<(Sequence, Sequence)>);
 

@@ -75,10 +75,10 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Ends a wave. Without it, the wave is not valid.
+/// Ends a batch. Without it, the batch is not valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Commit {
-    /// Where the wave begins. Everything before is durable.
+    /// Where the batch begins. Everything before is durable.
     pub(crate) start: u32,
     /// No message is left before this sequence.
     pub(crate) first: Sequence,

@@ -1,15 +1,15 @@
-//! Finds the valid records of a segment's file, wave by wave. *Control path.*
+//! Finds the valid records of a segment's file, batch by batch. *Control path.*
 //!
-//! A wave that is not whole is either *torn* or *damaged*. A torn one was in flight when the server
-//! died. No client was told of it, so the segment ends before it. A damaged one was durable: its
-//! other records are still good, and all that follows is.
+//! A batch that is not whole is either *torn* or *damaged*. A torn one was in flight when the
+//! server died. No client was told of it, so the segment ends before it. A damaged one was durable:
+//! its other records are still good, and all that follows is.
 //!
-//! A wave was durable if a later wave began, or if the next segment did. Commit records and heads
-//! say so. For the very last wave of a log, only the end mark of a clean stop does (`end.rs`).
-//! After a crash, damage there looks like a torn wave.
+//! A batch was durable if a later batch began, or if the next segment did. Commit records and heads
+//! say so. For the very last batch of a log, only the end mark of a clean stop does (`end.rs`).
+//! After a crash, damage there looks like a torn batch.
 //!
-//! A scan holds the file from the last wave on, as far as it is read. Only a wave that is not whole
-//! makes it ask for all the rest.
+//! A scan holds the file from the last batch on, as far as it is read. Only a batch that is not
+//! whole makes it ask for all the rest.
 
 use crate::format::head::HEAD_BYTES;
 use crate::format::record::{self, COMMIT_BYTES, Commit, Record, Salt, length};
@@ -27,16 +27,16 @@ pub(crate) struct Scan {
     length: Option<u32>,
     /// The least length of the last segment.
     least: u32,
-    /// Where the last whole wave begins; 0 for the first one, which has the head.
-    last_wave: usize,
-    /// Up to here the records of the next wave are good.
+    /// Where the last whole batch begins; 0 for the first one, which has the head.
+    last_batch: usize,
+    /// Up to here the records of the next batch are good.
     checked: usize,
     salt: Salt,
     /// Up to here the segment was durable, says the next one or the end mark.
     known: usize,
-    /// There is a later segment, so all waves were durable.
+    /// There is a later segment, so all batches were durable.
     is_followed: bool,
-    /// Where the next wave begins.
+    /// Where the next batch begins.
     at: usize,
     /// Bytes that should be records, and are none.
     pub(crate) damaged: usize,
@@ -44,8 +44,8 @@ pub(crate) struct Scan {
     pub(crate) is_cut: bool,
 }
 
-/// The salt of a segment whose head is lost, if the file ends with the commit record of a wave that
-/// was not its first. Then the head was durable, and no crash has torn it.
+/// The salt of a segment whose head is lost, if the file ends with the commit record of a batch
+/// that was not its first. Then the head was durable, and no crash has torn it.
 pub(crate) fn salt_at_end(data: &[u8]) -> Option<Salt> {
     // A commit record ends with a sequence, whose highest bytes are zero like reserved space.
     let written = data.iter().rposition(|byte| *byte != 0)? + 1;
@@ -74,7 +74,7 @@ impl Scan {
             limit: bytes.min(known.unwrap_or(bytes)) as usize,
             length: known,
             least: 0,
-            last_wave: from as usize,
+            last_batch: from as usize,
             checked: 0,
             salt,
             known: 0,
@@ -91,7 +91,7 @@ impl Scan {
         self
     }
 
-    /// Notes that the last segment was durable up to `length`. More waves may follow there.
+    /// Notes that the last segment was durable up to `length`. More batches may follow there.
     pub(crate) fn durable_up_to(mut self, length: u32) -> Scan {
         self.least = if self.is_followed { 0 } else { length };
         self
@@ -116,8 +116,8 @@ impl Scan {
 
     /// Takes the next bytes of the file. Fewer than `asked` are its last ones.
     pub(crate) fn feed(&mut self, bytes: &[u8], asked: u32) {
-        self.data.drain(..self.last_wave - self.skipped);
-        self.skipped = self.last_wave;
+        self.data.drain(..self.last_batch - self.skipped);
+        self.skipped = self.last_batch;
         let left = self.limit.saturating_sub(self.read_end());
         self.data.extend_from_slice(&bytes[..bytes.len().min(left)]);
         if bytes.len() < asked as usize || self.read_end() >= self.limit {
@@ -130,7 +130,7 @@ impl Scan {
         }
     }
 
-    /// The commit record that ends where the next wave begins.
+    /// The commit record that ends where the next batch begins.
     pub(crate) fn commit_before(&self) -> Option<Commit> {
         match record::parse(self.verified(self.at.checked_sub(COMMIT_BYTES)?, self.at)?)? {
             Record::Commit(commit) => Some(commit),
@@ -162,13 +162,13 @@ impl Scan {
         self.get(offset..self.at).unwrap_or_default()
     }
 
-    /// The record at `offset`, which is in a range that [`Scan::next_wave`] has found.
+    /// The record at `offset`, which is in a range that [`Scan::next_batch`] has found.
     pub(crate) fn record(&self, offset: usize) -> Option<&[u8]> {
         record::first(self.get(offset..self.read_end())?)
     }
 
-    /// Where the valid records of the next wave are. `None` at the end of what is read.
-    pub(crate) fn next_wave(&mut self) -> Option<Vec<Range<usize>>> {
+    /// Where the valid records of the next batch are. `None` at the end of what is read.
+    pub(crate) fn next_batch(&mut self) -> Option<Vec<Range<usize>>> {
         let start = self.at;
         let mut at = start.max(self.checked);
         while let Some(record) = self.verified(at, self.read_end()) {
@@ -178,7 +178,7 @@ impl Scan {
             {
                 self.at = at;
                 if start > HEAD_BYTES as usize {
-                    self.last_wave = start;
+                    self.last_batch = start;
                 }
                 return Some(std::iter::once(start..at).collect());
             }
@@ -188,7 +188,7 @@ impl Scan {
             return None;
         }
         self.checked = 0;
-        // The wave is not whole.
+        // The batch is not whole.
         let mut from = at;
         while let Some((commit, end)) = self.next_commit(from) {
             from = end;
@@ -196,7 +196,7 @@ impl Scan {
             if later > start && later < end {
                 return Some(self.salvage(later));
             }
-            let was_durable = self.is_followed || end <= self.known || self.has_wave_from(end);
+            let was_durable = self.is_followed || end <= self.known || self.has_batch_from(end);
             if later == start && was_durable {
                 return Some(self.salvage(end));
             }
@@ -211,8 +211,8 @@ impl Scan {
         (start < end).then(|| self.salvage(end))
     }
 
-    /// Whether a valid wave begins at `start` or later.
-    fn has_wave_from(&self, start: usize) -> bool {
+    /// Whether a valid batch begins at `start` or later.
+    fn has_batch_from(&self, start: usize) -> bool {
         let mut from = start;
         while let Some((commit, end)) = self.next_commit(from) {
             if commit.start as usize >= start {
@@ -236,7 +236,7 @@ impl Scan {
         })
     }
 
-    /// The ranges of good records up to `end`, where the next wave begins.
+    /// The ranges of good records up to `end`, where the next batch begins.
     fn salvage(&mut self, end: usize) -> Vec<Range<usize>> {
         let mut found: Vec<Range<usize>> = Vec::new();
         let mut at = std::mem::replace(&mut self.at, end);

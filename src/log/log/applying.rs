@@ -41,7 +41,7 @@ impl Log {
         Forgotten::All
     }
 
-    /// The files hear only of what is gone, so a wave may begin between two calls.
+    /// The files hear only of what is gone, so a batch may begin between two calls.
     fn apply_range(&mut self, first: Sequence, last: Sequence) -> Forgotten {
         let Some(from) = self.first_in(first, last) else {
             return Forgotten::All;
@@ -53,7 +53,7 @@ impl Log {
         if end > from {
             self.changes += 1;
             if let Some(files) = &mut self.files {
-                files.waves.removed.add(from, end - 1);
+                files.writer.removed.add(from, end - 1);
             }
         }
         forgotten

@@ -38,7 +38,7 @@ impl Log {
     #[inline]
     pub fn written(&self) -> Position {
         let files = self.files.as_ref();
-        Position(files.map_or(self.changes, |files| files.waves.durable()))
+        Position(files.map_or(self.changes, |files| files.writer.durable()))
     }
 
     /// The position that makes a message durable. Until then it must not be shown.
@@ -49,7 +49,7 @@ impl Log {
         let Some(files) = &self.files else {
             return self.durable();
         };
-        let changes = files.waves.changes_for(sequence, &files.orders);
+        let changes = files.writer.changes_for(sequence, &files.orders);
         changes.map_or_else(|| self.end(), Position)
     }
 
@@ -70,22 +70,22 @@ impl Log {
     /// Why the log can store nothing at the moment. Messages that are stored meanwhile wait in
     /// memory.
     pub fn fault(&self) -> Option<FileError> {
-        self.files.as_ref()?.waves.fault()
+        self.files.as_ref()?.writer.fault()
     }
 
     /// Lets all changes so far become durable. The owner calls this at the end of a turn in which
     /// something rests on them. Smaller changes can wait for others.
     pub fn flush(&mut self) {
         if let Some(files) = &mut self.files {
-            files.waves.flush();
+            files.writer.flush();
         }
     }
 
-    /// While waves are held back, none begins. So all changes meanwhile are durable together, or
+    /// While batches are held back, none begins. So all changes meanwhile are durable together, or
     /// not at all.
     pub fn hold_back_waves(&mut self, is_held_back: bool) {
         if let Some(files) = &mut self.files {
-            files.waves.hold_back(is_held_back);
+            files.writer.hold_back(is_held_back);
         }
     }
 }
@@ -102,10 +102,10 @@ impl Log {
         } else {
             if let Some(files) = &mut self.files {
                 files.viewed.update(&self.views);
-                let durable = files.waves.durable();
-                if files.eraser.needs_wave(durable, &files.orders) {
+                let durable = files.writer.durable();
+                if files.eraser.needs_batch(durable, &files.orders) {
                     self.changes += u64::from(durable == self.changes);
-                    files.waves.flush();
+                    files.writer.flush();
                 }
             }
             self.submit();
@@ -120,7 +120,7 @@ impl Log {
                 let segments = &self.messages.segments;
                 files
                     .end_mark
-                    .write(segments, &files.waves, &mut files.orders);
+                    .write(segments, &files.writer, &mut files.orders);
                 files.compact(&self.messages, self.segment_bytes_max);
                 files.pack(segments);
                 files.indexer(&mut self.messages).order_work();
@@ -142,7 +142,7 @@ impl Log {
         if files.completed(ticket, result, messages, views, self.changes)
             && let Some(own) = &mut self.replication
         {
-            own.wave_is_durable();
+            own.batch_is_durable();
         }
     }
 
@@ -194,11 +194,11 @@ impl Log {
         self.changes += 1;
         if let Some(files) = &mut self.files {
             files.is_deleted = true;
-            files.waves.forget_fault();
+            files.writer.forget_fault();
         }
     }
 
-    /// Begins a wave, if one is wanted and none is in flight.
+    /// Begins a batch, if one is wanted and none is in flight.
     pub(crate) fn submit(&mut self) {
         if self
             .replication
@@ -213,7 +213,7 @@ impl Log {
         };
         let is_cutting = files.checkpoints.is_cutting;
         if !files
-            .waves
+            .writer
             .take_flush(self.changes, is_cutting, &files.orders)
         {
             return;
@@ -223,7 +223,7 @@ impl Log {
             self.write_state(&Record::PutState { name, value });
         }
         let files = self.files.as_mut().expect("the log is in files");
-        let removed = files.waves.begin(self.changes, first);
+        let removed = files.writer.begin(self.changes, first);
         self.messages.audit();
         files.index.audit(&self.messages.segments);
         let is_done = |last: &Segment| {
@@ -231,10 +231,10 @@ impl Log {
                 || last.is_worn(self.segment_bytes_max)
         };
         if self.messages.segments.back().is_some_and(is_done) {
-            // Waves with nothing but removals and skipped sequences would let it grow for ever.
+            // Batches with nothing but removals and skipped sequences would let it grow for ever.
             self.open_segment(0);
         }
         let files = self.files.as_mut().expect("the log is in files");
-        files.write_wave(&mut self.messages, first, &removed);
+        files.write_batch(&mut self.messages, first, &removed);
     }
 }

@@ -25,8 +25,8 @@ pub enum Forgotten {
 const FORGOTTEN_A_SLICE: usize = 512;
 
 impl Log {
-    /// Removes the messages of `Messages::leading_segment`. `each` gets their subjects, each with its
-    /// number of messages. Returns `false`, and does nothing, if the subjects are too many.
+    /// Removes the messages of `Messages::leading_segment`. `each` gets their subjects, each with
+    /// its number of messages. Returns `false`, and does nothing, if the subjects are too many.
     pub fn drop_leading_segment(&mut self, each: impl FnMut(&[u8], u64)) -> bool {
         assert!(
             !self.needs_single_removals(),

@@ -42,7 +42,8 @@ use crate::{LogMemory, Lookup, NewMessage, Removal, Removed, Sequence};
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// The messages of one stream. It dereferences to its [`Messages`], which answer searches and counts.
+/// The messages of one stream. It dereferences to its [`Messages`], which answer searches and
+/// counts.
 #[derive(Debug)]
 pub struct Log {
     pub(crate) messages: Messages,
@@ -149,7 +150,7 @@ impl Log {
         let removed = self.forget(sequence)?;
         self.changes += 1;
         if let Some(files) = &mut self.files {
-            files.waves.removed.add(sequence, sequence);
+            files.writer.removed.add(sequence, sequence);
             if let Some(place) = place {
                 files.eraser.add(sequence, place, self.changes);
             }

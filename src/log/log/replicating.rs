@@ -13,7 +13,7 @@ impl Log {
         self.replication = Some(Box::new(own));
     }
 
-    /// The log is a replica no more. A wave that was held never begins.
+    /// The log is a replica no more. A batch that was held never begins.
     pub fn end_replication(&mut self) {
         let held = self.replication.take().and_then(|own| own.first_held());
         if let (Some(files), Some(first)) = (&mut self.files, held) {
@@ -22,19 +22,19 @@ impl Log {
     }
 
     /// Begins to lead a log that has just become a replica, with all that it has as entry 1. That
-    /// entry is committed when the group has begun. No wave may be out.
+    /// entry is committed when the group has begun. No batch may be out.
     pub fn lead_new_group(&mut self) {
         let (durable, files) = (self.written(), self.files.as_ref());
-        let (next, _) = files.map_or((self.messages.next, 0), |files| files.waves.durable_end());
+        let (next, _) = files.map_or((self.messages.next, 0), |files| files.writer.durable_end());
         self.replicator().lead_with_first_entry(durable, next);
         self.hold_back_waves(false);
         self.widen_first_entry();
     }
 
-    /// Makes the changes so far a part of entry 1, unless the first wave is out. That wave may have
-    /// failed, and no group closes entries before it is durable.
+    /// Makes the changes so far a part of entry 1, unless the first batch is out. That batch may
+    /// have failed, and no group closes entries before it is durable.
     pub fn widen_first_entry(&mut self) {
-        if self.files().has_wave_out() {
+        if self.files().has_batch_out() {
             return;
         }
         self.replicator().widen_first_entry();
@@ -66,7 +66,7 @@ impl Log {
         stored.unwrap_or_default()
     }
 
-    /// Lets a wave say which entries the log has, even if these have changed nothing.
+    /// Lets a batch say which entries the log has, even if these have changed nothing.
     pub fn store_applied(&mut self) {
         let own = self.replication.as_ref().expect("it is a replica");
         self.changes += u64::from(own.has_unsubmitted());

@@ -21,13 +21,13 @@ impl Log {
         else {
             return;
         };
-        let (durable, first) = (files.waves.durable(), self.messages.state().first);
+        let (durable, first) = (files.writer.durable(), self.messages.state().first);
         let mut removed = Vec::new();
         for (number, due) in emptied {
             let segments = &self.messages.segments;
             let index = segments.with_file(number);
             let Some(index) = index.filter(|index| segments[*index].alive() == 0) else {
-                // It was the open segment then, and got messages again. Or a failed wave has
+                // It was the open segment then, and got messages again. Or a failed batch has
                 // replaced it.
                 let files = self.files.as_mut().expect("the log is in files");
                 files.emptied.forget(number);
@@ -96,7 +96,7 @@ impl Log {
                 file.removed_in.retain(|removed_in| *removed_in != number);
                 if file.removed_in.len() < count {
                     for hole in segment.holes(end) {
-                        files.waves.removed.add(*hole.start(), *hole.end());
+                        files.writer.removed.add(*hole.start(), *hole.end());
                     }
                     self.changes += 1;
                 }

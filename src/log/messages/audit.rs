@@ -1,5 +1,5 @@
-//! Checks that the counts of a log add up. Builds with debug assertions do so before each wave, and
-//! when a log is opened. *Control path.*
+//! Checks that the counts of a log add up. Builds with debug assertions do so before each batch,
+//! and when a log is opened. *Control path.*
 
 use super::Messages;
 use super::segment::Segment;

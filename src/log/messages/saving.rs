@@ -135,8 +135,8 @@ impl Messages {
         }
     }
 
-    /// Puts what [`Messages::save_messages`] has written into the last segment, which is empty. `None`:
-    /// it does not fit, and the log is of no use any more.
+    /// Puts what [`Messages::save_messages`] has written into the last segment, which is empty.
+    /// `None`: it does not fit, and the log is of no use any more.
     pub(crate) fn restore_messages(&mut self, saved: &[u8], names: &mut NamesRead) -> Option<()> {
         let (mut rest, segment) = (saved, self.segments.back_mut()?);
         names.read(&mut rest, &mut self.subjects)?;

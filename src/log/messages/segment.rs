@@ -45,7 +45,7 @@ pub(crate) struct Segment {
     pub(crate) base: Sequence,
     entries: Vec<Entry>,
     /// The sequences that are too far from the base for an entry, ascending. A purge can skip any
-    /// number of them in the middle of a wave, when no new segment can begin.
+    /// number of them in the middle of a batch, when no new segment can begin.
     far: Vec<Sequence>,
     /// Entries before this one are removed.
     first: usize,
@@ -82,7 +82,7 @@ pub(crate) struct SegmentFile {
     pub(crate) salt: Salt,
     /// Up to here a crash takes nothing back. 0: the file has no content yet.
     pub(crate) durable: u32,
-    /// Up to here waves have taken the records.
+    /// Up to here batches have taken the records.
     pub(crate) submitted: u32,
     /// For this length there is space.
     pub(crate) allocated: u32,
@@ -227,8 +227,8 @@ impl Segment {
         self.file.as_ref().map_or(FileNumber(0), |file| file.number)
     }
 
-    /// Whether it must stay the open segment: a wave is in one segment, and the head of the next
-    /// one could not name a file that no wave has made.
+    /// Whether it must stay the open segment: a batch is in one segment, and the head of the next
+    /// one could not name a file that no batch has made.
     pub(crate) fn must_stay_open(&self) -> bool {
         let end = self.content.end();
         let file = self.file.as_ref();

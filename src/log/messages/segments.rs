@@ -122,7 +122,7 @@ impl Segments {
         ends.map(u64::from).sum()
     }
 
-    /// The newest file with a wave, and how much of it is durable.
+    /// The newest file with a batch, and how much of it is durable.
     pub(crate) fn durable_place(&self) -> (FileNumber, u32) {
         let files = self.iter().rev();
         let mut files = files.filter_map(|segment| segment.file.as_ref());

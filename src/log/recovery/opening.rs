@@ -5,10 +5,10 @@
 //! checkpoint on if there is one that fits: `opening/resuming.rs`.
 //!
 //! Invariants
-//! - The log is as it was after one of its waves: the last one that was durable, or one in flight
+//! - The log is as it was after one of its batches: the last one that was durable, or one in flight
 //!   then.
-//! - Before the log is there, its last wave is written again and synced: it may be in the memory of
-//!   the kernel only, and what is shown must be durable. A sync alone would not do. If one has
+//! - Before the log is there, its last batch is written again and synced: it may be in the memory
+//!   of the kernel only, and what is shown must be durable. A sync alone would not do. If one has
 //!   failed before, the kernel takes the pages for written. Logs that are just as their checkpoint
 //!   says need none of this.
 //! - No file is removed because it is unknown. Files go if they were never written, or if they
@@ -79,8 +79,8 @@ pub struct Opening {
     has_end_mark_file: bool,
     /// The last commit record of the segment.
     last_commit: Option<Commit>,
-    /// The last wave, and where it stands. With the head, if it is the first one of its segment.
-    last_wave: (u32, Bytes),
+    /// The last batch, and where it stands. With the head, if it is the first one of its segment.
+    last_batch: (u32, Bytes),
     states: BTreeMap<Box<[u8]>, SavedState>,
     report: Report,
     /// The next sequence at the last damage, until the next record says how many are lost.
@@ -88,7 +88,7 @@ pub struct Opening {
     doubts: Doubts,
     /// The last manifest, and where it stands.
     manifest: Option<(Manifest, Place)>,
-    /// The last file with a valid wave.
+    /// The last file with a valid batch.
     last_written: FileNumber,
     /// For each segment, the sequence after those of the segments before it.
     starts: Vec<(FileNumber, Sequence)>,
@@ -211,7 +211,7 @@ impl Opening {
             end_mark: None,
             has_end_mark_file: false,
             last_commit: None,
-            last_wave: (0, Bytes::new()),
+            last_batch: (0, Bytes::new()),
             states: BTreeMap::new(),
             report: Report::default(),
             damage: None,
@@ -379,11 +379,11 @@ impl Opening {
             .and_then(|log| log.messages.segments.back())
         {
             let (number, bytes) = (segment.number(), segment.content.end());
-            let (offset, wave) = std::mem::take(&mut self.last_wave);
+            let (offset, batch) = std::mem::take(&mut self.last_batch);
             self.order(number, Work::Truncate { bytes }, true);
-            // A wave that a checkpoint knows was durable before it.
-            if !wave.is_empty() {
-                let pieces = vec![wave];
+            // A batch that a checkpoint knows was durable before it.
+            if !batch.is_empty() {
+                let pieces = vec![batch];
                 self.order(number, Work::Write { offset, pieces }, true);
             }
             self.order(number, Work::Sync, false);

@@ -179,9 +179,9 @@ impl Run {
         }
     }
 
-    pub fn write_wave(&mut self, waves: &mut [Sequence; 3]) {
+    pub fn write_batch(&mut self, batches: &mut [Sequence; 3]) {
         if self.log.durable() < self.log.end() {
-            *waves = [waves[1], waves[2], self.log.state().last];
+            *batches = [batches[1], batches[2], self.log.state().last];
         }
         self.log.flush();
         self.settle();
@@ -313,8 +313,8 @@ impl Run {
                 .collect();
             panic!("not {}\nbut {}", before.join("\nor  "), model.summary());
         }
-        // A file whose first wave was torn may be in quarantine. And a crash may tear a record that
-        // is being overwritten.
+        // A file whose first batch was torn may be in quarantine. And a crash may tear a record
+        // that is being overwritten.
         if self.how == Removal::Plain {
             assert_eq!(
                 (&self.report.lost[..], &self.report.damaged[..]),

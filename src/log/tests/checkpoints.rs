@@ -10,7 +10,7 @@ fn store(run: &mut Run, count: u32) {
         message.subject = format!("key.{}", number % 7).into_bytes();
         run.store(message);
         if number % 10 == 9 {
-            run.write_wave(&mut [0; 3]);
+            run.write_batch(&mut [0; 3]);
         }
     }
 }
@@ -61,7 +61,7 @@ fn a_checkpoint_that_has_seen_more_than_the_segments_is_not_used() {
         let (place, state) = (run.log.segments.durable_place(), run.log.state());
         assert!(write_slice(&mut run));
         run.remove(150);
-        run.write_wave(&mut [0; 3]);
+        run.write_batch(&mut [0; 3]);
         assert_eq!(run.log.segments.durable_place().0, place.0);
         write_whole(&mut run);
         run.disk.kill();
@@ -113,7 +113,7 @@ fn reserved_space_that_comes_back_is_cut_off_without_the_next_segment() {
 }
 
 #[test]
-fn a_torn_first_wave_costs_no_later_checkpoint() {
+fn a_torn_first_batch_costs_no_later_checkpoint() {
     let mut run = filled();
     let torn = FileNumber(run.log.segments.durable_place().0.0 + 1);
     run.disk.kill();

@@ -28,12 +28,12 @@ fn overwritten_messages_give_their_space_back() {
             message.subject = format!("cold.{round}").into_bytes();
             run.store(message);
             overwrite(&mut run, 50, 100);
-            run.write_wave(&mut [0; 3]);
+            run.write_batch(&mut [0; 3]);
         }
         for _ in 0..10 {
             // A copy takes the place of its file when everything before is durable.
             overwrite(&mut run, 50, 1);
-            run.write_wave(&mut [0; 3]);
+            run.write_batch(&mut [0; 3]);
         }
         let used = run.disk.bytes();
         let kept = 2 * usize::try_from(run.log.bytes()).expect("few") + 3 * SEGMENT;
@@ -136,13 +136,13 @@ fn a_copy_has_no_value_of_a_removed_state() {
     for _ in 0..600 {
         let message = Message::random(&mut run.rng, 1, 100);
         run.store(message);
-        run.write_wave(&mut [0; 3]);
+        run.write_batch(&mut [0; 3]);
     }
     assert!(run.disk.has(VALUE));
     // Each file keeps some messages.
     for sequence in (1..=600).filter(|sequence| sequence % 40 != 1) {
         run.remove(sequence);
-        run.write_wave(&mut [0; 3]);
+        run.write_batch(&mut [0; 3]);
     }
     assert!(!run.disk.has(VALUE));
 }

@@ -15,7 +15,7 @@ fn nothing_durable_is_lost_in_a_crash() {
 }
 
 #[test]
-fn a_checkpoint_and_the_waves_behind_it_give_the_same_log() {
+fn a_checkpoint_and_the_batches_behind_it_give_the_same_log() {
     let resumed = crash_at_random(true);
     assert!(resumed > 100, "only {resumed} openings have used one");
 }
@@ -24,7 +24,7 @@ fn a_checkpoint_and_the_waves_behind_it_give_the_same_log() {
 fn crash_at_random(takes_checkpoints: bool) -> u32 {
     let mut resumed = 0;
     // The further seeds have had rare cases, such as a head that counts sequences which only a torn
-    // wave has skipped, or changes of a removed state that outlast its other records.
+    // batch has skipped, or changes of a removed state that outlast its other records.
     for seed in seeds(350).chain([1176, 3888, 7173, 22_374, 22_644]) {
         eprintln!("seed {seed}");
         let mut run = Run::new(seed);
@@ -83,15 +83,15 @@ fn damage_is_told_and_costs_what_it_hits() {
         eprintln!("seed {seed}");
         let mut run = Run::new(seed);
         for _ in 0..5 {
-            // The last sequences of the last three waves.
-            let mut waves = [0; 3];
+            // The last sequences of the last three batches.
+            let mut batches = [0; 3];
             for _ in 0..run.rng.below(100) {
                 run.change(4);
                 if run.rng.below(5) == 0 {
-                    run.write_wave(&mut waves);
+                    run.write_batch(&mut batches);
                 }
             }
-            run.write_wave(&mut waves);
+            run.write_batch(&mut batches);
             run.disk.kill();
             let flips = run.rng.below(3) as usize;
             for _ in 0..flips {
@@ -104,8 +104,8 @@ fn damage_is_told_and_costs_what_it_hits() {
             for sequence in missing {
                 let is_told = report.lost.iter().any(|range| range.contains(&sequence))
                     || !report.quarantined.is_empty();
-                // A damaged last wave looks torn, and then the one before is the last.
-                let is_at_the_end = sequence > waves[2 - flips];
+                // A damaged last batch looks torn, and then the one before is the last.
+                let is_at_the_end = sequence > batches[2 - flips];
                 assert!(is_told || is_at_the_end, "{sequence}: {report:?}");
             }
         }
@@ -162,7 +162,7 @@ fn a_lying_disk_causes_no_wrong_message() {
 }
 
 #[test]
-fn waves_without_messages_let_no_file_grow_for_ever() {
+fn batches_without_messages_let_no_file_grow_for_ever() {
     let mut run = Run::new(1);
     run.log.set_segment_bytes_max(1000);
     for _ in 0..200 {
@@ -195,10 +195,10 @@ fn erased_messages_leave_no_bytes() {
             time,
         };
         let sequence = run.log.append(&message);
-        run.write_wave(&mut [0; 3]);
+        run.write_batch(&mut [0; 3]);
         assert!(run.disk.has(secret));
         run.log.remove(sequence, Removal::Erase);
-        run.write_wave(&mut [0; 3]);
+        run.write_batch(&mut [0; 3]);
         assert!(!run.disk.has(secret));
     }
     run.disk.kill();
@@ -211,7 +211,7 @@ fn erased_messages_leave_no_bytes() {
 fn a_read_that_fails_is_tried_again() {
     let mut run = Run::new(2);
     run.store(Message::random(&mut Rng::from_seed(1), 1, 10));
-    run.write_wave(&mut [0; 3]);
+    run.write_batch(&mut [0; 3]);
     run.log = run.open().log;
     for _ in 0..3 {
         assert_eq!(run.log.get(1), Lookup::Reading);
@@ -233,7 +233,7 @@ fn a_read_that_fails_is_tried_again() {
 fn a_segment_that_was_never_written_stays_open() {
     let mut run = Run::new(2);
     run.store(Message::random(&mut Rng::from_seed(1), 1, 10));
-    run.write_wave(&mut [0; 3]);
+    run.write_batch(&mut [0; 3]);
     run.skip_far();
     run.log.flush();
     run.give_orders();
@@ -241,7 +241,7 @@ fn a_segment_that_was_never_written_stays_open() {
     while run.one_result() {}
     run.disk.failures = 0;
     run.store(Message::random(&mut Rng::from_seed(2), 2, 10));
-    run.write_wave(&mut [0; 3]);
+    run.write_batch(&mut [0; 3]);
     run.disk.crash();
     run.recover_and_compare();
 }
@@ -255,12 +255,12 @@ fn no_sequence_is_given_again_after_a_clean_stop() {
         for _ in 0..=run.rng.below(60) {
             run.change(3);
             if run.rng.below(5) == 0 {
-                run.write_wave(&mut [0; 3]);
+                run.write_batch(&mut [0; 3]);
             }
         }
         run.store_any();
         run.log.upkeep().mark_end();
-        run.write_wave(&mut [0; 3]);
+        run.write_batch(&mut [0; 3]);
         run.disk.kill();
         let newest = run.log.segments.back().expect("a segment");
         let (file, length, last) = (newest.number(), newest.content.end(), run.model.last);
@@ -283,7 +283,7 @@ fn no_sequence_is_given_again_after_a_clean_stop() {
             if run.rng.below(2) == 0 {
                 run.log.upkeep().mark_end();
             }
-            run.write_wave(&mut [0; 3]);
+            run.write_batch(&mut [0; 3]);
             run.disk.kill();
         }
     }

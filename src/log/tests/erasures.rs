@@ -8,15 +8,15 @@ const SECRET: &[u8] = b"a secret of some length";
 
 #[test]
 fn an_erasure_is_done_whenever_the_server_is_killed() {
-    for (is_in_same_wave, takes_checkpoints) in [(true, false), (false, false), (false, true)] {
+    for (is_in_same_batch, takes_checkpoints) in [(true, false), (false, false), (false, true)] {
         for results in 0..30 {
             let mut run = Run::new(1);
             (run.how, run.takes_checkpoints) = (Removal::Erase, takes_checkpoints);
             let mut message = Message::random(&mut run.rng, 1, 0);
             message.payload = SECRET.to_vec();
             run.store(message);
-            if !is_in_same_wave {
-                run.write_wave(&mut [0; 3]);
+            if !is_in_same_batch {
+                run.write_batch(&mut [0; 3]);
             }
             run.remove(1);
             run.log.flush();

@@ -33,7 +33,7 @@ impl Run {
             self.model.messages.push(message.into());
         }
         self.remember();
-        self.write_wave(&mut [0; 3]);
+        self.write_batch(&mut [0; 3]);
     }
 
     fn crash_and_go_on(&mut self) {
@@ -192,7 +192,7 @@ fn summaries_come_back_from_a_checkpoint() {
         }
         run.log.checkpointer().write_eagerly();
         run.log.upkeep().mark_end();
-        run.write_wave(&mut [0; 3]);
+        run.write_batch(&mut [0; 3]);
         write_whole(&mut run);
         run.disk.kill();
         run.disk.spoil_index();
@@ -210,7 +210,7 @@ fn a_removal_behind_the_checkpoint_costs_a_start_one_index() {
     (0..40).for_each(|_| run.fill(150, 20));
     write_whole(&mut run);
     run.remove_when_indexed(7);
-    run.write_wave(&mut [0; 3]);
+    run.write_batch(&mut [0; 3]);
     run.disk.kill();
     run.evicts = false;
     let mut log = run.open().log;
@@ -228,7 +228,7 @@ fn index_files_go_with_their_segments() {
     (0..20).for_each(|_| run.fill(20, 20));
     assert!(run.disk.indexes.len() > 3);
     run.log.drop_all();
-    (0..3).for_each(|_| run.write_wave(&mut [0; 3]));
+    (0..3).for_each(|_| run.write_batch(&mut [0; 3]));
     assert_eq!(run.disk.indexes.len(), 0);
     assert_eq!(run.log.memory().index, 0);
 }
@@ -279,7 +279,7 @@ fn a_bucket_keeps_the_entries_of_the_segments_in_which_it_removes() {
     (0..4).for_each(|_| run.fill(150, 20));
     run.remove_when_indexed(160);
     run.wait(|log| log.is_indexed(310).then_some(()));
-    (0..3).for_each(|_| run.write_wave(&mut [0; 3]));
+    (0..3).for_each(|_| run.write_batch(&mut [0; 3]));
     let evicted = [0, 1, 2].map(|index| run.log.segments[index].is_evicted());
     assert_eq!(evicted, [true, false, true]);
     assert!(run.log.memory().index > 149 * 24 + 150 * 32);

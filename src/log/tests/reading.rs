@@ -70,7 +70,7 @@ fn a_reader_that_does_not_come_back_leaves_one_piece() {
     );
 }
 
-/// Removed files, copies and failed waves change what is in memory.
+/// Removed files, copies and failed batches change what is in memory.
 #[test]
 fn the_cache_counts_exactly_what_is_in_memory() {
     for seed in 0..40 {

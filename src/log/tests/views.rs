@@ -70,7 +70,7 @@ fn neighbours_in_a_file_take_the_memory_of_one() {
     for _ in 0..100 {
         run.store(Message::random(&mut Rng::from_seed(1), 1, 10));
     }
-    run.write_wave(&mut [0; 3]);
+    run.write_batch(&mut [0; 3]);
     let view = run.log.views().open();
     run.remove(1);
     let of_one = run.log.views().kept_bytes(view);

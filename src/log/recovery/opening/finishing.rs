@@ -5,7 +5,7 @@ use super::{Opened, Opening, Step};
 use crate::files::checkpointing::SMALL_LOG_BYTES;
 use crate::files::end::EndMark;
 use crate::format::file_op::FileNumber;
-use crate::format::manifest::{self, Manifest, Standing};
+use crate::format::manifest::{self, Manifest, SegmentStatus};
 use crate::log::Log;
 use crate::log::dropping::Forgotten;
 use crate::messages::segment::Segment;
@@ -116,16 +116,16 @@ impl Opening {
         // After a later one, files may have been removed that this one needs.
         let is_last = manifest.file == self.last_written
             && !self.doubts.has_loss_after(manifest::NAME, place);
-        for (number, standing) in &manifest.closed {
+        for (number, status) in &manifest.closed {
             let index = self.starts.partition_point(|(file, _)| file < number);
             let Some((next, start)) = self.starts.get(index).filter(|(file, _)| file != number)
             else {
                 continue;
             };
-            let before = match standing {
-                Standing::Needed if is_last => *next,
-                Standing::Missing { before } => *before,
-                Standing::Needed | Standing::Spare => continue,
+            let before = match status {
+                SegmentStatus::Needed if is_last => *next,
+                SegmentStatus::Missing { before } => *before,
+                SegmentStatus::Needed | SegmentStatus::Spare => continue,
             };
             files.manifests.missing.push((*number, before));
             self.report.missing.push(*number);
@@ -150,7 +150,7 @@ impl Opening {
             let number = segment.number();
             let is_unexpected = match manifest.closed.get(&number) {
                 None => number < manifest.file,
-                Some(standing) => matches!(standing, Standing::Missing { .. }),
+                Some(status) => matches!(status, SegmentStatus::Missing { .. }),
             };
             if is_unexpected {
                 files.emptied.unexpected.insert(number);
@@ -158,7 +158,7 @@ impl Opening {
             }
         }
         if !is_last {
-            // No segment has this number, so the next wave writes a manifest.
+            // No segment has this number, so the next batch writes a manifest.
             manifest.file = FileNumber(0);
         }
         files.manifests.written = Some(manifest);

@@ -38,7 +38,7 @@ impl Opening {
                 let is_it = |head: Head| head.salt == newest.salt && !head.is_copy;
                 later.is_none() && newest.number == *number && head.is_none_or(is_it)
             });
-            // A later segment began without it: its first wave has failed, or it was put there.
+            // A later segment began without it: its first batch has failed, or it was put there.
             let is_stray =
                 later.is_some() && previous.is_none_or(|previous| previous.number < *number);
             let head = head.filter(|_| !is_stray);

@@ -54,7 +54,7 @@ impl Opening {
         };
         let found = || salt_at_end(&data).filter(|salt| file.is_headless_end && is_new(salt));
         let Some(salt) = file.salt.or_else(found) else {
-            // A crash came before its first wave was durable, its head is lost, or it is a stray.
+            // A crash came before its first batch was durable, its head is lost, or it is a stray.
             if data.iter().all(|byte| *byte == 0) {
                 self.order(file.number, Work::Remove, false);
             } else if self.resumed_bytes.is_some() {
@@ -173,7 +173,7 @@ impl Opening {
                     }
                     self.take_in_record(&record, offset, bytes, &mut records.removed);
                 }
-            } else if let Some(found) = records.scan.next_wave() {
+            } else if let Some(found) = records.scan.next_batch() {
                 records.found.extend(found);
                 self.phase = Phase::Records(records);
                 return Step::More;
@@ -309,7 +309,7 @@ impl Opening {
     }
 
     /// The first record with a sequence after a head overrules it. A head may count sequences that
-    /// only a torn first wave has skipped. The log has gone on below them then.
+    /// only a torn first batch has skipped. The log has gone on below them then.
     fn confirm_head(&mut self, sequence: Sequence) {
         if self.is_damaged
             && let Some((file, _)) = self.starts.last()
@@ -364,8 +364,8 @@ impl Opening {
         let start = self.last_commit.take().map_or(0, |commit| commit.start);
         let is_inside = start > HEAD_BYTES && start < scan.end();
         let start = if is_inside { start } else { 0 };
-        let wave = scan.from(start as usize);
-        self.last_wave = (start, Bytes::copy_from_slice(wave));
+        let batch = scan.from(start as usize);
+        self.last_batch = (start, Bytes::copy_from_slice(batch));
     }
 }
 

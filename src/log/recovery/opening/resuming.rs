@@ -1,4 +1,4 @@
-//! Takes a log from its checkpoint, so that only later waves are read. *Control path.*
+//! Takes a log from its checkpoint, so that only later batches are read. *Control path.*
 //!
 //! `draft.rs` has the parts of the body. Segments that are gone since are left out: the manifest
 //! tells whether they may be. A closed segment that was copied since is read.
