@@ -7,6 +7,7 @@
 pub mod budget;
 pub mod bytes;
 pub mod clock;
+pub mod codec;
 pub mod encoding;
 pub mod fnv;
 pub mod go_json;

@@ -7,7 +7,7 @@
 use super::Peer;
 use super::window::{NUMBER_MAX, read_entries, write_entries};
 use raft::eraftpb::{Message, MessageType};
-use trunkline_log::codec::{Put, Take};
+use trunkline_base::codec::{Put, Take};
 
 /// The first byte of a frame. A server drops frames of any other version.
 pub const VERSION: u8 = 1;

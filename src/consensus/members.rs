@@ -3,7 +3,7 @@
 use super::Peer;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState};
 use serde::{Deserialize, Serialize};
-use trunkline_log::codec::{Put, Take};
+use trunkline_base::codec::{Put, Take};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {

@@ -17,8 +17,8 @@ use raft::eraftpb::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::codec::{Put, Take};
 use trunkline_base::ids::RAFT_ACCOUNT;
-use trunkline_log::codec::{Put, Take};
 use trunkline_log::{
     FileOp, FileResult, Log, Opened, Position, Report, SavedState, Shortage, StreamDirectory,
     Ticket,

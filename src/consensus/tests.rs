@@ -6,7 +6,7 @@ use super::window::{LAST_PART, MEMBERS, NUMBER_MAX};
 use super::*;
 use raft::eraftpb::{ConfChangeType, Entry, Message, MessageType};
 use trunkline_base::clock::Now;
-use trunkline_log::codec::Put;
+use trunkline_base::codec::Put;
 
 const GROUP: u64 = 7;
 

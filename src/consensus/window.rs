@@ -8,7 +8,7 @@ use raft::eraftpb::{Entry, EntryType, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
-use trunkline_log::codec::{Put, Take};
+use trunkline_base::codec::{Put, Take};
 
 /// The only or the last part of what the owner has proposed.
 pub(super) const LAST_PART: u8 = 1;

@@ -59,7 +59,6 @@
 #![forbid(unsafe_code)]
 
 pub mod buffers;
-pub mod codec;
 mod files;
 mod format;
 mod log;
@@ -99,6 +98,8 @@ pub use recovery::salvage::Salvage;
 pub use replication::{Applied, MARK_STATE, Replication, Replicator};
 pub use report::{Doubt, Place, Report};
 pub use states::CONFIG_STATE;
+#[doc(hidden)]
+pub use trunkline_base::codec;
 
 use trunkline_base::subject::Subject;
 

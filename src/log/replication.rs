@@ -9,7 +9,6 @@
 //!   that entry is committed. So a leader that is deposed opens its files again, as after a crash.
 //! - Each batch says which entries the files have then: the state [`MARK_STATE`].
 
-use crate::codec::{Put, Take};
 use crate::format::changes::Change;
 use crate::format::checkpoint::SavedState;
 use crate::format::file_op::{FileOp, Ticket};
@@ -17,6 +16,7 @@ use crate::messages::Messages;
 use crate::states::StateValues;
 use crate::{Position, Sequence, Storage};
 use std::collections::{BTreeMap, VecDeque};
+use trunkline_base::codec::{Put, Take};
 
 /// The name of the state with the [`Applied`] of the files. It is not replicated.
 pub const MARK_STATE: &[u8] = b".mark";

@@ -12,8 +12,8 @@ use bytes::{Buf, Bytes};
 use std::collections::{BTreeSet, VecDeque};
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_base::codec::Take;
 use trunkline_log::Rest;
-use trunkline_log::codec::Take;
 use trunkline_log::{Applied, Change, Forgotten, Log, MARK_STATE};
 
 #[derive(Debug)]

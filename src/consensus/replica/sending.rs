@@ -19,8 +19,8 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::codec::Put;
 use trunkline_log::Rest;
-use trunkline_log::codec::Put;
 use trunkline_log::{Copied, Log, Position, Sequence};
 
 /// The first byte of a slice. Changes follow.

@@ -8,8 +8,8 @@
 //! Invariant: a change of messages may be applied twice. A message below the next sequence is
 //! skipped, and so is the removal of an absent one.
 
-use crate::codec::{Put, Take};
 use crate::{MESSAGE_BYTES_MAX, NewMessage, SEQUENCE_MAX, Sequence, Stored};
+use trunkline_base::codec::{Put, Take};
 use trunkline_base::subject::Subject;
 
 /// One change.

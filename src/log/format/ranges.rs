@@ -6,6 +6,7 @@
 
 use crate::Sequence;
 use std::ops::RangeInclusive;
+use trunkline_base::codec::{Put, Take};
 
 /// Removed sequences since the last batch.
 #[derive(Debug, Default)]
@@ -41,8 +42,8 @@ impl Ranges {
 pub(crate) fn write(ranges: &[RangeInclusive<Sequence>], out: &mut Vec<u8>) {
     let mut before = 0;
     for range in ranges {
-        write_number(range.start() - before, out);
-        write_number(range.end() - range.start(), out);
+        out.number(range.start() - before);
+        out.number(range.end() - range.start());
         before = *range.end();
     }
 }
@@ -51,33 +52,11 @@ pub(crate) fn write(ranges: &[RangeInclusive<Sequence>], out: &mut Vec<u8>) {
 pub(crate) fn read(mut bytes: &[u8]) -> impl Iterator<Item = RangeInclusive<Sequence>> {
     let mut before: Sequence = 0;
     std::iter::from_fn(move || {
-        let first = before.checked_add(read_number(&mut bytes)?)?;
-        let last = first.checked_add(read_number(&mut bytes)?)?;
+        let first = before.checked_add(bytes.number()?)?;
+        let last = first.checked_add(bytes.number()?)?;
         before = last;
         Some(first..=last)
     })
-}
-
-/// Seven bits a byte, the lowest first. The highest bit says that more follow.
-pub(crate) fn write_number(mut number: u64, out: &mut Vec<u8>) {
-    while number > 0x7f {
-        out.push(number.to_le_bytes()[0] | 0x80);
-        number >>= 7;
-    }
-    out.push(number.to_le_bytes()[0]);
-}
-
-pub(crate) fn read_number(bytes: &mut &[u8]) -> Option<u64> {
-    let mut number = 0;
-    for shift in (0..64).step_by(7) {
-        let (byte, rest) = bytes.split_first()?;
-        *bytes = rest;
-        number |= u64::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Some(number);
-        }
-    }
-    None
 }
 
 #[cfg(test)]

@@ -13,10 +13,10 @@
 use super::Messages;
 use super::segment::Entry;
 use super::subjects::{SubjectId, Subjects};
-use crate::format::ranges::{read_number, write_number};
 use crate::format::record::length;
 use crate::{SEQUENCE_MAX, Storage};
 use std::collections::BTreeMap;
+use trunkline_base::codec::{Put, Take};
 use trunkline_base::subject::Subject;
 
 const ENTRIES: u8 = 0;
@@ -56,7 +56,7 @@ impl NamesWritten {
                 self.numbers[index] = SubjectId(self.count);
                 self.count += 1;
                 all.name(id, &mut name);
-                write_number(name.len() as u64, out);
+                out.number(name.len() as u64);
                 out.extend_from_slice(&name);
             }
         }
@@ -96,7 +96,7 @@ impl NamesRead {
 }
 
 fn next_name<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let bytes = usize::try_from(read_number(rest)?).ok()?;
+    let bytes = usize::try_from(rest.number()?).ok()?;
     rest.split_off(..bytes)
 }
 
@@ -129,7 +129,7 @@ impl Messages {
         out.push(ENTRIES);
         let mut before = (segment.base, &Entry::ORIGIN);
         for (sequence, entry) in segment.from(0) {
-            write_number(sequence - before.0, out);
+            out.number(sequence - before.0);
             entry.write(before.1, names.number(entry.subject()), out);
             before = (sequence, entry);
         }
@@ -149,7 +149,7 @@ impl Messages {
             ENTRIES => {
                 let (mut sequence, mut entry) = (segment.base, Entry::ORIGIN);
                 while !rest.is_empty() {
-                    sequence = sequence.checked_add(read_number(&mut rest)?)?;
+                    sequence = sequence.checked_add(rest.number()?)?;
                     entry = Entry::read(&mut rest, &entry)?;
                     if !(self.next..=SEQUENCE_MAX).contains(&sequence) {
                         return None;

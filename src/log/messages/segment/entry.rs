@@ -4,9 +4,9 @@
 //! between their records | twice its size, and 1 if it has headers | subject.
 
 use crate::Storage;
-use crate::format::ranges::{read_number, write_number};
 use crate::format::record::{MESSAGE_EXTRA_BYTES, length};
 use crate::messages::subjects::SubjectId;
+use trunkline_base::codec::{Put, Take};
 
 /// Where a message is, with its size, time and subject. 24 bytes.
 #[derive(Clone, Copy, Debug)]
@@ -53,15 +53,15 @@ impl Entry {
             u64::from(subject.0),
         ];
         for number in numbers {
-            write_number(number, out);
+            out.number(number);
         }
     }
 
     /// The reverse of [`Entry::write`]. `None` if no file can have such a record.
     #[inline]
     pub(crate) fn read(rest: &mut &[u8], before: &Entry) -> Option<Entry> {
-        let time = before.time.wrapping_add(read_number(rest)?);
-        let mut number = || u32::try_from(read_number(rest)?).ok();
+        let time = before.time.wrapping_add(rest.number()?);
+        let mut number = || u32::try_from(rest.number()?).ok();
         let (offset, size) = (before.end().checked_add(number()?)?, number()?);
         let entry = Entry {
             subject: number()?,

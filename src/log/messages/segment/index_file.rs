@@ -10,9 +10,9 @@
 //! block of another segment, or of an earlier index of the same one, never fits.
 
 use super::{Entry, SegmentFile};
-use crate::format::ranges::{read_number, write_number};
 use crate::format::record::length;
 use std::ops::Range;
+use trunkline_base::codec::{Put, Take};
 
 /// The last byte is the version of the format.
 const MAGIC: [u8; 8] = *b"TRKLIDX\x01";
@@ -46,7 +46,7 @@ impl IndexFile {
         while let Some(first) = entries.peek().map(|entry| entry.distance) {
             let mut before = &Entry::ORIGIN;
             for entry in entries.by_ref().take(BLOCK_ENTRIES) {
-                write_number((entry.distance - before.distance).into(), &mut out);
+                out.number((entry.distance - before.distance).into());
                 entry.write(before, entry.subject(), &mut out);
                 before = entry;
             }
@@ -84,7 +84,7 @@ impl IndexFile {
             }
             let mut before = Entry::ORIGIN;
             while !rest.is_empty() {
-                let step = u32::try_from(read_number(&mut rest)?).ok()?;
+                let step = u32::try_from(rest.number()?).ok()?;
                 before = Entry {
                     distance: before.distance.checked_add(step)?,
                     ..Entry::read(&mut rest, &before)?

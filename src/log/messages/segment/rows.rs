@@ -9,9 +9,9 @@
 //! A stream with many subjects has a row for nearly each message, so rows are packed: 4 to 8 bytes.
 
 use crate::Sequence;
-use crate::format::ranges::{read_number, write_number};
 use crate::format::record::length;
 use crate::messages::subjects::{SubjectId, SubjectState};
+use trunkline_base::codec::{Put, Take};
 
 /// Ascending by subject.
 #[derive(Debug, PartialEq, Eq)]
@@ -35,11 +35,11 @@ impl Rows {
             }
             let has_several = state.count > 1;
             let step = u64::from(id.0 - before.0);
-            write_number(step << 1 | u64::from(has_several), &mut bytes);
-            write_number(state.first - base, &mut bytes);
+            bytes.number(step << 1 | u64::from(has_several));
+            bytes.number(state.first - base);
             if has_several {
-                write_number(state.count, &mut bytes);
-                write_number(state.last - state.first, &mut bytes);
+                bytes.number(state.count);
+                bytes.number(state.last - state.first);
             }
             before = *id;
         }
@@ -86,12 +86,12 @@ pub(super) fn read(
     mut before: SubjectId,
 ) -> impl Iterator<Item = (SubjectId, SubjectState)> {
     std::iter::from_fn(move || {
-        let step = read_number(&mut bytes)?;
+        let step = bytes.number()?;
         before = SubjectId(before.0.checked_add(u32::try_from(step >> 1).ok()?)?);
-        let first = base.checked_add(read_number(&mut bytes)?)?;
+        let first = base.checked_add(bytes.number()?)?;
         let (count, span) = match step & 1 {
             0 => (1, 0),
-            _ => (read_number(&mut bytes)?, read_number(&mut bytes)?),
+            _ => (bytes.number()?, bytes.number()?),
         };
         let last = first.checked_add(span)?;
         Some((before, SubjectState { count, first, last }))

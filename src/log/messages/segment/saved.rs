@@ -13,9 +13,9 @@ use super::index_file::Block;
 use super::rows::{self, Rows};
 use super::summary::SPAN_MAX;
 use super::{IndexFile, Segment, Summary};
-use crate::format::ranges::{read_number, write_number};
 use crate::format::record::MESSAGE_EXTRA_BYTES;
 use crate::messages::subjects::{SubjectId, SubjectState};
+use trunkline_base::codec::{Put, Take};
 
 impl Segment {
     /// Appends its summary. `subjects` are its own, with the numbers that the file has for them.
@@ -35,10 +35,10 @@ impl Segment {
             rows.len() as u64,
         ];
         for number in numbers {
-            write_number(number, out);
+            out.number(number);
         }
         out.extend_from_slice(rows);
-        let mut write = |numbers: &[u64]| numbers.iter().for_each(|one| write_number(*one, out));
+        let mut write = |numbers: &[u64]| numbers.iter().for_each(|one| out.number(*one));
         let (runs, mut before) = (summary.runs(), 0);
         write(&[runs.len() as u64]);
         for run in runs {
@@ -63,7 +63,7 @@ impl Segment {
         mut add: impl FnMut(SubjectId, SubjectState) -> Option<SubjectId>,
     ) -> Option<()> {
         let rest = &mut saved;
-        let (first_time, newest_time) = (read_number(rest)?, read_number(rest)?);
+        let (first_time, newest_time) = (rest.number()?, rest.number()?);
         let (bytes, with_headers) = (below(rest, LOST)?, below(rest, SPAN_MAX + 1)? as usize);
         let rows_bytes = below(rest, LOST)? as usize;
         let mut rows = Vec::new();
@@ -104,12 +104,12 @@ impl Segment {
 }
 
 fn below(rest: &mut &[u8], end: u32) -> Option<u32> {
-    let number = u32::try_from(read_number(rest)?).ok();
+    let number = u32::try_from(rest.number()?).ok();
     number.filter(|number| *number < end)
 }
 
 fn read_index_file(rest: &mut &[u8]) -> Option<Option<IndexFile>> {
-    let mut number = || u32::try_from(read_number(rest)?).ok();
+    let mut number = || u32::try_from(rest.number()?).ok();
     let stamp = number()?;
     let mut blocks: Vec<Block> = Vec::new();
     for _ in 0..number()? {

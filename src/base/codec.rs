@@ -1,4 +1,4 @@
-//! Numbers and byte strings, as entries, frames and Raft logs have them. *Hot path.*
+//! Numbers and byte strings, as files, entries and frames have them. *Hot path.*
 //!
 //! A number has seven bits a byte, the lowest first. A string stands behind its length.
 //!
@@ -17,7 +17,10 @@ pub trait Put {
 /// Takes from the front of some bytes. `None`: they end too early.
 pub trait Take<'a> {
     fn byte(&mut self) -> Option<u8>;
+    /// Bits beyond the 64th are dropped. More than ten bytes are no number.
     fn number(&mut self) -> Option<u64>;
+    /// A number that has no bits beyond the 64th.
+    fn exact_number(&mut self) -> Option<u64>;
     fn string(&mut self) -> Option<&'a [u8]>;
 
     fn numbers<const COUNT: usize>(&mut self) -> Option<[u64; COUNT]> {
@@ -66,8 +69,34 @@ impl<'a> Take<'a> for &'a [u8] {
     }
 
     #[inline]
+    fn exact_number(&mut self) -> Option<u64> {
+        let before = *self;
+        let number = self.number()?;
+        // Only the lowest bit of a tenth byte fits.
+        let is_exact = before.len() - self.len() < 10 || before[9] <= 1;
+        is_exact.then_some(number)
+    }
+
+    #[inline]
     fn string(&mut self) -> Option<&'a [u8]> {
         let bytes = usize::try_from(self.number()?).ok()?;
         self.split_off(..bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_exact_number_refuses_bits_beyond_the_64th() {
+        let mut bytes = Vec::new();
+        bytes.number(u64::MAX);
+        assert_eq!((&bytes[..]).exact_number(), Some(u64::MAX));
+        bytes[9] = 3;
+        assert_eq!((&bytes[..]).number(), Some(u64::MAX));
+        assert_eq!((&bytes[..]).exact_number(), None);
+        assert_eq!((&[0x80; 11][..]).number(), None);
+        assert_eq!((&[0x81, 0][..]).exact_number(), Some(1));
     }
 }
