@@ -408,7 +408,7 @@ fn open(
             Level::Info,
             "its creation was not finished, and it is removed",
         );
-    } else if !is_damaged && fit != Fit::Exact && !opened.log.has_erasures() {
+    } else if !is_damaged && fit != Fit::Exact && !opened.log.files().has_erasures() {
         // Without a checkpoint, the next start reads the files again.
         let _ = write_checkpoint(store, &directory, &path, &opened);
     }

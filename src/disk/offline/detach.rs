@@ -103,7 +103,7 @@ fn detach_stream(
     let raft_log = raft_log.map(|log| open(store, log, logger)).transpose()?;
     let mut log = open(store, found, logger)?.log;
     sync(&path)?;
-    let is_damaged = log.has_lasting_damage();
+    let is_damaged = log.files().has_lasting_damage();
     let detached = detach::detach(&mut log, raft_log, |log| do_orders(store, log, logger));
     let state = log.state();
     let content = format!(

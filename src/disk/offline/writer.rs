@@ -27,8 +27,9 @@ impl<'a> StreamWriter<'a> {
     ) -> Result<StreamWriter<'a>, Failure> {
         let path = store.of(&directory);
         let mut log = Log::in_files(Arc::new(directory), 1, u64::from_le_bytes(random()?));
-        log.pin_index(Pinned::Nothing);
-        log.set_packing(config.compression == Compression::S2);
+        log.cache().pin_index(Pinned::Nothing);
+        log.upkeep()
+            .set_packing(config.compression == Compression::S2);
         Ok(StreamWriter {
             store,
             path,
@@ -49,7 +50,7 @@ impl<'a> StreamWriter<'a> {
     pub fn finish_with(&mut self, save: impl FnOnce(&mut Log)) -> Result<PathBuf, Failure> {
         save(&mut self.log);
         self.work(false)?;
-        self.log.mark_end();
+        self.log.upkeep().mark_end();
         self.work(true)?;
         Ok(self.path.clone())
     }
@@ -63,7 +64,7 @@ impl<'a> StreamWriter<'a> {
             self.log.take_orders(&mut orders);
             if is_end && self.log.wants_checkpoint() {
                 // Without a memo, the server finds ids, lifetimes and schedules in the messages.
-                self.log.write_checkpoint(&mut |_, _| {});
+                self.log.checkpointer().write(&mut |_, _| {});
                 self.log.take_orders(&mut orders);
             }
             if orders.is_empty() {

@@ -68,7 +68,7 @@ fn apply_entries(
             };
             changes.push(change);
         }
-        log.set_amid_entry(true);
+        log.replicator().set_amid_entry(true);
         for change in &changes {
             loop {
                 match log.apply(change) {
@@ -78,11 +78,12 @@ fn apply_entries(
                 }
             }
         }
-        log.set_amid_entry(false);
-        log.set_applied(Applied {
+        log.replicator().set_amid_entry(false);
+        let applied = Applied {
             index,
             ..log.applied()
-        });
+        };
+        log.replicator().set_applied(applied);
     }
     Some(true)
 }

@@ -10,6 +10,7 @@
 use super::ranges::SequenceSet;
 use std::collections::BTreeMap;
 use std::fmt;
+use trunkline_base::codec::{Put, Take};
 use trunkline_log::{LogState, Sequence};
 
 /// A point in the messages, and in the deliveries of the consumer.
@@ -237,12 +238,8 @@ pub(super) fn write(
 struct Writer(Vec<u8>);
 
 impl Writer {
-    fn number(&mut self, mut number: u64) {
-        while number >= 0x80 {
-            self.0.push((number & 0x7f) as u8 | 0x80);
-            number >>= 7;
-        }
-        self.0.push((number & 0x7f) as u8);
+    fn number(&mut self, number: u64) {
+        self.0.number(number);
     }
 
     /// The way from one number to another, with the sign in the lowest bit.
@@ -272,20 +269,7 @@ struct Reader<'a>(&'a [u8]);
 
 impl Reader<'_> {
     fn number(&mut self) -> Result<u64, Malformed> {
-        let mut number = 0;
-        for shift in (0..64).step_by(7) {
-            let (byte, rest) = self.0.split_first().ok_or(Malformed)?;
-            self.0 = rest;
-            let bits = u64::from(byte & 0x7f);
-            if bits << shift >> shift != bits {
-                return Err(Malformed);
-            }
-            number |= bits << shift;
-            if byte & 0x80 == 0 {
-                return Ok(number);
-            }
-        }
-        Err(Malformed)
+        self.0.exact_number().ok_or(Malformed)
     }
 
     fn difference(&mut self, from: u64) -> Result<u64, Malformed> {

@@ -77,13 +77,13 @@ impl HomeCache {
         self.count(key, held);
         self.vain_laps = 0;
         let log = held.stream.log_mut();
-        self.hits += log.take_cache_hits();
+        self.hits += log.cache().take_hits();
         let taken_since = self.bytes.saturating_sub(self.share.bytes());
-        log.set_cache_room(self.room.saturating_sub(taken_since));
+        log.cache().set_room(self.room.saturating_sub(taken_since));
     }
 
     fn count(&mut self, key: u32, held: &mut Held) {
-        let bytes = held.stream.log().cache_bytes();
+        let bytes = held.stream.log().files().cache_bytes();
         self.bytes = self.bytes - held.cached + bytes;
         held.cached = bytes;
         if bytes > 0 {
@@ -128,7 +128,7 @@ impl HomeCache {
             return false;
         };
         let before = self.bytes;
-        let is_over = held.stream.log_mut().free_cache(shortage);
+        let is_over = held.stream.log_mut().cache().free(shortage);
         if is_over {
             self.holders.take();
             self.round_laps = self.round_laps.saturating_sub(1);

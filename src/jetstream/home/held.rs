@@ -78,7 +78,12 @@ impl Held {
 
     /// What an operator should know about damage that reads have found.
     pub(super) fn next_trouble(&mut self) -> Option<String> {
-        let (first, last) = self.stream.log_mut().take_new_damage()?.into_inner();
+        let (first, last) = self
+            .stream
+            .log_mut()
+            .upkeep()
+            .take_new_damage()?
+            .into_inner();
         let name = &self.stream.config().name;
         Some(format!(
             "Stream {name:?} has damaged messages, the first at {first} and the last at {last}"
@@ -96,7 +101,7 @@ impl Held {
             Role::Leaving | Role::Following => Now::NEVER,
         };
         let log = self.flush_at.min(self.retry_at);
-        let earliest = match self.stream.log().has_failed_reads() {
+        let earliest = match self.stream.log().files().has_failed_reads() {
             true => time.now.after(LOOK_AFTER),
             false => Now::ZERO,
         };
@@ -119,11 +124,11 @@ impl Held {
         if now == Now::NEVER {
             self.stream.finish_changes();
             self.stream.note_positions();
-            self.stream.log_mut().mark_end();
+            self.stream.log_mut().upkeep().mark_end();
         }
         self.stream.note_positions();
         let stream = &self.stream;
-        let frees_full_disk = stream.is_disk_full() && stream.log().has_empty_files();
+        let frees_full_disk = stream.is_disk_full() && stream.log().files().has_empty_files();
         // What a replica says waits for its Raft log, not for these files.
         let (is_awaited, flush_after) = match stream.log().is_replicated() {
             true => (stream.has_full_wave(), REPLICA_FLUSH_AFTER),

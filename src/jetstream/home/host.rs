@@ -651,7 +651,7 @@ impl Host {
         self.end_background(key, false);
         if let Some(held) = self.streams[key].held_mut() {
             held.stream.note_consumers();
-            held.stream.log_mut().retry_removals();
+            held.stream.log_mut().upkeep().retry_removals();
             self.scheduler.changed.add(key);
         }
     }

@@ -109,8 +109,9 @@ impl Stream {
         let left = room.account.min(room.server).min(disk.room());
         let own = StreamConfig::limit(self.config.max_bytes).unwrap_or(u64::MAX);
         let bytes_max = own.min(self.log.bytes().saturating_add(left));
-        self.log.set_disk_room(disk.room());
+        self.log.upkeep().set_disk_room(disk.room());
         self.log
+            .upkeep()
             .set_packing(self.config.compression == Compression::S2);
         self.log.fit_segments(bytes_max, disk.is_full());
     }

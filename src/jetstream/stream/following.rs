@@ -133,7 +133,10 @@ impl Stream {
     /// Makes a stream without replicas the leader of a new group. Returns `false` if this is not
     /// the moment for it.
     pub fn found_group(&mut self, group: u64, time: Moment) -> bool {
-        if self.is_amid_change() || self.log.has_wave_out() || !self.is_ready() || self.is_restoring
+        if self.is_amid_change()
+            || self.log.files().has_batch_out()
+            || !self.is_ready()
+            || self.is_restoring
         {
             return false;
         }
@@ -164,7 +167,7 @@ impl Stream {
     pub fn take_over(&mut self, time: Moment) {
         assert_eq!(self.role, Role::Following, "it leads once at a time");
         (self.time, self.role) = (time, Role::Leading);
-        self.log.lead();
+        self.log.replicator().lead();
         self.admission.copied_ids = None;
         let states = self.log.states().clone();
         self.restore_consumers(&states, &BTreeMap::new());

@@ -199,7 +199,7 @@ impl Stream {
     /// meanwhile. A change whose reads fail holds up nothing: a crash then leaves messages that
     /// should have gone, and loses none.
     pub fn is_amid_change(&self) -> bool {
-        self.jobs.has_atomic() && !(self.jobs.awaits_read && self.log.index_has_failed())
+        self.jobs.has_atomic() && !(self.jobs.awaits_read && self.log.files().index_has_failed())
     }
 
     /// Whether such a change can go on without a result from the files.

@@ -99,7 +99,7 @@ pub(super) struct MemoReader {
 impl MemoReader {
     /// Gives the stream the keys of the saved ids. `None` if the memo is of no use.
     pub(super) fn new(stream: &mut Stream) -> Option<MemoReader> {
-        let mut memo = stream.log.take_memo()?;
+        let mut memo = stream.log.checkpointer().take_memo()?;
         let part = memo.parts.pop_front()?;
         let mut pairs = pairs(part.strip_prefix(&[KEYS])?);
         stream.admission.ids = MessageIds::with_saved_keys(pairs.next()?.into())?;

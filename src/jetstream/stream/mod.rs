@@ -270,7 +270,7 @@ impl Stream {
     pub fn asset_bytes(&self) -> u64 {
         (self.config_bytes + self.consumers.bytes()) as u64
             + self.log.memory().removed_states
-            + self.log.states_bytes()
+            + self.log.files().states_bytes()
             + self.service().map_or(0, Service::asset_bytes)
     }
 

@@ -131,7 +131,7 @@ impl Stream {
         let result = match self.accept(message, quota, Origin::Client) {
             // The value of a counter is worth any wait.
             Err(Declined::Unread)
-                if self.config.allow_msg_counter || !self.log.index_has_failed() =>
+                if self.config.allow_msg_counter || !self.log.files().index_has_failed() =>
             {
                 return false;
             }

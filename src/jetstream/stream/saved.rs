@@ -176,9 +176,11 @@ impl Stream {
         if self.is_ready() && !self.is_disk_full() {
             let ids = &self.admission.ids;
             let timers = (&self.timers, self.timers.lacks(&self.config));
-            (self.log).write_checkpoint(&mut |place, out| memo::write(ids, timers, place, out));
+            self.log
+                .checkpointer()
+                .write(&mut |place, out| memo::write(ids, timers, place, out));
         } else {
-            self.log.put_off_checkpoint();
+            self.log.checkpointer().put_off();
         }
         self.log_mut().take_orders(orders);
     }
@@ -193,7 +195,7 @@ impl Stream {
             }
             return true;
         }
-        let Some(name) = self.log.outdated_state() else {
+        let Some(name) = self.log.upkeep().outdated_state() else {
             return false;
         };
         let is_of_service = self.service().is_some_and(|it| it.owns_state(&name));

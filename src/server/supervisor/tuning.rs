@@ -14,8 +14,8 @@ pub(super) fn apply(capacity: &Capacity) {
         capacity.tuning.get_or_init(|| Tuning {
             segment_bytes_max,
             prepare: |log| {
-                log.checkpoint_eagerly();
-                log.evict_eagerly();
+                log.checkpointer().write_eagerly();
+                log.cache().evict_eagerly();
             },
         });
     }

@@ -218,11 +218,11 @@ fn settings_of(options: &Options) -> Settings {
 fn tuning(rng: &mut Rng) -> Tuning {
     let prepare: fn(&mut Log) = match rng.below(8) {
         0 => |_| {},
-        1 => Log::checkpoint_eagerly,
-        2 => Log::evict_eagerly,
+        1 => |log| log.checkpointer().write_eagerly(),
+        2 => |log| log.cache().evict_eagerly(),
         _ => |log| {
-            log.checkpoint_eagerly();
-            log.evict_eagerly();
+            log.checkpointer().write_eagerly();
+            log.cache().evict_eagerly();
         },
     };
     let most = *pick(rng, &[2_000, 30_000]);

@@ -72,7 +72,7 @@ impl Coordinator {
         let waiting = std::mem::take(&mut lead.redefinitions).waiting;
         let catalog = self.catalog();
         let (log, mut has_refused) = (&catalog.log, false);
-        let is_full = log.states_bytes() > CATALOG_BYTES_MAX;
+        let is_full = log.files().states_bytes() > CATALOG_BYTES_MAX;
         for (number, (from, redefined)) in waiting {
             let stream = catalog.streams.get(&number);
             if !stream.is_some_and(|it| it.group == redefined.group && it.is_active_on(from)) {

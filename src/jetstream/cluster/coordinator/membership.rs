@@ -479,7 +479,7 @@ impl Coordinator {
         replica.group.advance(now);
         let mut rest = replica.follow(catalog, now);
         rest = rest.or(replica.send_copies(catalog, &self.roster, now));
-        if let Some(name) = catalog.log.outdated_state() {
+        if let Some(name) = catalog.log.upkeep().outdated_state() {
             catalog.log.rewrite_state(&name);
             rest = Rest::More;
         }
@@ -632,12 +632,12 @@ impl Coordinator {
             log.retry();
         }
         if now == Now::NEVER {
-            log.mark_end();
+            log.upkeep().mark_end();
         }
         if own.flush_at <= now {
             own.flush_at = Now::NEVER;
             log.flush();
-            log.free_cache(Shortage::None);
+            log.cache().free(Shortage::None);
         }
         log.take_orders(&mut orders);
         if log.written() < log.changed() {

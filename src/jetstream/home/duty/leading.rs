@@ -262,14 +262,18 @@ impl Host {
         for client in waiting {
             self.responder.answer(&client, status.as_bytes(), b"");
         }
-        if !stream.log().has_uncommitted() {
+        if !stream
+            .log()
+            .replication()
+            .is_some_and(|own| own.has_uncommitted())
+        {
             duty.has_caught_up = true;
-            return stream.log_mut().follow();
+            return stream.log_mut().replicator().follow();
         }
         (duty.has_caught_up, slot.serves_reads) = (false, false);
         let stream = slot.open_stream().expect("it is open");
         duty.recollection = Some(Box::new(stream.take_recollection()));
-        let Some(directory) = stream.log().directory() else {
+        let Some(directory) = stream.log().files().directory() else {
             duty.rollback = Some(Box::new(Rollback::new(
                 stream.log_mut(),
                 self.rng.next_u64(),

@@ -135,7 +135,7 @@ impl Stream {
             waits_until: Some(now.after(SUBSCRIBER_WAIT)),
             writer,
             consumers,
-            view: Some(self.log.open_view()),
+            view: Some(self.log.views().open()),
             awaited: None,
             chunk_bytes,
             window: (window, window),
@@ -194,7 +194,7 @@ impl Backups {
     ) -> Rest {
         let (mut rest, mut ended) = (Rest::Idle, Vec::new());
         for (number, snapshot) in &mut self.snapshots {
-            let takes_memory = |view: ViewId| stream.log.view_bytes(view) > KEPT_BYTES_MIN;
+            let takes_memory = |view: ViewId| stream.log.views().kept_bytes(view) > KEPT_BYTES_MIN;
             if !quota.has_index && snapshot.view.is_some_and(takes_memory) {
                 // Otherwise publishes would be refused for it.
                 ended.push((*number, Some(OVERTAKEN.to_owned())));
@@ -224,7 +224,7 @@ impl Backups {
     fn end_snapshot(&mut self, stream: &mut Stream, number: u8, failure: Option<&str>) {
         let snapshot = self.snapshots.remove(&number).expect("it ends once");
         if let Some(view) = snapshot.view {
-            stream.log.close_view(view);
+            stream.log.views().close(view);
         }
         let status = failure.or_else(|| (snapshot.sent > 0).then_some("204"));
         let headers = status
@@ -352,20 +352,20 @@ impl Snapshot {
             return Ok(true);
         }
         let view = self.view.expect("something is left to write");
-        let sequence = match stream.log.next_in_view(view) {
+        let sequence = match stream.log.views().next(view) {
             InView::Message(sequence) => sequence,
             InView::Lost => return Err(OVERTAKEN.to_owned()),
             InView::End => {
                 self.writer.finish();
-                stream.log.close_view(view);
+                stream.log.views().close(view);
                 self.view = None;
                 return Ok(true);
             }
         };
-        let bytes = match stream.log.get_in_view(view, sequence) {
+        let bytes = match stream.log.views().get(view, sequence) {
             Lookup::Reading => {
                 if let Some(passed) = self.awaited.replace(sequence).filter(|it| *it != sequence) {
-                    stream.log.free_passed(passed);
+                    stream.log.cache().free_passed(passed);
                 }
                 return Ok(false);
             }
@@ -388,7 +388,7 @@ impl Snapshot {
             .log
             .meter
             .count(price::LOOK_UP + bytes / price::RECORD_BYTES);
-        stream.log.pass_in_view(view, sequence);
+        stream.log.views().pass(view, sequence);
         Ok(true)
     }
 }

@@ -60,7 +60,9 @@ impl ShowConsumer {
         let info = match stream.consumers.prepare(&self.name, &stream.log) {
             // The numbers of a new one are those before its first delivery.
             Rest::Idle => stream.shown_consumer(&self.name).map(Some),
-            Rest::Reading if self.change == Change::Nothing && stream.log.index_has_failed() => {
+            Rest::Reading
+                if self.change == Change::Nothing && stream.log.files().index_has_failed() =>
+            {
                 Err(Declined::Unread.into_error())
             }
             rest => return rest,
@@ -105,7 +107,9 @@ impl ResetConsumer {
             let refusal = |error| api::answer(answer, Err::<Reset, _>(error));
             match self.reset(stream) {
                 Ok(next) => self.show.change = Change::Reset(next),
-                Err(Declined::Unread) if !stream.log.index_has_failed() => return Rest::Reading,
+                Err(Declined::Unread) if !stream.log.files().index_has_failed() => {
+                    return Rest::Reading;
+                }
                 Err(declined) => {
                     stream.refuse(to, declined.into_error(), refusal);
                     return Rest::Idle;
@@ -160,7 +164,7 @@ impl ListConsumers {
         while let Some(name) = self.names.get(self.prepared) {
             match stream.consumers.prepare(name, &stream.log) {
                 Rest::Idle => self.prepared += 1,
-                Rest::Reading if stream.log.index_has_failed() => {
+                Rest::Reading if stream.log.files().index_has_failed() => {
                     let error = Declined::Unread.into_error();
                     let refusal =
                         |error| api::answer(self.answer, Err::<ConsumerList<String>, _>(error));

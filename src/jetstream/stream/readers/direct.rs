@@ -189,7 +189,7 @@ impl Reader<'_> {
         no_headers: bool,
         batch: Option<(u64, Sequence)>,
     ) -> Outcome {
-        if self.log.is_unreadable(sequence) {
+        if self.log.files().is_unreadable(sequence) {
             return Outcome::Unreadable;
         }
         // The messages of a batch leave in order, and its end says what there is.

@@ -159,7 +159,9 @@ impl Get {
             Found::Message(sequence) if stream.replies.has_no_room_for(stream.log, sequence) => {
                 return Rest::Reading;
             }
-            Found::Message(sequence) if stream.log.is_unreadable(sequence) => Err(unreadable()),
+            Found::Message(sequence) if stream.log.files().is_unreadable(sequence) => {
+                Err(unreadable())
+            }
             Found::Message(sequence) => match stream.log.get(sequence) {
                 Lookup::Reading => return Rest::Reading,
                 Lookup::Gone => Err(NO_MESSAGE_FOUND),

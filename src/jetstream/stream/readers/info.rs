@@ -77,7 +77,7 @@ impl Show {
     }
 
     pub(in crate::stream) fn run(&mut self, stream: &mut Stream) -> Rest {
-        let may_wait = self.kind != Kind::StreamInfo && !stream.log.has_failed_reads();
+        let may_wait = self.kind != Kind::StreamInfo && !stream.log.files().has_failed_reads();
         if may_wait && stream.jobs.has_change() {
             return Rest::More;
         }

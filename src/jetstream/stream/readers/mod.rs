@@ -28,7 +28,7 @@ impl Reader<'_> {
     /// is told, and may ask again.
     fn rest_of_search(&self) -> Option<Rest> {
         match Rest::of_search(self.log) {
-            Rest::Reading if self.log.index_has_failed() => None,
+            Rest::Reading if self.log.files().index_has_failed() => None,
             rest => Some(rest),
         }
     }

@@ -133,7 +133,7 @@ impl Stream {
     /// Tells the log which part of its index the limits need with each publish.
     pub(super) fn pin_index(&mut self) {
         let pinned = self.limits().pinned();
-        self.log.pin_index(pinned);
+        self.log.cache().pin_index(pinned);
     }
 
     /// Removes what the limits do not allow any more after a message that was just stored.

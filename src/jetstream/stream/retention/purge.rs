@@ -146,7 +146,7 @@ impl Delete {
                 return Ok(Rest::Idle);
             }
             Ok(false) => stream.nothing_to_delete(self.sequence),
-            Err(Unread) if stream.log.is_unreadable(self.sequence) => {
+            Err(Unread) if stream.log.files().is_unreadable(self.sequence) => {
                 STREAM_MSG_DELETE_FAILED.with("the message cannot be read at the moment")
             }
             Err(Unread) => return Err(Unread),

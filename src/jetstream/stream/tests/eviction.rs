@@ -34,7 +34,7 @@ impl World {
         let mut log = Log::in_files(Arc::new(directory), 1, 1);
         if is_evicting {
             log.set_segment_bytes_max(700);
-            log.evict_eagerly();
+            log.cache().evict_eagerly();
         }
         World {
             stream: stream_in(log, "file", fields),
@@ -81,7 +81,7 @@ impl World {
                 None if has_more || stream.log.durable() < stream.log.end() => {}
                 None => {
                     for _ in 0..3 * usize::from(self.is_evicting) {
-                        stream.log.free_cache(CacheShortage::None);
+                        stream.log.cache().free(CacheShortage::None);
                     }
                     return heard;
                 }

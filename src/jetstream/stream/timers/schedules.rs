@@ -371,7 +371,7 @@ impl Schedules {
     }
 
     /// Takes in what a stored message says of schedules, after a restart. Messages come in order,
-    /// and each [is indexed](Log::is_indexed).
+    /// and each [is indexed](trunkline_log::Messages::is_indexed).
     ///
     /// A schedule that publishes stores a message. So it has missed each time after the stream's
     /// last message, and it makes up for these with one message.

@@ -98,10 +98,10 @@ impl Server {
             Settings::new(&self.options, info, NonceKey::new([0; 32])).expect("valid accounts");
         let prepare: fn(&mut Log) = match rngs.faults.below(3) {
             0 => |_| {},
-            1 => Log::checkpoint_eagerly,
+            1 => |log| log.checkpointer().write_eagerly(),
             _ => |log| {
-                log.checkpoint_eagerly();
-                log.evict_eagerly();
+                log.checkpointer().write_eagerly();
+                log.cache().evict_eagerly();
             },
         };
         let segment_bytes_max = range(&mut rngs.faults, 2_000, 30_000) as usize;
