@@ -6,7 +6,8 @@
 //! | `catalog` | the names, subjects and shards of an account's streams |
 //! | `stream` | one stream: publishes, requests about its messages, and the interface of services |
 //! | `consumer` | one consumer: deliveries, acks, and what comes next |
-//! | `cluster` | the catalog of a cluster, and the coordinator of each server |
+//! | `coordinator` | keeps a server in its cluster, and has its replica of the cluster's catalog |
+//! | `cluster` | the vocabulary that hosts and coordinators share |
 //! | `foreign` | the files of nats-server, for import and export |
 //! | `account_directory` | the name of an account's directory |
 //! | `patterns` | which subjects of streams, or filters of consumers, match or overlap |
@@ -33,6 +34,7 @@ pub mod catalog;
 pub mod cluster;
 pub mod config;
 pub mod consumer;
+pub mod coordinator;
 pub mod errors;
 pub mod file_work;
 pub mod foreign;

@@ -16,7 +16,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::peer_address::PeerAddress;
-use trunkline_jetstream::cluster::{Coordinator, Network};
+use trunkline_jetstream::coordinator::{Coordinator, Network};
 use trunkline_jetstream::home::InterestId;
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::links::LinkKind;

@@ -72,7 +72,7 @@ use std::ops::{Deref, DerefMut};
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::model::ConnectionType;
-use trunkline_jetstream::cluster::Coordinator;
+use trunkline_jetstream::coordinator::Coordinator;
 use trunkline_jetstream::home::Home;
 use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_routing::links::LinkFacts;

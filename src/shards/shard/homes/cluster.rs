@@ -7,8 +7,9 @@ use crate::session::home::moment;
 use crate::session::places::COORDINATOR_SHARD;
 use crate::shard::sessions::Sessions;
 use std::sync::Arc;
+use trunkline_jetstream::cluster::ToCoordinator;
 use trunkline_jetstream::cluster::report::CatalogReport;
-use trunkline_jetstream::cluster::{Coordinator, Setup, ToCoordinator};
+use trunkline_jetstream::coordinator::{Coordinator, Setup};
 use trunkline_jetstream::home::Restored;
 use trunkline_log::StreamDirectory;
 

@@ -8,7 +8,8 @@
 //! that leader fails.
 
 use super::{Coordinator, Network};
-use crate::api::{Call, Kind, Place};
+use crate::api::{Call, Kind};
+use crate::cluster::is_for_stream;
 use crate::cluster::messages::{self, Asked, Blob, Control, Order, ToReplica};
 use crate::cluster::subjects;
 use crate::errors::{self, ApiError};
@@ -59,11 +60,6 @@ impl Held {
             false => self.retry_at.unwrap_or(Now::ZERO),
         }
     }
-}
-
-/// Whether the leader of a stream answers a request.
-pub(crate) fn is_for_stream(call: &Call<'_>) -> bool {
-    call.place() == Place::Host || call.is_stepdown()
 }
 
 impl Coordinator {

@@ -2,9 +2,10 @@
 //!
 //! Invariant: the servers that it chooses are in one cluster.
 
-use super::catalog::{Load, place_of};
 use crate::catalog::reservation;
+use crate::cluster::place_of;
 use crate::config::StreamConfig;
+use crate::coordinator::catalog::Load;
 use crate::errors::{ApiError, CLUSTER_NO_PEERS};
 use std::collections::BTreeSet;
 use trunkline_consensus::{Peer, Presence, majority};

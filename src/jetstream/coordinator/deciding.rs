@@ -8,15 +8,16 @@
 //! Invariant: no answer leaves before its round is committed, or confirmed by a majority.
 
 use super::gathering::Gathering;
-use super::requests::{HELD_BYTES_MAX, HOLD_MAX, is_for_stream};
+use super::requests::{HELD_BYTES_MAX, HOLD_MAX};
 use super::{Coordinator, Network, Seat};
 use crate::api::{self, Call, Kind, Success, needs_higher_level};
 use crate::catalog::{read, read_new, reservation};
-use crate::cluster::catalog::{Catalog, Draft};
+use crate::cluster::is_for_stream;
 use crate::cluster::messages::{Asked, Note, Standing};
-use crate::cluster::offers::Offers;
 use crate::cluster::{Assignment, Phase, subjects};
 use crate::config::{self, AccountLimits, StreamConfig};
+use crate::coordinator::catalog::{Catalog, Draft};
+use crate::coordinator::offers::Offers;
 use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
 use crate::patterns::Comparison;

@@ -6,11 +6,11 @@
 //! | `n` and the number of a peer | a [`ServerRecord`], as JSON |
 //! | `c`, the number of a stream, a dot and a name | the definition of a consumer |
 
-use super::definitions::Definitions;
-use super::messages;
-use super::{Assignment, Phase};
 use crate::catalog::{Claims, reservation};
-use crate::config::Storage;
+use crate::cluster::messages;
+use crate::cluster::place_of;
+use crate::cluster::{Assignment, Phase};
+use crate::coordinator::definitions::Definitions;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -79,11 +79,6 @@ pub(super) struct Draft {
     pub(super) servers: BTreeMap<Peer, ServerRecord>,
     /// By the name of the state. `None` removes it.
     pub(super) definitions: BTreeMap<String, Option<Vec<u8>>>,
-}
-
-/// The place of a kind of storage in a pair.
-pub(crate) fn place_of(storage: Storage) -> usize {
-    usize::from(storage == Storage::File)
 }
 
 impl Draft {

@@ -2,10 +2,11 @@
 //! that come and go. *Control path.*
 
 use super::Coordinator;
-use crate::cluster::catalog::{Draft, ServerRecord};
 use crate::cluster::messages::{Note, Standing};
-use crate::cluster::restart::{self, Step, Verdict};
-use crate::cluster::{Assignment, Phase, offers};
+use crate::cluster::{Assignment, Phase};
+use crate::coordinator::catalog::{Draft, ServerRecord};
+use crate::coordinator::offers;
+use crate::coordinator::restart::{self, Step, Verdict};
 use crate::patterns::Comparison;
 use std::collections::BTreeMap;
 use std::time::Duration;

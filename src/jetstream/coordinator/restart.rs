@@ -4,8 +4,8 @@
 //! Invariant: without an operator's word, a file stream begins anew only from a replica that is
 //! known to have every committed entry.
 
-use super::Assignment;
-use super::messages::Standing;
+use crate::cluster::Assignment;
+use crate::cluster::messages::Standing;
 use crate::config::Storage;
 use std::collections::BTreeMap;
 use trunkline_consensus::{Members, Peer, majority};

@@ -8,9 +8,10 @@
 
 use super::Coordinator;
 use super::hosts::HomeId;
-use crate::cluster::catalog::{Catalog, place_of};
 use crate::cluster::messages::{Figures, Order, Tally};
+use crate::cluster::place_of;
 use crate::cluster::{BEAT_EVERY, Phase};
+use crate::coordinator::catalog::Catalog;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;

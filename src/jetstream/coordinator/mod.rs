@@ -21,27 +21,33 @@
 //!   [`Coordinator::take_letter`]. Then, and at [`Coordinator::next_time`], [`Coordinator::run`].
 //! - After that, all of [`Coordinator::wire`] is carried out, in the order of its fields.
 
+mod catalog;
 mod deciding;
 mod defining;
+mod definitions;
 mod founders;
 mod gathering;
 mod hosts;
 mod left_out;
 mod membership;
 mod moving;
+mod offers;
 mod operators;
+mod placement;
 mod requests;
+mod restart;
 mod servers;
 mod upkeep;
 mod usage;
 
-pub(crate) use requests::is_for_stream;
+#[cfg(test)]
+mod tests;
 
-use super::catalog::Catalog;
-use super::messages::{self, Control, News, Order, ToCoordinator};
-use super::subjects;
 use crate::api::Server;
+use crate::cluster::messages::{self, Control, News, Order, ToCoordinator};
+use crate::cluster::subjects;
 use crate::consumer::Moment;
+use crate::coordinator::catalog::Catalog;
 use crate::home::{InterestChange, InterestId, Letter, Restored, StreamId};
 use crate::stream::Publication;
 use std::collections::VecDeque;

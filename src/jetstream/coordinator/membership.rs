@@ -11,10 +11,10 @@
 //! Invariant: a server that has streams of a cluster founds no other one.
 
 use super::{Coordinator, FIRST_INBOX, Network, Seat};
-use crate::cluster::catalog::Catalog;
 use crate::cluster::replica_report::ReplicaView;
 use crate::cluster::report::{CatalogReport, ServerReport};
 use crate::cluster::subjects;
+use crate::coordinator::catalog::Catalog;
 use crate::home::{InterestChange, InterestId, Restored, StreamId};
 use crate::stream::Rest;
 use std::collections::BTreeSet;

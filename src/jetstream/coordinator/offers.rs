@@ -4,7 +4,7 @@
 //! nothing is adopted until all expected servers have made their offers, or [`WAIT_MAX`] is over.
 //! Then the copy with the highest last sequence wins.
 
-use super::Assignment;
+use crate::cluster::Assignment;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::Now;
