@@ -11,6 +11,8 @@ use crate::cluster::messages;
 use crate::cluster::place_of;
 use crate::cluster::{Assignment, Phase};
 use crate::coordinator::definitions::Definitions;
+use crate::errors::ApiError;
+use crate::patterns::Comparison;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -87,6 +89,10 @@ impl Draft {
     }
 
     pub(super) fn put(&mut self, stream: Assignment) {
+        let is_within = |some: &[Peer], all: &[Peer]| some.iter().all(|it| all.contains(it));
+        debug_assert!(is_within(&stream.wanted, &stream.active));
+        // The holders of a deleted stream leave one by one.
+        debug_assert!(stream.phase == Phase::Deleted || is_within(&stream.active, &stream.holders));
         self.streams.insert(stream.number, stream);
     }
 
@@ -158,6 +164,26 @@ impl Catalog {
         // A host gets all definitions with its assignment.
         catalog.definitions.changed.clear();
         catalog
+    }
+
+    /// Checks that no stream of an account has one of these subjects, but the one that has `own`.
+    pub(super) fn are_free(
+        &mut self,
+        account: &str,
+        subjects: &[String],
+        own: &[String],
+        comparison: Comparison<'_>,
+    ) -> Result<(), ApiError> {
+        let Some(account) = self.accounts.get_mut(account) else {
+            return Ok(());
+        };
+        account.claims.remove(own);
+        let result = account.claims.add(subjects, comparison);
+        if result.is_ok() {
+            account.claims.remove(subjects);
+        }
+        account.claims.put_back(own);
+        result
     }
 
     /// The stream of this name, unless it is deleted.

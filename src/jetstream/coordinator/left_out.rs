@@ -5,17 +5,10 @@
 //! subjects were taken is *declined* in the catalog, so that it does not return by itself when the
 //! other stream is deleted. A request for its adoption takes that back.
 
-use super::Coordinator;
-use super::deciding::Outcome;
-use super::hosts::Hosts;
-use crate::api::{self, Call, Success};
+use super::catalog::Catalog;
 use crate::cluster::report::LeftOutReport;
-use crate::coordinator::catalog::Draft;
-use crate::errors::{self, ApiError};
 use crate::json::Time;
-use serde::{Deserialize, Serialize};
 use trunkline_base::fnv::fnv_1a_64;
-use trunkline_base::log::Level;
 
 #[derive(Debug)]
 pub(super) struct LeftOut {
@@ -40,84 +33,22 @@ pub(super) enum Reason {
     ShutOut,
 }
 
-/// A declined stream, as beats tell of it.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Declined {
-    /// Stands for its account and its name.
-    key: u64,
-    number: u64,
-    last: u64,
-}
-
 /// Streams in a beat, and in a report. Further ones move up when these are dealt with.
-const TOLD_MAX: usize = 256;
+pub(super) const REPORTED_MAX: usize = 256;
 
-fn key_of(account: &str, stream: &str) -> u64 {
+/// Stands for the account and the name of a stream in a beat.
+pub(super) fn key_of(account: &str, stream: &str) -> u64 {
     fnv_1a_64(format!("{account} {stream}").as_bytes())
 }
 
-impl Hosts {
-    pub(super) fn declined(&self) -> Vec<Declined> {
-        let all = self
-            .left_out
-            .iter()
-            .filter_map(|(number, it)| match it.reason {
-                Reason::Taken {
-                    last,
-                    is_declined: true,
-                    ..
-                } => Some(Declined {
-                    key: key_of(&it.account, &it.stream),
-                    number: *number,
-                    last,
-                }),
-                _ => None,
-            });
-        all.take(TOLD_MAX).collect()
-    }
-}
-
-impl Coordinator {
-    /// Notes that a stream stays as it is. The log says so once.
-    pub(super) fn leave_out(&mut self, number: u64, left: LeftOut) {
-        if !self.hosts.left_out.contains_key(&number) {
-            let LeftOutReport {
-                account,
-                stream,
-                why,
-                ..
-            } = self.explain(number, &left);
-            let text = format!(
-                "Stream {stream:?} of account {account:?} is left out, and its files stay: {why}"
-            );
-            self.log(Level::Warn, text);
-        }
-        self.hosts.left_out.insert(number, left);
-    }
-
-    pub(super) fn left_out(&self) -> Vec<LeftOutReport> {
-        let is_shut_out = self.membership.is_shut_out;
-        let found = self.hosts.found_directories().filter(|_| is_shut_out);
-        let shut_out = found.map(|directory| {
-            let left = LeftOut {
-                account: directory.account.clone(),
-                stream: directory.stream.clone(),
-                reason: Reason::ShutOut,
-            };
-            self.explain(directory.number, &left)
-        });
-        let known = self.hosts.left_out.iter();
-        let known = known.map(|(number, left)| self.explain(*number, left));
-        known.chain(shut_out).take(TOLD_MAX).collect()
-    }
-
-    fn explain(&self, number: u64, left: &LeftOut) -> LeftOutReport {
+impl LeftOut {
+    /// Says why the stream with this number is left out, and what an operator can do.
+    pub(super) fn explain(&self, number: u64, catalog: Option<&Catalog>) -> LeftOutReport {
         const DETACH: &str = "To bring it back, stop this server, run \"trunkline store detach\" on \
                               its store, and start it again";
-        let (catalog, name) = (self.seat.as_ref().map(|seat| &seat.catalog), &left.stream);
-        let rival = catalog.and_then(|catalog| catalog.named(&left.account, name));
-        let (why, is_superseded) = match left.reason {
+        let name = &self.stream;
+        let rival = catalog.and_then(|catalog| catalog.named(&self.account, name));
+        let (why, is_superseded) = match self.reason {
             Reason::Taken { created, last, .. } => {
                 let adopt =
                     format!("run nats request '$JS.API.STREAM.ADOPT.{name}' '' in its account");
@@ -160,39 +91,10 @@ impl Coordinator {
             }
         };
         LeftOutReport {
-            account: left.account.clone(),
+            account: self.account.clone(),
             stream: name.clone(),
             why,
             is_superseded,
         }
-    }
-
-    /// Lets the server with the newest declined copy of a stream offer it again.
-    pub(super) fn decide_adoption(
-        &self,
-        account: &str,
-        call: &Call<'_>,
-        draft: &mut Draft,
-    ) -> Result<Outcome, ApiError> {
-        let (own, key) = (self.hosts.declined(), key_of(account, call.stream));
-        let others = self.servers.up();
-        let others = others.filter(|(_, beat)| beat.cluster == self.roster.cluster);
-        let all = others.map(|(peer, beat)| (peer, &beat.declined));
-        let copies = all
-            .chain([(self.roster.me, &own)])
-            .flat_map(|(peer, all)| all.iter().map(move |copy| (peer, copy)));
-        let newest = copies
-            .filter(|(_, copy)| copy.key == key)
-            .max_by_key(|(_, copy)| copy.last);
-        let (server, copy) = newest.ok_or(errors::STREAM_NOT_FOUND)?;
-        if self.catalog().named(account, call.stream).is_some() {
-            return Err(errors::STREAM_NAME_IN_USE_FOR_RESTORE);
-        }
-        let record = self.catalog().servers.get(&server).cloned();
-        let mut record = record.ok_or(errors::CLUSTER_NOT_AVAILABLE)?;
-        record.declined.retain(|number| *number != copy.number);
-        draft.servers.insert(server, record);
-        let payload = api::answer(call.answer, Ok(Success::DONE));
-        Ok(Outcome::Adoption(copy.number, payload))
     }
 }

@@ -1,153 +1,110 @@
 //! The part of one server that keeps it in its cluster. It is pure, as a home is. *Control path.*
 //!
+//! A [`Coordinator`] only routes inputs to its parts, and runs these in turn. Each file uses only
+//! those above it.
+//!
 //! | file | what it does |
 //! |---|---|
-//! | `servers` | beats, and the roster that follows from them |
-//! | `founders` | which servers are enough to found a cluster, and which ones it waits for |
+//! | `setup` | the configuration, and the questions for the shard |
+//! | `outbox` | everything that the shard is to do |
+//! | `operator_request` | reads the requests of the system account |
+//! | `beat` | what a server tells all others, and when |
+//! | `context` | this server as every part sees it; sends messages and answers |
+//! | `detector` | the beats of the other servers, and which of these are up |
+//! | `definitions` | what the catalog keeps of consumers |
+//! | `catalog` | the committed states of the catalog |
+//! | `roster` | derives the roster from the beats and the catalog |
+//! | `removals` | removes directories that no host has |
+//! | `catalog_replica` | the catalog with this server's member of its Raft group |
+//! | `left_out` | why the cluster does not run a stream whose files are here |
+//! | `found` | the streams that the start has found; offers them for adoption |
+//! | `homes` | the homes here, and the choice of a shard for a stream |
+//! | `usage` | what the streams of accounts hold |
+//! | `balancer` | spreads the leaders of streams |
+//! | `assignments` | tells the hosts here which replicas to run |
 //! | `membership` | founds, joins, repairs and rescues the catalog's group |
-//! | `hosts` | tells the hosts here which replicas to run; adopts streams |
-//! | `left_out` | streams whose files are here and that the cluster does not run; their way back |
-//! | `usage` | what the streams of accounts hold; spreads the leaders |
+//! | `decision_queue` | requests that wait for a round of the leader |
+//! | `offline_consumers` | lists the consumers of a stream that cannot answer |
 //! | `requests` | takes requests to the server that answers them, and holds them meanwhile |
-//! | `deciding` | the leader's rounds, and its decisions about streams |
-//! | `defining` | the definitions of consumers, for the catalog, for hosts and for lists |
-//! | `moving` | decisions that change the servers of a stream |
-//! | `operators` | requests of the system account |
-//! | `upkeep` | what the leader does about notes, and about servers that come and go |
-//! | `gathering` | lists, and the information about an account |
+//! | `leader` | the catalog's leader: its rounds, decisions and upkeep |
+//! | `status` | collects the beat, and the report for the monitor |
 //!
 //! How to use a [`Coordinator`]
-//! - What its subscriptions get goes to [`Coordinator::take`], and letters to
-//!   [`Coordinator::take_letter`]. Then, and at [`Coordinator::next_time`], [`Coordinator::run`].
-//! - After that, all of [`Coordinator::wire`] is carried out, in the order of its fields.
+//! - Give it each input by its `handle_*` method. Then, and at [`Coordinator::poll_timeout`], call
+//!   [`Coordinator::run`].
+//! - After that, carry out all that [`Coordinator::poll_output`] returns.
+//!
+//! Invariant: there is a leader only while the server has a replica of the catalog.
 
+mod assignments;
+mod balancer;
+mod beat;
 mod catalog;
-mod deciding;
-mod defining;
+mod catalog_replica;
+mod context;
+mod decision_queue;
 mod definitions;
-mod founders;
-mod gathering;
-mod hosts;
+mod detector;
+mod found;
+mod homes;
+mod leader;
 mod left_out;
 mod membership;
-mod moving;
-mod offers;
-mod operators;
-mod placement;
+mod offline_consumers;
+mod operator_request;
+mod outbox;
+mod removals;
 mod requests;
-mod restart;
-mod servers;
-mod upkeep;
+mod roster;
+mod setup;
+mod status;
 mod usage;
 
-#[cfg(test)]
-mod tests;
+pub use outbox::{Address, Output};
+pub use setup::{Network, Setup};
 
-use crate::api::Server;
-use crate::cluster::messages::{self, Control, News, Order, ToCoordinator};
+use crate::api::{Call, Kind};
+use crate::cluster::messages::{self, Control, News, Redefined, ToCoordinator};
 use crate::cluster::subjects;
 use crate::consumer::Moment;
-use crate::coordinator::catalog::Catalog;
-use crate::home::{InterestChange, InterestId, Letter, Restored, StreamId};
-use crate::stream::Publication;
-use std::collections::VecDeque;
+use crate::errors;
+use crate::home::{InterestChange, InterestId, Restored, StreamId};
+use crate::stream::{self, Publication};
+use assignments::{LocalAssignments, Reconciler};
+use balancer::LeadBalancer;
+use catalog_replica::{CATALOG, CatalogReplica};
+use context::Context;
+use detector::FailureDetector;
+use found::FoundStreams;
+use homes::Homes;
+use leader::{ClusterView, Leader};
+use membership::{Founding, Membership};
+use operator_request::OperatorRequest;
+use removals::Removals;
+use requests::{Forwarder, WaitingRequests};
 use std::sync::Arc;
 use trunkline_base::clock::Now;
-use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::log::Level;
-use trunkline_base::rng::Rng;
-use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::RAFT_ACCOUNT;
-use trunkline_consensus::replica::Replica;
-use trunkline_consensus::{Frame, Peer, Roster, VERSION};
-use trunkline_log::{FileOp, StreamDirectory};
-use trunkline_protocols::protocol::info::Routed;
-
-/// What the configuration says.
-#[derive(Clone, Debug)]
-pub struct Setup {
-    pub server: Arc<Server>,
-    pub server_id: String,
-    pub cluster_name: String,
-    pub system_account: String,
-    pub tags: Vec<String>,
-    /// How many routes are configured.
-    pub routes: usize,
-    /// This says which servers the routes lead to at present.
-    pub routed: Routed,
-    /// The other clusters that are configured, each with the number of its URLs.
-    pub gateways: Vec<(String, usize)>,
-    pub unique_tag: String,
-    pub max_ha_assets: u64,
-    /// What streams may reserve: in memory, and in files.
-    pub capacity: [u64; 2],
-    pub shards: usize,
-    /// The server is in lame duck mode.
-    pub is_leaving: bool,
-}
-
-/// What a coordinator asks its shard.
-pub trait Network {
-    /// Whether any server has a subscription of exactly this subject in the system account.
-    fn has_receiver(&mut self, subject: &str) -> bool;
-
-    /// The account of this name, if it has JetStream here. If not, it is loaded, if that can be.
-    fn account(&mut self, name: &str) -> Option<AccountId>;
-
-    /// Whether a nats-server with JetStream has a route to this server.
-    fn has_foreign_jetstream(&mut self) -> bool;
-
-    /// Whether this server has dialled the cluster of this name, and the link is open.
-    fn has_gateway(&mut self, cluster: &str) -> bool;
-}
-
-/// The home of an account on a shard. `None`: on the shard of its front.
-pub type Address = (AccountId, Option<ShardId>);
-
-/// What a coordinator wants to have done.
-#[derive(Debug, Default)]
-pub struct Wire {
-    pub log: VecDeque<(Level, String)>,
-    /// In the system account.
-    pub interests: VecDeque<InterestChange>,
-    pub letters: VecDeque<(Address, Letter)>,
-    /// Subjects of the system account, and payloads.
-    pub messages: VecDeque<(String, Vec<u8>)>,
-    pub orders: VecDeque<(StreamId, FileOp)>,
-}
+use trunkline_consensus::{Frame, Peer, VERSION};
+use trunkline_log::{FileResult, StreamDirectory, Ticket};
+use usage::Usage;
 
 #[derive(Debug)]
 pub struct Coordinator {
-    setup: Setup,
-    /// Another number after each start.
-    boot: u64,
-    rng: Rng,
-    /// For names that clients see.
-    names: Secrets,
-    /// Of the present call.
-    time: Moment,
-    roster: Arc<Roster>,
-    servers: servers::Servers,
-    /// `None` until the server has founded or joined a cluster.
-    seat: Option<Seat>,
-    membership: membership::Membership,
-    founders: founders::Founders,
-    hosts: hosts::Hosts,
-    usage: usage::Usage,
-    held: requests::Held,
+    context: Context,
+    detector: FailureDetector,
+    founding: Founding,
+    membership: Membership,
+    removals: Removals,
+    homes: Homes,
+    assignments: LocalAssignments,
+    usage: Usage,
+    balancer: LeadBalancer,
+    requests: WaitingRequests,
     /// While it leads the catalog.
-    lead: Option<Box<deciding::Lead>>,
-    /// The next run has something to do.
-    has_work: bool,
+    leader: Option<Box<Leader>>,
     is_stopping: bool,
-    pub wire: Wire,
-}
-
-/// This server's replica of the catalog.
-#[derive(Debug)]
-struct Seat {
-    catalog: Catalog,
-    replica: Replica,
 }
 
 const BEATS: InterestId = InterestId(1);
@@ -165,95 +122,89 @@ impl Coordinator {
         seed: u64,
         time: Moment,
     ) -> Coordinator {
-        let mut rng = Rng::from_seed(seed);
-        let me = Peer::named(&setup.server.name);
-        let mut coordinator = Coordinator {
-            boot: rng.next_u64(),
-            names: Secrets::from_seed(rng.next_u64()),
-            membership: membership::Membership::new(rng.next_u64(), time.now),
-            rng,
-            time,
-            roster: Arc::new(Roster {
-                me,
-                ..Roster::default()
-            }),
-            setup,
-            servers: servers::Servers::default(),
-            seat: None,
-            founders: founders::Founders::default(),
-            hosts: hosts::Hosts::default(),
-            usage: usage::Usage::default(),
-            held: requests::Held::default(),
-            lead: None,
-            has_work: true,
-            is_stopping: false,
-            wire: Wire::default(),
-        };
+        let mut context = Context::new(setup, seed, time);
+        let founding = Founding::new(&mut context);
         let system = |id, pattern: &str| InterestChange::AddInSystem {
             id,
             pattern: pattern.into(),
         };
-        coordinator.wire.interests.extend([
-            system(PRESENCE, &subjects::presence(coordinator.boot)),
+        for change in [
+            system(PRESENCE, &subjects::presence(context.boot)),
             system(BEATS, subjects::BEATS),
-            system(RESCUE, operators::RESCUE_SUBJECT),
+            system(RESCUE, operator_request::RESCUE_SUBJECT),
             InterestChange::AddShared {
                 id: OPERATORS,
                 pattern: "$JS.API.>".into(),
             },
-        ]);
+        ] {
+            context.outbox.change_interest(change);
+        }
         let is_own = |(directory, _): &(Arc<StreamDirectory>, Restored)| {
-            directory.account == RAFT_ACCOUNT
-                && [membership::CATALOG, !membership::CATALOG].contains(&directory.number)
+            directory.account == RAFT_ACCOUNT && [CATALOG, !CATALOG].contains(&directory.number)
         };
         let (own, others) = found.into_iter().partition(is_own);
-        coordinator.take_found(others);
-        coordinator.open_seat(own);
-        coordinator
+        let mut removals = Removals::default();
+        let found = FoundStreams::new(others, &mut removals, &mut context.outbox);
+        let membership = Membership::open(own, FIRST_INBOX, &mut removals, &mut context);
+        Coordinator {
+            context,
+            detector: FailureDetector::default(),
+            founding,
+            membership,
+            removals,
+            homes: Homes::default(),
+            assignments: LocalAssignments::new(found),
+            usage: Usage::default(),
+            balancer: LeadBalancer::default(),
+            requests: WaitingRequests::default(),
+            leader: None,
+            is_stopping: false,
+        }
     }
 
     /// Takes the configuration after a reload, a change of accounts, or in lame duck mode.
-    pub fn set_up(&mut self, setup: Setup) {
-        if setup.is_leaving != self.setup.is_leaving {
-            self.servers.beat_soon();
+    pub fn handle_setup(&mut self, setup: Setup) {
+        if setup.is_leaving != self.context.setup.is_leaving {
+            self.context.beat_timer.send_soon();
         }
-        self.setup = setup;
-        self.hosts.retry_accounts();
-        self.has_work = true;
+        self.context.setup = setup;
+        self.assignments.retry_accounts();
+        self.context.has_work = true;
     }
 
     /// Subscriptions of the system account have begun or ended, on any server.
-    pub fn interest_changed(&mut self) {
-        self.held.retry_soon();
-        self.has_work = true;
+    pub fn handle_interest_change(&mut self) {
+        self.requests.retry_soon();
+        self.context.has_work = true;
     }
 
     /// Takes what a subscription has got. `is_from_client`: of this server.
-    pub fn take(
+    pub fn handle_message(
         &mut self,
         id: InterestId,
         message: &Publication<'_>,
         is_from_client: bool,
         time: Moment,
     ) {
-        (self.time, self.has_work) = (time, true);
+        (self.context.time, self.context.has_work) = (time, true);
         let bytes = message.payload;
         match id {
-            OPERATORS | RESCUE => self.take_of_operator(message, id == RESCUE),
+            OPERATORS | RESCUE => self.handle_operator_message(message, id == RESCUE),
             _ if is_from_client || id == PRESENCE => {}
-            BEATS => self.take_beat(bytes),
+            BEATS => self.handle_beat(bytes),
             _ if messages::is_control(bytes) => match messages::read(bytes) {
-                Some(control) => self.take_control(control),
-                None => {
-                    self.warn_once("A message of another server cannot be read, and is ignored")
-                }
+                Some(control) => self.handle_control(control),
+                None => self
+                    .context
+                    .outbox
+                    .log_once("A message of another server cannot be read, and is ignored"),
             },
-            _ => match (Frame::read(bytes), &mut self.seat) {
-                (Some(frame), Some(Seat { catalog, replica })) => {
+            _ => match (Frame::read(bytes), self.membership.replica_mut()) {
+                (Some(frame), Some(CatalogReplica { catalog, replica })) => {
                     replica.take(frame, Some(&catalog.log), time.now);
                 }
                 (None, _) if bytes.first() > Some(&VERSION) => {
-                    self.warn_once(
+                    self.context.outbox.log_once(
                         "Another server sends frames of a later version: upgrade this one",
                     );
                 }
@@ -262,118 +213,343 @@ impl Coordinator {
         }
     }
 
-    fn take_control(&mut self, control: Control) {
-        match control {
-            Control::Request(asked) => self.hold(*asked),
-            Control::Answer(asked, payload, is_refusal) => {
-                self.answer_here(asked, payload.0, is_refusal)
+    /// Takes a message to the API in the system account. Each server gets one about a rescue.
+    fn handle_operator_message(&mut self, message: &Publication<'_>, is_rescue: bool) {
+        let context = &mut self.context;
+        let Some(asked) = operator_request::accept(message, &context.setup, context.roster.me)
+        else {
+            return;
+        };
+        match (
+            OperatorRequest::of(&asked.subject),
+            Call::of(message.subject.as_bytes()),
+        ) {
+            (Some((OperatorRequest::Rescue, answer)), _) if is_rescue => {
+                let quorums = self.membership.handle_rescue(
+                    message.payload,
+                    &mut self.founding,
+                    &self.detector,
+                    context,
+                );
+                let payload = operator_request::rescue_answer(answer, quorums, &context.setup);
+                context.answer(asked, payload, false);
             }
-            Control::Notes(from, notes) => self.take_notes(from, notes),
-            Control::Redefined(from, redefined) => self.take_definitions(from, redefined),
-            Control::Surveyed(number, figures, info) => self.take_surveyed(number, figures, info),
+            (Some((OperatorRequest::Rescue, _)), _) | (None, None) => {}
+            (Some(_), _) => self.requests.hold(asked, context),
+            (None, Some(mut call)) => {
+                if call.kind != Kind::AccountInfo {
+                    call.answer = "io.nats.jetstream.api.v1.system_response";
+                }
+                let payload = stream::refusal(&call, errors::NOT_ENABLED_FOR_ACCOUNT);
+                context.answer(asked, payload, true);
+            }
         }
     }
 
-    pub fn take_letter(&mut self, letter: ToCoordinator, time: Moment) {
-        (self.time, self.has_work) = (time, true);
+    fn handle_beat(&mut self, bytes: &[u8]) {
+        let Some((peer, beat)) = self.detector.handle_beat(bytes, &mut self.context) else {
+            return;
+        };
+        if beat.cluster == self.context.roster.cluster {
+            let (catalog, figures) = (self.membership.catalog(), std::mem::take(&mut beat.figures));
+            self.usage
+                .handle_figures(peer, figures, catalog, self.membership.has_been_current());
+            for number in std::mem::take(&mut beat.stepdowns) {
+                self.balancer
+                    .handle_stepdown(number, catalog, self.context.time.now);
+            }
+        }
+    }
+
+    fn handle_control(&mut self, control: Control) {
+        match (control, &mut self.leader) {
+            (Control::Request(asked), _) => self.requests.hold(*asked, &mut self.context),
+            (Control::Answer(asked, payload, is_refusal), _) => {
+                self.context.answer_here(asked, payload.0, is_refusal)
+            }
+            (Control::Notes(from, updates), Some(leader)) => {
+                leader.upkeep.handle_updates(from, updates)
+            }
+            (Control::Redefined(from, changes), Some(leader)) => {
+                leader.upkeep.redefinitions.handle_changes(from, changes)
+            }
+            (Control::Surveyed(number, figures, info), Some(leader)) => leader
+                .gatherings
+                .handle_surveyed(number, figures, info, &mut self.usage),
+            // The sender repeats its message to the next leader, or its survey has ended.
+            (Control::Notes(..) | Control::Redefined(..) | Control::Surveyed(..), None) => {}
+        }
+    }
+
+    pub fn handle_letter(&mut self, letter: ToCoordinator, time: Moment) {
+        let (context, catalog) = (&mut self.context, self.membership.catalog());
+        (context.time, context.has_work) = (time, true);
         let home = (letter.account, letter.shard);
-        self.meet(home);
+        self.homes.register(home, context);
         match letter.news {
             News::Request(mut asked) => {
                 // Its answer goes to this home's account.
-                self.hosts
-                    .accounts
-                    .insert(asked.account.clone(), letter.account);
-                asked.origin = if asked.hops == 0 {
-                    self.roster.me
-                } else {
-                    asked.origin
-                };
-                self.hold(*asked);
+                context.learn_account(&asked.account, letter.account);
+                if asked.hops == 0 {
+                    asked.origin = context.roster.me;
+                }
+                self.requests.hold(*asked, context);
             }
-            News::Note(note) => self.hosts.notes.push(note),
-            News::Redefined(redefined) => self.pass_on_definitions(redefined),
-            News::Figures(figures) => self.take_own_figures(home, figures),
-            News::StepsDown(number) => self.take_stepdown(number),
-            News::Resigned(number) => self.take_resignation(number),
-            News::Removed(number) => self.take_removal(number),
-            News::Leads(account, stream) => self.log(
+            News::Note(update) => self.assignments.push_update(update),
+            News::Redefined(changes) => self.send_definitions(changes),
+            News::Figures(figures) => {
+                let has_been_current = self.membership.has_been_current();
+                if self
+                    .usage
+                    .handle_own_figures(home, figures, catalog, has_been_current, context)
+                {
+                    self.balancer.handle_new_lead(figures.number);
+                }
+            }
+            News::StepsDown(number) => self.balancer.handle_own_stepdown(number, catalog, context),
+            News::Resigned(number) => self.usage.handle_resignation(number, catalog),
+            News::Removed(number) => self.assignments.handle_removal(number, &mut self.homes),
+            News::Leads(account, stream) => context.outbox.log(
                 Level::Info,
                 format!("JetStream cluster new stream leader for '{account} > {stream}'"),
             ),
         }
     }
 
-    /// Does one slice of the work that is due.
-    pub fn run(&mut self, time: Moment, network: &mut dyn Network) {
-        (self.time, self.has_work) = (time, false);
-        self.servers.note_run(time.now);
-        self.review_servers(network);
-        self.run_membership(network);
-        self.run_seat();
-        self.run_hosts(network);
-        self.run_held(network);
-        self.run_lead(network);
-        self.run_usage();
-        self.finish_seat();
-        self.send_beat();
-        self.give_out_files(if self.is_stopping {
-            Now::NEVER
-        } else {
-            time.now
-        });
+    /// The work for a file is done.
+    pub fn handle_file_result(
+        &mut self,
+        id: StreamId,
+        ticket: Ticket,
+        result: FileResult,
+        now: Now,
+    ) {
+        self.context.has_work = true;
+        let own = self.membership.replica_mut();
+        if let Some(own) = own.filter(|_| [CATALOG, !CATALOG].contains(&id.0)) {
+            own.handle_file_result(id, ticket, result, now);
+        } else if let Some(stream) = self.removals.handle_file_result(id, ticket, result) {
+            self.assignments.review(stream);
+        }
     }
 
-    /// When [`Coordinator::run`] has something to do.
-    pub fn next_time(&self) -> Now {
-        if self.has_work {
-            return Now::ZERO;
+    /// Does one slice of the work that is due.
+    pub fn run(&mut self, time: Moment, network: &mut dyn Network) {
+        (self.context.time, self.context.has_work) = (time, false);
+        if self.context.beat_timer.is_overdue(time.now) {
+            self.detector.handle_pause(time.now);
         }
-        let seat = self
-            .seat
-            .as_ref()
-            .map_or(Now::NEVER, |seat| seat.replica.next_time());
-        // All slower timers are looked at with each beat.
-        self.servers
-            .next_time()
-            .min(seat)
-            .min(self.held.next_time())
+        self.update_roster(network);
+        self.run_membership(network);
+        self.run_assignments(network);
+        self.send_updates();
+        self.run_requests(network);
+        self.run_leader(network);
+        let (context, catalog) = (&mut self.context, self.membership.catalog());
+        self.usage.run(catalog, context);
+        self.balancer
+            .run(catalog, &self.usage, &self.detector, context);
+        self.membership.finish_run(context);
+        self.send_beat();
+        self.submit_file_ops();
     }
 
     /// The server stops: what the catalog has applied is written.
     pub fn stop(&mut self) {
         self.is_stopping = true;
-        self.give_out_files(Now::NEVER);
+        self.submit_file_ops();
     }
 
-    /// Whether other servers should lead: this one is about to stop, or its disk is full.
-    fn is_leaving(&self) -> bool {
-        self.setup.is_leaving || self.setup.server.capacity.disk.is_full()
+    /// Returns the next thing that the shard must do.
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.context.outbox.poll()
     }
 
-    fn send(&mut self, to: Peer, control: &Control) {
-        let subject = subjects::coordinator(self.roster.cluster, to);
-        self.wire
-            .messages
-            .push_back((subject, messages::write(control)));
-    }
-
-    fn order(&mut self, to: Address, order: Order) {
-        self.wire
-            .letters
-            .push_back((to, Letter::of_coordinator(order)));
-    }
-
-    fn log(&mut self, level: Level, text: String) {
-        self.wire.log.push_back((level, text));
-    }
-
-    /// Logs an error, unless it has been logged since the start.
-    fn warn_once(&mut self, text: &str) {
-        const WARNINGS_MAX: usize = 4096;
-        let warned = &mut self.membership.warned;
-        if warned.len() < WARNINGS_MAX && warned.insert(text.to_owned()) {
-            self.log(Level::Error, text.to_owned());
+    /// When [`Coordinator::run`] has something to do.
+    pub fn poll_timeout(&self) -> Now {
+        if self.context.has_work {
+            return Now::ZERO;
         }
+        let own = self.membership.replica();
+        let replica = own.map_or(Now::NEVER, |own| own.replica.next_time());
+        // All slower timers are looked at with each beat.
+        let beat = self.context.beat_timer.next_time();
+        beat.min(self.detector.next_time())
+            .min(replica)
+            .min(self.requests.next_time())
+    }
+
+    /// Finds out which servers are up, and tells the other parts if that has changed.
+    fn update_roster(&mut self, network: &mut dyn Network) {
+        let (context, membership) = (&mut self.context, &mut self.membership);
+        self.detector.review(context, network);
+        let new = roster::derive(
+            membership.cluster(),
+            membership.catalog(),
+            &self.detector,
+            context,
+        );
+        if new == *context.roster {
+            return;
+        }
+        if roster::log_changes(&context.roster, &new, &mut context.outbox) {
+            self.usage.report_all_again();
+        }
+        context.roster = Arc::new(new);
+        self.homes.send_roster(context);
+        self.requests.retry_soon();
+        if let Some(own) = membership.replica_mut() {
+            own.replica.group.look_around(context.time.now);
+        }
+        if let Some(leader) = &mut self.leader {
+            leader.upkeep.handle_server_change();
+        }
+    }
+
+    fn run_membership(&mut self, network: &mut dyn Network) {
+        self.membership.review(
+            &mut self.founding,
+            &self.assignments,
+            &mut self.removals,
+            &self.detector,
+            &mut self.context,
+            network,
+        );
+        if self.membership.replica().is_none() {
+            self.end_leader();
+        }
+        if self.membership.update_inbox(&mut self.context) {
+            self.update_roster(network);
+        }
+        let changes = self.membership.run_replica(&mut self.context);
+        if changes.have_servers_changed {
+            self.context.beat_timer.send_soon();
+            self.assignments.review_left_out();
+            if let Some(leader) = &mut self.leader {
+                leader.upkeep.handle_server_change();
+            }
+        }
+        if changes.has_new_leader {
+            self.requests.retry_soon();
+        }
+    }
+
+    fn run_assignments(&mut self, network: &mut dyn Network) {
+        if self.is_catalog_current() && self.membership.mark_current() {
+            self.assignments.review_all();
+        }
+        // A copy may bring the streams of a name in any order.
+        if self.membership.has_been_current()
+            && let Some(own) = self.membership.replica_mut()
+            && !own.replica.is_receiving()
+        {
+            let mut reconciler = Reconciler {
+                local: &mut self.assignments,
+                catalog: &mut own.catalog,
+                homes: &mut self.homes,
+                removals: &mut self.removals,
+                usage: &mut self.usage,
+                context: &mut self.context,
+            };
+            reconciler.run(network);
+        }
+    }
+
+    /// Sends the status updates of this server. They wait while it has no replica of the catalog.
+    fn send_updates(&mut self) {
+        if self.membership.replica().is_none() {
+            return;
+        }
+        let updates = self.assignments.take_updates();
+        if let Some(leader) = self.catalog_leader().filter(|_| !updates.is_empty()) {
+            self.deliver(leader, Control::Notes(self.context.roster.me, updates));
+        }
+    }
+
+    /// Passes on the definitions that a host here has sent. An earlier version could not read them.
+    fn send_definitions(&mut self, changes: Redefined) {
+        let me = self.context.roster.me;
+        let can_read = |peer: &Peer| {
+            *peer == me
+                || self
+                    .detector
+                    .last_beat(*peer)
+                    .is_some_and(|beat| beat.takes_definitions)
+        };
+        if let Some(leader) = self.catalog_leader().filter(can_read) {
+            self.deliver(leader, Control::Redefined(me, changes));
+        }
+    }
+
+    /// Gives a message to the coordinator of a server, which may be this one.
+    fn deliver(&mut self, to: Peer, control: Control) {
+        match to == self.context.roster.me {
+            true => self.handle_control(control),
+            false => self.context.send(to, &control),
+        }
+    }
+
+    fn run_requests(&mut self, network: &mut dyn Network) {
+        self.context.flush_answers(network);
+        let forwarder = Forwarder {
+            catalog: self.membership.catalog(),
+            is_catalog_current: self.is_catalog_current(),
+            catalog_leader: self.catalog_leader(),
+            queue: self.leader.as_mut().map(|leader| &mut leader.queue),
+            context: &mut self.context,
+        };
+        self.requests.run(forwarder, network);
+    }
+
+    fn run_leader(&mut self, network: &mut dyn Network) {
+        let Some(own) = self.membership.replica_mut() else {
+            assert!(self.leader.is_none(), "a leader ends with its replica");
+            return;
+        };
+        let leader = match &mut self.leader {
+            Some(leader) if leader.is_in_office(own.group()) => leader,
+            Some(_) => return self.end_leader(),
+            vacant if own.is_ready_to_lead() => {
+                self.requests.retry_soon();
+                vacant.insert(Box::new(Leader::begin(own, &mut self.context)))
+            }
+            None => return,
+        };
+        let view = ClusterView {
+            detector: &self.detector,
+            founding: &self.founding,
+            found: &self.assignments.found,
+            usage: &self.usage,
+        };
+        leader.run(own, view, &mut self.requests, &mut self.context, network);
+    }
+
+    fn end_leader(&mut self) {
+        if let Some(leader) = self.leader.take() {
+            leader.end(&mut self.requests, &mut self.context);
+        }
+    }
+
+    fn submit_file_ops(&mut self) {
+        let now = if self.is_stopping {
+            Now::NEVER
+        } else {
+            self.context.time.now
+        };
+        self.removals.submit_file_ops(now, &mut self.context.outbox);
+        self.membership.submit_file_ops(now, &mut self.context);
+    }
+
+    fn catalog_leader(&self) -> Option<Peer> {
+        self.membership
+            .catalog_leader(&self.detector, &self.context.roster)
+    }
+
+    fn is_catalog_current(&self) -> bool {
+        self.membership.is_current(
+            self.leader.is_some(),
+            &self.detector,
+            self.context.roster.me,
+        )
     }
 }

@@ -4,30 +4,32 @@
 //! A request about one stream goes to that stream's leader, if it has one. All others go to the
 //! catalog's leader, which also says whether a stream without a leader exists.
 //!
-//! Invariant: a request that has reached a leader is never sent again. Its outcome is unknown if
-//! that leader fails.
+//! Invariants
+//! - A request that has reached a leader is never sent again. Its outcome is unknown if that leader
+//!   fails.
+//! - `bytes` is the sum over the waiting requests, and at most [`QUEUED_BYTES_MAX`].
 
-use super::{Coordinator, Network};
+use super::catalog::Catalog;
+use super::context::Context;
+use super::decision_queue::{DecisionQueue, QUEUED_BYTES_MAX};
+use super::offline_consumers;
+use super::setup::Network;
 use crate::api::{Call, Kind};
-use crate::cluster::is_for_stream;
-use crate::cluster::messages::{self, Asked, Blob, Control, Order, ToReplica};
-use crate::cluster::subjects;
-use crate::errors::{self, ApiError};
-use crate::stream::refusal;
+use crate::cluster::messages::{self, Asked, Control, ToReplica};
+use crate::cluster::{is_for_stream, subjects};
+use crate::errors;
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_consensus::majority;
+use trunkline_consensus::{Peer, majority};
 
 /// Requests that wait for a leader.
 #[derive(Debug, Default)]
-pub(super) struct Held {
+pub(super) struct WaitingRequests {
     waiting: VecDeque<Waiting>,
     bytes: usize,
     /// `None`: at once.
     retry_at: Option<Now>,
-    /// Answers for clients of accounts from which the coordinator has had no letter.
-    unanswered: Vec<(Box<Asked>, Vec<u8>, bool)>,
 }
 
 #[derive(Debug)]
@@ -38,14 +40,23 @@ struct Waiting {
     is_confirmed: bool,
 }
 
+/// Finds the server that answers a request, from what this server knows during one run.
+pub(super) struct Forwarder<'a> {
+    pub(super) catalog: Option<&'a Catalog>,
+    pub(super) is_catalog_current: bool,
+    pub(super) catalog_leader: Option<Peer>,
+    /// It is there while this server leads the catalog.
+    pub(super) queue: Option<&'a mut DecisionQueue>,
+    pub(super) context: &'a mut Context,
+}
+
 /// How long a request waits for an election.
 pub(super) const HOLD_MAX: Duration = Duration::from_secs(3);
 const RETRY_EVERY: Duration = Duration::from_millis(20);
-pub(super) const HELD_BYTES_MAX: usize = 32 << 20;
 /// Servers that disagree about a leader pass a request on so often at most.
 const HOPS_MAX: u8 = 16;
 
-impl Held {
+impl WaitingRequests {
     pub(super) fn len(&self) -> usize {
         self.waiting.len()
     }
@@ -60,73 +71,84 @@ impl Held {
             false => self.retry_at.unwrap_or(Now::ZERO),
         }
     }
-}
 
-impl Coordinator {
     /// Takes a request of a front, of a host or of another server.
-    pub(super) fn hold(&mut self, asked: Asked) {
-        self.hold_as(asked, false);
+    pub(super) fn hold(&mut self, asked: Asked, context: &mut Context) {
+        self.hold_as(asked, false, context);
     }
 
-    pub(super) fn hold_as(&mut self, asked: Asked, is_confirmed: bool) {
+    /// Takes a request whose stream exists, as the catalog's leader has found.
+    pub(super) fn hold_confirmed(&mut self, asked: Asked, context: &mut Context) {
+        self.hold_as(asked, true, context);
+    }
+
+    fn hold_as(&mut self, asked: Asked, is_confirmed: bool, context: &mut Context) {
         if asked.hops > HOPS_MAX {
-            return self.refuse(asked, errors::CLUSTER_NOT_AVAILABLE);
+            return context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE);
         }
-        if self.held.bytes + asked.bytes() > HELD_BYTES_MAX {
-            return self.refuse(asked, errors::STREAM_TOO_MANY_REQUESTS);
+        if self.bytes + asked.bytes() > QUEUED_BYTES_MAX {
+            return context.refuse(asked, errors::STREAM_TOO_MANY_REQUESTS);
         }
-        self.held.bytes += asked.bytes();
-        let until = self.time.now.after(HOLD_MAX);
-        self.held.waiting.push_back(Waiting {
+        self.bytes += asked.bytes();
+        let until = context.time.now.after(HOLD_MAX);
+        self.waiting.push_back(Waiting {
             asked,
             until,
             is_confirmed,
         });
-        self.held.retry_soon();
+        self.retry_soon();
     }
 
-    pub(super) fn run_held(&mut self, network: &mut dyn Network) {
-        let now = self.time.now;
-        for (asked, payload, is_refusal) in std::mem::take(&mut self.held.unanswered) {
-            if let Some(account) = network.account(&asked.account) {
-                self.order((account, None), Order::Answer(asked, payload, is_refusal));
-            }
-        }
-        if self.held.next_time() > now {
+    /// Passes on the requests that have a leader now, and refuses those that have waited too long.
+    pub(super) fn run(&mut self, mut forwarder: Forwarder<'_>, network: &mut dyn Network) {
+        let now = forwarder.context.time.now;
+        if self.next_time() > now {
             return;
         }
-        self.held.retry_at = Some(now.after(RETRY_EVERY));
-        for _ in 0..self.held.waiting.len() {
-            let Some(waiting) = self.held.waiting.pop_front() else {
+        self.retry_at = Some(now.after(RETRY_EVERY));
+        for _ in 0..self.waiting.len() {
+            let Some(waiting) = self.waiting.pop_front() else {
                 break;
             };
             let bytes = waiting.asked.bytes();
-            match self.pass_on(waiting, network) {
-                Some(waiting) => self.held.waiting.push_back(waiting),
-                None => self.held.bytes -= bytes,
+            match forwarder.forward(waiting, network) {
+                Some(waiting) => self.waiting.push_back(waiting),
+                None => self.bytes -= bytes,
             }
         }
+        debug_assert_eq!(
+            self.bytes,
+            self.waiting
+                .iter()
+                .map(|it| it.asked.bytes())
+                .sum::<usize>()
+        );
     }
+}
 
+impl Forwarder<'_> {
     /// Returns the request if it must wait on.
-    fn pass_on(&mut self, mut waiting: Waiting, network: &mut dyn Network) -> Option<Waiting> {
-        let (asked, cluster) = (&waiting.asked, self.roster.cluster);
+    fn forward(&mut self, mut waiting: Waiting, network: &mut dyn Network) -> Option<Waiting> {
+        let (asked, cluster) = (&waiting.asked, self.context.roster.cluster);
         let call = Call::of(asked.subject.as_bytes());
         let stream = call.filter(|call| is_for_stream(call) || asked.revision > 0);
         let subject = stream.map(|call| subjects::leader(cluster, &asked.account, call.stream));
         let leader = self
-            .catalog_leader()
+            .catalog_leader
             .filter(|_| !waiting.is_confirmed && asked.revision == 0);
         if let Some(subject) = subject.filter(|subject| network.has_receiver(subject)) {
             waiting.asked.hops += 1;
             let message = messages::write(&ToReplica::Request(Box::new(waiting.asked)));
-            self.wire.messages.push_back((subject, message));
-        } else if let Some(leader) = leader.filter(|leader| *leader != self.roster.me) {
+            self.context.outbox.publish(subject, message);
+        } else if let Some(leader) = leader.filter(|leader| *leader != self.context.roster.me) {
             waiting.asked.hops += 1;
-            self.send(leader, &Control::Request(Box::new(waiting.asked)));
-        } else if self.lead.is_some() && leader.is_some() {
-            self.enqueue(waiting.asked);
-        } else if waiting.until <= self.time.now || waiting.is_confirmed && self.is_offline(asked) {
+            self.context
+                .send(leader, &Control::Request(Box::new(waiting.asked)));
+        } else if let Some(queue) = self.queue.as_mut().filter(|_| leader.is_some()) {
+            queue.push(waiting.asked, self.context);
+        } else if waiting.until <= self.context.time.now
+            || waiting.is_confirmed && self.is_offline(asked)
+        {
             self.give_up(waiting.asked, network);
         } else {
             return Some(waiting);
@@ -138,33 +160,50 @@ impl Coordinator {
     fn is_offline(&self, asked: &Asked) -> bool {
         let call = Call::of(asked.subject.as_bytes());
         let stream = self
-            .seat
-            .as_ref()
+            .catalog
             .zip(call)
-            .and_then(|(seat, call)| seat.catalog.named(&asked.account, call.stream));
-        stream.is_some_and(|stream| !stream.active.iter().any(|peer| self.roster.is_up(*peer)))
+            .and_then(|(catalog, call)| catalog.named(&asked.account, call.stream));
+        stream.is_some_and(|stream| {
+            !stream
+                .active
+                .iter()
+                .any(|peer| self.context.roster.is_up(*peer))
+        })
     }
 
     /// No leader has come. Any replica can show a stream.
     fn give_up(&mut self, mut asked: Asked, network: &mut dyn Network) {
         let call = Call::of(asked.subject.as_bytes());
         let stream = self
-            .seat
-            .as_ref()
+            .catalog
             .zip(call)
-            .and_then(|(seat, call)| seat.catalog.named(&asked.account, call.stream));
+            .and_then(|(catalog, call)| catalog.named(&asked.account, call.stream));
         let Some((stream, kind)) = stream.zip(call.filter(is_for_stream).map(|call| call.kind))
         else {
-            return self.refuse(asked, errors::CLUSTER_NOT_AVAILABLE);
+            return self.context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE);
         };
-        let up = stream.active.iter().find(|peer| self.roster.is_up(**peer));
+        let up = stream
+            .active
+            .iter()
+            .find(|peer| self.context.roster.is_up(**peer));
         let is_offline = up.is_none() || stream.group == 0;
-        let running = stream.active.iter().filter(|it| self.roster.is_up(**it));
+        let running = stream
+            .active
+            .iter()
+            .filter(|it| self.context.roster.is_up(**it));
         let has_majority = running.count() >= majority(stream.active.len());
-        let call = call.filter(|_| (is_offline || !has_majority) && self.is_current());
-        let listed = call.and_then(|call| self.list_defined(stream, &call, &asked.body.0));
+        let call = call.filter(|_| (is_offline || !has_majority) && self.is_catalog_current);
+        let listed = self.catalog.zip(call).and_then(|(catalog, call)| {
+            offline_consumers::list(
+                catalog,
+                stream,
+                &call,
+                &asked.body.0,
+                &self.context.setup.server,
+            )
+        });
         if let Some(payload) = listed {
-            return self.answer(asked, payload, false);
+            return self.context.answer(asked, payload, false);
         }
         match (up.filter(|_| !is_offline), kind) {
             (Some(_), Kind::StreamInfo) => {
@@ -172,59 +211,21 @@ impl Coordinator {
                 let up = stream
                     .active
                     .iter()
-                    .filter(|peer| self.roster.is_up(**peer));
+                    .filter(|peer| self.context.roster.is_up(**peer));
                 let mut all =
-                    up.map(|it| subjects::replica(self.roster.cluster, *it, stream.number));
+                    up.map(|it| subjects::replica(self.context.roster.cluster, *it, stream.number));
                 let Some(subject) = all.find(|subject| network.has_receiver(subject)) else {
-                    return self.refuse(asked, errors::CLUSTER_NOT_AVAILABLE);
+                    return self.context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE);
                 };
                 (asked.is_for_any_replica, asked.hops) = (true, HOPS_MAX + 1);
-                self.wire.messages.push_back((
+                self.context.outbox.publish(
                     subject,
                     messages::write(&ToReplica::Request(Box::new(asked))),
-                ));
+                );
             }
-            (None, Kind::ConsumerInfo) => self.refuse(asked, errors::CONSUMER_IS_OFFLINE),
-            (None, _) => self.refuse(asked, errors::STREAM_IS_OFFLINE),
-            _ => self.refuse(asked, errors::CLUSTER_NOT_AVAILABLE),
-        }
-    }
-
-    pub(super) fn refuse(&mut self, asked: Asked, error: ApiError) {
-        let payload = match Call::of(asked.subject.as_bytes()) {
-            Some(call) => refusal(&call, error),
-            None => super::operators::refusal(&asked.subject, error),
-        };
-        self.answer(asked, payload, true);
-    }
-
-    /// Sends an answer to the server of the client, which knows the client's subscription.
-    pub(super) fn answer(&mut self, mut asked: Asked, payload: Vec<u8>, is_refusal: bool) {
-        if asked.audited.is_none() {
-            asked.body = Blob::default();
-        }
-        match asked.origin == self.roster.me {
-            true => self.answer_here(Box::new(asked), payload, is_refusal),
-            false => self.send(
-                asked.origin,
-                &Control::Answer(Box::new(asked), Blob(payload), is_refusal),
-            ),
-        }
-    }
-
-    pub(super) fn answer_here(&mut self, asked: Box<Asked>, payload: Vec<u8>, is_refusal: bool) {
-        if asked.account == self.setup.system_account {
-            let reply = String::from_utf8(asked.reply.0)
-                .ok()
-                .filter(|reply| !reply.is_empty());
-            self.wire
-                .messages
-                .extend(reply.map(|reply| (reply, payload)));
-        } else if let Some(account) = self.hosts.accounts.get(&asked.account).copied() {
-            self.order((account, None), Order::Answer(asked, payload, is_refusal));
-        } else {
-            self.held.unanswered.push((asked, payload, is_refusal));
-            self.has_work = true;
+            (None, Kind::ConsumerInfo) => self.context.refuse(asked, errors::CONSUMER_IS_OFFLINE),
+            (None, _) => self.context.refuse(asked, errors::STREAM_IS_OFFLINE),
+            _ => self.context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE),
         }
     }
 }

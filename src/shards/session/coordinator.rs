@@ -16,7 +16,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::peer_address::PeerAddress;
-use trunkline_jetstream::coordinator::{Coordinator, Network};
+use trunkline_jetstream::coordinator::{Coordinator, Network, Output};
 use trunkline_jetstream::home::InterestId;
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::links::LinkKind;
@@ -39,8 +39,7 @@ impl Receiver for Coordinator {
         let is_traced_only = arrival.trace.is_some_and(|ticket| ticket.is_only());
         if !arrival.is_refused && !is_traced_only {
             let is_from_client = arrival.sender.origin() == Origin::Client;
-            Coordinator::take(
-                self,
+            self.handle_message(
                 arrival.id,
                 &arrival.message,
                 is_from_client,
@@ -139,7 +138,7 @@ impl ClusterCoordinator {
             },
         );
         self.carry_out(context);
-        self.wakes_at = self.coordinator.next_time();
+        self.wakes_at = self.coordinator.poll_timeout();
         has_more |= self.wakes_at <= context.now;
         if has_more {
             self.wakes_at = Now::NEVER;
@@ -149,30 +148,28 @@ impl ClusterCoordinator {
     }
 
     fn carry_out(&mut self, context: &mut Context<'_>) {
-        let wire = &mut self.coordinator.wire;
-        for (level, text) in wire.log.drain(..) {
-            context.log.add(level, text);
-        }
-        for change in wire.interests.drain(..) {
-            self.port.change_interest(&change, context);
-        }
         let shards = context.router.lanes.peers().count() + 1;
-        for ((account, shard), letter) in wire.letters.drain(..) {
-            let shard =
-                shard.unwrap_or_else(|| home_of(context.settings.accounts.name(account), shards));
-            context.router.charge(price::OPERATION);
-            context.send_letter(shard, account, Box::new(letter));
+        while let Some(output) = self.coordinator.poll_output() {
+            match output {
+                Output::Log(level, text) => context.log.add(level, text),
+                Output::Interest(change) => self.port.change_interest(&change, context),
+                Output::Letter((account, shard), letter) => {
+                    let shard = shard.unwrap_or_else(|| {
+                        home_of(context.settings.accounts.name(account), shards)
+                    });
+                    context.router.charge(price::OPERATION);
+                    context.send_letter(shard, account, letter);
+                }
+                Output::Publish(subject, payload) => {
+                    self.port.publish_in_system(&subject, &payload, context)
+                }
+                Output::File(stream, order) => context.requests.files.push(FileWork {
+                    home: self.endpoint.id,
+                    stream,
+                    order,
+                }),
+            }
         }
-        for (subject, payload) in wire.messages.drain(..) {
-            self.port.publish_in_system(&subject, &payload, context);
-        }
-        let home = self.endpoint.id;
-        let works = wire.orders.drain(..).map(|(stream, order)| FileWork {
-            home,
-            stream,
-            order,
-        });
-        context.requests.files.extend(works);
     }
 }
 
@@ -201,7 +198,7 @@ impl Role for ClusterCoordinator {
     }
 
     fn clients_changed(&mut self) {
-        self.get_mut().interest_changed();
+        self.get_mut().handle_interest_change();
     }
 
     fn stop(&mut self, context: &mut Context<'_>) {
@@ -211,7 +208,7 @@ impl Role for ClusterCoordinator {
 
     fn file_done(&mut self, done: FileDone, context: &mut Context<'_>) -> Handled {
         self.get_mut()
-            .file_done(done.stream, done.ticket, done.result, context.now);
+            .handle_file_result(done.stream, done.ticket, done.result, context.now);
         Ok(())
     }
 

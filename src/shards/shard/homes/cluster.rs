@@ -90,13 +90,13 @@ impl Sessions {
             .coordinator
             .and_then(|_| self.cluster_setup())
         {
-            self.with_coordinator(|coordinator, _| coordinator.set_up(setup));
+            self.with_coordinator(|coordinator, _| coordinator.handle_setup(setup));
         }
     }
 
     pub(super) fn give_to_coordinator(&mut self, letter: ToCoordinator) {
         self.with_coordinator(|coordinator, context| {
-            coordinator.take_letter(letter, moment(context))
+            coordinator.handle_letter(letter, moment(context))
         });
     }
 

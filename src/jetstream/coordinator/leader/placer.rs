@@ -1,45 +1,47 @@
-//! Decisions that change the servers of a stream: scaling, moves, and the removal of a peer.
+//! Chooses the servers of a stream: for its creation, a scaling, a move, or in the place of a peer.
 //! *Control path.*
 //!
-//! They only change the wanted servers. The stream's leader does the rest, after the answer.
+//! It only changes the wanted servers. The stream's leader does the rest, after the answer.
 
-use super::deciding::Outcome;
-use super::{Coordinator, Network};
-use crate::api::{self, Success};
+use super::placement::{self, Candidate, Rules, unmet_tags};
 use crate::catalog::{read, reservation};
-use crate::cluster::place_of;
-use crate::cluster::{Assignment, Phase};
+use crate::cluster::{Assignment, Phase, place_of};
 use crate::config::{Storage, StreamConfig};
-use crate::coordinator::catalog::Draft;
-use crate::coordinator::placement::{self, Candidate, Rules};
+use crate::coordinator::catalog::Catalog;
+use crate::coordinator::context::Context;
+use crate::coordinator::detector::FailureDetector;
+use crate::coordinator::operator_request::MoveRequest;
+use crate::coordinator::usage::Usage;
 use crate::errors::{self, ApiError};
-use crate::json;
-use crate::stream::Request;
-use serde::Deserialize;
 use trunkline_consensus::Peer;
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename = "JSApiStreamRemovePeerRequest")]
-struct PeerRequest {
-    peer: String,
+/// Reads the catalog, the beats and the roster, and changes none of them.
+pub(super) struct Placer<'a> {
+    pub(super) catalog: &'a Catalog,
+    pub(super) detector: &'a FailureDetector,
+    pub(super) usage: &'a Usage,
+    pub(super) context: &'a Context,
 }
 
-impl Coordinator {
+impl Placer<'_> {
     /// The servers that may get replicas.
     fn candidates(&self, excluded: &[Peer]) -> Vec<Candidate<'_>> {
-        let catalog = self.catalog();
+        let catalog = self.catalog;
         let admitted = catalog
             .servers
             .iter()
             .filter(|(peer, it)| it.dismissed.is_none() && !excluded.contains(peer));
         let all = admitted.filter_map(|(peer, _)| {
-            let heard = self.servers.heard.get(peer).map(|one| &one.beat);
+            let heard = self.detector.last_beat(*peer);
             Some(Candidate {
                 peer: *peer,
-                presence: self.roster.servers.get(peer)?,
+                presence: self.context.roster.servers.get(peer)?,
                 load: catalog.loads.get(peer).copied().unwrap_or_default(),
-                capacity: heard.map_or_else(|| self.free_capacity(), |beat| beat.capacity),
-                is_stalled: heard.map_or_else(|| self.is_disk_stalled(), |beat| beat.is_stalled),
+                capacity: heard.map_or_else(|| self.context.free_capacity(), |beat| beat.capacity),
+                is_stalled: heard.map_or_else(
+                    || self.context.disk.is_stalled(self.context.time.now),
+                    |beat| beat.is_stalled,
+                ),
             })
         });
         all.collect()
@@ -82,13 +84,13 @@ impl Coordinator {
 
     /// Adds to a failed placement that servers are down, or have never joined.
     fn with_absent(&self, mut error: ApiError) -> ApiError {
-        let records = self.catalog().servers.iter();
+        let records = self.catalog.servers.iter();
         let members = records.filter(|(_, it)| !it.is_removed);
         let running = members
             .clone()
-            .filter(|(peer, _)| self.roster.is_up(**peer));
+            .filter(|(peer, _)| self.context.roster.is_up(**peer));
         let running = running.count();
-        let all = (running + self.setup.routed.unanswered.len()).max(members.count());
+        let all = (running + self.context.setup.routed.unanswered.len()).max(members.count());
         if running < all {
             let text = &error.description;
             error.description = format!("{text}, {running} of {all} servers are running").into();
@@ -96,18 +98,11 @@ impl Coordinator {
         error
     }
 
-    /// Whether some servers of a replicated stream are down, and others are up. Without a leader,
-    /// other servers may be just what it needs.
-    pub(super) fn lacks_server(&self, stream: &Assignment) -> bool {
-        let up = stream.active.iter().filter(|it| self.roster.is_up(**it));
-        (1..stream.active.len()).contains(&up.count())
-    }
-
     fn rules<'a>(&'a self, clusters: &'a [&'a str]) -> Rules<'a> {
         Rules {
             clusters,
-            unique_tag: &self.setup.unique_tag,
-            replicated_max: self.setup.max_ha_assets,
+            unique_tag: &self.context.setup.unique_tag,
+            replicated_max: self.context.setup.max_ha_assets,
             takes_offline: false,
         }
     }
@@ -159,14 +154,10 @@ impl Coordinator {
             };
             kept.retain(|peer| !is_moved || suits(peer));
             if kept.len() > usize::try_from(config.num_replicas).unwrap_or(1) {
-                let leader = self
-                    .usage
-                    .streams
-                    .get(&old.number)
-                    .map(|(_, leader)| *leader);
+                let leader = self.usage.of(old.number).map(|(_, leader)| leader);
                 kept.sort_by_key(|peer| {
                     (
-                        !self.roster.is_up(*peer),
+                        !self.context.roster.is_up(*peer),
                         Some(*peer) != leader,
                         !old.voters.contains(peer),
                     )
@@ -174,11 +165,11 @@ impl Coordinator {
                 kept.truncate(usize::try_from(config.num_replicas).unwrap_or(1));
             }
             let clusters = match is_moved {
-                true => self.roster.clusters_from(&[origin]),
-                false => vec![self.roster.cluster_of(&old.wanted)],
+                true => self.context.roster.clusters_from(&[origin]),
+                false => vec![self.context.roster.cluster_of(&old.wanted)],
             };
             let wanted = self.place(config, &kept, &clusters)?;
-            new.move_to(wanted, |peer| self.boot_of(peer));
+            new.move_to(wanted, |peer| self.context.boot_of(peer));
         }
         Ok(new)
     }
@@ -190,12 +181,12 @@ impl Coordinator {
         config: &StreamConfig,
         peer: Peer,
     ) -> Result<Assignment, ApiError> {
-        let own = self.roster.cluster_of(&stream.wanted);
+        let own = self.context.roster.cluster_of(&stream.wanted);
         self.without_in(stream, config, peer, &[own])
     }
 
     /// Replaces `peer` in a stream by a server of the first of `clusters` that has room.
-    pub(super) fn without_in(
+    fn without_in(
         &self,
         stream: &Assignment,
         config: &StreamConfig,
@@ -210,8 +201,45 @@ impl Coordinator {
             .collect();
         let wanted = self.place_some(config, kept.len() + 1, &kept, &[peer], clusters)?;
         let mut new = stream.clone();
-        new.move_to(wanted, |peer| self.boot_of(peer));
+        new.move_to(wanted, |peer| self.context.boot_of(peer));
         Ok(new)
+    }
+
+    /// Replaces one server of a stream: the named one, or else preferably one that lacks a tag.
+    pub(super) fn move_off(
+        &self,
+        stream: &Assignment,
+        body: &[u8],
+    ) -> Result<Assignment, ApiError> {
+        let MoveRequest {
+            server,
+            cluster,
+            domain,
+            tags,
+        } = read(body, &self.context.setup.server)?;
+        let is_meant = |peer: &Peer| {
+            (cluster.is_empty() || cluster == self.context.roster.cluster_of(&[*peer]))
+                && (domain.is_empty() || domain == self.context.setup.server.domain)
+        };
+        let mut config = stream.config.clone();
+        config.placement.get_or_insert_default().tags.extend(tags);
+        let suits = |peer: &Peer| {
+            let presence = self.context.roster.servers.get(peer);
+            presence.is_some_and(|it| unmet_tags(&config, it).next().is_none())
+        };
+        let peer = match server.is_empty() {
+            true => stream.wanted.iter().copied().min_by_key(suits),
+            false => self.context.roster.find(&server).filter(is_meant),
+        };
+        let peer = peer.ok_or(errors::CLUSTER_SERVER_NOT_MEMBER)?;
+        if !stream.wanted.contains(&peer) {
+            return Err(errors::CLUSTER_PEER_NOT_MEMBER);
+        }
+        if !stream.is_settled() {
+            return Err(errors::STREAM_MOVE_IN_PROGRESS);
+        }
+        let clusters = self.context.roster.clusters_from(&stream.wanted);
+        self.without_in(stream, &config, peer, &clusters)
     }
 
     /// A stream back on the servers that it had before a move or a scaling.
@@ -221,79 +249,72 @@ impl Coordinator {
             .clone()
             .ok_or(errors::STREAM_MOVE_NOT_IN_PROGRESS)?;
         let mut new = stream.clone();
-        new.move_to(wanted, |peer| self.boot_of(peer));
+        new.move_to(wanted, |peer| self.context.boot_of(peer));
         (new.config.placement, new.config.num_replicas) = (before.placement, before.num_replicas);
         new.revision = stream.revision + 1;
         Ok(new)
     }
 
-    /// Decides about a request to remove or evacuate a peer, or to cancel a move.
-    pub(super) fn decide_about_peers(
-        &mut self,
+    /// A stream without a dismissed server, with fewer replicas if no other server suits. `None` if
+    /// its only replica is there, and cannot be copied.
+    pub(super) fn take_off(
+        &self,
         stream: &Assignment,
-        request: &Request<'_>,
-        draft: &mut Draft,
-        network: &mut dyn Network,
-    ) -> Result<Outcome, ApiError> {
-        let answer = request.call.answer;
-        if stream.previous.is_some() && self.is_led(stream, network)
-            || stream.phase == Phase::Creating
-        {
-            return Ok(Outcome::Later);
+        peer: Peer,
+        is_gone: bool,
+    ) -> Option<Assignment> {
+        if stream.active == [peer] && !self.context.roster.is_up(peer) {
+            return None;
         }
-        let new = if answer.ends_with("cancel_move_response") {
-            self.cancel_move(stream)?
-        } else {
-            if json::is_empty(request.body) {
-                return Err(errors::BAD_REQUEST);
-            }
-            let PeerRequest { peer } = read(request.body, &self.setup.server)?;
-            if peer.is_empty() {
-                return Err(errors::BAD_REQUEST);
-            }
-            let is_given_up =
-                answer.ends_with("remove_peer_response") && self.is_stranded(stream, network);
-            // A stream without a leader may wait for a replica that it no longer wants.
-            let servers = if is_given_up {
-                &stream.active
-            } else {
-                &stream.wanted
-            };
-            let peer = self.roster.find(&peer).filter(|it| servers.contains(it));
-            let peer = peer.ok_or(errors::CLUSTER_PEER_NOT_MEMBER)?;
-            let moved = match stream.wanted.contains(&peer) {
-                true => self.without(stream, &stream.config, peer),
-                false => Ok(stream.clone()),
-            };
-            let moved = moved.map_err(|_| errors::PEER_REMAP);
-            match is_given_up {
-                true => self.give_up_replica(stream, peer, moved)?,
-                false => moved?,
-            }
-        };
-        draft.put(new);
-        Ok(Outcome::Answer(api::answer(answer, Ok(Success::DONE))))
+        let mut new = self
+            .without(stream, &stream.config, peer)
+            .ok()
+            .or_else(|| {
+                let mut new = stream.clone();
+                let kept = stream
+                    .wanted
+                    .iter()
+                    .copied()
+                    .filter(|it| *it != peer)
+                    .collect();
+                new.move_to(kept, |peer| self.context.boot_of(peer));
+                (!new.wanted.is_empty()).then_some(new)
+            })?;
+        if is_gone {
+            new.founder = new.founder.filter(|(founder, _)| *founder != peer);
+            new.is_forced = true;
+        }
+        Some(new)
     }
 
-    /// Whether a stream has no leader, and gets none by waiting for an election.
-    pub(super) fn is_stranded(&self, stream: &Assignment, network: &mut dyn Network) -> bool {
-        let has_standings = self
-            .lead
-            .as_ref()
-            .is_some_and(|lead| lead.standings.contains_key(&stream.number));
-        let is_down = !stream.active.iter().any(|peer| self.roster.is_up(*peer));
-        !self.is_led(stream, network) && (has_standings || is_down || stream.group == 0)
+    /// Checks that each stream can leave a server.
+    pub(super) fn check_evacuation(&self, server: Peer) -> Result<(), ApiError> {
+        let streams = self.catalog.streams.values();
+        let mut alone = streams.filter(|it| it.phase != Phase::Deleted && it.wanted == [server]);
+        let Some(stuck) = alone.find(|it| self.take_off(it, server, false).is_none()) else {
+            return Ok(());
+        };
+        let text = format!(
+            "{}: the only replica of stream {:?} of account {:?} cannot move to another server",
+            errors::PEER_REMAP.description,
+            stuck.name(),
+            stuck.account
+        );
+        Err(ApiError {
+            description: text.into(),
+            ..errors::PEER_REMAP
+        })
     }
 
     /// An operator gives up the replica on `peer`, although the stream has no leader. `moved` is
     /// the stream with a spare server in its place.
-    fn give_up_replica(
+    pub(super) fn give_up_replica(
         &self,
         stream: &Assignment,
         peer: Peer,
         moved: Result<Assignment, ApiError>,
     ) -> Result<Assignment, ApiError> {
-        let is_up = self.roster.is_up(peer);
+        let is_up = self.context.roster.is_up(peer);
         if stream.active == [peer] && (stream.group == 0 || !is_up) {
             // Nothing could be copied. The operator can delete the stream.
             return Err(errors::STREAM_IS_OFFLINE);

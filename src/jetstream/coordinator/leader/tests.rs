@@ -1,11 +1,11 @@
 //! The pure decisions of the catalog, as tables: placement, restarts of groups, and assignments.
 
+use super::placement::{Candidate, Rules, choose};
+use super::restart::{Step, Verdict, judge, without_absent};
 use crate::cluster::messages::{Report, Standing};
 use crate::cluster::{Assignment, Phase};
 use crate::config::{Placement, Storage, StreamConfig};
 use crate::coordinator::catalog::Load;
-use crate::coordinator::placement::{Candidate, Rules, choose};
-use crate::coordinator::restart::{Step, Verdict, judge, without_absent};
 use crate::errors::CLUSTER_NOT_AVAILABLE;
 use trunkline_consensus::{Member, Members, Peer, Presence};
 

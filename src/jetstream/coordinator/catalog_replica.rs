@@ -1,0 +1,239 @@
+//! This server's replica of the catalog: the committed states, and its member of their Raft group.
+//! *Control path.*
+//!
+//! The catalog's log is in the directory with the number [`CATALOG`], and its Raft log in the one
+//! with the bits of that number inverted.
+
+use super::catalog::Catalog;
+use super::context::Context;
+use super::removals::Removals;
+use crate::api;
+use crate::cluster::replica_report::ReplicaView;
+use crate::cluster::report::{CatalogReport, ServerReport};
+use crate::cluster::subjects;
+use crate::home::StreamId;
+use crate::json::Time;
+use crate::stream::Rest;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_configuration::config::RAFT_ACCOUNT;
+use trunkline_consensus::replica::Replica;
+use trunkline_consensus::{Group, Identity, Members, Peer, RaftLog, Reshaped, Roster};
+use trunkline_log::{Applied, FileResult, Log, StreamDirectory, Ticket};
+
+#[derive(Debug)]
+pub(super) struct CatalogReplica {
+    pub(super) catalog: Catalog,
+    pub(super) replica: Replica,
+}
+
+/// The number of the catalog's directory.
+pub(super) const CATALOG: u64 = 1;
+pub(super) const CATALOG_NAME: &str = "catalog";
+/// The name under which the API and the monitor show the catalog's group.
+const GROUP_NAME: &str = "_meta_";
+/// A leader whose disk has not written its entries for so long hands over.
+const STALL_MAX: Duration = Duration::from_secs(1);
+const SEGMENT_BYTES: usize = 4 << 20;
+
+impl CatalogReplica {
+    pub(super) fn directory() -> Arc<StreamDirectory> {
+        let (account, stream) = (RAFT_ACCOUNT.to_owned(), CATALOG_NAME.to_owned());
+        Arc::new(StreamDirectory {
+            account,
+            stream,
+            number: CATALOG,
+        })
+    }
+
+    pub(super) fn new(mut log: Log, group: Group, seed: u64) -> CatalogReplica {
+        log.set_segment_bytes_max(SEGMENT_BYTES);
+        let replica = Replica::new(group, seed);
+        CatalogReplica {
+            catalog: Catalog::new(log),
+            replica,
+        }
+    }
+
+    /// Begins a replica without entries: as one of these founders, or without any as a joiner.
+    pub(super) fn empty(
+        identity: Identity,
+        founders: Members,
+        context: &mut Context,
+    ) -> CatalogReplica {
+        let rng = &mut context.rng;
+        let mut log = Log::in_files(CatalogReplica::directory(), 1, rng.next_u64());
+        let applied = Applied {
+            group: identity.group,
+            index: u64::from(!founders.0.is_empty()),
+            erased_at: 0,
+        };
+        log.replicate(applied, None);
+        let raft_log = RaftLog::new(
+            RaftLog::directory_for(CATALOG_NAME, CATALOG),
+            rng.next_u64(),
+        );
+        let group = Group::new(
+            identity,
+            context.roster.me,
+            founders,
+            Some(raft_log),
+            rng.next_u64(),
+        );
+        CatalogReplica::new(log, group, rng.next_u64())
+    }
+
+    pub(super) fn remove_files(mut self, removals: &mut Removals) {
+        if let Some(raft_log) = self.replica.group.raft_log.take() {
+            removals.remove_log(raft_log.into_log(), !CATALOG, 0);
+        }
+        removals.remove_log(self.catalog.log, CATALOG, 0);
+    }
+
+    pub(super) fn group(&self) -> &Group {
+        &self.replica.group
+    }
+
+    /// The number of its group, and the term and the index of its last entry.
+    pub(super) fn position(&self) -> (u64, u64, u64) {
+        let (index, term) = self.replica.group.last();
+        (self.replica.group.identity().group, term, index)
+    }
+
+    /// Whether a majority of the configured servers has had an entry of the catalog.
+    pub(super) fn is_established(&self) -> bool {
+        !self.catalog.servers.is_empty()
+    }
+
+    pub(super) fn is_ready_to_lead(&self) -> bool {
+        self.replica.is_ready_to_lead(&self.catalog.log)
+    }
+
+    /// The servers that belong into the catalog's group. One that is removed stays while it is up
+    /// and has streams, so that it hears where they go.
+    fn wanted_servers(&self, roster: &Roster) -> Vec<Peer> {
+        let catalog = &self.catalog;
+        let holds = |peer: Peer| {
+            catalog
+                .streams
+                .values()
+                .any(|it| it.holders.contains(&peer))
+        };
+        let records = catalog.servers.iter();
+        let wanted =
+            records.filter(|(peer, it)| !it.is_removed || roster.is_up(**peer) && holds(**peer));
+        wanted.map(|(peer, _)| *peer).collect()
+    }
+
+    /// Applies what is committed, and sends copies. Returns whether the servers have changed.
+    pub(super) fn apply(&mut self, context: &mut Context) -> bool {
+        let (CatalogReplica { catalog, replica }, now) = (self, context.time.now);
+        replica.group.advance(now);
+        let mut rest = replica.follow(catalog, now);
+        rest = rest.or(replica.send_copies(catalog, &context.roster, now));
+        if let Some(name) = catalog.log.upkeep().outdated_state() {
+            catalog.log.rewrite_state(&name);
+            rest = Rest::More;
+        }
+        catalog.log.meter.take();
+        context.has_work |= rest == Rest::More || catalog.have_servers_changed;
+        std::mem::take(&mut catalog.have_servers_changed)
+    }
+
+    /// Keeps the group's members in step with the servers. A leader that is unfit hands over.
+    pub(super) fn reshape(&mut self, roster: &Roster, now: Now) {
+        let wanted = self.wanted_servers(roster);
+        let CatalogReplica { catalog, replica } = self;
+        // A catalog that lacks entries may lack servers.
+        let must_go = !catalog.servers.is_empty()
+            && catalog.log.applied().index >= replica.group.committed()
+            && replica.group.reshape(&wanted, roster, now) == Reshaped::MustHandOver;
+        let is_stalled = replica
+            .group
+            .unwritten_since()
+            .is_some_and(|since| now.since(since) > STALL_MAX);
+        let is_unfit =
+            !roster.can_lead(roster.me) || is_stalled || replica.has_fault(Some(&catalog.log));
+        if replica.group.can_propose()
+            && (must_go || is_unfit)
+            && let Some(next) = replica
+                .group
+                .successor(roster, now, |peer| wanted.contains(&peer))
+        {
+            replica.group.transfer(next.id, now);
+        }
+    }
+
+    /// Ends a run, and sends the frames of the group.
+    pub(super) fn send_frames(&mut self, context: &mut Context) {
+        let CatalogReplica { catalog, replica } = self;
+        let others: Vec<Peer> = context.roster.servers.keys().copied().collect();
+        replica.finish(
+            Some(&catalog.log),
+            &context.roster,
+            &others,
+            context.time.now,
+        );
+        context.has_work |= catalog.log.applied().index < replica.group.committed()
+            && !replica.is_receiving()
+            && !replica.has_fault(Some(&catalog.log));
+        for (peer, frame) in replica.group.outbox.drain(..) {
+            context
+                .outbox
+                .publish(subjects::coordinator(context.roster.cluster, peer), frame);
+        }
+    }
+
+    pub(super) fn handle_file_result(
+        &mut self,
+        id: StreamId,
+        ticket: Ticket,
+        result: FileResult,
+        now: Now,
+    ) {
+        debug_assert!([CATALOG, !CATALOG].contains(&id.0));
+        match &mut self.replica.group.raft_log {
+            Some(raft_log) if id.0 != CATALOG => raft_log.completed(ticket, result, now),
+            _ => self.catalog.log.completed(ticket, result),
+        }
+    }
+
+    /// The catalog's group as the API shows it.
+    pub(super) fn describe(&self, roster: &Roster, now: Now) -> api::Cluster {
+        let servers = self.wanted_servers(roster);
+        ReplicaView(&self.replica).describe(GROUP_NAME.to_owned(), &servers, roster, now)
+    }
+
+    /// Adds the group, its servers and the streams without a running server to a report.
+    pub(super) fn report(
+        &self,
+        report: &mut CatalogReport,
+        leader_since: Option<Time>,
+        roster: &Roster,
+        now: Now,
+    ) {
+        let CatalogReplica { catalog, replica } = self;
+        let (name, applied) = (GROUP_NAME.to_owned(), catalog.log.applied().index);
+        report.cluster = self.describe(roster, now);
+        report.leader_peer = replica
+            .group
+            .leader()
+            .map(|it| it.to_string())
+            .unwrap_or_default();
+        report.group = Some(ReplicaView(replica).report(name, applied, leader_since, roster, now));
+        let shown = |peer: &Peer| ServerReport {
+            name: roster.name(*peer),
+            peer: peer.to_string(),
+            is_up: roster.is_up(*peer),
+        };
+        report.servers = self.wanted_servers(roster).iter().map(shown).collect();
+        if report.servers.iter().any(|server| !server.is_up) {
+            let all = catalog.streams.values().filter(|it| !it.active.is_empty());
+            let stranded = all.filter(|it| !it.active.iter().any(|peer| roster.is_up(*peer)));
+            report.stranded = stranded
+                .map(|it| (it.account.clone(), it.config.name.clone()))
+                .collect();
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! This server as every part of its coordinator sees it, and the ways to address other servers and
+//! clients. *Control path.*
+//!
+//! Invariant: an answer reaches its client only through the server at which the client has asked.
+
+use super::beat::{BeatTimer, DiskWatch};
+use super::operator_request;
+use super::outbox::Outbox;
+use super::setup::{Network, Setup};
+use crate::advisory::{ClusterEvent, Origin};
+use crate::api::Call;
+use crate::cluster::messages::{self, Asked, Blob, Control, Order};
+use crate::cluster::subjects;
+use crate::consumer::Moment;
+use crate::errors::ApiError;
+use crate::json::Time;
+use crate::stream;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use trunkline_base::ids::AccountId;
+use trunkline_base::rng::Rng;
+use trunkline_base::secrets::Secrets;
+use trunkline_consensus::{Peer, Roster};
+
+#[derive(Debug)]
+pub(super) struct Context {
+    pub(super) setup: Setup,
+    /// Another number after each start.
+    pub(super) boot: u64,
+    pub(super) rng: Rng,
+    /// Of the present call.
+    pub(super) time: Moment,
+    pub(super) roster: Arc<Roster>,
+    pub(super) beat_timer: BeatTimer,
+    pub(super) disk: DiskWatch,
+    pub(super) outbox: Outbox,
+    /// The next run has something to do.
+    pub(super) has_work: bool,
+    /// For names that clients see.
+    names: Secrets,
+    /// The accounts whose fronts can be given answers, by name.
+    accounts: BTreeMap<String, AccountId>,
+    /// Answers for clients of accounts from which the coordinator has had no letter.
+    unanswered: Vec<(Box<Asked>, Vec<u8>, bool)>,
+}
+
+impl Context {
+    pub(super) fn new(setup: Setup, seed: u64, time: Moment) -> Context {
+        let mut rng = Rng::from_seed(seed);
+        Context {
+            boot: rng.next_u64(),
+            names: Secrets::from_seed(rng.next_u64()),
+            rng,
+            time,
+            roster: Arc::new(Roster {
+                me: Peer::named(&setup.server.name),
+                ..Roster::default()
+            }),
+            setup,
+            beat_timer: BeatTimer::default(),
+            disk: DiskWatch::default(),
+            outbox: Outbox::default(),
+            has_work: true,
+            accounts: BTreeMap::new(),
+            unanswered: Vec::new(),
+        }
+    }
+
+    /// Whether other servers should lead: this one is about to stop, or its disk is full.
+    pub(super) fn is_leaving(&self) -> bool {
+        self.setup.is_leaving || self.setup.server.capacity.disk.is_full()
+    }
+
+    /// What streams may reserve here. A full disk has nothing.
+    pub(super) fn free_capacity(&self) -> [u64; 2] {
+        let [memory, files] = self.setup.capacity;
+        [
+            memory,
+            if self.setup.server.capacity.disk.is_full() {
+                0
+            } else {
+                files
+            },
+        ]
+    }
+
+    /// The start of a server, as far as it is known.
+    pub(super) fn boot_of(&self, server: Peer) -> u64 {
+        self.roster
+            .servers
+            .get(&server)
+            .map_or(0, |server| server.boot)
+    }
+
+    /// Sends a message to the coordinator of another server.
+    pub(super) fn send(&mut self, to: Peer, control: &Control) {
+        let subject = subjects::coordinator(self.roster.cluster, to);
+        self.outbox.publish(subject, messages::write(control));
+    }
+
+    /// Publishes an advisory in the system account.
+    pub(super) fn advise(&mut self, event: &ClusterEvent<'_>) {
+        let (id, time) = (self.names.name(), Time::since_epoch(self.time.wall));
+        let origin = Origin {
+            id: &id,
+            time,
+            domain: &self.setup.server.domain,
+        };
+        let payload = event.payload(&origin, &self.setup.cluster_name, "");
+        self.outbox.publish(event.subject(), payload);
+    }
+
+    pub(super) fn refuse(&mut self, asked: Asked, error: ApiError) {
+        let payload = match Call::of(asked.subject.as_bytes()) {
+            Some(call) => stream::refusal(&call, error),
+            None => operator_request::refusal(&asked.subject, error),
+        };
+        self.answer(asked, payload, true);
+    }
+
+    /// Sends an answer to the server of the client, which knows the client's subscription.
+    pub(super) fn answer(&mut self, mut asked: Asked, payload: Vec<u8>, is_refusal: bool) {
+        if asked.audited.is_none() {
+            asked.body = Blob::default();
+        }
+        match asked.origin == self.roster.me {
+            true => self.answer_here(Box::new(asked), payload, is_refusal),
+            false => self.send(
+                asked.origin,
+                &Control::Answer(Box::new(asked), Blob(payload), is_refusal),
+            ),
+        }
+    }
+
+    pub(super) fn answer_here(&mut self, asked: Box<Asked>, payload: Vec<u8>, is_refusal: bool) {
+        if asked.account == self.setup.system_account {
+            let reply = String::from_utf8(asked.reply.0)
+                .ok()
+                .filter(|reply| !reply.is_empty());
+            if let Some(reply) = reply {
+                self.outbox.publish(reply, payload);
+            }
+        } else if let Some(account) = self.accounts.get(&asked.account).copied() {
+            self.outbox
+                .send_to_front(account, Order::Answer(asked, payload, is_refusal));
+        } else {
+            self.unanswered.push((asked, payload, is_refusal));
+            self.has_work = true;
+        }
+    }
+
+    /// Answers for the account of this name go to its front from now on.
+    pub(super) fn learn_account(&mut self, name: &str, id: AccountId) {
+        self.accounts.insert(name.to_owned(), id);
+    }
+
+    /// Passes on the answers whose accounts were unknown. It drops those of accounts that the shard
+    /// does not have either.
+    pub(super) fn flush_answers(&mut self, network: &mut dyn Network) {
+        for (asked, payload, is_refusal) in std::mem::take(&mut self.unanswered) {
+            if let Some(account) = network.account(&asked.account) {
+                self.outbox
+                    .send_to_front(account, Order::Answer(asked, payload, is_refusal));
+            }
+        }
+    }
+}

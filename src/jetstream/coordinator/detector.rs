@@ -1,0 +1,160 @@
+//! The failure detector: the last beat of each other server, and which of them are up. *Control
+//! path.*
+//!
+//! A server is up while its beats come, say that it hears this server too, and its links are open.
+//!
+//! Invariants
+//! - A server that is up is heard.
+//! - This server has no entry, and there are at most [`SERVERS_MAX`].
+
+use super::beat::Beat;
+use super::context::Context;
+use super::setup::Network;
+use crate::cluster::{BEAT_EVERY, messages, subjects};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_consensus::Peer;
+
+#[derive(Debug, Default)]
+pub(super) struct FailureDetector {
+    heard: BTreeMap<Peer, Heard>,
+    /// No server counts as silent before.
+    patient_until: Now,
+}
+
+#[derive(Debug)]
+struct Heard {
+    beat: Beat,
+    at: Now,
+    /// Its beats come, and its links are open.
+    is_heard: bool,
+    /// Since when it and this server hear each other.
+    up_since: Option<Now>,
+}
+
+const SILENCE_MAX: Duration = Duration::from_millis(1500);
+const SERVERS_MAX: usize = 2048;
+
+impl FailureDetector {
+    /// This server has stood still, so the beats of the others wait in its sockets.
+    pub(super) fn handle_pause(&mut self, now: Now) {
+        self.patient_until = now.after(2 * BEAT_EVERY);
+    }
+
+    /// Records a beat, and returns it with its server unless it is ignored.
+    pub(super) fn handle_beat(
+        &mut self,
+        bytes: &[u8],
+        context: &mut Context,
+    ) -> Option<(Peer, &mut Beat)> {
+        let Some(beat) = messages::read::<Beat>(bytes) else {
+            context
+                .outbox
+                .log_once("A beat of another server cannot be read, and is ignored");
+            return None;
+        };
+        if beat.boot == context.boot {
+            return None;
+        }
+        let (peer, now) = (Peer::named(&beat.name), context.time.now);
+        let known = self.heard.get(&peer);
+        let is_twin = known.is_some_and(|known| known.is_heard && known.beat.boot != beat.boot);
+        if peer == context.roster.me || is_twin {
+            // After a power cut, the beats of a server may overtake the end of its old links.
+            if known.is_none_or(|known| now.since(known.at) < 2 * BEAT_EVERY) {
+                let name = &beat.name;
+                context.outbox.log_once(&format!(
+                    "Two servers have the name {name:?}: the later one takes no part in JetStream \
+                     until it has a server_name of its own"
+                ));
+            }
+            return None;
+        }
+        if known.is_none() && self.heard.len() >= SERVERS_MAX {
+            return None;
+        }
+        let is_new = known.is_none_or(|known| {
+            !known.is_heard || known.beat.offer != beat.offer || known.beat.cluster != beat.cluster
+        });
+        let up_since = known
+            .filter(|known| known.beat.boot == beat.boot)
+            .and_then(|it| it.up_since);
+        if is_new {
+            context.beat_timer.send_soon();
+        }
+        self.heard.insert(
+            peer,
+            Heard {
+                beat,
+                at: now,
+                is_heard: true,
+                up_since,
+            },
+        );
+        debug_assert!(self.heard.len() <= SERVERS_MAX);
+        self.heard.get_mut(&peer).map(|one| (peer, &mut one.beat))
+    }
+
+    /// Finds out which servers are up.
+    pub(super) fn review(&mut self, context: &Context, network: &mut dyn Network) {
+        let (now, boot, patient_until) = (context.time.now, context.boot, self.patient_until);
+        for one in self.heard.values_mut().filter(|one| one.is_heard) {
+            one.is_heard = one.at.after(SILENCE_MAX).max(patient_until) > now
+                && network.has_receiver(&subjects::presence(one.beat.boot));
+            let is_up = one.is_heard && one.beat.hears.contains(&boot);
+            one.up_since = is_up.then(|| one.up_since.unwrap_or(now));
+        }
+        debug_assert!(
+            self.heard
+                .values()
+                .all(|one| one.is_heard || one.up_since.is_none())
+        );
+        debug_assert!(!self.heard.contains_key(&context.roster.me));
+    }
+
+    /// The other servers that are up, of any cluster.
+    pub(super) fn up(&self) -> impl Iterator<Item = (Peer, &Beat)> + Clone {
+        let up = self.heard.iter().filter(|(_, one)| one.up_since.is_some());
+        up.map(|(peer, one)| (*peer, &one.beat))
+    }
+
+    /// The other servers that are up, and in the JetStream cluster with this id.
+    pub(super) fn up_in(&self, cluster: u64) -> impl Iterator<Item = (Peer, &Beat)> + Clone {
+        self.up().filter(move |(_, beat)| beat.cluster == cluster)
+    }
+
+    /// Each server that has ever been heard, with its last beat, and since when it is up.
+    pub(super) fn all(&self) -> impl Iterator<Item = (Peer, &Beat, Option<Now>)> {
+        self.heard
+            .iter()
+            .map(|(peer, one)| (*peer, &one.beat, one.up_since))
+    }
+
+    /// The last beat of a server, which may be down.
+    pub(super) fn last_beat(&self, server: Peer) -> Option<&Beat> {
+        self.heard.get(&server).map(|one| &one.beat)
+    }
+
+    /// How long ago the last beat of a server came.
+    pub(super) fn silence(&self, server: Peer, now: Now) -> Option<Duration> {
+        self.heard.get(&server).map(|one| now.since(one.at))
+    }
+
+    /// The boots of the servers whose beats come.
+    pub(super) fn heard_boots(&self) -> Vec<u64> {
+        let heard = self.heard.values().filter(|one| one.is_heard);
+        heard.map(|one| one.beat.boot).collect()
+    }
+
+    /// Whether beats that were due at `deadline` are missing, and do not only wait to be read.
+    pub(super) fn has_waited_for(&self, deadline: Now, now: Now) -> bool {
+        deadline.max(self.patient_until) <= now
+    }
+
+    pub(super) fn next_time(&self) -> Now {
+        let heard = self.heard.values().filter(|one| one.is_heard);
+        let silences = heard.map(|one| one.at.after(SILENCE_MAX).max(self.patient_until));
+        silences.fold(Now::NEVER, Now::min)
+    }
+}

@@ -1,0 +1,270 @@
+//! Decides about requests. This file has those for new, changed and deleted streams. *Control
+//! path.*
+//!
+//! | file | the requests that it decides |
+//! |---|---|
+//! | `lists` | lists of streams, and the information about an account |
+//! | `peers` | removing or evacuating a peer of a stream, and cancelling a move |
+//! | `operators` | those of the system account: about the leader, servers and whole accounts |
+//!
+//! Invariant: a request that is refused or put off leaves the draft as it is.
+
+mod lists;
+mod operators;
+mod peers;
+
+use super::adoption;
+use super::awaited::AwaitedAnswers;
+use super::gathering::Gatherings;
+use super::offers::Offers;
+use super::outcome::Outcome;
+use super::round::RoundContext;
+use super::statuses::ReplicaStatuses;
+use crate::api::{self, Call, Kind, Success, needs_higher_level};
+use crate::catalog::{read, read_new, reservation};
+use crate::cluster::messages::Asked;
+use crate::cluster::{Assignment, Phase, is_for_stream};
+use crate::config::{self, AccountLimits, StreamConfig};
+use crate::coordinator::catalog::Draft;
+use crate::coordinator::setup::Network;
+use crate::errors::{self, ApiError};
+use crate::json::{self, Time};
+use crate::patterns::Comparison;
+use crate::stream::Request;
+use trunkline_base::budget::Meter;
+
+/// Decides the requests of one round, with the parts of the leader that bear on them.
+pub(super) struct Decider<'a> {
+    pub(super) round: RoundContext<'a>,
+    pub(super) awaited: &'a mut AwaitedAnswers,
+    pub(super) gatherings: &'a Gatherings,
+    pub(super) offers: &'a Offers,
+    pub(super) statuses: &'a ReplicaStatuses,
+}
+
+impl Decider<'_> {
+    /// Decides about a request. It changes `draft` only if it succeeds.
+    pub(super) fn decide(
+        &mut self,
+        asked: &Asked,
+        draft: &mut Draft,
+        network: &mut dyn Network,
+    ) -> Result<Outcome, ApiError> {
+        if needs_higher_level(&asked.headers.0) {
+            return Err(errors::REQUIRED_API_LEVEL);
+        }
+        let Some(call) = Call::of(asked.subject.as_bytes()) else {
+            return self.decide_for_operator(asked, draft, network);
+        };
+        let request = Request {
+            call,
+            reply: &asked.reply.0,
+            headers: &asked.headers.0,
+            body: &asked.body.0,
+        };
+        let limits =
+            AccountLimits::from_numbers(&asked.limits).ok_or(errors::NOT_ENABLED_FOR_ACCOUNT)?;
+        let stream = self
+            .round
+            .catalog
+            .named(&asked.account, call.stream)
+            .cloned();
+        let found = || stream.as_deref().ok_or(errors::STREAM_NOT_FOUND);
+        // A stream that waits for its adoption is not absent, and no empty one takes its place.
+        if stream.is_none()
+            && adoption::is_imminent(
+                &asked.account,
+                call.stream,
+                self.offers,
+                self.awaited,
+                &self.round,
+            )
+        {
+            return Ok(Outcome::Later);
+        }
+        match call.kind {
+            Kind::StreamCreate | Kind::Restore => self.create(asked, &request, &limits, draft),
+            Kind::StreamUpdate => self.update(asked, &request, &limits, draft, network),
+            Kind::StreamDelete if !json::is_empty(request.body) => Err(errors::NOT_EMPTY_REQUEST),
+            Kind::StreamDelete => {
+                let stream = found()?;
+                draft.put(Assignment {
+                    phase: Phase::Deleted,
+                    ..stream.clone()
+                });
+                Ok(Outcome::Removal(
+                    vec![stream.number],
+                    api::answer(call.answer, Ok(Success::DONE)),
+                ))
+            }
+            Kind::AccountInfo | Kind::StreamNames | Kind::StreamList => {
+                self.plan_gathering(asked, &request)
+            }
+            _ if call.is_adoption() => adoption::decide(&asked.account, &call, &self.round, draft),
+            _ if is_for_stream(&call) => found().map(|_| Outcome::AwaitLeader),
+            _ => self.decide_about_peers(found()?, &request, draft, network),
+        }
+    }
+
+    fn check_config(
+        &self,
+        account: &str,
+        config: StreamConfig,
+        limits: &AccountLimits,
+    ) -> Result<StreamConfig, ApiError> {
+        let pedantic = config.pedantic;
+        let mut config = config::check(config, limits, &self.round.context.setup.server.limits)?;
+        let find = |name: &str| Some(&self.round.catalog.named(account, name)?.config);
+        config::check_origins(&mut config, pedantic, find)?;
+        Ok(config)
+    }
+
+    fn create(
+        &mut self,
+        asked: &Asked,
+        request: &Request<'_>,
+        limits: &AccountLimits,
+        draft: &mut Draft,
+    ) -> Result<Outcome, ApiError> {
+        let config = read_new(request, &self.round.context.setup.server)?;
+        let tier = limits
+            .of_replicas(config.num_replicas.min(5))
+            .ok_or(errors::NO_LIMITS)?;
+        let config = self.check_config(&asked.account, config, &tier)?;
+        let is_restore = request.call.kind == Kind::Restore;
+        if let Some(existing) = self.round.catalog.named(&asked.account, &config.name) {
+            if is_restore {
+                return Err(errors::STREAM_NAME_IN_USE_FOR_RESTORE);
+            }
+            return match config::is_same(&existing.config, &config) {
+                true => Ok(Outcome::Show(existing.number, existing.revision, false)),
+                false => Err(errors::STREAM_NAME_IN_USE),
+            };
+        }
+        self.check_account(&asked.account, &config, &tier, &[])?;
+        let wanted = self.round.placer().place(
+            &config,
+            &[],
+            &self.round.context.roster.clusters_from(&[asked.origin]),
+        )?;
+        // Half of all numbers are those of Raft logs.
+        let number = (self.round.context.rng.next_u64() >> 1).max(2);
+        draft.put(Assignment {
+            account: asked.account.clone(),
+            number,
+            created: Time::since_epoch(self.round.context.time.wall),
+            revision: 1,
+            group: u64::from(wanted.len() > 1),
+            founder: Some((wanted[0], self.round.context.boot_of(wanted[0]))),
+            restore_for: is_restore.then(|| asked.reply.clone()),
+            active: wanted.clone(),
+            holders: wanted.clone(),
+            wanted,
+            config,
+            ..Assignment::default()
+        });
+        Ok(if is_restore {
+            Outcome::LeftToFounder
+        } else {
+            Outcome::Show(number, 1, true)
+        })
+    }
+
+    fn update(
+        &mut self,
+        asked: &Asked,
+        request: &Request<'_>,
+        limits: &AccountLimits,
+        draft: &mut Draft,
+        network: &mut dyn Network,
+    ) -> Result<Outcome, ApiError> {
+        let config: StreamConfig = read(request.body, &self.round.context.setup.server)?;
+        let tier = limits
+            .of_replicas(config.num_replicas.min(5))
+            .ok_or(errors::NO_LIMITS)?;
+        let config = self.check_config(&asked.account, config, &tier)?;
+        if config.name != request.call.stream {
+            return Err(errors::STREAM_MISMATCH);
+        }
+        let old = self
+            .round
+            .catalog
+            .named(&asked.account, &config.name)
+            .cloned();
+        let old = old.ok_or(errors::STREAM_NOT_FOUND)?;
+        let config = config::update(&old.config, config)?;
+        if !old
+            .active
+            .iter()
+            .any(|peer| self.round.context.roster.is_up(*peer))
+        {
+            return Err(errors::STREAM_IS_OFFLINE);
+        }
+        let is_reshaped = config.num_replicas != old.config.num_replicas
+            || config.placement != old.config.placement;
+        let can_change =
+            self.round.is_led(&old, network) || is_reshaped && self.round.lacks_server(&old);
+        if old.previous.is_some() || old.phase != Phase::Ready || !can_change {
+            return Ok(Outcome::Later);
+        }
+        self.check_account(&asked.account, &config, &tier, &old.subjects())?;
+        let mut new = self.round.placer().replace(&old, &config, asked.origin)?;
+        (new.previous, new.revision) = (
+            Some(std::mem::replace(&mut new.config, config)),
+            old.revision + 1,
+        );
+        let outcome = Outcome::Show(new.number, new.revision, true);
+        self.awaited.forget_refusal(new.number);
+        draft.put(new);
+        Ok(outcome)
+    }
+
+    /// Checks that an account has room for a stream, in the place of the one of its name. `own`
+    /// are the subjects of that one. A plain limit counts each replica, and a tier counts one.
+    fn check_account(
+        &mut self,
+        account: &str,
+        config: &StreamConfig,
+        limits: &AccountLimits,
+        own: &[String],
+    ) -> Result<(), ApiError> {
+        let catalog = &mut *self.round.catalog;
+        let is_counted = |it: &StreamConfig| {
+            it.name != config.name && (!limits.is_tier || it.num_replicas == config.num_replicas)
+        };
+        let others = || {
+            catalog
+                .of_account(account)
+                .map(|stream| &stream.config)
+                .filter(|it| is_counted(it))
+        };
+        let max = StreamConfig::limit(limits.max_streams).filter(|max| *max > 0);
+        if max.is_some_and(|max| others().count() as u64 >= max) {
+            return Err(errors::MAXIMUM_STREAMS_LIMIT);
+        }
+        let weigh = |it: &StreamConfig| match limits.is_tier {
+            true => reservation(it),
+            false => reservation(it).saturating_mul(it.num_replicas.unsigned_abs()),
+        };
+        let before = catalog
+            .named(account, &config.name)
+            .map(|old| (weigh(&old.config), old.config.num_replicas));
+        let grows = before.is_none_or(|(bytes, replicas)| {
+            bytes < weigh(config) || replicas != config.num_replicas
+        });
+        if grows && (limits.max_memory >= 0 || limits.max_storage >= 0) {
+            let reserved = others()
+                .filter(|it| it.storage == config.storage)
+                .map(weigh);
+            let reserved = reserved.fold(0, u64::saturating_add);
+            let bytes = weigh(config).max(u64::from(before.is_none()));
+            config::check_reservation(limits, config.storage, bytes, reserved, u64::MAX)?;
+        }
+        catalog.are_free(
+            account,
+            &config.subjects,
+            own,
+            Comparison::new(&Meter::default()),
+        )
+    }
+}

@@ -1,0 +1,96 @@
+//! The cluster as the catalog's leader sees it while it drafts a round. *Control path.*
+//!
+//! Invariant: all entries of the catalog are applied, so a round sees the committed state.
+
+use crate::coordinator::membership::FoundingQuorum;
+
+use super::placer::Placer;
+use crate::cluster::{Assignment, subjects};
+use crate::coordinator::catalog::{Catalog, Draft};
+use crate::coordinator::context::Context;
+use crate::coordinator::detector::FailureDetector;
+use crate::coordinator::found::FoundStreams;
+use crate::coordinator::membership::Founding;
+use crate::coordinator::setup::Network;
+use crate::coordinator::usage::Usage;
+use std::time::Duration;
+use trunkline_consensus::{Group, Peer, Roster};
+
+/// The other parts of the coordinator, which the leader only reads.
+#[derive(Clone, Copy)]
+pub(crate) struct ClusterView<'a> {
+    pub(crate) detector: &'a FailureDetector,
+    pub(crate) founding: &'a Founding,
+    pub(crate) found: &'a FoundStreams,
+    pub(crate) usage: &'a Usage,
+}
+
+pub(super) struct RoundContext<'a> {
+    /// A round changes it only by a draft. It is mutable because a check of subjects tries them.
+    pub(super) catalog: &'a mut Catalog,
+    pub(super) group: &'a Group,
+    pub(super) view: ClusterView<'a>,
+    pub(super) context: &'a mut Context,
+    /// How long this server has led the catalog.
+    pub(super) led_for: Duration,
+}
+
+/// Streams that one round changes.
+pub(super) const CHANGES_A_ROUND: usize = 256;
+/// A group begins anew without a server after this silence. That server then needs a new copy.
+const RETURN_WITHIN: Duration = Duration::from_secs(3);
+
+/// Returns the subject of a stream's leader, if it has one that serves.
+pub(super) fn leader_subject(
+    stream: &Assignment,
+    roster: &Roster,
+    network: &mut dyn Network,
+) -> Option<String> {
+    let subject = subjects::leader(roster.cluster, &stream.account, stream.name());
+    network.has_receiver(&subject).then_some(subject)
+}
+
+impl RoundContext<'_> {
+    pub(super) fn placer(&self) -> Placer<'_> {
+        Placer {
+            catalog: self.catalog,
+            detector: self.view.detector,
+            usage: self.view.usage,
+            context: self.context,
+        }
+    }
+
+    pub(super) fn quorum(&self) -> FoundingQuorum<'_> {
+        self.view.founding.quorum(self.view.detector, self.context)
+    }
+
+    /// A stream as the round has it so far.
+    pub(super) fn drafted<'a>(&'a self, number: u64, draft: &'a Draft) -> Option<&'a Assignment> {
+        draft
+            .streams
+            .get(&number)
+            .or_else(|| self.catalog.streams.get(&number).map(|it| &**it))
+    }
+
+    /// Whether a stream has a leader that serves.
+    pub(super) fn is_led(&self, stream: &Assignment, network: &mut dyn Network) -> bool {
+        leader_subject(stream, &self.context.roster, network).is_some()
+    }
+
+    /// Whether some servers of a replicated stream are down, and others are up. Without a leader,
+    /// other servers may be just what it needs.
+    pub(super) fn lacks_server(&self, stream: &Assignment) -> bool {
+        let up = stream
+            .active
+            .iter()
+            .filter(|it| self.context.roster.is_up(**it));
+        (1..stream.active.len()).contains(&up.count())
+    }
+
+    /// Whether a server is up, or has only just gone.
+    pub(super) fn may_return(&self, server: Peer) -> bool {
+        let silence = self.view.detector.silence(server, self.context.time.now);
+        let silence = silence.unwrap_or(self.led_for);
+        self.context.roster.is_up(server) || silence < RETURN_WITHIN
+    }
+}

@@ -1,0 +1,183 @@
+//! The changes that the catalog's leader makes without a request: for the status updates of
+//! servers, and for servers that come and go. *Control path.*
+//!
+//! Invariant: a round that changes which servers are admitted changes nothing else.
+
+use super::awaited::AwaitedAnswers;
+use super::offers::Offers;
+use super::redefinitions::Redefinitions;
+use super::round::{CHANGES_A_ROUND, RoundContext};
+use super::statuses::ReplicaStatuses;
+use super::{adoption, servers};
+use crate::cluster::messages::Note;
+use crate::cluster::{Assignment, Phase};
+use crate::coordinator::catalog::Draft;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_consensus::Peer;
+
+#[derive(Debug)]
+pub(crate) struct Upkeep {
+    updates: Vec<(Peer, Note)>,
+    pub(super) offers: Offers,
+    pub(super) statuses: ReplicaStatuses,
+    pub(crate) redefinitions: Redefinitions,
+    /// Since when it has seen streams being created.
+    creating: BTreeMap<u64, Now>,
+    /// Servers have come, gone or changed, so any stream may need something.
+    must_review: bool,
+}
+
+/// Updates that wait. Servers repeat those that are dropped.
+const UPDATES_MAX: usize = 1 << 16;
+const CREATION_MAX: Duration = Duration::from_secs(10);
+
+impl Upkeep {
+    pub(super) fn new() -> Upkeep {
+        Upkeep {
+            updates: Vec::new(),
+            offers: Offers::default(),
+            statuses: ReplicaStatuses::default(),
+            redefinitions: Redefinitions::default(),
+            creating: BTreeMap::new(),
+            must_review: true,
+        }
+    }
+
+    pub(crate) fn handle_updates(&mut self, from: Peer, updates: Vec<Note>) {
+        if self.updates.len() < UPDATES_MAX {
+            self.updates
+                .extend(updates.into_iter().map(|update| (from, update)));
+        }
+    }
+
+    pub(crate) fn handle_server_change(&mut self) {
+        self.must_review = true;
+    }
+
+    /// Adds to a round what is due.
+    pub(super) fn draft(
+        &mut self,
+        awaited: &mut AwaitedAnswers,
+        round: &mut RoundContext<'_>,
+        draft: &mut Draft,
+    ) {
+        assert!(draft.is_empty(), "upkeep comes first in a round");
+        servers::admit(round, draft);
+        if !draft.is_empty() || round.catalog.servers.is_empty() {
+            return;
+        }
+        adoption::review_offers(&mut self.offers, round);
+        self.statuses.expire(round.context.time.now);
+        let count = self.updates.len().min(CHANGES_A_ROUND);
+        let updates: Vec<_> = self.updates.drain(..count).collect();
+        round.context.has_work |= !self.updates.is_empty();
+        for (from, update) in updates {
+            self.draft_update(from, update, awaited, round, draft);
+        }
+        self.watch_founders(round, draft);
+        if draft.is_empty() && self.must_review {
+            servers::repair_streams(round, draft);
+            self.must_review = !draft.is_empty();
+        }
+        self.redefinitions
+            .draft(round.catalog, draft, &mut round.context.outbox);
+    }
+
+    fn draft_update(
+        &mut self,
+        from: Peer,
+        update: Note,
+        awaited: &mut AwaitedAnswers,
+        round: &mut RoundContext<'_>,
+        draft: &mut Draft,
+    ) {
+        let new = match update {
+            Note::Report(report) => {
+                let new = round
+                    .drafted(report.number, draft)
+                    .and_then(|it| it.after(&report));
+                self.statuses.forget(report.number);
+                if let Some(error) = report.refusal.filter(|_| new.is_some()) {
+                    awaited.record_refusal(report.number, error);
+                }
+                new
+            }
+            Note::Gone(number) => {
+                let stream = round.drafted(number, draft);
+                stream
+                    .filter(|it| it.holders.contains(&from) && !it.is_active_on(from))
+                    .map(|it| {
+                        let holders = it
+                            .holders
+                            .iter()
+                            .copied()
+                            .filter(|peer| *peer != from)
+                            .collect();
+                        Assignment {
+                            holders,
+                            ..it.clone()
+                        }
+                    })
+            }
+            Note::Decline(number) => {
+                let record = draft
+                    .servers
+                    .get(&from)
+                    .or_else(|| round.catalog.servers.get(&from));
+                if let Some(mut record) =
+                    record.filter(|it| !it.declined.contains(&number)).cloned()
+                {
+                    record.declined.push(number);
+                    draft.servers.insert(from, record);
+                }
+                None
+            }
+            Note::Standing(status) => self.statuses.handle_status(from, status, round, draft),
+            Note::Adopt(stream) => {
+                adoption::handle_offer(from, *stream, &mut self.offers, awaited, round, draft)
+            }
+        };
+        new.into_iter().for_each(|new| draft.put(new));
+    }
+
+    /// Gives up the founders that have failed. No client has heard of a stream that is created.
+    fn watch_founders(&mut self, round: &RoundContext<'_>, draft: &mut Draft) {
+        let (catalog, now) = (&*round.catalog, round.context.time.now);
+        self.creating
+            .retain(|number, _| catalog.unfounded.contains(number));
+        for stream in catalog
+            .unfounded
+            .iter()
+            .filter_map(|it| catalog.streams.get(it))
+        {
+            let Some((founder, boot)) = stream
+                .founder
+                .filter(|_| !draft.streams.contains_key(&stream.number))
+            else {
+                continue;
+            };
+            let server = round
+                .context
+                .roster
+                .servers
+                .get(&founder)
+                .filter(|server| server.is_up);
+            let has_restarted = server.is_some_and(|server| server.boot != boot);
+            let since = *self.creating.entry(stream.number).or_insert(now);
+            let is_late = now.since(since) > CREATION_MAX && stream.restore_for.is_none();
+            if stream.phase == Phase::Creating && (has_restarted || server.is_none() || is_late) {
+                draft.put(Assignment {
+                    phase: Phase::Deleted,
+                    ..(**stream).clone()
+                });
+            } else if has_restarted {
+                draft.put(Assignment {
+                    founder: None,
+                    ..(**stream).clone()
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Opens the catalog's two directories at a start, and says when its log writes. *Control path.*
+//!
+//! Invariant: a replica is opened only if its log is sound and fits its Raft log. Otherwise both
+//! are removed, and the server fetches the catalog again.
+
+use crate::coordinator::catalog_replica::{CATALOG, CatalogReplica};
+use crate::coordinator::context::Context;
+use crate::coordinator::removals::Removals;
+use crate::home::Restored;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::log::Level;
+use trunkline_consensus::{Group, Identity, RaftLog};
+use trunkline_log::{Applied, Log, Report, Shortage, StreamDirectory};
+
+/// The catalog as the start has found it.
+#[derive(Debug, Default)]
+pub(super) struct OpenedCatalog {
+    pub(super) replica: Option<CatalogReplica>,
+    /// The cluster of a replica that is damaged, if that is known. Otherwise 0.
+    pub(super) former_cluster: u64,
+    /// A rescue has stored the number of this group, and has not begun it.
+    pub(super) rescued_group: Option<u64>,
+}
+
+/// When the catalog's log writes, and when it tries again what has failed.
+#[derive(Debug)]
+pub(super) struct WriteTimers {
+    flush_at: Now,
+    retry_at: Now,
+}
+
+const FLUSH_AFTER: Duration = Duration::from_millis(500);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Takes in the catalog's two directories, as far as the start has found them.
+pub(super) fn open(
+    found: Vec<(Arc<StreamDirectory>, Restored)>,
+    removals: &mut Removals,
+    context: &mut Context,
+) -> OpenedCatalog {
+    let directories: Vec<_> = found
+        .iter()
+        .map(|(directory, _)| Arc::clone(directory))
+        .collect();
+    let (mut log, mut raft, mut is_sound) = (None, None, true);
+    for (directory, restored) in found {
+        match restored {
+            Restored::Read(opened) if directory.number == CATALOG => {
+                is_sound &= Report {
+                    quarantined: Vec::new(),
+                    ..opened.report.clone()
+                } == Report::default();
+                log = Some((Applied::among(&opened.states), opened.log));
+            }
+            Restored::Read(opened) => raft = Some(RaftLog::opened(*opened)),
+            _ => is_sound = false,
+        }
+    }
+    let seed = context.rng.next_u64();
+    let (mark, mut log) =
+        log.unwrap_or_else(|| (None, Log::in_files(CatalogReplica::directory(), 1, seed)));
+    let had_entries = mark.is_some_and(|mark| mark.index > 1) || !is_sound;
+    let mut former_cluster = 0;
+    if let Some((raft_log, Some(saved))) = raft {
+        let Identity { cluster, group, .. } = saved.identity;
+        former_cluster = cluster;
+        // The first entry of the first group is empty.
+        let is_empty = saved.base() == 0 || (group, saved.base()) == (1, 1);
+        let empty = is_empty.then_some(Applied {
+            group,
+            index: saved.base(),
+            erased_at: 0,
+        });
+        let is_rescued = |mark: &Applied| mark.group > group && mark.index == 1;
+        let fits =
+            |mark: &Applied| mark.group == group && mark.index >= saved.base() || is_rescued(mark);
+        if let Some(applied) = mark.or(empty).filter(|mark| is_sound && fits(mark)) {
+            let rescued_group = is_rescued(&applied).then_some(applied.group);
+            log.replicate(applied, mark);
+            let group = Group::restored(saved, context.roster.me, Some(raft_log), seed);
+            let replica = Some(CatalogReplica::new(log, group, context.rng.next_u64()));
+            return OpenedCatalog {
+                replica,
+                former_cluster: 0,
+                rescued_group,
+            };
+        }
+    }
+    if had_entries {
+        let text = "The catalog of the JetStream cluster is damaged here, and is fetched again";
+        context.outbox.log(Level::Error, text.to_owned());
+    }
+    for directory in directories {
+        removals.remove_directory(directory, 0);
+    }
+    OpenedCatalog {
+        former_cluster,
+        ..OpenedCatalog::default()
+    }
+}
+
+impl WriteTimers {
+    pub(super) const IDLE: WriteTimers = WriteTimers {
+        flush_at: Now::NEVER,
+        retry_at: Now::NEVER,
+    };
+
+    /// `now` is [`Now::NEVER`] when the server stops.
+    pub(super) fn submit_file_ops(
+        &mut self,
+        own: &mut CatalogReplica,
+        now: Now,
+        context: &mut Context,
+    ) {
+        let CatalogReplica { catalog, replica } = own;
+        let (log, mut ops) = (&mut catalog.log, Vec::new());
+        if self.retry_at <= now && self.retry_at < Now::NEVER {
+            self.retry_at = Now::NEVER;
+            log.retry();
+        }
+        if now == Now::NEVER {
+            log.upkeep().mark_end();
+        }
+        if self.flush_at <= now {
+            self.flush_at = Now::NEVER;
+            log.flush();
+            log.cache().free(Shortage::None);
+        }
+        log.take_orders(&mut ops);
+        if log.written() < log.changed() {
+            self.flush_at = self.flush_at.min(context.time.now.after(FLUSH_AFTER));
+        }
+        if log.wants_retry() {
+            self.retry_at = self.retry_at.min(context.time.now.after(RETRY_AFTER));
+        }
+        context.outbox.submit(CATALOG, ops.drain(..));
+        if let Some(raft_log) = &mut replica.group.raft_log {
+            raft_log.take_orders(now, &mut ops);
+        }
+        context.outbox.submit(!CATALOG, ops);
+    }
+}

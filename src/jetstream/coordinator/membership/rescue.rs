@@ -1,0 +1,116 @@
+//! Begins a new group for a catalog that has lost its majority for good. *Control path.*
+//!
+//! An operator asks all servers that are left. The one with the newest log applies all of it, and
+//! goes on alone. The others then join its group.
+//!
+//! Invariant: the new group begins only when the catalog's log has stored the group's number.
+
+use crate::coordinator::beat::Beat;
+use crate::coordinator::catalog_replica::CatalogReplica;
+use crate::coordinator::context::Context;
+use crate::coordinator::detector::FailureDetector;
+use crate::stream::Rest;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::log::Level;
+use trunkline_consensus::replica::Replica;
+use trunkline_consensus::{Group, Identity, Member, Members, Peer};
+use trunkline_log::Applied;
+
+#[derive(Debug, Default)]
+pub(super) struct Rescue {
+    /// Until when a rescue may begin a group, and the servers that it needs.
+    request: Option<(Now, usize)>,
+    /// The group that begins when the catalog's log has stored its mark.
+    next_group: Option<u64>,
+}
+
+const RESCUE_FOR: Duration = Duration::from_secs(300);
+
+impl Rescue {
+    pub(super) fn request(&mut self, needed: usize, now: Now) {
+        self.request = Some((now.after(RESCUE_FOR), needed));
+    }
+
+    pub(super) fn is_requested(&self, now: Now) -> bool {
+        self.request.is_some_and(|(until, _)| until > now)
+    }
+
+    /// Whether the replica has left its old group, and must rest until the new one begins.
+    pub(super) fn is_between_groups(&self) -> bool {
+        self.next_group.is_some()
+    }
+
+    /// Sets the group that a restart has kept from beginning, or clears it with its replica.
+    pub(super) fn set_next_group(&mut self, group: Option<u64>) {
+        self.next_group = group;
+    }
+
+    /// Begins a new group if a rescue was asked for, and this server has the newest log.
+    pub(super) fn run(
+        &mut self,
+        own: &mut CatalogReplica,
+        detector: &FailureDetector,
+        context: &mut Context,
+    ) {
+        let (now, me) = (context.time.now, context.roster.me);
+
+        if own.replica.group.leader().is_some() {
+            self.request = None;
+        }
+        let rescue = self.request.filter(|(until, _)| *until > now);
+        let others = || detector.up_in(context.roster.cluster);
+        let is_best = |(peer, beat): (Peer, &Beat)| {
+            beat.is_rescuing && (beat.log, peer) < (own.position(), me)
+        };
+        let is_due = rescue.is_some_and(|(_, needed)| others().count() + 1 >= needed)
+            && others().all(is_best)
+            && own.is_established();
+        if is_due && self.next_group.is_none() {
+            context.has_work = true;
+            if own
+                .replica
+                .apply_up_to(own.replica.group.last().0, &mut own.catalog)
+                == Rest::Idle
+            {
+                let group = own.position().0 + 1;
+                own.catalog.log.replicate(
+                    Applied {
+                        group,
+                        index: 1,
+                        erased_at: 0,
+                    },
+                    None,
+                );
+                own.catalog.log.store_applied();
+                self.next_group = Some(group);
+            }
+        }
+        let Some(group) = self
+            .next_group
+            .take_if(|group| own.catalog.log.stored().group == *group)
+        else {
+            return;
+        };
+        debug_assert!(group > own.group().identity().group);
+        let id = context.rng.next_u64() | 1;
+        let identity = Identity {
+            group,
+            member: id,
+            ..own.replica.group.identity()
+        };
+        let members = Members(vec![Member {
+            id,
+            peer: me,
+            is_voter: true,
+        }]);
+        let raft_log = own.replica.group.raft_log.take();
+        let group = Group::new(identity, me, members, raft_log, context.rng.next_u64());
+        (own.replica, self.request) = (Replica::new(group, context.rng.next_u64()), None);
+        context.beat_timer.send_soon();
+        context.outbox.log(
+            Level::Warn,
+            "JetStream cluster rescued: the catalog goes on from this server".to_owned(),
+        );
+    }
+}

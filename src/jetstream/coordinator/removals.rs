@@ -1,0 +1,80 @@
+//! Directories that the coordinator removes itself, because no host has them. *Control path.*
+//!
+//! Invariant: a directory counts as being removed until its removal is durable.
+
+use super::outbox::Outbox;
+use crate::cluster::BEAT_EVERY;
+use crate::cluster::messages::Found;
+use crate::home::StreamId;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use trunkline_base::clock::Now;
+use trunkline_log::{FileResult, Log, StreamDirectory, Ticket};
+
+#[derive(Debug, Default)]
+pub(super) struct Removals {
+    /// By the number of the directory, each with the number of its stream.
+    logs: BTreeMap<u64, (Log, u64)>,
+    /// When those that have failed are tried again. A server without a catalog has such, too.
+    retry_at: Option<Now>,
+}
+
+/// Directories that one slice works on.
+const REMOVALS_A_SLICE: usize = 128;
+
+impl Removals {
+    /// Whether one of the two directories of a stream is being removed.
+    pub(super) fn is_removing(&self, number: u64) -> bool {
+        self.logs.contains_key(&number) || self.logs.contains_key(&!number)
+    }
+
+    /// Removes the directory of a log. `stream` is looked at when it is gone.
+    pub(super) fn remove_log(&mut self, mut log: Log, number: u64, stream: u64) {
+        log.delete();
+        self.logs.insert(number, (log, stream));
+    }
+
+    /// Removes a directory that the start has found.
+    pub(super) fn remove_directory(&mut self, directory: Arc<StreamDirectory>, stream: u64) {
+        let number = directory.number;
+        self.remove_log(Log::in_files(directory, 1, 0), number, stream);
+    }
+
+    /// Removes a stream that the start has found, with its Raft log.
+    pub(super) fn remove_found(&mut self, found: Found) {
+        let number = found.directory.number;
+        let raft_log = found.raft_log.map(|(directory, _)| directory);
+        for directory in raft_log.into_iter().chain([found.directory]) {
+            self.remove_directory(directory, number);
+        }
+    }
+
+    /// `now` is [`Now::NEVER`] when the server stops.
+    pub(super) fn submit_file_ops(&mut self, now: Now, outbox: &mut Outbox) {
+        let is_due = now < Now::NEVER && self.retry_at.is_none_or(|at| at <= now);
+        for (number, (log, _)) in self.logs.iter_mut().take(REMOVALS_A_SLICE) {
+            if log.fault().is_some() && is_due {
+                log.retry();
+                self.retry_at = Some(now.after(BEAT_EVERY));
+            }
+            let mut ops = Vec::new();
+            log.take_orders(&mut ops);
+            outbox.submit(*number, ops);
+        }
+    }
+
+    /// Returns the number of its stream if the directory is gone now.
+    pub(super) fn handle_file_result(
+        &mut self,
+        id: StreamId,
+        ticket: Ticket,
+        result: FileResult,
+    ) -> Option<u64> {
+        let (log, _) = self.logs.get_mut(&id.0)?;
+        log.completed(ticket, result);
+        if log.durable() != log.end() {
+            return None;
+        }
+        self.logs.remove(&id.0).map(|(_, stream)| stream)
+    }
+}

@@ -1,0 +1,95 @@
+//! Derives the roster from the beats and from the catalog's records of servers. *Control path.*
+
+use super::catalog::Catalog;
+use super::context::Context;
+use super::detector::FailureDetector;
+use super::outbox::Outbox;
+use std::collections::BTreeMap;
+use trunkline_base::log::Level;
+use trunkline_consensus::{Presence, Roster};
+
+/// The roster of the JetStream cluster with the id `cluster`, as it is now.
+pub(super) fn derive(
+    cluster: u64,
+    catalog: Option<&Catalog>,
+    detector: &FailureDetector,
+    context: &Context,
+) -> Roster {
+    let (me, setup) = (context.roster.me, &context.setup);
+
+    let mut servers = BTreeMap::new();
+    for (peer, record) in catalog.iter().flat_map(|catalog| &catalog.servers) {
+        servers.insert(
+            *peer,
+            Presence {
+                name: record.name.clone(),
+                cluster_name: record.cluster_name.clone(),
+                ..Presence::default()
+            },
+        );
+    }
+    for (peer, beat, up_since) in detector.all() {
+        if beat.cluster == cluster && cluster != 0 {
+            servers.insert(
+                peer,
+                Presence {
+                    name: beat.name.clone(),
+                    cluster_name: beat.cluster_name.clone(),
+                    tags: beat.tags.clone(),
+                    boot: beat.boot,
+                    is_up: up_since.is_some(),
+                    is_leaving: beat.is_leaving,
+                },
+            );
+        }
+    }
+    servers.insert(
+        me,
+        Presence {
+            name: setup.server.name.clone(),
+            cluster_name: setup.cluster_name.clone(),
+            tags: setup.tags.clone(),
+            boot: context.boot,
+            is_up: true,
+            is_leaving: context.is_leaving(),
+        },
+    );
+    // Earlier versions name no cluster, and have no gateways.
+    if setup.gateways.is_empty() {
+        let is_own = |it: &Presence| ["", &setup.cluster_name].contains(&&*it.cluster_name);
+        if servers.values().all(is_own) {
+            for server in servers.values_mut().filter(|it| it.cluster_name.is_empty()) {
+                server.cluster_name.clone_from(&setup.cluster_name);
+            }
+        }
+    }
+    let (cluster_name, system_account) = (setup.cluster_name.clone(), setup.system_account.clone());
+    Roster {
+        cluster,
+        cluster_name,
+        system_account,
+        me,
+        servers,
+    }
+}
+
+/// Logs the servers that have come up or gone down. Returns whether any has come up.
+pub(super) fn log_changes(old: &Roster, new: &Roster, outbox: &mut Outbox) -> bool {
+    let mut has_any_come_up = false;
+    for (peer, server) in new.servers.iter().filter(|(peer, _)| **peer != new.me) {
+        let was_up = old.servers.get(peer).is_some_and(|before| before.is_up);
+        if was_up != server.is_up {
+            let (level, what) = if was_up {
+                (Level::Warn, "down")
+            } else {
+                (Level::Info, "up")
+            };
+            outbox.log(
+                level,
+                format!("JetStream server {:?} is {what}", server.name),
+            );
+            has_any_come_up |= server.is_up;
+        }
+    }
+    has_any_come_up
+}

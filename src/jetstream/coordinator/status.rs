@@ -1,0 +1,83 @@
+//! Collects from all parts of a coordinator what its server tells of itself: the beat for the other
+//! servers, and the report for the monitor. *Control path.*
+
+use super::Coordinator;
+
+use super::beat::Beat;
+use super::leader::Leader;
+use crate::cluster::report::CatalogReport;
+use crate::cluster::{messages, subjects};
+use trunkline_base::clock::Now;
+
+impl Coordinator {
+    pub(super) fn send_beat(&mut self) {
+        let (now, context) = (self.context.time.now, &mut self.context);
+        if !context.beat_timer.expire(now) {
+            return;
+        }
+        context
+            .disk
+            .observe(context.setup.server.capacity.disk.progress(), now);
+        let found = &self.assignments.found;
+        let mut beat = Beat {
+            name: context.setup.server.name.clone(),
+            cluster_name: context.setup.cluster_name.clone(),
+            boot: context.boot,
+            tags: context.setup.tags.clone(),
+            is_leaving: context.is_leaving(),
+            capacity: context.free_capacity(),
+            is_stalled: context.disk.is_stalled(now),
+            hears: self.detector.heard_boots(),
+            cluster: context.roster.cluster,
+            offer: self.founding.offer(),
+            is_rescuing: self.membership.is_rescuing(now),
+            leads: self.usage.replicated_leads(),
+            offers: found.offer_count(self.membership.catalog()),
+            declined: found.declined(),
+            plain_servers: context.setup.routed.plain_servers,
+            figures: self.usage.take_unreported(),
+            stepdowns: self.balancer.take_untold_stepdowns(),
+            takes_definitions: true,
+            ..Beat::default()
+        };
+        if let Some(own) = self.membership.replica() {
+            let (group, applied) = (own.group(), own.catalog.log.applied().index);
+            beat.log = own.position();
+            beat.is_established = own.is_established();
+            beat.lead = self.leader.as_ref().map(|_| (group.term(), applied));
+            if !beat.is_established {
+                beat.founders = group.members().clone();
+            }
+        }
+        context
+            .outbox
+            .publish(subjects::BEATS.to_owned(), messages::write(&beat));
+    }
+
+    pub fn report(&self, now: Now) -> CatalogReport {
+        let (roster, leader) = (&*self.context.roster, self.leader.as_deref());
+        let (catalog, found) = (self.membership.catalog(), &self.assignments.found);
+        let mut report = CatalogReport {
+            is_rescuing: self.membership.is_rescuing(now),
+            pending_requests: self.requests.len() + leader.map_or(0, |leader| leader.queue.len()),
+            unplaced: self.assignments.unplaced(catalog, roster.me),
+            trouble: self.membership.trouble().map(str::to_owned),
+            awaited: self.founding.awaited().map(str::to_owned),
+            is_standing_by: self.founding.awaited().is_some() && found.is_empty(),
+            left_out: found.report(catalog, self.membership.is_shut_out()),
+            ..CatalogReport::default()
+        };
+        report
+            .cluster
+            .name
+            .clone_from(&self.context.setup.cluster_name);
+        if let Some(own) = self.membership.replica() {
+            own.report(&mut report, leader.map(Leader::since), roster, now);
+            report.is_current = self.is_catalog_current()
+                && own.group().is_voter()
+                && self.membership.has_been_current()
+                && own.catalog.changed.is_empty();
+        }
+        report
+    }
+}
