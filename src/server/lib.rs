@@ -62,8 +62,8 @@ pub mod jetstream {
 
     #[doc(hidden)]
     pub mod foreign {
-        pub use trunkline_jetstream::foreign::*;
-        pub use trunkline_stan::file_store as streaming;
+        pub use trunkline_jetstream::archive::nats_files::*;
+        pub use trunkline_migration::streaming_server as streaming;
     }
 }
 

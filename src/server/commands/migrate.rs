@@ -11,7 +11,7 @@ use std::io::ErrorKind;
 use trunkline_configuration::config::{Action, Identity, Options, parse_command_line};
 use trunkline_disk::directory::foreign_writer;
 use trunkline_migration::Transfer;
-use trunkline_migration::old_channels;
+use trunkline_migration::streaming_server::old_channels;
 
 /// `say` gets the lines of the report. Returns the exit code, as `trunkline store` does.
 pub fn run(identity: &Identity, words: &[String], say: &mut dyn FnMut(&str)) -> u8 {

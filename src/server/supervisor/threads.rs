@@ -30,7 +30,7 @@ use trunkline_disk::figures::StoreFigures;
 use trunkline_disk::recovery::{Recovered, recover};
 use trunkline_disk::workers::StoreWorkers;
 use trunkline_jetstream::home::Restored;
-use trunkline_migration::old_channels;
+use trunkline_migration::streaming_server::old_channels;
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
 use trunkline_os::machine::cores::{self, Unpinned};

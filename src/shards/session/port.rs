@@ -14,7 +14,7 @@
 
 mod holds;
 
-use super::agent::is_for_api_answers;
+use crate::session::client::mqtt::agent::is_for_api_answers;
 use super::role::Context;
 use super::subscriptions::{Subscribe, Subscriptions};
 use holds::{Burst, Holds};

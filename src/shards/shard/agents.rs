@@ -3,7 +3,7 @@
 
 use super::sessions::Sessions;
 use crate::session::Session;
-use crate::session::agent::Uplink;
+use crate::session::client::mqtt::agent::Uplink;
 use crate::session::settings::Concerned;
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,13 +1,13 @@
 //! The directory of nats-streaming-server as the source of an import: what it has, and how its
 //! files are to be read.
 
-use super::nats_reader::{names_in, open_file};
-use super::{Entry, STORE, Transfer, directory, failure};
-use crate::old_channels::SUBSCRIPTIONS_FILE;
+use crate::nats_server::reader::{names_in, open_file};
+use crate::{Entry, STORE, Transfer, directory, failure};
+use crate::streaming_server::old_channels::SUBSCRIPTIONS_FILE;
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::streaming::Streaming;
-use trunkline_stan::file_store::ServerInfo;
-use trunkline_stan::file_store::records::{Crc, Flaw};
+use crate::streaming_server::ServerInfo;
+use crate::streaming_server::records::{Crc, Flaw};
 use trunkline_stan::mapping;
 
 const SERVER_FILE: &str = "server.dat";

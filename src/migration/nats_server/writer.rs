@@ -4,15 +4,16 @@
 //! With a key, the files are encrypted. nats-server would do that too, but it would then give the
 //! stream a new time of creation.
 
-use super::{Failure, Writer, failure, random};
+use crate::{Failure, Writer, failure, random};
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::StoreKeys;
 use trunkline_disk::offline::staging::create_directories;
-use trunkline_jetstream::foreign::sealing::{Owner, Seed};
-use trunkline_jetstream::foreign::{Checksum, block, meta, progress, sources};
+use crate::nats_server::sealing::{Owner, Seed};
+use trunkline_jetstream::archive::nats_files::{Checksum, block, meta, progress};
+use crate::nats_server::sources;
 use trunkline_jetstream::stream::PortableStream;
 use trunkline_log::{NewMessage, Sequence, Storage};
 

@@ -3,9 +3,10 @@
 
 use super::block::{self, Content, Record, Records};
 use super::index::Index;
-use super::sealing::{Owner, Seed};
-use super::survey::Survey;
-use super::{Checksum, meta, progress, sources};
+use trunkline_migration::nats_server::sealing::{Owner, Seed};
+use trunkline_migration::nats_server::survey::Survey;
+use super::{Checksum, meta, progress};
+use trunkline_migration::nats_server::sources;
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{ConsumerState, PortableProgress};

@@ -10,7 +10,7 @@
 //!
 //! Invariant: a reader keeps only bytes that have come. No length makes it allocate.
 
-use crate::foreign::block;
+use crate::archive::nats_files::block;
 use trunkline_log::codec::{Put, Take};
 use trunkline_protocols::wire::s2::S2;
 use trunkline_protocols::wire::stages::{self, StreamEnd};

@@ -4,8 +4,8 @@
 use super::durables::{Durables, Event, Subscription};
 use super::records::{Crc, Flaw, VERSION};
 use super::slice::{Item, Slice};
-use crate::mapping::channel_config;
-use crate::protocol::Delivery;
+use trunkline_stan::mapping::channel_config;
+use trunkline_stan::protocol::Delivery;
 use prost::Message;
 use std::io::Cursor;
 use trunkline_configuration::config::streaming::Streaming;

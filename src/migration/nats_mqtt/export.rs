@@ -3,14 +3,14 @@
 //! Queued and retained messages keep their sequences. Each subscription of QoS 1 or 2 gets a
 //! consumer that stands where its queue begins, and has its messages in flight as pending ones.
 
-use super::session::{Kept, Session};
-use super::{QUEUED, RETAINED, SECOND, number_in};
+use trunkline_mqtt::session::{Kept, Session};
+use trunkline_mqtt::{QUEUED, RETAINED, SECOND, number_in};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use trunkline_base::subject::{self, Subject};
 use trunkline_jetstream::consumer::{PortablePending, PortableProgress};
-use trunkline_jetstream::foreign::meta;
-use trunkline_jetstream::foreign::mqtt::{self as theirs, Part, SessionRecord};
+use trunkline_jetstream::archive::nats_files::meta;
+use crate::nats_mqtt::format::{self as theirs, Part, SessionRecord};
 use trunkline_jetstream::json::{self, Time};
 use trunkline_jetstream::stream::{PortableConsumer, PortableStream};
 use trunkline_log::{Log, NewMessage, Sequence};

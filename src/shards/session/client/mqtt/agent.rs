@@ -9,12 +9,12 @@
 //!   for the farewells of connections.
 //! - A connection claims its session before any other request of a generation.
 
-use super::close::CloseReason;
-use super::endpoint::Endpoint;
-use super::home::{NOWHERE, NUMBER};
-use super::role::{Context, Ending, Handled, Role};
-use super::settings::Settings;
-use super::subscriptions::{Subscribe, Subscriptions};
+use crate::session::close::CloseReason;
+use crate::session::endpoint::Endpoint;
+use crate::session::home::{NOWHERE, NUMBER};
+use crate::session::role::{Context, Ending, Handled, Role};
+use crate::session::settings::Settings;
+use crate::session::subscriptions::{Subscribe, Subscriptions};
 use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -3,7 +3,7 @@
 
 use super::records::{Crc, Flaw, Framing, Record, Records};
 use super::slice::Rest;
-use crate::mapping::Identity;
+use trunkline_stan::mapping::Identity;
 use prost::Message;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ use std::io::{self, Read, Seek};
 use std::time::Duration;
 use trunkline_jetstream::config::StreamConfig;
 use trunkline_jetstream::consumer::{PortablePending, PortableProgress, Progress};
-use trunkline_jetstream::foreign::meta::new_consumer;
+use trunkline_jetstream::archive::nats_files::meta::new_consumer;
 use trunkline_jetstream::json::Time;
 use trunkline_jetstream::stream::PortableConsumer;
 use trunkline_log::{CHOSEN_SEQUENCE_MAX, Sequence};

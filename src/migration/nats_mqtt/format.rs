@@ -10,9 +10,9 @@
 //!
 //! `HASH` stands for a client id.
 
-use super::meta;
-use crate::json::{self, Time};
-use crate::stream::PortableStream;
+use trunkline_jetstream::archive::nats_files::meta;
+use trunkline_jetstream::json::{self, Time};
+use trunkline_jetstream::stream::PortableStream;
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -5,17 +5,18 @@
 //! Invariant: a file that cannot be read is an error. Only bytes that were read and are wrong, or a
 //! file that is not there, are damage, which the operator may accept.
 
-use super::{EachMessage, Entry, Failure, Findings, Reader, failure};
+use crate::{EachMessage, Entry, Failure, Findings, Reader, failure};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::StoreKeys;
-use trunkline_jetstream::foreign::block::{self, Content, Records};
-use trunkline_jetstream::foreign::index::{Index, IndexedBlock};
-use trunkline_jetstream::foreign::sealing::{Owner, Seed};
-use trunkline_jetstream::foreign::survey::Survey;
-use trunkline_jetstream::foreign::{meta, progress, sources};
+use trunkline_jetstream::archive::nats_files::block::{self, Content, Records};
+use trunkline_jetstream::archive::nats_files::index::{Index, IndexedBlock};
+use crate::nats_server::sealing::{Owner, Seed};
+use crate::nats_server::survey::Survey;
+use trunkline_jetstream::archive::nats_files::{meta, progress};
+use crate::nats_server::sources;
 use trunkline_jetstream::stream::{PortableConsumer, PortableStream};
 use trunkline_log::{MESSAGE_BYTES_MAX, NewMessage, Sequence, Storage};
 use trunkline_os::clock::unix_seconds;

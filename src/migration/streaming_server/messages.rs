@@ -1,14 +1,14 @@
 //! The messages in the files of one channel of nats-streaming-server, in order. It tells what a
 //! crash has left, which gets a note, from damage, which the operator must accept.
 
-use super::nats_reader::{names_in, open_file};
-use super::{Failure, Findings, failure};
+use crate::nats_server::reader::{names_in, open_file};
+use crate::{Failure, Findings, failure};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use trunkline_log::Sequence;
-use trunkline_stan::file_store::records::{Crc, Flaw};
-use trunkline_stan::file_store::slice::{Item, Rest, Slice};
+use crate::streaming_server::records::{Crc, Flaw};
+use crate::streaming_server::slice::{Item, Rest, Slice};
 use trunkline_stan::protocol::Delivery;
 
 /// Gets a message, the bytes that the old server counts for it, and the number of its slice.

@@ -1,7 +1,7 @@
 //! `msgs/index.db` of nats-server, versions 1 to 4. It says which messages of the blocks are alive:
 //! removals by limits leave no other trace. It holds only if nothing was written after it.
 
-use super::sealing::Seed;
+use trunkline_migration::nats_server::sealing::Seed;
 use super::{CHECKSUM_BYTES, Checksum, take_array, take_signed, unsigned_time};
 use std::collections::BTreeMap;
 use trunkline_log::Sequence;

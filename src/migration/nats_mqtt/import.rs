@@ -7,16 +7,16 @@
 //! nats-server holds a message of QoS 2 back until its release, and the session store does not. So
 //! held messages are published now, and their identifiers stay in use.
 
-use super::records::{NEVER, Note, Sent, SessionSettings, Subscription};
-use super::session::Session;
-use super::{QUEUED, RETAINED, STREAM, state_of, stream_config};
+use trunkline_mqtt::records::{NEVER, Note, Sent, SessionSettings, Subscription};
+use trunkline_mqtt::session::Session;
+use trunkline_mqtt::{QUEUED, RETAINED, STREAM, state_of, stream_config};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::Meter;
 use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_configuration::config::mqtt::Mqtt;
-use trunkline_jetstream::foreign::meta;
-use trunkline_jetstream::foreign::mqtt::{self as theirs, Part, SessionRecord, header};
+use trunkline_jetstream::archive::nats_files::meta;
+use crate::nats_mqtt::format::{self as theirs, Part, SessionRecord, header};
 use trunkline_jetstream::json::{self, Time};
 use trunkline_jetstream::patterns::Patterns;
 use trunkline_jetstream::stream::{PortableConsumer, PortableStream};

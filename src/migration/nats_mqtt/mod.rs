@@ -1,15 +1,15 @@
 //! The MQTT clients of an account have five streams in nats-server, and one here. A transfer reads
 //! the one kind as if it were the other.
 
-use super::nats_reader::NatsReader;
-use super::own::OwnReader;
-use super::{EachMessage, Entry, Failure, Findings, Reader, Transfer};
+use crate::nats_server::reader::NatsReader;
+use crate::own::OwnReader;
+use crate::{EachMessage, Entry, Failure, Findings, Reader, Transfer};
 use std::collections::BTreeMap;
-use trunkline_jetstream::foreign::mqtt::Part;
+use crate::nats_mqtt::format::Part;
 use trunkline_jetstream::stream::PortableStream;
 use trunkline_mqtt::STREAM;
-use trunkline_mqtt::export::Export;
-use trunkline_mqtt::import::{self, Import};
+use crate::nats_mqtt::export::Export;
+use crate::nats_mqtt::import::{self, Import};
 use trunkline_os::clock::unix_seconds;
 
 /// The streams of nats-server as that of the keeper.

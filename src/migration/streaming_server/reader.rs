@@ -5,11 +5,11 @@
 //!
 //! Invariant: the limits of the new stream hold all messages that move.
 
-use super::nats_reader::open_file;
-use super::streaming_slices::{Slices, report_rest};
-use super::streaming_store::StreamingStore;
-use super::{EachMessage, Entry, Failure, Findings, Reader, Tally, Transfer, failure};
-use crate::old_channels::SUBSCRIPTIONS_FILE;
+use crate::nats_server::reader::open_file;
+use crate::streaming_server::messages::{Slices, report_rest};
+use crate::streaming_server::store::StreamingStore;
+use crate::{EachMessage, Entry, Failure, Findings, Reader, Tally, Transfer, failure};
+use crate::streaming_server::old_channels::SUBSCRIPTIONS_FILE;
 use std::path::Path;
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::streaming::ChannelLimits;
@@ -18,8 +18,8 @@ use trunkline_jetstream::json::Time;
 use trunkline_jetstream::stream::PortableStream;
 use trunkline_log::{MESSAGE_BYTES_MAX, NewMessage, Storage};
 use trunkline_os::clock::unix_seconds;
-use trunkline_stan::file_store::durables::Durables;
-use trunkline_stan::file_store::sealing::{ChannelKey, seems_sealed};
+use crate::streaming_server::durables::Durables;
+use crate::streaming_server::sealing::{ChannelKey, seems_sealed};
 use trunkline_stan::mapping::{self, REPLY_HEADER};
 use trunkline_stan::protocol::Delivery;
 
