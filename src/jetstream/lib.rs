@@ -8,7 +8,8 @@
 //! | `consumer` | one consumer: deliveries, acks, and what comes next |
 //! | `coordinator` | keeps a server in its cluster, and has its replica of the cluster's catalog |
 //! | `cluster` | the vocabulary that hosts and coordinators share |
-//! | `foreign` | the files of nats-server, for import and export |
+//! | `archive` | the formats of backups, among them the files of nats-server |
+//! | `portable` | a stream without its messages, as values that move between stores |
 //! | `account_directory` | the name of an account's directory |
 //! | `patterns` | which subjects of streams, or filters of consumers, match or overlap |
 //! | `capacity` | what all accounts together may store |
@@ -37,10 +38,10 @@ pub mod consumer;
 pub mod coordinator;
 pub mod errors;
 pub mod file_work;
-pub mod foreign;
 pub mod home;
 pub mod json;
 pub mod patterns;
+pub mod portable;
 pub mod schedule;
 pub mod stream;
 

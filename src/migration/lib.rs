@@ -4,12 +4,10 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `nats_reader`, `nats_writer` | the files of nats-server, whose formats are in `foreign` |
-//! | `streaming_store` | the files of nats-streaming-server |
-//! | `streaming_reader`, `streaming_slices` | those of one channel, and its messages |
+//! | [`nats_server`] | the store of nats-server |
+//! | [`nats_mqtt`] | its streams for MQTT clients, which the two servers divide differently |
+//! | [`streaming_server`] | the store of nats-streaming-server |
 //! | `own` | reads and writes our logs |
-//! | `mqtt` | the streams of MQTT clients, which the two servers divide differently |
-//! | [`old_channels`] | finds files of nats-streaming-server that are not converted |
 //! | `report` | the lines for the operator |
 //!
 //! One stream is copied at a time, and read again from its new files. Memory holds a block or a
@@ -22,26 +20,22 @@
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
 #![forbid(unsafe_code)]
 
-mod mqtt;
-mod nats_reader;
-mod nats_writer;
-pub mod old_channels;
+pub mod nats_mqtt;
+pub mod nats_server;
 mod own;
 mod report;
-mod streaming_reader;
-mod streaming_slices;
-mod streaming_store;
+pub mod streaming_server;
 
-use mqtt::{Joined, Split};
-use nats_reader::NatsReader;
-use nats_writer::NatsWriter;
+use nats_mqtt::{Joined, Split};
+use nats_server::reader::NatsReader;
+use nats_server::writer::NatsWriter;
 use own::OwnStore;
 use report::{Findings, Status, megabytes};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use streaming_reader::ChannelReader;
-use streaming_store::StreamingStore;
+use streaming_server::reader::ChannelReader;
+use streaming_server::store::StreamingStore;
 use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_configuration::config::streaming::Streaming;
 use trunkline_configuration::config::{Options, StoreKeys};
@@ -49,7 +43,7 @@ use trunkline_disk::directory::{self, StoreDirectory};
 use trunkline_disk::offline::copying::{EachMessage, Failure, Tally, failure, random};
 use trunkline_disk::offline::staging::{self, Fingerprint, STORE, Staging};
 use trunkline_disk::streaming_files::{self, is_streaming_store};
-use trunkline_jetstream::stream::PortableStream;
+use trunkline_jetstream::portable::PortableStream;
 use trunkline_log::{NewMessage, Sequence};
 use trunkline_os::machine::capacity;
 
@@ -238,7 +232,7 @@ impl Transfer {
         to: &Path,
         say: &mut dyn FnMut(&str),
     ) -> Result<bool, String> {
-        match nats_reader::names_in(&to.join(STORE))?.is_empty() {
+        match nats_server::reader::names_in(&to.join(STORE))?.is_empty() {
             true => self.import_channels(from, to, say),
             false => Err(streaming_files::refusal(from, to)),
         }
@@ -341,7 +335,7 @@ impl Transfer {
     /// The streams that are to move.
     fn select(&self, source: &Store, say: &mut dyn FnMut(&str)) -> Result<Vec<Entry>, String> {
         let (mut entries, others) = match source {
-            Store::Nats(root) => nats_reader::list(root)?,
+            Store::Nats(root) => nats_server::reader::list(root)?,
             Store::Streaming(store) => store.list()?,
             Store::Own(store) => store.list()?,
         };
@@ -361,8 +355,8 @@ impl Transfer {
             !is_skipped
         });
         Ok(match self.is_export {
-            true => mqtt::split(entries),
-            false => mqtt::join(entries),
+            true => nats_mqtt::split(entries),
+            false => nats_mqtt::join(entries),
         })
     }
 

@@ -8,7 +8,7 @@ use trunkline_disk::journal::Replay;
 use trunkline_disk::offline::check::{Checked, Files, check_log};
 use trunkline_disk::offline::copying::read_messages;
 use trunkline_disk::offline::writer::StreamWriter;
-use trunkline_jetstream::stream::PortableStream;
+use trunkline_jetstream::portable::PortableStream;
 use trunkline_log::{Log, NewMessage, Sequence, StreamDirectory};
 use trunkline_os::clock::unix_seconds;
 

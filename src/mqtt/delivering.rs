@@ -44,12 +44,12 @@ pub fn from_of(id: &[u8]) -> u64 {
 
 impl Sent {
     /// Whether its message is a retained one, which must stay in the log for it.
-    pub(super) fn pins_message(&self) -> bool {
+    pub fn pins_message(&self) -> bool {
         !self.is_released && self.retain == Retain::ForSubscription
     }
 
     /// Whether its message is a queued one, which must stay in the log for it.
-    pub(super) fn needs_message(&self) -> bool {
+    pub fn needs_message(&self) -> bool {
         !self.is_released && self.retain != Retain::ForSubscription
     }
 }

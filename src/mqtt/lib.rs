@@ -25,7 +25,7 @@
 //! | `sharing` | shared subscriptions with members in several JetStreams |
 //! | `handing_over` | their messages on the way to a store with a connected member |
 //! | `loading` | the start from a log |
-//! | `import`, `export` | from and to the streams of nats-server |
+//! | [`stored`] | the log as a migration reads and writes it |
 //!
 //! Invariants
 //! - Nothing that the session store says leaves before the log is durable up to there.
@@ -41,9 +41,8 @@
 //! | `configuration::config::mqtt` | options, reserved subjects | all crates read them |
 //! | `protocols::protocol::mqtt` | packets, topics, windows | the router writes packets itself |
 //! | `routing::router` | windows of outboxes, copies for links | they are steps of routing |
-//! | `shards::session::client::mqtt` | the connection of a device | it is a client's session |
-//! | `shards::session::agent` | the agent | it is a session, with subscriptions |
-//! | `jetstream::foreign::mqtt` | nats-server's MQTT streams | they are files of nats-server |
+//! | `shards::session::client::mqtt` | devices and their agent | they are sessions of a shard |
+//! | `migration::nats_mqtt` | nats-server's MQTT streams | only an import or export needs them |
 //!
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
 #![forbid(unsafe_code)]
@@ -53,16 +52,15 @@ pub mod channel;
 mod claims;
 mod delivering;
 mod expiring;
-pub mod export;
 mod guests;
 mod handing_over;
-pub mod import;
 mod loading;
 mod peers;
 pub mod records;
 mod service;
 mod session;
 mod sharing;
+pub mod stored;
 mod storing;
 mod subscribing;
 mod takeovers;
@@ -83,6 +81,7 @@ use sharing::Unfinished;
 pub use sharing::{PEERS, peer_subject};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
+use stored::{QUEUED, RETAINED};
 use storing::{Needed, Removal};
 use takeovers::Takeovers;
 use trunkline_base::clock::Now;
@@ -98,9 +97,6 @@ use trunkline_log::{Log, SavedState, Sequence};
 
 pub const STREAM: &str = "$MQTT_keeper";
 
-/// The prefixes of the subjects of queued and of retained messages, as in nats-server.
-const QUEUED: &[u8] = b"$MQTT.msgs.";
-const RETAINED: &[u8] = b"$MQTT.rmsgs.";
 /// The prefix of the name of a session's state in the log. The session's number follows.
 const STATE: &str = ".mqtt";
 

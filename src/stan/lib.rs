@@ -8,7 +8,6 @@
 //! |---|---|
 //! | `service` | the registration with JetStream; starts and stops the adapter |
 //! | `protocol` | the messages of NATS Streaming |
-//! | `file_store` | reads the files of nats-streaming-server, for an import |
 //! | `mapping` | channels as streams, and subscriptions as consumers |
 //! | `subjects` | where the adapter listens, and where it may send |
 //! | `founder` | creates the stream of the clients |
@@ -45,7 +44,6 @@ mod calls;
 mod channels;
 mod clients;
 mod delivering;
-pub mod file_store;
 mod founder;
 mod groups;
 mod lease;

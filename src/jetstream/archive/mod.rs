@@ -7,10 +7,13 @@
 //! ```
 //!
 //! Versions up to 2.14 write an S2 stream of a tar file of the stream's directory, which is read.
+//! The formats of those files are in [`nats_files`].
 //!
 //! Invariant: a reader keeps only bytes that have come. No length makes it allocate.
 
-use crate::archive::nats_files::block;
+pub mod nats_files;
+
+use nats_files::block;
 use trunkline_log::codec::{Put, Take};
 use trunkline_protocols::wire::s2::S2;
 use trunkline_protocols::wire::stages::{self, StreamEnd};

@@ -81,13 +81,14 @@ use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::Subject;
 use trunkline_log::{Log, LogState};
 
+#[doc(hidden)]
+pub use crate::portable::{PortableConsumer, PortableStream, SourcePositions};
 pub use admission::{BATCHES_BYTES_MAX, Quota};
 pub use consumers::Consumers;
 pub use effects::{OutboundMessage, StreamEffect, StreamSubscription};
 pub use following::Role;
 pub use mending::{Mended, States};
 pub use outgoing::Outgoing;
-pub use portable::{PortableConsumer, PortableStream, SourcePositions};
 pub use recollection::Recollection;
 pub use request::{Request, refusal};
 pub use resting::Resting;

@@ -1,5 +1,5 @@
-//! All of a stream but its messages, as values that can move between two kinds of store, and the
-//! states of a log for them (`saved.rs`). *In commands that move a store.*
+//! Reads a [`PortableStream`] from the states of a log (`saved.rs`), and writes it there. *In
+//! commands that move a store.*
 
 use super::damage::safe_progress;
 use super::saved::{Created, STREAM, config_of, read};
@@ -8,51 +8,12 @@ use crate::config::StreamConfig;
 use crate::consumer::PortableProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::{self, Time};
+use crate::portable::{PortableConsumer, PortableStream, SourcePositions};
 use crate::stream::service::Services;
-use std::collections::BTreeMap;
 use trunkline_log::codec::{Put, Take};
-use trunkline_log::{Change, Log, Sequence};
-
-#[derive(Clone, Debug)]
-pub struct PortableStream {
-    pub config: StreamConfig,
-    pub created: Time,
-    pub consumers: BTreeMap<String, PortableConsumer>,
-    pub sources: SourcePositions,
-    /// The states of its service, such as MQTT sessions, by their names.
-    pub sessions: BTreeMap<Box<[u8]>, Vec<u8>>,
-    /// The last sequence that was used, and its time.
-    pub last: Sequence,
-    pub last_time: u64,
-}
-
-#[derive(Clone, Debug)]
-pub struct PortableConsumer {
-    pub config: ConsumerConfig,
-    pub created: Time,
-    /// `None`: it has yet to find the start of its deliver policy.
-    pub progress: Option<PortableProgress>,
-}
-
-/// For the key of each source, the last sequence of its origin that the stream has, and the
-/// identity of that origin.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SourcePositions(pub BTreeMap<Vec<u8>, (Sequence, Vec<u8>)>);
+use trunkline_log::{Change, Log};
 
 impl PortableStream {
-    /// A stream that has had no messages and no consumers.
-    pub fn new(config: StreamConfig, created: Time) -> PortableStream {
-        PortableStream {
-            config,
-            created,
-            consumers: BTreeMap::new(),
-            sources: SourcePositions::default(),
-            sessions: BTreeMap::new(),
-            last: 0,
-            last_time: 0,
-        }
-    }
-
     /// The stream in a log, without the states that cannot be read: `store check` names those.
     /// `None` if its configuration is one of them.
     pub fn of(log: &Log, services: Services) -> Option<PortableStream> {
@@ -102,15 +63,6 @@ impl PortableStream {
         Some(stream)
     }
 
-    /// To be called once `last` is known: see [`PortableProgress::fit`].
-    pub fn fit_consumers(&mut self) {
-        for consumer in self.consumers.values_mut() {
-            if let Some(progress) = &mut consumer.progress {
-                progress.fit(&consumer.config, self.last);
-            }
-        }
-    }
-
     /// Writes it into a log that has its messages. `now_seconds` is the time of day.
     pub fn save(&self, log: &mut Log, now_seconds: u64) {
         log.apply(&Change::SkipTo(self.last + 1, self.last_time));
@@ -141,7 +93,7 @@ fn with_time<T: Clone + Default + serde::Serialize>(config: &T, created: Time) -
 
 impl SourcePositions {
     /// Takes in a run of keys, each with its position and identity. `None` if it is cut.
-    pub(crate) fn add_run(&mut self, mut run: &[u8]) -> Option<()> {
+    pub fn add_run(&mut self, mut run: &[u8]) -> Option<()> {
         while !run.is_empty() {
             let (key, position, identity) = (run.string()?, run.number()?, run.string()?);
             self.0.insert(key.to_vec(), (position, identity.to_vec()));
@@ -149,7 +101,7 @@ impl SourcePositions {
         Some(())
     }
 
-    pub(crate) fn to_run(&self) -> Vec<u8> {
+    pub fn to_run(&self) -> Vec<u8> {
         let mut run = Vec::new();
         for (key, (position, identity)) in &self.0 {
             run.string(key);

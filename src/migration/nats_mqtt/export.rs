@@ -3,21 +3,22 @@
 //! Queued and retained messages keep their sequences. Each subscription of QoS 1 or 2 gets a
 //! consumer that stands where its queue begins, and has its messages in flight as pending ones.
 
-use trunkline_mqtt::session::{Kept, Session};
-use trunkline_mqtt::{QUEUED, RETAINED, SECOND, number_in};
+use crate::nats_mqtt::format::{self as theirs, Part, SessionRecord};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use trunkline_base::subject::{self, Subject};
-use trunkline_jetstream::consumer::{PortablePending, PortableProgress};
 use trunkline_jetstream::archive::nats_files::meta;
-use crate::nats_mqtt::format::{self as theirs, Part, SessionRecord};
+use trunkline_jetstream::consumer::{PortablePending, PortableProgress};
 use trunkline_jetstream::json::{self, Time};
-use trunkline_jetstream::stream::{PortableConsumer, PortableStream};
+use trunkline_jetstream::portable::{PortableConsumer, PortableStream};
 use trunkline_log::{Log, NewMessage, Sequence};
+use trunkline_mqtt::stored::{QUEUED, RETAINED, StoredSession};
 use trunkline_protocols::events::server_hash;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::properties::Properties;
-use trunkline_protocols::protocol::mqtt::topic;
+use trunkline_protocols::protocol::mqtt::{SubscriptionOptions, topic};
+
+const SECOND: u64 = 1_000_000_000;
 
 /// The defaults of nats-server. It lets the consumers of a session have 65,535 pending together.
 const ACK_WAIT: u64 = 30 * SECOND;
@@ -28,10 +29,10 @@ type Each<'a, E> = dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), E> + 'a;
 
 /// Makes one of nats-server's five streams from the log of a session store.
 #[derive(Debug)]
-pub struct Export {
+pub(super) struct Export {
     part: Part,
     /// The new stream. Its end and its consumers are known after [`Export::finish`].
-    pub stream: PortableStream,
+    pub(super) stream: PortableStream,
     clients: Vec<Client>,
     /// The clients that have each message in flight.
     in_flight: BTreeMap<Sequence, Vec<usize>>,
@@ -40,7 +41,7 @@ pub struct Export {
     /// How often each kind of thing stays behind.
     left: BTreeMap<&'static str, u64>,
     /// Lines for the operator.
-    pub notes: Vec<String>,
+    pub(super) notes: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -62,9 +63,14 @@ struct Reader {
 }
 
 impl Export {
-    /// `keeper` is the stream in `log`. `domain` is that of nats-server's JetStream, or empty.
+    /// `source` is the stream in `log`. `domain` is that of nats-server's JetStream, or empty.
     /// `now` is the time of day in nanoseconds.
-    pub fn new(part: Part, (log, source): (&Log, &PortableStream), domain: &str, now: u64) -> Self {
+    pub(super) fn new(
+        part: Part,
+        (log, source): (&Log, &PortableStream),
+        domain: &str,
+        now: u64,
+    ) -> Self {
         let mut own = Export {
             part,
             stream: part.stream(source.created),
@@ -79,7 +85,7 @@ impl Export {
             (own.stream.last, own.stream.last_time) = (source.last, source.last_time);
         }
         for (name, saved) in log.states() {
-            if let Some(session) = number_in(name).and_then(|it| Session::read(it, saved)) {
+            if let Some(session) = StoredSession::read(name, saved) {
                 own.add_client(&session);
             }
         }
@@ -89,35 +95,29 @@ impl Export {
         own
     }
 
-    fn add_client(&mut self, session: &Session) {
-        let (id, kept) = (String::from_utf8_lossy(&session.id), session.kept.as_ref());
-        let kept = kept.expect("it was read");
+    fn add_client(&mut self, session: &StoredSession) {
+        let id = String::from_utf8_lossy(session.client_id());
         let mut leave = |what: &str| self.notes.push(format!("LEFT BEHIND: {what} {id:?}"));
-        let ends_at = session.ends()[1];
         if let Some((group, pattern)) = session.as_group() {
             let [group, pattern] = [group, pattern].map(String::from_utf8_lossy);
             return self.notes.push(format!(
                 "LEFT BEHIND: the queue of the shared subscription {group:?} to {pattern:?}"
             ));
-        } else if session.will.is_some() {
+        } else if session.has_will() {
             leave("the will of");
         }
-        let has_ended = match session.is_held() {
-            true => session.terms.expiry_seconds == 0,
-            false => ends_at.is_some_and(|at| at <= self.now),
-        };
-        if has_ended {
+        if session.has_ended(self.now) {
             return;
         } else if id.contains(|it: char| it.is_whitespace() || ".*>".contains(it)) {
             return leave("the session with an id that nats-server refuses:");
         }
-        if ends_at.is_some() {
+        if session.expires() {
             leave("the expiry of the session");
         }
-        if kept.replaced.iter().any(|(.., end)| *end > kept.next) {
+        if session.has_replaced_queue() {
             leave("the queued messages of a subscription that has QoS 0 by now, for");
         }
-        if !kept.accepted.is_empty() {
+        if session.has_unreleased_publish() {
             leave("what keeps a repeated message of QoS 2 from coming twice, for the publisher");
         }
         let mut client = Client {
@@ -126,7 +126,7 @@ impl Export {
             readers: Vec::new(),
             releases: Vec::new(),
         };
-        client.subscribe(kept, &mut leave);
+        client.subscribe(session, &mut leave);
         if session.in_flight().any(|it| it.pins_message()) {
             leave("the repetition of unacknowledged retained messages to");
         }
@@ -149,7 +149,7 @@ impl Export {
     }
 
     /// Whether the stream has messages of the log.
-    pub fn needs_messages(&self) -> bool {
+    pub(super) fn needs_messages(&self) -> bool {
         matches!(self.part, Part::Queued | Part::Retained)
     }
 
@@ -157,7 +157,7 @@ impl Export {
     ///
     /// # Errors
     /// Those of `each`.
-    pub fn take<E>(
+    pub(super) fn take<E>(
         &mut self,
         log: &Log,
         (sequence, message): (Sequence, &NewMessage<'_>),
@@ -215,7 +215,7 @@ impl Export {
     ///
     /// # Errors
     /// Those of `each`.
-    pub fn finish<E>(&mut self, each: &mut Each<'_, E>) -> Result<(), E> {
+    pub(super) fn finish<E>(&mut self, each: &mut Each<'_, E>) -> Result<(), E> {
         for client in std::mem::take(&mut self.clients) {
             match self.part {
                 Part::Sessions => {
@@ -305,14 +305,15 @@ impl Export {
 
 impl Client {
     /// `leave` gets what stays behind, as words before the id of the client.
-    fn subscribe(&mut self, kept: &Kept, leave: &mut dyn FnMut(&str)) {
-        let consumers = 2 * kept.subscriptions.len() + 1;
-        for (group, pattern, own) in &kept.subscriptions {
-            let (text, qos) = (String::from_utf8_lossy(pattern), own.options.qos());
-            if !group.is_empty() || has_escape(pattern) {
+    fn subscribe(&mut self, session: &StoredSession, leave: &mut dyn FnMut(&str)) {
+        let consumers = 2 * session.subscriptions().count() + 1;
+        for (own, next) in session.subscriptions() {
+            let (pattern, qos) = (own.pattern, SubscriptionOptions(own.options).qos());
+            let text = String::from_utf8_lossy(pattern);
+            if !own.group.is_empty() || has_escape(pattern) {
                 leave(&format!("the shared or refused subscription {text:?} of"));
                 continue;
-            } else if own.identifier != 0 || own.options.0 != qos {
+            } else if own.identifier != 0 || own.options != qos {
                 leave(&format!("the options of the subscription {text:?} of"));
             }
             for part in topic::patterns(pattern).filter(|_| qos > 0) {
@@ -327,7 +328,7 @@ impl Client {
                     pattern: part.to_vec(),
                     qos,
                     config,
-                    next: kept.next.max(own.since),
+                    next,
                     pending: Vec::new(),
                 });
             }

@@ -7,20 +7,20 @@
 //! nats-server holds a message of QoS 2 back until its release, and the session store does not. So
 //! held messages are published now, and their identifiers stay in use.
 
-use trunkline_mqtt::records::{NEVER, Note, Sent, SessionSettings, Subscription};
-use trunkline_mqtt::session::Session;
-use trunkline_mqtt::{QUEUED, RETAINED, STREAM, state_of, stream_config};
+use crate::nats_mqtt::format::{self as theirs, Part, SessionRecord, header};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::Meter;
 use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_configuration::config::mqtt::Mqtt;
 use trunkline_jetstream::archive::nats_files::meta;
-use crate::nats_mqtt::format::{self as theirs, Part, SessionRecord, header};
 use trunkline_jetstream::json::{self, Time};
 use trunkline_jetstream::patterns::Patterns;
-use trunkline_jetstream::stream::{PortableConsumer, PortableStream};
+use trunkline_jetstream::portable::{PortableConsumer, PortableStream};
 use trunkline_log::{NewMessage, Sequence};
+use trunkline_mqtt::records::{NEVER, Note, Sent, SessionSettings, Subscription};
+use trunkline_mqtt::stored::{QUEUED, RETAINED, session_state};
+use trunkline_mqtt::{STREAM, stream_config};
 use trunkline_protocols::events::server_hash;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::properties::Properties;
@@ -33,7 +33,7 @@ const IN_FLIGHT_MAX: usize = KEPT_ID_MAX as usize / 2;
 
 /// Takes the streams of one account in the order of [`Part::ALL`], a missing one as an empty one.
 #[derive(Debug, Default)]
-pub struct Import {
+pub(super) struct Import {
     /// The persistent sessions, by the hashes of their ids.
     clients: BTreeMap<String, Client>,
     readers: Vec<Reader>,
@@ -49,8 +49,8 @@ pub struct Import {
     progress: Sequence,
     counts: Counts,
     /// Lines for the operator: what is changed or of no use, and what cannot move.
-    pub notes: Vec<String>,
-    pub losses: Vec<String>,
+    pub(super) notes: Vec<String>,
+    pub(super) losses: Vec<String>,
 }
 
 #[derive(Debug, Default)]
@@ -103,7 +103,7 @@ struct Counts {
 }
 
 /// The empty stream of a session store, as an agent would create it on a single server.
-pub fn new_stream(created: Time) -> PortableStream {
+pub(super) fn new_stream(created: Time) -> PortableStream {
     let mut config = stream_config(1);
     config["Created"] = json!(created);
     let stream = meta::read_stream(STREAM, &json::write(&config), &mut Vec::new());
@@ -112,7 +112,7 @@ pub fn new_stream(created: Time) -> PortableStream {
 
 impl Import {
     /// Begins a stream, before its messages.
-    pub fn begin(&mut self, part: Part, stream: &PortableStream) {
+    pub(super) fn begin(&mut self, part: Part, stream: &PortableStream) {
         let mut consumers = stream.consumers.clone();
         match part {
             Part::Queued => self.add_readers(&mut consumers),
@@ -130,7 +130,7 @@ impl Import {
     }
 
     /// Ends a stream after its messages, given its last sequence.
-    pub fn end(&mut self, last: Sequence) {
+    pub(super) fn end(&mut self, last: Sequence) {
         self.progress = self.progress.saturating_add(last);
     }
 
@@ -138,7 +138,7 @@ impl Import {
     ///
     /// # Errors
     /// Those of `each`.
-    pub fn take<E>(
+    pub(super) fn take<E>(
         &mut self,
         (part, stream): (Part, &PortableStream),
         (sequence, message): (Sequence, &NewMessage<'_>),
@@ -392,13 +392,13 @@ impl Import {
     }
 
     /// Gives the new stream its sessions and its end. `now` is the time of day in nanoseconds.
-    pub fn finish(&mut self, stream: &mut PortableStream, now: u64) {
+    pub(super) fn finish(&mut self, stream: &mut PortableStream, now: u64) {
         // Of the copies in a cluster, the one with the highest last sequence is adopted.
         (stream.last, stream.last_time) = (self.last.max(self.progress), self.last_time);
         let clients = std::mem::take(&mut self.clients);
         for (client, number) in clients.values().zip(1..) {
-            let state = self.session_of(client, now).whole();
-            stream.sessions.insert(state_of(number).into(), state);
+            let (name, state) = session_state(number, &self.session_notes(client, now));
+            stream.sessions.insert(name.into(), state);
         }
         let sum = |count: fn(&Client) -> usize| clients.values().map(count).sum::<usize>();
         let counts = &self.counts;
@@ -425,7 +425,7 @@ impl Import {
         }
     }
 
-    fn session_of(&mut self, client: &Client, now: u64) -> Session {
+    fn session_notes<'a>(&mut self, client: &'a Client, now: u64) -> Vec<Note<'a>> {
         let readers: Vec<&Reader> = client.readers.iter().map(|at| &self.readers[*at]).collect();
         let mut in_flight = BTreeMap::<Sequence, u8>::new();
         for reader in &readers {
@@ -444,9 +444,7 @@ impl Import {
             self.notes.push(note);
         }
         let backlog: u64 = readers.iter().map(|reader| reader.bytes).sum();
-        let mut session = Session::default();
-        session.kept.get_or_insert_default();
-        session.apply(&Note::Held {
+        let mut session = vec![Note::Held {
             id: client.record.id.as_bytes(),
             token: 0,
             // Its next connection brings those of the configuration.
@@ -457,7 +455,7 @@ impl Import {
             },
             left_at: now.max(1),
             will: None,
-        });
+        }];
         for (pattern, qos) in &client.record.subs {
             let reader = readers.iter().find(|reader| reader.pattern == *pattern);
             let since = reader.map_or(0, |reader| match reader.needed.first() {
@@ -469,7 +467,7 @@ impl Import {
                 options: *qos,
                 ..Subscription::default()
             };
-            session.apply(&Note::Subscribed {
+            session.push(Note::Subscribed {
                 subscription,
                 since,
             });
@@ -489,10 +487,10 @@ impl Import {
             ..Sent::default()
         });
         for sent in releases.chain(others) {
-            session.apply(&Note::Sent { sent });
+            session.push(Note::Sent { sent });
         }
         for &id in &client.accepted {
-            session.apply(&Note::Accepted { id });
+            session.push(Note::Accepted { id });
         }
         session
     }

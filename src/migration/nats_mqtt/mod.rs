@@ -1,33 +1,43 @@
 //! The MQTT clients of an account have five streams in nats-server, and one here. A transfer reads
 //! the one kind as if it were the other.
+//!
+//! | file | what is in it |
+//! |---|---|
+//! | [`format`](mod@format) | the five streams of nats-server, and their messages |
+//! | `import` | makes the log of a session store from them |
+//! | `export` | makes them from that log |
+
+mod export;
+pub mod format;
+mod import;
 
 use crate::nats_server::reader::NatsReader;
 use crate::own::OwnReader;
 use crate::{EachMessage, Entry, Failure, Findings, Reader, Transfer};
+use export::Export;
+use format::Part;
+use import::Import;
 use std::collections::BTreeMap;
-use crate::nats_mqtt::format::Part;
-use trunkline_jetstream::stream::PortableStream;
+use trunkline_jetstream::portable::PortableStream;
 use trunkline_mqtt::STREAM;
-use crate::nats_mqtt::export::Export;
-use crate::nats_mqtt::import::{self, Import};
 use trunkline_os::clock::unix_seconds;
 
 /// The streams of nats-server as that of the keeper.
 #[derive(Debug)]
-pub(super) struct Joined<'a> {
+pub(crate) struct Joined<'a> {
     parts: BTreeMap<Part, NatsReader<'a>>,
     stream: PortableStream,
 }
 
 /// The stream of the keeper as one of nats-server's.
 #[derive(Debug)]
-pub(super) struct Split<'a> {
+pub(crate) struct Split<'a> {
     keeper: OwnReader<'a>,
     export: Export,
 }
 
 /// Puts one entry in the place of the MQTT streams of each account.
-pub(super) fn join(entries: Vec<Entry>) -> Vec<Entry> {
+pub(crate) fn join(entries: Vec<Entry>) -> Vec<Entry> {
     let (mut others, mut parts) = (Vec::new(), BTreeMap::<String, Vec<Entry>>::new());
     for entry in entries {
         match Part::named(&entry.name).is_some() || entry.name == STREAM {
@@ -51,7 +61,7 @@ pub(super) fn join(entries: Vec<Entry>) -> Vec<Entry> {
 }
 
 /// Puts five entries in the place of each keeper's.
-pub(super) fn split(entries: Vec<Entry>) -> Vec<Entry> {
+pub(crate) fn split(entries: Vec<Entry>) -> Vec<Entry> {
     let (keepers, mut others): (Vec<_>, _) = entries.into_iter().partition(|it| it.name == STREAM);
     for keeper in keepers {
         others.extend(Part::ALL.map(|part| Entry {
@@ -64,7 +74,7 @@ pub(super) fn split(entries: Vec<Entry>) -> Vec<Entry> {
 }
 
 impl<'a> Joined<'a> {
-    pub(super) fn open(
+    pub(crate) fn open(
         transfer: &'a Transfer,
         entry: &'a Entry,
         findings: &mut Findings,
@@ -126,7 +136,7 @@ impl Reader for Joined<'_> {
 }
 
 impl<'a> Split<'a> {
-    pub(super) fn new(transfer: &Transfer, entry: &Entry, keeper: OwnReader<'a>) -> Split<'a> {
+    pub(crate) fn new(transfer: &Transfer, entry: &Entry, keeper: OwnReader<'a>) -> Split<'a> {
         let part = Part::named(&entry.name).expect("`split` has named it");
         let own = (keeper.log(), keeper.stream());
         let export = Export::new(part, own, &transfer.domain, now());

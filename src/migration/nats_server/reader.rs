@@ -5,6 +5,9 @@
 //! Invariant: a file that cannot be read is an error. Only bytes that were read and are wrong, or a
 //! file that is not there, are damage, which the operator may accept.
 
+use crate::nats_server::sealing::{Owner, Seed};
+use crate::nats_server::sources;
+use crate::nats_server::survey::Survey;
 use crate::{EachMessage, Entry, Failure, Findings, Reader, failure};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -13,11 +16,8 @@ use std::path::{Path, PathBuf};
 use trunkline_configuration::config::StoreKeys;
 use trunkline_jetstream::archive::nats_files::block::{self, Content, Records};
 use trunkline_jetstream::archive::nats_files::index::{Index, IndexedBlock};
-use crate::nats_server::sealing::{Owner, Seed};
-use crate::nats_server::survey::Survey;
 use trunkline_jetstream::archive::nats_files::{meta, progress};
-use crate::nats_server::sources;
-use trunkline_jetstream::stream::{PortableConsumer, PortableStream};
+use trunkline_jetstream::portable::{PortableConsumer, PortableStream};
 use trunkline_log::{MESSAGE_BYTES_MAX, NewMessage, Sequence, Storage};
 use trunkline_os::clock::unix_seconds;
 use trunkline_os::regular_file;
@@ -30,7 +30,7 @@ const META_BYTES_MAX: usize = 8 << 20;
 const STATE_BYTES_MAX: usize = 1 << 30;
 
 #[derive(Debug)]
-pub(super) struct NatsReader<'a> {
+pub(crate) struct NatsReader<'a> {
     files: Files<'a>,
     seed: Option<Seed>,
     stream: PortableStream,
@@ -53,7 +53,7 @@ struct Files<'a> {
 type Intact<T> = Result<T, String>;
 
 /// The streams of the store in `root`, and what else is there.
-pub(super) fn list(root: &Path) -> Result<(Vec<Entry>, Vec<PathBuf>), String> {
+pub(crate) fn list(root: &Path) -> Result<(Vec<Entry>, Vec<PathBuf>), String> {
     let (mut entries, mut others) = (Vec::new(), Vec::new());
     for (account, path) in names_in(root)? {
         if account == "lost+found" {
@@ -85,7 +85,7 @@ pub(super) fn list(root: &Path) -> Result<(Vec<Entry>, Vec<PathBuf>), String> {
 
 impl<'a> NatsReader<'a> {
     /// Reads the stream's configuration and its consumers. `None` if the directory has no stream.
-    pub(super) fn open(
+    pub(crate) fn open(
         entry: &'a Entry,
         keys: &'a StoreKeys,
         findings: &mut Findings,
@@ -127,7 +127,11 @@ impl<'a> NatsReader<'a> {
         let Some(file) = read_file(&self.files.messages.join("index.db"), STATE_BYTES_MAX)? else {
             return Ok(None);
         };
-        let index = Index::read(&file, &self.files.entry.name, self.seed.as_ref());
+        let name = &self.files.entry.name;
+        let index = match &self.seed {
+            Some(seed) => Index::read(&file, name, Some(&|sealed| seed.open(sealed))),
+            None => Index::read(&file, name, None),
+        };
         if index.is_none() {
             let note = "its index.db cannot be used, so its blocks say which messages are alive";
             findings.notes.push(note.to_owned());
@@ -412,7 +416,7 @@ fn lacking(block: &IndexedBlock, found: &[Sequence]) -> String {
 }
 
 /// What is in a directory, in order. Nothing, if there is no such directory.
-pub(super) fn names_in(directory: &Path) -> Result<Vec<(String, PathBuf)>, String> {
+pub(crate) fn names_in(directory: &Path) -> Result<Vec<(String, PathBuf)>, String> {
     let listed = match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         listed => listed.map_err(failure(directory))?,
@@ -428,7 +432,7 @@ pub(super) fn names_in(directory: &Path) -> Result<Vec<(String, PathBuf)>, Strin
 }
 
 /// `None` if there is no such file.
-pub(super) fn open_file(path: &Path) -> Result<Option<File>, String> {
+pub(crate) fn open_file(path: &Path) -> Result<Option<File>, String> {
     match regular_file::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         file => file.map(Some).map_err(failure(path)),

@@ -6,7 +6,7 @@
 //! ```
 
 use trunkline_jetstream::archive::nats_files::take_array;
-use trunkline_jetstream::stream::SourcePositions;
+use trunkline_jetstream::portable::SourcePositions;
 use trunkline_log::Sequence;
 use trunkline_protocols::protocol::headers;
 

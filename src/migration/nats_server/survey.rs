@@ -5,10 +5,10 @@
 //! The survey goes from the newest record to the oldest, so it meets each tombstone before its
 //! message, and each limit ends with the messages that it keeps.
 
+use std::collections::{BTreeMap, BTreeSet};
 use trunkline_jetstream::archive::nats_files::block::{Content, Record};
 use trunkline_jetstream::config::{Discard, StreamConfig};
 use trunkline_jetstream::consumer::SequenceSet;
-use std::collections::{BTreeMap, BTreeSet};
 use trunkline_log::{NewMessage, Sequence, Storage};
 use trunkline_protocols::protocol::headers;
 

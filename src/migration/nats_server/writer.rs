@@ -4,6 +4,8 @@
 //! With a key, the files are encrypted. nats-server would do that too, but it would then give the
 //! stream a new time of creation.
 
+use crate::nats_server::sealing::{Owner, Seed};
+use crate::nats_server::sources;
 use crate::{Failure, Writer, failure, random};
 use std::fs::File;
 use std::io::Write;
@@ -11,10 +13,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::StoreKeys;
 use trunkline_disk::offline::staging::create_directories;
-use crate::nats_server::sealing::{Owner, Seed};
 use trunkline_jetstream::archive::nats_files::{Checksum, block, meta, progress};
-use crate::nats_server::sources;
-use trunkline_jetstream::stream::PortableStream;
+use trunkline_jetstream::portable::PortableStream;
 use trunkline_log::{NewMessage, Sequence, Storage};
 
 /// nats-server reads a block whole, and closes its own at 2 to 8 MiB.
@@ -24,7 +24,7 @@ const BLOCK_BYTES: u64 = 2 << 20;
 const BLOCK_SEQUENCES: u64 = 1 << 18;
 
 #[derive(Debug)]
-pub(super) struct NatsWriter<'a> {
+pub(crate) struct NatsWriter<'a> {
     keys: &'a StoreKeys,
     account: &'a str,
     name: String,
@@ -38,7 +38,7 @@ pub(super) struct NatsWriter<'a> {
 }
 
 impl<'a> NatsWriter<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         root: &Path,
         account: &'a str,
         name: &str,

@@ -3,18 +3,18 @@
 
 use super::records::{Crc, Flaw, Framing, Record, Records};
 use super::slice::Rest;
-use trunkline_stan::mapping::Identity;
 use prost::Message;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Seek};
 use std::time::Duration;
+use trunkline_jetstream::archive::nats_files::meta::new_consumer;
 use trunkline_jetstream::config::StreamConfig;
 use trunkline_jetstream::consumer::{PortablePending, PortableProgress, Progress};
-use trunkline_jetstream::archive::nats_files::meta::new_consumer;
 use trunkline_jetstream::json::Time;
-use trunkline_jetstream::stream::PortableConsumer;
+use trunkline_jetstream::portable::PortableConsumer;
 use trunkline_log::{CHOSEN_SEQUENCE_MAX, Sequence};
+use trunkline_stan::mapping::Identity;
 
 const NEW: u8 = 1;
 const CHANGED: u8 = 2;

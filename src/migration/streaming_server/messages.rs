@@ -2,20 +2,20 @@
 //! crash has left, which gets a note, from damage, which the operator must accept.
 
 use crate::nats_server::reader::{names_in, open_file};
+use crate::streaming_server::records::{Crc, Flaw};
+use crate::streaming_server::slice::{Item, Rest, Slice};
 use crate::{Failure, Findings, failure};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use trunkline_log::Sequence;
-use crate::streaming_server::records::{Crc, Flaw};
-use crate::streaming_server::slice::{Item, Rest, Slice};
 use trunkline_stan::protocol::Delivery;
 
 /// Gets a message, the bytes that the old server counts for it, and the number of its slice.
 type EachStored<'a> = dyn FnMut(&mut Findings, Delivery, u64, u64) -> Result<(), Failure> + 'a;
 
 #[derive(Debug)]
-pub(super) struct Slices<'a> {
+pub(crate) struct Slices<'a> {
     directory: &'a Path,
     crc: &'a Crc,
     numbers: BTreeSet<u64>,
@@ -33,7 +33,7 @@ struct Walk {
 
 impl<'a> Slices<'a> {
     /// Archived slices end in `.bak`, and do not count.
-    pub(super) fn find(
+    pub(crate) fn find(
         directory: &'a Path,
         crc: &'a Crc,
         findings: &mut Findings,
@@ -64,7 +64,7 @@ impl<'a> Slices<'a> {
     }
 
     /// Returns the last sequence that was used.
-    pub(super) fn read(
+    pub(crate) fn read(
         &self,
         findings: &mut Findings,
         each: &mut EachStored<'_>,
@@ -181,7 +181,7 @@ impl Walk {
 
 /// Reports the end of a file that cannot be read. `may_be_torn`: nothing shows that it has had more
 /// than an unfinished write.
-pub(super) fn report_rest(
+pub(crate) fn report_rest(
     file: &str,
     rest: Rest,
     may_be_torn: bool,

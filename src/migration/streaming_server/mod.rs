@@ -7,11 +7,18 @@
 //! | [`slice`](mod@slice) | `msgs.N.dat` and `msgs.N.idx`: some messages of a channel |
 //! | [`durables`] | `subs.dat`: subscriptions, and what they have got and acknowledged |
 //! | [`sealing`] | encrypted payloads |
+//! | `store` | the directory as the source of an import |
+//! | `reader`, `messages` | read one channel as a stream, and its messages from all slices |
+//! | [`old_channels`] | finds files that are not converted |
 
 pub mod durables;
+mod messages;
+pub mod old_channels;
+pub(crate) mod reader;
 pub mod records;
 pub mod sealing;
 pub mod slice;
+pub(crate) mod store;
 
 use prost::Message;
 use records::{Crc, Flaw, Framing, Records};

@@ -10,7 +10,7 @@ use trunkline_disk::streaming_files::{is_streaming_store, paths_in, refusal};
 use trunkline_stan::mapping::{CLIENTS_STREAM, stream_name};
 
 /// Each channel has this file.
-pub(super) const SUBSCRIPTIONS_FILE: &str = "subs.dat";
+pub(crate) const SUBSCRIPTIONS_FILE: &str = "subs.dat";
 
 /// The `dir` of streaming, if it has channels of nats-streaming-server and the store has none.
 pub fn unconverted(options: &Options) -> Option<&Path> {

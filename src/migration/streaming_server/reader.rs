@@ -6,25 +6,25 @@
 //! Invariant: the limits of the new stream hold all messages that move.
 
 use crate::nats_server::reader::open_file;
+use crate::streaming_server::durables::Durables;
 use crate::streaming_server::messages::{Slices, report_rest};
+use crate::streaming_server::old_channels::SUBSCRIPTIONS_FILE;
+use crate::streaming_server::sealing::{ChannelKey, seems_sealed};
 use crate::streaming_server::store::StreamingStore;
 use crate::{EachMessage, Entry, Failure, Findings, Reader, Tally, Transfer, failure};
-use crate::streaming_server::old_channels::SUBSCRIPTIONS_FILE;
 use std::path::Path;
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::streaming::ChannelLimits;
 use trunkline_jetstream::config::{self, AccountLimits, ServerLimits};
 use trunkline_jetstream::json::Time;
-use trunkline_jetstream::stream::PortableStream;
+use trunkline_jetstream::portable::PortableStream;
 use trunkline_log::{MESSAGE_BYTES_MAX, NewMessage, Storage};
 use trunkline_os::clock::unix_seconds;
-use crate::streaming_server::durables::Durables;
-use crate::streaming_server::sealing::{ChannelKey, seems_sealed};
 use trunkline_stan::mapping::{self, REPLY_HEADER};
 use trunkline_stan::protocol::Delivery;
 
 #[derive(Debug)]
-pub(super) struct ChannelReader<'a> {
+pub(crate) struct ChannelReader<'a> {
     store: &'a StreamingStore,
     directory: &'a Path,
     slices: Slices<'a>,
@@ -43,7 +43,7 @@ struct Amount {
 }
 
 impl<'a> ChannelReader<'a> {
-    pub(super) fn open(
+    pub(crate) fn open(
         transfer: &Transfer,
         store: &'a StreamingStore,
         entry: &'a Entry,

@@ -11,8 +11,7 @@ use std::fmt;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use trunkline_log::MESSAGE_BYTES_MAX;
 
-/// How each file begins.
-pub const VERSION: [u8; 4] = 1_u32.to_le_bytes();
+pub use trunkline_disk::streaming_files::VERSION;
 pub(super) const HEAD_BYTES: u64 = 8;
 
 /// A payload, and the other fields of its message.

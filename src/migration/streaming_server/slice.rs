@@ -9,10 +9,10 @@
 //! Where the index ends or is damaged, the records are read one after the other.
 
 use super::records::{BUFFER_BYTES, Crc, Flaw, Framing, HEAD_BYTES, Record, Records, VERSION};
-use trunkline_stan::protocol::Delivery;
 use std::io::{self, BufReader, ErrorKind, Read, Seek};
 use trunkline_jetstream::archive::nats_files::take_array;
 use trunkline_log::{CHOSEN_SEQUENCE_MAX, Sequence};
+use trunkline_stan::protocol::Delivery;
 
 const ENTRY_BYTES: usize = 32;
 

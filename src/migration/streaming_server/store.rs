@@ -2,28 +2,28 @@
 //! files are to be read.
 
 use crate::nats_server::reader::{names_in, open_file};
-use crate::{Entry, STORE, Transfer, directory, failure};
+use crate::streaming_server::ServerInfo;
 use crate::streaming_server::old_channels::SUBSCRIPTIONS_FILE;
+use crate::streaming_server::records::{Crc, Flaw};
+use crate::{Entry, STORE, Transfer, directory, failure};
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::streaming::Streaming;
-use crate::streaming_server::ServerInfo;
-use crate::streaming_server::records::{Crc, Flaw};
 use trunkline_stan::mapping;
 
 const SERVER_FILE: &str = "server.dat";
 
 #[derive(Debug)]
-pub(super) struct StreamingStore {
-    pub(super) root: PathBuf,
-    pub(super) crc: Crc,
-    pub(super) options: Streaming,
+pub(crate) struct StreamingStore {
+    pub(crate) root: PathBuf,
+    pub(crate) crc: Crc,
+    pub(crate) options: Streaming,
     /// The operator has named the options, so their limits count as those of the old server.
-    pub(super) are_limits_known: bool,
+    pub(crate) are_limits_known: bool,
 }
 
 impl StreamingStore {
     /// `say` gets what the operator should know of the whole store.
-    pub(super) fn open(
+    pub(crate) fn open(
         root: &Path,
         transfer: &Transfer,
         say: &mut dyn FnMut(&str),
@@ -90,7 +90,7 @@ impl StreamingStore {
     }
 
     /// The channels, and the other directories.
-    pub(super) fn list(&self) -> Result<(Vec<Entry>, Vec<PathBuf>), String> {
+    pub(crate) fn list(&self) -> Result<(Vec<Entry>, Vec<PathBuf>), String> {
         let (mut entries, mut others) = (Vec::new(), Vec::new());
         for (name, path) in names_in(&self.root)? {
             if !path.is_dir() || name == "lost+found" {

@@ -4,12 +4,12 @@
 use super::durables::{Durables, Event, Subscription};
 use super::records::{Crc, Flaw, VERSION};
 use super::slice::{Item, Slice};
-use trunkline_stan::mapping::channel_config;
-use trunkline_stan::protocol::Delivery;
 use prost::Message;
 use std::io::Cursor;
 use trunkline_configuration::config::streaming::Streaming;
 use trunkline_jetstream::json::Time;
+use trunkline_stan::mapping::channel_config;
+use trunkline_stan::protocol::Delivery;
 
 fn crc() -> Crc {
     Crc::new(Crc::KNOWN[0])

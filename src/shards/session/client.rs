@@ -14,7 +14,7 @@ mod flow;
 mod info;
 mod leaf;
 mod login;
-mod mqtt;
+pub(crate) mod mqtt;
 mod reload;
 mod role;
 mod trace;

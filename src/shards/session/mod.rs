@@ -10,7 +10,6 @@
 //! | `client` | a NATS or MQTT client |
 //! | `internal_client` | the server as a client of its own system account |
 //! | `home` | the streams of an account |
-//! | `agent` | speaks for the MQTT clients of an account to their store |
 //! | `coordinator` | the server as a member of a JetStream cluster |
 //! | `route` | a link to another server: a route, a leaf node or a gateway |
 //!
@@ -32,9 +31,8 @@
 //! [`ConnectionId`], those of its subscriptions, and a memo of the answer cache that may be out of
 //! date.
 
-pub(crate) mod agent;
 mod carry;
-mod client;
+pub(crate) mod client;
 mod client_event;
 pub mod close;
 mod connected_user;
@@ -60,8 +58,8 @@ pub mod status;
 mod subscriptions;
 pub mod throttle;
 
-use agent::Agent;
 use client::Client;
+use client::mqtt::agent::Agent;
 use close::CloseReason;
 use coordinator::ClusterCoordinator;
 use home::AccountHome;

@@ -14,9 +14,9 @@
 
 mod holds;
 
-use crate::session::client::mqtt::agent::is_for_api_answers;
 use super::role::Context;
 use super::subscriptions::{Subscribe, Subscriptions};
+use crate::session::client::mqtt::agent::is_for_api_answers;
 use holds::{Burst, Holds};
 use std::collections::BTreeSet;
 use trunkline_base::budget::price;

@@ -16,11 +16,11 @@ use trunkline::jetstream::foreign::survey::Survey;
 use trunkline::jetstream::foreign::{Checksum, meta, progress, sources};
 use trunkline::jetstream::json::Time;
 use trunkline::jetstream::stream::SourcePositions;
-use trunkline::stan::file_store::ServerInfo;
-use trunkline::stan::file_store::durables::Durables;
-use trunkline::stan::file_store::records::{Crc, VERSION};
-use trunkline::stan::file_store::sealing::{ChannelKey, seems_sealed};
-use trunkline::stan::file_store::slice::{Item, Slice};
+use trunkline::migration::streaming_server::ServerInfo;
+use trunkline::migration::streaming_server::durables::Durables;
+use trunkline::migration::streaming_server::records::{Crc, VERSION};
+use trunkline::migration::streaming_server::sealing::{ChannelKey, seems_sealed};
+use trunkline::migration::streaming_server::slice::{Item, Slice};
 use trunkline::wire::s2::S2;
 
 fn packed(plain: &[u8]) -> Vec<u8> {

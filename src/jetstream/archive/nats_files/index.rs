@@ -1,7 +1,6 @@
 //! `msgs/index.db` of nats-server, versions 1 to 4. It says which messages of the blocks are alive:
 //! removals by limits leave no other trace. It holds only if nothing was written after it.
 
-use trunkline_migration::nats_server::sealing::Seed;
 use super::{CHECKSUM_BYTES, Checksum, take_array, take_signed, unsigned_time};
 use std::collections::BTreeMap;
 use trunkline_log::Sequence;
@@ -28,19 +27,22 @@ pub struct IndexedBlock {
     deleted: BTreeMap<Sequence, Box<[u8]>>,
 }
 
+/// Decrypts the index of an encrypted store. It returns `None` if the key is wrong.
+pub type Decrypt<'a> = dyn Fn(&[u8]) -> Option<Vec<u8>> + 'a;
+
 const MAGIC: u8 = 11;
 const SET_MAGIC: u8 = 22;
 
 impl Index {
     /// `None` if the file is damaged, contradicts itself, or has another version. nats-server does
     /// without it then.
-    pub fn read(file: &[u8], stream: &str, seed: Option<&Seed>) -> Option<Index> {
+    pub fn read(file: &[u8], stream: &str, decrypt: Option<&Decrypt<'_>>) -> Option<Index> {
         let (content, expected) = file.split_last_chunk()?;
         if Checksum::named(stream).of(&[content]) != *expected {
             return None;
         }
-        match seed {
-            Some(seed) => Index::parse(&seed.open(content)?),
+        match decrypt {
+            Some(decrypt) => Index::parse(&decrypt(content)?),
             None => Index::parse(content),
         }
     }

@@ -9,7 +9,7 @@ use crate::config::{self, AccountLimits, ServerLimits, Storage, StreamConfig};
 use crate::consumer::config::{self as consumer, ConsumerConfig, Surroundings};
 use crate::errors::ApiError;
 use crate::json::{self, Time, UnknownFields};
-use crate::stream::{PortableConsumer, PortableStream};
+use crate::portable::{PortableConsumer, PortableStream};
 use data_encoding::HEXLOWER;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,15 +1,13 @@
-//! The files in which nats-server keeps a stream, as bytes. *In commands that move a store.*
+//! The files in which nats-server keeps a stream, as bytes. A backup of its versions up to 2.14 is
+//! a tar file of them. The crate `migration` uses them too, and has the formats that no restore
+//! needs.
 //!
 //! | file | what is in it |
 //! |---|---|
 //! | [`block`] | `msgs/N.blk`: records of messages, perhaps compressed |
 //! | [`index`] | `msgs/index.db`: which messages are alive |
-//! | [`survey`] | the same from the blocks, if the index is behind |
 //! | [`meta`] | `meta.inf` and `meta.sum`: configurations |
 //! | [`progress`] | `o.dat`: how far a consumer is |
-//! | [`sources`] | `sources.db`: how far the sources are |
-//! | [`sealing`] | `*.key`: encryption |
-//! | [`mqtt`] | the messages of the streams for MQTT |
 //!
 //! Invariant: the files may be damaged or may lie. No count or length from a file is used before
 //! it has been compared with what is left.
@@ -17,11 +15,7 @@
 pub mod block;
 pub mod index;
 pub mod meta;
-pub mod mqtt;
 pub mod progress;
-pub mod sealing;
-pub mod sources;
-pub mod survey;
 
 use highway::{HighwayHash, HighwayHasher, Key};
 use sha2::{Digest, Sha256};

@@ -1,20 +1,14 @@
 //! What is written is read again, and no bytes make a reader panic. Files of the real nats-server
 //! are in `tests/ordinary/migration`.
 
-use super::block::{self, Content, Record, Records};
+use super::block::{self, Records};
 use super::index::Index;
-use trunkline_migration::nats_server::sealing::{Owner, Seed};
-use trunkline_migration::nats_server::survey::Survey;
 use super::{Checksum, meta, progress};
-use trunkline_migration::nats_server::sources;
-use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{ConsumerState, PortableProgress};
 use crate::json::Nanos;
-use crate::stream::SourcePositions;
 use proptest::prelude::*;
 use trunkline_base::subject::Subject;
-use trunkline_configuration::config::{StoreCipher, StoreKeys};
 use trunkline_log::NewMessage;
 use trunkline_log::codec::Put;
 use trunkline_protocols::wire::s2::S2;
@@ -113,59 +107,6 @@ fn a_compressed_block_is_read_whatever_length_it_says() {
     }
 }
 
-#[test]
-fn a_survey_applies_tombstones_and_limits() {
-    let config = StreamConfig {
-        max_msgs: 3,
-        max_bytes: -1,
-        max_msgs_per_subject: 2,
-        ..StreamConfig::default()
-    };
-    let record = |sequence, content| Record {
-        sequence,
-        time: 0,
-        content,
-    };
-    let messages = ["c", "b", "a", "b", "a", "a"].map(|name| Content::Message(message(name)));
-    let mut survey = Survey::new(&config);
-    survey.add_block([record(4, Content::Tombstone)].into_iter());
-    survey.add_block((1..).zip(messages).map(|(at, one)| record(at, one)));
-    let alive = (1..=6).filter(|sequence| survey.is_alive(*sequence));
-    assert_eq!(alive.collect::<Vec<_>>(), [2, 5, 6]);
-}
-
-#[test]
-fn only_the_right_key_and_owner_open_a_key_file() {
-    for cipher in [StoreCipher::ChaCha, StoreCipher::Aes] {
-        let keys = |key: &str, previous: &str| StoreKeys {
-            key: Some(key.to_owned()),
-            previous: Some(previous.to_owned()),
-            cipher,
-        };
-        let (owner, random) = (Owner::Block("S", 1), ([1; 32], [2; 24]));
-        let (seed, file) = Seed::create(&keys("old", ""), "A", owner, random).unwrap();
-        let read = Seed::read(&file, &keys("new", "old"), "A", owner).expect("the previous key");
-        assert_eq!(read.open(&seed.seal(b"text", &[3; 24])).unwrap(), b"text");
-        assert!(Seed::read(&file, &keys("new", ""), "A", owner).is_none());
-        assert!(Seed::read(&file, &keys("old", ""), "A", Owner::Block("S", 2)).is_none());
-    }
-}
-
-#[test]
-fn headers_move_the_positions_of_sources() {
-    let mut positions = SourcePositions::default();
-    for value in ["A 3 > > a.1 id1", "B 9 b.* >", "A 4 > > a.2 id2", "C 1"] {
-        let block = format!("NATS/1.0\r\nNats-Stream-Source: {value}\r\n\r\n");
-        sources::follow(&mut positions, block.as_bytes());
-    }
-    let expected = [("A > >", 4, "id2"), ("B b.* >", 9, "")];
-    let expected = expected.map(|(key, at, identity)| (key.into(), (at, identity.into())));
-    assert_eq!(positions.0, expected.into());
-    let file = sources::write(&positions, 20);
-    assert_eq!(sources::read(&file), Some((positions, 21)));
-    assert!((0..file.len()).all(|cut| sources::read(&file[..cut]).is_none()));
-}
-
 proptest! {
     #[test]
     fn progress_that_fits_goes_there_and_back(
@@ -197,7 +138,6 @@ proptest! {
         let index = behind(&[11, version]);
         Index::read(&[&index, &Checksum::named("S").of(&[&index])[..]].concat(), "S", None);
         progress::read(&behind(&[22, 2]));
-        sources::read(&behind(&[1]));
         prop_assert!(meta::read_stream("S", &bytes, &mut Vec::new()).is_err());
     }
 }

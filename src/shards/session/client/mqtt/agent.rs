@@ -61,7 +61,7 @@ pub struct Uplinks {
     /// The accounts whose uplinks have something to do.
     pub(crate) due: VecDeque<AccountId>,
     /// Buffers for the subject, the headers and the tail of a published message.
-    pub(super) scratch: [Vec<u8>; 3],
+    pub(in crate::session) scratch: [Vec<u8>; 3],
 }
 
 /// What an agent and its connections share.
@@ -73,10 +73,10 @@ pub(crate) struct Uplink {
     pub(crate) has_news: bool,
     /// The next slot whose connection is told of a new generation, or of a refusal.
     pub(crate) renews_from: Option<Slot>,
-    pub(super) connections: usize,
+    pub(in crate::session) connections: usize,
     /// Whether the session store has answered on this channel, and when it last did.
-    pub(super) is_open: bool,
-    pub(super) heard_at: Now,
+    pub(in crate::session) is_open: bool,
+    pub(in crate::session) heard_at: Now,
     /// How often in a row JetStream has refused to create the stream.
     refusals: u32,
     /// The connections that are not read until the channel is not congested.
@@ -84,7 +84,7 @@ pub(crate) struct Uplink {
     /// The unconfirmed `Leave` requests, each with the offset of the channel behind it.
     farewells: VecDeque<(u64, Box<[u8]>)>,
     /// Why the stream could not be created.
-    pub(super) trouble: String,
+    pub(in crate::session) trouble: String,
 }
 
 #[derive(Debug)]
@@ -107,7 +107,7 @@ impl Uplinks {
     }
 
     #[inline]
-    pub(super) fn of(&mut self, account: AccountId) -> &mut Uplink {
+    pub(in crate::session) fn of(&mut self, account: AccountId) -> &mut Uplink {
         self.by_account.entry(account).or_default()
     }
 
@@ -124,14 +124,14 @@ impl Uplinks {
 
 impl Uplink {
     /// Sends the last request of a connection, on a later channel again if need be.
-    pub(super) fn say_farewell(&mut self, request: &Request<'_>) {
+    pub(in crate::session) fn say_farewell(&mut self, request: &Request<'_>) {
         self.channel.push(request);
         self.farewells
             .push_back((self.channel.end(), packed(request)));
     }
 
     /// Reads no more from a connection, until it lifts that itself or the channel has room again.
-    pub(super) fn hold(&mut self, sender: Sender, router: &mut Router) {
+    pub(in crate::session) fn hold(&mut self, sender: Sender, router: &mut Router) {
         router.outboxes.pause(sender, Pause::Held);
         if self.channel.is_congested() && self.held.last() != Some(&sender) {
             self.held.push(sender);
@@ -139,25 +139,29 @@ impl Uplink {
     }
 
     /// Whether the stream does not exist, and cannot be created.
-    pub(super) fn is_refused(&self) -> bool {
+    pub(in crate::session) fn is_refused(&self) -> bool {
         self.refusals >= REFUSALS_MAX
     }
 
     /// Whether so much waits that no further connection is let in.
-    pub(super) fn is_overloaded(&self) -> bool {
+    pub(in crate::session) fn is_overloaded(&self) -> bool {
         const WAITING_BYTES_MAX: u64 = 32 << 20;
         self.channel.end() - self.channel.confirmed() > WAITING_BYTES_MAX
     }
 }
 
 /// A random number that is not 0.
-pub(super) fn draw(router: &mut Router) -> u64 {
+pub(in crate::session) fn draw(router: &mut Router) -> u64 {
     u64::from(router.draw(u32::MAX)) << 32 | u64::from(router.draw(u32::MAX) + 1)
 }
 
 impl Agent {
     /// Makes the agent of an account, on a connection whose outbox is open.
-    pub(super) fn new(id: ConnectionId, account: AccountId, context: &mut Context<'_>) -> Agent {
+    pub(in crate::session) fn new(
+        id: ConnectionId,
+        account: AccountId,
+        context: &mut Context<'_>,
+    ) -> Agent {
         context.router.outboxes.open_sink(id.slot);
         let (number, now) = (draw(context.router), context.now);
         context.requests.uplinks.of(account).channel.agent = number;
@@ -336,7 +340,7 @@ fn answers_of(agent: u64) -> String {
 }
 
 /// Whether an agent gets JetStream's answers at this subject. It reads no frames there.
-pub(super) fn is_for_api_answers(subject: &[u8]) -> bool {
+pub(in crate::session) fn is_for_api_answers(subject: &[u8]) -> bool {
     let rest = subject.strip_prefix(PRIVATE_PREFIX.as_bytes());
     rest.is_some_and(|rest| rest.starts_with(b"agent.") && rest.ends_with(b".api"))
 }

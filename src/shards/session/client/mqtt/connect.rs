@@ -5,8 +5,8 @@
 
 use super::publish::{ALIASES_MAX, TOO_LARGE};
 use super::{PENDING_MAX, Stage, options_of};
-use crate::session::client::mqtt::agent;
 use crate::session::client::Client;
+use crate::session::client::mqtt::agent;
 use crate::session::role::{Context, Handled};
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;

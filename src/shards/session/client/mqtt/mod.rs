@@ -10,6 +10,7 @@
 //! | `publish` | `PUBLISH` and acknowledgements |
 //! | `subscribe` | filters |
 //! | `session_store` | requests to the store, and its news |
+//! | `agent` | the session that speaks to the store for all devices of an account, and its uplink |
 //!
 //! Invariants
 //! - Answers leave in the order of their packets, each after the session store's answer if it needs
@@ -17,6 +18,7 @@
 //! - A device whose request may be lost is closed. Its client then sends it again. A request for
 //!   which the client awaits no answer never closes it.
 
+pub(crate) mod agent;
 mod connect;
 mod publish;
 mod session_store;

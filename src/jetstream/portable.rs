@@ -1,0 +1,59 @@
+//! All of a stream but its messages, as plain values that can move between two kinds of store. *In
+//! a restore, and in commands that move a store.*
+
+use crate::config::StreamConfig;
+use crate::consumer::PortableProgress;
+use crate::consumer::config::ConsumerConfig;
+use crate::json::Time;
+use std::collections::BTreeMap;
+use trunkline_log::Sequence;
+
+#[derive(Clone, Debug)]
+pub struct PortableStream {
+    pub config: StreamConfig,
+    pub created: Time,
+    pub consumers: BTreeMap<String, PortableConsumer>,
+    pub sources: SourcePositions,
+    /// The states of its service, such as MQTT sessions, by their names.
+    pub sessions: BTreeMap<Box<[u8]>, Vec<u8>>,
+    /// The last sequence that was used, and its time.
+    pub last: Sequence,
+    pub last_time: u64,
+}
+
+#[derive(Clone, Debug)]
+pub struct PortableConsumer {
+    pub config: ConsumerConfig,
+    pub created: Time,
+    /// `None`: it has yet to find the start of its deliver policy.
+    pub progress: Option<PortableProgress>,
+}
+
+/// For the key of each source, the last sequence of its origin that the stream has, and the
+/// identity of that origin.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SourcePositions(pub BTreeMap<Vec<u8>, (Sequence, Vec<u8>)>);
+
+impl PortableStream {
+    /// A stream that has had no messages and no consumers.
+    pub fn new(config: StreamConfig, created: Time) -> PortableStream {
+        PortableStream {
+            config,
+            created,
+            consumers: BTreeMap::new(),
+            sources: SourcePositions::default(),
+            sessions: BTreeMap::new(),
+            last: 0,
+            last_time: 0,
+        }
+    }
+
+    /// To be called once `last` is known: see [`PortableProgress::fit`].
+    pub fn fit_consumers(&mut self) {
+        for consumer in self.consumers.values_mut() {
+            if let Some(progress) = &mut consumer.progress {
+                progress.fit(&consumer.config, self.last);
+            }
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! The log of a session store, for a program that reads or writes it while no store runs.
+//!
+//! The log has the messages under [`QUEUED`] and [`RETAINED`], and one state for each persistent
+//! session. A state is a run of [`Note`]s.
+
+use super::records::{Note, Sent, Subscription};
+use super::session::{Kept, Session};
+use super::{number_in, state_of};
+use trunkline_log::{SavedState, Sequence};
+
+/// The prefix of the subjects of queued messages, as in nats-server.
+pub const QUEUED: &[u8] = b"$MQTT.msgs.";
+/// The prefix of the subjects of retained messages, as in nats-server.
+pub const RETAINED: &[u8] = b"$MQTT.rmsgs.";
+
+/// Returns the name and the value of the state of a session that has had these notes. The first is
+/// a [`Note::Held`]. Each session of a log has another `number`, from 1 on.
+pub fn session_state(number: u64, notes: &[Note<'_>]) -> (Vec<u8>, Vec<u8>) {
+    let mut session = Session::default();
+    session.kept.get_or_insert_default();
+    notes.iter().for_each(|note| session.apply(note));
+    (state_of(number), session.whole())
+}
+
+/// A session or a shared subscription as the log has it. It is always persistent.
+#[derive(Debug)]
+pub struct StoredSession(Session);
+
+impl StoredSession {
+    /// Returns `None` if the state of this name is no session, or cannot be read.
+    pub fn read(name: &[u8], saved: &SavedState) -> Option<StoredSession> {
+        Session::read(number_in(name)?, saved).map(StoredSession)
+    }
+
+    pub fn client_id(&self) -> &[u8] {
+        &self.0.id
+    }
+
+    /// Returns the name and the pattern, if it is a shared subscription.
+    pub fn as_group(&self) -> Option<(&[u8], &[u8])> {
+        self.0.as_group()
+    }
+
+    pub fn has_will(&self) -> bool {
+        self.0.will.is_some()
+    }
+
+    /// Whether the session ends some time after its connection.
+    pub fn expires(&self) -> bool {
+        self.0.ends()[1].is_some()
+    }
+
+    /// Whether the session is over at `now`, in nanoseconds since the Unix epoch. A connection that
+    /// holds it counts as just closed.
+    pub fn has_ended(&self, now: u64) -> bool {
+        match self.0.is_held() {
+            true => self.0.terms.expiry_seconds == 0,
+            false => self.0.ends()[1].is_some_and(|at| at <= now),
+        }
+    }
+
+    /// Whether messages may be queued for a subscription that one of QoS 0 has replaced.
+    pub fn has_replaced_queue(&self) -> bool {
+        let kept = self.kept();
+        kept.replaced.iter().any(|(.., end)| *end > kept.next)
+    }
+
+    /// Whether the client has published a message of QoS 2 that it has not released.
+    pub fn has_unreleased_publish(&self) -> bool {
+        !self.kept().accepted.is_empty()
+    }
+
+    /// Returns the subscriptions, each with the sequence at which its queue begins.
+    pub fn subscriptions(&self) -> impl Iterator<Item = (Subscription<'_>, Sequence)> {
+        let kept = self.kept();
+        (kept.subscriptions()).map(|(subscription, since)| (subscription, kept.next.max(since)))
+    }
+
+    /// Returns the deliveries that the client has not acknowledged, the oldest first.
+    pub fn in_flight(&self) -> impl Iterator<Item = &Sent> {
+        self.0.in_flight()
+    }
+
+    fn kept(&self) -> &Kept {
+        self.0
+            .kept
+            .as_ref()
+            .expect("a stored session is persistent")
+    }
+}
