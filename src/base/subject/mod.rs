@@ -21,6 +21,15 @@ pub use pattern_set::{PatternSet, SHARE_PREFIX};
 pub use relation::{covers, intersection, matches};
 pub use transform::{Reason, Transform, TransformError, numbered, unnumbered};
 
+/// Begins the reply subject that the server gives to a request that passes a service import.
+pub const IMPORTED_REPLY_PREFIX: &[u8] = b"_R_.";
+
+/// Whether this is the reply subject of a request that has passed a service import.
+#[inline]
+pub fn is_imported_reply(subject: &[u8]) -> bool {
+    subject.starts_with(IMPORTED_REPLY_PREFIX)
+}
+
 /// The subject of a message that can be routed: at least one token, none empty, at most
 /// [`SUBJECT_BYTES_MAX`] bytes.
 ///

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, Slot};
-use trunkline_base::subject::{has_white_space, tokens};
+use trunkline_base::subject::{IMPORTED_REPLY_PREFIX, has_white_space, tokens};
 
 /// Ends the third token of the reply subjects that are announced.
 pub const PULL_MARK: u8 = b'_';
@@ -142,6 +142,6 @@ impl Router {
 
 /// The token that names a pull in its reply subject. `None` for any other subject.
 fn name_of_pull(subject: &[u8]) -> Option<&[u8]> {
-    let name = tokens(subject.strip_prefix(b"_R_.")?).nth(1)?;
+    let name = tokens(subject.strip_prefix(IMPORTED_REPLY_PREFIX)?).nth(1)?;
     name.ends_with(&[PULL_MARK]).then_some(name)
 }

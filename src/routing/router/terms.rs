@@ -5,7 +5,7 @@ use crate::auth::Permissions;
 use crate::links::SizeLimit;
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
-use trunkline_base::subject::{Pattern, covers, intersection};
+use trunkline_base::subject::{Pattern, covers, intersection, is_imported_reply};
 use trunkline_configuration::model::SubjectRules;
 use trunkline_protocols::protocol::route::delivery::is_ack;
 
@@ -63,7 +63,7 @@ pub enum SystemApi {
 
 /// The server has chosen such a subject, so no permission can name it.
 fn is_response(subject: &[u8]) -> bool {
-    subject.starts_with(b"_R_.") || is_ack(subject)
+    is_imported_reply(subject) || is_ack(subject)
 }
 
 /// Whether rules allow some subject of a pattern.

@@ -27,13 +27,11 @@ use trunkline_base::limits::{
 };
 use trunkline_base::secrets::Secrets;
 use trunkline_base::slab::Slab;
-use trunkline_base::subject::{Pattern, matches};
+use trunkline_base::subject::{IMPORTED_REPLY_PREFIX, Pattern, is_imported_reply, matches};
 use trunkline_configuration::model::ResponseKind;
 
 const NONE: u32 = u32::MAX;
 
-/// The first token of these reply subjects.
-const REPLY_PREFIX: &[u8] = b"_R_.";
 /// The last token of the subject of a response that is measured.
 const MEASURED: &[u8] = b".T";
 /// Characters of a number: a key of 32 bits and a random part of 64 bits. Every responder knows the
@@ -121,7 +119,7 @@ struct List {
 
 impl Replies {
     pub(super) fn new(mut secrets: Secrets) -> Replies {
-        let mut prefix = REPLY_PREFIX.to_vec();
+        let mut prefix = IMPORTED_REPLY_PREFIX.to_vec();
         write_number(secrets.next_u64(), TOKEN_LEN, &mut prefix);
         prefix.push(b'.');
         Replies {
@@ -419,7 +417,7 @@ fn weight(awaited: &Awaited) -> usize {
 /// Whether messages to a subject are responses that some shard measures.
 #[inline]
 pub fn is_measured(subject: &[u8]) -> bool {
-    subject.starts_with(REPLY_PREFIX) && subject.ends_with(MEASURED)
+    is_imported_reply(subject) && subject.ends_with(MEASURED)
 }
 
 /// Writes the lowest digits of a number, lowest first.

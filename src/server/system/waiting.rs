@@ -11,6 +11,7 @@ use super::catalogue::Service;
 use crate::conversation::ReceivedMessage;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
+use trunkline_base::subject::is_imported_reply;
 
 /// Bytes of waiting requests from the system account: more than 100,000 small ones.
 const OPERATOR_BYTES_MAX: usize = 32 << 20;
@@ -20,10 +21,6 @@ const ACCOUNT_BYTES_MAX: usize = 256 << 10;
 const ACCOUNTS_BYTES_MAX: usize = 16 << 20;
 /// Bytes that a request counts in addition to its own.
 const REQUEST_BYTES: usize = 256;
-
-/// Reply subjects of requests through a service import begin with this. Such requests come from
-/// other accounts.
-const IMPORTED_REPLY: &str = "_R_.";
 
 /// A request, and the service that it is for.
 pub(super) type Request = (Service, ReceivedMessage);
@@ -51,7 +48,8 @@ impl RequestQueues {
     /// Returns the request when its queue is full.
     pub(super) fn add(&mut self, request: Request, system: &str) -> Result<(), Request> {
         let weight = weight(&request);
-        let is_imported = request.1.reply.starts_with(IMPORTED_REPLY);
+        // Such a request comes from another account.
+        let is_imported = is_imported_reply(request.1.reply.as_bytes());
         if !is_imported || account_of(&request.1.subject) == system {
             return self.operators.add(request, OPERATOR_BYTES_MAX);
         }

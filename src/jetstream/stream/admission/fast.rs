@@ -18,6 +18,7 @@ use crate::stream::replies::Replies;
 use serde::Serialize;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use trunkline_base::subject::is_imported_reply;
 use trunkline_log::{Log, Sequence};
 use trunkline_protocols::events::client_info::{ClientInfo, FAST_BATCH_SUFFIX as SUFFIX};
 
@@ -124,7 +125,7 @@ pub(in crate::stream) fn reply_of<'a>(
 
 /// The same for a message that has come through a service import.
 fn original_reply(requester: &[u8], reply: &[u8]) -> Option<Vec<u8>> {
-    if !reply.starts_with(b"_R_.") || memchr::memmem::find(requester, SUFFIX).is_none() {
+    if !is_imported_reply(reply) || memchr::memmem::find(requester, SUFFIX).is_none() {
         return None;
     }
     let requester: ClientInfo = serde_json::from_slice(requester).ok()?;

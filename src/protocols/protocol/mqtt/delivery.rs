@@ -10,6 +10,7 @@ use super::envelope::Envelope;
 use super::properties::{self, Value, put_binary, put_varint, varint_bytes};
 use super::{SubscriptionOptions, Version, sparkplug, topic};
 use data_encoding::BASE64URL_NOPAD;
+use trunkline_base::subject::is_imported_reply;
 
 /// The sid of the subscription for the responses of NATS services.
 pub const RESPONSES_SID: &[u8] = b"~";
@@ -176,7 +177,7 @@ impl Delivery<'_> {
             properties::put(properties::MESSAGE_EXPIRY, left, into);
         }
         // The response topic of another account leads nowhere here.
-        let is_imported = self.reply.starts_with(b"_R_.");
+        let is_imported = is_imported_reply(self.reply);
         if !self.headers.is_empty() && self.headers != super::envelope::OF_QOS_0 {
             self.envelope
                 .put_properties(self.headers, !is_imported, into);

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, Slot};
-use trunkline_base::subject::{Pattern, matches};
+use trunkline_base::subject::{Pattern, is_imported_reply, matches};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::route::marks::Mark;
 use trunkline_protocols::protocol::route::writer;
@@ -81,7 +81,7 @@ impl Router {
         let (link, is_gateway) = (leaf.or(gateway), leaf.is_none());
         // nats-server does not do that with the responses of service imports.
         let publishes_anew = link.is_some_and(|link| !link.is_trunkline && !link.kind.is_leaf())
-            && !reply.starts_with(b"_R_.");
+            && !is_imported_reply(reply);
         let pattern = Pattern::new(reply).filter(|pattern| pattern.is_literal());
         let (Some(slot), Some(pattern)) = (link.map(|link| link.id.slot), pattern) else {
             return;

@@ -6,7 +6,7 @@ use crate::session::port::is_for_session_stores;
 use crate::session::role::Context;
 use std::borrow::Cow;
 use trunkline_base::budget::price;
-use trunkline_base::subject::{Mapped, is_publishable};
+use trunkline_base::subject::{IMPORTED_REPLY_PREFIX, Mapped, is_imported_reply, is_publishable};
 use trunkline_mqtt::records::{Added, Content, Request};
 use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::mqtt::envelope;
@@ -17,7 +17,14 @@ use trunkline_routing::router::Sender;
 
 /// Begin the subjects of the server's own services, and of replies. Their messages are never for
 /// the session store, whatever their headers say.
-const NOT_FOR_STORE: [&[u8]; 6] = [b"$JS.", b"$KV.", b"$O.", b"$SYS.", b"_INBOX.", b"_R_."];
+const NOT_FOR_STORE: [&[u8]; 6] = [
+    b"$JS.",
+    b"$KV.",
+    b"$O.",
+    b"$SYS.",
+    b"_INBOX.",
+    IMPORTED_REPLY_PREFIX,
+];
 
 /// Why a message is not published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +36,7 @@ pub(in crate::session) enum Withheld {
 
 /// Whether only the server may choose such a reply subject.
 pub(in crate::session) fn is_reserved_reply(reply: &[u8]) -> bool {
-    reply.starts_with(b"_R_.")
+    is_imported_reply(reply)
         || is_ack(reply)
         || may_be_marked(reply)
         || is_for_session_stores(reply)
