@@ -1,5 +1,8 @@
 //! Patterns with their owners: the subjects of streams, and the filters of consumers. *Both paths.*
 //!
+//! Unlike the trie of `interest`, this one also finds the patterns that overlap a pattern, for
+//! which each node must be able to list its children.
+//!
 //! A trie of tokens, of which a search visits only the branches that can match. Its nodes are in a
 //! slab, because nested ones would be dropped by recursion, as deep as a client likes.
 //!

@@ -75,3 +75,13 @@ pub mod protocol {
     #[doc(hidden)]
     pub use trunkline_stan::protocol as streaming;
 }
+
+#[cfg(test)]
+mod tests {
+    /// Neither crate depends on the other, so each has a list.
+    #[test]
+    fn shards_and_disk_know_the_same_services() {
+        let (shards, disk) = (trunkline_shards::SERVICES, trunkline_disk::SERVICES);
+        assert_eq!(format!("{shards:?}"), format!("{disk:?}"));
+    }
+}

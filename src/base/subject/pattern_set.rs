@@ -2,6 +2,9 @@
 //! such sets. *Both paths*: asked once for each new subject of a connection, and for each new
 //! answer of `interest`.
 //!
+//! Unlike the other tries of patterns, this one is built at a login and never loses a pattern, so
+//! it needs no owners, counts or free lists.
+//!
 //! The set is a trie of tokens. The rules for queue groups are nats-server's (`client.go`).
 //! A login may bring tens of thousands of tokens, so no node has memory of its own: all tokens are
 //! in one text, and one table finds them.

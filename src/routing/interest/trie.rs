@@ -1,5 +1,8 @@
 //! Wildcard patterns, token by token. *Off the hot path*: used only when no answer is remembered.
 //!
+//! Unlike the other tries of patterns, this one bounds the cost of each walk when a pattern is
+//! added, because a publish cannot be refused for the subscriptions of other clients.
+//!
 //! All edges of the trie are in one hash table with (parent, token) as its key. So a node takes the
 //! memory of its token and a few words, however many children it has. Each layer that has patterns
 //! has a root.

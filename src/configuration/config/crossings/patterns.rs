@@ -1,5 +1,8 @@
 //! Finds patterns that cover or overlap a given one, among thousands.
 //!
+//! Unlike the trie of JetStream, this one never loses a pattern and keeps its children sorted, so
+//! the same file always gives the same error.
+//!
 //! *Control path.* Pure. Exports and imports use it, so that their checks take no longer than
 //! reading the file.
 //!
