@@ -33,7 +33,7 @@ pub fn read<T: DeserializeOwned>(body: &[u8], unknown: UnknownFields) -> Result<
     let value = json_errors::decode(body)?;
     let reader = Reader {
         value: &value,
-        place: Place::Root(""),
+        path: JsonPath::Root(""),
         type_name: None,
         unknown,
     };
@@ -60,38 +60,38 @@ impl Error for Mistake {
 
 /// The way from the whole value to a part of it.
 #[derive(Clone, Copy)]
-enum Place<'a> {
+enum JsonPath<'a> {
     /// The name of the type is known as soon as it asks for its fields.
     Root(&'static str),
-    Field(&'a Place<'a>, &'a str),
-    Item(&'a Place<'a>, usize),
+    Field(&'a JsonPath<'a>, &'a str),
+    Item(&'a JsonPath<'a>, usize),
 }
 
-impl fmt::Display for Place<'_> {
+impl fmt::Display for JsonPath<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Place::Root(type_name) => f.write_str(type_name),
-            Place::Field(parent, name) => write!(f, "{parent}.{name}"),
-            Place::Item(parent, index) => write!(f, "{parent}.{index}"),
+            JsonPath::Root(type_name) => f.write_str(type_name),
+            JsonPath::Field(parent, name) => write!(f, "{parent}.{name}"),
+            JsonPath::Item(parent, index) => write!(f, "{parent}.{index}"),
         }
     }
 }
 
-/// One value and its place.
+/// One value and its path.
 #[derive(Clone, Copy)]
 struct Reader<'de, 'p> {
     value: &'de Value,
-    place: Place<'p>,
+    path: JsonPath<'p>,
     /// Go's name of the type, where it is not that of the plain type.
     type_name: Option<&'static str>,
     unknown: UnknownFields,
 }
 
 impl<'de, 'p> Reader<'de, 'p> {
-    fn part<'q>(self, value: &'de Value, place: Place<'q>) -> Reader<'de, 'q> {
+    fn part<'q>(self, value: &'de Value, path: JsonPath<'q>) -> Reader<'de, 'q> {
         Reader {
             value,
-            place,
+            path,
             type_name: None,
             unknown: self.unknown,
         }
@@ -110,10 +110,10 @@ impl<'de, 'p> Reader<'de, 'p> {
             Value::Array(_) => "array".to_owned(),
             Value::Object(_) => "object".to_owned(),
         };
-        let into = match self.place {
-            Place::Root(_) => "Go value".to_owned(),
-            Place::Field(..) => format!("Go struct field {}", self.place),
-            Place::Item(..) => self.place.to_string(),
+        let into = match self.path {
+            JsonPath::Root(_) => "Go value".to_owned(),
+            JsonPath::Field(..) => format!("Go struct field {}", self.path),
+            JsonPath::Item(..) => self.path.to_string(),
         };
         let type_name = self.type_name.unwrap_or(type_name);
         Mistake(format!(
@@ -256,8 +256,8 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
         names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Mistake> {
-        let reader = match self.place {
-            Place::Root(_) => self.part(self.value, Place::Root(name)),
+        let reader = match self.path {
+            JsonPath::Root(_) => self.part(self.value, JsonPath::Root(name)),
             _ => self,
         };
         let fields = match self.value {
@@ -309,8 +309,8 @@ impl<'de> SeqAccess<'de> for Items<'de, '_> {
         let Some((index, value)) = self.rest.next() else {
             return Ok(None);
         };
-        let place = Place::Item(&self.reader.place, index);
-        seed.deserialize(self.reader.part(value, place)).map(Some)
+        let path = JsonPath::Item(&self.reader.path, index);
+        seed.deserialize(self.reader.part(value, path)).map(Some)
     }
 }
 
@@ -349,7 +349,7 @@ impl<'de> MapAccess<'de> for Fields<'de, '_, '_> {
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Mistake> {
         // serde asks for a value after each key.
         let (name, value) = self.current.unwrap_or(("", &Value::Null));
-        let place = Place::Field(&self.reader.place, name);
-        seed.deserialize(self.reader.part(value, place))
+        let path = JsonPath::Field(&self.reader.path, name);
+        seed.deserialize(self.reader.part(value, path))
     }
 }

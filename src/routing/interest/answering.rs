@@ -212,7 +212,7 @@ impl Interest {
             let mut at = wanted.plain;
             while at != NONE {
                 scratch.plain.push(at);
-                at = own.subscriptions[at].place.next();
+                at = own.subscriptions[at].position.next();
             }
         }
         let recipients = scratch.patterns.len() + scratch.plain.len() + scratch.links.len();

@@ -14,7 +14,7 @@ use super::popularity::announced;
 use super::prefixed::Prefixed;
 use super::remote::Remote;
 use super::space::Layer;
-use super::subscribers::{Place, Subscription};
+use super::subscribers::{ListPosition, Subscription};
 use super::{Interest, NONE, PatternId, SubscriptionId};
 use crate::account::{Accounts, StreamImport};
 use std::sync::Arc;
@@ -222,30 +222,30 @@ impl Interest {
         let subscriptions = &mut self.own.subscriptions;
         let id = subscriptions.next_key();
         let is_first = self.patterns[pattern].plain == NONE;
-        let (place, weight) = if wish.queue.is_empty() {
+        let (position, weight) = if wish.queue.is_empty() {
             let next = std::mem::replace(&mut self.patterns[pattern].plain, id);
             let mut before = 0;
             if next != NONE {
-                subscriptions[next].place.set_previous(id);
+                subscriptions[next].position.set_previous(id);
                 let others = slots(subscriptions, next);
                 before = self.popularity.join(pattern, wish.slot, others) - 1;
             }
             let previous = NONE;
-            let place = Place::Plain { next, previous };
-            (place, change_of(before, before + 1))
+            let position = ListPosition::Plain { next, previous };
+            (position, change_of(before, before + 1))
         } else {
             let (group, index) = self.own.groups.join(pattern, wish.queue, id);
             let weight = self.own.groups.get(group).weight();
             if matches!(key.text, Text::Wildcard(_)) {
                 self.popularity.join_group(pattern, wish.slot);
             }
-            (Place::Member { group, index }, Some(weight))
+            (ListPosition::Member { group, index }, Some(weight))
         };
         let given = subscriptions.insert(Subscription {
             slot: wish.slot,
             sid: SmallBytes::new(wish.sid),
             pattern,
-            place: place.pack(),
+            position: position.pack(),
         });
         debug_assert_eq!(given, id, "the slab has foretold it");
         self.tallies.begin(id);
@@ -270,11 +270,11 @@ impl Interest {
         };
         self.tallies.end(id);
         let subscriptions = &mut self.own.subscriptions;
-        match gone.place.unpack() {
-            Place::Member { group, index } => {
+        match gone.position.unpack() {
+            ListPosition::Member { group, index } => {
                 let groups = &mut self.own.groups;
                 if let Some(moved) = groups.leave(group, index) {
-                    subscriptions[moved].place = gone.place;
+                    subscriptions[moved].position = gone.position;
                 }
                 let queue = groups.get(group).name.clone();
                 let weight = groups.get(group).weight();
@@ -282,14 +282,14 @@ impl Interest {
                 self.popularity.leave_group(gone.pattern, gone.slot);
                 self.changed(gone.pattern, &queue, Some(weight), announce);
             }
-            Place::Plain { next, previous } => {
+            ListPosition::Plain { next, previous } => {
                 let first = &mut self.patterns[gone.pattern].plain;
                 match previous {
                     NONE => *first = next,
-                    previous => subscriptions[previous].place.set_next(next),
+                    previous => subscriptions[previous].position.set_next(next),
                 }
                 if next != NONE {
-                    subscriptions[next].place.set_previous(previous);
+                    subscriptions[next].position.set_previous(previous);
                 }
                 let mut left = 0;
                 if *first != NONE {
@@ -457,7 +457,7 @@ fn slots(
 ) -> impl Iterator<Item = Slot> + Clone {
     std::iter::from_fn(move || {
         let subscription = subscriptions.get(at)?;
-        at = subscription.place.next();
+        at = subscription.position.next();
         Some(subscription.slot)
     })
 }

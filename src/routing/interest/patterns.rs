@@ -34,7 +34,7 @@ pub(super) struct Wanted {
     text: SmallBytes<22>,
     /// The other shards that have plain subscriptions.
     pub(super) shards: ShardSet,
-    /// The first plain subscription of this shard. [`super::subscribers::Place`] leads to the next.
+    /// The first plain subscription of this shard. Its `ListPosition` leads to the next.
     /// In the layer of links, the first entry of `remote`.
     pub(super) plain: SubscriptionId,
     /// The number of the layer, and [`WILDCARD`].

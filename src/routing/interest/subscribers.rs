@@ -50,12 +50,12 @@ pub struct Subscription {
     /// What its client calls it.
     pub sid: SmallBytes<14>,
     pub(super) pattern: PatternId,
-    pub(super) place: PackedPlace,
+    pub(super) position: PackedListPosition,
 }
 
 /// Where a subscription is listed.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Place {
+pub(super) enum ListPosition {
     /// In the list of its pattern's plain subscriptions, between these two. Either may be [`NONE`].
     Plain { next: u32, previous: u32 },
     /// In the list of its queue group's members.
@@ -64,27 +64,29 @@ pub(super) enum Place {
 
 const _: () = assert!(size_of::<Subscription>() <= 32, "there may be millions");
 
-/// A [`Place`] in eight bytes. Numbers of subscriptions and of members are below [`MEMBER`].
+/// A [`ListPosition`] in eight bytes. Numbers of subscriptions and members are below [`MEMBER`].
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PackedPlace(u32, u32);
+pub(super) struct PackedListPosition(u32, u32);
 
 /// Marks the index of a member.
 const MEMBER: u32 = 1 << 31;
 
-impl Place {
-    pub(super) fn pack(self) -> PackedPlace {
+impl ListPosition {
+    pub(super) fn pack(self) -> PackedListPosition {
         match self {
-            Place::Plain { next, previous } => PackedPlace(next, previous),
-            Place::Member { group, index } => PackedPlace(group, index | MEMBER),
+            ListPosition::Plain { next, previous } => PackedListPosition(next, previous),
+            ListPosition::Member { group, index } => PackedListPosition(group, index | MEMBER),
         }
     }
 }
 
-impl PackedPlace {
-    pub(super) fn unpack(self) -> Place {
+impl PackedListPosition {
+    pub(super) fn unpack(self) -> ListPosition {
         match self {
-            PackedPlace(next, previous @ (..MEMBER | NONE)) => Place::Plain { next, previous },
-            PackedPlace(group, marked) => Place::Member {
+            PackedListPosition(next, previous @ (..MEMBER | NONE)) => {
+                ListPosition::Plain { next, previous }
+            }
+            PackedListPosition(group, marked) => ListPosition::Member {
                 group,
                 index: marked & !MEMBER,
             },
@@ -182,9 +184,9 @@ impl Subscribers {
 
     /// The queue group of a subscription. Empty for a plain one.
     pub(super) fn queue_of(&self, id: SubscriptionId) -> &[u8] {
-        match self.subscriptions[id].place.unpack() {
-            Place::Plain { .. } => b"",
-            Place::Member { group, .. } => &self.groups.get(group).name,
+        match self.subscriptions[id].position.unpack() {
+            ListPosition::Plain { .. } => b"",
+            ListPosition::Member { group, .. } => &self.groups.get(group).name,
         }
     }
 

@@ -57,7 +57,7 @@ pub(super) struct Shift<'a> {
 
 /// How far a list of the book has come.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Place {
+pub(super) struct BookCursor {
     is_among_leafs: bool,
     last: Box<[u8]>,
 }
@@ -191,19 +191,22 @@ impl Book {
     }
 
     /// The next name of a link's list. A name may come twice.
-    pub(super) fn next(&self, place: &mut Place, listener: Listener<'_>) -> Option<&[u8]> {
+    pub(super) fn next(&self, cursor: &mut BookCursor, listener: Listener<'_>) -> Option<&[u8]> {
         fn after<'b, T>(all: &'b BTreeMap<Box<[u8]>, T>, last: &[u8]) -> Option<&'b [u8]> {
             let mut later = all.range::<[u8], _>((Bound::Excluded(last), Bound::Unbounded));
             later.next().map(|(name, _)| &**name)
         }
         // Routes hear of the clients from `links`.
-        let has_inner = !place.is_among_leafs && listener.kind != LinkKind::Route;
-        let mut next = after(&self.inner, &place.last).filter(|_| has_inner);
+        let has_inner = !cursor.is_among_leafs && listener.kind != LinkKind::Route;
+        let mut next = after(&self.inner, &cursor.last).filter(|_| has_inner);
         if next.is_none() && !listener.is_isolated {
-            let was_among_leafs = std::mem::replace(&mut place.is_among_leafs, true);
-            next = after(&self.leafs, if was_among_leafs { &place.last } else { b"" });
+            let was_among_leafs = std::mem::replace(&mut cursor.is_among_leafs, true);
+            next = after(
+                &self.leafs,
+                if was_among_leafs { &cursor.last } else { b"" },
+            );
         }
-        place.last = next?.into();
+        cursor.last = next?.into();
         next
     }
 }
@@ -298,8 +301,8 @@ mod tests {
                 prop_assert!(!is_covered || heard(&book, name) == before);
             }
             for listener in listeners() {
-                let mut place = Place::default();
-                let listed: Vec<_> = std::iter::from_fn(|| book.next(&mut place, listener)).collect();
+                let mut cursor = BookCursor::default();
+                let listed: Vec<_> = std::iter::from_fn(|| book.next(&mut cursor, listener)).collect();
                 let is_missing = |name| book.weight(name, listener) > 0 && !listed.contains(&name);
                 prop_assert!(!NAMES.into_iter().any(is_missing));
             }

@@ -28,7 +28,7 @@ use book::{Book, Listener};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use telling::Standing;
+use telling::ImplicitInterest;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::route::marks::Mark;
@@ -58,7 +58,7 @@ struct Leafs {
     open: BTreeSet<Slot>,
     isolated: BTreeSet<Slot>,
     by_origin: BTreeSet<(Arc<[u8]>, Slot)>,
-    standing: Standing,
+    implicit: ImplicitInterest,
 }
 
 /// What the line of a message has said beside the message, while it is being routed.
@@ -239,7 +239,7 @@ impl Router {
         };
         if let Some(account) = edge.account.filter(is_deserted) {
             let leafs = relay.leafs.remove(&account).unwrap_or_default();
-            self.shift_standing(account, &leafs.standing, &Standing::default());
+            self.shift_implicit_interest(account, &leafs.implicit, &ImplicitInterest::default());
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Invariant: a line is written only if it changes what the other server knows. While a link gets
 //! its list, a line may come twice.
 
-use super::book::{self, Book, Place, Shift};
+use super::book::{self, Book, BookCursor, Shift};
 use super::{Links, OpenLink, Router};
 use crate::account::{Accounts, ServiceImports};
 use crate::interest::Entry;
@@ -35,12 +35,12 @@ type Tagged = (AccountId, Box<[u8]>, Box<[u8]>);
 #[derive(Clone, Debug, Default)]
 pub struct RelayCursor {
     account: AccountId,
-    place: Place,
+    book: BookCursor,
 }
 
 /// The patterns that an account takes from leaf nodes without a subscription.
 #[derive(Debug, Default)]
-pub(super) struct Standing {
+pub(super) struct ImplicitInterest {
     patterns: BTreeSet<Box<[u8]>>,
     made_from: Option<(Arc<ServiceImports>, Arc<Mappings>)>,
 }
@@ -168,7 +168,12 @@ impl Router {
     /// Tells the leaf nodes of an account of its service imports and mappings, if these are new,
     /// and of the subject that finds loops. Imports of the JetStream API are in the queue group
     /// `api_group`, unless that is empty.
-    pub fn renew_standing(&mut self, account: AccountId, loop_subject: &[u8], api_group: &[u8]) {
+    pub fn renew_implicit_interest(
+        &mut self,
+        account: AccountId,
+        loop_subject: &[u8],
+        api_group: &[u8],
+    ) {
         let accounts = Arc::clone(self.interest.accounts());
         let leafs = self
             .links
@@ -181,7 +186,7 @@ impl Router {
         let is_current = |(services, mappings): &(Arc<ServiceImports>, Arc<Mappings>)| {
             Arc::ptr_eq(services, &own.services) && Arc::ptr_eq(mappings, &own.mappings)
         };
-        if leafs.standing.made_from.as_ref().is_some_and(is_current) {
+        if leafs.implicit.made_from.as_ref().is_some_and(is_current) {
             return;
         }
         let imports = own
@@ -193,27 +198,27 @@ impl Router {
             });
         let mappings = own.model().mappings.iter().map(|it| it.source.as_bytes());
         let patterns = imports.chain(mappings.chain([loop_subject]).map(Box::from));
-        let after = Standing {
+        let after = ImplicitInterest {
             patterns: patterns.collect(),
             made_from: Some((Arc::clone(&own.services), Arc::clone(&own.mappings))),
         };
-        let before = std::mem::take(&mut leafs.standing);
-        self.shift_standing(account, &before, &after);
+        let before = std::mem::take(&mut leafs.implicit);
+        self.shift_implicit_interest(account, &before, &after);
         if let Some(leafs) = self
             .links
             .relay
             .as_mut()
             .and_then(|it| it.leafs.get_mut(&account))
         {
-            leafs.standing = after;
+            leafs.implicit = after;
         }
     }
 
-    pub(super) fn shift_standing(
+    pub(super) fn shift_implicit_interest(
         &mut self,
         account: AccountId,
-        before: &Standing,
-        after: &Standing,
+        before: &ImplicitInterest,
+        after: &ImplicitInterest,
     ) {
         for name in after.patterns.difference(&before.patterns) {
             self.shift_inner(account, name, Source::Account, [0, 1]);
@@ -341,10 +346,10 @@ impl Telling<'_> {
             return None;
         }
         if cursor.account != *account {
-            (cursor.account, cursor.place) = (*account, Place::default());
+            (cursor.account, cursor.book) = (*account, BookCursor::default());
         }
-        let Some(name) = book.next(&mut cursor.place, link.listener()) else {
-            (cursor.account, cursor.place) = (AccountId(account.0 + 1), Place::default());
+        let Some(name) = book.next(&mut cursor.book, link.listener()) else {
+            (cursor.account, cursor.book) = (AccountId(account.0 + 1), BookCursor::default());
             return Some(());
         };
         let entry = entry_of(*account, name);

@@ -242,7 +242,7 @@ impl Route {
             // The `CONNECT` has had the limit of the server. That of the account may be lower.
             self.tell_size_limit(context.settings.payload_max, context);
         }
-        renew_standing(account, context);
+        renew_implicit_interest(account, context);
     }
 
     /// The cluster has changed: tells a leaf node where else it can dial.
@@ -505,7 +505,7 @@ impl Route {
         if let Some(link) = context.router.links.get_mut(self.endpoint.id.slot) {
             link.terms = terms;
         }
-        renew_standing(account, context);
+        renew_implicit_interest(account, context);
         if !settings
             .accounts
             .has_streams_like(&before.accounts, account)
@@ -576,10 +576,12 @@ pub(super) fn pause_after(error: &str) -> Duration {
     }
 }
 
-fn renew_standing(account: AccountId, context: &mut Context<'_>) {
+fn renew_implicit_interest(account: AccountId, context: &mut Context<'_>) {
     let settings = context.settings;
     let (subject, group) = (loop_subject(account, settings), api_group(settings));
-    context.router.renew_standing(account, &subject, &group);
+    context
+        .router
+        .renew_implicit_interest(account, &subject, &group);
 }
 
 /// The queue group by which a hub chooses the server of this JetStream cluster that imports a

@@ -29,7 +29,7 @@ pub struct Branch {
 
 /// Where a subject is, relative to the beginning of a level.
 #[derive(Debug, PartialEq, Eq)]
-enum Place<'a> {
+enum RelativePosition<'a> {
     Elsewhere,
     Here,
     /// Below it, with this token next, and whether more tokens follow.
@@ -37,17 +37,17 @@ enum Place<'a> {
 }
 
 impl Below {
-    fn place<'a>(&self, subject: &'a [u8]) -> Place<'a> {
+    fn locate<'a>(&self, subject: &'a [u8]) -> RelativePosition<'a> {
         let rest = match self.beginning.len() {
             0 => subject,
             len => match subject.strip_prefix(&*self.beginning) {
-                Some([]) => return Place::Here,
+                Some([]) => return RelativePosition::Here,
                 Some([b'.', ..]) => &subject[len + 1..],
-                _ => return Place::Elsewhere,
+                _ => return RelativePosition::Elsewhere,
             },
         };
         let end = rest.iter().position(|byte| *byte == b'.');
-        Place::Under(&rest[..end.unwrap_or(rest.len())], end.is_some())
+        RelativePosition::Under(&rest[..end.unwrap_or(rest.len())], end.is_some())
     }
 }
 
@@ -65,15 +65,15 @@ impl Survey<'_> {
             if is_elsewhere || self.sessions.slots.client_in(slot).is_none() {
                 continue;
             }
-            match below.place(subject) {
-                Place::Elsewhere => {}
-                Place::Here => {
+            match below.locate(subject) {
+                RelativePosition::Elsewhere => {}
+                RelativePosition::Here => {
                     ending_here += 1;
                     if here.len() < SURVEYED_SUBSCRIBERS {
                         here.push(id);
                     }
                 }
-                Place::Under(token, goes_on) => {
+                RelativePosition::Under(token, goes_on) => {
                     let (ending, below) = branches.entry(token).or_default();
                     *ending += usize::from(!goes_on);
                     *below += usize::from(goes_on);
@@ -102,19 +102,19 @@ mod tests {
 
     #[test]
     fn a_level_begins_with_whole_tokens() {
-        let place = |beginning: &str, subject: &'static str| {
+        let locate = |beginning: &str, subject: &'static str| {
             let below = Below {
                 beginning: beginning.as_bytes().into(),
                 account: None,
             };
-            below.place(subject.as_bytes())
+            below.locate(subject.as_bytes())
         };
-        assert_eq!(place("", "a"), Place::Under(b"a", false));
-        assert_eq!(place("", "a.b"), Place::Under(b"a", true));
-        assert_eq!(place("a", "a"), Place::Here);
-        assert_eq!(place("a", "a.*.>"), Place::Under(b"*", true));
-        assert_eq!(place("a.*", "a.*.>"), Place::Under(b">", false));
-        assert_eq!(place("a", "ab.c"), Place::Elsewhere);
-        assert_eq!(place("a.b", "a"), Place::Elsewhere);
+        assert_eq!(locate("", "a"), RelativePosition::Under(b"a", false));
+        assert_eq!(locate("", "a.b"), RelativePosition::Under(b"a", true));
+        assert_eq!(locate("a", "a"), RelativePosition::Here);
+        assert_eq!(locate("a", "a.*.>"), RelativePosition::Under(b"*", true));
+        assert_eq!(locate("a.*", "a.*.>"), RelativePosition::Under(b">", false));
+        assert_eq!(locate("a", "ab.c"), RelativePosition::Elsewhere);
+        assert_eq!(locate("a.b", "a"), RelativePosition::Elsewhere);
     }
 }
