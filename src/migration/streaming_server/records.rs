@@ -12,6 +12,7 @@ use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use trunkline_log::MESSAGE_BYTES_MAX;
 
 pub use trunkline_disk::streaming_files::VERSION;
+
 pub(super) const HEAD_BYTES: u64 = 8;
 
 /// A payload, and the other fields of its message.

@@ -7,7 +7,7 @@
 //!
 //! | roles | |
 //! |---|---|
-//! | `client` | a NATS or MQTT client |
+//! | `client` | a NATS or MQTT client, and in `mqtt` the agent of MQTT clients |
 //! | `internal_client` | the server as a client of its own system account |
 //! | `home` | the streams of an account |
 //! | `coordinator` | the server as a member of a JetStream cluster |

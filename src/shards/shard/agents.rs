@@ -1,5 +1,5 @@
-//! Between the MQTT clients of this shard and their agents (`session::agent`). *Hot path* of QoS 1
-//! and 2.
+//! Between the MQTT clients of this shard and their agents (`session::client::mqtt`). *Hot path* of
+//! QoS 1 and 2.
 
 use super::sessions::Sessions;
 use crate::session::Session;

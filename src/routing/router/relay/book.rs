@@ -302,7 +302,8 @@ mod tests {
             }
             for listener in listeners() {
                 let mut cursor = BookCursor::default();
-                let listed: Vec<_> = std::iter::from_fn(|| book.next(&mut cursor, listener)).collect();
+                let listed: Vec<_> =
+                    std::iter::from_fn(|| book.next(&mut cursor, listener)).collect();
                 let is_missing = |name| book.weight(name, listener) > 0 && !listed.contains(&name);
                 prop_assert!(!NAMES.into_iter().any(is_missing));
             }
