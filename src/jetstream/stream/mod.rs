@@ -29,32 +29,25 @@
 mod admission;
 mod backup;
 mod consumers;
-mod copied_ids;
-mod damage;
 mod disk;
 mod effects;
-mod following;
-mod header_walk;
-mod ids;
-mod job;
-mod memo;
-mod mending;
+mod follower;
+mod headers;
+mod intake;
+mod jobs;
+mod offline;
 mod outgoing;
-mod portable;
-mod publish;
 mod readers;
-mod recollection;
 mod recovery;
+mod replica;
 mod replies;
 mod request;
-mod resting;
 mod retention;
 mod saved;
+mod scan;
 pub mod service;
 mod sourcing;
-mod subject_walk;
 mod timers;
-mod traced;
 mod update;
 
 use super::answers::Answers;
@@ -66,11 +59,11 @@ use super::errors::{ApiError, INSUFFICIENT_RESOURCES, STREAM_TOO_MANY_REQUESTS};
 use super::json::Time;
 use admission::Admission;
 use backup::Backups;
-use damage::Damage;
-use job::Jobs;
+use jobs::Jobs;
 use readers::Reader;
 use replies::Replies;
 use retention::Ageing;
+use saved::Damage;
 use service::Service;
 use sourcing::Sourcing;
 use std::sync::Arc;
@@ -86,12 +79,13 @@ pub use crate::portable::{PortableConsumer, PortableStream, SourcePositions};
 pub use admission::{BATCHES_BYTES_MAX, Quota};
 pub use consumers::Consumers;
 pub use effects::{OutboundMessage, StreamEffect, StreamSubscription};
-pub use following::Role;
-pub use mending::{Mended, States};
+pub use replica::Role;
+
+pub use follower::Recollection;
+pub use offline::{Mended, Resting, States};
 pub use outgoing::Outgoing;
-pub use recollection::Recollection;
 pub use request::{Request, refusal};
-pub use resting::Resting;
+
 pub(crate) use saved::save_as_single;
 pub use saved::{has_been_in_cluster, has_open_damage, is_readable};
 pub use trunkline_log::Rest;
@@ -133,7 +127,7 @@ pub struct Stream {
     ageing: Ageing,
     timers: Timers,
     consumers: Consumers,
-    activity: recollection::Activity,
+    activity: follower::Activity,
     /// `None` if it has never had an origin.
     sourcing: Option<Box<Sourcing>>,
     backups: Option<Box<Backups>>,
@@ -198,7 +192,7 @@ impl Stream {
             jobs: Jobs::default(),
             is_recovering: false,
             consumers: Consumers::default(),
-            activity: recollection::Activity::new(),
+            activity: follower::Activity::new(),
             sourcing: None,
             backups: None,
             letter_inbox: None,
@@ -376,7 +370,7 @@ impl Stream {
 
     fn reader(&mut self) -> Reader<'_> {
         Reader {
-            expiry: retention::Expiry::of(self),
+            expiry: readers::Expiry::of(self),
             name: &self.config.name,
             log: &mut self.log,
             replies: &mut self.replies,

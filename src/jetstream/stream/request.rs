@@ -1,7 +1,7 @@
 //! Requests to a stream: their checks in nats-server's order. *Control path, but for direct gets.*
 
 use super::Stream;
-use super::job::Job;
+use super::jobs::Job;
 use super::readers::{DirectGet, Get, Search, Show, filter};
 use super::retention::{Delete, Purge};
 use crate::api::{

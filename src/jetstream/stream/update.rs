@@ -3,7 +3,7 @@
 //! Most settings are read where they are used. This file renews what is derived from the others.
 
 use super::Stream;
-use super::job::Job;
+use super::jobs::Job;
 use super::retention::{Release, TrimSubjects};
 use crate::config::StreamConfig;
 use std::collections::BTreeMap;

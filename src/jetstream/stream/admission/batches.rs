@@ -4,15 +4,14 @@
 //! They wait in memory, so a restart ends the batches that are open. A client may end a batch in
 //! silence: after some time without a message it is given up, and an advisory says so.
 
-use super::Declined;
-use super::Target;
 use super::backlog::QueuedMessage;
-use super::headers::{Name, PublishHeaders, without_level};
+use super::{Declined, Target};
 use crate::advisory::Abandonment;
 use crate::api::{Server, needs_higher_level};
 use crate::capacity::BatchPermit;
 use crate::errors::{self, ApiError};
 use crate::stream::Publication;
+use crate::stream::headers::{Name, PublishHeaders, without_level};
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_protocols::protocol::headers;
 

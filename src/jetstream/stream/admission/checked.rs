@@ -3,9 +3,9 @@
 use super::Target;
 use super::checks::Rollup;
 use super::counters::SOURCES;
-use super::headers::{self, Name, PublishHeaders};
 use super::quota::Arrival;
 use crate::stream::Publication;
+use crate::stream::headers::{self, Name, PublishHeaders};
 use crate::stream::timers::Lifetime;
 use std::borrow::Cow;
 use trunkline_base::budget::{Meter, price};

@@ -2,11 +2,11 @@
 //! *Hot path.*
 
 use super::counters::Number;
-use super::headers::{Name, PublishHeaders};
 use crate::config::StreamConfig;
 use crate::errors::{self, ApiError};
 use crate::stream::Publication;
-use crate::stream::subject_walk::still_matches;
+use crate::stream::headers::{Name, PublishHeaders};
+use crate::stream::scan::still_matches;
 use crate::stream::timers::{Lifetime, Schedules, check_schedule};
 use trunkline_base::budget::{Mark, price};
 use trunkline_base::go_text::go_quote;

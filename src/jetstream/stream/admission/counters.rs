@@ -4,11 +4,11 @@
 //! messages for the stream wait, in order.
 
 use super::batches::Batch;
-use super::headers::{Name, PublishHeaders};
 use super::{Declined, Target};
 use crate::errors::{self, ApiError};
 use crate::json::{self, UnknownFields};
 use crate::stream::Publication;
+use crate::stream::headers::{Name, PublishHeaders};
 use crate::stream::retention::Unread;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;

@@ -7,13 +7,13 @@
 //!
 //! A service import replaces the reply subject. Then `Nats-Request-Info` has the original one.
 
-use super::headers::PublishHeaders;
 use super::{Declined, Target};
 use crate::api::{Server, needs_higher_level};
 use crate::capacity::BatchPermit;
 use crate::errors::{self, ApiError};
 use crate::json;
 use crate::stream::Publication;
+use crate::stream::headers::PublishHeaders;
 use crate::stream::replies::Replies;
 use serde::Serialize;
 use std::borrow::Cow;

@@ -11,16 +11,16 @@ mod checked;
 mod checks;
 mod counters;
 mod fast;
-mod headers;
+mod ids;
 mod quota;
 mod rewrites;
 mod view;
 
 use super::Publication;
 use super::consumers::Consumers;
-use super::damage::Damage;
-use super::ids::MessageIds;
+use super::headers::{self, Name, PublishHeaders};
 use super::retention::{Limits, Unread};
+use super::saved::Damage;
 use super::timers::Schedules;
 use crate::api::Server;
 use crate::capacity::Shortages;
@@ -44,7 +44,7 @@ pub(super) use batches::{Batch, End, Place};
 pub(super) use checked::Checked;
 pub(super) use checks::{Origin, Rollup};
 pub(super) use fast::{Next, Notifier, reply_of};
-pub(super) use headers::{Name, PublishHeaders, copy_for_origin, without_level};
+pub(super) use ids::MessageIds;
 pub use quota::{BATCHES_BYTES_MAX, Quota};
 pub(super) use rewrites::below;
 

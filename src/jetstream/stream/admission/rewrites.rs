@@ -1,10 +1,10 @@
 //! Changed subjects: those that messages are stored under, and those that they are published again
 //! with. *Hot path.*
 
-use super::headers;
 use crate::answers::Answer;
 use crate::config::StreamConfig;
 use crate::json::Time;
+use crate::stream::headers;
 use crate::stream::replies::Replies;
 use trunkline_base::budget::Meter;
 use trunkline_base::secrets::Secrets;

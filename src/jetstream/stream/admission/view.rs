@@ -3,9 +3,9 @@
 
 use super::checks::{PublishChecks, Rollup};
 use super::counters::Number;
-use super::headers::Name;
 use crate::config::{Discard, StreamConfig};
 use crate::errors::{self, ApiError};
+use crate::stream::headers::Name;
 use crate::stream::timers::Lifetime;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::Mark;

@@ -13,13 +13,12 @@ use crate::config::{Storage, is_asset_name, memory_of};
 use crate::consumer::{Consumer, Moment, OWN_BYTES, config};
 use crate::errors::{self, ApiError};
 use crate::json::Time;
-use crate::stream::Rest;
-use crate::stream::publish::STORED_TOKENS_MAX;
+use crate::stream::intake::STORED_TOKENS_MAX;
 use crate::stream::readers::Show;
 use crate::stream::saved::{STREAM, config_of};
 use crate::stream::sourcing::Learned;
 use crate::stream::{
-    OutboundMessage, Publication, Quota, Stream, StreamEffect, StreamSubscription,
+    OutboundMessage, Publication, Quota, Rest, Stream, StreamEffect, StreamSubscription,
 };
 use std::collections::BTreeMap;
 use trunkline_base::budget::price;

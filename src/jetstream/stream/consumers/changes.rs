@@ -4,18 +4,15 @@
 use super::Consumers;
 use crate::api::ConsumerInfo;
 use crate::config::Retention;
-use crate::consumer::Status;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{
-    ClientAck, Consumer, ConsumerContext, Event, Interest, Moment, Output, ParentStream,
+    ClientAck, Consumer, ConsumerContext, Event, Interest, Moment, Output, ParentStream, Status,
 };
 use crate::json::Time;
-use crate::stream::Rest;
-use crate::stream::Role;
-use crate::stream::Stream;
-use crate::stream::job::Job;
+use crate::stream::jobs::Job;
 use crate::stream::retention::Release;
 use crate::stream::saved::config_of;
+use crate::stream::{Rest, Role, Stream};
 use trunkline_log::{Filter, Log, Sequence};
 
 impl Stream {

@@ -6,10 +6,9 @@
 use super::feeding::without_start;
 use crate::config::Storage;
 use crate::consumer::Moment;
-use crate::stream::Rest;
-use crate::stream::job::Job;
+use crate::stream::jobs::Job;
 use crate::stream::saved::config_of;
-use crate::stream::{Role, Stream};
+use crate::stream::{Rest, Role, Stream};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_log::SavedState;
 

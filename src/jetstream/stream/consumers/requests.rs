@@ -12,7 +12,7 @@ use crate::consumer::config::{self, AckPolicy, ConsumerConfig, PriorityPolicy, S
 use crate::consumer::{Consumer, Interest, Moment, OWN_BYTES};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Nanos, Time};
-use crate::stream::job::Job;
+use crate::stream::jobs::Job;
 use crate::stream::request::check_level;
 use crate::stream::{Request, Stream};
 use trunkline_base::secrets::Secrets;

@@ -3,13 +3,13 @@
 
 use super::Consumers;
 use super::outputs::FromConsumer;
-use crate::consumer::Unfilled;
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{
     self, Action, Consumer, ConsumerContext, Interest, LOOK_EVERY_MIN, Moment, Output, Status,
+    Unfilled,
 };
 use crate::stream::Rest;
-use crate::stream::job::Slice;
+use crate::stream::jobs::Slice;
 use crate::stream::retention::Release;
 use std::sync::Arc;
 use std::time::Duration;

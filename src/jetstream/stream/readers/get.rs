@@ -5,7 +5,7 @@ use crate::api::{self, MessageRequest, MessageShown};
 use crate::errors::{NO_MESSAGE_FOUND, STREAM_GENERAL, STREAM_STORE_FAILED};
 use crate::json::Time;
 use crate::stream::Rest;
-use crate::stream::subject_walk::still_matches;
+use crate::stream::scan::still_matches;
 use trunkline_base::subject::Pattern;
 use trunkline_log::{Filter, Found, Log, Lookup, Sequence, SubjectId};
 

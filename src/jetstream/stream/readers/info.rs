@@ -5,9 +5,8 @@ use crate::api::{self, Cluster, Info, InfoRequest, Kind, Lost, Page, StreamInfo,
 use crate::config::add_server;
 use crate::errors::STREAM_INFO_MAX_SUBJECTS;
 use crate::json::Time;
-use crate::stream::Rest;
-use crate::stream::Stream;
-use crate::stream::subject_walk::{SubjectWalk, Walked};
+use crate::stream::scan::{SubjectWalk, Walked};
+use crate::stream::{Rest, Stream};
 use std::collections::BTreeMap;
 use trunkline_base::budget::price;
 use trunkline_log::{Filter, Found, Sequence};

@@ -1,15 +1,16 @@
 //! Requests that read a stream and change nothing: gets, direct gets, and its state.
 
 mod direct;
+mod expiry;
 mod get;
 mod info;
 
 use super::Rest;
 use super::replies::Replies;
-use super::retention::Expiry;
 use trunkline_log::Log;
 
 pub(super) use direct::DirectGet;
+pub(super) use expiry::Expiry;
 pub(super) use get::{Get, Search, filter};
 pub(super) use info::Show;
 

@@ -4,7 +4,7 @@
 
 use super::{Unread, need_entry};
 use crate::config::{Discard, StreamConfig};
-use crate::stream::damage::Damage;
+use crate::stream::saved::Damage;
 use trunkline_log::{Log, Pinned};
 
 /// The limits of a configuration, as they hold at the moment.
@@ -45,7 +45,7 @@ impl<'a> Limits<'a> {
     }
 
     /// How long messages stay, in nanoseconds.
-    pub(super) fn age(self) -> Option<u64> {
+    pub(in crate::stream) fn age(self) -> Option<u64> {
         let age = u64::try_from(self.config.max_age.0).ok();
         age.filter(|age| *age > 0 && self.may_remove)
     }

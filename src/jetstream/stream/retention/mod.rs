@@ -8,18 +8,15 @@
 //!   is removed, and the caller tries again.
 
 mod ageing;
-mod expiry;
 mod limits;
 mod purge;
 
-use super::Rest;
-use super::Stream;
-use super::job::{Job, Slice};
+use super::jobs::{Job, Slice};
+use super::{Rest, Stream};
 use crate::consumer::Removal as Why;
 use trunkline_log::{Leading, Log, Removal, Sequence, SubjectId};
 
 pub(super) use ageing::Ageing;
-pub(super) use expiry::Expiry;
 pub(super) use limits::Limits;
 pub(super) use purge::{Delete, Purge, Release, TrimSubjects};
 

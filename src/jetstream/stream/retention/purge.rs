@@ -7,9 +7,8 @@ use crate::config::Retention;
 use crate::consumer::Removal as Why;
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::STREAM_MSG_DELETE_FAILED;
-use crate::stream::Rest;
-use crate::stream::Stream;
-use crate::stream::subject_walk::{SubjectWalk, Walked};
+use crate::stream::scan::{SubjectWalk, Walked};
+use crate::stream::{Rest, Stream};
 use trunkline_log::{CHOSEN_SEQUENCE_MAX, Filter, Found, Log, LogState, Removal, Sequence};
 
 /// Removes the matching messages of a range. Messages that are stored meanwhile stay.

@@ -7,10 +7,9 @@
 
 use super::{Lifetime, Timers};
 use crate::config::StreamConfig;
-use crate::stream::Rest;
-use crate::stream::Stream;
-use crate::stream::admission::{Name, PublishHeaders};
-use crate::stream::header_walk::next_headed;
+use crate::stream::headers::{Name, PublishHeaders};
+use crate::stream::scan::next_headed;
+use crate::stream::{Rest, Stream};
 use trunkline_log::Sequence;
 
 /// For each kind of timer: the first message that may have one which the stream does not know.

@@ -1,23 +1,26 @@
 //! Reads the headers of the stored messages in order, while the stream serves. *Control path.*
 
-use super::Rest;
+use crate::stream::Rest;
 use trunkline_base::budget::price;
 use trunkline_log::{Found, Log, Lookup, Sequence};
 
 /// A stored message that has headers, without its payload.
 #[derive(Debug)]
-pub(super) struct Headed {
-    pub(super) sequence: Sequence,
-    pub(super) subject: Vec<u8>,
-    pub(super) headers: Vec<u8>,
-    pub(super) time: u64,
+pub(in crate::stream) struct Headed {
+    pub(in crate::stream) sequence: Sequence,
+    pub(in crate::stream) subject: Vec<u8>,
+    pub(in crate::stream) headers: Vec<u8>,
+    pub(in crate::stream) time: u64,
 }
 
 /// The next such message from `from` on, which moves behind it. `None` at the end of the log.
 ///
 /// # Errors
 /// Why the caller must come back later.
-pub(super) fn next_headed(log: &mut Log, from: &mut Sequence) -> Result<Option<Headed>, Rest> {
+pub(in crate::stream) fn next_headed(
+    log: &mut Log,
+    from: &mut Sequence,
+) -> Result<Option<Headed>, Rest> {
     let sequence = match log.next_with_headers(*from) {
         Found::Message(sequence) => sequence,
         Found::More(next) => {

@@ -1,9 +1,10 @@
 //! A publish whose message is traced. *Off the hot path.*
 
-use super::admission::{Accepted, Declined, Name, Origin, PublishHeaders, Quota};
-use super::{Publication, Stream};
 use crate::consumer::Moment;
 use crate::errors::{self, ApiError};
+use crate::stream::admission::{Accepted, Declined, Origin};
+use crate::stream::headers::{Name, PublishHeaders};
+use crate::stream::{Publication, Quota, Stream};
 use trunkline_base::go_text::go_quote;
 use trunkline_protocols::events::trace::StreamStep;
 

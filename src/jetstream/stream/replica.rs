@@ -5,18 +5,19 @@
 //! the ids and the lifetimes of its messages current, so a takeover reads no message unless the
 //! stream allows schedules.
 
-use super::admission::{Name, PublishHeaders};
-use super::copied_ids::NO_SEQUENCE;
-use super::job::{Job, Jobs};
+use super::follower::NO_SEQUENCE;
+use super::headers::{Name, PublishHeaders};
+use super::jobs::{Job, Jobs};
 use super::recovery::Recovery;
+use super::replies::Replies;
 use super::retention::{Ageing, TrimSubjects};
 use super::saved::{self, Created, STREAM};
 use super::sourcing::POSITIONS;
 use super::timers::Lifetime;
-use super::{Consumers, Moment, Replies, Stream};
+use super::{Consumers, Stream};
 use crate::api::Cluster;
 use crate::config::{StreamConfig, memory_of};
-use crate::consumer::{ReplySubject, Status};
+use crate::consumer::{Moment, ReplySubject, Status};
 use crate::json::{self, Nanos, UnknownFields};
 use std::collections::BTreeMap;
 use trunkline_consensus::replica::Machine;

@@ -3,14 +3,15 @@
 //! They are what a start would make of the damage (`damage.rs`), but for a configuration that is
 //! lost: a start leaves such a stream offline.
 
-use super::damage::{Damage, safe_progress};
-use super::saved::{Created, STREAM, config_of, consumer_of, is_readable, read};
-use super::service::Services;
-use super::sourcing::POSITIONS;
 use crate::config::{self, AccountLimits, ServerLimits, StreamConfig};
 use crate::consumer::PortableProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::{self, Time};
+use crate::stream::saved::{
+    Created, Damage, STREAM, config_of, consumer_of, is_readable, read, safe_progress,
+};
+use crate::stream::service::Services;
+use crate::stream::sourcing::POSITIONS;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_log::{Doubt, Log, Report, SavedState};
 

@@ -1,15 +1,14 @@
 //! Reads a [`PortableStream`] from the states of a log (`saved.rs`), and writes it there. *In
 //! commands that move a store.*
 
-use super::damage::safe_progress;
-use super::saved::{Created, STREAM, config_of, read};
-use super::sourcing::{MARK_KEY, POSITIONS};
 use crate::config::StreamConfig;
 use crate::consumer::PortableProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::{self, Time};
 use crate::portable::{PortableConsumer, PortableStream, SourcePositions};
+use crate::stream::saved::{Created, STREAM, config_of, read, safe_progress};
 use crate::stream::service::Services;
+use crate::stream::sourcing::{MARK_KEY, POSITIONS};
 use trunkline_log::codec::{Put, Take};
 use trunkline_log::{Change, Log};
 

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 /// A header that a stream understands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::stream) enum Name {
+pub(super) enum Name {
     Id,
     ExpectedStream,
     ExpectedLastSequence,
@@ -50,7 +50,7 @@ const VERSION: &[u8] = b"NATS/1.0";
 
 /// The values of the headers that a message has.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::stream) struct PublishHeaders<'a> {
+pub(super) struct PublishHeaders<'a> {
     values: [Option<&'a [u8]>; NAMES.len()],
     /// What the server has said of a publisher in another account. It is not stored.
     pub(super) requester: Option<&'a [u8]>,
@@ -58,12 +58,12 @@ pub(in crate::stream) struct PublishHeaders<'a> {
 
 impl<'a> PublishHeaders<'a> {
     /// Those of a message without headers.
-    pub(in crate::stream) const NONE: PublishHeaders<'static> = PublishHeaders {
+    pub(super) const NONE: PublishHeaders<'static> = PublishHeaders {
         values: [None; NAMES.len()],
         requester: None,
     };
 
-    pub(in crate::stream) fn of(block: &'a [u8]) -> PublishHeaders<'a> {
+    pub(super) fn of(block: &'a [u8]) -> PublishHeaders<'a> {
         let mut publish_headers = PublishHeaders::NONE;
         for line in lines(block).skip(1) {
             if !line.starts_with(b"Nats-") {
@@ -83,23 +83,23 @@ impl<'a> PublishHeaders<'a> {
     }
 
     #[inline]
-    pub(in crate::stream) fn get(&self, name: Name) -> Option<&'a [u8]> {
+    pub(super) fn get(&self, name: Name) -> Option<&'a [u8]> {
         self.values[name as usize].filter(|value| !value.is_empty())
     }
 
-    pub(in crate::stream) fn has(&self, name: Name) -> bool {
+    pub(super) fn has(&self, name: Name) -> bool {
         self.get(name).is_some()
     }
 
     /// The subject of the schedule that the message removes.
     #[inline]
-    pub(in crate::stream) fn ended_schedule(&self) -> Option<&'a [u8]> {
+    pub(super) fn ended_schedule(&self) -> Option<&'a [u8]> {
         let ends = self.get(Name::ScheduleNext) == Some(b"purge");
         self.get(Name::Scheduler).filter(|_| ends)
     }
 
     /// A number. One that cannot be read matches no sequence.
-    pub(in crate::stream) fn number(&self, name: Name) -> Option<u64> {
+    pub(super) fn number(&self, name: Name) -> Option<u64> {
         let number = |value: &[u8]| std::str::from_utf8(value).ok()?.parse().ok();
         // `parse` takes a sign, which nats-server does not.
         let digits = |value: &&[u8]| value.iter().all(u8::is_ascii_digit);
@@ -124,7 +124,7 @@ pub(super) fn stored<'a>(block: &'a [u8], publish_headers: &PublishHeaders<'_>) 
 }
 
 /// The headers of a message of a batch, without the level of the API that the batch requires.
-pub(in crate::stream) fn without_level(block: &[u8]) -> Cow<'_, [u8]> {
+pub(super) fn without_level(block: &[u8]) -> Cow<'_, [u8]> {
     match lines(block).any(|line| is_named(line, REQUIRED_LEVEL)) {
         true => Cow::Owned(without(block, REQUIRED_LEVEL)),
         false => Cow::Borrowed(block),
@@ -134,7 +134,7 @@ pub(in crate::stream) fn without_level(block: &[u8]) -> Cow<'_, [u8]> {
 /// Writes the headers of a copied message over `out`. What its publisher has expected of the origin
 /// is left out, and so is its batch. `source` writes the value of `Nats-Stream-Source`.
 #[inline]
-pub(in crate::stream) fn copy_for_origin(
+pub(super) fn copy_for_origin(
     block: &[u8],
     source: Option<impl FnOnce(&mut Vec<u8>)>,
     out: &mut Vec<u8>,

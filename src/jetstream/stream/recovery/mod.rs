@@ -4,13 +4,16 @@
 //! They come from the checkpoint (`memo.rs`), and from the headers of the messages behind it. Then
 //! the consumers count their messages. Long counts go on while the stream works.
 
-use super::Rest;
-use super::Stream;
-use super::admission::{Name, PublishHeaders};
-use super::header_walk::next_headed;
-use super::memo::MemoReader;
+mod memo;
+
+use super::headers::{Name, PublishHeaders};
+use super::scan::next_headed;
 use super::timers::{Lifetime, Timers};
+use super::{Rest, Stream};
+use memo::MemoReader;
 use trunkline_log::{Filter, Found, Sequence};
+
+pub(super) use memo::write as write_memo;
 
 #[derive(Debug)]
 pub(super) struct Recovery {

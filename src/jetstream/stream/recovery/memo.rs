@@ -13,10 +13,9 @@
 //!
 //! The parts are written in different turns, and messages may have been removed since.
 
-use super::Rest;
-use super::Stream;
-use super::ids::MessageIds;
-use super::timers::{Lifetime, Timers};
+use crate::stream::admission::MessageIds;
+use crate::stream::timers::{Lifetime, Timers};
+use crate::stream::{Rest, Stream};
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_log::{Count, Filter, Lookup, Memo, MemoPlace, Sequence};
@@ -30,7 +29,7 @@ const SCHEDULES: u8 = 4;
 const PAIRS_A_PART: usize = 1024;
 
 /// Appends the next part, if there is one. `lacks` is from [`Timers::lacks`].
-pub(super) fn write(
+pub(in crate::stream) fn write(
     ids: &MessageIds,
     (timers, lacks): (&Timers, [bool; 2]),
     place: &mut MemoPlace,
@@ -88,7 +87,7 @@ fn pairs(mut rest: &[u8]) -> impl Iterator<Item = (u64, u64)> {
 
 /// Takes a memo in.
 #[derive(Debug)]
-pub(super) struct MemoReader {
+pub(in crate::stream) struct MemoReader {
     memo: Memo,
     /// Those of the present part that are left.
     schedules: VecDeque<(Sequence, u64)>,
@@ -98,7 +97,7 @@ pub(super) struct MemoReader {
 
 impl MemoReader {
     /// Gives the stream the keys of the saved ids. `None` if the memo is of no use.
-    pub(super) fn new(stream: &mut Stream) -> Option<MemoReader> {
+    pub(in crate::stream) fn new(stream: &mut Stream) -> Option<MemoReader> {
         let mut memo = stream.log.checkpointer().take_memo()?;
         let part = memo.parts.pop_front()?;
         let mut pairs = pairs(part.strip_prefix(&[KEYS])?);
@@ -114,12 +113,12 @@ impl MemoReader {
     }
 
     /// The memo knows the messages before this one.
-    pub(super) fn next(&self) -> Sequence {
+    pub(in crate::stream) fn next(&self) -> Sequence {
         self.memo.next
     }
 
     /// Does one slice. [`Rest::Idle`]: all is taken in.
-    pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
+    pub(in crate::stream) fn run(&mut self, stream: &mut Stream) -> Rest {
         let slice = stream.log.slice();
         while !stream.log.meter.has_reached(slice) {
             if let Some((sequence, due)) = self.schedules.front().copied() {

@@ -13,14 +13,14 @@
 //! Hashes with other keys do not mix, so the member replaces its own ids at the last part. A stream
 //! with files sends none: its member may be amid a checkpoint that has named its own keys.
 
-use super::Stream;
-use super::ids::MessageIds;
+use crate::stream::Stream;
+use crate::stream::admission::MessageIds;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Subject;
 use trunkline_log::codec::{Put, Take};
 use trunkline_log::{Change, NewMessage, Sequence, Storage};
 
-pub(super) const NO_SEQUENCE: Sequence = 0;
+pub(in crate::stream) const NO_SEQUENCE: Sequence = 0;
 
 const KEYS: &[u8] = b"keys";
 const RUN: &[u8] = b"run";
@@ -28,7 +28,7 @@ const END: &[u8] = b"end";
 
 impl Stream {
     /// See [`trunkline_consensus::replica::Machine::copy_knowledge`].
-    pub(super) fn copy_ids(
+    pub(in crate::stream) fn copy_ids(
         &self,
         from: &mut Sequence,
         end: Option<Sequence>,
@@ -60,7 +60,7 @@ impl Stream {
     }
 
     /// Takes in a part. `None` if it is of no use.
-    pub(super) fn take_copied_ids(&mut self, part: &NewMessage<'_>) -> Option<()> {
+    pub(in crate::stream) fn take_copied_ids(&mut self, part: &NewMessage<'_>) -> Option<()> {
         let (ids, mut payload) = (self.admission.copied_ids.take(), part.payload);
         match part.subject.as_bytes() {
             KEYS => {

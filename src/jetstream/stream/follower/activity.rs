@@ -3,10 +3,10 @@
 //! A deposed leader with uncommitted changes is built anew from its log. That log lacks the ids of
 //! messages that are gone, and the times at which consumers were last active.
 
-use super::Stream;
-use super::ids::MessageIds;
-use super::saved::config_of;
 use crate::consumer::{ConsumerState, LastActive};
+use crate::stream::Stream;
+use crate::stream::admission::MessageIds;
+use crate::stream::saved::config_of;
 use std::collections::BTreeMap;
 
 /// What a stream has known when it was given up.
@@ -17,7 +17,7 @@ pub struct Recollection {
 }
 
 /// When each consumer was last active, while the stream does not run it.
-pub(super) type Activity = BTreeMap<Box<str>, LastActive>;
+pub(in crate::stream) type Activity = BTreeMap<Box<str>, LastActive>;
 
 impl Stream {
     /// Takes out what its log does not have. The stream is of no further use.
@@ -42,7 +42,7 @@ impl Stream {
     }
 
     /// A follower is about to apply a record of a state, which may be the progress of a consumer.
-    pub(super) fn note_activity(&mut self, state: &[u8], record: &[u8]) {
+    pub(in crate::stream) fn note_activity(&mut self, state: &[u8], record: &[u8]) {
         let name = std::str::from_utf8(state).ok();
         let Some(name) = name.filter(|name| !name.contains('.')) else {
             return;
@@ -63,21 +63,21 @@ impl Stream {
     }
 
     /// A follower removes a state.
-    pub(super) fn forget_activity(&mut self, state: &[u8]) {
+    pub(in crate::stream) fn forget_activity(&mut self, state: &[u8]) {
         if let Ok(name) = std::str::from_utf8(state) {
             self.activity.remove(name);
         }
     }
 
     /// Notes the activity of the consumers before the stream ceases to run them.
-    pub(super) fn keep_activity(&mut self) {
+    pub(in crate::stream) fn keep_activity(&mut self) {
         let all = self.consumers.iter();
         let all = all.map(|it| (it.name().into(), it.last_active(self.time)));
         self.activity = all.collect();
     }
 
     /// Gives it to the consumers that a new leader has restored.
-    pub(super) fn hand_out_activity(&mut self) {
+    pub(in crate::stream) fn hand_out_activity(&mut self) {
         for (name, earlier) in std::mem::take(&mut self.activity) {
             if let Some(consumer) = self.consumers.get_mut(&name) {
                 consumer.set_earlier_activity(earlier);

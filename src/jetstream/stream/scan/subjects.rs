@@ -7,7 +7,7 @@ use trunkline_log::{Filter, Log, Position, SubjectId, SubjectState};
 
 /// Visits the subjects that match a filter. Those that come or go meanwhile may be missing.
 #[derive(Debug, Default)]
-pub(super) struct SubjectWalk {
+pub(in crate::stream) struct SubjectWalk {
     filter: Filter,
     at: u32,
     are_all_found: bool,
@@ -18,7 +18,7 @@ pub(super) struct SubjectWalk {
 
 /// Where a walk stands.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Walked {
+pub(in crate::stream) enum Walked {
     /// It stays there until [`SubjectWalk::pass`], or until the subject is gone.
     At(SubjectId, SubjectState),
     /// Ask again.
@@ -27,7 +27,7 @@ pub(super) enum Walked {
 }
 
 impl SubjectWalk {
-    pub(super) fn new(filter: Filter) -> SubjectWalk {
+    pub(in crate::stream) fn new(filter: Filter) -> SubjectWalk {
         SubjectWalk {
             filter,
             ..SubjectWalk::default()
@@ -35,7 +35,7 @@ impl SubjectWalk {
     }
 
     /// A walk that is at its end.
-    pub(super) fn ended() -> SubjectWalk {
+    pub(in crate::stream) fn ended() -> SubjectWalk {
         SubjectWalk {
             are_all_found: true,
             ..SubjectWalk::default()
@@ -43,7 +43,7 @@ impl SubjectWalk {
     }
 
     /// Does a limited amount of work, and counts it in the meter of the log.
-    pub(super) fn step(&mut self, log: &Log) -> Walked {
+    pub(in crate::stream) fn step(&mut self, log: &Log) -> Walked {
         let Some(id) = self.found.last().copied() else {
             if self.are_all_found {
                 return Walked::End;
@@ -65,13 +65,13 @@ impl SubjectWalk {
     }
 
     /// Leaves the subject at which it stands.
-    pub(super) fn pass(&mut self) {
+    pub(in crate::stream) fn pass(&mut self) {
         self.found.pop();
     }
 }
 
 /// Whether a subject that an earlier slice has found matches. Another one may have its id by now.
-pub(super) fn still_matches(id: SubjectId, filter: &Filter, log: &Log) -> bool {
+pub(in crate::stream) fn still_matches(id: SubjectId, filter: &Filter, log: &Log) -> bool {
     let mut name = Vec::new();
     log.subject_name(id, &mut name);
     let each = price::NODE + name.len() / price::SUBJECT_BYTES;

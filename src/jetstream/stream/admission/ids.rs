@@ -11,7 +11,7 @@ use trunkline_base::keyed::Lasting;
 use trunkline_log::Sequence;
 
 #[derive(Debug)]
-pub(super) struct MessageIds {
+pub(in crate::stream) struct MessageIds {
     seed: u64,
     keys: [Lasting; 2],
     runs: VecDeque<Run>,
@@ -79,7 +79,7 @@ impl Run {
 
 impl MessageIds {
     /// `seed` is a secret.
-    pub(super) fn new(seed: u64) -> MessageIds {
+    pub(in crate::stream) fn new(seed: u64) -> MessageIds {
         MessageIds {
             seed,
             keys: [seed, !seed.rotate_left(17)].map(Lasting::with_seed),
@@ -91,13 +91,13 @@ impl MessageIds {
     }
 
     /// The message with this id, if it is not older than the window.
-    pub(super) fn find(&self, id: &[u8], window: Nanos, now: u64) -> Option<Sequence> {
+    pub(in crate::stream) fn find(&self, id: &[u8], window: Nanos, now: u64) -> Option<Sequence> {
         let (run, known) = self.at(self.key_of(self.short(id))?);
         (!is_old(run.time_of(known), window, now)).then_some(run.sequence_of(known))
     }
 
     /// Messages come in order.
-    pub(super) fn insert(&mut self, id: &[u8], sequence: Sequence, time: u64) {
+    pub(in crate::stream) fn insert(&mut self, id: &[u8], sequence: Sequence, time: u64) {
         self.insert_short(self.short(id), sequence, time);
     }
 
@@ -128,7 +128,7 @@ impl MessageIds {
     }
 
     /// Forgets ids that are older than the window, [`FORGOTTEN_AT_ONCE`] at most.
-    pub(super) fn forget_old(&mut self, window: Nanos, now: u64) {
+    pub(in crate::stream) fn forget_old(&mut self, window: Nanos, now: u64) {
         for _ in 0..self.count.min(FORGOTTEN_AT_ONCE) {
             let (run, known) = self.at(self.first_key);
             if !is_old(run.time_of(known), window, now) {
@@ -150,7 +150,7 @@ impl MessageIds {
     }
 
     /// Forgets the ids of the messages from `first` on.
-    pub(super) fn forget_from(&mut self, first: Sequence) {
+    pub(in crate::stream) fn forget_from(&mut self, first: Sequence) {
         while self.count > 0 {
             let index = self.runs.len() - 1;
             let offset = index * RUN_IDS as usize + self.runs[index].ids.len() - 1;
@@ -171,12 +171,12 @@ impl MessageIds {
     }
 
     /// About its memory.
-    pub(super) fn bytes(&self) -> usize {
+    pub(in crate::stream) fn bytes(&self) -> usize {
         self.count * ID_BYTES
     }
 
     /// When the oldest id can be forgotten.
-    pub(super) fn next_time(&self, window: Nanos) -> Option<u64> {
+    pub(in crate::stream) fn next_time(&self, window: Nanos) -> Option<u64> {
         let (run, known) = (self.count > 0).then(|| self.at(self.first_key))?;
         Some(run.time_of(known).saturating_add(length(window)))
     }
@@ -205,25 +205,25 @@ impl MessageIds {
 /// For checkpoints and copies.
 impl MessageIds {
     /// What saved ids need to be of use again.
-    pub(super) fn saved_keys(&self) -> [u64; 2] {
+    pub(in crate::stream) fn saved_keys(&self) -> [u64; 2] {
         let ends = (0..=PROBE.len()).step_by(3);
         let hashes = ends.map(|end| self.keys[0].hash_bytes(&PROBE[..end]));
         [self.seed, hashes.fold(0, u64::wrapping_add)]
     }
 
     /// No ids yet, with the keys of [`MessageIds::saved_keys`]. `None` if they give other hashes.
-    pub(super) fn with_saved_keys(saved: [u64; 2]) -> Option<MessageIds> {
+    pub(in crate::stream) fn with_saved_keys(saved: [u64; 2]) -> Option<MessageIds> {
         Some(MessageIds::new(saved[0])).filter(|ids| ids.saved_keys() == saved)
     }
 
     /// The sequence at which the last run begins.
-    pub(super) fn last_run(&self) -> Option<Sequence> {
+    pub(in crate::stream) fn last_run(&self) -> Option<Sequence> {
         self.runs.back().map(|run| run.sequence)
     }
 
     /// Appends the first run that begins in this range, as far as the range goes. Returns the
     /// sequence behind its beginning.
-    pub(super) fn save_run(
+    pub(in crate::stream) fn save_run(
         &self,
         from: Sequence,
         end: Sequence,
@@ -251,7 +251,12 @@ impl MessageIds {
     }
 
     /// Takes in what [`MessageIds::save_run`] has written, as far as it is in the window.
-    pub(super) fn restore_run(&mut self, mut saved: &[u8], window: Nanos, now: u64) -> Option<()> {
+    pub(in crate::stream) fn restore_run(
+        &mut self,
+        mut saved: &[u8],
+        window: Nanos,
+        now: u64,
+    ) -> Option<()> {
         let rest = &mut saved;
         let run = Run {
             sequence: u64::from_le_bytes(take(rest)?),

@@ -10,12 +10,12 @@
 //! A start writes none of this down: if the files are repaired, all is well again. Only when the
 //! damaged files are about to go does the stream's configuration take over what they have told.
 
-use super::Stream;
-use super::job::Job;
-use super::retention::TrimSubjects;
-use super::saved::{STREAM, config_of};
+use super::{STREAM, config_of};
 use crate::config::Retention;
 use crate::consumer::ConsumerState;
+use crate::stream::Stream;
+use crate::stream::jobs::Job;
+use crate::stream::retention::TrimSubjects;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_log::{Doubt, Filter, Place, Report, SavedState};
@@ -23,30 +23,30 @@ use trunkline_log::{Doubt, Filter, Place, Report, SavedState};
 /// What damage has left for a user to decide. It is saved with the stream's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Damage {
-    pub(super) is_unconfirmed: bool,
-    pub(super) offline_consumers: BTreeSet<String>,
+pub(in crate::stream) struct Damage {
+    pub(in crate::stream) is_unconfirmed: bool,
+    pub(in crate::stream) offline_consumers: BTreeSet<String>,
     /// The gaps in the log that were known at the last update.
     confirmed_gaps: BTreeSet<Place>,
     /// What is left of the records of offline consumers.
     #[serde(skip)]
-    pub(super) remains: BTreeMap<Box<[u8]>, SavedState>,
+    pub(in crate::stream) remains: BTreeMap<Box<[u8]>, SavedState>,
     /// The consumers that the start has set back.
     #[serde(skip)]
-    pub(super) set_back: Vec<String>,
+    pub(in crate::stream) set_back: Vec<String>,
 }
 
 impl Damage {
-    pub(super) fn is_none(&self) -> bool {
+    pub(in crate::stream) fn is_none(&self) -> bool {
         !self.needs_user() && self.confirmed_gaps.is_empty()
     }
 
-    pub(super) fn needs_user(&self) -> bool {
+    pub(in crate::stream) fn needs_user(&self) -> bool {
         self.is_unconfirmed || !self.offline_consumers.is_empty()
     }
 
     /// Takes in what the opening of the log has found.
-    pub(super) fn add(&mut self, report: &Report, retention: Retention) {
+    pub(in crate::stream) fn add(&mut self, report: &Report, retention: Retention) {
         // A gap before the configuration may have held all there was of a consumer.
         let is_new = |gap| !self.confirmed_gaps.contains(gap);
         let may_lack_consumer = retention == Retention::Interest && report.gaps.iter().any(is_new);
@@ -59,7 +59,7 @@ impl Damage {
 ///
 /// Only the change that notes a delivery says that the message waits for its ack. So the changes
 /// after a gap are used only if all is acknowledged that may have been delivered in it.
-pub(super) fn safe_progress(
+pub(in crate::stream) fn safe_progress(
     saved: &SavedState,
     doubt: Option<Doubt>,
 ) -> Option<(ConsumerState, bool)> {
@@ -115,12 +115,12 @@ impl Stream {
 
     /// Whether it is not known which messages consumers want.
     #[inline]
-    pub(super) fn has_unknown_interest(&self) -> bool {
+    pub(in crate::stream) fn has_unknown_interest(&self) -> bool {
         self.config.retention == Retention::Interest && self.damage.needs_user()
     }
 
     /// A user has given the configuration, which is saved next.
-    pub(super) fn confirm_config(&mut self) {
+    pub(in crate::stream) fn confirm_config(&mut self) {
         let gaps = self.log.damage().map(|report| &report.gaps[..]);
         self.damage.confirmed_gaps = gaps.unwrap_or_default().iter().copied().collect();
         if std::mem::take(&mut self.damage.is_unconfirmed) {
@@ -132,7 +132,7 @@ impl Stream {
     }
 
     /// A user has created or deleted a consumer. Returns whether an offline one has given way.
-    pub(super) fn forget_offline_consumer(&mut self, name: &str) -> bool {
+    pub(in crate::stream) fn forget_offline_consumer(&mut self, name: &str) -> bool {
         if !self.damage.offline_consumers.remove(name) {
             return false;
         }
@@ -146,7 +146,7 @@ impl Stream {
     }
 
     /// Writes anew what is left of a state of an offline consumer. Returns whether there is any.
-    pub(super) fn save_remains(&mut self, name: &[u8]) -> bool {
+    pub(in crate::stream) fn save_remains(&mut self, name: &[u8]) -> bool {
         let Some(saved) = self.damage.remains.get(name) else {
             return false;
         };

@@ -1,10 +1,12 @@
 //! Which streams a start hands to their hosts unread, and when these load them. *At the start.*
 
-use super::saved::{Created, STREAM, config_of, has_open_damage, listed_consumers, progress, read};
-use super::service::Services;
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::Time;
+use crate::stream::saved::{
+    Created, STREAM, config_of, has_open_damage, listed_consumers, progress, read,
+};
+use crate::stream::service::Services;
 use std::collections::BTreeMap;
 use trunkline_log::{Checkpoint, Fit, LogState, SavedState};
 

@@ -3,8 +3,8 @@
 //!
 //! Only a leader removes messages. A replica that is cut off hides those whose time is over.
 
-use super::Limits;
-use crate::stream::admission::{Name, PublishHeaders};
+use crate::stream::headers::{Name, PublishHeaders};
+use crate::stream::retention::Limits;
 use crate::stream::timers::Lifetime;
 use crate::stream::{Role, Stream};
 use trunkline_log::Stored;

@@ -11,17 +11,18 @@
 //!
 //! No name of a consumer has a dot. The log of a replica has a state of its own, `.mark`.
 
-use super::damage::{Damage, safe_progress};
-use super::job::Job;
-use super::recovery::Recovery;
+mod damage;
+
+use super::jobs::Job;
+use super::recovery::{Recovery, write_memo};
 use super::retention::TrimSubjects;
 use super::service::Services;
 use super::sourcing::{POSITIONS, are_positions};
-use super::{Moment, Role, Stream, memo};
+use super::{Role, Stream};
 use crate::api::{ConsumerInfo, Server};
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
-use crate::consumer::{Consumer, ConsumerState};
+use crate::consumer::{Consumer, ConsumerState, Moment};
 use crate::json::{self, Time, UnknownFields};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -29,6 +30,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_log::{Applied, CONFIG_STATE, Doubt, FileOp, Log, MARK_STATE, SavedState};
+
+pub(super) use damage::{Damage, safe_progress};
 
 /// A configuration, and when its stream or consumer was created.
 #[derive(Default, Serialize, Deserialize)]
@@ -178,7 +181,7 @@ impl Stream {
             let timers = (&self.timers, self.timers.lacks(&self.config));
             self.log
                 .checkpointer()
-                .write(&mut |place, out| memo::write(ids, timers, place, out));
+                .write(&mut |place, out| write_memo(ids, timers, place, out));
         } else {
             self.log.checkpointer().put_off();
         }

@@ -4,15 +4,17 @@
 //! Invariant: messages are stored in the order in which they come. While one waits for a read, the
 //! later ones wait behind it.
 
-use super::Rest;
+mod traced;
+
 use super::admission::{
-    Accepted, Batch, Checked, Declined, End, Name, Next, Notifier, Origin, Place, PublishHeaders,
-    Quota, Rollup, Target, Verdict, reply_of, without_level,
+    Accepted, Batch, Checked, Declined, End, Next, Notifier, Origin, Place, Quota, Rollup, Target,
+    Verdict, reply_of,
 };
-use super::job::Job;
+use super::headers::{Name, PublishHeaders, without_level};
+use super::jobs::Job;
 use super::request::TOO_MANY_REQUESTS;
 use super::retention::Purge;
-use super::{Publication, Stream};
+use super::{Publication, Rest, Stream};
 use crate::advisory::Abandonment;
 use crate::consumer::Moment;
 use crate::errors::{self, ApiError};
