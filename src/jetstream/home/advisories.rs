@@ -9,7 +9,7 @@ impl Host {
     /// Tells of the atomic batches that a stream has given up.
     fn tell_of_batches(&mut self, key: u32, clients: &mut dyn Interest) {
         while let Some(held) = self.streams[key].held_mut()
-            && let Some((batch, reason)) = held.stream.next_abandoned_batch()
+            && let Some((batch, reason)) = held.stream.intake().next_abandoned_batch()
         {
             let stream = held.stream.config().name.clone();
             let advisory = Advisory::BatchAbandoned {

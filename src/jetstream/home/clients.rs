@@ -42,7 +42,7 @@ impl Host {
                 body: message.payload,
                 reply: message.reply,
             };
-            is_taken = held.stream.ack(name, &ack, time, clients);
+            is_taken = held.stream.dispatcher().ack(name, &ack, time, clients);
             self.touch(key);
         }
         if !is_taken {
@@ -75,7 +75,7 @@ impl Host {
     pub(super) fn look_for_receivers(&mut self) {
         while let Some(key) = self.scheduler.unheard.take() {
             if let Some(held) = self.streams[key].held_mut() {
-                held.stream.look_for_receivers();
+                held.stream.dispatcher().look_for_receivers();
                 self.scheduler.busy.add(key);
             }
         }

@@ -28,9 +28,11 @@ impl Host {
             if let Some(cluster) = &self.cluster {
                 room.account = cluster.room(&self.limits, held.stream.config());
             }
-            held.stream.take_from_origin(id, message, &room, time);
+            held.stream
+                .feeds()
+                .take_from_origin(id, message, &room, time);
         } else if let StreamSubscription::FeedAnswers(id) = subscription {
-            held.stream.take_answer_of_origin(id, message, time);
+            held.stream.feeds().take_answer_of_origin(id, message, time);
         } else if let StreamSubscription::Service(subscription) = subscription {
             let mut room = Quota::UNLIMITED;
             if subscription.traffic == Traffic::Copies {
@@ -40,16 +42,25 @@ impl Host {
                     room.account = cluster.room(&self.limits, held.stream.config());
                 }
             }
-            held.stream
-                .take_for_service(subscription, message, &room, time, clients);
+            held.stream.service_runner().take_for_service(
+                subscription,
+                message,
+                &room,
+                time,
+                clients,
+            );
             if !subscription.traffic.is_counted_at_once() {
                 self.scheduler.busy.add(key);
                 return;
             }
         } else if subscription == StreamSubscription::DeadLetters {
-            held.stream.take_for_dead_letters(message, time);
+            held.stream
+                .dispatcher()
+                .take_for_dead_letters(message, time);
         } else {
-            held.stream.take_for_transfer(subscription, message, time);
+            held.stream
+                .transfers()
+                .take_for_transfer(subscription, message, time);
         }
         self.touch(key);
     }
@@ -62,8 +73,15 @@ impl Host {
         let stream = &mut slot.held_mut().expect("only an open stream runs").stream;
         let mut rest = Rest::Idle;
         if is_serving {
-            rest = stream.run_feeds(&self.responder.account, &room, time);
-            rest = rest.or(stream.run_service(&self.responder.account, &room, time, clients));
+            rest = stream
+                .feeds()
+                .run_feeds(&self.responder.account, &room, time);
+            rest = rest.or(stream.service_runner().run_service(
+                &self.responder.account,
+                &room,
+                time,
+                clients,
+            ));
         } else {
             // A cluster counts only the streams that serve.
             room.account = room.account.saturating_sub(stream.log().bytes());
@@ -76,10 +94,10 @@ impl Host {
     /// Ends the feeds, transfers and service of a stream. `is_for_good`: a user has deleted it.
     pub(super) fn end_background(&mut self, key: u32, is_for_good: bool) {
         if let Some(held) = self.streams[key].held_mut() {
-            held.stream.stop_feeds(is_for_good);
-            held.stream.stop_transfers();
-            held.stream.stop_service();
-            held.stream.close_letter_inbox();
+            held.stream.feeds().stop_feeds(is_for_good);
+            held.stream.transfers().stop_transfers();
+            held.stream.service_runner().stop_service();
+            held.stream.dispatcher().close_letter_inbox();
             self.apply_effects(key);
         }
     }
@@ -150,7 +168,7 @@ impl Host {
     pub(super) fn tell_of_transfers(&mut self, key: u32, clients: &mut dyn Interest) {
         while let Some(event) = self.streams[key]
             .held_mut()
-            .and_then(|it| it.stream.next_transfer())
+            .and_then(|it| it.stream.transfers().next_transfer())
         {
             let (stream, event) = (&self.streams[key].name, &event);
             self.responder

@@ -72,7 +72,8 @@ impl Held {
         if self.held_back_since.after(HELD_BACK_MAX) <= time.now {
             return has_renewed || has_more || self.stream.can_go_on_with_change();
         }
-        let consumers_have_more = self.stream.run_consumers(time, clients) == Rest::More;
+        let consumers_have_more =
+            self.stream.dispatcher().run_consumers(time, clients) == Rest::More;
         has_renewed || has_more || consumers_have_more || self.stream.can_go_on_with_change()
     }
 

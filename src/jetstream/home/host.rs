@@ -298,7 +298,9 @@ impl Host {
                 if let Some(cluster) = &self.cluster {
                     room.account = cluster.room(&self.limits, held.stream.config());
                 }
-                held.stream.publish(message, &room, self.responder.time);
+                held.stream
+                    .intake()
+                    .publish(message, &room, self.responder.time);
                 self.touch(key);
             }
             Role::Requested(subscription) => {
@@ -382,8 +384,11 @@ impl Host {
         self.responder.meter.count(steps);
         let is_served = (serves_consumers || stream.consumers().is_empty())
             && serves_gets == stream.config().allow_direct;
-        let (shortage, storage) = (stream.shortages.take(), stream.config().storage);
-        let (refused, may_have_effects) = (stream.take_busy_refusals(), stream.may_have_effects());
+        let (shortage, storage) = (stream.shortages().take(), stream.config().storage);
+        let (refused, may_have_effects) = (
+            stream.intake().take_busy_refusals(),
+            stream.may_have_effects(),
+        );
         slot.steps += (price::STORED + steps) as u64;
         self.scheduler.active.add(key);
         if refused > 0 {
@@ -630,7 +635,7 @@ impl Host {
             self.end_background(key, false);
             let held = self.streams[key].held_mut();
             if let Some(held) = held.filter(|held| !held.stream.consumers().is_empty()) {
-                held.stream.shut_down();
+                held.stream.dispatcher().shut_down();
                 self.run_stream(key, clients);
             }
         }
@@ -650,7 +655,7 @@ impl Host {
     pub(super) fn stop_stream(&mut self, key: u32) {
         self.end_background(key, false);
         if let Some(held) = self.streams[key].held_mut() {
-            held.stream.note_consumers();
+            held.stream.dispatcher().note_consumers();
             held.stream.log_mut().upkeep().retry_removals();
             self.scheduler.changed.add(key);
         }

@@ -304,9 +304,9 @@ impl Host {
         let server = Arc::clone(&self.responder.server);
         held.stream.set_limits(self.limits, server);
         // It has missed the news of subscriptions on its way.
-        held.stream.look_for_receivers();
+        held.stream.dispatcher().look_for_receivers();
         if self.scheduler.is_closing {
-            held.stream.shut_down();
+            held.stream.dispatcher().shut_down();
         }
         let before = std::mem::replace(&mut self.streams[key].state, State::Open(held));
         assert!(matches!(before, State::Arriving(_)), "it comes once");

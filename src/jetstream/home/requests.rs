@@ -149,7 +149,11 @@ impl Host {
             {
                 false
             }
-            Kind::ConsumerNext => stream.next_messages(&request, responder.time, clients),
+            Kind::ConsumerNext => {
+                stream
+                    .dispatcher()
+                    .next_messages(&request, responder.time, clients)
+            }
             _ => {
                 let before = stream.refusals();
                 stream.request(&request, responder.time, clients);

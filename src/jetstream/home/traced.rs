@@ -40,7 +40,10 @@ impl Home {
             if let Some(cluster) = &host.cluster {
                 room.account = cluster.room(&host.limits, held.stream.config());
             }
-            let step = held.stream.publish_traced(&message, is_only, &room, time);
+            let step = held
+                .stream
+                .intake()
+                .publish_traced(&message, is_only, &room, time);
             host.touch(key);
             return Some(step);
         }

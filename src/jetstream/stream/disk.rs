@@ -4,21 +4,9 @@
 //! go on: the disk has a reserve for their records, and then they free space.
 
 use super::{Quota, Stream};
-use crate::config::Compression;
-use crate::config::StreamConfig;
-use crate::consumer::config::ConsumerConfig;
+use crate::config::{Compression, StreamConfig};
 use crate::errors::{ApiError, INSUFFICIENT_RESOURCES, STREAM_STORE_FAILED};
 use trunkline_log::{FileError, Storage};
-
-/// Bytes of messages that wait for the disk.
-const WAITING_BYTES_MAX: u64 = 64 << 20;
-
-/// The same for publishers that are paused long before. A crowd gets so far, because none of its
-/// clients can be paused before its first message has come.
-const PACED_WAITING_BYTES_MAX: u64 = 256 << 20;
-
-/// So many may wait whatever waits in other streams: a flood does not stop a quiet stream.
-const WAITING_BYTES_MIN: u64 = 64 << 10;
 
 /// So many are written even if no client waits for them.
 const WAVE_DUE_BYTES: u64 = 1 << 20;
@@ -29,20 +17,20 @@ const UNWRITTEN: &str =
 impl Stream {
     /// Whether the stream has files, and these are on a full disk.
     pub fn is_disk_full(&self) -> bool {
-        self.log.storage() == Storage::File && self.server.capacity.disk.is_full()
+        self.core.is_disk_full()
     }
 
     /// Bytes of the messages that wait for the disk: to be written, or for a read before they can
     /// be stored.
     pub fn waiting_bytes(&self) -> u64 {
-        self.log.waiting_bytes() + self.admission.backlog.bytes() as u64
+        self.core.log.waiting_bytes() + self.admission.backlog.bytes() as u64
     }
 
     /// Whether a wave is due: something that it wants to say waits until the log is durable, or
     /// much waits to be written.
     pub fn awaits_log(&self) -> bool {
-        self.replies.bytes() > 0
-            || self.consumers.await_log(&self.log)
+        self.core.replies.bytes() > 0
+            || self.core.consumers.await_log(&self.core.log)
             || self.has_full_wave()
             || self.sourcing.as_ref().is_some_and(|own| own.awaits_log())
             || self.service().is_some_and(|own| own.awaits_log())
@@ -51,12 +39,13 @@ impl Stream {
     /// Why the replies that wait may not leave for a long time, if that is so.
     #[inline]
     pub fn obstacle_of_replies(&self) -> Option<FileError> {
-        if self.replies.bytes() == 0 {
+        if self.core.replies.bytes() == 0 {
             return None;
         }
         // The replies of a replica wait for Raft logs, whose faults it does not see.
-        let is_full = || self.log.is_replicated() && self.is_disk_full();
-        self.log
+        let is_full = || self.core.log.is_replicated() && self.core.is_disk_full();
+        self.core
+            .log
             .fault()
             .or_else(|| is_full().then_some(FileError::Full))
     }
@@ -73,46 +62,28 @@ impl Stream {
             FileError::Failed | FileError::Closed => STREAM_STORE_FAILED
                 .with("the files cannot be written, and the request may still take effect"),
         };
-        self.replies.review(self.log.durable(), &error);
+        self.core.replies.review(self.core.log.durable(), &error);
     }
 
     /// Whether so much waits that it is written even if no client waits for it.
     pub fn has_full_wave(&self) -> bool {
-        self.log.waiting_bytes() > WAVE_DUE_BYTES
-    }
-
-    /// Whether so much waits to be written that nothing more is taken.
-    #[inline]
-    pub(super) fn is_disk_behind(&self, is_paced: bool) -> bool {
-        let max = match is_paced {
-            true => PACED_WAITING_BYTES_MAX,
-            false => WAITING_BYTES_MAX,
-        };
-        let waiting = self.log.waiting_bytes();
-        waiting > WAITING_BYTES_MIN && (waiting > max || self.server.capacity.disk.is_behind())
-    }
-
-    /// Refuses a new consumer that could not be written. Its client would wait without an answer.
-    pub(super) fn check_disk(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
-        match self.log.fault().is_some() || self.is_disk_full() && !new.mem_storage {
-            true => Err(INSUFFICIENT_RESOURCES),
-            false => Ok(()),
-        }
+        self.core.log.waiting_bytes() > WAVE_DUE_BYTES
     }
 
     /// Tells the log how large it can become.
     pub fn fit_segments(&mut self, room: &Quota) {
-        if self.log.storage() == Storage::Memory {
+        if self.core.log.storage() == Storage::Memory {
             return;
         }
-        let disk = &self.server.capacity.disk;
+        let disk = &self.core.server.capacity.disk;
         let left = room.account.min(room.server).min(disk.room());
-        let own = StreamConfig::limit(self.config.max_bytes).unwrap_or(u64::MAX);
-        let bytes_max = own.min(self.log.bytes().saturating_add(left));
-        self.log.upkeep().set_disk_room(disk.room());
-        self.log
+        let own = StreamConfig::limit(self.core.config.max_bytes).unwrap_or(u64::MAX);
+        let bytes_max = own.min(self.core.log.bytes().saturating_add(left));
+        self.core.log.upkeep().set_disk_room(disk.room());
+        self.core
+            .log
             .upkeep()
-            .set_packing(self.config.compression == Compression::S2);
-        self.log.fit_segments(bytes_max, disk.is_full());
+            .set_packing(self.core.config.compression == Compression::S2);
+        self.core.log.fit_segments(bytes_max, disk.is_full());
     }
 }

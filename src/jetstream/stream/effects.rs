@@ -1,9 +1,8 @@
 //! The effects that a host carries out for the feeds, backups and service of a stream: their
 //! subscriptions, and messages with a reply subject. *Hot path* of such streams.
 
-use super::Stream;
 use super::service::ServiceSubscription;
-use super::sourcing::FeedId;
+use std::fmt::Debug;
 
 /// Names a subscription that a stream has asked its host for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,24 +45,6 @@ pub struct OutboundMessage {
     pub is_for_origin: bool,
 }
 
-impl Stream {
-    /// Whether it may have a [`StreamEffect`].
-    #[inline]
-    pub fn may_have_effects(&self) -> bool {
-        self.sourcing.is_some()
-            || self.backups.is_some()
-            || self.service.is_some()
-            || self.letter_inbox.is_some()
-    }
-
-    pub fn poll_effect(&mut self) -> Option<StreamEffect> {
-        let of_feeds = self
-            .sourcing
-            .as_mut()
-            .and_then(|own| own.poll_effect(&self.log));
-        of_feeds
-            .or_else(|| self.backups.as_mut()?.effects.pop_front())
-            .or_else(|| self.service.as_mut()?.poll_effect())
-            .or_else(|| self.poll_effect_for_letters())
-    }
-}
+/// Names a feed of a stream while it has that origin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FeedId(pub(super) u16);

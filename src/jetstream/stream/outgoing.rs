@@ -1,55 +1,27 @@
-//! What a stream and its consumers say to clients, as messages. *Hot path.*
+//! The messages, events and effects that a stream has for its host. *Hot path.*
 
-use super::Stream;
-use crate::answers::Answer;
+use super::messages::Outgoing;
+use super::{Stream, StreamEffect};
 use crate::consumer::Event;
 use std::sync::Arc;
 use trunkline_log::Filter;
-
-/// A message for the clients of an account.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Outgoing<'a> {
-    /// The subject whose subscribers get it.
-    pub to: &'a [u8],
-    /// The subject that they see, if it is not `to`.
-    pub shown: Option<&'a [u8]>,
-    /// Empty: none.
-    pub reply: &'a [u8],
-    /// Empty: none.
-    pub headers: &'a [u8],
-    pub payload: &'a [u8],
-    /// The service of the stream says it, so it may go to the private subjects of services.
-    pub is_of_service: bool,
-}
-
-impl<'a> From<Answer<'a>> for Outgoing<'a> {
-    fn from(answer: Answer<'a>) -> Outgoing<'a> {
-        Outgoing {
-            to: answer.to,
-            shown: None,
-            reply: b"",
-            headers: answer.headers,
-            payload: answer.payload,
-            is_of_service: false,
-        }
-    }
-}
 
 impl Stream {
     /// Finds the message for [`Stream::next_message`]. Returns whether there is one.
     #[inline]
     pub fn prepare_message(&mut self) -> bool {
-        self.replies.is_ready(self.log.durable()) || self.consumers.outputs.prepare(&mut self.log)
+        self.core.replies.is_ready(self.core.log.durable())
+            || self.core.consumers.outputs.prepare(&mut self.core.log)
     }
 
     /// Does what has waited for deliveries that have left now, and returns whether there was any
     /// such work. To be called when [`Stream::prepare_message`] says no. Then the stream must run.
     pub fn catch_up(&mut self) -> bool {
-        let Some((delivered, was_behind)) = self.consumers.outputs.catch_up() else {
+        let Some((delivered, was_behind)) = self.core.consumers.outputs.catch_up() else {
             return false;
         };
         for (first, last) in delivered.ranges() {
-            self.release(Filter::all(), first, last);
+            self.core.release(Filter::all(), first, last);
         }
         was_behind || delivered.ranges().len() > 0
     }
@@ -57,8 +29,9 @@ impl Stream {
     /// Gives back the memory of buffers that are empty. To be called when
     /// [`Stream::prepare_message`] says no.
     pub fn shrink(&mut self) {
-        self.replies.shrink();
-        self.consumers.shrink();
+        self.core.replies.shrink();
+        self.core.consumers.shrink();
+        self.core.atomic.shrink();
         self.jobs.shrink();
         self.admission.shrink();
     }
@@ -66,8 +39,8 @@ impl Stream {
     /// The next message that may leave, if it is an answer for such a reply subject: that subject,
     /// the headers and the payload.
     pub fn next_answer(&mut self, is_wanted: impl Fn(&[u8]) -> bool) -> Option<[Vec<u8>; 3]> {
-        let durable = self.log.durable();
-        let answers = self.replies.next_queue(durable);
+        let durable = self.core.log.durable();
+        let answers = self.core.replies.next_queue(durable);
         is_wanted(answers.next_to(durable)?).then_some(())?;
         let answer = answers.pop(durable)?;
         Some([answer.to, answer.headers, answer.payload].map(<[u8]>::to_vec))
@@ -76,10 +49,10 @@ impl Stream {
     /// The next message that may leave. It comes before the next change of the stream.
     #[inline]
     pub fn next_message(&mut self) -> Option<Outgoing<'_>> {
-        let (durable, outputs) = (self.log.durable(), &mut self.consumers.outputs);
-        if self.replies.is_ready(durable) {
+        let (durable, outputs) = (self.core.log.durable(), &mut self.core.consumers.outputs);
+        if self.core.replies.is_ready(durable) {
             outputs.forget_last();
-            let answers = self.replies.next_queue(durable);
+            let answers = self.core.replies.next_queue(durable);
             let (answer, reply, is_of_service) = answers.pop_with_reply(durable)?;
             return Some(Outgoing {
                 reply,
@@ -87,21 +60,47 @@ impl Stream {
                 ..answer.into()
             });
         }
-        outputs.next_message(&self.ack_tokens, &mut self.log)
+        outputs.next_message(&self.core.ack_tokens, &mut self.core.log)
     }
 
     /// The last message has not reached any client. Returns whether a consumer has sent it.
     pub fn undelivered(&mut self) -> bool {
-        let Some((name, to, sequence)) = self.consumers.outputs.take_last() else {
+        let Some((name, to, sequence)) = self.core.consumers.outputs.take_last() else {
             return false;
         };
-        self.tell_consumer(&name, self.time, |consumer, _, _| {
-            consumer.undelivered(&to, sequence);
-        })
+        self.core
+            .tell_consumer(&name, self.core.time, |consumer, _, _| {
+                consumer.undelivered(&to, sequence);
+            })
     }
 
     /// The next event of a consumer, with its name.
     pub fn next_event(&mut self) -> Option<(Arc<str>, Event)> {
-        self.consumers.next_event()
+        self.core.consumers.next_event()
+    }
+
+    /// Whether it may have a [`StreamEffect`].
+    #[inline]
+    pub fn may_have_effects(&self) -> bool {
+        self.sourcing.is_some()
+            || self.backups.is_some()
+            || self.service.is_some()
+            || self.letter_inbox.is_some()
+    }
+
+    pub fn poll_effect(&mut self) -> Option<StreamEffect> {
+        let of_feeds = self
+            .sourcing
+            .as_mut()
+            .and_then(|own| own.poll_effect(&self.core.log));
+        of_feeds
+            .or_else(|| self.backups.as_mut()?.effects.pop_front())
+            .or_else(|| self.service.as_mut()?.poll_effect())
+            .or_else(|| self.dispatcher().poll_effect())
+    }
+
+    /// Whether it has subscribed for the acknowledgements of dead letters.
+    pub fn has_letter_inbox(&self) -> bool {
+        self.letter_inbox.is_some()
     }
 }

@@ -1,35 +1,32 @@
 //! A stream as one of several replicas: how it follows, takes over and resigns. *Hot path* of
 //! followers.
 //!
-//! A follower has no consumers, removes nothing by itself, and answers only direct gets. It keeps
-//! the ids and the lifetimes of its messages current, so a takeover reads no message unless the
-//! stream allows schedules.
+//! A follower has no consumers, removes nothing by itself, and answers only direct gets.
 
-use super::follower::NO_SEQUENCE;
-use super::headers::{Name, PublishHeaders};
+use super::admission::MessageIds;
+use super::follower::{Activity, Follower, copy_ids};
 use super::jobs::{Job, Jobs};
 use super::recovery::Recovery;
-use super::replies::Replies;
 use super::retention::{Ageing, TrimSubjects};
-use super::saved::{self, Created, STREAM};
+use super::saved::{self, STREAM};
 use super::sourcing::POSITIONS;
-use super::timers::Lifetime;
-use super::{Consumers, Stream};
+use super::{Consumers, Role, Stream};
 use crate::api::Cluster;
-use crate::config::{StreamConfig, memory_of};
+use crate::config::StreamConfig;
 use crate::consumer::{Moment, ReplySubject, Status};
-use crate::json::{self, Nanos, UnknownFields};
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use trunkline_consensus::replica::Machine;
-use trunkline_log::{Applied, Change, Forgotten, Log, NewMessage, Sequence};
+use trunkline_log::{Applied, Change, Forgotten, Log, Sequence};
 
-/// What a stream does among its replicas. Without any it leads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
-    Leading,
-    /// It begins nothing new, and waits for the commit of what it has done.
-    Leaving,
-    Following,
+/// The knowledge that a replica takes along when it is opened again.
+///
+/// A deposed leader with uncommitted changes is built anew from its log. That log lacks the ids of
+/// messages that are gone, and the times at which consumers were last active.
+#[derive(Debug)]
+pub struct Recollection {
+    ids: MessageIds,
+    activity: Activity,
 }
 
 impl Machine for Stream {
@@ -39,35 +36,14 @@ impl Machine for Stream {
 
     #[inline]
     fn apply(&mut self, change: &Change<'_>) -> Forgotten {
-        let next = self.log.next_sequence();
-        if let Change::PutState(name, record) | Change::ChangeState(name, record) = *change {
-            self.note_activity(name, record);
-        }
-        let forgotten = self.log.apply(change);
         match *change {
-            Change::Append(sequence, message) if sequence >= next => {
-                self.remember(sequence, &message)
+            Change::PutState(name, record) | Change::ChangeState(name, record) => {
+                self.activity.note(&self.core, name, record)
             }
-            Change::Append(NO_SEQUENCE, part) => {
-                self.take_copied_ids(&part);
-            }
-            // A message that no consumer has wanted, and that had no id.
-            Change::SkipTo(to, _) if to.checked_sub(next) == Some(1) => {
-                self.admission.last_id.clear();
-            }
-            Change::Remove(first, last) if first < last => {
-                let timed = self.timers.lifetimes.between(first, last);
-                let gone = timed.filter(|sequence| !self.log.contains(*sequence));
-                for sequence in gone.collect::<Vec<_>>() {
-                    self.timers.removed(sequence);
-                }
-            }
-            Change::Remove(sequence, _) | Change::Erase(sequence) => self.timers.removed(sequence),
-            Change::PutState(STREAM, value) => self.follow_config(value),
-            Change::RemoveState(name) => self.forget_activity(name),
+            Change::RemoveState(name) => self.activity.forget(name),
             _ => {}
         }
-        forgotten
+        Follower::new(&mut self.core, &mut self.admission).apply(change)
     }
 
     fn copy_knowledge(
@@ -76,24 +52,24 @@ impl Machine for Stream {
         end: Option<Sequence>,
         out: &mut Vec<u8>,
     ) -> bool {
-        self.copy_ids(from, end, out)
+        copy_ids(&self.admission.ids, &self.core.log, from, end, out)
     }
 }
 
 impl Stream {
     pub fn role(&self) -> Role {
-        self.role
+        self.core.role
     }
 
     /// The revision of the cluster's catalog that its configuration has. 0: it has never been in a
     /// cluster.
     pub fn revision(&self) -> u64 {
-        self.revision
+        self.core.revision
     }
 
     /// Sets what its answers show as `cluster`.
     pub fn show_cluster(&mut self, cluster: Cluster) {
-        self.cluster = Some(Box::new(cluster));
+        self.core.cluster = Some(Box::new(cluster));
     }
 
     /// Takes the configuration of a revision of the catalog.
@@ -105,22 +81,22 @@ impl Stream {
         config: &StreamConfig,
         revision: u64,
     ) -> Result<(), crate::errors::ApiError> {
-        let before = self.revision;
-        if *config == self.config && before == 0 {
-            self.revision = revision;
+        let before = self.core.revision;
+        if *config == self.core.config && before == 0 {
+            self.core.revision = revision;
             self.save(STREAM);
-        } else if *config != self.config || self.damage.needs_user() {
-            self.revision = revision;
+        } else if *config != self.core.config || self.core.damage.needs_user() {
+            self.core.revision = revision;
             self.update(config.clone())
-                .inspect_err(|_| self.revision = before)?;
+                .inspect_err(|_| self.core.revision = before)?;
         }
-        self.fit_replicas_of_consumers();
+        self.definitions().fit_replicas_of_consumers();
         Ok(())
     }
 
     /// Makes a new stream a follower that waits for its first copy.
     pub fn begin_to_follow(&mut self, group: u64) {
-        self.log.replicate(
+        self.core.log.replicate(
             Applied {
                 group,
                 ..Applied::default()
@@ -128,20 +104,20 @@ impl Stream {
             None,
         );
         self.save(STREAM);
-        self.role = Role::Following;
+        self.core.role = Role::Following;
     }
 
     /// Makes a stream without replicas the leader of a new group. Returns `false` if this is not
     /// the moment for it.
     pub fn found_group(&mut self, group: u64, time: Moment) -> bool {
-        if self.is_amid_change()
-            || self.log.files().has_batch_out()
-            || !self.is_ready()
-            || self.is_restoring
+        if self.core.is_amid_change()
+            || self.core.log.files().has_batch_out()
+            || !self.core.is_ready()
+            || self.core.is_restoring
         {
             return false;
         }
-        self.log.replicate(
+        self.core.log.replicate(
             Applied {
                 group,
                 index: 1,
@@ -153,39 +129,47 @@ impl Stream {
         self.note_positions();
         self.save(STREAM);
         self.save(POSITIONS);
-        let names: Vec<String> = self.consumers.names_after("").map(str::to_owned).collect();
+        let names: Vec<String> = self
+            .core
+            .consumers
+            .names_after("")
+            .map(str::to_owned)
+            .collect();
         for name in &names {
             self.save(&saved::config_of(name));
-            self.tell_consumer(name, time, |consumer, log, outputs| {
-                consumer.note_whole(log, time.now, outputs);
-            });
+            self.core
+                .tell_consumer(name, time, |consumer, log, outputs| {
+                    consumer.note_whole(log, time.now, outputs);
+                });
         }
-        self.log.lead_new_group();
+        self.core.log.lead_new_group();
         true
     }
 
     /// Begins to lead. Its log has all entries. It serves when [`Stream::is_ready`].
     pub fn take_over(&mut self, time: Moment) {
-        assert_eq!(self.role, Role::Following, "it leads once at a time");
-        (self.time, self.role) = (time, Role::Leading);
-        self.log.replicator().lead();
+        assert_eq!(self.core.role, Role::Following, "it leads once at a time");
+        (self.core.time, self.core.role) = (time, Role::Leading);
+        self.core.log.replicator().lead();
         self.admission.copied_ids = None;
-        let states = self.log.states().clone();
-        self.restore_consumers(&states, &BTreeMap::new());
-        self.hand_out_activity();
-        self.restore_feeds(states.get(POSITIONS));
+        let states = self.core.log.states().clone();
+        self.definitions()
+            .restore_consumers(&states, &BTreeMap::new());
+        self.activity.hand_out(&mut self.core);
+        self.feeds().restore_feeds(states.get(POSITIONS));
         self.resume_leading();
     }
 
     /// Learns what a log that was filled as a follower's does not tell, and applies the limits.
     pub(super) fn resume_leading(&mut self) {
         self.ageing = Ageing::default();
-        let recovery = Recovery::of_takeover(self);
-        self.jobs.push(Job::Recover(recovery));
-        self.is_recovering = true;
+        let recovery = Recovery::of_takeover(&mut self.core, &mut self.admission);
+        self.jobs.push(&mut self.core, Job::Recover(recovery));
+        self.core.is_recovering = true;
         // The last leader may have left this half done.
-        if self.config.max_msgs_per_subject > 0 {
-            self.jobs.push(Job::TrimSubjects(TrimSubjects::default()));
+        if self.core.config.max_msgs_per_subject > 0 {
+            self.jobs
+                .push(&mut self.core, Job::TrimSubjects(TrimSubjects::default()));
         }
     }
 
@@ -195,14 +179,15 @@ impl Stream {
         self.finish_changes();
         let mut pulls = Vec::new();
         for name in self
+            .core
             .consumers
             .names_after("")
             .map(str::to_owned)
             .collect::<Vec<_>>()
         {
-            let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{}.{name}", self.config.name);
-            let own = self.consumers.get_mut(&name).map(|it| {
-                it.hand_over_due(self.config.retention, time.now);
+            let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{}.{name}", self.core.config.name);
+            let own = self.core.consumers.get_mut(&name).map(|it| {
+                it.hand_over_due(self.core.config.retention, time.now);
                 it.hand_over_pulls(time.now)
             });
             pulls.extend(
@@ -211,62 +196,51 @@ impl Stream {
                     .map(|(reply, body)| (subject.clone(), reply, body)),
             );
         }
-        self.consumers.note_all(&mut self.log);
-        self.consumers
-            .shut_down(|_| Status::LeadershipChange, &self.log);
-        self.role = Role::Leaving;
+        self.core.consumers.note_all(&mut self.core.log);
+        self.core
+            .consumers
+            .shut_down(|_| Status::LeadershipChange, &self.core.log);
+        self.core.role = Role::Leaving;
         pulls
     }
 
     /// Whether something that it wants to say has not left.
     pub fn has_answers(&self) -> bool {
-        self.replies.bytes() > 0 || !self.consumers.outputs.is_empty()
+        self.core.replies.bytes() > 0 || !self.core.consumers.outputs.is_empty()
     }
 
     /// Ceases to lead. Answers that have not left are dropped: their outcome is unknown. Returns
     /// its consumers, and the reply subjects of the pull requests that wait. If the log has
     /// uncommitted changes, the stream is of no further use.
     pub fn resign(&mut self) -> (Consumers, Vec<ReplySubject>) {
-        self.keep_activity();
-        let waiting = self.consumers.end();
-        (self.role, self.is_recovering) = (Role::Following, false);
-        (self.jobs, self.replies) = (Jobs::default(), Replies::default());
+        self.activity.keep(&self.core);
+        let waiting = self.core.consumers.end();
+        (self.core.role, self.core.is_recovering) = (Role::Following, false);
+        self.core.abandon_work();
+        (self.jobs, self.watch) = (Jobs::default(), None);
         self.admission.forget_clients();
-        self.damage.remains.clear();
-        (std::mem::take(&mut self.consumers), waiting)
+        self.core.damage.remains.clear();
+        (std::mem::take(&mut self.core.consumers), waiting)
     }
 
-    #[inline]
-    fn remember(&mut self, sequence: Sequence, message: &NewMessage<'_>) {
-        self.admission.last_id.clear();
-        if message.headers.is_empty() {
-            return;
-        }
-        let headers = PublishHeaders::of(message.headers);
-        if let Some(id) = headers.get(Name::Id) {
-            self.admission.last_id.extend_from_slice(id);
-            if self.config.duplicate_window != Nanos::ZERO {
-                self.admission.ids.insert(id, sequence, message.time);
-            }
-        }
-        if self.config.allow_msg_ttl
-            && let Some(lifetime) = headers.get(Name::Ttl).and_then(Lifetime::read)
-        {
-            self.timers
-                .lifetimes
-                .insert(sequence, message.time, lifetime);
+    /// Takes out what its log does not have. The stream is of no further use.
+    pub fn take_recollection(&mut self) -> Recollection {
+        Recollection {
+            ids: std::mem::replace(&mut self.admission.ids, MessageIds::new(0)),
+            activity: std::mem::take(&mut self.activity),
         }
     }
 
-    fn follow_config(&mut self, value: &[u8]) {
-        let Ok(own) = json::read::<Created<StreamConfig>>(value, UnknownFields::Ignore) else {
-            return;
-        };
-        let old = std::mem::replace(&mut self.config, own.config);
-        (self.created, self.damage, self.revision) = (own.created, own.damage, own.revision);
-        self.config_bytes = memory_of(&self.config);
-        self.admission.update(&old, &self.config);
-        self.timers.follow_update(&old, &self.config);
-        self.pin_index();
+    /// Takes that in again. The stream is ready, and has applied nothing since it was opened: the
+    /// committed ones of the later messages will bring their ids again.
+    pub fn recollect(&mut self, recollection: Recollection) {
+        let Recollection { mut ids, activity } = recollection;
+        let next = self.core.log.next_sequence();
+        ids.forget_from(next);
+        (self.admission.ids, self.activity) = (ids, activity);
+        if !self.core.log.contains(next.saturating_sub(1)) {
+            // It is that of the last message that is left.
+            self.admission.last_id.clear();
+        }
     }
 }

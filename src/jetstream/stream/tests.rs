@@ -10,7 +10,8 @@ use crate::json::{self, UnknownFields};
 use proptest::prelude::*;
 use std::sync::Arc;
 use std::time::Duration;
-use trunkline_log::SavedState;
+use trunkline_base::subject::Subject;
+use trunkline_log::{LogState, SavedState};
 
 fn stream(fields: &str) -> Stream {
     stream_in(Log::in_memory(1, 1), "memory", fields)
@@ -55,7 +56,9 @@ fn publish(stream: &mut Stream, subject: &str, headers: &str, payload: &str, now
         headers: headers.as_bytes(),
         payload: payload.as_bytes(),
     };
-    stream.publish(&message, &Quota::UNLIMITED, at(now));
+    stream
+        .intake()
+        .publish(&message, &Quota::UNLIMITED, at(now));
     answer(stream)
 }
 
@@ -99,9 +102,12 @@ fn messages_grow_too_old() {
     publish(&mut stream, "a.x", "", "", 10);
     assert_eq!(stream.next_time(), Some(5 + age));
     finish(&mut stream, 4 + age);
-    assert_eq!(stream.state().messages, 2);
+    assert_eq!(stream.core.state().messages, 2);
     finish(&mut stream, 5 + age);
-    assert_eq!((stream.state().messages, stream.state().first), (1, 2));
+    assert_eq!(
+        (stream.core.state().messages, stream.core.state().first),
+        (1, 2)
+    );
     assert_eq!(stream.next_time(), Some(10 + age));
 }
 
@@ -111,7 +117,7 @@ fn times_do_not_go_back() {
     let mut stream = stream("");
     publish(&mut stream, "a.x", "", "", 10);
     publish(&mut stream, "a.x", "", "", 5);
-    assert_eq!(stream.state().last_time, 10);
+    assert_eq!(stream.core.state().last_time, 10);
 }
 
 #[test]
@@ -128,7 +134,7 @@ fn a_large_purge_takes_several_slices_and_spares_new_messages() {
     };
     stream.request(&request, at(1), &mut Everybody);
     assert_eq!(stream.next_message(), None, "it is not over");
-    stream.publish(
+    stream.intake().publish(
         &Publication {
             subject: Subject::new(b"a.y").expect("a subject"),
             reply: b"",
@@ -141,7 +147,7 @@ fn a_large_purge_takes_several_slices_and_spares_new_messages() {
     assert!(finish(&mut stream, 1) > 1);
     assert!(answer(&mut stream).ends_with(r#""purged":4000}"#));
     assert_eq!(
-        (stream.state().messages, stream.state().first),
+        (stream.core.state().messages, stream.core.state().first),
         (1001, 4001)
     );
 }
@@ -154,9 +160,12 @@ fn a_small_message_waits_for_no_large_removal() {
     }
     let payload = "x".repeat(99_000);
     publish(&mut stream, "a.x", "", &payload, 1);
-    assert!(stream.state().bytes > 100_000, "the rest follows in slices");
+    assert!(
+        stream.core.state().bytes > 100_000,
+        "the rest follows in slices"
+    );
     finish(&mut stream, 1);
-    assert!(stream.state().bytes <= 100_000);
+    assert!(stream.core.state().bytes <= 100_000);
 }
 
 #[test]
@@ -174,7 +183,7 @@ fn full_accounts_and_servers_refuse() {
             headers: b"",
             payload: b"hello",
         };
-        stream.publish(
+        stream.intake().publish(
             &message,
             &Quota {
                 account,
@@ -197,13 +206,13 @@ fn busy_streams_say_so_in_both_ways() {
         headers: b"",
         payload: b"",
     };
-    stream.refuse_busy(&message);
+    stream.intake().refuse_busy(&message);
     let answer = stream.next_message().expect("an answer");
     assert!(answer.headers.starts_with(b"NATS/1.0 429 "));
     let error = r#"{"code":429,"err_code":10167,"description":"too many requests"}"#;
     let payload = format!(r#"{{"error":{error},"stream":"S","seq":0}}"#);
     assert_eq!(answer.payload, payload.as_bytes());
-    assert_eq!(stream.state().last, 0);
+    assert_eq!(stream.core.state().last, 0);
 }
 
 #[test]
@@ -217,7 +226,7 @@ fn a_new_limit_holds_for_all_subjects() {
     stream.update(config).expect("no consumer forbids it");
     assert!(finish(&mut stream, 1) > 1);
     assert_eq!(
-        (stream.state().messages, stream.state().first),
+        (stream.core.state().messages, stream.core.state().first),
         (4000, 2001)
     );
     let (info, _) = ask(
@@ -265,8 +274,12 @@ fn pull(stream: &mut Stream, name: &str, count: usize) -> Vec<DeliveryNumbers> {
         headers: b"",
         body: body.as_bytes(),
     };
-    assert!(stream.next_messages(&request, at(1), &mut Everybody));
-    while stream.run_consumers(at(1), &mut Everybody) != Rest::Idle {}
+    assert!(
+        stream
+            .dispatcher()
+            .next_messages(&request, at(1), &mut Everybody)
+    );
+    while stream.dispatcher().run_consumers(at(1), &mut Everybody) != Rest::Idle {}
     let mut deliveries = Vec::new();
     while let Some(message) = stream.next_message() {
         if let Some((address, numbers)) = read_ack(message.reply) {
@@ -294,13 +307,19 @@ fn an_acked_message_leaves_a_work_queue() {
     }
     add_consumer(&mut stream, "one", "a.1");
     let deliveries = pull(&mut stream, "one", 2);
-    assert_eq!(stream.state().messages, 3, "delivered is not acked");
+    assert_eq!(stream.core.state().messages, 3, "delivered is not acked");
     ack(&mut stream, "one", &deliveries[1]);
-    assert_eq!((stream.state().messages, stream.state().last), (2, 3));
+    assert_eq!(
+        (stream.core.state().messages, stream.core.state().last),
+        (2, 3)
+    );
     ack(&mut stream, "one", &deliveries[0]);
-    assert_eq!((stream.state().messages, stream.state().first), (1, 2));
-    assert!(stream.remove_consumer("one"));
-    assert_eq!(stream.state().messages, 1, "another worker may come");
+    assert_eq!(
+        (stream.core.state().messages, stream.core.state().first),
+        (1, 2)
+    );
+    assert!(stream.definitions().remove_consumer("one"));
+    assert_eq!(stream.core.state().messages, 1, "another worker may come");
 }
 
 #[test]
@@ -313,13 +332,20 @@ fn a_message_stays_until_all_consumers_have_acked_it() {
     }
     let all = pull(&mut stream, "all", 2);
     ack(&mut stream, "all", &all[0]);
-    assert_eq!(stream.state().messages, 2, "one consumer has not got it");
+    assert_eq!(
+        stream.core.state().messages,
+        2,
+        "one consumer has not got it"
+    );
     ack(&mut stream, "all", &all[1]);
-    assert_eq!((stream.state().messages, stream.state().first), (1, 1));
+    assert_eq!(
+        (stream.core.state().messages, stream.core.state().first),
+        (1, 1)
+    );
     let some = pull(&mut stream, "some", 1);
     assert_eq!(some[0].stream_sequence, 1);
     ack(&mut stream, "some", &some[0]);
-    assert_eq!(stream.state().messages, 0);
+    assert_eq!(stream.core.state().messages, 0);
 }
 
 #[test]
@@ -335,7 +361,7 @@ fn consumers_hear_of_removed_messages() {
     let (_, event) = stream.next_event().expect("an event");
     let is_terminated = matches!(event, Event::Terminated { sequence: 1, .. });
     assert!(is_terminated, "{event:?}");
-    let info = stream.consumer_info("c").expect("the consumer");
+    let info = stream.core.consumer_info("c").expect("the consumer");
     let info = String::from_utf8(json::write(&info)).expect("text");
     assert!(info.contains(r#""num_ack_pending":0"#), "{info}");
     assert!(info.contains(r#""num_pending":2"#), "{info}");
@@ -348,12 +374,12 @@ fn restart(mut stream: Stream, now: u64) -> Stream {
         names.extend([consumer.name().to_owned(), format!("{}.", consumer.name())]);
     }
     let saved = names.into_iter().map(|name| {
-        let value = stream.saved(name.as_bytes()).expect("a state");
+        let value = stream.core.saved(name.as_bytes()).expect("a state");
         let changes = Vec::new();
         (name.into_bytes().into(), SavedState { value, changes })
     });
     let saved = saved.collect();
-    let Stream { server, log, .. } = stream;
+    let Core { server, log, .. } = stream.core;
     let mut stream = Stream::restored(server, log, &saved, 3, at(now)).expect("a stream");
     assert!(!stream.is_ready());
     finish(&mut stream, now);
@@ -373,9 +399,12 @@ fn messages_end_with_their_lifetime_also_after_a_restart() {
     let mut stream = restart(stream, 500 * second);
     assert_eq!(stream.next_time(), Some(1001 * second));
     finish(&mut stream, 1001 * second - 1);
-    assert_eq!(stream.state().messages, 3);
+    assert_eq!(stream.core.state().messages, 3);
     finish(&mut stream, 1001 * second);
-    assert_eq!((stream.state().messages, stream.state().first), (2, 2));
+    assert_eq!(
+        (stream.core.state().messages, stream.core.state().first),
+        (2, 2)
+    );
 }
 
 #[test]
@@ -401,7 +430,10 @@ fn a_restart_forgets_nothing() {
     let stored = publish(&mut stream, "a.1", expected, "", 200_000_000);
     assert!(stored.ends_with("\"seq\":3}"), "{stored}");
     ack(&mut stream, "c", &deliveries[1]);
-    assert_eq!((stream.state().messages, stream.state().first), (1, 3));
+    assert_eq!(
+        (stream.core.state().messages, stream.core.state().first),
+        (1, 3)
+    );
 }
 
 // -------------------------------------------------------------------------------------------------
@@ -569,7 +601,7 @@ proptest! {
                 model.kept.retain(|kept| kept.time + age > now);
             }
             finish(&mut stream, now);
-            let state = stream.state();
+            let state = stream.core.state();
             prop_assert_eq!(state.messages, model.kept.len() as u64);
             prop_assert_eq!(state.bytes, model.bytes());
             prop_assert_eq!(state.last, model.last);

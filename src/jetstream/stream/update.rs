@@ -3,41 +3,80 @@
 //! Most settings are read where they are used. This file renews what is derived from the others.
 
 use super::Stream;
+use super::consumers::Release;
+use super::core::AtomicJob;
 use super::jobs::Job;
-use super::retention::{Release, TrimSubjects};
-use crate::config::StreamConfig;
+use super::retention::TrimSubjects;
+use super::saved::STREAM;
+use crate::config::{StreamConfig, memory_of};
+use crate::errors::{ApiError, STREAM_TOO_MANY_REQUESTS};
 use std::collections::BTreeMap;
 use trunkline_log::Filter;
 
 impl Stream {
+    /// Replaces the configuration. The new one is checked, and `config::update` allows it. It holds
+    /// for all messages as soon as [`Stream::announce`] has answered.
+    ///
+    /// # Errors
+    /// If existing consumers ask for more than it allows them, too much waits for the disk, or
+    /// there is no memory for it. Then nothing has changed.
+    pub fn update(&mut self, config: StreamConfig) -> Result<(), ApiError> {
+        if self.core.is_disk_behind(false) {
+            return Err(STREAM_TOO_MANY_REQUESTS);
+        }
+        let (old, new) = (&self.core.config.consumer_limits, &config.consumer_limits);
+        self.core.consumers.check_limits(old, new)?;
+        let config_bytes = memory_of(&config);
+        self.core
+            .check_growth(self.core.config_bytes, config_bytes)?;
+        self.core.config_bytes = config_bytes;
+        let old = std::mem::replace(&mut self.core.config, config);
+        self.confirm_config();
+        self.save(STREAM);
+        self.follow_update(&old);
+        Ok(())
+    }
+
+    /// A user has given the configuration, which is saved next.
+    fn confirm_config(&mut self) {
+        if self.core.damage.confirm(self.core.log.damage()) {
+            let trim = TrimSubjects::default();
+            self.jobs.push(&mut self.core, Job::TrimSubjects(trim));
+            self.jobs.push(&mut self.core, Job::Trim);
+            self.core.interest_ended(Filter::all());
+        }
+    }
+
     /// Applies the configuration that has replaced `old`. The answer waits for the jobs.
     pub(super) fn follow_update(&mut self, old: &StreamConfig) {
-        self.pin_index();
-        self.follow_origins();
-        self.review_added_sources(old);
-        let new = &self.config;
-        self.timers.follow_update(old, new);
+        self.core.pin_index();
+        self.feeds().follow_origins();
+        self.feeds().review_added_sources(old);
+        let new = &self.core.config;
+        self.core.timers.follow_update(old, new);
         self.admission.update(old, new);
+        let limits = |of: &StreamConfig| (of.max_msgs, of.max_bytes, of.max_age, of.discard);
+        let has_new_limits = limits(new) != limits(old);
+        let has_new_retention = new.retention != old.retention;
         if new.max_msgs_per_subject != old.max_msgs_per_subject {
             let trim = TrimSubjects::default();
-            self.jobs.push(Job::TrimSubjects(trim));
+            self.jobs.push(&mut self.core, Job::TrimSubjects(trim));
         }
-        let limits = |of: &StreamConfig| (of.max_msgs, of.max_bytes, of.max_age, of.discard);
-        if limits(new) != limits(old) {
-            self.jobs.push(Job::Trim);
+        if has_new_limits {
+            self.jobs.push(&mut self.core, Job::Trim);
         }
-        if new.retention != old.retention {
+        if has_new_retention {
             // The stream removes the messages that its consumers are done with. It keeps those that
             // match no consumer's filter, unless it has no consumer at all.
-            let (state, all) = (self.state(), Filter::all());
-            let filters = self.consumers.iter().map(|consumer| consumer.filter());
-            let filters = filters.chain(self.consumers.is_empty().then_some(&all));
+            let (state, all) = (self.core.state(), Filter::all());
+            let filters = self.core.consumers.iter().map(|consumer| consumer.filter());
+            let filters = filters.chain(self.core.consumers.is_empty().then_some(&all));
             let filters: BTreeMap<Vec<&[u8]>, &Filter> = filters
                 .map(|filter| (filter.patterns().collect(), filter))
                 .collect();
             for filter in filters.into_values() {
                 let release = Release::new(filter.clone(), state.first, state.last);
-                self.jobs.push(Job::Release(release));
+                self.core.atomic.push(AtomicJob::Release(release));
             }
         }
     }

@@ -77,7 +77,9 @@ impl Host {
         let defined = cluster.and_then(|it| it.defined.get(&slot.id.0));
         if let Some((defined, stream)) = defined.zip(slot.open_stream()) {
             let all = defined.known.iter().map(|(name, it)| (&**name, &it.0[..]));
-            stream.define_consumers(all, self.responder.time);
+            stream
+                .definitions()
+                .define_consumers(all, self.responder.time);
         }
     }
 
@@ -95,19 +97,22 @@ impl Host {
             return Now::NEVER;
         };
         let own = comparison.get_or_insert_with(|| {
-            let open = known.keys().cloned().chain(stream.watch_definitions());
+            let open = known
+                .keys()
+                .cloned()
+                .chain(stream.definitions().watch_definitions());
             Box::new(Comparison {
                 open: open.collect(),
                 ..Comparison::default()
             })
         });
-        own.open.extend(stream.take_redefined());
+        own.open.extend(stream.definitions().take_redefined());
         if own.open.is_empty() && own.sent.is_empty() {
             return Now::NEVER;
         }
         let since = own.unanswered_since;
         let is_silent = since.is_some_and(|since| now.since(since) >= SILENCE_MAX);
-        let mut has_more = is_silent && stream.confirm_all_definitions();
+        let mut has_more = is_silent && stream.definitions().confirm_all_definitions();
         if own.repeat_at.is_some_and(|at| at <= now) {
             own.open.append(&mut own.sent);
         }
@@ -122,9 +127,11 @@ impl Host {
                     break;
                 }
                 let name = own.take_next();
-                let new = stream.definition(&name).map(Blob);
-                if new.as_ref() == known.get(&name) || stream.is_offline_consumer(&name) {
-                    has_more |= stream.confirm_definition(&name);
+                let new = stream.definitions().definition(&name).map(Blob);
+                if new.as_ref() == known.get(&name)
+                    || stream.definitions().is_offline_consumer(&name)
+                {
+                    has_more |= stream.definitions().confirm_definition(&name);
                 } else {
                     own.sent.insert(name.clone());
                     message.consumers.push((name, new));

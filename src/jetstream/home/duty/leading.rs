@@ -229,7 +229,7 @@ impl Host {
                 .open_stream()
                 .filter(|it| it.log().is_leading())
             {
-                stream.note_consumers();
+                stream.dispatcher().note_consumers();
 
                 self.run_duty(key, clients);
             }

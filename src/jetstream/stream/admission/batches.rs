@@ -137,7 +137,7 @@ impl Batch {
 }
 
 /// What a message says of its batch.
-pub(in crate::stream) struct Place {
+pub(in crate::stream) struct BatchPosition {
     /// From 1.
     sequence: u64,
     pub(in crate::stream) end: End,
@@ -153,8 +153,8 @@ pub(in crate::stream) enum End {
     Invalid,
 }
 
-impl Place {
-    fn read(block: &[u8]) -> Result<Place, ApiError> {
+impl BatchPosition {
+    fn read(block: &[u8]) -> Result<BatchPosition, ApiError> {
         let header = |name: &[u8]| {
             let mut all = headers::iter(block);
             all.find(|(own, _)| *own == name).map(|(_, value)| value)
@@ -169,7 +169,7 @@ impl Place {
             Some(b"eob") => End::Empty,
             Some(_) => End::Invalid,
         };
-        Ok(Place { sequence, end })
+        Ok(BatchPosition { sequence, end })
     }
 }
 
@@ -194,7 +194,7 @@ impl AtomicBatches {
         server: &Server,
         message: &Publication<'_>,
         id: &[u8],
-        &Place { sequence, end }: &Place,
+        &BatchPosition { sequence, end }: &BatchPosition,
     ) -> Result<Batch, ApiError> {
         let messages_max = server.limits.batch_messages();
         let is_too_large = sequence.saturating_sub(u64::from(end == End::Empty)) > messages_max;
@@ -238,13 +238,15 @@ impl AtomicBatches {
 
 impl Target<'_> {
     /// What is checked of a message before its batch is looked at.
-    pub(in crate::stream) fn place_in_batch(
+    pub(in crate::stream) fn position_in_batch(
         &self,
         message: &Publication<'_>,
         publish_headers: &PublishHeaders<'_>,
-    ) -> Result<Place, Declined> {
-        let place = Place::read(message.headers);
-        let is_stored = !place.as_ref().is_ok_and(|place| place.end == End::Empty);
+    ) -> Result<BatchPosition, Declined> {
+        let position = BatchPosition::read(message.headers);
+        let is_stored = !position
+            .as_ref()
+            .is_ok_and(|position| position.end == End::Empty);
         self.check_batched(message, publish_headers, is_stored)?;
         if !self.config.allow_atomic {
             return Err(errors::ATOMIC_PUBLISH_DISABLED.into());
@@ -252,6 +254,6 @@ impl Target<'_> {
         if publish_headers.get(Name::BatchId).unwrap_or_default().len() > ID_BYTES_MAX {
             return Err(errors::ATOMIC_PUBLISH_INVALID_ID.into());
         }
-        Ok(place?)
+        Ok(position?)
     }
 }

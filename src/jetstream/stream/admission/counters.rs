@@ -9,7 +9,7 @@ use crate::errors::{self, ApiError};
 use crate::json::{self, UnknownFields};
 use crate::stream::Publication;
 use crate::stream::headers::{Name, PublishHeaders};
-use crate::stream::retention::Unread;
+use crate::stream::scan::Unread;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

@@ -18,9 +18,10 @@ mod view;
 
 use super::Publication;
 use super::consumers::Consumers;
+use super::core::Limits;
 use super::headers::{self, Name, PublishHeaders};
-use super::retention::{Limits, Unread};
 use super::saved::Damage;
+use super::scan::Unread;
 use super::timers::Schedules;
 use crate::api::Server;
 use crate::capacity::Shortages;
@@ -34,13 +35,14 @@ use counters::Counters;
 use fast::FastBatches;
 use quota::Arrival;
 use rewrites::Rewrites;
+use std::fmt::Debug;
 use trunkline_log::buffers::KEPT_BYTES;
 use trunkline_log::{Log, MESSAGE_BYTES_MAX, NewMessage, Sequence, Storage};
 use view::View;
 
 pub(super) use acks::Accepted;
 pub(super) use backlog::Backlog;
-pub(super) use batches::{Batch, End, Place};
+pub(super) use batches::{Batch, BatchPosition, End};
 pub(super) use checked::Checked;
 pub(super) use checks::{Origin, Rollup};
 pub(super) use fast::{Next, Notifier, reply_of};
@@ -62,6 +64,8 @@ pub(super) struct Admission {
     pub(super) counters: Counters,
     pub(super) backlog: Backlog,
     pub(super) acks: PublishAcks,
+    /// Messages refused as too busy, of which the home has not heard.
+    pub(super) busy_refusals: u64,
 }
 
 /// The stream that a message is for, as the checks see it.
@@ -136,6 +140,7 @@ impl Admission {
             counters: Counters::default(),
             backlog: Backlog::default(),
             acks: PublishAcks::new(&config.name, &server.domain),
+            busy_refusals: 0,
         }
     }
 

@@ -12,16 +12,19 @@ mod patience;
 mod restore;
 mod snapshot;
 
-use super::Rest;
-use super::{Publication, Quota, Stream, StreamEffect, StreamSubscription};
+use super::core::Core;
+use super::{Publication, StreamEffect, StreamSubscription};
 use crate::advisory::Transfer;
 use crate::consumer::config::ConsumerConfig;
-use crate::consumer::{ArchivedProgress, Interest, Moment};
+use crate::consumer::{ArchivedProgress, Moment};
 use restore::Restore;
 use serde::{Deserialize, Serialize};
 use snapshot::Snapshot;
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Debug;
 use trunkline_base::clock::Now;
+
+pub(super) use restore::RestoreProgress;
 
 /// What a stream has while a snapshot or its restore is under way.
 #[derive(Debug, Default)]
@@ -44,35 +47,26 @@ const CONSUMER_ENTRY: &str = "consumers/";
 /// The bytes of a chunk, unless a client chooses others.
 const CHUNK_BYTES_DEFAULT: usize = 128 << 10;
 
-impl Stream {
-    fn with_backups<T>(&mut self, act: impl FnOnce(&mut Backups, &mut Stream) -> T) -> Option<T> {
-        let mut own = self.backups.take()?;
-        let result = act(&mut own, self);
-        self.backups = Some(own);
-        Some(result)
+impl Backups {
+    /// When a transfer has something to do, if no event comes first.
+    pub(super) fn next_time(&self) -> Now {
+        let restore = self.restore.as_ref().map(|it| it.next_time());
+        let all = self.snapshots.values().map(|it| it.wake).chain(restore);
+        all.min().unwrap_or(Now::NEVER)
     }
+}
 
-    /// Whether a snapshot or its restore is under way.
+/// Begins, feeds and ends the snapshots and the restore of a stream.
+#[derive(Debug)]
+pub struct Transfers<'a> {
+    core: &'a mut Core,
+    backups: &'a mut Option<Box<Backups>>,
+}
+
+impl<'a> Transfers<'a> {
     #[inline]
-    pub fn has_transfers(&self) -> bool {
-        self.backups.is_some()
-    }
-
-    /// Does one slice of these. `is_serving`: the stream is known to clients, or would be if it
-    /// were whole.
-    pub fn run_transfers(
-        &mut self,
-        quota: &Quota,
-        is_serving: bool,
-        time: Moment,
-        clients: &mut dyn Interest,
-    ) -> Rest {
-        self.time = time;
-        let rest = self.with_backups(|own, stream| {
-            own.run_snapshots(stream, quota, clients)
-                .or(own.run_restore(stream, quota, is_serving))
-        });
-        rest.unwrap_or(Rest::Idle)
+    pub(super) fn new(core: &'a mut Core, backups: &'a mut Option<Box<Backups>>) -> Self {
+        Transfers { core, backups }
     }
 
     /// Takes what the subscription of a transfer has got.
@@ -82,29 +76,22 @@ impl Stream {
         message: &Publication<'_>,
         time: Moment,
     ) {
-        self.time = time;
-        self.with_backups(|own, stream| match subscription {
+        self.core.time = time;
+        let Some(own) = self.backups else {
+            return;
+        };
+        match subscription {
             StreamSubscription::Snapshot(number) => own.take_ack(number, time.now),
-            _ => own.take_chunk(stream, message),
-        });
+            _ => own.take_chunk(self.core, message),
+        }
     }
 
     /// The stream is deleted, or ceases to lead, or the server stops.
     pub fn stop_transfers(&mut self) {
-        self.with_backups(|own, stream| {
-            own.stop_snapshots(stream);
-            own.stop_restore(stream);
-        });
-    }
-
-    /// When [`Stream::run_transfers`] has something to do, if no event comes first.
-    #[inline]
-    pub fn transfers_next_time(&self) -> Now {
-        self.backups.as_ref().map_or(Now::NEVER, |own| {
-            let restore = own.restore.as_ref().map(|it| it.next_time());
-            let all = own.snapshots.values().map(|it| it.wake).chain(restore);
-            all.min().unwrap_or(Now::NEVER)
-        })
+        if let Some(own) = self.backups {
+            own.stop_snapshots(self.core);
+            own.stop_restore(self.core);
+        }
     }
 
     /// The next beginning or end of a transfer, for an advisory.

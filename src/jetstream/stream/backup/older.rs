@@ -19,9 +19,10 @@ use crate::consumer::config::ConsumerConfig;
 use crate::errors::ApiError;
 use crate::json::Time;
 use crate::stream::Rest;
-use crate::stream::Stream;
+use crate::stream::core::Core;
+use crate::stream::follower::Follower;
+use std::fmt::Debug;
 use trunkline_base::budget::price;
-use trunkline_consensus::replica::Machine;
 use trunkline_log::{Change, Forgotten, Sequence};
 
 #[derive(Debug, Default)]
@@ -48,7 +49,7 @@ impl Older {
     pub(super) fn take_file(
         &mut self,
         content: &mut Content,
-        stream: &mut Stream,
+        stream: &mut Core,
         name: &str,
         bytes: Vec<u8>,
     ) -> Result<(), ApiError> {
@@ -108,7 +109,7 @@ impl Older {
     fn add_consumer(
         &mut self,
         content: &mut Content,
-        stream: &Stream,
+        stream: &Core,
         state: &[u8],
     ) -> Result<(), ApiError> {
         let Some((name, config)) = self.consumer.take() else {
@@ -134,10 +135,10 @@ impl Older {
     }
 
     /// Removes the next message if the index does not have it.
-    fn sweep_on(&mut self, stream: &mut Stream, (from, number): (Sequence, u32)) -> Rest {
-        stream.log.meter.count(price::RECORD);
+    fn sweep_on(&mut self, follower: &mut Follower<'_>, (from, number): (Sequence, u32)) -> Rest {
+        follower.core.log.meter.count(price::RECORD);
         let index = self.index.as_ref().filter(|index| from <= index.last);
-        let next = index.and_then(|it| Some((it, stream.log.first_in(from, it.last)?)));
+        let next = index.and_then(|it| Some((it, follower.core.log.first_in(from, it.last)?)));
         let Some((index, sequence)) = next else {
             self.sweep = None;
             return Rest::More;
@@ -145,7 +146,7 @@ impl Older {
         let mut blocks = index.blocks.range(number..);
         let block = blocks.find(|(_, it)| it.last >= sequence);
         if !block.is_some_and(|(_, it)| it.is_alive(sequence)) {
-            match stream.apply(&Change::Remove(sequence, sequence)) {
+            match follower.apply(&Change::Remove(sequence, sequence)) {
                 Forgotten::All => {}
                 Forgotten::More | Forgotten::Waiting => return Rest::Reading,
             }
@@ -158,26 +159,28 @@ impl Older {
     pub(super) fn take_records(
         &mut self,
         content: &mut Content,
-        stream: &mut Stream,
+        follower: &mut Follower<'_>,
     ) -> Result<Rest, ApiError> {
         if let Some(place) = self.due_sweep() {
-            return Ok(self.sweep_on(stream, place));
+            return Ok(self.sweep_on(follower, place));
         }
-        let (number, slice) = (self.number, stream.log.slice());
+        let (number, slice) = (self.number, follower.core.log.slice());
         let checksum = block::checksum(self.name.as_deref().unwrap_or_default(), number);
         let mut records = Records::new(&self.block[self.read..], checksum);
-        while records.bytes_left() > 0 && !stream.log.meter.has_reached(slice) {
+        while records.bytes_left() > 0 && !follower.core.log.meter.has_reached(slice) {
             let record = records
                 .next()
                 .ok_or_else(|| failure(format_args!("block {number} is damaged")))?;
             let (sequence, time) = (record.sequence, record.time);
-            stream.log.meter.count(price::RECORD);
+            follower.core.log.meter.count(price::RECORD);
             match record.content {
-                block::Content::Message(message) if sequence >= stream.log.next_sequence() => {
+                block::Content::Message(message)
+                    if sequence >= follower.core.log.next_sequence() =>
+                {
                     let (name, headers, payload) =
                         (message.subject.as_bytes(), message.headers, message.payload);
                     content.take_message(
-                        stream,
+                        follower,
                         &Entry {
                             name,
                             time: time.cast_signed(),
@@ -187,8 +190,8 @@ impl Older {
                         },
                     )?;
                 }
-                block::Content::Tombstone if stream.log.contains(sequence) => {
-                    match stream.apply(&Change::Remove(sequence, sequence)) {
+                block::Content::Tombstone if follower.core.log.contains(sequence) => {
+                    match follower.apply(&Change::Remove(sequence, sequence)) {
                         Forgotten::All => {}
                         Forgotten::More | Forgotten::Waiting => return Ok(Rest::Reading),
                     }
@@ -207,7 +210,7 @@ impl Older {
     }
 
     /// The archive has ended.
-    pub(super) fn finish(mut self, content: &mut Content, stream: &Stream) -> Result<(), ApiError> {
+    pub(super) fn finish(mut self, content: &mut Content, stream: &Core) -> Result<(), ApiError> {
         self.add_consumer(content, stream, &[])?;
         let indexed = self.index.map(|index| (index.last, index.last_time));
         let (last_seq, time) = self.last.max(indexed.unwrap_or_default());

@@ -5,7 +5,9 @@
 
 use super::older::Older;
 use super::patience::Patience;
-use super::{ArchivedConsumer, Backups, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY};
+use super::{
+    ArchivedConsumer, Backups, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY, Transfers,
+};
 use crate::advisory::Transfer;
 use crate::api::{self, ArchivedState, CREATION_ANSWER, InfoRequest, Kind, RestoreShown, Success};
 use crate::archive::{Entry, Next, Reader};
@@ -13,18 +15,18 @@ use crate::config::{Storage, is_asset_name, memory_of};
 use crate::consumer::{Consumer, Moment, OWN_BYTES, config};
 use crate::errors::{self, ApiError};
 use crate::json::Time;
+use crate::stream::core::Core;
+use crate::stream::follower::Follower;
 use crate::stream::intake::STORED_TOKENS_MAX;
 use crate::stream::readers::Show;
 use crate::stream::saved::{STREAM, config_of};
 use crate::stream::sourcing::Learned;
-use crate::stream::{
-    OutboundMessage, Publication, Quota, Rest, Stream, StreamEffect, StreamSubscription,
-};
+use crate::stream::{OutboundMessage, Publication, Quota, Rest, StreamEffect, StreamSubscription};
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::subject::{Subject, has_white_space};
-use trunkline_consensus::replica::Machine;
 use trunkline_log::{CHOSEN_SEQUENCE_MAX, Change, MESSAGE_BYTES_MAX, NewMessage};
 
 #[derive(Debug)]
@@ -54,6 +56,16 @@ enum Step {
     Failed(ApiError),
 }
 
+/// How far a slice has brought a restore, and what its stream must do then.
+#[derive(Debug)]
+pub(in crate::stream) enum RestoreProgress {
+    Slice(Rest),
+    /// The stream is whole. It must make its feeds with these positions, and begin to lead.
+    Whole(Learned),
+    /// The stream serves. It must give this answer to the client.
+    Concluded(Box<Show>),
+}
+
 /// What the entries have told so far, beside the messages.
 #[derive(Debug, Default)]
 pub(super) struct Content {
@@ -77,22 +89,16 @@ pub(super) fn failure(why: impl std::fmt::Display) -> ApiError {
     errors::STREAM_RESTORE.with(why)
 }
 
-impl Stream {
-    /// Whether it is not whole yet.
-    #[inline]
-    pub fn is_restoring(&self) -> bool {
-        self.is_restoring
-    }
-
+impl Transfers<'_> {
     /// Lets a new stream wait for its archive, and tells the client where to send that.
-    pub fn begin_restore(&mut self, reply: &[u8], time: Moment) {
+    pub(in crate::stream) fn begin_restore(&mut self, reply: &[u8], time: Moment) {
         let subject = format!(
             "$JS.SNAPSHOT.RESTORE.{}.{}",
-            self.config.name,
-            self.random.name()
+            self.core.config.name,
+            self.core.random.name()
         );
         self.await_archive(Step::Entries, time);
-        self.save(STREAM);
+        self.core.save(STREAM);
         let own = self.backups.get_or_insert_default();
         own.effects.push_back(StreamEffect::Listen(
             StreamSubscription::Restore,
@@ -102,14 +108,15 @@ impl Stream {
         let shown = RestoreShown {
             deliver_subject: subject,
         };
-        self.answer(reply, b"", &api::answer(api::RESTORE_ANSWER, Ok(shown)));
+        self.core
+            .answer(reply, b"", &api::answer(api::RESTORE_ANSWER, Ok(shown)));
     }
 
     /// A start has found the stream half restored. It never becomes ready.
     pub(in crate::stream) fn give_up_restore(&mut self) {
         let error = failure("the server has stopped");
-        self.await_archive(Step::Failed(error), self.time);
-        self.is_recovering = true;
+        self.await_archive(Step::Failed(error), self.core.time);
+        self.core.is_recovering = true;
         let what = "is deleted: its restore was not finished".to_owned();
         self.backups
             .get_or_insert_default()
@@ -118,7 +125,7 @@ impl Stream {
     }
 
     fn await_archive(&mut self, step: Step, time: Moment) {
-        (self.time, self.is_restoring, self.sourcing) = (time, true, None);
+        (self.core.time, self.core.is_restoring) = (time, true);
         self.backups.get_or_insert_default().restore = Some(Box::new(Restore {
             step,
             reader: Reader::default(),
@@ -132,10 +139,12 @@ impl Stream {
             bytes: 0,
         }));
     }
+}
 
+impl Backups {
     /// Why its restore has failed.
-    pub fn restore_failure(&self) -> Option<&ApiError> {
-        match &self.backups.as_ref()?.restore.as_ref()?.step {
+    pub(in crate::stream) fn restore_failure(&self) -> Option<&ApiError> {
+        match &self.restore.as_ref()?.step {
             Step::Failed(error) => Some(error),
             _ => None,
         }
@@ -143,15 +152,13 @@ impl Stream {
 
     /// The reply subject of the client of a restore that has failed, and its answer. It gets that
     /// when the name of the stream is free again.
-    pub fn restore_farewell(&self) -> Option<(&[u8], Vec<u8>)> {
-        let to = self.backups.as_ref()?.restore.as_ref()?.owed.last()?;
+    pub(in crate::stream) fn restore_farewell(&self) -> Option<(&[u8], Vec<u8>)> {
+        let to = self.restore.as_ref()?.owed.last()?;
         let error = self.restore_failure()?.clone();
         Some((to, api::answer(CREATION_ANSWER, Err::<Success, _>(error))))
     }
-}
 
-impl Backups {
-    pub(super) fn take_chunk(&mut self, stream: &mut Stream, chunk: &Publication<'_>) {
+    pub(super) fn take_chunk(&mut self, stream: &mut Core, chunk: &Publication<'_>) {
         let Some(own) = self.restore.as_mut().filter(|it| !it.has_last_chunk) else {
             return;
         };
@@ -177,25 +184,27 @@ impl Backups {
         }
     }
 
-    pub(super) fn run_restore(
+    pub(in crate::stream) fn run_restore(
         &mut self,
-        stream: &mut Stream,
+        follower: &mut Follower<'_>,
         quota: &Quota,
         is_serving: bool,
-    ) -> Rest {
+    ) -> RestoreProgress {
         let Some(own) = &mut self.restore else {
-            return Rest::Idle;
+            return RestoreProgress::Slice(Rest::Idle);
         };
         let result = match own.step {
-            Step::Entries | Step::Consumers if own.next_time() <= stream.time.now => {
+            Step::Entries | Step::Consumers if own.next_time() <= follower.core.time.now => {
                 let seconds = own.patience.silence_max().as_secs();
                 Err(failure(format_args!("no chunk has come for {seconds} s")))
             }
-            Step::Entries => own.read(stream, quota),
-            Step::Consumers if own.has_last_chunk => own.add_consumers(stream),
-            Step::Whole if is_serving && stream.is_ready() => return self.conclude(stream),
+            Step::Entries => own.read(follower, quota),
+            Step::Consumers if own.has_last_chunk => own.add_consumers(follower.core),
+            Step::Whole if is_serving && follower.core.is_ready() => {
+                return self.conclude(follower.core);
+            }
             Step::Consumers => Ok(Rest::Idle),
-            Step::Whole | Step::Failed(_) => return Rest::Idle,
+            Step::Whole | Step::Failed(_) => return RestoreProgress::Slice(Rest::Idle),
         };
         match result {
             Ok(Rest::Idle) => {
@@ -205,19 +214,22 @@ impl Backups {
                         to,
                         ..OutboundMessage::default()
                     }));
-                    own.idle_since = stream.time.now;
+                    own.idle_since = follower.core.time.now;
                 }
-                Rest::Idle
+                RestoreProgress::Slice(Rest::Idle)
             }
-            Ok(rest) => rest,
+            Ok(_) if own.step == Step::Whole => {
+                RestoreProgress::Whole(std::mem::take(&mut own.content.positions))
+            }
+            Ok(rest) => RestoreProgress::Slice(rest),
             Err(error) => {
-                self.fail(stream, error);
-                Rest::Idle
+                self.fail(follower.core, error);
+                RestoreProgress::Slice(Rest::Idle)
             }
         }
     }
 
-    fn conclude(&mut self, stream: &mut Stream) -> Rest {
+    fn conclude(&mut self, stream: &Core) -> RestoreProgress {
         let own = self.restore.take().expect("it is restored");
         self.effects.extend([
             StreamEffect::Listen(StreamSubscription::Restore, None),
@@ -225,23 +237,18 @@ impl Backups {
         ]);
         self.events.push_back(own.end(stream));
         let to = own.owed.last().expect("the last chunk has a reply subject");
-        stream.begin_showing(Show::new(
-            to,
-            Kind::Restore,
-            CREATION_ANSWER,
-            &InfoRequest::default(),
-        ));
-        Rest::More
+        let show = Show::new(to, Kind::Restore, CREATION_ANSWER, &InfoRequest::default());
+        RestoreProgress::Concluded(Box::new(show))
     }
 
-    pub(super) fn stop_restore(&mut self, stream: &Stream) {
+    pub(super) fn stop_restore(&mut self, stream: &Core) {
         self.end_restore(
             stream,
             failure("the stream is deleted, or the server stops"),
         );
     }
 
-    fn fail(&mut self, stream: &Stream, error: ApiError) {
+    fn fail(&mut self, stream: &Core, error: ApiError) {
         let what = format!("is deleted: {:?}", error.description);
         if self.end_restore(stream, error) {
             self.effects
@@ -250,7 +257,7 @@ impl Backups {
     }
 
     /// Returns whether one was under way.
-    fn end_restore(&mut self, stream: &Stream, error: ApiError) -> bool {
+    fn end_restore(&mut self, stream: &Core, error: ApiError) -> bool {
         let Some(own) = self
             .restore
             .as_mut()
@@ -278,7 +285,7 @@ impl Restore {
         }
     }
 
-    fn end(&self, stream: &Stream) -> Transfer {
+    fn end(&self, stream: &Core) -> Transfer {
         Transfer::RestoreEnds {
             start: self.start,
             end: Time::since_epoch(stream.time.wall),
@@ -287,24 +294,24 @@ impl Restore {
     }
 
     /// Does one slice of the entries that have come.
-    fn read(&mut self, stream: &mut Stream, quota: &Quota) -> Result<Rest, ApiError> {
-        let (slice, before) = (stream.log.slice(), stream.log.bytes());
+    fn read(&mut self, follower: &mut Follower<'_>, quota: &Quota) -> Result<Rest, ApiError> {
+        let (slice, before) = (follower.core.log.slice(), follower.core.log.bytes());
         let message_bytes_max =
-            (stream.server.max_payload + ADDED_BYTES_MAX).min(MESSAGE_BYTES_MAX) as u64;
-        if stream.log.fault().is_some() {
+            (follower.core.server.max_payload + ADDED_BYTES_MAX).min(MESSAGE_BYTES_MAX) as u64;
+        if follower.core.log.fault().is_some() {
             return Err(failure("the files cannot be written"));
         }
-        if stream.log.waiting_bytes() > UNWRITTEN_BYTES_MAX {
+        if follower.core.log.waiting_bytes() > UNWRITTEN_BYTES_MAX {
             return Ok(Rest::Reading);
         }
         let mut room = quota.account.min(quota.server);
-        if stream.config.storage == Storage::File {
-            room = room.min(stream.server.capacity.disk.room());
+        if follower.core.config.storage == Storage::File {
+            room = room.min(follower.core.server.capacity.disk.room());
         }
         let mut rest = Rest::More;
-        while rest == Rest::More && !stream.log.meter.has_reached(slice) {
+        while rest == Rest::More && !follower.core.log.meter.has_reached(slice) {
             if let Some(older) = self.older.as_mut().filter(|it| it.has_records()) {
-                rest = older.take_records(&mut self.content, stream)?;
+                rest = older.take_records(&mut self.content, follower)?;
                 continue;
             }
             let has_files = self.content.awaits_files();
@@ -317,15 +324,18 @@ impl Restore {
                 })
                 .map_err(failure)?
             {
-                Next::Unpacked(bytes) => stream
+                Next::Unpacked(bytes) => follower
+                    .core
                     .log
                     .meter
                     .count(price::RECORD + bytes / price::RECORD_BYTES),
-                Next::Entry(entry) if has_files => self.content.take_file(stream, &entry, room)?,
-                Next::Entry(entry) => self.content.take_message(stream, &entry)?,
+                Next::Entry(entry) if has_files => {
+                    self.content.take_file(follower.core, &entry, room)?
+                }
+                Next::Entry(entry) => self.content.take_message(follower, &entry)?,
                 Next::File(name, bytes) => self.older.get_or_insert_default().take_file(
                     &mut self.content,
-                    stream,
+                    follower.core,
                     &name,
                     bytes,
                 )?,
@@ -333,29 +343,29 @@ impl Restore {
                     self.older
                         .take()
                         .expect("it is there")
-                        .finish(&mut self.content, stream)?;
-                    self.content.end_messages(stream);
+                        .finish(&mut self.content, follower.core)?;
+                    self.content.end_messages(follower);
                     self.step = Step::Consumers;
                     break;
                 }
                 Next::Hungry if !self.has_last_chunk => rest = Rest::Idle,
                 Next::End if !has_files => {
-                    self.content.end_messages(stream);
+                    self.content.end_messages(follower);
                     self.step = Step::Consumers;
                     break;
                 }
                 Next::Hungry | Next::End => return Err(failure("backup was truncated")),
             }
         }
-        let grown = stream.log.bytes().saturating_sub(before);
+        let grown = follower.core.log.bytes().saturating_sub(before);
         match grown > room || grown > 0 && !quota.has_index {
-            true => Err(lack_of_room(stream)),
+            true => Err(lack_of_room(follower.core)),
             false => Ok(rest),
         }
     }
 
     /// Adds some of the consumers. After the last one, the stream is whole.
-    fn add_consumers(&mut self, stream: &mut Stream) -> Result<Rest, ApiError> {
+    fn add_consumers(&mut self, stream: &mut Core) -> Result<Rest, ApiError> {
         let (slice, time) = (stream.log.slice(), stream.time);
         while let Some((name, own)) = self.content.consumers.pop_first() {
             let (parent, log) = (stream.parent(), &stream.log);
@@ -388,8 +398,7 @@ impl Restore {
         }
         (self.step, self.reader, stream.is_restoring) = (Step::Whole, Reader::default(), false);
         stream.save(STREAM);
-        stream.begin_feeds_at(std::mem::take(&mut self.content.positions));
-        stream.resume_leading();
+
         Ok(Rest::More)
     }
 }
@@ -398,7 +407,7 @@ pub(super) fn refusal(consumer: &str, why: &dyn std::fmt::Display) -> ApiError {
     failure(format_args!("failed to add consumer {consumer:?}: {why}"))
 }
 
-fn lack_of_room(stream: &Stream) -> ApiError {
+fn lack_of_room(stream: &Core) -> ApiError {
     match stream.config.storage {
         Storage::File => errors::STORAGE_RESOURCES_EXCEEDED,
         Storage::Memory => errors::MEMORY_RESOURCES_EXCEEDED,
@@ -413,7 +422,7 @@ impl Content {
 
     fn take_file(
         &mut self,
-        stream: &mut Stream,
+        stream: &mut Core,
         entry: &Entry<'_>,
         room: u64,
     ) -> Result<(), ApiError> {
@@ -441,7 +450,7 @@ impl Content {
         }
     }
 
-    fn take_consumer(&mut self, stream: &Stream, entry: &Entry<'_>) -> Result<(), ApiError> {
+    fn take_consumer(&mut self, stream: &Core, entry: &Entry<'_>) -> Result<(), ApiError> {
         let shown = String::from_utf8_lossy(&entry.name[..entry.name.len().min(300)]);
         let name = shown.strip_prefix(CONSUMER_ENTRY);
         let name =
@@ -454,7 +463,7 @@ impl Content {
     /// `bytes` is its length in the archive.
     pub(super) fn add_consumer(
         &mut self,
-        stream: &Stream,
+        stream: &Core,
         name: &str,
         mut own: ArchivedConsumer,
         bytes: usize,
@@ -483,7 +492,7 @@ impl Content {
     #[inline]
     pub(super) fn take_message(
         &mut self,
-        stream: &mut Stream,
+        follower: &mut Follower<'_>,
         entry: &Entry<'_>,
     ) -> Result<(), ApiError> {
         let (sequence, last) = (
@@ -491,7 +500,7 @@ impl Content {
             self.state
                 .map_or(CHOSEN_SEQUENCE_MAX, |state| state.last_seq),
         );
-        if !(stream.log.next_sequence()..=last).contains(&sequence) {
+        if !(follower.core.log.next_sequence()..=last).contains(&sequence) {
             return Err(failure(format_args!(
                 "message sequence {sequence} out of order"
             )));
@@ -509,8 +518,8 @@ impl Content {
         let (headers, payload) = (entry.headers, entry.payload);
         let time = u64::try_from(entry.time)
             .unwrap_or(0)
-            .max(stream.log.last_time());
-        stream.apply(&Change::Append(
+            .max(follower.core.log.last_time());
+        follower.apply(&Change::Append(
             sequence,
             NewMessage {
                 subject,
@@ -519,23 +528,24 @@ impl Content {
                 time,
             },
         ));
-        stream
+        follower
+            .core
             .log
             .meter
             .count(price::STORED + (headers.len() + payload.len()) / price::COPIED);
-        if !stream.config.sources.is_empty() {
+        if !follower.core.config.sources.is_empty() {
             self.positions.learn(headers);
         }
         Ok(())
     }
 
     /// The last messages may have been deleted.
-    fn end_messages(&self, stream: &mut Stream) {
+    fn end_messages(&self, follower: &mut Follower<'_>) {
         let state = self.state.expect("it comes first");
         let time = u64::try_from(state.last_ts.nanos()).unwrap_or(0);
-        stream.apply(&Change::SkipTo(
+        follower.apply(&Change::SkipTo(
             state.last_seq + 1,
-            time.max(stream.log.last_time()),
+            time.max(follower.core.log.last_time()),
         ));
     }
 }

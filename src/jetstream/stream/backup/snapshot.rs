@@ -2,7 +2,9 @@
 //! view of the log: so the archive has the messages of one moment.
 
 use super::patience::Patience;
-use super::{ArchivedConsumer, Backups, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY};
+use super::{
+    ArchivedConsumer, Backups, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY, Transfers,
+};
 use crate::advisory::Transfer;
 use crate::api::{self, SnapshotRequest, SnapshotShown, StreamState};
 use crate::archive::{Entry, Writer};
@@ -10,8 +12,9 @@ use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{ArchivedProgress, ConsumerState, Interest};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
-use crate::stream::Rest;
-use crate::stream::{OutboundMessage, Quota, Request, Stream, StreamEffect, StreamSubscription};
+use crate::stream::core::Core;
+use crate::stream::{OutboundMessage, Quota, Request, Rest, StreamEffect, StreamSubscription};
+use std::fmt::Debug;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -64,17 +67,17 @@ fn size(wanted: i64, [least, default, most]: [usize; 3]) -> usize {
     }
 }
 
-impl Stream {
+impl Transfers<'_> {
     pub(in crate::stream) fn begin_snapshot(
         &mut self,
         request: &Request<'_>,
     ) -> Result<(), ApiError> {
-        let wanted: SnapshotRequest = self.needed(request)?;
+        let wanted: SnapshotRequest = request.needed(&self.core.server)?;
         let to = wanted.deliver_subject.into_bytes();
         if !is_publishable(&to) || !is_pedantic_publish(&to) {
             return Err(errors::SNAPSHOT_DELIVER_SUBJECT_INVALID);
         }
-        if !wanted.no_consumers && !self.damage.offline_consumers.is_empty() {
+        if !wanted.no_consumers && !self.core.damage.offline_consumers.is_empty() {
             return Err(errors::STREAM_SNAPSHOT
                 .with("a consumer is damaged: delete it, or leave out consumers"));
         }
@@ -92,7 +95,7 @@ impl Stream {
         } else {
             self.capture_consumers()
         };
-        let (state, start) = (self.state(), Time::since_epoch(self.time.wall));
+        let (state, start) = (self.core.state(), Time::since_epoch(self.core.time.wall));
         let mut writer = Writer::default();
         let payload = &json::write(&StreamState::new(&state, consumers.len()));
         writer.add(&Entry {
@@ -101,25 +104,26 @@ impl Stream {
             payload,
             ..Entry::default()
         });
-        let shown = StreamState::new(&state, self.consumer_count());
+        let shown = StreamState::new(&state, self.core.consumer_count());
         let answer = SnapshotShown {
-            config: Some(self.config.clone()),
+            config: Some(self.core.config.clone()),
             state: Some(shown.clone()),
         };
-        self.answer(
+        self.core.answer(
             request.reply,
             b"",
             &api::answer(request.call.answer, Ok(answer)),
         );
 
-        let chunk_bytes = size(wanted.chunk_size, CHUNK_BYTES).min(self.server.max_payload.max(1));
+        let chunk_bytes =
+            size(wanted.chunk_size, CHUNK_BYTES).min(self.core.server.max_payload.max(1));
         let window = (size(wanted.window_size, WINDOW_BYTES) / chunk_bytes).max(1);
         let acks = format!(
             "$JS.SNAPSHOT.ACK.{}.{}",
-            self.config.name,
-            self.random.name()
+            self.core.config.name,
+            self.core.random.name()
         );
-        let (now, own) = (self.time.now, self.backups.get_or_insert_default());
+        let (now, own) = (self.core.time.now, self.backups.get_or_insert_default());
         own.effects.push_back(StreamEffect::Listen(
             StreamSubscription::Snapshot(number),
             Some(format!("{acks}.>")),
@@ -131,11 +135,11 @@ impl Stream {
             to,
             acks,
             start,
-            rests_on: self.log.end(),
+            rests_on: self.core.log.end(),
             waits_until: Some(now.after(SUBSCRIBER_WAIT)),
             writer,
             consumers,
-            view: Some(self.log.views().open()),
+            view: Some(self.core.log.views().open()),
             awaited: None,
             chunk_bytes,
             window: (window, window),
@@ -149,7 +153,7 @@ impl Stream {
     }
 
     fn capture_consumers(&mut self) -> Vec<(ConsumerConfig, Vec<u8>)> {
-        let listed = self.consumers.iter().filter(|it| !it.config().direct);
+        let listed = self.core.consumers.iter().filter(|it| !it.config().direct);
         let configs: Vec<_> = listed
             .map(|it| ConsumerConfig {
                 name: it.name().to_owned(),
@@ -157,13 +161,14 @@ impl Stream {
             })
             .collect();
         let with_progress = |config: ConsumerConfig| {
-            let progress = self.consumers.get_mut(&config.name)?.whole_state();
-            self.log
+            let progress = self.core.consumers.get_mut(&config.name)?.whole_state();
+            self.core
+                .log
                 .meter
                 .count(price::LOOK_UP + progress.len() / price::COPIED);
             // Its next changes follow this value.
-            if !config.mem_storage || self.log.is_replicated() {
-                self.log.put_state(config.name.as_bytes(), &progress);
+            if !config.mem_storage || self.core.log.is_replicated() {
+                self.core.log.put_state(config.name.as_bytes(), &progress);
             }
             Some((config, progress))
         };
@@ -186,9 +191,9 @@ impl Backups {
         }
     }
 
-    pub(super) fn run_snapshots(
+    pub(in crate::stream) fn run_snapshots(
         &mut self,
-        stream: &mut Stream,
+        stream: &mut Core,
         quota: &Quota,
         clients: &mut dyn Interest,
     ) -> Rest {
@@ -214,14 +219,14 @@ impl Backups {
         rest
     }
 
-    pub(super) fn stop_snapshots(&mut self, stream: &mut Stream) {
+    pub(super) fn stop_snapshots(&mut self, stream: &mut Core) {
         while let Some(number) = self.snapshots.keys().next().copied() {
             self.end_snapshot(stream, number, Some("500 the stream has left this server"));
         }
     }
 
     /// `failure` is the status for the client.
-    fn end_snapshot(&mut self, stream: &mut Stream, number: u8, failure: Option<&str>) {
+    fn end_snapshot(&mut self, stream: &mut Core, number: u8, failure: Option<&str>) {
         let snapshot = self.snapshots.remove(&number).expect("it ends once");
         if let Some(view) = snapshot.view {
             stream.log.views().close(view);
@@ -259,7 +264,7 @@ impl Snapshot {
     /// Does one slice. `None`: all has left.
     fn run(
         &mut self,
-        stream: &mut Stream,
+        stream: &mut Core,
         clients: &mut dyn Interest,
         send: &mut dyn FnMut(OutboundMessage),
     ) -> Result<Option<Rest>, String> {
@@ -334,7 +339,7 @@ impl Snapshot {
 
     /// Writes one entry. Returns `false` if it must be read first.
     #[inline]
-    fn write_next(&mut self, stream: &mut Stream) -> Result<bool, String> {
+    fn write_next(&mut self, stream: &mut Core) -> Result<bool, String> {
         if let Some((config, progress)) = self.consumers.pop() {
             let state = ConsumerState::read(&progress).map_err(|error| format!("500 {error}"))?;
             let (name, state) = (

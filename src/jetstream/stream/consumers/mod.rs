@@ -1,30 +1,26 @@
 //! The consumers of a stream: who hears of its messages, and who still needs them. *Hot path.*
 //!
 //! [`Consumers`] owns them, their turns and what they have said. It reads the log and notes their
-//! progress there, but removes no message: the stream does that, in [`changes`].
+//! progress there, but removes no message: the core of the stream does that.
 //!
 //! Invariants
 //! - Only consumers with something to do are run.
 //! - A message that only consumers keep is removed when the last of them has released it.
 
-mod changes;
-mod dead_letters;
-mod definitions;
-mod feeding;
+mod checks;
 mod filters;
 mod outputs;
+mod release;
 mod removals;
-mod requests;
-mod showing;
 mod turns;
 
 use super::Rest;
-use super::retention::Release;
 use crate::consumer::{Action, Consumer, Event, Output, ReplySubject, Status};
 use crate::json::Time;
 use filters::Filters;
 use outputs::Outputs;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt::Debug;
 use std::ops::Bound;
 use std::sync::Arc;
 use trunkline_base::budget::Meter;
@@ -33,9 +29,8 @@ use trunkline_base::slab::Slab;
 use trunkline_log::buffers::{KEPT_BYTES, shrink};
 use trunkline_log::{Filter, Log, Position, Sequence};
 
-pub(super) use dead_letters::LetterInbox;
-pub(super) use definitions::Confirmation;
-pub(super) use showing::{ListConsumers, ResetConsumer, ShowConsumer};
+pub(super) use outputs::FromConsumer;
+pub(super) use release::Release;
 
 /// The consumers of one stream.
 #[derive(Debug, Default)]
@@ -53,7 +48,7 @@ pub struct Consumers {
     /// Those that may have delivered messages which their filters no longer let through.
     refiltered: BTreeSet<u32>,
     /// Those that no client has used for too long.
-    inactive: Vec<Arc<str>>,
+    pub(super) inactive: Vec<Arc<str>>,
     /// Whether one of them wants to deliver a message that is not durable yet.
     wants_durable: bool,
     /// Where a replicated log has the last deliveries that have left without waiting for it.
@@ -61,11 +56,11 @@ pub struct Consumers {
     /// What they have for their clients.
     pub(super) outputs: Outputs,
     /// What has happened to them, with their names.
-    events: VecDeque<(Arc<str>, Event)>,
+    pub(super) events: VecDeque<(Arc<str>, Event)>,
     /// The dead letters that they have written in the present call.
-    dead_letters: Vec<outputs::FromConsumer>,
+    pub(super) dead_letters: Vec<FromConsumer>,
     /// What they have released in the present call.
-    releases: VecDeque<Release>,
+    pub(super) releases: VecDeque<Release>,
     /// A buffer for what one of them says in one call.
     said: Vec<Output>,
     /// A buffer for the subject of a message.
@@ -74,8 +69,6 @@ pub struct Consumers {
     direct: usize,
     /// The sum of [`Entry::counted`].
     bytes: usize,
-    /// `None` unless the stream serves in a cluster.
-    watch: Option<Box<definitions::Watch>>,
 }
 
 #[derive(Debug)]
@@ -161,7 +154,7 @@ impl Consumers {
     }
 
     /// Takes a consumer out, and tells the clients that wait for it. Returns its filter.
-    fn remove(&mut self, name: &str, log: &Log) -> Option<Filter> {
+    pub(super) fn remove(&mut self, name: &str, log: &Log) -> Option<Filter> {
         let key = self.names.remove(name)?;
         let entry = &mut self.entries[key];
         entry.consumer.answer_acks(log.end(), &mut self.said);
@@ -183,7 +176,7 @@ impl Consumers {
     }
 
     /// The stream is deleted. Returns the reply subjects of the pull requests that wait.
-    pub(in crate::stream) fn end(&mut self) -> Vec<ReplySubject> {
+    pub(super) fn end(&mut self) -> Vec<ReplySubject> {
         let mut outputs = Vec::new();
         for key in self.names.values() {
             let consumer = &mut self.entries[*key].consumer;
@@ -270,6 +263,23 @@ impl Consumers {
         self.wants_durable
             || self.outputs.await_log()
             || log.is_leading() && log.durable() < self.deliveries_noted_at
+    }
+
+    /// Follows a change of the filter of a consumer. Returns whether there is such a consumer.
+    pub(super) fn refilter(&mut self, name: &str, before: &Filter, after: &Filter) -> bool {
+        let Some(key) = self.names.get(name).copied() else {
+            return false;
+        };
+        self.filters.remove(key, before);
+        self.filters.insert(key, after);
+        self.refiltered.insert(key);
+        true
+    }
+
+    /// Whether one of them has something to do.
+    #[inline]
+    pub(super) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
     }
 
     /// The next event of a consumer, with its name.

@@ -5,6 +5,7 @@
 use crate::consumer::{Action, Delivery, Output, ReplySubject, SequenceSet};
 use crate::stream::Outgoing;
 use std::collections::VecDeque;
+use std::fmt::Debug;
 use std::sync::Arc;
 use trunkline_log::buffers::{KEPT_BYTES, shrink};
 use trunkline_log::{Log, Lookup, Position, Sequence};
@@ -12,9 +13,9 @@ use trunkline_protocols::protocol::headers;
 
 /// Something that a consumer wants to have done.
 #[derive(Debug)]
-pub(super) struct FromConsumer {
-    pub(super) consumer: Arc<str>,
-    pub(super) output: Output,
+pub(in crate::stream) struct FromConsumer {
+    pub(in crate::stream) consumer: Arc<str>,
+    pub(in crate::stream) output: Output,
 }
 
 #[derive(Debug, Default)]
@@ -45,7 +46,7 @@ pub(in crate::stream) struct Outputs {
 
 impl Outputs {
     #[inline]
-    pub(super) fn push(&mut self, new: FromConsumer, durable: Position) {
+    pub(in crate::stream) fn push(&mut self, new: FromConsumer, durable: Position) {
         if let Action::Deliver(delivery) = &new.output.action {
             self.has_deliveries = true;
             if delivery.releases {

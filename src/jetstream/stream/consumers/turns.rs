@@ -1,16 +1,15 @@
 //! The turns of consumers: each runs when it has something to do, and what it says is sorted by
 //! who must act on it. *Hot path.*
 
-use super::Consumers;
 use super::outputs::FromConsumer;
+use super::{Consumers, Release};
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{
     self, Action, Consumer, ConsumerContext, Interest, LOOK_EVERY_MIN, Moment, Output, Status,
     Unfilled,
 };
 use crate::stream::Rest;
-use crate::stream::jobs::Slice;
-use crate::stream::retention::Release;
+use crate::stream::scan::Slice;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -45,7 +44,7 @@ impl Consumers {
     /// Lets `tell` give something to a consumer, which then gets a turn. Returns whether it is
     /// there.
     #[inline]
-    pub(super) fn tell(
+    pub(in crate::stream) fn tell(
         &mut self,
         name: &str,
         log: &mut Log,
@@ -65,7 +64,7 @@ impl Consumers {
     }
 
     /// Does one slice of their work.
-    pub(super) fn run(
+    pub(in crate::stream) fn run(
         &mut self,
         log: &mut Log,
         terms: ConsumerContext,
@@ -195,7 +194,7 @@ impl Consumers {
     }
 
     /// The account has new subscriptions: push consumers without a subscriber look again.
-    pub(super) fn look_for_receivers(&mut self) {
+    pub(in crate::stream) fn look_for_receivers(&mut self) {
         for key in std::mem::take(&mut self.unheard) {
             self.wake(key);
         }

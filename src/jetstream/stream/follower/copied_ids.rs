@@ -13,54 +13,55 @@
 //! Hashes with other keys do not mix, so the member replaces its own ids at the last part. A stream
 //! with files sends none: its member may be amid a checkpoint that has named its own keys.
 
-use crate::stream::Stream;
+use super::Follower;
 use crate::stream::admission::MessageIds;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Subject;
 use trunkline_log::codec::{Put, Take};
-use trunkline_log::{Change, NewMessage, Sequence, Storage};
+use trunkline_log::{Change, Log, NewMessage, Sequence, Storage};
 
-pub(in crate::stream) const NO_SEQUENCE: Sequence = 0;
+pub(super) const NO_SEQUENCE: Sequence = 0;
 
 const KEYS: &[u8] = b"keys";
 const RUN: &[u8] = b"run";
 const END: &[u8] = b"end";
 
-impl Stream {
-    /// See [`trunkline_consensus::replica::Machine::copy_knowledge`].
-    pub(in crate::stream) fn copy_ids(
-        &self,
-        from: &mut Sequence,
-        end: Option<Sequence>,
-        out: &mut Vec<u8>,
-    ) -> bool {
-        let (ids, mut part) = (&self.admission.ids, Vec::new());
-        if *from == NO_SEQUENCE {
-            if self.log.storage() == Storage::File || ids.last_run().is_none() {
-                return false;
-            }
-            part.numbers(&ids.saved_keys());
-            write_part(KEYS, &part, out);
-            *from = 1;
+/// See [`trunkline_consensus::replica::Machine::copy_knowledge`].
+pub(in crate::stream) fn copy_ids(
+    ids: &MessageIds,
+    log: &Log,
+    from: &mut Sequence,
+    end: Option<Sequence>,
+    out: &mut Vec<u8>,
+) -> bool {
+    let mut part = Vec::new();
+    if *from == NO_SEQUENCE {
+        if log.storage() == Storage::File || ids.last_run().is_none() {
+            return false;
         }
-        part.clear();
-        // The last run may still grow.
-        let bound = end.or_else(|| ids.last_run()).unwrap_or_default();
-        if let Some(next) = ids.save_run(*from, bound, &mut part) {
-            self.log.meter.count(part.len() / price::COPIED);
-            write_part(RUN, &part, out);
-            *from = next;
-            return true;
-        }
-        if let Some(end) = end {
-            part.number(end);
-            write_part(END, &part, out);
-        }
-        false
+        part.numbers(&ids.saved_keys());
+        write_part(KEYS, &part, out);
+        *from = 1;
     }
+    part.clear();
+    // The last run may still grow.
+    let bound = end.or_else(|| ids.last_run()).unwrap_or_default();
+    if let Some(next) = ids.save_run(*from, bound, &mut part) {
+        log.meter.count(part.len() / price::COPIED);
+        write_part(RUN, &part, out);
+        *from = next;
+        return true;
+    }
+    if let Some(end) = end {
+        part.number(end);
+        write_part(END, &part, out);
+    }
+    false
+}
 
+impl Follower<'_> {
     /// Takes in a part. `None` if it is of no use.
-    pub(in crate::stream) fn take_copied_ids(&mut self, part: &NewMessage<'_>) -> Option<()> {
+    pub(super) fn take_copied_ids(&mut self, part: &NewMessage<'_>) -> Option<()> {
         let (ids, mut payload) = (self.admission.copied_ids.take(), part.payload);
         match part.subject.as_bytes() {
             KEYS => {
@@ -69,11 +70,18 @@ impl Stream {
             }
             RUN => {
                 let mut ids = ids?;
-                self.log.meter.count(payload.len() / 16 * price::LOOK_UP);
-                ids.restore_run(payload, self.config.duplicate_window, self.time.wall)?;
+                self.core
+                    .log
+                    .meter
+                    .count(payload.len() / 16 * price::LOOK_UP);
+                ids.restore_run(
+                    payload,
+                    self.core.config.duplicate_window,
+                    self.core.time.wall,
+                )?;
                 self.admission.copied_ids = Some(ids);
             }
-            END if self.log.next_sequence() <= payload.number()? => self.admission.ids = *ids?,
+            END if self.core.log.next_sequence() <= payload.number()? => self.admission.ids = *ids?,
             _ => return None,
         }
         Some(())

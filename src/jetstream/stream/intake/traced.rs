@@ -1,15 +1,16 @@
 //! A publish whose message is traced. *Off the hot path.*
 
+use super::Intake;
 use crate::consumer::Moment;
 use crate::errors::{self, ApiError};
 use crate::stream::admission::{Accepted, Declined, Origin};
 use crate::stream::headers::{Name, PublishHeaders};
-use crate::stream::{Publication, Quota, Stream};
+use crate::stream::{Publication, Quota};
 use trunkline_base::go_text::go_quote;
 use trunkline_protocols::events::trace::StreamStep;
 
-impl Stream {
-    /// [`Stream::publish`] that says what has become of the message. One that is only traced is
+impl Intake<'_> {
+    /// [`Intake::publish`] that says what has become of the message. One that is only traced is
     /// checked, and its client hears of a refusal, but it changes nothing.
     pub fn publish_traced(
         &mut self,
@@ -18,9 +19,9 @@ impl Stream {
         quota: &Quota,
         time: Moment,
     ) -> StreamStep {
-        self.time = time;
+        self.core.time = time;
         let mut step = StreamStep {
-            stream: self.config.name.clone(),
+            stream: self.core.config.name.clone(),
             ..StreamStep::default()
         };
         if self.is_overloaded(quota) {
@@ -65,7 +66,7 @@ impl Stream {
         if is(errors::STREAM_WRONG_LAST_SEQUENCE) {
             let found = error.description.rsplit(' ').next().unwrap_or_default();
             let expected = publish_headers.number(Name::ExpectedLastSequence);
-            let last = self.state().last;
+            let last = self.core.state().last;
             return match expected.filter(|expected| *expected != last) {
                 Some(expected) if found == last.to_string() => {
                     format!("last sequence mismatch: {expected} vs {found}")

@@ -4,5 +4,25 @@ mod portable;
 mod repair;
 mod unloaded;
 
+use super::saved::{Created, progress, read};
+use super::service::Services;
+use super::sourcing::{POSITIONS, are_positions};
+use crate::config::StreamConfig;
+use crate::consumer::config::ConsumerConfig;
+use trunkline_log::{MARK_STATE, SavedState};
+
 pub use repair::{Mended, States};
 pub use unloaded::Resting;
+
+/// Whether a start could read a state.
+pub fn is_readable(name: &[u8], saved: &SavedState, services: Services) -> bool {
+    match name.strip_suffix(b".") {
+        Some(b"") => read::<Created<StreamConfig>>(saved).is_some(),
+        Some(_) => read::<Created<ConsumerConfig>>(saved).is_some(),
+        None if name == POSITIONS => are_positions(saved),
+        None => match services.of_state(name) {
+            Some(format) => (format.is_readable)(saved),
+            None => name == MARK_STATE || progress(saved).is_some(),
+        },
+    }
+}

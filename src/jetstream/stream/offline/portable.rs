@@ -1,4 +1,4 @@
-//! Reads a [`PortableStream`] from the states of a log (`saved.rs`), and writes it there. *In
+//! Reads a [`PortableStream`] from the states of a log (`saved`), and writes it there. *In
 //! commands that move a store.*
 
 use crate::config::StreamConfig;

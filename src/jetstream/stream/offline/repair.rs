@@ -1,15 +1,14 @@
 //! The states of a damaged stream for its new log. *In `trunkline store repair`.*
 //!
-//! They are what a start would make of the damage (`damage.rs`), but for a configuration that is
+//! They are what a start would make of the damage (`saved/damage.rs`), but for a configuration that is
 //! lost: a start leaves such a stream offline.
 
+use super::is_readable;
 use crate::config::{self, AccountLimits, ServerLimits, StreamConfig};
 use crate::consumer::PortableProgress;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::{self, Time};
-use crate::stream::saved::{
-    Created, Damage, STREAM, config_of, consumer_of, is_readable, read, safe_progress,
-};
+use crate::stream::saved::{Created, Damage, STREAM, config_of, consumer_of, read, safe_progress};
 use crate::stream::service::Services;
 use crate::stream::sourcing::POSITIONS;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,10 +3,11 @@
 //!
 //! Only a leader removes messages. A replica that is cut off hides those whose time is over.
 
+use crate::stream::Role;
+use crate::stream::core::{Core, Limits};
 use crate::stream::headers::{Name, PublishHeaders};
-use crate::stream::retention::Limits;
 use crate::stream::timers::Lifetime;
-use crate::stream::{Role, Stream};
+use std::fmt::Debug;
 use trunkline_log::Stored;
 
 /// The rules of `ageing`, for one message at a time.
@@ -21,7 +22,7 @@ pub(in crate::stream) struct Expiry {
 impl Expiry {
     /// It hides nothing of a leader.
     #[inline]
-    pub(in crate::stream) fn of(stream: &Stream) -> Expiry {
+    pub(in crate::stream) fn of(stream: &Core) -> Expiry {
         match stream.role {
             Role::Leading => Expiry::default(),
             Role::Leaving | Role::Following => Expiry {

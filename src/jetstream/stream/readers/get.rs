@@ -1,11 +1,12 @@
 //! Reading one message: `STREAM.MSG.GET`, and what direct gets need for it too.
 
 use super::Reader;
-use crate::api::{self, MessageRequest, MessageShown};
-use crate::errors::{NO_MESSAGE_FOUND, STREAM_GENERAL, STREAM_STORE_FAILED};
+use crate::api::{self, MessageRequest, MessageShown, Server};
+use crate::errors::{ApiError, BAD_REQUEST, NO_MESSAGE_FOUND, STREAM_GENERAL, STREAM_STORE_FAILED};
 use crate::json::Time;
-use crate::stream::Rest;
 use crate::stream::scan::still_matches;
+use crate::stream::{Request, Rest};
+use std::fmt::Debug;
 use trunkline_base::subject::Pattern;
 use trunkline_log::{Filter, Found, Log, Lookup, Sequence, SubjectId};
 
@@ -142,6 +143,21 @@ pub(in crate::stream) struct Get {
 }
 
 impl Get {
+    pub(in crate::stream) fn new(request: &Request<'_>, server: &Server) -> Result<Get, ApiError> {
+        let wanted: MessageRequest = request.needed(server)?;
+        let has_batch = wanted.batch > 0 || wanted.max_bytes > 0;
+        let is_empty = wanted.is_empty() || !wanted.multi_last.is_empty();
+        if has_batch || wanted.is_contradictory() || is_empty {
+            return Err(BAD_REQUEST);
+        }
+        Ok(Get {
+            search: Search::new(&wanted),
+            no_headers: wanted.no_headers,
+            to: request.reply.into(),
+            answer: request.call.answer,
+        })
+    }
+
     pub(in crate::stream) fn run(&mut self, stream: &mut Reader<'_>) -> Rest {
         let found = self.search.run(stream.log);
         let is_durable = match found {

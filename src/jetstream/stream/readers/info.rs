@@ -5,9 +5,12 @@ use crate::api::{self, Cluster, Info, InfoRequest, Kind, Lost, Page, StreamInfo,
 use crate::config::add_server;
 use crate::errors::STREAM_INFO_MAX_SUBJECTS;
 use crate::json::Time;
+use crate::stream::Rest;
+use crate::stream::core::Core;
 use crate::stream::scan::{SubjectWalk, Walked};
-use crate::stream::{Rest, Stream};
+use crate::stream::sourcing::{Sourcing, origins_info};
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use trunkline_base::budget::price;
 use trunkline_log::{Filter, Found, Sequence};
 
@@ -75,9 +78,15 @@ impl Show {
         self.walk.is_some() || self.gaps_from.is_some()
     }
 
-    pub(in crate::stream) fn run(&mut self, stream: &mut Stream) -> Rest {
+    /// `has_change` says whether a job still enforces a new configuration.
+    pub(in crate::stream) fn run(
+        &mut self,
+        stream: &mut Core,
+        sourcing: Option<&Sourcing>,
+        has_change: impl FnOnce(&Core) -> bool,
+    ) -> Rest {
         let may_wait = self.kind != Kind::StreamInfo && !stream.log.files().has_failed_reads();
-        if may_wait && stream.jobs.has_change() {
+        if may_wait && has_change(stream) {
             return Rest::More;
         }
         if !self.list_deleted(stream) || !self.count_subjects(stream) || !self.fill_page() {
@@ -87,12 +96,12 @@ impl Show {
             Kind::StreamInfo => {
                 let info = match self.total > SUBJECTS_MAX {
                     true => Err(STREAM_INFO_MAX_SUBJECTS),
-                    false => Ok(self.info(stream)),
+                    false => Ok(self.info(stream, sourcing)),
                 };
                 api::answer(self.answer, info)
             }
             kind => {
-                let mut info = stream.info(stream.time.wall);
+                let mut info = stream_info(stream, sourcing, stream.time.wall);
                 add_server(&mut info.config.metadata, &stream.server.version);
                 if kind != Kind::StreamUpdate {
                     info.domain.clear();
@@ -108,8 +117,8 @@ impl Show {
         Rest::Idle
     }
 
-    fn info(&mut self, stream: &Stream) -> Info {
-        let mut info = stream.info(stream.time.wall);
+    fn info(&mut self, stream: &Core, sourcing: Option<&Sourcing>) -> Info {
+        let mut info = stream_info(stream, sourcing, stream.time.wall);
         add_server(&mut info.config.metadata, &stream.server.version);
         let cluster = info.cluster.get_or_insert_with(|| Cluster {
             leader: stream.server.name.clone(),
@@ -132,7 +141,7 @@ impl Show {
     }
 
     /// Does one slice of the list of sequences without a message. Returns whether it is complete.
-    fn list_deleted(&mut self, stream: &Stream) -> bool {
+    fn list_deleted(&mut self, stream: &Core) -> bool {
         let Some(mut from) = self.gaps_from else {
             return true;
         };
@@ -159,7 +168,7 @@ impl Show {
     }
 
     /// Does one slice of the count of messages by subject. Returns whether it is complete.
-    fn count_subjects(&mut self, stream: &Stream) -> bool {
+    fn count_subjects(&mut self, stream: &Core) -> bool {
         let Some(walk) = &mut self.walk else {
             return true;
         };
@@ -200,24 +209,26 @@ impl Show {
     }
 }
 
-impl Stream {
-    /// The stream as lists show it.
-    pub fn info(&self, now: u64) -> StreamInfo {
-        let (mirror, sources) = self.origins_info(now);
-        StreamInfo {
-            mirror,
-            sources,
-            alternates: Vec::new(),
-            config: self.config.clone(),
-            created: self.created,
-            state: StreamState {
-                lost: self.log.damage().map(Lost::new),
-                ..StreamState::new(&self.state(), self.consumer_count())
-            },
-            domain: self.server.domain.clone(),
-            cluster: self.cluster.as_deref().cloned(),
-            time: Time::since_epoch(now),
-            did_create: false,
-        }
+/// The stream as lists show it.
+pub(in crate::stream) fn stream_info(
+    stream: &Core,
+    sourcing: Option<&Sourcing>,
+    now: u64,
+) -> StreamInfo {
+    let (mirror, sources) = origins_info(stream, sourcing, now);
+    StreamInfo {
+        mirror,
+        sources,
+        alternates: Vec::new(),
+        config: stream.config.clone(),
+        created: stream.created,
+        state: StreamState {
+            lost: stream.log.damage().map(Lost::new),
+            ..StreamState::new(&stream.state(), stream.consumer_count())
+        },
+        domain: stream.server.domain.clone(),
+        cluster: stream.cluster.as_deref().cloned(),
+        time: Time::since_epoch(now),
+        did_create: false,
     }
 }

@@ -6,25 +6,37 @@ mod get;
 mod info;
 
 use super::Rest;
+use super::core::Core;
 use super::replies::Replies;
+use expiry::Expiry;
+use std::fmt::Debug;
 use trunkline_log::Log;
 
 pub(super) use direct::DirectGet;
-pub(super) use expiry::Expiry;
-pub(super) use get::{Get, Search, filter};
-pub(super) use info::Show;
+pub(super) use get::{Get, filter};
+pub(super) use info::{Show, stream_info};
 
 /// All that a get needs of its stream.
 #[derive(Debug)]
 pub(super) struct Reader<'a> {
     /// The name of the stream.
-    pub(super) name: &'a str,
-    pub(super) log: &'a mut Log,
-    pub(super) replies: &'a mut Replies,
-    pub(super) expiry: Expiry,
+    name: &'a str,
+    log: &'a mut Log,
+    replies: &'a mut Replies,
+    expiry: Expiry,
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
+    #[inline]
+    pub(super) fn of(core: &'a mut Core) -> Reader<'a> {
+        Reader {
+            expiry: Expiry::of(core),
+            name: &core.config.name,
+            log: &mut core.log,
+            replies: &mut core.replies,
+        }
+    }
+
     /// Why a search has ended without a result. `None` if it waits for reads that fail: the client
     /// is told, and may ask again.
     fn rest_of_search(&self) -> Option<Rest> {

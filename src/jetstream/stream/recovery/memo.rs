@@ -13,10 +13,12 @@
 //!
 //! The parts are written in different turns, and messages may have been removed since.
 
-use crate::stream::admission::MessageIds;
+use crate::stream::Rest;
+use crate::stream::admission::{Admission, MessageIds};
+use crate::stream::core::Core;
 use crate::stream::timers::{Lifetime, Timers};
-use crate::stream::{Rest, Stream};
 use std::collections::VecDeque;
+use std::fmt::Debug;
 use trunkline_base::budget::price;
 use trunkline_log::{Count, Filter, Lookup, Memo, MemoPlace, Sequence};
 
@@ -97,11 +99,14 @@ pub(in crate::stream) struct MemoReader {
 
 impl MemoReader {
     /// Gives the stream the keys of the saved ids. `None` if the memo is of no use.
-    pub(in crate::stream) fn new(stream: &mut Stream) -> Option<MemoReader> {
+    pub(in crate::stream) fn new(
+        stream: &mut Core,
+        admission: &mut Admission,
+    ) -> Option<MemoReader> {
         let mut memo = stream.log.checkpointer().take_memo()?;
         let part = memo.parts.pop_front()?;
         let mut pairs = pairs(part.strip_prefix(&[KEYS])?);
-        stream.admission.ids = MessageIds::with_saved_keys(pairs.next()?.into())?;
+        admission.ids = MessageIds::with_saved_keys(pairs.next()?.into())?;
         // The memo of an earlier release does not say it.
         let lacks: [u64; 2] = pairs.next().unwrap_or_default().into();
         (stream.timers).resume(lacks.map(|it| it != 0), &stream.config);
@@ -118,7 +123,7 @@ impl MemoReader {
     }
 
     /// Does one slice. [`Rest::Idle`]: all is taken in.
-    pub(in crate::stream) fn run(&mut self, stream: &mut Stream) -> Rest {
+    pub(in crate::stream) fn run(&mut self, stream: &mut Core, admission: &mut Admission) -> Rest {
         let slice = stream.log.slice();
         while !stream.log.meter.has_reached(slice) {
             if let Some((sequence, due)) = self.schedules.front().copied() {
@@ -127,7 +132,7 @@ impl MemoReader {
                     rest => return rest,
                 }
             } else if let Some(part) = self.memo.parts.pop_front() {
-                self.take_in(stream, &part);
+                self.take_in(stream, admission, &part);
             } else {
                 return Rest::Idle;
             }
@@ -135,7 +140,7 @@ impl MemoReader {
         Rest::More
     }
 
-    fn take_in(&mut self, stream: &mut Stream, part: &[u8]) {
+    fn take_in(&mut self, stream: &mut Core, admission: &mut Admission, part: &[u8]) {
         let Some((section, part)) = part.split_first() else {
             return;
         };
@@ -145,7 +150,7 @@ impl MemoReader {
         match *section {
             IDS => {
                 let (window, now) = (stream.config.duplicate_window, stream.time.wall);
-                stream.admission.ids.restore_run(part, window, now);
+                admission.ids.restore_run(part, window, now);
             }
             ENDS => stored.for_each(|(sequence, end)| lifetimes.end_at(sequence, end)),
             ENDLESS => stored.for_each(|(at, _)| lifetimes.insert(at, 0, Lifetime::Never)),
@@ -155,7 +160,7 @@ impl MemoReader {
     }
 
     /// Reads a message with a schedule. Later messages of its subject may have ended that.
-    fn resume_schedule(&mut self, stream: &mut Stream, sequence: Sequence, due: u64) -> Rest {
+    fn resume_schedule(&mut self, stream: &mut Core, sequence: Sequence, due: u64) -> Rest {
         let log = &mut stream.log;
         log.meter.count(price::LOOK_UP);
         let (name, headers, time) = match log.get(sequence) {

@@ -6,11 +6,14 @@
 
 mod memo;
 
+use super::Rest;
+use super::admission::Admission;
+use super::core::Core;
 use super::headers::{Name, PublishHeaders};
 use super::scan::next_headed;
 use super::timers::{Lifetime, Timers};
-use super::{Rest, Stream};
 use memo::MemoReader;
+use std::fmt::Debug;
 use trunkline_log::{Filter, Found, Sequence};
 
 pub(super) use memo::write as write_memo;
@@ -34,8 +37,8 @@ pub(super) struct Recovery {
 const COUNTING_SLICES_MAX: u32 = 128;
 
 impl Recovery {
-    pub(super) fn new(stream: &mut Stream) -> Recovery {
-        let memo = MemoReader::new(stream).map(Box::new);
+    pub(super) fn new(stream: &mut Core, admission: &mut Admission) -> Recovery {
+        let memo = MemoReader::new(stream, admission).map(Box::new);
         let window = u64::try_from(stream.config.duplicate_window.0).unwrap_or(0);
         let consumers = stream.consumers.iter();
         Recovery {
@@ -49,32 +52,32 @@ impl Recovery {
     }
 
     /// For a follower that begins to lead. It knows the ids and the lifetimes.
-    pub(super) fn of_takeover(stream: &mut Stream) -> Recovery {
+    pub(super) fn of_takeover(stream: &mut Core, admission: &mut Admission) -> Recovery {
         let mut next = Sequence::MAX;
         if stream.config.allow_msg_schedules {
             (stream.timers, next) = (Timers::default(), stream.state().first);
         }
         Recovery {
             place: Some((next, Sequence::MAX)),
-            ..Recovery::new(stream)
+            ..Recovery::new(stream, admission)
         }
     }
 
-    pub(super) fn run(&mut self, stream: &mut Stream) -> Rest {
+    pub(super) fn run(&mut self, stream: &mut Core, admission: &mut Admission) -> Rest {
         if let Some(memo) = &mut self.memo {
-            match memo.run(stream) {
+            match memo.run(stream, admission) {
                 Rest::Idle => self.memo = None,
                 rest => return rest,
             }
         }
-        match self.read_headers(stream) {
+        match self.read_headers(stream, admission) {
             Rest::Idle => self.count(stream),
             rest => rest,
         }
     }
 
     /// `None` while an index is on its way.
-    fn first_place(&self, stream: &Stream) -> Option<(Sequence, Sequence)> {
+    fn first_place(&self, stream: &Core) -> Option<(Sequence, Sequence)> {
         let (state, config) = (stream.state(), &stream.config);
         let ids_from = match self.unknown_from > state.last {
             true => self.unknown_from,
@@ -88,7 +91,7 @@ impl Recovery {
         Some((next.max(self.unknown_from).min(state.last), ids_from))
     }
 
-    fn read_headers(&mut self, stream: &mut Stream) -> Rest {
+    fn read_headers(&mut self, stream: &mut Core, admission: &mut Admission) -> Rest {
         self.place = self.place.or_else(|| self.first_place(stream));
         let Some((next, ids_from)) = &mut self.place else {
             return Rest::Reading;
@@ -106,13 +109,13 @@ impl Recovery {
             let headers = PublishHeaders::of(&block);
             let id = headers.get(Name::Id).unwrap_or_default();
             if !id.is_empty() && stream.log.next(*next, &Filter::all()) == Found::End {
-                stream.admission.last_id = id.to_vec();
+                admission.last_id = id.to_vec();
             }
             if sequence < self.unknown_from {
                 continue;
             }
             if !id.is_empty() && sequence >= *ids_from {
-                stream.admission.ids.insert(id, sequence, time);
+                admission.ids.insert(id, sequence, time);
             }
             // A copied message keeps headers for which the stream may lack the feature.
             if stream.config.allow_msg_ttl
@@ -127,7 +130,7 @@ impl Recovery {
         Rest::More
     }
 
-    fn count(&mut self, stream: &mut Stream) -> Rest {
+    fn count(&mut self, stream: &mut Core) -> Rest {
         let can_wait = self.counting_slices < COUNTING_SLICES_MAX;
         let Some(name) = self.consumers.last().filter(|_| can_wait) else {
             stream.is_recovering = false;

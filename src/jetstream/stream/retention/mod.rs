@@ -1,209 +1,126 @@
-//! How messages leave a stream: by its limits, by age, by request, or because no consumer needs
-//! them. *Hot path.*
+//! Removals that no publish causes: of messages that are too old, beyond new limits, or unwanted by
+//! a client. *Hot path.*
 //!
-//! Invariants
-//! - Only [`Stream::remove`], [`Stream::drop_segments`] and [`Stream::drop_all`] remove messages.
-//!   Timers and consumers hear of each removal in the same call.
-//! - The removal of one message needs its entry of the index. If that must be read first, nothing
-//!   is removed, and the caller tries again.
+//! A message is too old by the age limit of the stream, or by a time of its own.
 
-mod ageing;
-mod limits;
-mod purge;
+mod jobs;
 
-use super::jobs::{Job, Slice};
-use super::{Rest, Stream};
+use super::Rest;
+use super::core::Core;
+use super::intake::Intake;
+use super::scan::{Unread, need_entry};
 use crate::consumer::Removal as Why;
-use trunkline_log::{Leading, Log, Removal, Sequence, SubjectId};
+use std::fmt::Debug;
+use trunkline_log::{Filter, Found, Leading, Log, Sequence};
 
-pub(super) use ageing::Ageing;
-pub(super) use limits::Limits;
-pub(super) use purge::{Delete, Purge, Release, TrimSubjects};
+pub(super) use jobs::{Delete, TrimSubjects, purge_for};
 
-/// Something is on its way from a file into memory: try again when it has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Unread;
-
-/// Messages that one slice removes one by one: some 100 µs.
-pub(super) const REMOVED_AT_ONCE: usize = 1024;
-
-/// A segment goes at once only if at most so many of its messages have a timer or are pending.
-/// Each of these takes work of its own.
-const NOTED_IN_SEGMENT_MAX: usize = 8 * REMOVED_AT_ONCE;
-
-/// Makes sure that the log can tell about a message without a read.
-#[inline]
-fn need_entry(log: &Log, sequence: Sequence) -> Result<(), Unread> {
-    log.is_indexed(sequence).then_some(()).ok_or(Unread)
+/// How far the age limit has come.
+#[derive(Debug, Default)]
+pub(super) struct Ageing {
+    /// All messages before this one are endless.
+    from: Sequence,
+    /// The first message from there on, with its time, when it was last looked at. So its entry of
+    /// the index need not stay in memory.
+    first: Option<(Sequence, u64)>,
+    /// Whether the next message to end is on its way into memory.
+    is_reading: bool,
 }
 
-impl Stream {
-    /// Removes a message, and tells timers and consumers. Returns whether it was there.
-    fn remove(&mut self, sequence: Sequence, how: Removal, why: Why) -> Result<bool, Unread> {
-        need_entry(&self.log, sequence)?;
-        let (log, time) = (&mut self.log, self.time);
-        if !self.consumers.is_empty() {
-            self.consumers.before_removal(log, sequence, why, time);
+impl Ageing {
+    /// Removes messages that are too many, too large or too old.
+    pub(super) fn trim(&mut self, intake: &mut Intake<'_>) -> Rest {
+        match intake.core.trim_totals() {
+            Ok(Rest::More) => Rest::More,
+            Ok(_) => self.end_old(intake),
+            Err(Unread) => self.end_old(intake).or(Rest::Reading),
         }
-        let is_removed = log.remove(sequence, how).is_some();
-        if is_removed {
-            self.timers.removed(sequence);
-        }
-        Ok(is_removed)
     }
 
-    /// Removes whole segments from the start of the log, for one slice and as long as `is_over`
-    /// says that all messages of the next one go. Returns the number of these messages. Where a
-    /// segment cannot go at once, the caller removes its messages one by one.
-    fn drop_segments(&mut self, why: Why, is_over: impl Fn(&Stream, &Leading) -> bool) -> u64 {
-        let (slice, mut messages) = (self.log.slice(), 0);
-        while !self.log.meter.has_reached(slice)
-            && let Some(segment) = self.log.leading_segment()
-            // Each consumer is looked at.
-            && segment.messages > 1 + self.consumers.len() as u64
-            && is_over(self, &segment)
-        {
-            let Some(timed) = self.check_drop(&segment, why) else {
-                break;
-            };
-            if !(self.consumers).drop_segment(&mut self.log, &segment, why, self.time) {
-                break;
-            }
-            timed.into_iter().for_each(|one| self.timers.removed(one));
-            messages += segment.messages;
+    /// When the next message grows too old.
+    pub(super) fn next_end(&self, core: &Core) -> Option<u64> {
+        if self.is_reading {
+            // It goes on when the message is in memory.
+            return None;
         }
-        messages
+        let end_of_first = |age| Some(self.first_time(&core.log)?.saturating_add(age));
+        let limit = core.limits().age().and_then(end_of_first);
+        let own = core.timers.lifetimes.next_time();
+        limit.into_iter().chain(own).min()
     }
 
-    /// Removes all messages at once, if that is possible. Returns their number.
-    fn drop_all(&mut self, why: Why) -> u64 {
-        let state = self.state();
-        let all = Leading {
-            first: state.first,
-            last: state.last,
-            messages: state.messages,
-            bytes: state.bytes,
-            last_time: state.last_time,
+    /// Ends messages that are too old.
+    fn end_old(&mut self, intake: &mut Intake<'_>) -> Rest {
+        let rest = match Ageing::end_expired(intake) {
+            Ok(Rest::Idle) => self.end_aged(intake),
+            rest => rest,
         };
-        if all.messages <= 1 + self.consumers.len() as u64 {
-            return 0;
-        }
-        let Some(timed) = self.check_drop(&all, why) else {
-            return 0;
-        };
-        let dropped = self.log.drop_all();
-        self.jobs.push(Job::Free(Box::new(dropped)));
-        self.consumers.dropped_all(&all, why, self.time);
-        timed.into_iter().for_each(|one| self.timers.removed(one));
-        all.messages
+        self.is_reading = rest.is_err();
+        rest.unwrap_or(Rest::Reading)
     }
 
-    /// If the oldest messages may go at once: those of them that have timers.
-    fn check_drop(&self, oldest: &Leading, why: Why) -> Option<Vec<Sequence>> {
-        let (max, meter) = (NOTED_IN_SEGMENT_MAX, &self.log.meter);
-        let timed: Vec<Sequence> = self.timers.up_to(oldest.last).take(max + 1).collect();
-        meter.count(timed.len());
-        let is_allowed = timed.len() <= max
-            && !self.log.needs_single_removals()
-            && self
-                .consumers
-                .allow_drop(oldest, why, self.time, max, meter);
-        is_allowed.then_some(timed)
-    }
-
-    /// The messages that one slice may remove. Each consumer may have to hear of each of them.
-    fn removed_at_once(&self) -> usize {
-        REMOVED_AT_ONCE / (1 + self.consumers.len() / 8).min(REMOVED_AT_ONCE)
-    }
-
-    /// The same number, but fewer if their subjects make them expensive.
-    #[inline]
-    fn slice_of_removals(&self) -> Slice {
-        Slice::new(&self.log, self.removed_at_once())
-    }
-
-    #[inline]
-    fn limits(&self) -> Limits<'_> {
-        Limits::of(&self.config, &self.damage)
-    }
-
-    /// Tells the log which part of its index the limits need with each publish.
-    pub(super) fn pin_index(&mut self) {
-        let pinned = self.limits().pinned();
-        self.log.cache().pin_index(pinned);
-    }
-
-    /// Removes what the limits do not allow any more after a message that was just stored.
-    #[inline]
-    pub(super) fn make_room(&mut self, sequence: Sequence) {
-        let limits = self.limits();
-        if limits.per_subject().is_none() && limits.totals().is_none() {
-            return;
-        }
-        let subject = self.log.subject_of(sequence).expect("it was just stored");
-        if self.displace(Some(subject)).is_err() {
-            // Its number may go to another subject meanwhile.
-            let mut name = Vec::new();
-            self.log.subject_name(subject, &mut name);
-            self.jobs.push_unread(Job::Displace(name.into()));
-        }
-    }
-
-    /// One slice of [`Stream::make_room`]. The rest follows in [`Stream::trim`].
-    #[inline]
-    pub(super) fn displace(&mut self, subject: Option<SubjectId>) -> Result<(), Unread> {
-        if let Some((max, subject)) = self.limits().per_subject().zip(subject) {
-            for _ in 0..self.removed_at_once() {
-                let state = self.log.subject_state(subject);
-                let Some(state) = state.filter(|state| state.count > max) else {
-                    break;
-                };
-                self.remove(state.first, Removal::Plain, Why::Displaced)?;
+    fn end_expired(intake: &mut Intake<'_>) -> Result<Rest, Unread> {
+        let mut slice = intake.core.slice_of_removals();
+        while let Some(sequence) = intake.core.timers.lifetimes.ended(intake.core.time.wall) {
+            if !slice.goes_on(&intake.core.log) {
+                return Ok(Rest::More);
             }
+            intake.end_message(sequence)?;
+            intake.core.timers.lifetimes.removed(sequence);
         }
-        self.remove_beyond_limits().map(|_| ())
+        Ok(Rest::Idle)
     }
 
-    /// The limits for all messages together. They wait for those of subjects, which may make room.
-    #[inline]
-    fn totals(&self) -> Option<(u64, u64)> {
-        let totals = self.limits().totals();
-        totals.filter(|_| !self.jobs.has_displacement())
-    }
-
-    /// Removes the oldest messages beyond `max_msgs` and `max_bytes`, one by one.
-    #[inline]
-    fn remove_beyond_limits(&mut self) -> Result<Rest, Unread> {
-        let Some((messages_max, bytes_max)) = self.totals() else {
+    fn end_aged(&mut self, intake: &mut Intake<'_>) -> Result<Rest, Unread> {
+        let Some(age) = intake.core.limits().age() else {
             return Ok(Rest::Idle);
         };
-        let mut slice = self.slice_of_removals();
-        while slice.goes_on(&self.log) {
-            let state = self.state();
-            if state.messages <= messages_max && state.bytes <= bytes_max {
-                return Ok(Rest::Idle);
+        let now = intake.core.time.wall;
+        let is_old = |time: u64| time.saturating_add(age) <= now;
+        let is_over = |stream: &Core, segment: &Leading| {
+            is_old(segment.last_time)
+                && stream.config.marker_seconds().is_none()
+                && !stream.timers.lifetimes.has_endless_up_to(segment.last)
+        };
+        if intake.core.drop_segments(Why::Single, is_over) > 0 {
+            return Ok(Rest::More);
+        }
+        let mut slice = intake.core.slice_of_removals();
+        while slice.goes_on(&intake.core.log) {
+            match self.first(&intake.core.log)? {
+                Some((sequence, _)) if intake.core.timers.lifetimes.is_endless(sequence) => {
+                    self.from = sequence + 1;
+                }
+                Some((sequence, time)) if is_old(time) => intake.end_message(sequence)?,
+                _ => return Ok(Rest::Idle),
             }
-            self.remove(state.first, Removal::Plain, Why::Displaced)?;
         }
         Ok(Rest::More)
     }
 
-    /// Removes messages that are too many, too large or too old.
-    pub(super) fn trim(&mut self) -> Rest {
-        if let Some((messages_max, bytes_max)) = self.totals() {
-            let is_beyond = |stream: &Stream, segment: &Leading| {
-                let state = stream.state();
-                state.messages - segment.messages >= messages_max
-                    || state.bytes - segment.bytes >= bytes_max
-            };
-            if self.drop_segments(Why::Displaced, is_beyond) > 0 {
-                return Rest::More;
-            }
+    /// The first message that the age limit holds for, with its time.
+    fn first(&mut self, log: &Log) -> Result<Option<(Sequence, u64)>, Unread> {
+        let state = log.state();
+        if self.from <= state.first {
+            return Ok((state.messages > 0).then_some((state.first, state.first_time)));
         }
-        match self.remove_beyond_limits() {
-            Ok(Rest::More) => Rest::More,
-            Ok(_) => self.end_old(),
-            Err(Unread) => self.end_old().or(Rest::Reading),
+        let Found::Message(sequence) = log.next(self.from, &Filter::all()) else {
+            self.first = None;
+            return Ok(None);
+        };
+        if self.first.is_none_or(|(known, _)| known != sequence) {
+            need_entry(log, sequence)?;
+            self.first = log.time_of(sequence).map(|time| (sequence, time));
+        }
+        Ok(self.first)
+    }
+
+    /// The time of that message, or an earlier one.
+    fn first_time(&self, log: &Log) -> Option<u64> {
+        let state = log.state();
+        match self.from <= state.first {
+            true => (state.messages > 0).then_some(state.first_time),
+            false => self.first.map(|(_, time)| time),
         }
     }
 }

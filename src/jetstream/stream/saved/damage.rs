@@ -10,15 +10,13 @@
 //! A start writes none of this down: if the files are repaired, all is well again. Only when the
 //! damaged files are about to go does the stream's configuration take over what they have told.
 
-use super::{STREAM, config_of};
+use super::STREAM;
 use crate::config::Retention;
 use crate::consumer::ConsumerState;
-use crate::stream::Stream;
-use crate::stream::jobs::Job;
-use crate::stream::retention::TrimSubjects;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use trunkline_log::{Doubt, Filter, Place, Report, SavedState};
+use std::fmt::Debug;
+use trunkline_log::{Doubt, Place, Report, SavedState};
 
 /// What damage has left for a user to decide. It is saved with the stream's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +41,13 @@ impl Damage {
 
     pub(in crate::stream) fn needs_user(&self) -> bool {
         self.is_unconfirmed || !self.offline_consumers.is_empty()
+    }
+
+    /// A user has given the configuration, which is saved next. Returns whether it was unconfirmed.
+    pub(in crate::stream) fn confirm(&mut self, report: Option<&Report>) -> bool {
+        let gaps = report.map(|report| &report.gaps[..]);
+        self.confirmed_gaps = gaps.unwrap_or_default().iter().copied().collect();
+        std::mem::take(&mut self.is_unconfirmed)
     }
 
     /// Takes in what the opening of the log has found.
@@ -82,78 +87,5 @@ pub(in crate::stream) fn safe_progress(
                 false => Some((after(first)?, true)),
             }
         }
-    }
-}
-
-impl Stream {
-    /// What keeps the stream from being healthy until a user acts, as the rest of a sentence.
-    pub fn open_damage(&self) -> Option<String> {
-        if self.damage.is_unconfirmed {
-            let text = "may have lost a change of its configuration or of its consumers to \
-                        damage: check them, and update the stream. Until then its limits remove \
-                        no message";
-            return Some(text.to_owned());
-        }
-        let name = self.damage.offline_consumers.first()?;
-        Some(format!(
-            "has the damaged consumer {name:?}: create it again, or delete it"
-        ))
-    }
-
-    /// What an operator should know about its consumers after a start.
-    pub fn damaged_consumers(&self) -> impl Iterator<Item = (&str, &'static str)> {
-        let offline = "is damaged, and offline until it is created again or deleted";
-        let set_back = "may have lost progress to damage, and delivers some messages again";
-        let Damage {
-            offline_consumers: names,
-            set_back: others,
-            ..
-        } = &self.damage;
-        let names = names.iter().map(move |name| (&**name, offline));
-        names.chain(others.iter().map(move |name| (&**name, set_back)))
-    }
-
-    /// Whether it is not known which messages consumers want.
-    #[inline]
-    pub(in crate::stream) fn has_unknown_interest(&self) -> bool {
-        self.config.retention == Retention::Interest && self.damage.needs_user()
-    }
-
-    /// A user has given the configuration, which is saved next.
-    pub(in crate::stream) fn confirm_config(&mut self) {
-        let gaps = self.log.damage().map(|report| &report.gaps[..]);
-        self.damage.confirmed_gaps = gaps.unwrap_or_default().iter().copied().collect();
-        if std::mem::take(&mut self.damage.is_unconfirmed) {
-            let trim = TrimSubjects::default();
-            self.jobs.push(Job::TrimSubjects(trim));
-            self.jobs.push(Job::Trim);
-            self.interest_ended(Filter::all());
-        }
-    }
-
-    /// A user has created or deleted a consumer. Returns whether an offline one has given way.
-    pub(in crate::stream) fn forget_offline_consumer(&mut self, name: &str) -> bool {
-        if !self.damage.offline_consumers.remove(name) {
-            return false;
-        }
-        for state in [&config_of(name)[..], name.as_bytes()] {
-            self.damage.remains.remove(state);
-            self.log.remove_state(state);
-        }
-        self.save(STREAM);
-        self.interest_ended(Filter::all());
-        true
-    }
-
-    /// Writes anew what is left of a state of an offline consumer. Returns whether there is any.
-    pub(in crate::stream) fn save_remains(&mut self, name: &[u8]) -> bool {
-        let Some(saved) = self.damage.remains.get(name) else {
-            return false;
-        };
-        self.log.put_state(name, &saved.value);
-        for change in &saved.changes {
-            self.log.change_state(name, change);
-        }
-        true
     }
 }

@@ -3,5 +3,44 @@
 mod headers;
 mod subjects;
 
+use std::fmt::Debug;
+use trunkline_base::budget::Mark;
+use trunkline_log::{Log, Sequence};
+
 pub(super) use headers::{Headed, next_headed};
 pub(super) use subjects::{SubjectWalk, Walked, still_matches};
+
+/// Something is on its way from a file into memory: try again when it has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Unread;
+
+/// Makes sure that the log can tell about a message without a read.
+#[inline]
+pub(super) fn need_entry(log: &Log, sequence: Sequence) -> Result<(), Unread> {
+    log.is_indexed(sequence).then_some(()).ok_or(Unread)
+}
+
+/// Ends a loop after some rounds, or earlier if they have been expensive.
+#[derive(Debug)]
+pub(super) struct Slice {
+    rounds_left: usize,
+    end: Mark,
+}
+
+impl Slice {
+    #[inline]
+    pub(super) fn new(log: &Log, rounds_max: usize) -> Slice {
+        Slice {
+            rounds_left: rounds_max,
+            end: log.slice(),
+        }
+    }
+
+    /// Whether another round may begin. Counts it.
+    #[inline]
+    pub(super) fn goes_on(&mut self, log: &Log) -> bool {
+        let has_round = self.rounds_left > 0;
+        self.rounds_left -= usize::from(has_round);
+        has_round && !log.meter.has_reached(self.end)
+    }
+}

@@ -27,6 +27,7 @@ use trunkline_base::clock::Now;
 
 pub use context::{Publish, ServiceContext, ServiceLog};
 pub use registry::{Founder, FounderEffect, ServiceFactory, Services, StateFormat};
+pub use running::ServiceRunner;
 
 /// A state machine on the log of one stream.
 pub trait Service: Any + Debug + Send {

@@ -1,21 +1,26 @@
 //! The calls of a stream into its service. *Hot path* of services.
 
-use super::{Service, ServiceContext, ServiceLog, ServiceSubscription, Services};
+use super::{Service, ServiceContext, ServiceLog, ServiceSubscription};
 use crate::consumer::{Interest, Moment};
-use crate::stream::{Publication, Quota, Rest, Role, Stream};
+use crate::stream::core::Core;
+use crate::stream::{Publication, Quota, Rest, Role};
+use std::fmt::Debug;
 use trunkline_log::Log;
 
-impl Stream {
-    /// Gives a stream that has just been opened its service, if one claims it.
-    pub fn attach_service(&mut self, services: Services) {
-        assert!(self.service.is_none(), "a stream has one service at most");
-        let name = &self.config.name;
-        self.service = services.of_stream(name).map(|factory| factory.create(name));
-    }
+/// The service of a stream, as its host drives it.
+#[derive(Debug)]
+pub struct ServiceRunner<'a> {
+    core: &'a mut Core,
+    service: &'a mut Option<Box<dyn Service>>,
+}
 
+impl<'a> ServiceRunner<'a> {
     #[inline]
-    pub fn service(&self) -> Option<&dyn Service> {
-        self.service.as_deref()
+    pub(in crate::stream) fn new(
+        core: &'a mut Core,
+        service: &'a mut Option<Box<dyn Service>>,
+    ) -> Self {
+        ServiceRunner { core, service }
     }
 
     /// Does one slice of the service's work. Only for a stream that serves.
@@ -26,11 +31,12 @@ impl Stream {
         time: Moment,
         clients: &mut dyn Interest,
     ) -> Rest {
-        let can_run = self.is_ready() && self.role == Role::Leading && !self.is_restoring;
+        let can_run =
+            self.core.is_ready() && self.core.role == Role::Leading && !self.core.is_restoring;
         if self.service.is_none() || !can_run {
             return Rest::Idle;
         }
-        if self.consumers.outputs.has_deliveries() {
+        if self.core.consumers.outputs.has_deliveries() {
             // They leave first, because the service may remove their messages.
             return Rest::More;
         }
@@ -56,7 +62,7 @@ impl Stream {
 
     /// See [`Service::stop`].
     pub fn stop_service(&mut self) {
-        if let Some(service) = &mut self.service {
+        if let Some(service) = self.service {
             service.stop();
         }
     }
@@ -69,23 +75,23 @@ impl Stream {
         clients: &mut dyn Interest,
         act: impl FnOnce(&mut dyn Service, ServiceContext<'_>) -> T,
     ) -> Option<T> {
-        self.time = time;
-        let is_disk_full = self.is_disk_full();
-        let replies = &mut self.replies;
+        self.core.time = time;
+        let is_disk_full = self.core.is_disk_full();
+        let replies = &mut self.core.replies;
         let context = ServiceContext {
             log: ServiceLog {
-                log: &mut self.log,
-                observers: Some((&mut self.consumers, &mut self.timers)),
+                log: &mut self.core.log,
+                observers: Some((&mut self.core.consumers, &mut self.core.timers)),
             },
             publish: &mut |log: &Log, message: [&[u8]; 4]| replies.publish(log, message),
             clients,
-            server: &self.server,
-            random: &mut self.random,
-            allowance: &mut self.allowance,
-            created: self.created,
+            server: &self.core.server,
+            random: &mut self.core.random,
+            allowance: &mut self.core.allowance,
+            created: self.core.created,
             time,
             is_disk_full,
-            is_sealed: self.config.sealed,
+            is_sealed: self.core.config.sealed,
             quota,
         };
         Some(act(self.service.as_deref_mut()?, context))

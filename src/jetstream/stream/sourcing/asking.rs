@@ -3,18 +3,21 @@
 //! Subjects, names and settings are nats-server's: permissions and exports name them. An older
 //! origin refuses the level of the API, and is asked again for less.
 
+use super::Sourcing;
 use super::feed::{Feed, Phase, Reading, Request};
 use super::history::Mark;
-use super::{FeedId, Sourcing};
 use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Nanos, Time};
 use crate::stream::admission::Backlog;
-use crate::stream::{OutboundMessage, Publication, Stream, StreamEffect, StreamSubscription};
+use crate::stream::core::Core;
+use crate::stream::effects::FeedId;
+use crate::stream::{OutboundMessage, Publication, StreamEffect, StreamSubscription};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::{Pattern, has_white_space, is_pedantic_publish};
 use trunkline_log::{CHOSEN_SEQUENCE_MAX, Sequence};
 use trunkline_protocols::events::server_hash;
@@ -76,17 +79,9 @@ pub(in crate::stream) fn identity_of(created: Time) -> String {
     server_hash(&created.to_string())
 }
 
-impl Stream {
-    pub(super) fn random_token(&mut self) -> String {
-        let mut name = self.random.name();
-        name.truncate(RANDOM_LENGTH);
-        name
-    }
-}
-
 impl Feed {
     /// The name of its consumer, which is the same after each restart.
-    fn consumer_name(&self, stream: &Stream, account: &str) -> String {
+    fn consumer_name(&self, stream: &Core, account: &str) -> String {
         let names = [&*stream.config.name, account, &*stream.server.domain];
         let own = server_hash(names.join(" ").trim_end());
         match (self.is_mirror, self.is_namesake) {
@@ -108,18 +103,18 @@ impl Feed {
 
     /// The last sequence of the origin that the stream has, or has passed over.
     #[inline]
-    pub(super) fn position_in(&self, stream: &Stream) -> Sequence {
+    pub(super) fn position_in(&self, stream: &Core) -> Sequence {
         match self.is_mirror {
             true => stream.log.next_sequence() - 1,
             false => self.position,
         }
     }
 
-    fn consumer(&self, stream: &mut Stream, account: &str, level: u32) -> ConsumerConfig {
+    fn consumer(&self, stream: &mut Core, account: &str, level: u32) -> ConsumerConfig {
         let took = self.answer_took.as_secs().cast_signed();
         let mut config = ConsumerConfig {
             name: self.consumer_name(stream, account),
-            deliver_subject: self.deliver_prefix() + &stream.random_token(),
+            deliver_subject: self.deliver_prefix() + &random_token(&mut stream.random),
             ack_wait: Nanos::from_secs(22 * 60 * 60),
             max_deliver: 1,
             idle_heartbeat: Nanos::from_secs(1),
@@ -131,7 +126,7 @@ impl Feed {
             ..ConsumerConfig::default()
         };
         if !config.sourcing {
-            config.name += &format!("_{}", stream.random_token());
+            config.name += &format!("_{}", random_token(&mut stream.random));
         }
         let kind = if self.is_mirror { "mirror" } else { "src" };
         let own = [
@@ -166,7 +161,7 @@ impl Feed {
 impl Sourcing {
     /// Sends the request for a consumer, or repeats it. Without a level, a new one needs the
     /// highest level of its kind.
-    pub(super) fn ask(&mut self, stream: &mut Stream, id: FeedId, level: Option<u32>) {
+    pub(super) fn ask(&mut self, stream: &mut Core, id: FeedId, level: Option<u32>) {
         let (feed, account) = (
             &self.feeds[&id],
             self.account.as_deref().unwrap_or_default(),
@@ -213,7 +208,10 @@ impl Sourcing {
         };
         let (reply, mut attempts) = match open {
             Some(open) => (open.reply.clone(), open.attempts.clone()),
-            None => (format!("$JSC.R.{}", stream.random_token()), Vec::new()),
+            None => (
+                format!("$JSC.R.{}", random_token(&mut stream.random)),
+                Vec::new(),
+            ),
         };
         if attempts.len() == ATTEMPTS_KEPT {
             attempts.remove(0);
@@ -242,7 +240,7 @@ impl Sourcing {
     }
 
     /// No answer has come in time. The request stays open, and is repeated after a pause.
-    pub(super) fn miss_answer(&mut self, stream: &mut Stream, id: FeedId) {
+    pub(super) fn miss_answer(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         if feed.reading.is_none() || feed.failures >= QUIET_ATTEMPTS {
             let error = feed.failure("the origin does not answer");
@@ -260,12 +258,7 @@ impl Sourcing {
         }
     }
 
-    pub(super) fn take_answer(
-        &mut self,
-        stream: &mut Stream,
-        id: FeedId,
-        message: &Publication<'_>,
-    ) {
+    pub(super) fn take_answer(&mut self, stream: &mut Core, id: FeedId, message: &Publication<'_>) {
         let Some(feed) = self.feeds.get_mut(&id) else {
             return;
         };
@@ -324,7 +317,7 @@ impl Sourcing {
         }
     }
 
-    fn take_refusal(&mut self, stream: &mut Stream, id: FeedId, error: ApiError) {
+    fn take_refusal(&mut self, stream: &mut Core, id: FeedId, error: ApiError) {
         let level = self.feed(id).request.as_ref().expect("it has asked").level;
         // Other attempts of the same request get the same refusal.
         self.hang_up(id);
@@ -368,7 +361,7 @@ impl Sourcing {
     }
 
     /// The origin has nothing for the feed up to `passed`.
-    fn place(&mut self, stream: &mut Stream, id: FeedId, passed: Sequence, identity: &[u8]) {
+    fn place(&mut self, stream: &mut Core, id: FeedId, passed: Sequence, identity: &[u8]) {
         if self.feed(id).is_mirror {
             if passed >= stream.log.next_sequence() {
                 stream.log.skip_to(passed + 1);
@@ -391,7 +384,7 @@ impl Sourcing {
     /// Subscribes only now, so that no delivery comes before the answer.
     fn begin_reading(
         &mut self,
-        stream: &Stream,
+        stream: &Core,
         id: FeedId,
         consumer: String,
         subject: String,
@@ -420,7 +413,7 @@ impl Sourcing {
     }
 
     /// One attempt. A durable consumer that is left would hold the messages of its origin.
-    pub(super) fn delete_consumer(&mut self, stream: &mut Stream, id: FeedId) {
+    pub(super) fn delete_consumer(&mut self, stream: &mut Core, id: FeedId) {
         let feed = &self.feeds[&id];
         let Some(account) = self
             .account
@@ -436,7 +429,7 @@ impl Sourcing {
         let request = format!("CONSUMER.DELETE.{}.{name}", feed.source.name);
         self.effects.push_back(StreamEffect::Send(OutboundMessage {
             to: feed.source.api_subject(&request).into_bytes(),
-            reply: format!("$JSC.R.{}", stream.random_token()),
+            reply: format!("$JSC.R.{}", random_token(&mut stream.random)),
             is_for_origin: true,
             ..OutboundMessage::default()
         }));
@@ -467,4 +460,10 @@ impl Feed {
             None => Err(self.failure(INVALID_ANSWER)),
         }
     }
+}
+
+pub(super) fn random_token(random: &mut Secrets) -> String {
+    let mut name = random.name();
+    name.truncate(RANDOM_LENGTH);
+    name
 }

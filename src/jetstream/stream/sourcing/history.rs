@@ -7,12 +7,15 @@
 //!
 //! Invariant: a source goes back only to messages that are younger than all that it has copied.
 
+use super::Sourcing;
 use super::feed::Feed;
-use super::{FeedId, Sourcing};
 use crate::consumer::DeliveryNumbers;
 use crate::errors::ApiError;
 use crate::json::Time;
-use crate::stream::{Stream, StreamEffect};
+use crate::stream::StreamEffect;
+use crate::stream::core::Core;
+use crate::stream::effects::FeedId;
+use std::fmt::Debug;
 use trunkline_log::{LogState, Sequence};
 use trunkline_protocols::protocol::headers;
 
@@ -64,7 +67,7 @@ impl Mark {
 
 impl Feed {
     /// Returns the known facts about the feed's last message.
-    pub(super) fn mark_in(&self, stream: &Stream) -> Option<Mark> {
+    pub(super) fn mark_in(&self, stream: &Core) -> Option<Mark> {
         let sequence = self.position_in(stream);
         let time = match self.is_mirror {
             true => stream
@@ -84,7 +87,7 @@ impl Feed {
     /// Whether a delivery is of a new history. A mirror that acknowledges nothing passes over it,
     /// because the origin may have been created again.
     #[cold]
-    pub(super) fn meets_new_history(&mut self, stream: &Stream, numbers: &DeliveryNumbers) -> bool {
+    pub(super) fn meets_new_history(&mut self, stream: &Core, numbers: &DeliveryNumbers) -> bool {
         let (sequence, is_durable) = (numbers.stream_sequence, self.reading().is_durable);
         match self.mark_in(stream) {
             Some(mark) => mark.excludes(sequence, numbers.time) && (!self.is_mirror || is_durable),
@@ -129,7 +132,7 @@ impl Sourcing {
 
     /// Gives up a consumer that has delivered a message of a new history.
     #[cold]
-    pub(super) fn leave_old_history(&mut self, stream: &mut Stream, id: FeedId) {
+    pub(super) fn leave_old_history(&mut self, stream: &mut Core, id: FeedId) {
         let feed = &self.feeds[&id];
         match feed.is_mirror {
             true => self.fail(stream, id, feed.restart_failure()),

@@ -5,6 +5,7 @@
 //!
 //! | file | what it does |
 //! |---|---|
+//! | `feeds` | the calls of the stream and its host |
 //! | `feed` | what is known of one origin |
 //! | `asking` | the request for a consumer, and its answer |
 //! | `taking` | deliveries, heartbeats and flow control |
@@ -20,32 +21,32 @@
 
 mod asking;
 mod feed;
+mod feeds;
 mod history;
 mod positions;
 mod silence;
 mod taking;
 
-use super::Rest;
-use super::{OutboundMessage, Publication, Quota, Role, Stream, StreamEffect, StreamSubscription};
+use super::core::Core;
+use super::effects::FeedId;
+use super::intake::Intake;
+use super::{OutboundMessage, Quota, Rest, Role, StreamEffect, StreamSubscription};
 use crate::api::SourceInfo;
 use crate::config::StreamSource;
-use crate::consumer::Moment;
 use crate::errors::ApiError;
 use feed::{Feed, Phase};
 use positions::Positions;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt::Debug;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
-use trunkline_log::{Log, Position, SavedState};
+use trunkline_log::{Log, Position};
 
 pub(super) use asking::{IDENTITY, SOURCE_PREFIX, identity_of};
+pub use feeds::Feeds;
 pub(super) use history::Mark;
 pub(super) use positions::{Learned, MARK_KEY, POSITIONS, are_positions};
-
-/// Names a feed of a stream while it has that origin.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct FeedId(u16);
 
 #[derive(Debug, Default)]
 pub(super) struct Sourcing {
@@ -71,123 +72,9 @@ pub(super) struct Sourcing {
 const RETRY_MIN: Duration = Duration::from_millis(125);
 const RETRY_MAX: Duration = Duration::from_secs(8);
 /// For a mirror that answers in the place of a deleted origin: it must stop when that is made anew.
-const RETRY_STANDING_IN_MAX: Duration = Duration::from_millis(250);
+const RETRY_FOR_GONE_ORIGIN_MAX: Duration = Duration::from_millis(250);
 /// Feeds whose timers one slice looks at.
 const WAKES_A_SLICE: usize = 32;
-
-impl Stream {
-    /// Makes the feeds of a stream that begins to lead. `saved` has their positions.
-    pub(super) fn restore_feeds(&mut self, saved: Option<&SavedState>) {
-        self.sourcing = saved.map(|saved| {
-            Box::new(Sourcing {
-                positions: Positions::restored(saved),
-                ..Sourcing::default()
-            })
-        });
-        self.follow_origins();
-    }
-
-    /// Begins and ends feeds as the configuration has them.
-    pub(super) fn follow_origins(&mut self) {
-        if self.config.has_origins() {
-            self.sourcing.get_or_insert_default();
-        }
-        self.with_sourcing(Sourcing::follow);
-    }
-
-    #[inline]
-    fn with_sourcing<T>(&mut self, act: impl FnOnce(&mut Sourcing, &mut Stream) -> T) -> Option<T> {
-        let mut own = self.sourcing.take()?;
-        let result = act(&mut own, self);
-        self.sourcing = Some(own);
-        Some(result)
-    }
-
-    /// Does one slice of the feeds' work. The first call lets them begin.
-    pub fn run_feeds(&mut self, account: &str, quota: &Quota, time: Moment) -> Rest {
-        if self.role != Role::Leading || !self.is_ready() {
-            return Rest::Idle;
-        }
-        if self.consumers.outputs.has_deliveries() {
-            // They leave first: a new message may displace theirs.
-            return Rest::More;
-        }
-        self.time = time;
-        let rest = self.with_sourcing(|own, stream| own.run(stream, account, quota));
-        rest.unwrap_or(Rest::Idle)
-    }
-
-    /// Takes what the subscription of a feed has got.
-    pub fn take_from_origin(
-        &mut self,
-        id: FeedId,
-        message: &Publication<'_>,
-        quota: &Quota,
-        time: Moment,
-    ) {
-        self.time = time;
-        self.with_sourcing(|own, stream| {
-            if own.feeds.contains_key(&id) {
-                own.take_delivery(stream, id, message, quota);
-            }
-        });
-    }
-
-    /// Takes the answer to the request of a feed.
-    pub fn take_answer_of_origin(&mut self, id: FeedId, message: &Publication<'_>, time: Moment) {
-        self.time = time;
-        self.with_sourcing(|own, stream| own.take_answer(stream, id, message));
-    }
-
-    /// Ends the subscriptions of the feeds, until the next [`Stream::run_feeds`]. `is_for_good`:
-    /// the stream is deleted, and so are its consumers on the origins.
-    pub fn stop_feeds(&mut self, is_for_good: bool) {
-        self.with_sourcing(|own, stream| {
-            for id in own.feeds.keys().copied().collect::<Vec<_>>() {
-                if is_for_good {
-                    own.delete_consumer(stream, id);
-                }
-                own.hang_up(id);
-                own.wake_at(id, Now::NEVER);
-            }
-            own.answer_for(None);
-            (own.account, own.acks) = (None, VecDeque::new());
-        });
-    }
-
-    /// When [`Stream::run_feeds`] has something to do, if no event comes first.
-    #[inline]
-    pub fn feeds_next_time(&self) -> Now {
-        let own = self
-            .sourcing
-            .as_ref()
-            .filter(|_| self.role == Role::Leading);
-        let first = own.and_then(|own| own.wakes.first());
-        first.map_or(Now::NEVER, |(at, _)| *at)
-    }
-
-    /// What answers show of its mirror, and of its sources.
-    pub(super) fn origins_info(&self, wall: u64) -> (Option<Box<SourceInfo>>, Vec<SourceInfo>) {
-        // The monitor asks between the stream's own calls.
-        let now = self
-            .time
-            .now
-            .after(Duration::from_nanos(wall.saturating_sub(self.time.wall)));
-        let own = self
-            .sourcing
-            .as_ref()
-            .filter(|_| self.role == Role::Leading);
-        let info = |source: &StreamSource| {
-            let feed = own.and_then(|own| own.feeds.get(own.by_key.get(&source.key())?));
-            feed.map_or_else(|| SourceInfo::new(source), |it| it.info(now))
-        };
-        let sources = self.config.sources.iter().map(info).collect();
-        (
-            self.config.mirror.as_deref().map(info).map(Box::new),
-            sources,
-        )
-    }
-}
 
 impl Sourcing {
     #[inline]
@@ -201,6 +88,12 @@ impl Sourcing {
         self.acks
             .pop_front()
             .map(|(_, ask)| StreamEffect::Send(ask))
+    }
+
+    /// When a feed has something to do, if no event comes first.
+    #[inline]
+    pub(super) fn next_time(&self) -> Now {
+        self.wakes.first().map_or(Now::NEVER, |(at, _)| *at)
     }
 
     /// Whether an answer to flow control waits until the log is durable.
@@ -217,7 +110,7 @@ impl Sourcing {
         self.feeds.get_mut(&id).expect("only feeds have an id")
     }
 
-    fn follow(&mut self, stream: &mut Stream) {
+    fn follow(&mut self, stream: &mut Core) {
         let config = &stream.config;
         // A sealed stream takes nothing.
         let origins = || config.origins().filter(|_| !config.sealed);
@@ -260,28 +153,28 @@ impl Sourcing {
         self.review_direct_gets(stream);
     }
 
-    fn run(&mut self, stream: &mut Stream, account: &str, quota: &Quota) -> Rest {
+    fn run(&mut self, intake: &mut Intake<'_>, account: &str, quota: &Quota) -> Rest {
         if self.account.is_none() {
             self.account = Some(account.into());
             for id in self.feeds.keys().copied().collect::<Vec<_>>() {
                 self.wake_at(id, Now::ZERO);
             }
         }
-        let (rest, now) = (self.run_queues(stream, quota), stream.time.now);
+        let (rest, now) = (self.run_queues(intake, quota), intake.core.time.now);
         for _ in 0..WAKES_A_SLICE {
             let Some((_, id)) = self.wakes.first().copied().filter(|(at, _)| *at <= now) else {
                 return rest;
             };
-            stream.log.meter.count(price::STREAM_REQUEST);
+            intake.core.log.meter.count(price::STREAM_REQUEST);
             let feed = self.feed(id);
             match (feed.phase, feed.search_from) {
                 (_, Some(from)) => {
-                    self.search_earlier_messages(stream, id, from);
+                    self.search_earlier_messages(intake.core, id, from);
                     break;
                 }
-                (Phase::Waiting, None) => self.ask(stream, id, None),
-                (Phase::Asking, None) => self.miss_answer(stream, id),
-                (Phase::Reading, None) => self.watch(stream, id),
+                (Phase::Waiting, None) => self.ask(intake.core, id, None),
+                (Phase::Asking, None) => self.miss_answer(intake.core, id),
+                (Phase::Reading, None) => self.watch(intake.core, id),
             }
         }
         Rest::More
@@ -313,17 +206,17 @@ impl Sourcing {
     }
 
     /// Makes a new consumer after a pause. The position stays.
-    fn retry(&mut self, stream: &mut Stream, id: FeedId) {
+    fn retry(&mut self, stream: &mut Core, id: FeedId) {
         self.hang_up(id);
         self.ask_later(stream, id);
     }
 
-    fn ask_later(&mut self, stream: &mut Stream, id: FeedId) {
+    fn ask_later(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         feed.phase = Phase::Waiting;
         let wait_max = match feed.is_mirror && stream.config.mirror_direct && feed.is_origin_gone()
         {
-            true => RETRY_STANDING_IN_MAX,
+            true => RETRY_FOR_GONE_ORIGIN_MAX,
             false => RETRY_MAX,
         };
         let wait = (RETRY_MIN * (1 << feed.failures.min(8))).min(wait_max);
@@ -333,7 +226,7 @@ impl Sourcing {
         self.wake_at(id, stream.time.now.after(wait + wait / 256 * spread));
     }
 
-    fn fail(&mut self, stream: &mut Stream, id: FeedId, error: ApiError) {
+    fn fail(&mut self, stream: &mut Core, id: FeedId, error: ApiError) {
         self.show_error(id, error);
         self.retry(stream, id);
         self.review_direct_gets(stream);
@@ -351,7 +244,7 @@ impl Sourcing {
 
     /// A mirror that has caught up once shares the direct gets of its origin. On a server alone
     /// that gains nothing while the origin is there.
-    fn review_direct_gets(&mut self, stream: &Stream) {
+    fn review_direct_gets(&mut self, stream: &Core) {
         let is_wanted = stream.config.mirror_direct && self.account.is_some();
         let mirror = self
             .feeds
@@ -370,4 +263,27 @@ impl Sourcing {
             self.effects.push_back(StreamEffect::AnswerFor(origin));
         }
     }
+}
+
+/// What answers show of its mirror, and of its sources.
+pub(super) fn origins_info(
+    stream: &Core,
+    sourcing: Option<&Sourcing>,
+    wall: u64,
+) -> (Option<Box<SourceInfo>>, Vec<SourceInfo>) {
+    // The monitor asks between the stream's own calls.
+    let now = stream
+        .time
+        .now
+        .after(Duration::from_nanos(wall.saturating_sub(stream.time.wall)));
+    let own = sourcing.filter(|_| stream.role == Role::Leading);
+    let info = |source: &StreamSource| {
+        let feed = own.and_then(|own| own.feeds.get(own.by_key.get(&source.key())?));
+        feed.map_or_else(|| SourceInfo::new(source), |it| it.info(now))
+    };
+    let sources = stream.config.sources.iter().map(info).collect();
+    (
+        stream.config.mirror.as_deref().map(info).map(Box::new),
+        sources,
+    )
 }

@@ -14,13 +14,16 @@
 
 use super::feed::Feed;
 use super::history::Mark;
-use super::{FeedId, Sourcing};
+use super::{Feeds, Sourcing};
 use crate::config::{StreamConfig, StreamSource};
 use crate::json::Time;
+use crate::stream::core::Core;
+use crate::stream::effects::FeedId;
 use crate::stream::headers::{Name, PublishHeaders};
 use crate::stream::scan::next_headed;
-use crate::stream::{Rest, Role, Stream};
+use crate::stream::{Rest, Role};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 use std::time::Duration;
 use trunkline_log::codec::{Put, Take};
 use trunkline_log::{LogState, SavedState, Sequence};
@@ -186,7 +189,7 @@ impl Sourcing {
     /// Does one slice of the search for a message that a source has copied before it was removed.
     pub(super) fn search_earlier_messages(
         &mut self,
-        stream: &mut Stream,
+        stream: &mut Core,
         id: FeedId,
         mut from: Sequence,
     ) {
@@ -217,17 +220,17 @@ impl Sourcing {
     }
 }
 
-impl Stream {
+impl Feeds<'_> {
     /// Finds the sources that an update has brought back with a start that they had passed.
     pub(in crate::stream) fn review_added_sources(&mut self, old: &StreamConfig) {
-        let Some(own) = &mut self.sourcing else {
+        let Some(own) = self.sourcing else {
             return;
         };
         let known: BTreeSet<String> = old.sources.iter().map(StreamSource::key).collect();
         for feed in own.feeds.values_mut() {
             let has_passed = (1..=feed.position).contains(&feed.source.opt_start_seq);
             if has_passed && !feed.is_mirror && !known.contains(&feed.key()) {
-                feed.search_from = Some(self.log.state().first);
+                feed.search_from = Some(self.intake.core.log.state().first);
             }
         }
     }
@@ -238,47 +241,40 @@ impl Stream {
             retired: learned.0,
             ..Positions::default()
         };
-        self.sourcing = self.config.has_origins().then(|| {
+        *self.sourcing = self.intake.core.config.has_origins().then(|| {
             Box::new(Sourcing {
                 positions,
                 ..Sourcing::default()
             })
         });
         self.follow_origins();
-        self.save(POSITIONS);
+        if let Some(own) = self.sourcing {
+            self.intake.core.put_state(POSITIONS, &own.saved());
+        }
     }
+}
 
-    /// Writes the positions that have changed. To be called before a wave begins or an entry ends.
+impl Sourcing {
+    /// Writes the positions that have changed.
     #[inline]
-    pub fn note_positions(&mut self) {
-        if self
-            .sourcing
-            .as_ref()
-            .is_some_and(|own| !own.positions.unnoted.is_empty())
-        {
-            self.write_positions();
+    pub(in crate::stream) fn note_positions(&mut self, stream: &mut Core) {
+        if !self.positions.unnoted.is_empty() && stream.role != Role::Following {
+            self.write_positions(stream);
         }
     }
 
-    fn write_positions(&mut self) {
-        let Some(own) = self
-            .sourcing
-            .as_mut()
-            .filter(|_| self.role != Role::Following)
-        else {
-            return;
-        };
+    fn write_positions(&mut self, stream: &mut Core) {
         let mut change = Vec::new();
-        for id in own.positions.unnoted.drain(..) {
-            if let Some(feed) = own.feeds.get_mut(&id) {
+        for id in self.positions.unnoted.drain(..) {
+            if let Some(feed) = self.feeds.get_mut(&id) {
                 feed.is_unnoted = false;
                 feed.write(&mut change);
             }
         }
-        if !std::mem::replace(&mut own.positions.has_value, true) {
-            self.save(POSITIONS);
+        if !std::mem::replace(&mut self.positions.has_value, true) {
+            stream.put_state(POSITIONS, &self.saved());
         } else if !change.is_empty() {
-            self.log.change_state(POSITIONS, &change);
+            stream.log.change_state(POSITIONS, &change);
         }
     }
 }

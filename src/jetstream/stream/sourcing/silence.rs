@@ -12,10 +12,12 @@
 //!   follows. Exports and permissions may let no probe pass, so it also follows after a long wait.
 //! - Each silence that a slow link explains doubles the wait, until the feed has caught up.
 
-use super::asking::is_token;
+use super::Sourcing;
+use super::asking::{is_token, random_token};
 use super::feed::{Feed, Phase};
-use super::{FeedId, Sourcing};
-use crate::stream::{OutboundMessage, Stream, StreamEffect, StreamSubscription};
+use crate::stream::core::Core;
+use crate::stream::effects::FeedId;
+use crate::stream::{OutboundMessage, StreamEffect, StreamSubscription};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
@@ -49,7 +51,7 @@ impl Feed {
 
 impl Sourcing {
     /// The timer of a feed that reads.
-    pub(super) fn watch(&mut self, stream: &mut Stream, id: FeedId) {
+    pub(super) fn watch(&mut self, stream: &mut Core, id: FeedId) {
         let (feed, now) = (self.feed(id), stream.time.now);
         let silent_at = feed.silent_at(now);
         let probed_max = (feed.silence_max() * PROBED_SILENCES).min(DURABLE_SILENCE_MAX);
@@ -75,11 +77,11 @@ impl Sourcing {
         self.replace_consumer(stream, id);
     }
 
-    fn probe(&mut self, stream: &mut Stream, id: FeedId) {
+    fn probe(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         let consumer = feed.reading().consumer.clone();
         let request = format!("CONSUMER.INFO.{}.{consumer}", feed.source.name);
-        let new = || format!("$JSC.R.{}", stream.random_token());
+        let new = || format!("$JSC.R.{}", random_token(&mut stream.random));
         let reply = feed.reading().probe.get_or_insert_with(new).clone();
         let ask = OutboundMessage {
             to: feed.source.api_subject(&request).into_bytes(),
@@ -95,7 +97,7 @@ impl Sourcing {
     }
 
     /// The answer has come behind all that the consumer had sent, whatever it says.
-    pub(super) fn take_answer_to_probe(&mut self, stream: &mut Stream, id: FeedId) {
+    pub(super) fn take_answer_to_probe(&mut self, stream: &mut Core, id: FeedId) {
         let (feed, now) = (self.feed(id), stream.time.now);
         let has_probed = feed.reading.as_ref().is_some_and(|it| it.probe.is_some());
         if has_probed && feed.silent_at(now) <= now {
@@ -103,7 +105,7 @@ impl Sourcing {
         }
     }
 
-    fn replace_consumer(&mut self, stream: &mut Stream, id: FeedId) {
+    fn replace_consumer(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         let reading = feed.reading();
         let (is_durable, is_in_vain) = (reading.is_durable, !reading.has_progressed);
@@ -116,7 +118,7 @@ impl Sourcing {
 
     /// A silent consumer is heard again before it has a successor.
     #[cold]
-    pub(super) fn keep_reading(&mut self, stream: &Stream, id: FeedId) {
+    pub(super) fn keep_reading(&mut self, stream: &Core, id: FeedId) {
         self.end_request(id);
         let feed = self.feed(id);
         (feed.phase, feed.silences) = (Phase::Reading, feed.silences.saturating_add(1));

@@ -3,16 +3,19 @@
 //! Invariant: they are handled in order. While the stream cannot take a message, the rest waits
 //! behind it, so the origin gets no answer to flow control and soon stops.
 
+use super::Sourcing;
 use super::feed::{Feed, Phase};
 use super::history::Mark;
 use super::silence::TRY_EVERY;
-use super::{FeedId, Sourcing};
 use crate::consumer::{DeliveryNumbers, read_ack};
 use crate::errors::{self, ApiError};
 use crate::stream::admission::{Declined, Origin, below};
+use crate::stream::core::Core;
+use crate::stream::effects::FeedId;
 use crate::stream::headers::copy_for_origin;
-use crate::stream::jobs::Slice;
-use crate::stream::{OutboundMessage, Publication, Quota, Rest, Stream};
+use crate::stream::intake::Intake;
+use crate::stream::scan::Slice;
+use crate::stream::{OutboundMessage, Publication, Quota, Rest};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::bytes::write_decimal;
@@ -46,25 +49,25 @@ const LOSSES_SHOWN: u32 = 2;
 impl Sourcing {
     pub(super) fn take_delivery(
         &mut self,
-        stream: &mut Stream,
+        intake: &mut Intake<'_>,
         id: FeedId,
         message: &Publication<'_>,
         quota: &Quota,
     ) {
-        let (mut feed, now) = (self.feed(id), stream.time.now);
+        let (mut feed, now) = (self.feed(id), intake.core.time.now);
         if feed.reading.is_none() {
             return;
         }
         feed.heard_at = Some(now);
         if feed.phase != Phase::Reading {
-            self.keep_reading(stream, id);
+            self.keep_reading(intake.core, id);
             feed = self.feed(id);
         }
         if feed.reading().queue.is_empty() {
-            match self.handle(stream, id, message, quota) {
+            match self.handle(intake, id, message, quota) {
                 Outcome::Done => return,
-                Outcome::Broken => return self.retry_after_loss(stream, id),
-                Outcome::Outdated => return self.leave_old_history(stream, id),
+                Outcome::Broken => return self.retry_after_loss(intake.core, id),
+                Outcome::Outdated => return self.leave_old_history(intake.core, id),
                 Outcome::Later(error) => error.into_iter().for_each(|it| self.show_error(id, it)),
             }
             self.feed(id).reading().stuck_since = now;
@@ -79,25 +82,32 @@ impl Sourcing {
         queue.push(message);
         self.queued_bytes += self.feed(id).reading().queue.bytes() - before;
         if self.queued_bytes > QUEUED_BYTES_MAX {
-            self.retry(stream, id);
+            self.retry(intake.core, id);
         }
     }
 
     /// Does one slice of the deliveries that wait. The feeds take turns.
-    pub(super) fn run_queues(&mut self, stream: &mut Stream, quota: &Quota) -> Rest {
-        let (mut slice, bytes) = (Slice::new(&stream.log, QUEUED_A_SLICE), stream.log.bytes());
+    pub(super) fn run_queues(&mut self, intake: &mut Intake<'_>, quota: &Quota) -> Rest {
+        let (mut slice, bytes) = (
+            Slice::new(&intake.core.log, QUEUED_A_SLICE),
+            intake.core.log.bytes(),
+        );
         let (mut stuck, mut has_taken) = (0, false);
         while stuck < self.behind.len()
-            && slice.goes_on(&stream.log)
+            && slice.goes_on(&intake.core.log)
             && let Some(id) = self.behind.pop_front()
         {
             let queue = &mut self.feed(id).reading().queue;
             let before = queue.bytes();
             let queued = queue.pop().expect("it is behind");
             let own = before - queue.bytes();
-            stream.log.meter.count(price::STORED + own / price::COPIED);
-            let quota = quota.after(bytes, stream.log.bytes());
-            let outcome = self.handle(stream, id, &queued.publication(), &quota);
+            intake
+                .core
+                .log
+                .meter
+                .count(price::STORED + own / price::COPIED);
+            let quota = quota.after(bytes, intake.core.log.bytes());
+            let outcome = self.handle(intake, id, &queued.publication(), &quota);
             let reading = self.feed(id).reading();
             if let Outcome::Later(error) = outcome {
                 reading.queue.put_back(queued);
@@ -106,15 +116,15 @@ impl Sourcing {
                 stuck += 1;
                 continue;
             }
-            (reading.stuck_since, stuck, has_taken) = (stream.time.now, 0, true);
+            (reading.stuck_since, stuck, has_taken) = (intake.core.time.now, 0, true);
             match reading.queue.is_empty() {
                 true => (reading.queue, reading.stuck_since) = (Default::default(), Now::NEVER),
                 false => self.behind.push_back(id),
             }
             self.queued_bytes -= own;
             match outcome {
-                Outcome::Broken => self.retry_after_loss(stream, id),
-                Outcome::Outdated => self.leave_old_history(stream, id),
+                Outcome::Broken => self.retry_after_loss(intake.core, id),
+                Outcome::Outdated => self.leave_old_history(intake.core, id),
                 Outcome::Done | Outcome::Later(_) => {}
             }
         }
@@ -126,7 +136,7 @@ impl Sourcing {
 
     /// A message that is lost each time holds up all others, so an operator must learn of it.
     #[cold]
-    fn retry_after_loss(&mut self, stream: &mut Stream, id: FeedId) {
+    fn retry_after_loss(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         if feed.failures < LOSSES_SHOWN || feed.reading().has_progressed {
             return self.retry(stream, id);
@@ -142,23 +152,23 @@ impl Sourcing {
     #[inline]
     fn handle(
         &mut self,
-        stream: &mut Stream,
+        intake: &mut Intake<'_>,
         id: FeedId,
         message: &Publication<'_>,
         quota: &Quota,
     ) -> Outcome {
         let Some((address, numbers)) = read_ack(message.reply) else {
-            return self.handle_status(stream, id, message);
+            return self.handle_status(intake.core, id, message);
         };
         let feed = self.feeds.get_mut(&id).expect("it reads");
-        let position = feed.position_in(stream);
+        let position = feed.position_in(intake.core);
         if address.consumer != feed.reading().consumer.as_bytes() {
             return Outcome::Done;
         }
         let (own, sequence) = (numbers.consumer_sequence, numbers.stream_sequence);
-        if sequence <= position && feed.meets_new_history(stream, &numbers) {
+        if sequence <= position && feed.meets_new_history(intake.core, &numbers) {
             return match self.go_back(id, &numbers) {
-                true => self.handle(stream, id, message, quota),
+                true => self.handle(intake, id, message, quota),
                 false => Outcome::Outdated,
             };
         }
@@ -171,11 +181,11 @@ impl Sourcing {
         if own != reading.delivered + 1 || sequence > CHOSEN_SEQUENCE_MAX {
             return Outcome::Broken;
         }
-        if stream.is_overloaded(quota) || stream.has_queue() {
+        if intake.is_overloaded(quota) || intake.has_queue() {
             return Outcome::Later(None);
         }
-        let result = feed.store(stream, message, &numbers, quota, &mut self.headers);
-        stream.admission.counters.forget_values();
+        let result = feed.store(intake, message, &numbers, quota, &mut self.headers);
+        intake.admission.counters.forget_values();
         match result {
             Ok(()) => {}
             Err(Declined::Unread) => return Outcome::Later(None),
@@ -190,12 +200,12 @@ impl Sourcing {
         self.positions.change(id, feed);
         if numbers.pending < CAUGHT_UP_BELOW && !feed.has_caught_up {
             feed.has_caught_up = true;
-            self.review_direct_gets(stream);
+            self.review_direct_gets(intake.core);
         }
         Outcome::Done
     }
 
-    fn handle_status(&mut self, stream: &Stream, id: FeedId, message: &Publication<'_>) -> Outcome {
+    fn handle_status(&mut self, stream: &Core, id: FeedId, message: &Publication<'_>) -> Outcome {
         if !message.headers.starts_with(b"NATS/1.0 100") {
             return match message.headers.starts_with(b"NATS/1.0 4") {
                 true => Outcome::Broken,
@@ -241,7 +251,7 @@ impl Sourcing {
         Outcome::Done
     }
 
-    fn answer_flow_control(&mut self, stream: &Stream, id: FeedId, to: &[u8]) {
+    fn answer_flow_control(&mut self, stream: &Core, id: FeedId, to: &[u8]) {
         // Whoever can publish to the feed must not choose another subject.
         let is_question = to.starts_with(b"$JS.FC.") && !to.starts_with(b"$JS.FC.API.");
         if !is_question || !is_publishable(to) || self.acks.len() > 4 * self.feeds.len() {
@@ -266,7 +276,7 @@ impl Feed {
     #[inline]
     fn store(
         &self,
-        stream: &mut Stream,
+        intake: &mut Intake<'_>,
         delivery: &Publication<'_>,
         numbers: &DeliveryNumbers,
         quota: &Quota,
@@ -274,11 +284,11 @@ impl Feed {
     ) -> Result<(), Declined> {
         let original = delivery.subject.as_bytes();
         let own = self.transforms.iter().find_map(|transform| {
-            stream.log.meter.count(transform.price(original.len()));
-            transform.apply(original, &mut below(&mut stream.random))
+            intake.core.log.meter.count(transform.price(original.len()));
+            transform.apply(original, &mut below(&mut intake.core.random))
         });
         let message = delivery.stored_as(own.as_deref());
-        let stored = stream.transformed(message.subject);
+        let stored = intake.transformed(message.subject);
         let message = message.stored_as(stored.as_deref());
         let source = |out: &mut Vec<u8>| {
             out.extend_from_slice(self.label.as_bytes());
@@ -295,8 +305,8 @@ impl Feed {
             }
         };
         copy_for_origin(delivery.headers, (!self.is_mirror).then_some(source), block);
-        if stream.config.allow_msg_counter {
-            let (counters, log) = (&mut stream.admission.counters, &mut stream.log);
+        if intake.core.config.allow_msg_counter {
+            let (counters, log) = (&mut intake.admission.counters, &mut intake.core.log);
             counters.add_source(log, &message, (&self.label, original), block)?;
         }
         let message = Publication {
@@ -305,17 +315,20 @@ impl Feed {
             ..message
         };
         if !self.is_mirror {
-            return stream
+            return intake
                 .accept_transformed(&message, quota, Origin::Source)
                 .map(drop);
         }
-        if numbers.stream_sequence > stream.log.next_sequence() {
-            stream.log.skip_to(numbers.stream_sequence);
+        if numbers.stream_sequence > intake.core.log.next_sequence() {
+            intake.core.log.skip_to(numbers.stream_sequence);
         }
         // A mirror keeps the time of each message.
-        let wall = std::mem::replace(&mut stream.time.wall, numbers.time.min(i64::MAX as u64));
-        let result = stream.accept_transformed(&message, quota, Origin::Mirror);
-        stream.time.wall = wall;
+        let wall = std::mem::replace(
+            &mut intake.core.time.wall,
+            numbers.time.min(i64::MAX as u64),
+        );
+        let result = intake.accept_transformed(&message, quota, Origin::Mirror);
+        intake.core.time.wall = wall;
         result.map(drop)
     }
 }

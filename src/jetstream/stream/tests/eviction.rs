@@ -51,7 +51,7 @@ impl World {
         for _ in 0..100_000 {
             let mut has_more = stream.renew_outdated_state();
             has_more |= stream.run(&Quota::UNLIMITED, at(now)) == Rest::More;
-            has_more |= stream.run_consumers(at(now), &mut Everybody) == Rest::More;
+            has_more |= stream.dispatcher().run_consumers(at(now), &mut Everybody) == Rest::More;
             has_more |= stream.can_go_on_with_change();
             while let Some(message) = stream.next_message() {
                 let body = [message.headers, message.payload].concat();
@@ -60,11 +60,11 @@ impl World {
             }
             has_more |= stream.catch_up();
             let (is_amid_change, mut orders) = (stream.is_amid_change(), Vec::new());
-            stream.log.hold_back_waves(is_amid_change);
-            if stream.log.durable() < stream.log.end() {
-                stream.log.flush();
+            stream.core.log.hold_back_waves(is_amid_change);
+            if stream.core.log.durable() < stream.core.log.end() {
+                stream.core.log.flush();
             }
-            stream.log.take_orders(&mut orders);
+            stream.core.log.take_orders(&mut orders);
             let is_read = |work: &Work| matches!(work, Work::ReadIndex { .. });
             self.index_reads += orders.iter().filter(|order| is_read(&order.work)).count();
             let fails = |order: &mut FileOp| {
@@ -72,16 +72,19 @@ impl World {
                 is_read && self.are_reads_failing
             };
             for order in orders.extract_if(.., fails) {
-                stream.log.completed(order.ticket, Err(FileError::Failed));
+                stream
+                    .core
+                    .log
+                    .completed(order.ticket, Err(FileError::Failed));
                 has_more = true;
             }
             self.disk.submit(orders);
             match self.disk.work() {
-                Some((ticket, result)) => stream.log.completed(ticket, result),
-                None if has_more || stream.log.durable() < stream.log.end() => {}
+                Some((ticket, result)) => stream.core.log.completed(ticket, result),
+                None if has_more || stream.core.log.durable() < stream.core.log.end() => {}
                 None => {
                     for _ in 0..3 * usize::from(self.is_evicting) {
-                        stream.log.cache().free(CacheShortage::None);
+                        stream.core.log.cache().free(CacheShortage::None);
                     }
                     return heard;
                 }
@@ -106,7 +109,9 @@ impl World {
                         headers: headers.as_bytes(),
                         payload: b"some bytes",
                     };
-                    stream.publish(&message, &Quota::UNLIMITED, at(now));
+                    stream
+                        .intake()
+                        .publish(&message, &Quota::UNLIMITED, at(now));
                 }
             }
             Step::Request(subject, body) => {
@@ -118,7 +123,11 @@ impl World {
                     body: body.as_bytes(),
                 };
                 match subject.contains("MSG.NEXT") {
-                    true => _ = stream.next_messages(&request, at(now), &mut Everybody),
+                    true => {
+                        _ = stream
+                            .dispatcher()
+                            .next_messages(&request, at(now), &mut Everybody)
+                    }
                     false => stream.request(&request, at(now), &mut Everybody),
                 }
             }
@@ -130,7 +139,7 @@ impl World {
                     body: b"+ACK",
                     reply: b"",
                 };
-                stream.ack(name, &ack, at(now), &mut Everybody);
+                stream.dispatcher().ack(name, &ack, at(now), &mut Everybody);
             }
             Step::Limit(messages) => {
                 let mut config = stream.config().clone();
@@ -274,7 +283,7 @@ fn shown(stream: &Stream, now: u64) -> String {
             delivered,
         )
     });
-    format!("{:?} {:?}", stream.state(), counts.collect::<Vec<_>>())
+    format!("{:?} {:?}", stream.core.state(), counts.collect::<Vec<_>>())
 }
 
 #[test]
@@ -300,7 +309,7 @@ fn eviction_and_dropped_segments_change_no_answer() {
         };
         let mut now = SECOND;
         for number in 0..150 {
-            let step = script.next(&worlds[0].stream.state(), now);
+            let step = script.next(&worlds[0].stream.core.state(), now);
             let [plain, evicting] = worlds.each_mut().map(|world| world.take(&step, now));
             assert_eq!(plain, evicting, "seed {seed}, step {number}: {step:?}");
             let replies = plain.into_iter().map(|[_, reply, _]| reply);
@@ -321,7 +330,7 @@ fn eviction_and_dropped_segments_change_no_answer() {
 /// A stream with 20,000 messages in some 40 segments, and two consumers that have had ten each.
 fn large_world(fields: &str) -> World {
     let mut world = World::new(fields, true, 1);
-    world.stream.log.set_segment_bytes_max(32 << 10);
+    world.stream.core.log.set_segment_bytes_max(32 << 10);
     let hundred = (0..100).map(|number| (format!("a.{}", number % 4), ""));
     let hundred = Step::Publish(hundred.collect());
     for _ in 0..200 {
@@ -351,7 +360,7 @@ fn purges_limits_and_age_read_no_index_of_a_segment_that_goes_whole() {
     ] {
         let mut world = large_world(fields);
         world.take(&step, 10 * SECOND);
-        assert_eq!(world.stream.state().messages, left);
+        assert_eq!(world.stream.core.state().messages, left);
         let counts = |name| {
             let consumer = world.stream.consumers().get(name).expect("a consumer");
             let counts = consumer.counts(at(10 * SECOND));
@@ -366,13 +375,13 @@ fn purges_limits_and_age_read_no_index_of_a_segment_that_goes_whole() {
 fn an_ack_from_before_a_crash_waits_for_the_index() {
     let mut world = large_world("");
     let before = [".", "one", "one."].map(|name| {
-        let value = world.stream.saved(name.as_bytes()).expect("a state");
+        let value = world.stream.core.saved(name.as_bytes()).expect("a state");
         let changes = Vec::new();
         (name.as_bytes().into(), SavedState { value, changes })
     });
     let pull = Step::Request("CONSUMER.MSG.NEXT.S.one".to_owned(), "500".to_owned());
     let [_, last, _] = world.take(&pull, SECOND).pop().expect("a delivery");
-    let Stream { server, log, .. } = world.stream;
+    let Core { server, log, .. } = world.stream.core;
     let restored = Stream::restored(server, log, &before.into(), 3, at(SECOND));
     world.stream = restored.expect("a stream");
     world.settle(SECOND);
@@ -401,19 +410,19 @@ fn a_stop_stores_the_messages_that_wait_for_an_index() {
     let mut world = full_world();
     world.begin(&one_of_each(), SECOND);
     assert!(world.stream.is_amid_change());
-    assert_eq!(world.stream.state().last, 22_001, "the others wait");
+    assert_eq!(world.stream.core.state().last, 22_001, "the others wait");
     // No turn follows a stop.
     loop {
         world.stream.finish_changes();
         let mut orders = Vec::new();
-        world.stream.log.take_orders(&mut orders);
+        world.stream.core.log.take_orders(&mut orders);
         world.disk.submit(orders);
         let Some((ticket, result)) = world.disk.work() else {
             break;
         };
-        world.stream.log.completed(ticket, result);
+        world.stream.core.log.completed(ticket, result);
     }
-    let state = world.stream.state();
+    let state = world.stream.core.state();
     assert_eq!((state.last, state.messages), (22_004, 20_000));
 }
 
@@ -425,7 +434,7 @@ fn unreadable_files_are_errors_and_stop_no_publisher() {
     let are_acks = heard.iter().all(|[.., ack]| !ack.contains("error"));
     assert!(heard.len() == 4 && are_acks, "{heard:?}");
     assert!(
-        world.stream.state().messages > 20_000,
+        world.stream.core.state().messages > 20_000,
         "one is not displaced"
     );
     for (subject, body) in [
@@ -438,9 +447,9 @@ fn unreadable_files_are_errors_and_stop_no_publisher() {
         assert!(heard.len() == 1 && is_error(&heard[0]), "{body}: {heard:?}");
     }
     world.are_reads_failing = false;
-    world.stream.log.retry();
+    world.stream.core.log.retry();
     world.settle(SECOND);
-    assert_eq!(world.stream.state().messages, 20_000);
+    assert_eq!(world.stream.core.state().messages, 20_000);
 }
 
 #[test]
@@ -463,5 +472,5 @@ fn an_ack_that_waits_for_the_index_holds_for_the_next_consumer_of_a_work_queue()
     let heard = world.take(&create("new"), SECOND);
     let [.., created] = heard.last().expect("an answer");
     assert!(created.contains(r#""num_pending":199"#), "{created}");
-    assert!(!world.stream.log.contains(51));
+    assert!(!world.stream.core.log.contains(51));
 }

@@ -7,10 +7,11 @@
 
 use super::{Lifetime, Timers};
 use crate::config::StreamConfig;
+use crate::stream::Rest;
 use crate::stream::headers::{Name, PublishHeaders};
 use crate::stream::scan::next_headed;
-use crate::stream::{Rest, Stream};
-use trunkline_log::Sequence;
+use std::fmt::Debug;
+use trunkline_log::{Log, Sequence};
 
 /// For each kind of timer: the first message that may have one which the stream does not know.
 #[derive(Clone, Copy, Debug, Default)]
@@ -48,22 +49,20 @@ impl Timers {
     pub(in crate::stream) fn doubts_schedules(&self) -> bool {
         self.unknown.schedules.is_some()
     }
-}
 
-impl Stream {
     /// Does one slice of the search for unknown timers.
     #[inline]
-    pub(in crate::stream) fn find_timers(&mut self) -> Rest {
-        let unknown = self.timers.unknown;
+    pub(in crate::stream) fn find_unknown(&mut self, log: &mut Log, now: u64) -> Rest {
+        let unknown = self.unknown;
         match unknown.lifetimes.into_iter().chain(unknown.schedules).min() {
-            Some(from) => self.find_timers_from(from),
+            Some(from) => self.find_unknown_from(from, log, now),
             None => Rest::Idle,
         }
     }
 
     #[cold]
-    fn find_timers_from(&mut self, mut from: Sequence) -> Rest {
-        let (slice, log, timers) = (self.log.slice(), &mut self.log, &mut self.timers);
+    fn find_unknown_from(&mut self, mut from: Sequence, log: &mut Log, now: u64) -> Rest {
+        let slice = log.slice();
         let rest = loop {
             if log.meter.has_reached(slice) {
                 break Rest::More;
@@ -71,22 +70,23 @@ impl Stream {
             let message = match next_headed(log, &mut from) {
                 Ok(Some(message)) => message,
                 Ok(None) => {
-                    timers.unknown = Unknown::default();
+                    self.unknown = Unknown::default();
                     return Rest::More;
                 }
                 Err(rest) => break rest,
             };
             let headers = PublishHeaders::of(&message.headers);
-            if timers.unknown.lifetimes.is_some()
+            if self.unknown.lifetimes.is_some()
                 && let Some(lifetime) = headers.get(Name::Ttl).and_then(Lifetime::read)
             {
-                (timers.lifetimes).insert(message.sequence, message.time, lifetime);
+                self.lifetimes
+                    .insert(message.sequence, message.time, lifetime);
             }
-            if timers.doubts_schedules() {
-                (timers.schedules).adopt(log, &message, &headers, self.time.wall);
+            if self.doubts_schedules() {
+                self.schedules.adopt(log, &message, &headers, now);
             }
         };
-        for next in [&mut timers.unknown.lifetimes, &mut timers.unknown.schedules] {
+        for next in [&mut self.unknown.lifetimes, &mut self.unknown.schedules] {
             *next = next.map(|_| from);
         }
         rest

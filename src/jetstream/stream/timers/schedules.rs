@@ -10,15 +10,14 @@ use crate::config::{StreamConfig, overlap};
 use crate::errors::{self, ApiError};
 use crate::json::{Time, read_time};
 use crate::schedule::Schedule;
-use crate::stream::admission::{Declined, Origin, Quota};
+use crate::stream::Publication;
 use crate::stream::headers::{Name, PublishHeaders};
-use crate::stream::retention::Unread;
-use crate::stream::scan::Headed;
-use crate::stream::{Publication, Rest, Stream};
+use crate::stream::scan::{Headed, Unread};
 use jiff::tz::TimeZone;
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use trunkline_base::budget::price;
-use trunkline_base::subject::{Subject, is_publishable};
+use trunkline_base::subject::is_publishable;
 use trunkline_log::{Log, Lookup, NewMessage, Sequence, Stored, SubjectId};
 use trunkline_protocols::protocol::headers;
 
@@ -40,7 +39,7 @@ pub(in crate::stream) struct Schedules {
     by_subject: BTreeMap<SubjectId, Sequence>,
     known: BTreeMap<Sequence, Known>,
     /// Whether a message that is due is on its way into memory.
-    is_reading: bool,
+    pub(in crate::stream) is_reading: bool,
 }
 
 /// A message with a schedule.
@@ -56,10 +55,10 @@ struct Known {
 
 /// The message that a schedule publishes now.
 #[derive(Debug)]
-struct Due {
-    target: Vec<u8>,
-    headers: Vec<u8>,
-    payload: Vec<u8>,
+pub(in crate::stream) struct Due {
+    pub(in crate::stream) target: Vec<u8>,
+    pub(in crate::stream) headers: Vec<u8>,
+    pub(in crate::stream) payload: Vec<u8>,
 }
 
 /// When a message is tried again that the stream has refused.
@@ -414,9 +413,19 @@ impl Schedules {
         }
     }
 
+    /// The time and the sequence of the first schedule that is due.
+    pub(in crate::stream) fn due(&self, now: u64) -> Option<(u64, Sequence)> {
+        self.times.due(now)
+    }
+
+    /// Makes a schedule due again whose message could not be published yet.
+    pub(in crate::stream) fn put_back(&mut self, (due, sequence): (u64, Sequence)) {
+        self.times.set(sequence, due);
+    }
+
     /// Moves a schedule that is due on to its next time. Returns what it publishes now. Without
     /// content this time is left out, and a schedule for one time is tried again.
-    fn fire(
+    pub(in crate::stream) fn fire(
         &mut self,
         log: &mut Log,
         (due, sequence): (u64, Sequence),
@@ -456,57 +465,5 @@ impl Schedules {
             headers: order.headers(&block, &subject, next),
             payload,
         }))
-    }
-}
-
-impl Stream {
-    /// Publishes the scheduled messages that are due.
-    pub(in crate::stream) fn publish_scheduled(&mut self, quota: &Quota) -> Rest {
-        self.timers.schedules.is_reading = self.timers.doubts_schedules();
-        if self.timers.schedules.is_reading {
-            return Rest::Idle;
-        }
-        let (slice, bytes, now) = (self.log.slice(), self.log.bytes(), self.time.wall);
-        while let Some(due) = self.timers.schedules.times.due(now) {
-            if self.log.meter.has_reached(slice) {
-                return Rest::More;
-            }
-            self.log.meter.count(price::LOOK_UP);
-            let published = match self.awaits_removals() {
-                true => Err(Unread),
-                false => self.publish_due(due, &quota.after(bytes, self.log.bytes())),
-            };
-            if published.is_err() {
-                self.timers.schedules.is_reading = true;
-                return Rest::Reading;
-            }
-        }
-        Rest::Idle
-    }
-
-    fn publish_due(&mut self, due: (u64, Sequence), quota: &Quota) -> Result<(), Unread> {
-        let fired = self
-            .timers
-            .schedules
-            .fire(&mut self.log, due, self.time.wall)?;
-        // Without room this time is left out too.
-        if let Some(fired) = fired.filter(|_| !self.is_overloaded(quota))
-            && let Some(subject) = Subject::new(&fired.target)
-        {
-            let message = Publication {
-                subject,
-                reply: b"",
-                headers: &fired.headers,
-                payload: &fired.payload,
-            };
-            self.log
-                .meter
-                .count(3 * fired.payload.len() / price::COPIED);
-            if self.accept(&message, quota, Origin::Schedule) == Err(Declined::Unread) {
-                self.timers.schedules.times.set(due.1, due.0);
-                return Err(Unread);
-            }
-        }
-        Ok(())
     }
 }

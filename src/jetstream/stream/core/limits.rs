@@ -2,9 +2,11 @@
 //!
 //! While damage leaves its configuration unconfirmed, they refuse messages but remove none.
 
-use super::{Unread, need_entry};
 use crate::config::{Discard, StreamConfig};
+use crate::json::Nanos;
 use crate::stream::saved::Damage;
+use crate::stream::scan::{Unread, need_entry};
+use std::fmt::Debug;
 use trunkline_log::{Log, Pinned};
 
 /// The limits of a configuration, as they hold at the moment.
@@ -29,7 +31,7 @@ impl<'a> Limits<'a> {
 
     /// The messages of one subject that stay.
     #[inline]
-    pub(super) fn per_subject(self) -> Option<u64> {
+    pub(in crate::stream) fn per_subject(self) -> Option<u64> {
         StreamConfig::limit(self.config.max_msgs_per_subject).filter(|_| self.may_remove)
     }
 
@@ -96,5 +98,13 @@ impl<'a> Limits<'a> {
             freed = log.sizes(first).next().map_or(0, |(_, _, bytes)| bytes);
         }
         Ok((freed < size).then_some("maximum bytes exceeded"))
+    }
+}
+
+impl StreamConfig {
+    /// How many seconds delete markers stay, if the stream has them.
+    pub(in crate::stream) fn marker_seconds(&self) -> Option<u64> {
+        let lifetime = self.subject_delete_marker_ttl;
+        (lifetime > Nanos::ZERO).then(|| lifetime.duration().as_secs())
     }
 }

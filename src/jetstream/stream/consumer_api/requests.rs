@@ -1,21 +1,22 @@
 //! Requests about the consumers of a stream: their checks in nats-server's order. *Control path.*
 
-use super::Consumers;
-use super::showing::{Change, ListConsumers, ResetConsumer, ShowConsumer};
+use super::definitions::Confirmation;
+use super::showing::{Change, ListConsumers, ResetConsumer, ShowConsumer, shown_consumer};
+use super::{ConsumerJob, Definitions, Watch};
 use crate::api::{
     self, Action, ConsumerList, ConsumerRequest, Kind, NamesRequest, Page, PauseRequest, Paused,
-    ResetRequest, Success, UnpinRequest, needs_higher_level,
+    ResetRequest, Success, UnpinRequest,
 };
 use crate::config::channel::channel_of;
-use crate::config::{ConsumerLimits, Retention, memory_of, set_required_level};
-use crate::consumer::config::{self, AckPolicy, ConsumerConfig, PriorityPolicy, Surroundings};
-use crate::consumer::{Consumer, Interest, Moment, OWN_BYTES};
+use crate::config::{Retention, memory_of, set_required_level};
+use crate::consumer::config::{self, AckPolicy, ConsumerConfig, PriorityPolicy};
+use crate::consumer::{Interest, OWN_BYTES};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Nanos, Time};
-use crate::stream::jobs::Job;
+use crate::stream::Request;
+use crate::stream::core::Core;
 use crate::stream::request::check_level;
-use crate::stream::{Request, Stream};
-use trunkline_base::secrets::Secrets;
+use std::fmt::Debug;
 
 /// Names in one answer.
 const NAMES_SHOWN: usize = 1024;
@@ -25,32 +26,26 @@ const CONSUMERS_SHOWN: usize = 256;
 const REQUESTS_LOOKED_AT: usize = 4096;
 /// Bytes of a name.
 const NAME_BYTES_MAX: usize = 255;
-/// Letters of a name that the server makes.
-const NAME_LENGTH: usize = 8;
 
-impl Stream {
-    /// A pull request. Returns whether there is such a consumer: if not, the client has no
-    /// responder.
-    pub fn next_messages(
-        &mut self,
-        request: &Request<'_>,
-        time: Moment,
-        interest: &mut dyn Interest,
-    ) -> bool {
-        self.tell_consumer(request.call.consumer, time, |consumer, _, outputs| {
-            match needs_higher_level(request.headers) {
-                true => consumer.refuse_level(request.reply, outputs),
-                false => consumer.request(request.body, request.reply, time, interest, outputs),
-            }
-        })
+/// Checks and carries out the requests about the consumers of a stream.
+#[derive(Debug)]
+pub(in crate::stream) struct ConsumerRequests<'a> {
+    pub(super) core: &'a mut Core,
+    watch: &'a mut Option<Box<Watch>>,
+}
+
+impl<'a> ConsumerRequests<'a> {
+    #[inline]
+    pub(in crate::stream) fn new(core: &'a mut Core, watch: &'a mut Option<Box<Watch>>) -> Self {
+        ConsumerRequests { core, watch }
     }
 
-    /// Answers a request about consumers, unless that needs further slices.
-    pub(in crate::stream) fn consumer_request(
+    /// Carries out a request. Returns the job that answers it, unless it is answered already.
+    pub(in crate::stream) fn handle(
         &mut self,
         request: &Request<'_>,
         interest: &mut dyn Interest,
-    ) -> Result<(), ApiError> {
+    ) -> Result<Option<ConsumerJob>, ApiError> {
         let (kind, answer) = (request.call.kind, request.call.answer);
         let payload = match kind {
             Kind::ConsumerCreate | Kind::DurableCreate => {
@@ -59,8 +54,9 @@ impl Stream {
             Kind::ConsumerNames => {
                 let mut list = self.list(request, NAMES_SHOWN)?;
                 list.page = list.page.cut_to(list.consumers.len());
-                self.inform(request.reply, b"", &api::answer(answer, Ok(list)));
-                return Ok(());
+                self.core
+                    .inform(request.reply, b"", &api::answer(answer, Ok(list)));
+                return Ok(None);
             }
             Kind::ConsumerList => return self.list_consumers(request, interest),
             Kind::ConsumerInfo => return self.show_consumer(request, interest),
@@ -69,7 +65,7 @@ impl Stream {
                 if !json::is_empty(request.body) {
                     return Err(errors::NOT_EMPTY_REQUEST);
                 }
-                if !self.remove_consumer(request.call.consumer) {
+                if !self.definitions().remove_consumer(request.call.consumer) {
                     return Err(errors::CONSUMER_NOT_FOUND);
                 }
                 api::answer(answer, Ok(Success::DONE))
@@ -77,45 +73,46 @@ impl Stream {
             Kind::ConsumerPause => api::answer(answer, Ok(self.pause(request)?)),
             Kind::ConsumerUnpin => {
                 check_level(request)?;
-                let unpin: UnpinRequest = self.read(request.body)?;
+                let unpin: UnpinRequest = request.read(&self.core.server)?;
                 if unpin.group.is_empty() {
                     return Err(errors::INVALID_JSON.with("consumer group not specified"));
                 }
-                let consumer = self.consumers.get(request.call.consumer);
+                let consumer = self.core.consumers.get(request.call.consumer);
                 let consumer = consumer.ok_or(errors::CONSUMER_NOT_FOUND)?;
                 if !consumer.config().priority_groups.contains(&unpin.group) {
                     return Err(errors::CONSUMER_INVALID_PRIORITY_GROUP);
                 }
-                let (name, time) = (request.call.consumer, self.time);
-                self.tell_consumer(name, time, |consumer, _, outputs| consumer.unpin(outputs));
+                let (name, time) = (request.call.consumer, self.core.time);
+                self.core
+                    .tell_consumer(name, time, |consumer, _, outputs| consumer.unpin(outputs));
                 api::answer(answer, Ok(Success::default()))
             }
             _ => return self.reset_consumer(request),
         };
-        self.confirm(request.call.consumer, request.reply, payload);
-        Ok(())
+        let confirmation = Confirmation::new(request.call.consumer, request.reply, payload);
+        Ok(Some(ConsumerJob::Confirm(Box::new(confirmation))))
     }
 
     fn show_consumer(
         &mut self,
         request: &Request<'_>,
         interest: &mut dyn Interest,
-    ) -> Result<(), ApiError> {
+    ) -> Result<Option<ConsumerJob>, ApiError> {
         check_level(request)?;
         let name = request.call.consumer;
-        if self.consumers.get(name).is_none() {
-            return self.shown_consumer(name).map(|_| ());
+        if self.core.consumers.get(name).is_none() {
+            return shown_consumer(self.core, name).map(|_| None);
         }
         self.look_for_clients(name, interest);
-        self.introduce(name.to_owned(), Change::Nothing, request);
-        Ok(())
+        let show = ShowConsumer::new(name.to_owned(), Change::Nothing, request);
+        Ok(Some(ConsumerJob::Show(Box::new(show))))
     }
 
     fn list_consumers(
         &mut self,
         request: &Request<'_>,
         interest: &mut dyn Interest,
-    ) -> Result<(), ApiError> {
+    ) -> Result<Option<ConsumerJob>, ApiError> {
         let list = self.list(request, CONSUMERS_SHOWN)?;
         let mut requests = 0;
         for name in &list.consumers {
@@ -124,35 +121,39 @@ impl Stream {
             }
         }
         let list = ListConsumers::new(list, request);
-        self.begin(Job::ListConsumers(Box::new(list)));
-        Ok(())
+        Ok(Some(ConsumerJob::List(Box::new(list))))
     }
 
     /// Clients may have come or gone just now. Returns how many pull requests were looked at.
     fn look_for_clients(&mut self, name: &str, interest: &mut dyn Interest) -> usize {
-        let (time, mut requests) = (self.time, 0);
-        self.tell_consumer(name, time, |consumer, log, outputs| {
-            // What an answer shows holds after a failover.
-            if log.is_replicated() && consumer.note_due().is_some() {
-                consumer.note(log, outputs);
-            }
-            requests = consumer.counts(time).waiting;
-            consumer.look_for_clients(time, interest);
-        });
+        let (time, mut requests) = (self.core.time, 0);
+        self.core
+            .tell_consumer(name, time, |consumer, log, outputs| {
+                // What an answer shows holds after a failover.
+                if log.is_replicated() && consumer.note_due().is_some() {
+                    consumer.note(log, outputs);
+                }
+                requests = consumer.counts(time).waiting;
+                consumer.look_for_clients(time, interest);
+            });
         requests
     }
 
     /// The names on the page that a request asks for.
     fn list(&self, request: &Request<'_>, limit: usize) -> Result<ConsumerList<String>, ApiError> {
-        let options: NamesRequest = self.options(request)?;
-        let total = self.consumers.listed_count();
+        let options: NamesRequest = request.options(&self.core.server)?;
+        let total = self.core.consumers.listed_count();
         let offset = usize::try_from(options.offset).unwrap_or(0).min(total);
         let page = Page {
             total,
             offset,
             limit,
         };
-        let listed = self.consumers.iter().filter(|one| !one.config().direct);
+        let listed = self
+            .core
+            .consumers
+            .iter()
+            .filter(|one| !one.config().direct);
         let shown = listed.skip(offset).take(limit);
         let consumers = shown.map(|one| one.name().to_owned()).collect();
         Ok(ConsumerList { page, consumers })
@@ -162,11 +163,11 @@ impl Stream {
         &mut self,
         request: &Request<'_>,
         interest: &mut dyn Interest,
-    ) -> Result<(), ApiError> {
-        let mut wanted: ConsumerRequest = self.read(request.body)?;
+    ) -> Result<Option<ConsumerJob>, ApiError> {
+        let mut wanted: ConsumerRequest = request.read(&self.core.server)?;
         check_level(request)?;
         set_name(request, &mut wanted)?;
-        if wanted.config.num_replicas > 1 && self.cluster.is_none() {
+        if wanted.config.num_replicas > 1 && self.core.cluster.is_none() {
             return Err(errors::STREAM_REPLICAS_NOT_SUPPORTED);
         }
         let mut config = wanted.config;
@@ -175,6 +176,7 @@ impl Stream {
         }
         self.look_for_clients(&config.name, interest);
         let existing = self
+            .core
             .consumers
             .get(&config.name)
             .map(|old| old.config().clone());
@@ -184,14 +186,18 @@ impl Stream {
         }
         let level = required_level(&config);
         set_required_level(&mut config.metadata, level);
-        let around = self.surroundings();
-        let of_stream = self.config.consumer_limits.inactive_threshold;
+        let around = self.core.surroundings();
+        let of_stream = self.core.config.consumer_limits.inactive_threshold;
         let has_threshold =
             config.is_durable() || config.inactive_threshold.max(of_stream) != Nanos::ZERO;
         config::fill_in(&mut config, &around, wanted.pedantic)?;
         config::check(&config, &around)?;
         let is_new = existing.is_none();
-        if !is_new && wanted.action == Action::Create && !has_threshold && self.cluster.is_none() {
+        if !is_new
+            && wanted.action == Action::Create
+            && !has_threshold
+            && self.core.cluster.is_none()
+        {
             // A single nats-server compares before it fills in this default.
             return Err(errors::CONSUMER_ALREADY_EXISTS);
         }
@@ -208,16 +214,17 @@ impl Stream {
             None => {
                 self.check_new_consumer(&config)?;
                 if config.name.is_empty() {
-                    config.name = self.consumers.new_name(&mut self.random);
+                    config.name = self.core.consumers.new_name(&mut self.core.random);
                 }
                 if config.name.len() > NAME_BYTES_MAX {
                     return Err(errors::CONSUMER_NAME_TOO_LONG.with(NAME_BYTES_MAX));
                 }
-                self.add_consumer(&config.name, config.clone());
+                self.definitions()
+                    .add_consumer(&config.name, config.clone());
             }
         }
-        let time = self.time;
-        if let Some(consumer) = self.consumers.get_mut(&config.name) {
+        let time = self.core.time;
+        if let Some(consumer) = self.core.consumers.get_mut(&config.name) {
             consumer.look_for_receiver(time, interest);
         }
         let change = if is_new {
@@ -225,13 +232,8 @@ impl Stream {
         } else {
             Change::Updated
         };
-        self.introduce(config.name, change, request);
-        Ok(())
-    }
-
-    fn introduce(&mut self, name: String, change: Change, request: &Request<'_>) {
-        let show = ShowConsumer::new(name, change, request);
-        self.begin(Job::ShowConsumer(Box::new(show)));
+        let show = ShowConsumer::new(config.name, change, request);
+        Ok(Some(ConsumerJob::Show(Box::new(show))))
     }
 
     fn change_consumer(
@@ -244,59 +246,67 @@ impl Stream {
             return Err(errors::CONSUMER_ALREADY_EXISTS);
         }
         let counts = self
+            .core
             .consumers
             .get(&old.name)
-            .map(|own| own.counts(self.time));
+            .map(|own| own.counts(self.core.time));
         // A feed has ended its subscription before it asks again, but that may not be known here.
         let is_heard = counts.is_some_and(|counts| counts.is_bound) && !old.sourcing;
         config::update(old, &new, is_heard)?;
-        if self.config.retention == Retention::WorkQueue {
-            let all = self.consumers.iter().map(|consumer| consumer.config());
+        if self.core.config.retention == Retention::WorkQueue {
+            let all = self.core.consumers.iter().map(|consumer| consumer.config());
             let others = all.filter(|other| other.name != new.name);
-            config::check_work_queue(&new, others, &self.log.meter)?;
+            config::check_work_queue(&new, others, &self.core.log.meter)?;
         }
         // With other filters, it may list the last messages of subjects anew, like a new consumer.
         let before = match old.filters().eq(new.filters()) {
             true => memory_of(old),
             false => 0,
         };
-        self.check_growth(before, memory_of(&new))?;
-        self.update_consumer(&old.name, new);
+        self.core.check_growth(before, memory_of(&new))?;
+        self.definitions().update_consumer(&old.name, new);
         Ok(())
     }
 
     fn check_new_consumer(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
-        let all = self.consumers.iter().map(|consumer| consumer.config());
+        let all = self.core.consumers.iter().map(|consumer| consumer.config());
         let counted = all.filter(|other| other.is_worker());
-        let limits = [self.config.max_consumers, self.account.max_consumers];
+        let limits = [
+            self.core.config.max_consumers,
+            self.core.account.max_consumers,
+        ];
         let max = limits.into_iter().filter(|limit| *limit > 0).min();
-        let default = Some(self.server.limits.default_max_consumers).filter(|max| *max > 0);
+        let default = Some(self.core.server.limits.default_max_consumers).filter(|max| *max > 0);
         // A channel has the limit `max_subs` instead.
-        let max = max.or_else(|| default.filter(|_| channel_of(&self.config).is_none()));
+        let max = max.or_else(|| default.filter(|_| channel_of(&self.core.config).is_none()));
         let max = max.and_then(|max| usize::try_from(max).ok());
-        let is_full = |max| self.consumers.len() >= max && counted.clone().count() >= max;
+        let is_full = |max| self.core.consumers.len() >= max && counted.clone().count() >= max;
         // The consumer of a mirror or a source does not count, so it needs no place either.
         if new.is_worker() && max.is_some_and(is_full) {
             return Err(errors::MAXIMUM_CONSUMERS_LIMIT);
         }
-        self.check_disk(new)?;
-        self.check_growth(0, OWN_BYTES + memory_of(new))?;
-        match self.config.retention {
-            Retention::WorkQueue => config::check_work_queue(new, counted, &self.log.meter),
+        self.core.check_disk(new)?;
+        self.core.check_growth(0, OWN_BYTES + memory_of(new))?;
+        match self.core.config.retention {
+            Retention::WorkQueue => config::check_work_queue(new, counted, &self.core.log.meter),
             _ => Ok(()),
         }
     }
 
     fn pause(&mut self, request: &Request<'_>) -> Result<Paused, ApiError> {
-        let wanted: PauseRequest = self.options(request)?;
-        let (name, time) = (request.call.consumer, self.time);
-        let consumer = self.consumers.get(name).ok_or(errors::CONSUMER_NOT_FOUND)?;
+        let wanted: PauseRequest = request.options(&self.core.server)?;
+        let (name, time) = (request.call.consumer, self.core.time);
+        let consumer = self
+            .core
+            .consumers
+            .get(name)
+            .ok_or(errors::CONSUMER_NOT_FOUND)?;
         let mut config = consumer.config().clone();
         let until = wanted.pause_until;
         config.pause_until = (!until.is_zero()).then_some(until);
         let level = required_level(&config);
         set_required_level(&mut config.metadata, level);
-        self.update_consumer(name, config);
+        self.definitions().update_consumer(name, config);
         let remaining = until
             .nanos()
             .saturating_sub(Time::since_epoch(time.wall).nanos());
@@ -307,62 +317,15 @@ impl Stream {
         })
     }
 
-    fn reset_consumer(&mut self, request: &Request<'_>) -> Result<(), ApiError> {
-        let wanted: ResetRequest = self.options(request)?;
+    fn reset_consumer(&self, request: &Request<'_>) -> Result<Option<ConsumerJob>, ApiError> {
+        let wanted: ResetRequest = request.options(&self.core.server)?;
         let from = (wanted.sequence > 0).then_some(wanted.sequence);
         let reset = ResetConsumer::new(from, request);
-        self.begin(Job::ResetConsumer(Box::new(reset)));
-        Ok(())
+        Ok(Some(ConsumerJob::Reset(Box::new(reset))))
     }
 
-    pub(in crate::stream) fn surroundings(&self) -> Surroundings<'_> {
-        Surroundings {
-            stream: &self.config,
-            account: &self.account,
-            max_ack_pending: self.server.limits.max_ack_pending,
-            max_request_batch: self.server.limits.max_request_batch,
-        }
-    }
-}
-
-impl Consumers {
-    /// Whether all consumers are within the limits of a new configuration.
-    pub(in crate::stream) fn check_limits(
-        &self,
-        old: &ConsumerLimits,
-        new: &ConsumerLimits,
-    ) -> Result<(), ApiError> {
-        let (threshold, pending) = (new.inactive_threshold, new.max_ack_pending);
-        let has_threshold = threshold > Nanos::ZERO && threshold != old.inactive_threshold;
-        let has_pending = pending > 0 && pending != old.max_ack_pending;
-        if !has_threshold && !has_pending {
-            return Ok(());
-        }
-        let is_beyond = |consumer: &&Consumer| {
-            let config = consumer.config();
-            let exceeds = (threshold > Nanos::ZERO && config.inactive_threshold > threshold)
-                || (pending > 0 && config.max_ack_pending > pending);
-            // A user has not made the consumer of a mirror or a source, and cannot change it.
-            exceeds && config.is_worker()
-        };
-        let beyond: Vec<&str> = self.iter().filter(is_beyond).map(Consumer::name).collect();
-        if beyond.is_empty() {
-            return Ok(());
-        }
-        let names = beyond.join(", ");
-        let text = format_args!("change to limits violates consumers: {names}");
-        Err(errors::STREAM_UPDATE.with(text))
-    }
-
-    /// A name for a consumer without one.
-    pub(super) fn new_name(&self, names: &mut Secrets) -> String {
-        loop {
-            let mut name = names.name();
-            name.truncate(NAME_LENGTH);
-            if self.get(&name).is_none() {
-                return name;
-            }
-        }
+    fn definitions(&mut self) -> Definitions<'_> {
+        Definitions::new(self.core, self.watch)
     }
 }
 

@@ -3,10 +3,12 @@
 //! A stream subscribes to a secret inbox before its first letter leaves. The reply subject of a
 //! letter is that inbox, the name of the consumer, and the sequence of the message.
 
-use super::outputs::FromConsumer;
+use super::Dispatcher;
 use crate::consumer::{Action, DeadLetter, Moment, UNANSWERED_LETTERS};
-use crate::stream::{Publication, Stream, StreamEffect, StreamSubscription};
+use crate::stream::consumers::FromConsumer;
+use crate::stream::{Publication, StreamEffect, StreamSubscription};
 use serde::Deserialize;
+use std::fmt::Debug;
 use trunkline_base::budget::price;
 
 /// An acknowledgement is much shorter.
@@ -34,13 +36,13 @@ struct Refusal {
     description: String,
 }
 
-impl Stream {
+impl Dispatcher<'_> {
     /// Gives the new letters of consumers their reply subjects, and lets them leave.
     #[cold]
     pub(super) fn post_dead_letters(&mut self) {
         let inbox = self.letter_inbox.get_or_insert_default();
         let prefix = inbox.prefix.get_or_insert_with(|| {
-            let prefix = format!("$JSC.R.{}", self.random.name());
+            let prefix = format!("$JSC.R.{}", self.core.random.name());
             inbox.effect = Some(StreamEffect::Listen(
                 StreamSubscription::DeadLetters,
                 Some(format!("{prefix}.*.*")),
@@ -51,34 +53,35 @@ impl Stream {
         for FromConsumer {
             consumer,
             mut output,
-        } in std::mem::take(&mut self.consumers.dead_letters)
+        } in std::mem::take(&mut self.core.consumers.dead_letters)
         {
             if let Action::DeadLetter(letter) = &mut output.action {
                 letter.reply = format!("{prefix}.{consumer}.{}", letter.sequence);
                 self.report_unstored(&consumer, letter);
             }
-            self.consumers
+            self.core
+                .consumers
                 .outputs
-                .push(FromConsumer { consumer, output }, self.log.durable());
+                .push(FromConsumer { consumer, output }, self.core.log.durable());
         }
     }
 
     /// Says why the earlier letters of a consumer were not stored, if so. With its headers, a
     /// letter may be larger than any message of a client, and than what a leaf node link takes.
     fn report_unstored(&mut self, name: &str, letter: &DeadLetter) {
-        let consumer = self.consumers.get(name);
+        let consumer = self.core.consumers.get(name);
         let Some(known) = consumer.and_then(|it| it.dead_letter_refusal()) else {
             return;
         };
-        let (mut why, time) = (known.to_owned(), self.time);
+        let (mut why, time) = (known.to_owned(), self.core.time);
         let bytes = letter.headers.len() + letter.payload.len();
-        let (sequence, max) = (letter.sequence, self.server.max_payload);
+        let (sequence, max) = (letter.sequence, self.core.server.max_payload);
         if why == UNANSWERED_LETTERS && bytes > max {
             why += &format!(
                 "; the letter of message {sequence} has {bytes} bytes, which exceeds max_payload \
                  ({max}) and may be too large for a leaf node link"
             );
-            self.tell_consumer(name, time, |consumer, _, outputs| {
+            self.core.tell_consumer(name, time, |consumer, _, outputs| {
                 consumer.dead_letter_answered(sequence, Some(why.clone()), time.now, outputs);
             });
         }
@@ -97,20 +100,15 @@ impl Stream {
             return;
         };
         let payload = &message.payload[..message.payload.len().min(ANSWER_BYTES_MAX)];
-        self.log.meter.count(payload.len() * price::JSON_BYTE);
+        self.core.log.meter.count(payload.len() * price::JSON_BYTE);
         let Ok(Acknowledgement { stream, error }) = serde_json::from_slice(payload) else {
             return;
         };
         let refusal =
             error.map(|error| format!("stream {stream} refuses them: {}", error.description));
-        self.tell_consumer(name, time, |consumer, _, outputs| {
+        self.core.tell_consumer(name, time, |consumer, _, outputs| {
             consumer.dead_letter_answered(sequence, refusal, time.now, outputs);
         });
-    }
-
-    /// Whether it has subscribed for the acknowledgements of dead letters.
-    pub fn has_letter_inbox(&self) -> bool {
-        self.letter_inbox.is_some()
     }
 
     /// The stream ceases to serve here.
@@ -123,7 +121,7 @@ impl Stream {
         }
     }
 
-    pub(in crate::stream) fn poll_effect_for_letters(&mut self) -> Option<StreamEffect> {
+    pub(in crate::stream) fn poll_effect(&mut self) -> Option<StreamEffect> {
         let inbox = self.letter_inbox.as_mut()?;
         let effect = (inbox.effect.take()).or_else(|| inbox.warning.take().map(StreamEffect::Warn));
         self.letter_inbox.take_if(|inbox| inbox.prefix.is_none());

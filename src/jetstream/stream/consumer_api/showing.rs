@@ -1,14 +1,17 @@
 //! Answers that show consumers. They wait until the messages that are left are counted, which may
 //! need reads. *Control path.*
 
-use super::feeding::expected_identity;
+use super::Watch;
+use super::definitions::awaits_catalog;
+use super::feeding::{expected_identity, identity_headers};
 use crate::api::{self, ConsumerInfo, ConsumerList, Page, Reset};
 use crate::config::{Retention, add_server};
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::{self, ApiError};
-use crate::stream::Rest;
 use crate::stream::admission::Declined;
-use crate::stream::{Request, Stream};
+use crate::stream::core::Core;
+use crate::stream::{Request, Rest};
+use std::fmt::Debug;
 use trunkline_log::Sequence;
 
 /// The answer to a request that has created, changed or asked for a consumer.
@@ -44,7 +47,7 @@ impl ShowConsumer {
         }
     }
 
-    pub(in crate::stream) fn run(&self, stream: &mut Stream) -> Rest {
+    pub(super) fn run(&self, stream: &mut Core, watch: Option<&Watch>) -> Rest {
         let is_queue = stream.config.retention == Retention::WorkQueue;
         if self.change == Change::Created && is_queue && stream.is_amid_change() {
             // It must not deliver what an earlier consumer has acknowledged.
@@ -54,12 +57,12 @@ impl ShowConsumer {
             };
         }
         let is_defining = matches!(self.change, Change::Created | Change::Updated);
-        if is_defining && stream.awaits_catalog(&self.name) {
+        if is_defining && awaits_catalog(stream, watch, &self.name) {
             return Rest::Reading;
         }
         let info = match stream.consumers.prepare(&self.name, &stream.log) {
             // The numbers of a new one are those before its first delivery.
-            Rest::Idle => stream.shown_consumer(&self.name).map(Some),
+            Rest::Idle => shown_consumer(stream, &self.name).map(Some),
             Rest::Reading
                 if self.change == Change::Nothing && stream.log.files().index_has_failed() =>
             {
@@ -76,7 +79,7 @@ impl ShowConsumer {
         match self.change {
             Change::Nothing => stream.inform(&self.to, b"", &payload),
             _ if self.tells_identity => {
-                stream.answer(&self.to, &stream.identity_headers(), &payload)
+                stream.answer(&self.to, &identity_headers(stream.created), &payload)
             }
             _ => stream.answer(&self.to, b"", &payload),
         }
@@ -101,7 +104,7 @@ impl ResetConsumer {
         ResetConsumer { from, show }
     }
 
-    pub(in crate::stream) fn run(&mut self, stream: &mut Stream) -> Rest {
+    pub(super) fn run(&mut self, stream: &mut Core, watch: Option<&Watch>) -> Rest {
         if self.show.change == Change::Nothing {
             let ShowConsumer { to, answer, .. } = &self.show;
             let refusal = |error| api::answer(answer, Err::<Reset, _>(error));
@@ -116,11 +119,11 @@ impl ResetConsumer {
                 }
             }
         }
-        self.show.run(stream)
+        self.show.run(stream, watch)
     }
 
     /// Returns the next sequence of the consumer.
-    fn reset(&self, stream: &mut Stream) -> Result<Sequence, Declined> {
+    fn reset(&self, stream: &mut Core) -> Result<Sequence, Declined> {
         let (name, time) = (&self.show.name, stream.time);
         let consumer = stream.consumers.get(name);
         let consumer = consumer.ok_or(errors::CONSUMER_NOT_FOUND)?;
@@ -159,7 +162,7 @@ impl ListConsumers {
         }
     }
 
-    pub(in crate::stream) fn run(&mut self, stream: &mut Stream) -> Rest {
+    pub(super) fn run(&mut self, stream: &mut Core) -> Rest {
         let slice = stream.log.slice();
         while let Some(name) = self.names.get(self.prepared) {
             match stream.consumers.prepare(name, &stream.log) {
@@ -192,17 +195,6 @@ impl ListConsumers {
     }
 }
 
-impl Stream {
-    pub(super) fn shown_consumer(&self, name: &str) -> Result<ConsumerInfo, ApiError> {
-        if self.damage.offline_consumers.contains(name) {
-            return Err(errors::CONSUMER_OFFLINE.with("its records are damaged"));
-        }
-        let mut info = self.consumer_info(name).ok_or(errors::CONSUMER_NOT_FOUND)?;
-        add_server(&mut info.config.metadata, &self.server.version);
-        Ok(info)
-    }
-}
-
 /// Roughly what a configuration takes in a list.
 fn shown_bytes(config: &ConsumerConfig) -> usize {
     let texts = config.filter_subjects.iter().chain(&config.priority_groups);
@@ -212,4 +204,15 @@ fn shown_bytes(config: &ConsumerConfig) -> usize {
         &config.deliver_subject,
     ];
     api::listed_bytes(texts.chain(others), &config.metadata) + size_of_val(&*config.backoff)
+}
+
+pub(super) fn shown_consumer(stream: &Core, name: &str) -> Result<ConsumerInfo, ApiError> {
+    if stream.damage.offline_consumers.contains(name) {
+        return Err(errors::CONSUMER_OFFLINE.with("its records are damaged"));
+    }
+    let mut info = stream
+        .consumer_info(name)
+        .ok_or(errors::CONSUMER_NOT_FOUND)?;
+    add_server(&mut info.config.metadata, &stream.server.version);
+    Ok(info)
 }

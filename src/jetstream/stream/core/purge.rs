@@ -1,14 +1,13 @@
-//! Removals that are jobs: purges, rollups, deletions, releases, and limits that have become
-//! smaller.
+//! Removals of many messages that may take several slices: purges, rollups and releases.
 
-use super::{Unread, need_entry};
-use crate::api::{self, Purged, Success};
+use super::Core;
+use crate::api::{self, Purged};
 use crate::config::Retention;
 use crate::consumer::Removal as Why;
-use crate::consumer::config::ConsumerConfig;
-use crate::errors::STREAM_MSG_DELETE_FAILED;
-use crate::stream::scan::{SubjectWalk, Walked};
-use crate::stream::{Rest, Stream};
+use crate::stream::Rest;
+use crate::stream::consumers::Release;
+use crate::stream::scan::{Unread, need_entry};
+use std::fmt::Debug;
 use trunkline_log::{CHOSEN_SEQUENCE_MAX, Filter, Found, Log, LogState, Removal, Sequence};
 
 /// Removes the matching messages of a range. Messages that are stored meanwhile stay.
@@ -70,7 +69,7 @@ impl Purge {
         self.to.is_none()
     }
 
-    pub(in crate::stream) fn run(&mut self, stream: &mut Stream) -> Result<Rest, Unread> {
+    pub(in crate::stream) fn run(&mut self, stream: &mut Core) -> Result<Rest, Unread> {
         let log = &stream.log;
         if self.keep > 0 && !log.go_back(&mut self.end, &mut self.keep, &self.filter) {
             return Ok(Rest::of_search(log));
@@ -111,7 +110,7 @@ impl Purge {
         Ok(Rest::More)
     }
 
-    fn finish(&mut self, stream: &mut Stream) -> Rest {
+    fn finish(&mut self, stream: &mut Core) -> Rest {
         let consumers = &mut stream.consumers;
         consumers.purged(&stream.log, &self.filter, self.end, stream.time);
         if let Some((to, answer)) = self.to.take() {
@@ -126,91 +125,8 @@ impl Purge {
     }
 }
 
-/// Removes one message by request.
-#[derive(Debug)]
-pub(in crate::stream) struct Delete {
-    pub(in crate::stream) sequence: Sequence,
-    pub(in crate::stream) how: Removal,
-    pub(in crate::stream) to: Box<[u8]>,
-    /// The type of the answer.
-    pub(in crate::stream) answer: &'static str,
-}
-
-impl Delete {
-    pub(in crate::stream) fn run(&self, stream: &mut Stream) -> Result<Rest, Unread> {
-        let error = match stream.remove(self.sequence, self.how, Why::Single) {
-            Ok(true) => {
-                let payload = api::answer(self.answer, Ok(Success::DONE));
-                stream.answer(&self.to, b"", &payload);
-                return Ok(Rest::Idle);
-            }
-            Ok(false) => stream.nothing_to_delete(self.sequence),
-            Err(Unread) if stream.log.files().is_unreadable(self.sequence) => {
-                STREAM_MSG_DELETE_FAILED.with("the message cannot be read at the moment")
-            }
-            Err(Unread) => return Err(Unread),
-        };
-        stream.refuse(&self.to, error, |error| {
-            api::answer(self.answer, Err::<Success, _>(error))
-        });
-        Ok(Rest::Idle)
-    }
-}
-
-/// Removes the oldest messages of all subjects that have too many.
-#[derive(Debug, Default)]
-pub(in crate::stream) struct TrimSubjects(SubjectWalk);
-
-impl TrimSubjects {
-    pub(in crate::stream) fn run(&mut self, stream: &mut Stream) -> Result<Rest, Unread> {
-        let Some(max) = stream.limits().per_subject() else {
-            return Ok(Rest::Idle);
-        };
-        let mut slice = stream.slice_of_removals();
-        while slice.goes_on(&stream.log) {
-            match self.0.step(&stream.log) {
-                Walked::At(_, state) if state.count > max => {
-                    stream.remove(state.first, Removal::Plain, Why::Purge)?;
-                }
-                Walked::At(..) => self.0.pass(),
-                Walked::Searching => {}
-                Walked::End => return Ok(Rest::Idle),
-            }
-        }
-        Ok(Rest::More)
-    }
-}
-
-/// Removes the matching messages of a range that no consumer needs.
-#[derive(Debug)]
-pub(in crate::stream) struct Release {
-    filter: Filter,
-    next: Sequence,
-    last: Sequence,
-    /// A [worker](ConsumerConfig::is_worker) has released them. In a work queue that is final, also
-    /// if another worker takes over their subject before they are removed.
-    is_of_worker: bool,
-}
-
 impl Release {
-    pub(in crate::stream) fn new(filter: Filter, first: Sequence, last: Sequence) -> Release {
-        Release {
-            filter,
-            next: first,
-            last,
-            is_of_worker: false,
-        }
-    }
-
-    /// Marks the release as that of a consumer, which is done with the messages.
-    pub(in crate::stream) fn by(self, consumer: &ConsumerConfig) -> Release {
-        Release {
-            is_of_worker: consumer.is_worker(),
-            ..self
-        }
-    }
-
-    pub(in crate::stream) fn run(&mut self, stream: &mut Stream) -> Result<Rest, Unread> {
+    pub(in crate::stream) fn run(&mut self, stream: &mut Core) -> Result<Rest, Unread> {
         if stream.config.retention == Retention::Limits || stream.has_unknown_interest() {
             return Ok(Rest::Idle);
         }

@@ -1,0 +1,178 @@
+//! Hands each request to the part of the stream that answers it. *Control path, but for direct
+//! gets.*
+
+use super::consumer_api::ConsumerRequests;
+use super::jobs::Job;
+use super::readers::{DirectGet, Get, Show, stream_info};
+use super::request::{TOO_MANY_REQUESTS, direct_request, refusal};
+use super::retention::{Delete, purge_for};
+use super::saved::{Created, config_of, consumer_of, progress, read};
+use super::{Request, Stream};
+use crate::api::{Call, ConsumerInfo, InfoRequest, Kind, StreamInfo};
+use crate::consumer::config::ConsumerConfig;
+use crate::consumer::{Consumer, Interest, Moment};
+use crate::errors::{self, ApiError};
+use crate::json;
+
+impl Stream {
+    /// Takes a request. Its answer may need further slices of [`Stream::run`].
+    pub fn request(&mut self, request: &Request<'_>, time: Moment, interest: &mut dyn Interest) {
+        self.core.time = time;
+        let kind = request.call.kind;
+        let is_too_busy = self
+            .core
+            .is_too_busy_for(self.jobs.len(), request.reply.len() + request.body.len());
+        if !request.call.is_of_asset() {
+            self.core.log.confirm_lead();
+        }
+        let result =
+            match kind {
+                Kind::DirectGet | Kind::DirectGetLast if is_too_busy => {
+                    return self.core.inform(request.reply, TOO_MANY_REQUESTS, b"");
+                }
+                Kind::DirectGet | Kind::DirectGetLast => return self.get_directly(request),
+                _ if is_too_busy && self.may_wait(request) => Err(errors::STREAM_TOO_MANY_REQUESTS),
+                _ if saves_state(kind) && self.core.is_disk_behind(false) => {
+                    Err(errors::STREAM_TOO_MANY_REQUESTS)
+                }
+                Kind::StreamInfo => self.begin_info(request),
+                Kind::StreamPurge => purge_for(&mut self.core, request)
+                    .map(|job| self.begin(Job::Purge(Box::new(job)))),
+                Kind::MessageGet => Get::new(request, &self.core.server)
+                    .map(|job| self.begin(Job::Get(Box::new(job)))),
+                Kind::Snapshot => self.transfers().begin_snapshot(request),
+                Kind::MessageDelete => Delete::new(&self.core, request)
+                    .map(|job| self.begin(Job::Delete(Box::new(job)))),
+                // The catalog answers those that are not about consumers.
+                _ => {
+                    let mut requests = ConsumerRequests::new(&mut self.core, &mut self.watch);
+                    requests.handle(request, interest).map(|job| {
+                        if let Some(job) = job {
+                            self.begin(Job::Consumer(job));
+                        }
+                    })
+                }
+            };
+        if let Err(error) = result {
+            self.core
+                .refuse(request.reply, error, |error| refusal(&request.call, error));
+        }
+    }
+
+    /// Answers the client whose request has created or updated the stream. `is_change`: the
+    /// answer says that the request has had an effect.
+    pub fn announce(&mut self, call: &Call<'_>, reply: &[u8], is_change: bool, time: Moment) {
+        self.core.time = time;
+        let mut show = Show::new(reply, call.kind, call.answer, &InfoRequest::default());
+        show.did_create = is_change && call.kind == Kind::StreamCreate;
+        self.begin_showing(show);
+    }
+
+    fn begin_info(&mut self, request: &Request<'_>) -> Result<(), ApiError> {
+        let options: InfoRequest = request.options(&self.core.server)?;
+        let (call, reply) = (&request.call, request.reply);
+        let show = Show::new(reply, call.kind, call.answer, &options);
+        self.begin_showing(show);
+        Ok(())
+    }
+
+    fn get_directly(&mut self, request: &Request<'_>) {
+        match direct_request(request) {
+            Ok(wanted) => {
+                let get = DirectGet::new(request.reply, &wanted, &self.core.log);
+                self.begin(Job::DirectGet(Box::new(get)));
+            }
+            Err(status) => {
+                let headers = format!("NATS/1.0 {status}\r\n\r\n");
+                self.core.inform(request.reply, headers.as_bytes(), b"");
+            }
+        }
+    }
+
+    /// Whether a request may become a job.
+    fn may_wait(&self, request: &Request<'_>) -> bool {
+        match request.call.kind {
+            Kind::StreamInfo => json::has_options(request.body),
+            Kind::StreamPurge | Kind::MessageGet | Kind::MessageDelete => true,
+            Kind::ConsumerCreate | Kind::DurableCreate | Kind::ConsumerReset => true,
+            Kind::ConsumerInfo => {
+                let consumer = self.core.consumers.get(request.call.consumer);
+                consumer.is_some_and(|consumer| !consumer.is_prepared())
+            }
+            Kind::ConsumerList => !self.core.consumers.iter().all(Consumer::is_prepared),
+            _ => false,
+        }
+    }
+
+    /// The stream as lists show it.
+    pub fn info(&self, now: u64) -> StreamInfo {
+        stream_info(&self.core, self.sourcing.as_deref(), now)
+    }
+
+    /// The number of its consumers, also of those that another replica runs.
+    pub fn consumer_count(&self) -> usize {
+        self.core.consumer_count()
+    }
+
+    /// A consumer as lists show it, at a time between the stream's own calls.
+    pub fn consumer_info_at(&self, name: &str, time: Moment) -> Option<ConsumerInfo> {
+        self.core.consumer_info_at(name, time)
+    }
+
+    /// The names of its consumers after one, also of those that another replica runs.
+    pub fn saved_consumers<'a>(&'a self, after: &'a str) -> impl Iterator<Item = &'a str> {
+        let configs = self
+            .core
+            .log
+            .states()
+            .keys()
+            .filter(|name| name.ends_with(b"."));
+        configs
+            .filter_map(|name| consumer_of(name))
+            .filter(move |name| *name > after)
+    }
+
+    /// The next consumers of a follower by name, as their states have them.
+    pub fn saved_consumers_after(
+        &self,
+        after: &str,
+        max: usize,
+        time: Moment,
+    ) -> Vec<ConsumerInfo> {
+        let (states, parent) = (self.core.log.states(), self.core.parent());
+        let mut names: Vec<&str> = self.saved_consumers(after).collect();
+        names.sort_unstable();
+        let infos = names.into_iter().take(max).filter_map(|name| {
+            let own: Created<ConsumerConfig> = read(states.get(&config_of(name)[..])?)?;
+            let mut consumer = match states.get(name.as_bytes()) {
+                Some(saved) => Consumer::restored(
+                    name,
+                    own.config,
+                    &parent,
+                    &progress(saved)?,
+                    &self.core.log,
+                    time,
+                ),
+                None => Consumer::new(name, own.config, &parent, &self.core.log, time),
+            };
+            // One slice of its count, which is all that most consumers need.
+            consumer.prepare(&self.core.log);
+            let mut info = ConsumerInfo::new(&self.core.config.name, &consumer, own.created, time);
+            info.cluster = self.core.cluster.as_deref().cloned();
+            Some(info)
+        });
+        infos.collect()
+    }
+}
+
+/// Whether a request adds a whole state of a consumer to the log, which may be large.
+fn saves_state(kind: Kind) -> bool {
+    matches!(
+        kind,
+        Kind::ConsumerCreate
+            | Kind::DurableCreate
+            | Kind::ConsumerPause
+            | Kind::ConsumerReset
+            | Kind::Snapshot
+    )
+}

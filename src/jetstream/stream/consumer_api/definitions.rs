@@ -1,0 +1,296 @@
+//! The definitions of consumers, of which the catalog of a cluster keeps a copy. *Control path.*
+//!
+//! A stream in memory loses its consumers with a restart. So it answers a request that changes one
+//! when the catalog has that change, unless the catalog is away.
+//!
+//! Invariant: a consumer that is added, updated or removed has that change in the log and in the
+//! [`Watch`] when the call returns.
+
+use super::feeding::without_start;
+use crate::config::{Retention, Storage};
+use crate::consumer::config::ConsumerConfig;
+use crate::consumer::{Consumer, Event, Moment};
+use crate::json::Time;
+use crate::stream::core::Core;
+use crate::stream::saved::{Created, STREAM, config_of, consumer_of, read, safe_progress};
+use crate::stream::{Rest, Role};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+use trunkline_log::{Doubt, Filter, SavedState};
+
+/// The lasting consumers that have changed, while the host watches them.
+#[derive(Debug, Default)]
+pub(in crate::stream) struct Watch {
+    /// The host has not heard of these.
+    redefined: BTreeSet<String>,
+    /// Answers about these wait.
+    unconfirmed: BTreeSet<String>,
+}
+
+/// An answer that waits until the catalog has the definition of a consumer, or its removal.
+#[derive(Debug)]
+pub(in crate::stream) struct Confirmation {
+    consumer: String,
+    to: Box<[u8]>,
+    payload: Vec<u8>,
+}
+
+impl Confirmation {
+    pub(super) fn new(consumer: &str, to: &[u8], payload: Vec<u8>) -> Confirmation {
+        Confirmation {
+            consumer: consumer.to_owned(),
+            to: to.into(),
+            payload,
+        }
+    }
+
+    pub(super) fn run(&self, stream: &mut Core, watch: Option<&Watch>) -> Rest {
+        if awaits_catalog(stream, watch, &self.consumer) {
+            return Rest::Reading;
+        }
+        stream.answer(&self.to, b"", &self.payload);
+        Rest::Idle
+    }
+}
+
+/// Adds, changes and removes the consumers of a stream.
+#[derive(Debug)]
+pub struct Definitions<'a> {
+    core: &'a mut Core,
+    watch: &'a mut Option<Box<Watch>>,
+}
+
+impl Definitions<'_> {
+    #[inline]
+    pub(in crate::stream) fn new<'a>(
+        core: &'a mut Core,
+        watch: &'a mut Option<Box<Watch>>,
+    ) -> Definitions<'a> {
+        Definitions { core, watch }
+    }
+
+    /// Adds a consumer. The configuration is checked and complete. It delivers nothing before
+    /// `Consumers::start`.
+    pub(in crate::stream) fn add_consumer(&mut self, name: &str, config: ConsumerConfig) {
+        let time = self.core.time;
+        let created = (!config.direct).then(|| (name.into(), Event::Created));
+        let consumer = Consumer::new(name, config, &self.core.parent(), &self.core.log, time);
+        let paused = consumer.counts(time).pause_remaining;
+        let paused = paused.map(|_| (name.into(), Event::Paused));
+        self.core
+            .consumers
+            .insert(consumer, Time::since_epoch(time.wall));
+        self.core
+            .consumers
+            .events
+            .extend(created.into_iter().chain(paused));
+        self.forget_offline_consumer(name);
+        self.core.save(&config_of(name));
+        self.note_redefined(name);
+    }
+
+    /// Replaces the configuration of a consumer. The new one is complete and allowed.
+    pub(super) fn update_consumer(&mut self, name: &str, config: ConsumerConfig) {
+        let time = self.core.time;
+        let mut filters = None;
+        // It may cease to be a lasting one, or become one.
+        self.note_redefined(name);
+        self.core.tell_consumer(name, time, |consumer, _, outputs| {
+            let before = consumer.filter().clone();
+            consumer.update(config, time, outputs);
+            if *consumer.filter() != before {
+                filters = Some((before, consumer.filter().clone()));
+            }
+        });
+        if let Some((before, after)) = filters
+            && self.core.consumers.refilter(name, &before, &after)
+        {
+            self.core.interest_ended(before);
+        }
+        self.core.save(&config_of(name));
+        self.note_redefined(name);
+    }
+
+    /// Removes a consumer. Returns whether it was there. If messages were kept only for it, they
+    /// go, but for those of a work queue.
+    pub(in crate::stream) fn remove_consumer(&mut self, name: &str) -> bool {
+        if self.core.consumers.get(name).is_some() || self.is_offline_consumer(name) {
+            self.note_redefined(name);
+        }
+        if self.core.consumers.get(name).is_none() {
+            return self.forget_offline_consumer(name);
+        }
+        self.core.log.remove_state(&config_of(name));
+        self.core.log.remove_state(name.as_bytes());
+        let filter = self.core.consumers.remove(name, &self.core.log);
+        self.core
+            .interest_ended(filter.expect("the consumer was there"));
+        true
+    }
+
+    /// Makes the consumers that name a number of replicas follow that of the stream: each has at
+    /// most as many, and exactly as many if the stream keeps messages for its consumers.
+    pub(in crate::stream) fn fit_replicas_of_consumers(&mut self) {
+        let given = self.core.config.num_replicas;
+        let must_agree = self.core.config.retention != Retention::Limits;
+        let unfit = self.core.consumers.iter().filter(|consumer| {
+            let asked = consumer.config().num_replicas;
+            asked > given || must_agree && asked != 0 && asked != given
+        });
+        let unfit: Vec<_> = unfit
+            .map(|it| (it.name().to_owned(), it.config().clone()))
+            .collect();
+        for (name, mut config) in unfit {
+            config.num_replicas = given;
+            self.update_consumer(&name, config);
+        }
+    }
+
+    /// A user has created or deleted a consumer. Returns whether an offline one has given way.
+    fn forget_offline_consumer(&mut self, name: &str) -> bool {
+        if !self.core.damage.offline_consumers.remove(name) {
+            return false;
+        }
+        for state in [&config_of(name)[..], name.as_bytes()] {
+            self.core.damage.remains.remove(state);
+            self.core.log.remove_state(state);
+        }
+        self.core.save(STREAM);
+        self.core.interest_ended(Filter::all());
+        true
+    }
+
+    /// Notes from now on which consumers change. Returns all that the host must look at first.
+    pub fn watch_definitions(&mut self) -> Vec<String> {
+        let unconfirmed = self.watch.get_or_insert_default().unconfirmed.clone();
+        let lasting = self
+            .core
+            .consumers
+            .iter()
+            .filter(|it| it.config().is_lasting());
+        let names = lasting.map(|it| it.name().to_owned());
+        names.chain(unconfirmed).collect()
+    }
+
+    /// The consumers that were created, changed or removed since the last call.
+    #[inline]
+    pub fn take_redefined(&mut self) -> BTreeSet<String> {
+        let watch = self.watch.as_mut();
+        watch.map_or_else(BTreeSet::new, |it| std::mem::take(&mut it.redefined))
+    }
+
+    /// What the catalog should have of a consumer. `None` if there is no such lasting one.
+    pub fn definition(&self, name: &str) -> Option<Vec<u8>> {
+        let is_lasting = self.core.consumers.get(name)?.config().is_lasting();
+        self.core.saved_config(name).filter(|_| is_lasting)
+    }
+
+    /// Whether damage has taken the records of a consumer.
+    pub fn is_offline_consumer(&self, name: &str) -> bool {
+        self.core.damage.offline_consumers.contains(name)
+    }
+
+    /// The catalog has what the stream has of a consumer. Returns whether answers have waited.
+    pub fn confirm_definition(&mut self, name: &str) -> bool {
+        let watch = self.watch.as_mut();
+        watch.is_some_and(|it| it.unconfirmed.remove(name))
+    }
+
+    /// No answer waits for the catalog any longer. Returns whether one has.
+    pub fn confirm_all_definitions(&mut self) -> bool {
+        let watch = self.watch.as_mut();
+        watch.is_some_and(|it| !std::mem::take(&mut it.unconfirmed).is_empty())
+    }
+
+    /// Gives a stream without data these consumers, by name and definition. They begin anew.
+    pub fn define_consumers<'a>(
+        &mut self,
+        all: impl Iterator<Item = (&'a str, &'a [u8])>,
+        time: Moment,
+    ) {
+        let mut states = BTreeMap::new();
+        for (name, value) in all {
+            let state = config_of(name);
+            let value = without_start(name, value).unwrap_or_else(|| value.to_vec());
+            self.core.log.put_state(&state, &value);
+            let changes = Vec::new();
+            states.insert(state.into_boxed_slice(), SavedState { value, changes });
+        }
+        // A follower reads them when it takes over.
+        if self.core.role == Role::Leading {
+            self.core.time = time;
+            self.restore_consumers(&states, &BTreeMap::new());
+        }
+    }
+
+    pub(in crate::stream) fn restore_consumers(
+        &mut self,
+        states: &BTreeMap<Box<[u8]>, SavedState>,
+        doubts: &BTreeMap<Box<[u8]>, Doubt>,
+    ) {
+        let names = states.keys().chain(doubts.keys());
+        let names: BTreeSet<&str> = names.filter_map(|name| consumer_of(name)).collect();
+        for name in names {
+            if restore_consumer(self.core, name, states, doubts).is_none() {
+                self.core.damage.offline_consumers.insert(name.to_owned());
+                for state in [&config_of(name)[..], name.as_bytes()] {
+                    let saved = states.get(state).map(|saved| (state.into(), saved.clone()));
+                    self.core.damage.remains.extend(saved);
+                }
+            }
+        }
+    }
+
+    /// A consumer is created, changes, or is about to be removed.
+    fn note_redefined(&mut self, name: &str) {
+        let consumer = self.core.consumers.get(name);
+        let is_lasting = consumer.is_none_or(|it| it.config().is_lasting());
+        if let Some(watch) = self.watch.as_mut().filter(|_| is_lasting) {
+            watch.redefined.insert(name.to_owned());
+            if self.core.config.storage == Storage::Memory {
+                watch.unconfirmed.insert(name.to_owned());
+            }
+        }
+    }
+}
+
+pub(super) fn awaits_catalog(stream: &Core, watch: Option<&Watch>, name: &str) -> bool {
+    stream.role == Role::Leading && watch.is_some_and(|it| it.unconfirmed.contains(name))
+}
+
+/// `None` if damage has taken a record that the consumer cannot do without.
+fn restore_consumer(
+    stream: &mut Core,
+    name: &str,
+    states: &BTreeMap<Box<[u8]>, SavedState>,
+    doubts: &BTreeMap<Box<[u8]>, Doubt>,
+) -> Option<()> {
+    let config = config_of(name);
+    let of_config = doubts.get(&config[..]).copied();
+    let of_progress = doubts.get(name.as_bytes()).copied();
+    if of_config == Some(Doubt::Lost) || stream.damage.offline_consumers.contains(name) {
+        return None;
+    }
+    let own: Created<ConsumerConfig> = read(states.get(&config[..])?)?;
+    let (parent, log, time) = (stream.parent(), &stream.log, stream.time);
+    let (consumer, is_set_back) = match states.get(name.as_bytes()) {
+        Some(saved) => {
+            let (progress, is_set_back) = safe_progress(saved, of_progress)?;
+            let consumer = Consumer::restored(name, own.config, &parent, &progress, log, time);
+            (consumer, is_set_back)
+        }
+        // Where it has begun may be lost.
+        None if of_config.or(of_progress).is_some() => return None,
+        None => (Consumer::new(name, own.config, &parent, log, time), false),
+    };
+    stream.consumers.insert(consumer, own.created);
+    stream.consumers.start(name);
+    if is_set_back {
+        stream.damage.set_back.push(name.to_owned());
+    }
+    if of_progress.is_some() {
+        // Its further changes must not follow a gap.
+        stream.save(name.as_bytes());
+    }
+    Some(())
+}

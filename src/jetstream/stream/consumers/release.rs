@@ -1,0 +1,35 @@
+//! Messages that consumers are done with. *Hot path.*
+
+use crate::consumer::config::ConsumerConfig;
+use std::fmt::Debug;
+use trunkline_log::{Filter, Sequence};
+
+/// Removes the matching messages of a range that no consumer needs.
+#[derive(Debug)]
+pub(in crate::stream) struct Release {
+    pub(in crate::stream) filter: Filter,
+    pub(in crate::stream) next: Sequence,
+    pub(in crate::stream) last: Sequence,
+    /// A [worker](ConsumerConfig::is_worker) has released them. In a work queue that is final, also
+    /// if another worker takes over their subject before they are removed.
+    pub(in crate::stream) is_of_worker: bool,
+}
+
+impl Release {
+    pub(in crate::stream) fn new(filter: Filter, first: Sequence, last: Sequence) -> Release {
+        Release {
+            filter,
+            next: first,
+            last,
+            is_of_worker: false,
+        }
+    }
+
+    /// Marks the release as that of a consumer, which is done with the messages.
+    pub(in crate::stream) fn by(self, consumer: &ConsumerConfig) -> Release {
+        Release {
+            is_of_worker: consumer.is_worker(),
+            ..self
+        }
+    }
+}

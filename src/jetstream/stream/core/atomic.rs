@@ -1,0 +1,173 @@
+//! Removals that are a part of another change: a publish, an ack, or the deletion of a consumer.
+//! *Hot path.*
+//!
+//! No restart would take one up again, so all of it must be in one commit batch.
+
+use super::{Core, Purge};
+use crate::config::Retention;
+use crate::stream::Rest;
+use crate::stream::consumers::Release;
+use crate::stream::scan::Slice;
+use std::collections::VecDeque;
+use std::fmt::Debug;
+use trunkline_log::buffers::shrink;
+use trunkline_log::{Filter, Sequence};
+
+#[derive(Debug)]
+pub(in crate::stream) enum AtomicJob {
+    Rollup(Box<Purge>),
+    /// Removes what a message of this subject has displaced.
+    Displace(Box<[u8]>),
+    Release(Release),
+}
+
+/// The atomic jobs that are not done. Only the first one is worked on.
+#[derive(Debug, Default)]
+pub(in crate::stream) struct AtomicJobs {
+    queue: VecDeque<AtomicJob>,
+    /// Whether one of these has had to wait for a read since there was none.
+    awaits_read: bool,
+}
+
+/// Most atomic jobs remove a single message.
+const ATOMIC_JOBS_A_SLICE: usize = 256;
+
+/// A request is refused if as many of its size as there are jobs would take so many bytes. That
+/// leaves room for 8,192 small ones. Each counts [`JOB_BYTES`] beside its own.
+const JOBS_BYTES_MAX: usize = 8 << 20;
+const JOB_BYTES: usize = 1024;
+
+impl AtomicJob {
+    fn run(&mut self, core: &mut Core) -> Rest {
+        let rest = match self {
+            AtomicJob::Rollup(job) => job.run(core),
+            AtomicJob::Displace(subject) => {
+                let subject = core.log.subject(subject).map(|(id, _)| id);
+                core.displace(subject).map(|()| Rest::Idle)
+            }
+            AtomicJob::Release(job) => job.run(core),
+        };
+        rest.unwrap_or(Rest::Reading)
+    }
+}
+
+impl AtomicJobs {
+    /// Adds a job for later slices.
+    pub(in crate::stream) fn push(&mut self, job: AtomicJob) {
+        self.queue.push_back(job);
+    }
+
+    /// Adds a job that waits for a read.
+    pub(super) fn push_unread(&mut self, job: AtomicJob) {
+        self.awaits_read = true;
+        self.push(job);
+    }
+
+    /// Whether they have had to wait for a read.
+    #[inline]
+    pub(in crate::stream) fn awaits_read(&self) -> bool {
+        self.awaits_read
+    }
+
+    #[inline]
+    pub(in crate::stream) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// Whether a message has yet to displace older ones of its subject.
+    #[inline]
+    pub(super) fn has_displacement(&self) -> bool {
+        let is_it = |job: &AtomicJob| matches!(job, AtomicJob::Displace(_));
+        self.awaits_read && self.queue.iter().any(is_it)
+    }
+
+    pub(in crate::stream) fn has_release(&self) -> bool {
+        self.queue
+            .iter()
+            .any(|job| matches!(job, AtomicJob::Release(_)))
+    }
+
+    pub(in crate::stream) fn shrink(&mut self) {
+        shrink(&mut self.queue);
+    }
+}
+
+impl Core {
+    /// Does the first slice of a job at once. Most need no other.
+    pub(in crate::stream) fn begin(&mut self, mut job: AtomicJob) {
+        match job.run(self) {
+            Rest::Idle => {}
+            Rest::More => self.atomic.push(job),
+            Rest::Reading => self.atomic.push_unread(job),
+        }
+    }
+
+    /// Whether so many jobs wait that a request of this size is refused. `other_jobs` counts those
+    /// that wait outside the core.
+    pub(in crate::stream) fn is_too_busy_for(
+        &self,
+        other_jobs: usize,
+        request_bytes: usize,
+    ) -> bool {
+        let waiting = self.atomic.queue.len() + self.dropped.len() + other_jobs;
+        waiting * (JOB_BYTES + request_bytes) >= JOBS_BYTES_MAX
+    }
+
+    /// Does one slice of the atomic jobs.
+    pub(in crate::stream) fn run_atomic_jobs(&mut self) -> Rest {
+        let mut slice = Slice::new(&self.log, ATOMIC_JOBS_A_SLICE);
+        while let Some(mut job) = self.atomic.queue.pop_front() {
+            let rest = match slice.goes_on(&self.log) {
+                true => job.run(self),
+                false => Rest::More,
+            };
+            if rest != Rest::Idle {
+                self.atomic.awaits_read |= rest == Rest::Reading;
+                self.atomic.queue.push_front(job);
+                return rest;
+            }
+        }
+        self.atomic.awaits_read = false;
+        Rest::Idle
+    }
+
+    /// Whether a change has begun that a crash must not find half done. The log must begin no wave
+    /// meanwhile. A change whose reads fail holds up nothing: a crash then leaves messages that
+    /// should have gone, and loses none.
+    pub(in crate::stream) fn is_amid_change(&self) -> bool {
+        let is_stuck = || self.atomic.awaits_read && self.log.files().index_has_failed();
+        !self.atomic.is_empty() && !is_stuck()
+    }
+
+    /// Whether such a change can go on without a result from the files.
+    pub(in crate::stream) fn can_go_on_with_change(&self) -> bool {
+        !self.atomic.is_empty() && !self.atomic.awaits_read
+    }
+
+    /// Whether a change waits for a read. The checks of a message must not see it half done.
+    #[inline]
+    pub(in crate::stream) fn awaits_removals(&self) -> bool {
+        self.atomic.awaits_read() && self.is_amid_change()
+    }
+
+    /// A consumer may want fewer messages of this filter than before. A stream with interest
+    /// retention removes those that no other one needs. A work queue keeps them.
+    pub(in crate::stream) fn interest_ended(&mut self, filter: Filter) {
+        if self.config.retention == Retention::Interest {
+            let state = self.state();
+            self.release(filter, state.first, state.last);
+        }
+    }
+
+    /// Removes the matching messages of a range that no consumer needs.
+    pub(in crate::stream) fn release(&mut self, filter: Filter, first: Sequence, last: Sequence) {
+        self.begin(AtomicJob::Release(Release::new(filter, first, last)));
+    }
+
+    #[inline]
+    pub(in crate::stream) fn begin_releases(&mut self) {
+        while let Some(release) = self.consumers.releases.pop_front() {
+            self.begin(AtomicJob::Release(release));
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Calls into the consumers of a stream, and the facts about it that they need. *Hot path.*
+
+use super::{Core, Role};
+use crate::api::ConsumerInfo;
+use crate::config::Retention;
+use crate::consumer::config::Surroundings;
+use crate::consumer::{Consumer, ConsumerContext, Moment, Output, ParentStream};
+use crate::stream::saved::listed_consumers;
+use trunkline_log::Log;
+
+impl Core {
+    /// Lets `tell` give something to a consumer: a request, an ack, news about its subscribers.
+    /// Returns whether it is there.
+    #[inline]
+    pub(in crate::stream) fn tell_consumer(
+        &mut self,
+        name: &str,
+        time: Moment,
+        tell: impl FnOnce(&mut Consumer, &mut Log, &mut Vec<Output>),
+    ) -> bool {
+        self.time = time;
+        let terms = self.consumer_context();
+        let is_there = self.consumers.tell(name, &mut self.log, terms, tell);
+        self.begin_releases();
+        is_there
+    }
+
+    pub(in crate::stream) fn consumer_context(&self) -> ConsumerContext {
+        ConsumerContext {
+            releases: self.config.retention != Retention::Limits,
+            is_short_of_memory: self.allowance == 0,
+            has_replicas: self.config.num_replicas > 1,
+        }
+    }
+
+    pub(in crate::stream) fn parent(&self) -> ParentStream<'_> {
+        let size = u64::try_from(self.config.max_msg_size).ok();
+        ParentStream {
+            name: &self.config.name,
+            ack_tokens: &self.ack_tokens,
+            keeps_one_per_subject: self.config.max_msgs_per_subject == 1,
+            message_bytes_max: size
+                .filter(|size| *size > 0)
+                .unwrap_or(self.server.max_payload as u64),
+        }
+    }
+
+    pub(in crate::stream) fn surroundings(&self) -> Surroundings<'_> {
+        Surroundings {
+            stream: &self.config,
+            account: &self.account,
+            max_ack_pending: self.server.limits.max_ack_pending,
+            max_request_batch: self.server.limits.max_request_batch,
+        }
+    }
+
+    /// The number of its consumers, also of those that another replica runs.
+    pub(in crate::stream) fn consumer_count(&self) -> usize {
+        match self.role {
+            Role::Following => listed_consumers(self.log.states()),
+            Role::Leading | Role::Leaving => self.consumers.listed_count(),
+        }
+    }
+
+    /// A consumer as lists show it.
+    pub(in crate::stream) fn consumer_info(&self, name: &str) -> Option<ConsumerInfo> {
+        self.consumer_info_at(name, self.time)
+    }
+
+    /// [`Core::consumer_info`] for times between the stream's own calls.
+    pub(in crate::stream) fn consumer_info_at(
+        &self,
+        name: &str,
+        time: Moment,
+    ) -> Option<ConsumerInfo> {
+        let created = self.consumers.created(name)?;
+        let consumer = self.consumers.get(name)?;
+        let stream = &self.config.name;
+        let mut info = ConsumerInfo::new(stream, consumer, created, time);
+        info.cluster = self.cluster.as_deref().cloned();
+        // All replicas of the stream have it. Clients look for the number that they have asked for.
+        let asked = usize::try_from(consumer.config().num_replicas).unwrap_or(0);
+        if let Some(cluster) = info.cluster.as_mut().filter(|_| asked > 0) {
+            cluster.replicas.truncate(asked - 1);
+        }
+        Some(info)
+    }
+}

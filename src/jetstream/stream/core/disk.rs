@@ -1,0 +1,42 @@
+//! Whether the disk takes more from a stream. *Hot path.*
+
+use super::Core;
+use crate::consumer::config::ConsumerConfig;
+use crate::errors::{ApiError, INSUFFICIENT_RESOURCES};
+use trunkline_log::Storage;
+
+/// Bytes of messages that wait for the disk.
+const WAITING_BYTES_MAX: u64 = 64 << 20;
+
+/// The same for publishers that are paused long before. A crowd gets so far, because none of its
+/// clients can be paused before its first message has come.
+const PACED_WAITING_BYTES_MAX: u64 = 256 << 20;
+
+/// So many may wait whatever waits in other streams: a flood does not stop a quiet stream.
+const WAITING_BYTES_MIN: u64 = 64 << 10;
+
+impl Core {
+    /// Whether the stream has files, and these are on a full disk.
+    pub(in crate::stream) fn is_disk_full(&self) -> bool {
+        self.log.storage() == Storage::File && self.server.capacity.disk.is_full()
+    }
+
+    /// Whether so much waits to be written that nothing more is taken.
+    #[inline]
+    pub(in crate::stream) fn is_disk_behind(&self, is_paced: bool) -> bool {
+        let max = match is_paced {
+            true => PACED_WAITING_BYTES_MAX,
+            false => WAITING_BYTES_MAX,
+        };
+        let waiting = self.log.waiting_bytes();
+        waiting > WAITING_BYTES_MIN && (waiting > max || self.server.capacity.disk.is_behind())
+    }
+
+    /// Refuses a new consumer that could not be written. Its client would wait without an answer.
+    pub(in crate::stream) fn check_disk(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
+        match self.log.fault().is_some() || self.is_disk_full() && !new.mem_storage {
+            true => Err(INSUFFICIENT_RESOURCES),
+            false => Ok(()),
+        }
+    }
+}

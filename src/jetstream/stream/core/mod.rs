@@ -1,0 +1,202 @@
+//! The core of a stream: its log, its consumers and its timers, with the configuration that rules
+//! them and the replies that wait for the log. The other parts of a stream work on it from outside.
+//! *Hot path.*
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `removals` | removes messages, and makes room for a new one |
+//! | `limits` | what the limits of the configuration allow |
+//! | `purge` | removes many messages in slices |
+//! | `atomic` | the removals that must be in the commit batch of their cause |
+//! | `consuming` | calls into consumers |
+//! | `saving` | writes configurations and progress to the log |
+//! | `disk` | whether the disk takes more |
+//!
+//! Invariants
+//! - Timers and consumers hear of each message that comes or goes in the same call. So a leader
+//!   adds messages with [`Core::append`], and removes them with [`Core::remove`],
+//!   [`Core::drop_segments`] and [`Core::drop_all`]. A service has a `ServiceLog` for that.
+//! - The messages that a consumer releases are removed, or have their job, when its call returns.
+
+mod atomic;
+mod consuming;
+mod disk;
+mod limits;
+mod purge;
+mod removals;
+mod saving;
+
+use super::consumers::Consumers;
+use super::replies::Replies;
+use super::saved::Damage;
+use super::timers::{Lifetime, Timers};
+use crate::api::{Cluster, Server};
+use crate::capacity::{Shortage, Shortages};
+use crate::config::{AccountLimits, StreamConfig, memory_of};
+use crate::consumer::Moment;
+use crate::errors::{self, ApiError, INSUFFICIENT_RESOURCES};
+use crate::json::Time;
+use atomic::AtomicJobs;
+use std::fmt::Debug;
+use std::sync::Arc;
+use trunkline_base::clock::Now;
+use trunkline_base::secrets::Secrets;
+use trunkline_log::{Dropped, Log, LogState, NewMessage, Sequence};
+
+pub(super) use atomic::AtomicJob;
+pub(super) use limits::Limits;
+pub(super) use purge::Purge;
+
+/// What a stream does among its replicas. Without any it leads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    Leading,
+    /// It begins nothing new, and waits for the commit of what it has done.
+    Leaving,
+    Following,
+}
+
+/// The state of a stream that all its parts share.
+#[derive(Debug)]
+pub(super) struct Core {
+    pub(super) server: Arc<Server>,
+    /// The limits of its account.
+    pub(super) account: AccountLimits,
+    /// For transforms, and for consumers without a name.
+    pub(super) random: Secrets,
+    pub(super) config: StreamConfig,
+    /// What stands for it in the subjects of acks.
+    pub(super) ack_tokens: Box<str>,
+    /// The memory that it takes.
+    pub(super) config_bytes: usize,
+    /// What it and its consumers may take in addition.
+    pub(super) allowance: u64,
+    pub(super) created: Time,
+    pub(super) role: Role,
+    /// The revision of the cluster's catalog that its configuration has.
+    pub(super) revision: u64,
+    /// In a cluster: what answers show of its servers.
+    pub(super) cluster: Option<Box<Cluster>>,
+    pub(super) damage: Damage,
+    pub(super) log: Log,
+    pub(super) timers: Timers,
+    pub(super) consumers: Consumers,
+    /// It is filled from an archive, and not whole yet.
+    pub(super) is_restoring: bool,
+    pub(super) replies: Replies,
+    /// Whether a job still reads what was there before a restart.
+    pub(super) is_recovering: bool,
+    /// Of the present call.
+    pub(super) time: Moment,
+    /// The limits that have made it refuse something. The home reports them.
+    pub(super) shortages: Shortages,
+    pub(super) atomic: AtomicJobs,
+    /// Messages that are gone, until a job takes them over to free their memory.
+    dropped: Vec<Dropped>,
+}
+
+impl Core {
+    pub(super) fn new(
+        server: Arc<Server>,
+        config: StreamConfig,
+        created: Time,
+        log: Log,
+        seed: u64,
+    ) -> Core {
+        let mut core = Core {
+            ack_tokens: server.ack_form.stream_tokens(&config.name),
+            server,
+            account: AccountLimits::default(),
+            random: Secrets::from_seed(seed),
+            config_bytes: memory_of(&config),
+            allowance: u64::MAX,
+            config,
+            created,
+            log,
+            role: Role::Leading,
+            revision: 0,
+            cluster: None,
+            timers: Timers::default(),
+            replies: Replies::default(),
+            atomic: AtomicJobs::default(),
+            dropped: Vec::new(),
+            is_recovering: false,
+            consumers: Consumers::default(),
+            is_restoring: false,
+            damage: Damage::default(),
+            time: Moment {
+                now: Now::ZERO,
+                wall: 0,
+            },
+            shortages: Shortages::default(),
+        };
+        core.pin_index();
+        core
+    }
+
+    /// Stores a message, and tells timers and consumers. [`Core::make_room`] must follow.
+    #[inline]
+    pub(super) fn append(&mut self, new: &NewMessage<'_>, lifetime: Option<Lifetime>) -> Sequence {
+        let sequence = self.log.append(new);
+        if let Some(lifetime) = lifetime {
+            self.timers.lifetimes.insert(sequence, new.time, lifetime);
+        }
+        self.consumers
+            .appended(new.subject.as_bytes(), sequence, &self.log.meter);
+        sequence
+    }
+
+    /// Takes out the messages that are gone and still have their memory.
+    #[inline]
+    pub(super) fn take_dropped(&mut self) -> Vec<Dropped> {
+        std::mem::take(&mut self.dropped)
+    }
+
+    /// Drops the removals that are not done, and the replies that have not left.
+    pub(super) fn abandon_work(&mut self) {
+        (self.atomic, self.dropped, self.replies) = Default::default();
+    }
+
+    #[inline]
+    pub(super) fn state(&self) -> LogState {
+        self.log.state()
+    }
+
+    /// Whether it knows its ids, lifetimes and schedules again.
+    pub(super) fn is_ready(&self) -> bool {
+        !self.is_recovering
+    }
+
+    /// Refuses to go from `before` to `after` bytes, if there is no memory for it.
+    pub(super) fn check_growth(&self, before: usize, after: usize) -> Result<(), ApiError> {
+        match after.saturating_sub(before) as u64 > self.allowance {
+            true => {
+                self.shortages.note(Shortage::Assets);
+                Err(INSUFFICIENT_RESOURCES)
+            }
+            false => Ok(()),
+        }
+    }
+
+    /// See [`Replies::answer`].
+    pub(super) fn answer(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
+        self.replies.answer(&self.log, to, headers, payload);
+    }
+
+    /// See [`Replies::inform`].
+    pub(super) fn inform(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
+        self.replies.inform(&self.log, to, headers, payload);
+    }
+
+    /// Refuses a request with the payload that `write` makes.
+    pub(super) fn refuse(
+        &mut self,
+        to: &[u8],
+        error: ApiError,
+        write: impl FnOnce(ApiError) -> Vec<u8>,
+    ) {
+        // nats-server does not count this one.
+        self.replies.refusals += u64::from(error.err_code != errors::SEQUENCE_NOT_FOUND.err_code);
+        self.inform(to, b"", &write(error));
+    }
+}

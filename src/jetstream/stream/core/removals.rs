@@ -1,0 +1,200 @@
+//! The removal of messages, and the limits that make room for a new one. *Hot path.*
+//!
+//! The removal of one message needs its entry of the index. If that must be read first, nothing is
+//! removed, and the caller tries again.
+
+use super::{AtomicJob, Core, Limits};
+use crate::config::Retention;
+use crate::consumer::Removal as Why;
+use crate::stream::Rest;
+use crate::stream::scan::{Slice, Unread, need_entry};
+use trunkline_log::{Leading, Removal, Sequence, SubjectId};
+
+/// Messages that one slice removes one by one: some 100 µs.
+const REMOVED_AT_ONCE: usize = 1024;
+
+/// A segment goes at once only if at most so many of its messages have a timer or are pending.
+/// Each of these takes work of its own.
+const NOTED_IN_SEGMENT_MAX: usize = 8 * REMOVED_AT_ONCE;
+
+impl Core {
+    /// Removes a message, and tells timers and consumers. Returns whether it was there.
+    pub(in crate::stream) fn remove(
+        &mut self,
+        sequence: Sequence,
+        how: Removal,
+        why: Why,
+    ) -> Result<bool, Unread> {
+        need_entry(&self.log, sequence)?;
+        let (log, time) = (&mut self.log, self.time);
+        if !self.consumers.is_empty() {
+            self.consumers.before_removal(log, sequence, why, time);
+        }
+        let is_removed = log.remove(sequence, how).is_some();
+        if is_removed {
+            self.timers.removed(sequence);
+        }
+        Ok(is_removed)
+    }
+
+    /// Removes whole segments from the start of the log, for one slice and as long as `is_over`
+    /// says that all messages of the next one go. Returns the number of these messages. Where a
+    /// segment cannot go at once, the caller removes its messages one by one.
+    pub(in crate::stream) fn drop_segments(
+        &mut self,
+        why: Why,
+        is_over: impl Fn(&Core, &Leading) -> bool,
+    ) -> u64 {
+        let (slice, mut messages) = (self.log.slice(), 0);
+        while !self.log.meter.has_reached(slice)
+            && let Some(segment) = self.log.leading_segment()
+            // Each consumer is looked at.
+            && segment.messages > 1 + self.consumers.len() as u64
+            && is_over(self, &segment)
+        {
+            let Some(timed) = self.check_drop(&segment, why) else {
+                break;
+            };
+            if !(self.consumers).drop_segment(&mut self.log, &segment, why, self.time) {
+                break;
+            }
+            timed.into_iter().for_each(|one| self.timers.removed(one));
+            messages += segment.messages;
+        }
+        messages
+    }
+
+    /// Removes all messages at once, if that is possible. Returns their number.
+    pub(super) fn drop_all(&mut self, why: Why) -> u64 {
+        let state = self.state();
+        let all = Leading {
+            first: state.first,
+            last: state.last,
+            messages: state.messages,
+            bytes: state.bytes,
+            last_time: state.last_time,
+        };
+        if all.messages <= 1 + self.consumers.len() as u64 {
+            return 0;
+        }
+        let Some(timed) = self.check_drop(&all, why) else {
+            return 0;
+        };
+        let dropped = self.log.drop_all();
+        self.dropped.push(dropped);
+        self.consumers.dropped_all(&all, why, self.time);
+        timed.into_iter().for_each(|one| self.timers.removed(one));
+        all.messages
+    }
+
+    /// If the oldest messages may go at once: those of them that have timers.
+    fn check_drop(&self, oldest: &Leading, why: Why) -> Option<Vec<Sequence>> {
+        let (max, meter) = (NOTED_IN_SEGMENT_MAX, &self.log.meter);
+        let timed: Vec<Sequence> = self.timers.up_to(oldest.last).take(max + 1).collect();
+        meter.count(timed.len());
+        let is_allowed = timed.len() <= max
+            && !self.log.needs_single_removals()
+            && self
+                .consumers
+                .allow_drop(oldest, why, self.time, max, meter);
+        is_allowed.then_some(timed)
+    }
+
+    /// The messages that one slice may remove. Each consumer may have to hear of each of them.
+    fn removed_at_once(&self) -> usize {
+        REMOVED_AT_ONCE / (1 + self.consumers.len() / 8).min(REMOVED_AT_ONCE)
+    }
+
+    /// The same number, but fewer if their subjects make them expensive.
+    #[inline]
+    pub(in crate::stream) fn slice_of_removals(&self) -> Slice {
+        Slice::new(&self.log, self.removed_at_once())
+    }
+
+    #[inline]
+    pub(in crate::stream) fn limits(&self) -> Limits<'_> {
+        Limits::of(&self.config, &self.damage)
+    }
+
+    /// Tells the log which part of its index the limits need with each publish.
+    pub(in crate::stream) fn pin_index(&mut self) {
+        let pinned = self.limits().pinned();
+        self.log.cache().pin_index(pinned);
+    }
+
+    /// Removes what the limits do not allow any more after a message that was just stored.
+    #[inline]
+    pub(in crate::stream) fn make_room(&mut self, sequence: Sequence) {
+        let limits = self.limits();
+        if limits.per_subject().is_none() && limits.totals().is_none() {
+            return;
+        }
+        let subject = self.log.subject_of(sequence).expect("it was just stored");
+        if self.displace(Some(subject)).is_err() {
+            // Its number may go to another subject meanwhile.
+            let mut name = Vec::new();
+            self.log.subject_name(subject, &mut name);
+            self.atomic.push_unread(AtomicJob::Displace(name.into()));
+        }
+    }
+
+    /// One slice of [`Core::make_room`]. The rest follows in [`Core::trim_totals`].
+    #[inline]
+    pub(super) fn displace(&mut self, subject: Option<SubjectId>) -> Result<(), Unread> {
+        if let Some((max, subject)) = self.limits().per_subject().zip(subject) {
+            for _ in 0..self.removed_at_once() {
+                let state = self.log.subject_state(subject);
+                let Some(state) = state.filter(|state| state.count > max) else {
+                    break;
+                };
+                self.remove(state.first, Removal::Plain, Why::Displaced)?;
+            }
+        }
+        self.remove_beyond_limits().map(|_| ())
+    }
+
+    /// The limits for all messages together. They wait for those of subjects, which may make room.
+    #[inline]
+    fn totals(&self) -> Option<(u64, u64)> {
+        let totals = self.limits().totals();
+        totals.filter(|_| !self.atomic.has_displacement())
+    }
+
+    /// Removes the oldest messages beyond `max_msgs` and `max_bytes`, one by one.
+    #[inline]
+    fn remove_beyond_limits(&mut self) -> Result<Rest, Unread> {
+        let Some((messages_max, bytes_max)) = self.totals() else {
+            return Ok(Rest::Idle);
+        };
+        let mut slice = self.slice_of_removals();
+        while slice.goes_on(&self.log) {
+            let state = self.state();
+            if state.messages <= messages_max && state.bytes <= bytes_max {
+                return Ok(Rest::Idle);
+            }
+            self.remove(state.first, Removal::Plain, Why::Displaced)?;
+        }
+        Ok(Rest::More)
+    }
+
+    /// Does one slice of removing the messages that are too many or too large.
+    pub(in crate::stream) fn trim_totals(&mut self) -> Result<Rest, Unread> {
+        if let Some((messages_max, bytes_max)) = self.totals() {
+            let is_beyond = |stream: &Core, segment: &Leading| {
+                let state = stream.state();
+                state.messages - segment.messages >= messages_max
+                    || state.bytes - segment.bytes >= bytes_max
+            };
+            if self.drop_segments(Why::Displaced, is_beyond) > 0 {
+                return Ok(Rest::More);
+            }
+        }
+        self.remove_beyond_limits()
+    }
+
+    /// Whether it is not known which messages consumers want.
+    #[inline]
+    pub(super) fn has_unknown_interest(&self) -> bool {
+        self.config.retention == Retention::Interest && self.damage.needs_user()
+    }
+}

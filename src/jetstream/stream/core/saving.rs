@@ -1,0 +1,71 @@
+//! Writes the configuration of a stream and the states of its consumers to the log. *Control path.*
+
+use super::Core;
+use crate::json;
+use crate::stream::saved::{Created, Damage, STREAM};
+use trunkline_base::budget::price;
+
+impl Core {
+    /// Writes a state of the stream or of a consumer whole. Returns whether it has a value.
+    pub(in crate::stream) fn save(&mut self, name: &[u8]) -> bool {
+        let Some(value) = self.saved(name) else {
+            return false;
+        };
+        self.put_state(name, &value);
+        true
+    }
+
+    /// Writes a whole value, and counts the work of making it.
+    pub(in crate::stream) fn put_state(&mut self, name: &[u8], value: &[u8]) {
+        self.log.meter.count(value.len() * price::JSON_BYTE);
+        self.log.put_state(name, value);
+    }
+
+    /// The value of a state. `None` if there is no such consumer any more, or if it is kept in
+    /// memory only.
+    pub(in crate::stream) fn saved(&mut self, name: &[u8]) -> Option<Vec<u8>> {
+        if name == STREAM {
+            return Some(json::write(&Created {
+                config: &self.config,
+                created: self.created,
+                damage: self.damage.clone(),
+                revision: self.revision,
+                is_restoring: self.is_restoring,
+            }));
+        }
+
+        let consumer = std::str::from_utf8(name.strip_suffix(b".").unwrap_or(name)).ok()?;
+        let kept = self.consumers.get_mut(consumer)?;
+        let is_in_memory = kept.config().mem_storage && !self.log.is_replicated();
+        if !name.ends_with(b".") {
+            return (!is_in_memory).then(|| kept.whole_state());
+        }
+        // In a cluster, a restart takes only the progress of such a consumer.
+        let comes_back = self.revision > 0 && kept.config().is_lasting();
+        self.saved_config(consumer)
+            .filter(|_| !is_in_memory || comes_back)
+    }
+
+    /// The value of the state with the configuration of a consumer.
+    pub(in crate::stream) fn saved_config(&self, consumer: &str) -> Option<Vec<u8>> {
+        Some(json::write(&Created {
+            config: self.consumers.get(consumer)?.config(),
+            created: self.consumers.created(consumer)?,
+            damage: Damage::default(),
+            revision: 0,
+            is_restoring: false,
+        }))
+    }
+
+    /// Writes anew what is left of a state of an offline consumer. Returns whether there is any.
+    pub(in crate::stream) fn save_remains(&mut self, name: &[u8]) -> bool {
+        let Some(saved) = self.damage.remains.get(name) else {
+            return false;
+        };
+        self.log.put_state(name, &saved.value);
+        for change in &saved.changes {
+            self.log.change_state(name, change);
+        }
+        true
+    }
+}

@@ -1,0 +1,115 @@
+//! Runs the consumers of a stream, and gives them the pulls and acks of their clients. *Hot path.*
+
+mod dead_letters;
+
+use super::consumer_api::{Definitions, Watch};
+use super::core::Core;
+use super::{Request, Rest, Role};
+use crate::api::needs_higher_level;
+use crate::consumer::{ClientAck, Interest, Moment, Status};
+use std::fmt::Debug;
+
+pub(super) use dead_letters::LetterInbox;
+
+/// The consumers of a stream, as its host drives them.
+#[derive(Debug)]
+pub struct Dispatcher<'a> {
+    core: &'a mut Core,
+    watch: &'a mut Option<Box<Watch>>,
+    letter_inbox: &'a mut Option<Box<LetterInbox>>,
+}
+
+impl<'a> Dispatcher<'a> {
+    #[inline]
+    pub(super) fn new(
+        core: &'a mut Core,
+        watch: &'a mut Option<Box<Watch>>,
+        letter_inbox: &'a mut Option<Box<LetterInbox>>,
+    ) -> Self {
+        Dispatcher {
+            core,
+            watch,
+            letter_inbox,
+        }
+    }
+
+    /// Does one slice of the consumers' work.
+    pub fn run_consumers(&mut self, time: Moment, interest: &mut dyn Interest) -> Rest {
+        if self.core.role != Role::Leading {
+            return Rest::Idle;
+        }
+        self.core.time = time;
+        let terms = self.core.consumer_context();
+        let rest = self
+            .core
+            .consumers
+            .run(&mut self.core.log, terms, time, interest);
+        self.core.begin_releases();
+        if !self.core.consumers.dead_letters.is_empty() {
+            self.post_dead_letters();
+        }
+        for name in std::mem::take(&mut self.core.consumers.inactive) {
+            Definitions::new(self.core, self.watch).remove_consumer(&name);
+        }
+        // A removal gives a turn to each consumer that hears of it.
+        match rest {
+            Rest::Idle if self.core.consumers.has_ready() => Rest::More,
+            rest => rest,
+        }
+    }
+
+    /// A pull request. Returns whether there is such a consumer: if not, the client has no
+    /// responder.
+    pub fn next_messages(
+        &mut self,
+        request: &Request<'_>,
+        time: Moment,
+        interest: &mut dyn Interest,
+    ) -> bool {
+        self.core
+            .tell_consumer(request.call.consumer, time, |consumer, _, outputs| {
+                match needs_higher_level(request.headers) {
+                    true => consumer.refuse_level(request.reply, outputs),
+                    false => consumer.request(request.body, request.reply, time, interest, outputs),
+                }
+            })
+    }
+
+    /// Gives an ack to a consumer. Returns whether there is one that takes acks: if not, the client
+    /// has no responder.
+    #[inline]
+    pub fn ack(
+        &mut self,
+        name: &str,
+        ack: &ClientAck<'_>,
+        time: Moment,
+        interest: &mut dyn Interest,
+    ) -> bool {
+        let mut is_taken = false;
+        self.core
+            .tell_consumer(name, time, |consumer, log, outputs| {
+                is_taken = consumer.takes_acks();
+                if is_taken {
+                    consumer.handle_ack(ack, log, time, interest, outputs);
+                }
+            });
+        is_taken
+    }
+
+    /// The account has new subscriptions: push consumers without a subscriber look again.
+    pub fn look_for_receivers(&mut self) {
+        self.core.consumers.look_for_receivers();
+    }
+
+    /// Writes the progress of all consumers to the log.
+    pub fn note_consumers(&mut self) {
+        self.core.consumers.note_all(&mut self.core.log);
+    }
+
+    /// The server stops: tells the clients of waiting pull requests, so that they ask elsewhere.
+    pub fn shut_down(&mut self) {
+        self.core
+            .consumers
+            .shut_down(Status::ServerShutdown, &self.core.log);
+    }
+}

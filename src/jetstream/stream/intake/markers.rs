@@ -1,0 +1,68 @@
+//! Delete markers. *Hot path* of streams that have them.
+//!
+//! A stream with delete markers does not lose the last message of a subject without a trace: a
+//! marker replaces it, which consumers get like any message.
+
+use super::Intake;
+use crate::consumer::Removal as Why;
+use crate::stream::admission::Origin;
+use crate::stream::scan::{Unread, need_entry};
+use crate::stream::{Publication, Quota};
+use std::time::Duration;
+use trunkline_base::subject::Subject;
+use trunkline_configuration::config::duration::GoDuration;
+use trunkline_log::{Lookup, Removal, Sequence};
+use trunkline_protocols::protocol::headers;
+
+impl Intake<'_> {
+    /// Removes a message, or replaces it by a marker.
+    pub(in crate::stream) fn end_message(&mut self, sequence: Sequence) -> Result<(), Unread> {
+        need_entry(&self.core.log, sequence)?;
+        if let Some(seconds) = self.core.config.marker_seconds()
+            && self.is_last_of_subject(sequence)
+        {
+            let subject = match self.core.log.get(sequence) {
+                Lookup::Reading => return Err(Unread),
+                Lookup::Ready(stored) if !is_marker(stored.headers()) => stored.subject.to_vec(),
+                _ => Vec::new(),
+            };
+            if let Some(subject) = Subject::new(&subject) {
+                self.publish_marker(subject, seconds);
+            }
+        }
+        // A marker has removed it already, if the stream has taken the marker.
+        self.core.remove(sequence, Removal::Plain, Why::Single)?;
+        Ok(())
+    }
+
+    fn is_last_of_subject(&self, sequence: Sequence) -> bool {
+        let subject = self.core.log.subject_of(sequence);
+        let state = subject.and_then(|subject| self.core.log.subject_state(subject));
+        state.is_some_and(|state| state.count == 1)
+    }
+
+    fn publish_marker(&mut self, subject: Subject<'_>, seconds: u64) {
+        let lifetime = GoDuration(Duration::from_secs(seconds));
+        let headers = format!(
+            "NATS/1.0\r\nNats-Marker-Reason: MaxAge\r\nNats-TTL: {lifetime}\r\n\
+             Nats-Rollup: sub\r\n\r\n"
+        );
+        let marker = Publication {
+            subject,
+            reply: b"",
+            headers: headers.as_bytes(),
+            payload: b"",
+        };
+        // It replaces a message, so it needs no room. Without a marker the message just ends.
+        let _ = self.accept(&marker, &Quota::UNLIMITED, Origin::Marker);
+    }
+}
+
+/// Whether a message says that its subject has ended. It needs no marker when it ends itself.
+fn is_marker(block: &[u8]) -> bool {
+    headers::iter(block).any(|(name, value)| match name {
+        b"Nats-Marker-Reason" => !value.is_empty(),
+        b"KV-Operation" => value == b"PURGE",
+        _ => false,
+    })
+}

@@ -1,0 +1,168 @@
+//! How a stream comes back after a restart, and what it writes for that. *Control path.*
+
+use super::jobs::Job;
+use super::recovery::{Recovery, write_memo};
+use super::retention::TrimSubjects;
+use super::saved::{Created, Damage, STREAM, read};
+use super::sourcing::POSITIONS;
+use super::{Role, Stream};
+use crate::api::Server;
+use crate::config::StreamConfig;
+use crate::consumer::Moment;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use trunkline_log::{Applied, FileOp, Log, MARK_STATE, SavedState};
+
+impl Stream {
+    /// A stream that the log remembers, with its consumers. `None` if the log has no configuration
+    /// that can be read. Messages must wait until [`Stream::is_ready`].
+    pub fn restored(
+        server: Arc<Server>,
+        mut log: Log,
+        states: &BTreeMap<Box<[u8]>, SavedState>,
+        seed: u64,
+        time: Moment,
+    ) -> Option<Stream> {
+        let own: Created<StreamConfig> = read(states.get(STREAM)?)?;
+        if let Some(mark) = Applied::among(states).filter(|_| !log.is_replicated()) {
+            log.replicate(mark, Some(mark));
+        }
+        let mut stream = Stream::with_log(server, own.config, own.created, log, seed);
+        stream.core.time = time;
+        (stream.core.damage, stream.core.revision) = (own.damage, own.revision);
+        if own.is_restoring {
+            stream.transfers().give_up_restore();
+            return Some(stream);
+        }
+        if stream.core.log.is_replicated() {
+            stream.core.role = Role::Following;
+        }
+        let mut doubts = BTreeMap::new();
+        if let Some(report) = stream.core.log.damage() {
+            stream.core.damage.add(report, stream.core.config.retention);
+            doubts.clone_from(&report.doubts);
+        }
+        let is_leading = stream.core.role == Role::Leading;
+        if is_leading {
+            stream.definitions().restore_consumers(states, &doubts);
+            stream.feeds().restore_feeds(states.get(POSITIONS));
+        }
+        let recovery = Recovery::new(&mut stream.core, &mut stream.admission);
+        stream.jobs.push(&mut stream.core, Job::Recover(recovery));
+        stream.core.is_recovering = true;
+        // The server may have ended while it applied this limit. But damage may have brought
+        // messages back, and that must not cost other messages.
+        if is_leading
+            && stream.core.config.max_msgs_per_subject > 0
+            && stream.core.log.damage().is_none()
+        {
+            stream
+                .jobs
+                .push(&mut stream.core, Job::TrimSubjects(TrimSubjects::default()));
+        }
+        Some(stream)
+    }
+
+    /// Whether it knows its ids, lifetimes and schedules again.
+    pub fn is_ready(&self) -> bool {
+        self.core.is_ready()
+    }
+
+    /// What keeps the stream from being healthy until a user acts, as the rest of a sentence.
+    pub fn open_damage(&self) -> Option<String> {
+        if self.core.damage.is_unconfirmed {
+            let text = "may have lost a change of its configuration or of its consumers to \
+                        damage: check them, and update the stream. Until then its limits remove \
+                        no message";
+            return Some(text.to_owned());
+        }
+        let name = self.core.damage.offline_consumers.first()?;
+        Some(format!(
+            "has the damaged consumer {name:?}: create it again, or delete it"
+        ))
+    }
+
+    /// What an operator should know about its consumers after a start.
+    pub fn damaged_consumers(&self) -> impl Iterator<Item = (&str, &'static str)> {
+        let offline = "is damaged, and offline until it is created again or deleted";
+        let set_back = "may have lost progress to damage, and delivers some messages again";
+        let Damage {
+            offline_consumers: names,
+            set_back: others,
+            ..
+        } = &self.core.damage;
+        let names = names.iter().map(move |name| (&**name, offline));
+        names.chain(others.iter().map(move |name| (&**name, set_back)))
+    }
+
+    /// Goes on with a checkpoint, if one is due. To be called after [`Log::take_orders`].
+    #[inline]
+    pub fn take_checkpoint(&mut self, orders: &mut Vec<FileOp>) {
+        if !self.core.log.wants_checkpoint() {
+            return;
+        }
+        // A full disk needs its reserve for the records that free space.
+        if self.core.is_ready() && !self.core.is_disk_full() {
+            let ids = &self.admission.ids;
+            let timers = (&self.core.timers, self.core.timers.lacks(&self.core.config));
+            self.core
+                .log
+                .checkpointer()
+                .write(&mut |place, out| write_memo(ids, timers, place, out));
+        } else {
+            self.core.log.checkpointer().put_off();
+        }
+        self.log_mut().take_orders(orders);
+    }
+
+    /// Writes a state anew if the log wants to forget its earlier records. One without an owner is
+    /// removed: it would keep all later files on the disk. Returns whether there was such a state.
+    pub fn renew_outdated_state(&mut self) -> bool {
+        if let Some(name) = self.core.log.take_overgrown_state() {
+            // A follower gets the new value from its leader.
+            if self.core.role != Role::Following {
+                self.save(&name);
+            }
+            return true;
+        }
+        let Some(name) = self.core.log.upkeep().outdated_state() else {
+            return false;
+        };
+        let is_of_service = self.service().is_some_and(|it| it.owns_state(&name));
+        if self.core.role != Role::Leading || *name == *MARK_STATE || is_of_service {
+            self.core.log.rewrite_state(&name);
+            return true;
+        }
+        if self.core.damage.needs_user() && *name != *STREAM {
+            // The file that tells of the damage may go next.
+            self.save(STREAM);
+        }
+        if !self.save(&name) && !self.core.save_remains(&name) {
+            self.core.log.remove_state(&name);
+        }
+        true
+    }
+
+    /// Writes the positions that have changed. To be called before a wave begins or an entry ends.
+    #[inline]
+    pub fn note_positions(&mut self) {
+        if let Some(own) = &mut self.sourcing {
+            own.note_positions(&mut self.core);
+        }
+    }
+
+    /// Writes a state whole, whichever part of the stream has it. Returns whether it has a value.
+    pub(super) fn save(&mut self, name: &[u8]) -> bool {
+        let value = match self
+            .service()
+            .filter(|it| name != STREAM && it.owns_state(name))
+        {
+            Some(service) => service.whole_state(name),
+            None if name == POSITIONS => self.sourcing.as_ref().map(|own| own.saved()),
+            None => return self.core.save(name),
+        };
+        value
+            .inspect(|value| self.core.put_state(name, value))
+            .is_some()
+    }
+}

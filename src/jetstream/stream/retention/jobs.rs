@@ -1,0 +1,132 @@
+//! The jobs for purges and deletions that clients ask for, and for a lower limit of each subject.
+
+use crate::api::{self, DeletionRequest, PurgeRequest, Success};
+use crate::config::Storage;
+use crate::consumer::Removal as Why;
+use crate::errors::{self, ApiError, STREAM_MSG_DELETE_FAILED};
+use crate::stream::core::{Core, Purge};
+use crate::stream::readers::filter;
+use crate::stream::scan::{SubjectWalk, Unread, Walked};
+use crate::stream::{Request, Rest};
+use std::fmt::Debug;
+use trunkline_log::{Filter, Removal, Sequence};
+
+/// Checks a request to purge in nats-server's order.
+pub(in crate::stream) fn purge_for(
+    stream: &mut Core,
+    request: &Request<'_>,
+) -> Result<Purge, ApiError> {
+    let options: PurgeRequest = request.options(&stream.server)?;
+    if options.sequence > 0 && options.keep > 0 {
+        return Err(errors::BAD_REQUEST);
+    }
+    if stream.config.sealed {
+        return Err(errors::STREAM_SEALED);
+    }
+    if stream.config.deny_purge {
+        return Err(errors::STREAM_PURGE_FAILED.with("stream purge not permitted"));
+    }
+    let filter = match &*options.filter {
+        "" => Some(Filter::all()),
+        subject => filter(subject),
+    };
+    let to = (request.reply.into(), request.call.answer);
+    // No message has a subject that is none, and none is before the first.
+    let (filter, sequence) = match filter {
+        Some(filter) => (filter, options.sequence),
+        None => (Filter::all(), 1),
+    };
+    Ok(Purge::new(
+        &mut stream.log,
+        filter,
+        sequence,
+        options.keep,
+        to,
+    ))
+}
+
+/// Removes one message by request.
+#[derive(Debug)]
+pub(in crate::stream) struct Delete {
+    sequence: Sequence,
+    how: Removal,
+    to: Box<[u8]>,
+    /// The type of the answer.
+    answer: &'static str,
+}
+
+impl Delete {
+    /// Checks a request in nats-server's order.
+    pub(in crate::stream) fn new(stream: &Core, request: &Request<'_>) -> Result<Delete, ApiError> {
+        let unwanted: DeletionRequest = request.needed(&stream.server)?;
+        if stream.config.sealed {
+            return Err(errors::STREAM_SEALED);
+        }
+        if stream.config.deny_delete {
+            return Err(errors::STREAM_MSG_DELETE_FAILED.with("message delete not permitted"));
+        }
+        let how = match unwanted.no_erase {
+            true => Removal::Plain,
+            false => Removal::Erase,
+        };
+        Ok(Delete {
+            sequence: unwanted.sequence,
+            how,
+            to: request.reply.into(),
+            answer: request.call.answer,
+        })
+    }
+
+    pub(in crate::stream) fn run(&self, stream: &mut Core) -> Result<Rest, Unread> {
+        let error = match stream.remove(self.sequence, self.how, Why::Single) {
+            Ok(true) => {
+                let payload = api::answer(self.answer, Ok(Success::DONE));
+                stream.answer(&self.to, b"", &payload);
+                return Ok(Rest::Idle);
+            }
+            Ok(false) => nothing_to_delete(stream, self.sequence),
+            Err(Unread) if stream.log.files().is_unreadable(self.sequence) => {
+                STREAM_MSG_DELETE_FAILED.with("the message cannot be read at the moment")
+            }
+            Err(Unread) => return Err(Unread),
+        };
+        stream.refuse(&self.to, error, |error| {
+            api::answer(self.answer, Err::<Success, _>(error))
+        });
+        Ok(Rest::Idle)
+    }
+}
+
+/// Removes the oldest messages of all subjects that have too many.
+#[derive(Debug, Default)]
+pub(in crate::stream) struct TrimSubjects(SubjectWalk);
+
+impl TrimSubjects {
+    pub(in crate::stream) fn run(&mut self, stream: &mut Core) -> Result<Rest, Unread> {
+        let Some(max) = stream.limits().per_subject() else {
+            return Ok(Rest::Idle);
+        };
+        let mut slice = stream.slice_of_removals();
+        while slice.goes_on(&stream.log) {
+            match self.0.step(&stream.log) {
+                Walked::At(_, state) if state.count > max => {
+                    stream.remove(state.first, Removal::Plain, Why::Purge)?;
+                }
+                Walked::At(..) => self.0.pass(),
+                Walked::Searching => {}
+                Walked::End => return Ok(Rest::Idle),
+            }
+        }
+        Ok(Rest::More)
+    }
+}
+
+/// Why a message cannot be deleted. nats-server has other errors beyond the ends of its files.
+fn nothing_to_delete(stream: &Core, sequence: Sequence) -> ApiError {
+    let (state, failed) = (stream.state(), errors::STREAM_MSG_DELETE_FAILED);
+    match stream.config.storage {
+        Storage::File if sequence > state.last => failed.with("stream store EOF"),
+        Storage::File if sequence < state.first => failed.with("no message found"),
+        _ => errors::SEQUENCE_NOT_FOUND.with(sequence),
+    }
+}

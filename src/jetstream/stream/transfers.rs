@@ -1,0 +1,73 @@
+//! Drives the snapshots and the restore of a stream. *Off the hot path.*
+
+use super::backup::RestoreProgress;
+use super::follower::Follower;
+use super::{Quota, Rest, Stream};
+use crate::consumer::{Interest, Moment};
+use crate::errors::ApiError;
+use trunkline_base::clock::Now;
+
+impl Stream {
+    /// Whether a snapshot or its restore is under way.
+    #[inline]
+    pub fn has_transfers(&self) -> bool {
+        self.backups.is_some()
+    }
+
+    /// Does one slice of these. `is_serving`: the stream is known to clients, or would be if it
+    /// were whole.
+    pub fn run_transfers(
+        &mut self,
+        quota: &Quota,
+        is_serving: bool,
+        time: Moment,
+        clients: &mut dyn Interest,
+    ) -> Rest {
+        self.core.time = time;
+        let Some(own) = &mut self.backups else {
+            return Rest::Idle;
+        };
+        let rest = own.run_snapshots(&mut self.core, quota, clients);
+        let follower = &mut Follower::new(&mut self.core, &mut self.admission);
+        match own.run_restore(follower, quota, is_serving) {
+            RestoreProgress::Slice(of_restore) => return rest.or(of_restore),
+            RestoreProgress::Whole(positions) => {
+                self.feeds().begin_feeds_at(positions);
+                self.resume_leading();
+            }
+            RestoreProgress::Concluded(show) => self.begin_showing(*show),
+        }
+        rest.or(Rest::More)
+    }
+
+    /// When [`Stream::run_transfers`] has something to do, if no event comes first.
+    #[inline]
+    pub fn transfers_next_time(&self) -> Now {
+        self.backups
+            .as_ref()
+            .map_or(Now::NEVER, |own| own.next_time())
+    }
+
+    /// Whether it is not whole yet.
+    #[inline]
+    pub fn is_restoring(&self) -> bool {
+        self.core.is_restoring
+    }
+
+    /// Lets a new stream wait for its archive, and tells the client where to send that.
+    pub fn begin_restore(&mut self, reply: &[u8], time: Moment) {
+        self.sourcing = None;
+        self.transfers().begin_restore(reply, time);
+    }
+
+    /// Why its restore has failed.
+    pub fn restore_failure(&self) -> Option<&ApiError> {
+        self.backups.as_ref()?.restore_failure()
+    }
+
+    /// The reply subject of the client of a restore that has failed, and its answer. It gets that
+    /// when the name of the stream is free again.
+    pub fn restore_farewell(&self) -> Option<(&[u8], Vec<u8>)> {
+        self.backups.as_ref()?.restore_farewell()
+    }
+}
