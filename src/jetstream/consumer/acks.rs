@@ -59,7 +59,7 @@ impl Consumer {
                     match delay {
                         Some(delay) => {
                             self.pending.delay(sequence, time.now.after(delay));
-                            self.notes.changed(time.now);
+                            self.progress_log.changed(time.now);
                         }
                         None => self.deliver_again(sequence, time.now, outputs),
                     }
@@ -68,7 +68,7 @@ impl Consumer {
             Ack::Progress => {
                 self.activity.progressed(time.now);
                 if self.pending.progress(sequence, time.now, &self.waits) {
-                    self.notes.changed(time.now);
+                    self.progress_log.changed(time.now);
                 }
             }
             Ack::Terminate(reason) => {
@@ -99,7 +99,7 @@ impl Consumer {
         }
         // nats-server does not answer acks of messages that it has not delivered.
         if !is_ahead || !matches!(ack, Ack::Done | Ack::Terminate(_)) {
-            self.notes.answer(reply, time.now);
+            self.progress_log.answer(reply, time.now);
         }
     }
 
@@ -164,7 +164,7 @@ impl Consumer {
                 consumer_sequence: acked.map_or(0, |entry| entry.consumer_sequence).max(before),
                 stream_sequence: sequence,
             };
-            self.notes.changed(now);
+            self.progress_log.changed(now);
             self.drop_below_floor(outputs);
         }
     }
@@ -197,9 +197,9 @@ impl Consumer {
             self.move_floor();
         }
         if entry.is_known && entry.sequence > self.floor.stream_sequence {
-            self.notes.changes.settled.insert(entry.sequence);
+            self.progress_log.changes.settled.insert(entry.sequence);
         }
-        self.notes.changed(now);
+        self.progress_log.changed(now);
     }
 
     /// Moves the floor to just below the first pending message.
@@ -251,7 +251,7 @@ impl Consumer {
         let entry = self.pending.remove(sequence)?;
         self.removed_from_pending(&entry, now);
         self.given_up.insert(sequence);
-        self.notes.changes.given_up.insert(sequence);
+        self.progress_log.changes.given_up.insert(sequence);
         Some(entry.deliveries.into())
     }
 
@@ -259,9 +259,9 @@ impl Consumer {
     pub(super) fn forget_given_up(&mut self, sequence: Sequence, now: Now) -> bool {
         let was_given_up = self.given_up.len() > 0 && self.given_up.remove(sequence);
         if was_given_up {
-            self.notes.changes.given_up.remove(sequence);
-            self.notes.changes.settled.insert(sequence);
-            self.notes.changed(now);
+            self.progress_log.changes.given_up.remove(sequence);
+            self.progress_log.changes.settled.insert(sequence);
+            self.progress_log.changed(now);
         }
         was_given_up
     }
@@ -270,9 +270,9 @@ impl Consumer {
     pub(super) fn forget_given_up_through(&mut self, last: Sequence, now: Now) {
         if let Some(first) = self.given_up.first().filter(|first| *first <= last) {
             self.given_up.remove_range(first, last);
-            self.notes.changes.given_up.remove_range(first, last);
-            self.notes.changes.settled.insert_range(first, last);
-            self.notes.changed(now);
+            self.progress_log.changes.given_up.remove_range(first, last);
+            self.progress_log.changes.settled.insert_range(first, last);
+            self.progress_log.changed(now);
         }
     }
 

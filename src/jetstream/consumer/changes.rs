@@ -120,7 +120,7 @@ impl Consumer {
             }
         }
         if (self.delivered, self.floor) != before {
-            self.notes.changed(time.now);
+            self.progress_log.changed(time.now);
         }
     }
 
@@ -137,7 +137,7 @@ impl Consumer {
             self.displaced.clear();
             self.cursor.set_filter(filter_of(&self.config));
             // No record has the messages that the old filter has passed over.
-            self.notes.changed(time.now);
+            self.progress_log.changed(time.now);
         }
         if old.backoff.len() != self.config.backoff.len() {
             self.pending.sort(&self.waits);
@@ -234,6 +234,6 @@ impl Consumer {
             stream_sequence: next - 1,
         };
         self.floor = self.delivered;
-        self.notes.begin(time.now);
+        self.progress_log.begin(time.now);
     }
 }

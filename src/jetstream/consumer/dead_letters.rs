@@ -246,7 +246,7 @@ impl Consumer {
             self.removed_from_pending(&entry, now);
             self.release(sequence, sequence, outputs);
         }
-        self.notes.answer(reply, now);
+        self.progress_log.answer(reply, now);
     }
 
     /// The letter of a message. `None` if it is settled or gone, or letters were switched off.

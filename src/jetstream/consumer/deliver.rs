@@ -5,8 +5,8 @@
 use super::config::AckPolicy;
 use super::cursor::Next;
 use super::displaced::MessageCopy;
-use super::notes::Origin;
 use super::output::{Delivery, Output, ReplySubject};
+use super::progress_log::Origin;
 use super::{
     Action, Consumer, DeliveryNumbers, FEW, Interest, Moment, Progress, Side, Status, ack_subject,
     say, say_ended,
@@ -115,7 +115,7 @@ impl Consumer {
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
     ) -> Rest {
-        self.notes.origin = Origin::of(time);
+        self.progress_log.origin = Origin::of(time);
         self.not_before = None;
         let prepared = match self.prepare(log) {
             Rest::Idle if !self.early_acks.is_empty() => {
@@ -391,7 +391,7 @@ impl Consumer {
             self.floor = self.delivered;
         }
         self.activity.delivered(now);
-        self.notes.changed(now);
+        self.progress_log.changed(now);
     }
 
     /// Counts what is on its way to a receiver with flow control, and asks it for an answer.

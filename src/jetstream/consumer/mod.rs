@@ -37,11 +37,11 @@ mod dead_letters;
 mod deliver;
 mod displaced;
 mod due;
-mod notes;
 mod output;
 mod pending;
 mod pin;
 mod portable;
+mod progress_log;
 mod pull_request;
 mod push;
 mod ranges;
@@ -73,8 +73,8 @@ use activity::Activity;
 use config::{AckPolicy, ConsumerConfig, DeliverPolicy, ReplayPolicy};
 use cursor::Cursor;
 use displaced::Displaced;
-use notes::{Notes, Origin};
 use pending::{AckWaits, Pending};
+use progress_log::{Origin, ProgressLog};
 use push::Receiver;
 use replay::Replay;
 use requests::Requests;
@@ -159,7 +159,7 @@ pub struct Consumer {
     displaced: Displaced,
     /// `None` while no dead letter waits.
     dead_letters: Option<Box<dead_letters::DeadLetters>>,
-    notes: Notes,
+    progress_log: ProgressLog,
     side: Side,
     replay: Replay,
     /// Whether another client than the adapter for NATS Streaming has pulled.
@@ -213,7 +213,7 @@ impl Consumer {
         let mut consumer = Consumer::with_cursor(name, config, stream, cursor, time);
         consumer.replay_from(log);
         consumer.set_start();
-        consumer.notes.begin(time.now);
+        consumer.progress_log.begin(time.now);
         consumer
     }
 
@@ -236,7 +236,7 @@ impl Consumer {
         consumer.restore_pending(state, log, time.now);
         if marks.lasts_end > 0 {
             // Some of the last messages may be left out from now on.
-            consumer.notes.changed(time.now);
+            consumer.progress_log.changed(time.now);
         }
         consumer
     }
@@ -278,7 +278,7 @@ impl Consumer {
             early_acks: EarlyAcks::default(),
             displaced: Displaced::default(),
             dead_letters: None,
-            notes: Notes::default(),
+            progress_log: ProgressLog::default(),
             side,
             replay: Replay::default(),
             has_other_clients: false,
@@ -286,7 +286,7 @@ impl Consumer {
             paused_until: None,
             not_before: None,
         };
-        consumer.notes.origin = Origin::of(time);
+        consumer.progress_log.origin = Origin::of(time);
         consumer.apply_config(config, time);
         consumer
     }
@@ -304,7 +304,7 @@ impl Consumer {
     pub fn prepare(&mut self, log: &Log) -> Rest {
         let before = self.cursor.next();
         let rest = self.cursor.prepare(log);
-        if self.cursor.next() != before && self.notes.is_new() {
+        if self.cursor.next() != before && self.progress_log.is_new() {
             self.set_start();
         }
         rest

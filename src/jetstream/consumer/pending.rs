@@ -2,7 +2,7 @@
 //!
 //! Invariants
 //! - Messages are in stream order, and the first one marks the ack floor.
-//! - Each message waits in one place: for its ack, for the end of a delay, or for its next
+//! - Each message waits in one awaiting: for its ack, for the end of a delay, or for its next
 //!   delivery. An ack takes it out of there at once, so nothing is left behind for messages that
 //!   are gone.
 //! - No operation looks at messages that it does not return.
@@ -24,7 +24,7 @@ pub(super) struct Unacked {
     /// Of the first delivery.
     pub(super) consumer_sequence: u64,
     pub(super) deliveries: u32,
-    place: Place,
+    awaiting: Awaiting,
     /// Whether the log knows that the message was delivered.
     pub(super) is_known: bool,
     /// Whether the log knows of the last delivery, and of the wait.
@@ -38,7 +38,7 @@ pub(super) struct Unacked {
 impl Unacked {
     /// Whether it is about to be delivered again.
     pub(super) fn is_due(&self) -> bool {
-        self.place == Place::Delivery
+        self.awaiting == Awaiting::Delivery
     }
 }
 
@@ -54,7 +54,7 @@ pub(super) enum Wait {
 
 /// What a message waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum Awaiting {
     /// Its ack. The number is that of the wait.
     Ack(u8),
     Delay,
@@ -277,7 +277,7 @@ impl Pending {
     /// Lets a message be delivered again, after those that wait for this already.
     pub(super) fn deliver_again(&mut self, sequence: Sequence) {
         let slot = self.slot(sequence);
-        if let Some(slot) = slot.filter(|slot| self.entries[*slot].place != Place::Delivery) {
+        if let Some(slot) = slot.filter(|slot| self.entries[*slot].awaiting != Awaiting::Delivery) {
             self.await_delivery(slot);
         }
     }
@@ -309,7 +309,7 @@ impl Pending {
     /// delivered again will be. Returns whether anything has changed.
     pub(super) fn progress(&mut self, sequence: Sequence, now: Now, waits: &AckWaits) -> bool {
         let slot = self.slot(sequence);
-        let slot = slot.filter(|slot| self.entries[*slot].place != Place::Delivery);
+        let slot = slot.filter(|slot| self.entries[*slot].awaiting != Awaiting::Delivery);
         if let Some(slot) = slot {
             self.leave(slot);
             self.add_to_news(slot);
@@ -404,7 +404,7 @@ impl Pending {
             sequence,
             consumer_sequence,
             deliveries: 0,
-            place: Place::Delay,
+            awaiting: Awaiting::Delay,
             is_known: false,
             is_noted: true,
             wait: Wait::Since(0),
@@ -426,7 +426,7 @@ impl Pending {
         match u8::try_from(step) {
             Ok(number) if step < STEPS_MAX => {
                 entry.wait = Wait::Since(since);
-                entry.place = Place::Ack(number);
+                entry.awaiting = Awaiting::Ack(number);
                 let index = usize::from(number);
                 if self.acks.len() <= index {
                     self.acks.resize_with(index + 1, Chain::default);
@@ -443,14 +443,14 @@ impl Pending {
     /// Moves a message behind those that are to be delivered again.
     fn await_delivery(&mut self, slot: u32) {
         self.leave(slot);
-        self.entries[slot].place = Place::Delivery;
+        self.entries[slot].awaiting = Awaiting::Delivery;
         self.again.push(&mut self.entries, slot);
         self.again_len += 1;
     }
 
     fn wait_until(&mut self, slot: u32, until: i64) {
         let entry = &mut self.entries[slot];
-        entry.place = Place::Delay;
+        entry.awaiting = Awaiting::Delay;
         entry.wait = Wait::Until(until);
         self.delays.insert((point(until), slot));
     }
@@ -458,14 +458,14 @@ impl Pending {
     /// Takes a message out of the place where it waits.
     fn leave(&mut self, slot: u32) {
         let entry = &self.entries[slot];
-        match entry.place {
-            Place::Ack(step) => self.acks[usize::from(step)].remove(&mut self.entries, slot),
-            Place::Delay => {
+        match entry.awaiting {
+            Awaiting::Ack(step) => self.acks[usize::from(step)].remove(&mut self.entries, slot),
+            Awaiting::Delay => {
                 if let Wait::Until(until) = entry.wait {
                     self.delays.remove(&(point(until), slot));
                 }
             }
-            Place::Delivery => {
+            Awaiting::Delivery => {
                 self.again.remove(&mut self.entries, slot);
                 self.again_len -= 1;
             }
@@ -486,8 +486,8 @@ impl Pending {
 
 /// When the wait for an ack is over.
 fn deadline(entry: &Unacked, waits: &AckWaits) -> Now {
-    match (entry.place, entry.wait) {
-        (Place::Ack(step), Wait::Since(since)) => {
+    match (entry.awaiting, entry.wait) {
+        (Awaiting::Ack(step), Wait::Since(since)) => {
             point(end_of(since, waits.after(u32::from(step) + 1)))
         }
         _ => Now::NEVER,

@@ -14,7 +14,7 @@ use trunkline_base::clock::Now;
 use trunkline_log::{Log, Position};
 
 #[derive(Debug, Default)]
-pub(super) struct Notes {
+pub(super) struct ProgressLog {
     pub(super) changes: Changes,
     /// Clients that want to know that their acks are durable.
     answers: Vec<Box<[u8]>>,
@@ -74,7 +74,7 @@ const DELIVERIES_MAX: usize = 4096;
 /// Acks that wait for their answer at most.
 const ANSWERS_MAX: usize = 4096;
 
-impl Notes {
+impl ProgressLog {
     /// The next record is the whole state: a change cannot say what has happened.
     pub(super) fn begin(&mut self, now: Now) {
         self.is_whole = true;
@@ -113,12 +113,12 @@ impl Consumer {
         if !self.cursor.is_placed() {
             return None;
         }
-        let is_much =
-            self.pending.news_len() >= DELIVERIES_MAX || self.notes.answers.len() >= ANSWERS_MAX;
+        let is_much = self.pending.news_len() >= DELIVERIES_MAX
+            || self.progress_log.answers.len() >= ANSWERS_MAX;
         if is_much {
             Some(Now::ZERO)
         } else {
-            self.notes.due
+            self.progress_log.due
         }
     }
 
@@ -137,7 +137,7 @@ impl Consumer {
 
     /// The same with its whole state, for a log that may have none of it.
     pub fn note_whole(&mut self, log: &mut Log, now: Now, outputs: &mut Vec<Output>) {
-        self.notes.begin(now);
+        self.progress_log.begin(now);
         self.note(log, outputs);
     }
 
@@ -151,7 +151,7 @@ impl Consumer {
         };
         if is_single && self.pending.has_again() {
             self.pending.date_again(now);
-            self.notes.changed(now);
+            self.progress_log.changed(now);
         }
     }
 
@@ -162,7 +162,7 @@ impl Consumer {
 
     /// Answers all acks so far, as soon as the log is durable up to `rests_on`.
     pub fn answer_acks(&mut self, rests_on: Position, outputs: &mut Vec<Output>) {
-        let answers = self.notes.take_answers();
+        let answers = self.progress_log.take_answers();
         outputs.extend(answers.into_iter().map(|to| Output {
             rests_on,
             action: Action::AnswerAck { to },
@@ -172,8 +172,8 @@ impl Consumer {
     /// What has changed since the last record, if anything has.
     pub(super) fn take_record(&mut self) -> Option<Record> {
         // Without a record, a restart looks for the start of the deliver policy again.
-        self.notes.due.take_if(|_| self.cursor.is_placed())?;
-        Some(match std::mem::take(&mut self.notes.is_whole) {
+        self.progress_log.due.take_if(|_| self.cursor.is_placed())?;
+        Some(match std::mem::take(&mut self.progress_log.is_whole) {
             true => Record::Whole(self.whole_state()),
             false => Record::Change(self.change()),
         })
@@ -182,22 +182,22 @@ impl Consumer {
     /// The whole state as a record, for a log that wants to forget the earlier ones.
     pub fn whole_state(&mut self) -> Vec<u8> {
         self.pending.take_news(|_| ());
-        self.notes.changes = Changes::default();
+        self.progress_log.changes = Changes::default();
         let whole = Changes {
             given_up: self.given_up.clone(),
             ..Changes::default()
         };
         state::write(&self.marks(), &whole, self.pending.len(), |note| {
             for entry in self.pending.iter() {
-                note(entry.sequence, self.notes.origin.noted(entry));
+                note(entry.sequence, self.progress_log.origin.noted(entry));
             }
         })
     }
 
     fn change(&mut self) -> Vec<u8> {
         let marks = self.marks();
-        let changes = std::mem::take(&mut self.notes.changes);
-        let (pending, origin) = (&mut self.pending, self.notes.origin);
+        let changes = std::mem::take(&mut self.progress_log.changes);
+        let (pending, origin) = (&mut self.pending, self.progress_log.origin);
         state::write(&marks, &changes, pending.news_len(), |note| {
             pending.take_news(|entry| note(entry.sequence, origin.noted(entry)));
         })

@@ -76,7 +76,7 @@ impl EarlyAcks {
 impl Consumer {
     /// Takes over the pending messages of a state, as far as they still exist.
     pub(super) fn restore_pending(&mut self, state: &ConsumerState, log: &Log, now: Now) {
-        let origin = self.notes.origin;
+        let origin = self.progress_log.origin;
         let mut name = Vec::new();
         let mut are_gone = false;
         for (sequence, delivered) in &state.pending {
@@ -106,7 +106,7 @@ impl Consumer {
         self.unnoted_before = log.state().last + 1;
     }
 
-    /// Whether a message that was delivered is in the log. Notes that it is gone, or that it may
+    /// Whether a message that was delivered is in the log. ProgressLog that it is gone, or that it may
     /// be one of an earlier filter.
     fn check_stored(
         &mut self,
@@ -116,8 +116,8 @@ impl Consumer {
         name: &mut Vec<u8>,
     ) -> bool {
         if !log.contains(sequence) {
-            self.notes.changes.settled.insert(sequence);
-            self.notes.changed(now);
+            self.progress_log.changes.settled.insert(sequence);
+            self.progress_log.changed(now);
             return false;
         }
         if !self.filter().is_all() && !matches(self.filter(), sequence, log, name) {
@@ -202,7 +202,7 @@ impl Consumer {
                     let first = self.delivered.consumer_sequence;
                     self.pending
                         .delivered(sequence, first, 1, time.now, &self.waits);
-                    self.notes.changed(time.now);
+                    self.progress_log.changed(time.now);
                 }
                 Next::Searching if log.awaits_index() || log.meter.has_reached(slice) => {
                     return match self.cursor.next() > acked {

@@ -4,7 +4,7 @@ mod model;
 mod texts;
 
 use super::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
-use super::notes::Record;
+use super::progress_log::Record;
 use super::*;
 use crate::json::{Nanos, Time};
 use model::{Model, Request, Seen, Settings, place};
@@ -126,7 +126,7 @@ impl World {
             }
             None => return,
         }
-        let answers = self.consumer.notes.take_answers();
+        let answers = self.consumer.progress_log.take_answers();
         for reply in answers {
             self.answered.extend(self.asked.remove(&*reply));
         }
