@@ -2,7 +2,7 @@
 //!
 //! Invariants
 //! - Messages are in stream order, and the first one marks the ack floor.
-//! - Each message waits in one awaiting: for its ack, for the end of a delay, or for its next
+//! - Each message waits in one place: for its ack, for the end of a delay, or for its next
 //!   delivery. An ack takes it out of there at once, so nothing is left behind for messages that
 //!   are gone.
 //! - No operation looks at messages that it does not return.

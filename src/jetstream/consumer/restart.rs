@@ -106,7 +106,7 @@ impl Consumer {
         self.unnoted_before = log.state().last + 1;
     }
 
-    /// Whether a message that was delivered is in the log. ProgressLog that it is gone, or that it may
+    /// Whether a message that was delivered is in the log. Notes that it is gone, or that it may
     /// be one of an earlier filter.
     fn check_stored(
         &mut self,

@@ -1,6 +1,6 @@
 //! The states of a damaged stream for its new log. *In `trunkline store repair`.*
 //!
-//! They are what a start would make of the damage (`saved/damage.rs`), but for a configuration that is
+//! They are what a start would make of the damage (`saved`), but for a configuration that is
 //! lost: a start leaves such a stream offline.
 
 use super::is_readable;

@@ -36,8 +36,8 @@ impl Resting {
             Fit::Behind => is_large && checkpoint.is_large,
         };
         let states = has_subjects.then(|| checkpoint.states())?;
-        if !is_large && let Some(resting) = Resting::read(&checkpoint.state, &states, services) {
-            return Some(resting);
+        if !is_large && let Some(unloaded) = Resting::read(&checkpoint.state, &states, services) {
+            return Some(unloaded);
         }
         let (config, created) = Resting::config_in(&states)?;
         Some(Resting {
