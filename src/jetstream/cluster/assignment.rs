@@ -4,7 +4,7 @@
 //! - `wanted` is part of `active`, and that of `holders`.
 //! - A server leaves `active` only when the stream's leader has said that it has no member there.
 
-use super::messages::{Blob, Report};
+use super::messages::{Base64Bytes, LeaderReport};
 use crate::catalog::Entry;
 use crate::config::{Storage, StreamConfig};
 use crate::json::Time;
@@ -44,7 +44,7 @@ pub(crate) struct Assignment {
     pub(crate) origin: Option<(Vec<Peer>, StreamConfig)>,
     /// While its founder fills it from an archive: the reply subject of that request.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) restore_for: Option<Blob>,
+    pub(crate) restore_for: Option<Base64Bytes>,
     /// If it was adopted: its last sequence then.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) adopted_at: Option<u64>,
@@ -128,7 +128,7 @@ impl Assignment {
     }
 
     /// The assignment after a report. `None` if that changes nothing.
-    pub(crate) fn after(&self, report: &Report) -> Option<Assignment> {
+    pub(crate) fn after(&self, report: &LeaderReport) -> Option<Assignment> {
         let is_current = (report.group, report.revision) == (self.group, self.revision);
         if !is_current || self.phase == Phase::Deleted {
             return None;

@@ -21,12 +21,12 @@ use trunkline_protocols::events::client_info::ClientInfo;
 
 /// Any bytes, as Base64.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Blob(pub(crate) Vec<u8>);
+pub(crate) struct Base64Bytes(pub(crate) Vec<u8>);
 
 /// A client's request on its way through the cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Asked {
+pub(crate) struct ClientRequest {
     /// It is a pull that has waited at an earlier leader of this stream.
     pub(crate) pull_of: Option<String>,
     pub(crate) account: String,
@@ -34,9 +34,9 @@ pub(crate) struct Asked {
     pub(crate) origin: Peer,
     /// Without the domain.
     pub(crate) subject: String,
-    pub(crate) reply: Blob,
-    pub(crate) headers: Blob,
-    pub(crate) body: Blob,
+    pub(crate) reply: Base64Bytes,
+    pub(crate) headers: Base64Bytes,
+    pub(crate) body: Base64Bytes,
     /// Who asks, if the request is reported with its answer.
     pub(crate) audited: Option<Box<ClientInfo>>,
     /// Those of the account. The catalog's leader may not have loaded it.
@@ -54,24 +54,25 @@ pub(crate) struct Asked {
 
 /// A message for a coordinator.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Control {
+pub(crate) enum ControlMessage {
     /// For the catalog's leader.
-    Request(Box<Asked>),
+    Request(Box<ClientRequest>),
     /// For the client's server. `true` for a refusal.
-    Answer(Box<Asked>, Blob, bool),
+    Answer(Box<ClientRequest>, Base64Bytes, bool),
     /// For the catalog's leader.
-    Notes(Peer, Vec<Note>),
+    #[serde(rename = "Notes")]
+    Updates(Peer, Vec<StatusUpdate>),
     /// For the catalog's leader, if its beat says that it takes definitions.
-    Redefined(Peer, Redefined),
+    Redefined(Peer, DefinitionChanges),
     /// With the number of the survey, and the stream as lists show it.
-    Surveyed(u64, Figures, Option<serde_json::Value>),
+    Surveyed(u64, StreamUsage, Option<serde_json::Value>),
 }
 
 /// A message for a replica.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ToReplica {
-    Request(Box<Asked>),
-    /// Answered with [`Control::Surveyed`].
+    Request(Box<ClientRequest>),
+    /// Answered with [`ControlMessage::Surveyed`].
     Survey {
         number: u64,
         from: Peer,
@@ -81,9 +82,10 @@ pub(crate) enum ToReplica {
 
 /// What a server tells the catalog. It is repeated until the catalog shows it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Note {
-    Report(Report),
-    Standing(Standing),
+pub(crate) enum StatusUpdate {
+    Report(LeaderReport),
+    #[serde(rename = "Standing")]
+    Replica(ReplicaStatus),
     /// The server has no files of the stream with this number.
     Gone(u64),
     /// The server has brought a stream from its time alone.
@@ -95,7 +97,7 @@ pub(crate) enum Note {
 /// What the leader of a stream has done about a revision of its assignment.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Report {
+pub(crate) struct LeaderReport {
     pub(crate) number: u64,
     pub(crate) group: u64,
     pub(crate) revision: u64,
@@ -112,18 +114,18 @@ pub(crate) struct Report {
 /// Consumers of which the catalog has another definition than the leader of their stream.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Redefined {
+pub(crate) struct DefinitionChanges {
     /// Of the stream.
     pub(crate) number: u64,
     pub(crate) group: u64,
     /// Names and definitions. `None`: the consumer is gone.
-    pub(crate) consumers: Vec<(String, Option<Blob>)>,
+    pub(crate) consumers: Vec<(String, Option<Base64Bytes>)>,
 }
 
 /// What a replica without a leader has.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Standing {
+pub(crate) struct ReplicaStatus {
     pub(crate) number: u64,
     /// The revision and the group of the assignment that it knows.
     pub(crate) knows: (u64, u64),
@@ -143,7 +145,7 @@ pub(crate) struct Standing {
 
 /// What one replica of a stream holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Figures {
+pub(crate) struct StreamUsage {
     pub(crate) number: u64,
     pub(crate) bytes: u64,
     pub(crate) consumers: usize,
@@ -152,24 +154,24 @@ pub(crate) struct Figures {
 }
 
 /// Bytes of one replica of some streams: by their number of replicas, in memory and in files.
-pub(crate) type Tally = [[u64; 2]; 6];
+pub(crate) type BytesByTier = [[u64; 2]; 6];
 
 /// A letter from a home for the coordinator of its server.
 #[derive(Debug)]
 pub struct ToCoordinator {
     pub account: AccountId,
     pub shard: ShardId,
-    pub(crate) news: News,
+    pub(crate) news: HostEvent,
 }
 
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum HostEvent {
     /// No stream's leader has taken it.
-    Request(Box<Asked>),
-    Note(Note),
-    Redefined(Redefined),
+    Request(Box<ClientRequest>),
+    Status(StatusUpdate),
+    Redefined(DefinitionChanges),
     /// Of a stream that the host leads.
-    Figures(Figures),
+    Figures(StreamUsage),
     /// An operator has chosen another leader for this stream.
     StepsDown(u64),
     /// The host does not lead this stream any more.
@@ -182,19 +184,19 @@ pub(crate) enum News {
 
 /// A letter from the coordinator for a home.
 #[derive(Debug)]
-pub(crate) enum Order {
+pub(crate) enum HostCommand {
     Roster(Arc<Roster>),
     /// With what the start has found of it, the first time, and its mirrors.
     Assign(
         Arc<Assignment>,
         Arc<AccountCapacity>,
-        Option<Box<Found>>,
+        Option<Box<FoundFiles>>,
         Vec<Arc<Assignment>>,
     ),
     /// All that the catalog has of the consumers of a stream, by name. It precedes each `Assign`.
-    Definitions(u64, BTreeMap<String, Blob>),
+    Definitions(u64, BTreeMap<String, Base64Bytes>),
     /// The catalog has put or removed one of these.
-    Definition(u64, String, Option<Blob>),
+    Definition(u64, String, Option<Base64Bytes>),
     /// `true`: the stream is deleted. Otherwise it has moved.
     Remove(u64, bool),
     /// The catalog does not know the stream here. It ends, and its files stay.
@@ -202,20 +204,20 @@ pub(crate) enum Order {
     /// The host hands the lead of a stream to this server, if it can.
     HandOver(u64, Peer),
     /// What the account's streams hold that this host does not lead.
-    Elsewhere(Box<Tally>),
+    Elsewhere(Box<BytesByTier>),
     /// For the front. `true` for a refusal.
-    Answer(Box<Asked>, Vec<u8>, bool),
+    Answer(Box<ClientRequest>, Vec<u8>, bool),
 }
 
 /// The files of a stream at a start.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct FoundFiles {
     pub(crate) directory: Arc<StreamDirectory>,
     pub(crate) restored: Restored,
     pub(crate) raft_log: Option<(Arc<StreamDirectory>, Restored)>,
 }
 
-impl Asked {
+impl ClientRequest {
     /// `None` if it has no valid subject.
     pub(crate) fn message(&self) -> Option<Publication<'_>> {
         Some(Publication {
@@ -232,10 +234,10 @@ impl Asked {
     }
 }
 
-impl Redefined {
+impl DefinitionChanges {
     /// About its memory.
     pub(crate) fn bytes(&self) -> usize {
-        let of = |(name, value): &(String, Option<Blob>)| {
+        let of = |(name, value): &(String, Option<Base64Bytes>)| {
             100 + name.len() + value.as_ref().map_or(0, |it| it.0.len())
         };
         100 + self.consumers.iter().map(of).sum::<usize>()
@@ -255,18 +257,18 @@ pub(crate) fn is_control(bytes: &[u8]) -> bool {
     bytes.starts_with(b"{")
 }
 
-impl Serialize for Blob {
+impl Serialize for Base64Bytes {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         crate::json::base64(&self.0, to)
     }
 }
 
-impl<'de> Deserialize<'de> for Blob {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Blob, D::Error> {
+impl<'de> Deserialize<'de> for Base64Bytes {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Base64Bytes, D::Error> {
         let text = String::deserialize(from)?;
         data_encoding::BASE64
             .decode(text.as_bytes())
-            .map(Blob)
+            .map(Base64Bytes)
             .map_err(D::Error::custom)
     }
 }

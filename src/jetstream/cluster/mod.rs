@@ -37,7 +37,7 @@ use std::time::Duration;
 pub(crate) const BEAT_EVERY: Duration = Duration::from_millis(250);
 
 /// The place of a kind of storage in a pair.
-pub(crate) fn place_of(storage: Storage) -> usize {
+pub(crate) fn storage_index(storage: Storage) -> usize {
     usize::from(storage == Storage::File)
 }
 

@@ -17,7 +17,7 @@ use super::outbox::HomeId;
 use super::removals::Removals;
 use super::setup::Network;
 use super::usage::Usage;
-use crate::cluster::messages::{Blob, Note, Order};
+use crate::cluster::messages::{Base64Bytes, HostCommand, StatusUpdate};
 use crate::cluster::{Assignment, BEAT_EVERY, Phase};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub(super) struct LocalAssignments {
     pending: BTreeSet<u64>,
     pending_at: Option<Now>,
     /// For the catalog's leader.
-    updates: Vec<Note>,
+    updates: Vec<StatusUpdate>,
 }
 
 #[derive(Debug)]
@@ -103,11 +103,11 @@ impl LocalAssignments {
         self.review(number);
     }
 
-    pub(super) fn push_update(&mut self, update: Note) {
+    pub(super) fn push_update(&mut self, update: StatusUpdate) {
         self.updates.push(update);
     }
 
-    pub(super) fn take_updates(&mut self) -> Vec<Note> {
+    pub(super) fn take_updates(&mut self) -> Vec<StatusUpdate> {
         std::mem::take(&mut self.updates)
     }
 
@@ -180,7 +180,7 @@ impl Reconciler<'_> {
             if let Some(hosted) = hosted.filter(|it| !it.is_being_removed) {
                 context
                     .outbox
-                    .send_to_host(hosted.home, Order::Abandon(number));
+                    .send_to_host(hosted.home, HostCommand::Abandon(number));
                 local.found.mark_abandoned(&hosted.assignment);
             }
             if let Some(update) = local.found.offer(number, self.catalog, context) {
@@ -200,12 +200,12 @@ impl Reconciler<'_> {
         }
         if let Some(hosted) = hosted {
             hosted.is_being_removed = true;
-            let command = Order::Remove(number, stream.phase == Phase::Deleted);
+            let command = HostCommand::Remove(number, stream.phase == Phase::Deleted);
             context.outbox.send_to_host(hosted.home, command);
         } else if let Some(found) = local.found.claim(number) {
             self.removals.remove_found(found);
         } else {
-            local.updates.push(Note::Gone(number));
+            local.updates.push(StatusUpdate::Gone(number));
             local.review_later(number, now);
         }
     }
@@ -241,16 +241,16 @@ impl Reconciler<'_> {
         let mirrors = self.catalog.mirrors_of(&stream);
         self.context
             .outbox
-            .send_to_host(home, Order::Assign(stream, capacity, found, mirrors));
+            .send_to_host(home, HostCommand::Assign(stream, capacity, found, mirrors));
     }
 
     /// Gives a host all definitions of a stream.
     fn send_all_definitions(&mut self, home: HomeId, number: u64) {
         let all = definitions::of_stream(&self.catalog.log, number);
-        let all = all.map(|(name, value)| (name.to_owned(), Blob(value.to_vec())));
+        let all = all.map(|(name, value)| (name.to_owned(), Base64Bytes(value.to_vec())));
         self.context
             .outbox
-            .send_to_host(home, Order::Definitions(number, all.collect()));
+            .send_to_host(home, HostCommand::Definitions(number, all.collect()));
     }
 
     /// Tells the hosts here some of the definitions that have changed.
@@ -261,7 +261,8 @@ impl Reconciler<'_> {
             };
             if let Some(hosted) = self.local.hosted.get(&number) {
                 let new = definitions::get(&self.catalog.log, number, &name);
-                let command = Order::Definition(number, name, new.map(|it| Blob(it.to_vec())));
+                let command =
+                    HostCommand::Definition(number, name, new.map(|it| Base64Bytes(it.to_vec())));
                 self.context.outbox.send_to_host(hosted.home, command);
             }
         }

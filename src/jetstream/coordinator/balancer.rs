@@ -9,7 +9,7 @@ use super::catalog::Catalog;
 use super::context::Context;
 use super::detector::FailureDetector;
 use super::usage::Usage;
-use crate::cluster::messages::Order;
+use crate::cluster::messages::HostCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
@@ -106,7 +106,7 @@ impl LeadBalancer {
         for (number, home) in chosen.take(((own - leads) / 2).min(SPREAD_AT_ONCE)) {
             context
                 .outbox
-                .send_to_host(home, Order::HandOver(number, to));
+                .send_to_host(home, HostCommand::HandOver(number, to));
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Beats are JSON, and servers of other versions read them: the names of their fields stay.
 
 use crate::cluster::BEAT_EVERY;
-use crate::cluster::messages::Figures;
+use crate::cluster::messages::StreamUsage;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -46,7 +46,7 @@ pub(super) struct Beat {
     /// How many servers of its routes have no JetStream.
     pub(super) plain_servers: usize,
     /// These figures of the streams that it leads have changed since its last beat.
-    pub(super) figures: Vec<Figures>,
+    pub(super) figures: Vec<StreamUsage>,
     /// The streams whose lead it hands over because an operator has asked.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) stepdowns: Vec<u64>,

@@ -8,7 +8,7 @@
 
 use crate::catalog::{Claims, reservation};
 use crate::cluster::messages;
-use crate::cluster::place_of;
+use crate::cluster::storage_index;
 use crate::cluster::{Assignment, Phase};
 use crate::coordinator::definitions::Definitions;
 use crate::errors::ApiError;
@@ -299,7 +299,7 @@ impl Catalog {
             change(&mut load.replicated, u64::from(stream.replicas() > 1));
             change(&mut load.first, u64::from(place == 0));
             change(
-                &mut load.reserved[place_of(stream.config.storage)],
+                &mut load.reserved[storage_index(stream.config.storage)],
                 reservation(&stream.config),
             );
         }

@@ -9,7 +9,7 @@ use super::outbox::Outbox;
 use super::setup::{Network, Setup};
 use crate::advisory::{ClusterEvent, Origin};
 use crate::api::Call;
-use crate::cluster::messages::{self, Asked, Blob, Control, Order};
+use crate::cluster::messages::{self, Base64Bytes, ClientRequest, ControlMessage, HostCommand};
 use crate::cluster::subjects;
 use crate::consumer::Moment;
 use crate::errors::ApiError;
@@ -41,7 +41,7 @@ pub(super) struct Context {
     /// The accounts whose fronts can be given answers, by name.
     accounts: BTreeMap<String, AccountId>,
     /// Answers for clients of accounts from which the coordinator has had no letter.
-    unanswered: Vec<(Box<Asked>, Vec<u8>, bool)>,
+    unanswered: Vec<(Box<ClientRequest>, Vec<u8>, bool)>,
 }
 
 impl Context {
@@ -93,7 +93,7 @@ impl Context {
     }
 
     /// Sends a message to the coordinator of another server.
-    pub(super) fn send(&mut self, to: Peer, control: &Control) {
+    pub(super) fn send(&mut self, to: Peer, control: &ControlMessage) {
         let subject = subjects::coordinator(self.roster.cluster, to);
         self.outbox.publish(subject, messages::write(control));
     }
@@ -110,7 +110,7 @@ impl Context {
         self.outbox.publish(event.subject(), payload);
     }
 
-    pub(super) fn refuse(&mut self, asked: Asked, error: ApiError) {
+    pub(super) fn refuse(&mut self, asked: ClientRequest, error: ApiError) {
         let payload = match Call::of(asked.subject.as_bytes()) {
             Some(call) => stream::refusal(&call, error),
             None => operator_request::refusal(&asked.subject, error),
@@ -119,20 +119,25 @@ impl Context {
     }
 
     /// Sends an answer to the server of the client, which knows the client's subscription.
-    pub(super) fn answer(&mut self, mut asked: Asked, payload: Vec<u8>, is_refusal: bool) {
+    pub(super) fn answer(&mut self, mut asked: ClientRequest, payload: Vec<u8>, is_refusal: bool) {
         if asked.audited.is_none() {
-            asked.body = Blob::default();
+            asked.body = Base64Bytes::default();
         }
         match asked.origin == self.roster.me {
             true => self.answer_here(Box::new(asked), payload, is_refusal),
             false => self.send(
                 asked.origin,
-                &Control::Answer(Box::new(asked), Blob(payload), is_refusal),
+                &ControlMessage::Answer(Box::new(asked), Base64Bytes(payload), is_refusal),
             ),
         }
     }
 
-    pub(super) fn answer_here(&mut self, asked: Box<Asked>, payload: Vec<u8>, is_refusal: bool) {
+    pub(super) fn answer_here(
+        &mut self,
+        asked: Box<ClientRequest>,
+        payload: Vec<u8>,
+        is_refusal: bool,
+    ) {
         if asked.account == self.setup.system_account {
             let reply = String::from_utf8(asked.reply.0)
                 .ok()
@@ -142,7 +147,7 @@ impl Context {
             }
         } else if let Some(account) = self.accounts.get(&asked.account).copied() {
             self.outbox
-                .send_to_front(account, Order::Answer(asked, payload, is_refusal));
+                .send_to_front(account, HostCommand::Answer(asked, payload, is_refusal));
         } else {
             self.unanswered.push((asked, payload, is_refusal));
             self.has_work = true;
@@ -160,7 +165,7 @@ impl Context {
         for (asked, payload, is_refusal) in std::mem::take(&mut self.unanswered) {
             if let Some(account) = network.account(&asked.account) {
                 self.outbox
-                    .send_to_front(account, Order::Answer(asked, payload, is_refusal));
+                    .send_to_front(account, HostCommand::Answer(asked, payload, is_refusal));
             }
         }
     }

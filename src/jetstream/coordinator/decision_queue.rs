@@ -3,7 +3,7 @@
 //! Invariant: `bytes` is the sum over the requests, and at most [`QUEUED_BYTES_MAX`].
 
 use super::context::Context;
-use crate::cluster::messages::Asked;
+use crate::cluster::messages::ClientRequest;
 use crate::errors;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use trunkline_base::clock::Now;
 #[derive(Debug, Default)]
 pub(super) struct DecisionQueue {
     /// Each with the time at which it is given up.
-    requests: VecDeque<(Asked, Now)>,
+    requests: VecDeque<(ClientRequest, Now)>,
     bytes: usize,
 }
 
@@ -31,7 +31,7 @@ impl DecisionQueue {
     }
 
     /// Adds a request, or refuses it if the queue is full.
-    pub(super) fn push(&mut self, asked: Asked, context: &mut Context) {
+    pub(super) fn push(&mut self, asked: ClientRequest, context: &mut Context) {
         if self.bytes + asked.bytes() > QUEUED_BYTES_MAX {
             return context.refuse(asked, errors::STREAM_TOO_MANY_REQUESTS);
         }
@@ -40,7 +40,7 @@ impl DecisionQueue {
             .push_back((asked, context.time.now.after(WAIT_MAX)));
     }
 
-    pub(super) fn pop(&mut self) -> Option<(Asked, Now)> {
+    pub(super) fn pop(&mut self) -> Option<(ClientRequest, Now)> {
         let (asked, until) = self.requests.pop_front()?;
         self.bytes -= asked.bytes();
         debug_assert_eq!(self.bytes == 0, self.requests.is_empty());
@@ -48,7 +48,7 @@ impl DecisionQueue {
     }
 
     /// Returns requests that were just popped to the front, in their order.
-    pub(super) fn put_back(&mut self, popped: Vec<(Asked, Now)>) {
+    pub(super) fn put_back(&mut self, popped: Vec<(ClientRequest, Now)>) {
         for (asked, until) in popped.into_iter().rev() {
             self.bytes += asked.bytes();
             self.requests.push_front((asked, until));

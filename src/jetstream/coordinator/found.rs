@@ -12,7 +12,7 @@ use super::left_out::{self, LeftOut, REPORTED_MAX, Reason};
 use super::outbox::Outbox;
 use super::removals::Removals;
 use crate::catalog::Entry;
-use crate::cluster::messages::{Found, Note};
+use crate::cluster::messages::{FoundFiles, StatusUpdate};
 use crate::cluster::report::LeftOutReport;
 use crate::cluster::{Assignment, Phase};
 use crate::home::Restored;
@@ -35,7 +35,7 @@ pub(super) struct FoundStreams {
 
 #[derive(Debug)]
 struct Unclaimed {
-    found: Found,
+    found: FoundFiles,
     /// `None` if it cannot be read.
     entry: Option<Entry>,
     has_been_in_cluster: bool,
@@ -87,7 +87,7 @@ impl FoundStreams {
             };
             let raft_log = raft_logs.remove(&number);
             let has_been_in_cluster = has_been_in_cluster || raft_log.is_some();
-            let found = Found {
+            let found = FoundFiles {
                 directory,
                 restored,
                 raft_log,
@@ -146,7 +146,7 @@ impl FoundStreams {
     }
 
     /// Gives up the files of a stream, to a host or for their removal.
-    pub(super) fn claim(&mut self, number: u64) -> Option<Found> {
+    pub(super) fn claim(&mut self, number: u64) -> Option<FoundFiles> {
         self.unclaimed
             .remove(&number)
             .map(|unclaimed| unclaimed.found)
@@ -174,7 +174,7 @@ impl FoundStreams {
         number: u64,
         catalog: &mut Catalog,
         context: &mut Context,
-    ) -> Option<Note> {
+    ) -> Option<StatusUpdate> {
         let unclaimed = self.unclaimed.get(&number)?;
         let (directory, me) = (Arc::clone(&unclaimed.found.directory), context.roster.me);
         let meter = Meter::default();
@@ -207,7 +207,7 @@ impl FoundStreams {
                     && !catalog.streams.contains_key(&number)
                     && (catalog.are_free(account, &config.subjects, &[], comparison)).is_ok();
                 if is_free {
-                    return Some(Note::Adopt(Box::new(Assignment {
+                    return Some(StatusUpdate::Adopt(Box::new(Assignment {
                         account: account.clone(),
                         number,
                         config: config.clone(),
@@ -248,7 +248,7 @@ impl FoundStreams {
                 ..
             }
         )
-        .then_some(Note::Decline(number))
+        .then_some(StatusUpdate::Decline(number))
     }
 
     /// Notes that a stream stays as it is. The log says so once.

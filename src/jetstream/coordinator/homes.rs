@@ -8,7 +8,7 @@
 use super::context::Context;
 use super::outbox::HomeId;
 use crate::capacity::AccountCapacity;
-use crate::cluster::messages::Order;
+use crate::cluster::messages::HostCommand;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline_base::ids::{AccountId, ShardId};
@@ -29,7 +29,7 @@ impl Homes {
         if self.known.insert(home) {
             context
                 .outbox
-                .send_to_host(home, Order::Roster(Arc::clone(&context.roster)));
+                .send_to_host(home, HostCommand::Roster(Arc::clone(&context.roster)));
         }
     }
 
@@ -37,7 +37,7 @@ impl Homes {
         for home in &self.known {
             context
                 .outbox
-                .send_to_host(*home, Order::Roster(Arc::clone(&context.roster)));
+                .send_to_host(*home, HostCommand::Roster(Arc::clone(&context.roster)));
         }
     }
 

@@ -64,7 +64,7 @@ pub use outbox::{Address, Output};
 pub use setup::{Network, Setup};
 
 use crate::api::{Call, Kind};
-use crate::cluster::messages::{self, Control, News, Redefined, ToCoordinator};
+use crate::cluster::messages::{self, ControlMessage, DefinitionChanges, HostEvent, ToCoordinator};
 use crate::cluster::subjects;
 use crate::consumer::Moment;
 use crate::errors;
@@ -261,23 +261,28 @@ impl Coordinator {
         }
     }
 
-    fn handle_control(&mut self, control: Control) {
+    fn handle_control(&mut self, control: ControlMessage) {
         match (control, &mut self.leader) {
-            (Control::Request(asked), _) => self.requests.hold(*asked, &mut self.context),
-            (Control::Answer(asked, payload, is_refusal), _) => {
+            (ControlMessage::Request(asked), _) => self.requests.hold(*asked, &mut self.context),
+            (ControlMessage::Answer(asked, payload, is_refusal), _) => {
                 self.context.answer_here(asked, payload.0, is_refusal)
             }
-            (Control::Notes(from, updates), Some(leader)) => {
+            (ControlMessage::Updates(from, updates), Some(leader)) => {
                 leader.upkeep.handle_updates(from, updates)
             }
-            (Control::Redefined(from, changes), Some(leader)) => {
+            (ControlMessage::Redefined(from, changes), Some(leader)) => {
                 leader.upkeep.redefinitions.handle_changes(from, changes)
             }
-            (Control::Surveyed(number, figures, info), Some(leader)) => leader
+            (ControlMessage::Surveyed(number, figures, info), Some(leader)) => leader
                 .gatherings
                 .handle_surveyed(number, figures, info, &mut self.usage),
             // The sender repeats its message to the next leader, or its survey has ended.
-            (Control::Notes(..) | Control::Redefined(..) | Control::Surveyed(..), None) => {}
+            (
+                ControlMessage::Updates(..)
+                | ControlMessage::Redefined(..)
+                | ControlMessage::Surveyed(..),
+                None,
+            ) => {}
         }
     }
 
@@ -287,7 +292,7 @@ impl Coordinator {
         let home = (letter.account, letter.shard);
         self.homes.register(home, context);
         match letter.news {
-            News::Request(mut asked) => {
+            HostEvent::Request(mut asked) => {
                 // Its answer goes to this home's account.
                 context.learn_account(&asked.account, letter.account);
                 if asked.hops == 0 {
@@ -295,9 +300,9 @@ impl Coordinator {
                 }
                 self.requests.hold(*asked, context);
             }
-            News::Note(update) => self.assignments.push_update(update),
-            News::Redefined(changes) => self.send_definitions(changes),
-            News::Figures(figures) => {
+            HostEvent::Status(update) => self.assignments.push_update(update),
+            HostEvent::Redefined(changes) => self.send_definitions(changes),
+            HostEvent::Figures(figures) => {
                 let has_been_current = self.membership.has_been_current();
                 if self
                     .usage
@@ -306,10 +311,12 @@ impl Coordinator {
                     self.balancer.handle_new_lead(figures.number);
                 }
             }
-            News::StepsDown(number) => self.balancer.handle_own_stepdown(number, catalog, context),
-            News::Resigned(number) => self.usage.handle_resignation(number, catalog),
-            News::Removed(number) => self.assignments.handle_removal(number, &mut self.homes),
-            News::Leads(account, stream) => context.outbox.log(
+            HostEvent::StepsDown(number) => {
+                self.balancer.handle_own_stepdown(number, catalog, context)
+            }
+            HostEvent::Resigned(number) => self.usage.handle_resignation(number, catalog),
+            HostEvent::Removed(number) => self.assignments.handle_removal(number, &mut self.homes),
+            HostEvent::Leads(account, stream) => context.outbox.log(
                 Level::Info,
                 format!("JetStream cluster new stream leader for '{account} > {stream}'"),
             ),
@@ -462,12 +469,15 @@ impl Coordinator {
         }
         let updates = self.assignments.take_updates();
         if let Some(leader) = self.catalog_leader().filter(|_| !updates.is_empty()) {
-            self.deliver(leader, Control::Notes(self.context.roster.me, updates));
+            self.deliver(
+                leader,
+                ControlMessage::Updates(self.context.roster.me, updates),
+            );
         }
     }
 
     /// Passes on the definitions that a host here has sent. An earlier version could not read them.
-    fn send_definitions(&mut self, changes: Redefined) {
+    fn send_definitions(&mut self, changes: DefinitionChanges) {
         let me = self.context.roster.me;
         let can_read = |peer: &Peer| {
             *peer == me
@@ -477,12 +487,12 @@ impl Coordinator {
                     .is_some_and(|beat| beat.takes_definitions)
         };
         if let Some(leader) = self.catalog_leader().filter(can_read) {
-            self.deliver(leader, Control::Redefined(me, changes));
+            self.deliver(leader, ControlMessage::Redefined(me, changes));
         }
     }
 
     /// Gives a message to the coordinator of a server, which may be this one.
-    fn deliver(&mut self, to: Peer, control: Control) {
+    fn deliver(&mut self, to: Peer, control: ControlMessage) {
         match to == self.context.roster.me {
             true => self.handle_control(control),
             false => self.context.send(to, &control),

@@ -5,7 +5,7 @@
 
 use super::setup::Setup;
 use crate::api::{self, Success};
-use crate::cluster::messages::{Asked, Blob};
+use crate::cluster::messages::{Base64Bytes, ClientRequest};
 use crate::errors::ApiError;
 use crate::json;
 use crate::stream::Publication;
@@ -105,7 +105,7 @@ impl<'a> OperatorRequest<'a> {
 }
 
 /// Reads a message to the API in the system account. Returns `None` if it is to be ignored.
-pub(super) fn accept(message: &Publication<'_>, setup: &Setup, me: Peer) -> Option<Asked> {
+pub(super) fn accept(message: &Publication<'_>, setup: &Setup, me: Peer) -> Option<ClientRequest> {
     let is_foreign = |(name, value): (&[u8], &[u8])| {
         let client = || serde_json::from_slice::<ClientInfo>(value).ok();
         name == REQUEST_INFO.as_bytes()
@@ -115,14 +115,14 @@ pub(super) fn accept(message: &Publication<'_>, setup: &Setup, me: Peer) -> Opti
     if headers::iter(message.headers).any(is_foreign) || message.payload.len() > BODY_BYTES_MAX {
         return None;
     }
-    Some(Asked {
+    Some(ClientRequest {
         account: setup.system_account.clone(),
         origin: me,
         subject: subject.to_owned(),
-        reply: Blob(message.reply.to_vec()),
-        headers: Blob(message.headers.to_vec()),
-        body: Blob(message.payload.to_vec()),
-        ..Asked::default()
+        reply: Base64Bytes(message.reply.to_vec()),
+        headers: Base64Bytes(message.headers.to_vec()),
+        body: Base64Bytes(message.payload.to_vec()),
+        ..ClientRequest::default()
     })
 }
 

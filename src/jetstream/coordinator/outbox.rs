@@ -4,7 +4,7 @@
 //! the order in which they were made. So a subscription begins before the message that invites
 //! others to use it.
 
-use crate::cluster::messages::Order;
+use crate::cluster::messages::HostCommand;
 use crate::home::{InterestChange, Letter, StreamId};
 use std::collections::{BTreeSet, VecDeque};
 use trunkline_base::ids::{AccountId, ShardId};
@@ -58,12 +58,12 @@ impl Outbox {
         self.interests.push_back(change);
     }
 
-    pub(super) fn send_to_host(&mut self, (account, shard): HomeId, command: Order) {
+    pub(super) fn send_to_host(&mut self, (account, shard): HomeId, command: HostCommand) {
         let letter = Box::new(Letter::of_coordinator(command));
         self.letters.push_back(((account, Some(shard)), letter));
     }
 
-    pub(super) fn send_to_front(&mut self, account: AccountId, command: Order) {
+    pub(super) fn send_to_front(&mut self, account: AccountId, command: HostCommand) {
         let letter = Box::new(Letter::of_coordinator(command));
         self.letters.push_back(((account, None), letter));
     }

@@ -4,7 +4,7 @@
 
 use super::outbox::Outbox;
 use crate::cluster::BEAT_EVERY;
-use crate::cluster::messages::Found;
+use crate::cluster::messages::FoundFiles;
 use crate::home::StreamId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ impl Removals {
     }
 
     /// Removes a stream that the start has found, with its Raft log.
-    pub(super) fn remove_found(&mut self, found: Found) {
+    pub(super) fn remove_found(&mut self, found: FoundFiles) {
         let number = found.directory.number;
         let raft_log = found.raft_log.map(|(directory, _)| directory);
         for directory in raft_log.into_iter().chain([found.directory]) {

@@ -15,7 +15,7 @@ use super::decision_queue::{DecisionQueue, QUEUED_BYTES_MAX};
 use super::offline_consumers;
 use super::setup::Network;
 use crate::api::{Call, Kind};
-use crate::cluster::messages::{self, Asked, Control, ToReplica};
+use crate::cluster::messages::{self, ClientRequest, ControlMessage, ToReplica};
 use crate::cluster::{is_for_stream, subjects};
 use crate::errors;
 use std::collections::VecDeque;
@@ -34,7 +34,7 @@ pub(super) struct WaitingRequests {
 
 #[derive(Debug)]
 struct Waiting {
-    asked: Asked,
+    asked: ClientRequest,
     until: Now,
     /// The catalog has said that its stream exists.
     is_confirmed: bool,
@@ -73,16 +73,16 @@ impl WaitingRequests {
     }
 
     /// Takes a request of a front, of a host or of another server.
-    pub(super) fn hold(&mut self, asked: Asked, context: &mut Context) {
+    pub(super) fn hold(&mut self, asked: ClientRequest, context: &mut Context) {
         self.hold_as(asked, false, context);
     }
 
     /// Takes a request whose stream exists, as the catalog's leader has found.
-    pub(super) fn hold_confirmed(&mut self, asked: Asked, context: &mut Context) {
+    pub(super) fn hold_confirmed(&mut self, asked: ClientRequest, context: &mut Context) {
         self.hold_as(asked, true, context);
     }
 
-    fn hold_as(&mut self, asked: Asked, is_confirmed: bool, context: &mut Context) {
+    fn hold_as(&mut self, asked: ClientRequest, is_confirmed: bool, context: &mut Context) {
         if asked.hops > HOPS_MAX {
             return context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE);
         }
@@ -143,7 +143,7 @@ impl Forwarder<'_> {
         } else if let Some(leader) = leader.filter(|leader| *leader != self.context.roster.me) {
             waiting.asked.hops += 1;
             self.context
-                .send(leader, &Control::Request(Box::new(waiting.asked)));
+                .send(leader, &ControlMessage::Request(Box::new(waiting.asked)));
         } else if let Some(queue) = self.queue.as_mut().filter(|_| leader.is_some()) {
             queue.push(waiting.asked, self.context);
         } else if waiting.until <= self.context.time.now
@@ -157,7 +157,7 @@ impl Forwarder<'_> {
     }
 
     /// Whether no server of the stream of a request is up.
-    fn is_offline(&self, asked: &Asked) -> bool {
+    fn is_offline(&self, asked: &ClientRequest) -> bool {
         let call = Call::of(asked.subject.as_bytes());
         let stream = self
             .catalog
@@ -172,7 +172,7 @@ impl Forwarder<'_> {
     }
 
     /// No leader has come. Any replica can show a stream.
-    fn give_up(&mut self, mut asked: Asked, network: &mut dyn Network) {
+    fn give_up(&mut self, mut asked: ClientRequest, network: &mut dyn Network) {
         let call = Call::of(asked.subject.as_bytes());
         let stream = self
             .catalog

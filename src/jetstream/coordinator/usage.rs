@@ -8,8 +8,8 @@
 use super::catalog::Catalog;
 use super::context::Context;
 use super::outbox::{HomeId, Outbox};
-use crate::cluster::messages::{Figures, Order, Tally};
-use crate::cluster::{BEAT_EVERY, Phase, place_of};
+use crate::cluster::messages::{BytesByTier, HostCommand, StreamUsage};
+use crate::cluster::{BEAT_EVERY, Phase, storage_index};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -18,7 +18,7 @@ use trunkline_consensus::Peer;
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     /// By the number of the stream, with the server that has told them.
-    streams: BTreeMap<u64, (Figures, Peer)>,
+    streams: BTreeMap<u64, (StreamUsage, Peer)>,
     /// The streams that hosts here lead, and whether they have further replicas.
     led: BTreeMap<u64, (HomeId, bool)>,
     /// Those of them whose figures no beat has had.
@@ -26,7 +26,7 @@ pub(super) struct Usage {
     /// A server has come up, so the next beats have all of them.
     must_report_all: bool,
     /// The hosts of each account, with what they were told. `None` if a host has changed that.
-    hosts: BTreeMap<String, BTreeMap<HomeId, Option<Tally>>>,
+    hosts: BTreeMap<String, BTreeMap<HomeId, Option<BytesByTier>>>,
     /// Accounts whose hosts may have to be told again.
     changed: BTreeSet<String>,
     /// When the hosts are told.
@@ -38,7 +38,7 @@ const NEW_LEAD_TOLD_WITHIN: Duration = Duration::from_millis(1);
 
 impl Usage {
     /// The last figures of a stream, with the server that has told them.
-    pub(super) fn of(&self, number: u64) -> Option<(Figures, Peer)> {
+    pub(super) fn of(&self, number: u64) -> Option<(StreamUsage, Peer)> {
         self.streams.get(&number).copied()
     }
 
@@ -60,7 +60,7 @@ impl Usage {
             .entry(account.to_owned())
             .or_default()
             .entry(home)
-            .or_insert_with(|| Some(Tally::default()));
+            .or_insert_with(|| Some(BytesByTier::default()));
         self.changed.insert(account.to_owned());
     }
 
@@ -89,7 +89,7 @@ impl Usage {
     }
 
     /// The figures for the next beat.
-    pub(super) fn take_unreported(&mut self) -> Vec<Figures> {
+    pub(super) fn take_unreported(&mut self) -> Vec<StreamUsage> {
         if std::mem::take(&mut self.must_report_all) {
             self.unreported.extend(self.led.keys());
         }
@@ -104,7 +104,7 @@ impl Usage {
     pub(super) fn handle_own_figures(
         &mut self,
         home: HomeId,
-        figures: Figures,
+        figures: StreamUsage,
         catalog: Option<&Catalog>,
         has_been_current: bool,
         context: &mut Context,
@@ -142,13 +142,13 @@ impl Usage {
     pub(super) fn handle_figures(
         &mut self,
         from: Peer,
-        all: Vec<Figures>,
+        all: Vec<StreamUsage>,
         catalog: Option<&Catalog>,
         has_been_current: bool,
     ) {
         for figures in all {
             // The last beat of a leader may come after the first one of the next.
-            let is_later = |(known, _): &(Figures, Peer)| {
+            let is_later = |(known, _): &(StreamUsage, Peer)| {
                 known.lead.0 == figures.lead.0 && known.lead.1 > figures.lead.1
             };
             if self.streams.get(&figures.number).is_some_and(is_later) {
@@ -166,7 +166,7 @@ impl Usage {
     }
 
     /// Takes the figures with which a stream has answered a survey.
-    pub(super) fn handle_surveyed(&mut self, figures: Figures) {
+    pub(super) fn handle_surveyed(&mut self, figures: StreamUsage) {
         self.streams.entry(figures.number).or_default().0 = figures;
     }
 
@@ -185,13 +185,16 @@ impl Usage {
         let (Some(catalog), Some(hosts)) = (catalog, self.hosts.get_mut(account)) else {
             return;
         };
-        let (mut all, mut own) = (Tally::default(), BTreeMap::<HomeId, Tally>::new());
+        let (mut all, mut own) = (
+            BytesByTier::default(),
+            BTreeMap::<HomeId, BytesByTier>::new(),
+        );
         for stream in catalog.of_account(account) {
             let bytes = self
                 .streams
                 .get(&stream.number)
                 .map_or(0, |(it, _)| it.bytes);
-            let (tier, kind) = (stream.replicas(), place_of(stream.config.storage));
+            let (tier, kind) = (stream.replicas(), storage_index(stream.config.storage));
             all[tier][kind] = all[tier][kind].saturating_add(bytes);
             if let Some((home, _)) = self.led.get(&stream.number) {
                 let sum = &mut own.entry(*home).or_default()[tier][kind];
@@ -204,7 +207,7 @@ impl Usage {
             let others =
                 std::array::from_fn(|tier| [0, 1].map(|kind| all[tier][kind] - own[tier][kind]));
             if told.replace(others) != Some(others) {
-                outbox.send_to_host(*home, Order::Elsewhere(Box::new(others)));
+                outbox.send_to_host(*home, HostCommand::Elsewhere(Box::new(others)));
             }
         }
     }

@@ -9,7 +9,7 @@ use super::moving::MoveStep;
 use crate::api::{ApiCounts, StreamInfo};
 use crate::capacity::AccountCapacity;
 use crate::catalog::{Entry, Used};
-use crate::cluster::messages::Order;
+use crate::cluster::messages::HostCommand;
 use crate::config::StreamConfig;
 use crate::stream::Publication;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ pub(super) enum ToHost {
     /// Answered with [`ToFront::Surveyed`].
     Survey { number: u64, streams: Vec<StreamId> },
     /// From the coordinator of a server in a cluster.
-    Order(Order),
+    Order(HostCommand),
     /// From another host, or for [`MoveStep::Gets`] from the front.
     Move(StreamId, MoveStep),
 }
@@ -119,7 +119,7 @@ pub(super) struct Figures {
 }
 
 impl Letter {
-    pub(crate) fn of_coordinator(order: Order) -> Letter {
+    pub(crate) fn of_coordinator(order: HostCommand) -> Letter {
         Letter(Content::ToHost(ToHost::Order(order)))
     }
 

@@ -3,7 +3,7 @@
 //! Invariant: each waits for a revision, a removal or an adoption, and only for a limited time.
 
 use super::outcome::Outcome;
-use crate::cluster::messages::Asked;
+use crate::cluster::messages::ClientRequest;
 use crate::cluster::{Assignment, Phase};
 use crate::coordinator::catalog::Catalog;
 use crate::coordinator::context::Context;
@@ -23,7 +23,7 @@ pub(super) struct AwaitedAnswers {
 
 #[derive(Debug)]
 struct Awaited {
-    asked: Asked,
+    asked: ClientRequest,
     outcome: Outcome,
     until: Now,
 }
@@ -32,7 +32,7 @@ impl AwaitedAnswers {
     /// Lets a request wait if its outcome needs that, and concludes it otherwise.
     pub(super) fn add(
         &mut self,
-        asked: Asked,
+        asked: ClientRequest,
         outcome: Outcome,
         requests: &mut WaitingRequests,
         context: &mut Context,

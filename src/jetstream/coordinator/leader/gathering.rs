@@ -6,7 +6,7 @@
 use super::round::leader_subject;
 use crate::api::{self, AccountInfo, AccountStats, Call, List, Page, Server, Tier};
 use crate::catalog::reservation;
-use crate::cluster::messages::{self, Asked, Figures, ToReplica};
+use crate::cluster::messages::{self, ClientRequest, StreamUsage, ToReplica};
 use crate::cluster::{Assignment, subjects};
 use crate::config::{AccountLimits, Storage};
 use crate::coordinator::catalog::Catalog;
@@ -29,7 +29,7 @@ pub(crate) struct Gatherings {
 /// A request that waits for the leaders of some streams.
 #[derive(Debug, Default)]
 pub(super) struct Gathering {
-    asked: Asked,
+    asked: ClientRequest,
     /// `None`: the request is about the account.
     page: Option<Page>,
     streams: Vec<Arc<Assignment>>,
@@ -71,7 +71,7 @@ impl Gatherings {
     /// Asks the streams of a gathering.
     pub(super) fn begin(
         &mut self,
-        asked: Asked,
+        asked: ClientRequest,
         mut gathering: Gathering,
         context: &mut Context,
         network: &mut dyn Network,
@@ -108,7 +108,7 @@ impl Gatherings {
     pub(crate) fn handle_surveyed(
         &mut self,
         number: u64,
-        figures: Figures,
+        figures: StreamUsage,
         info: Option<Value>,
         usage: &mut Usage,
     ) {
@@ -185,7 +185,7 @@ impl Gatherings {
 
 /// A plain limit counts the bytes of each replica, and a tier those of one.
 fn account_stats(
-    asked: &Asked,
+    asked: &ClientRequest,
     catalog: &Catalog,
     usage: &Usage,
     server: &Server,

@@ -53,7 +53,7 @@ use super::requests::WaitingRequests;
 use super::setup::Network;
 use crate::advisory::ClusterEvent;
 use crate::api::{Call, Kind};
-use crate::cluster::messages::Asked;
+use crate::cluster::messages::ClientRequest;
 use crate::errors;
 use crate::json::Time;
 use awaited::AwaitedAnswers;
@@ -83,7 +83,7 @@ struct Round {
     /// The index of its entry, or else the number of its read.
     index: u64,
     read: u64,
-    outcomes: Vec<(Asked, Outcome)>,
+    outcomes: Vec<(ClientRequest, Outcome)>,
 }
 
 const REQUESTS_A_ROUND: usize = 32;

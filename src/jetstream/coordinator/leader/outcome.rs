@@ -1,7 +1,7 @@
 //! The decision about one request, and how its client hears of it. *Control path.*
 
 use super::gathering::Gathering;
-use crate::cluster::messages::Asked;
+use crate::cluster::messages::ClientRequest;
 use crate::coordinator::context::Context;
 use crate::coordinator::requests::WaitingRequests;
 use crate::errors::{self, ApiError};
@@ -32,7 +32,7 @@ impl Outcome {
     /// Answers a request whose wait is over, or passes it on to the server that answers it.
     pub(super) fn conclude(
         self,
-        mut asked: Asked,
+        mut asked: ClientRequest,
         requests: &mut WaitingRequests,
         context: &mut Context,
     ) {

@@ -3,7 +3,7 @@
 //! Invariant: the servers that it chooses are in one cluster.
 
 use crate::catalog::reservation;
-use crate::cluster::place_of;
+use crate::cluster::storage_index;
 use crate::config::StreamConfig;
 use crate::coordinator::catalog::Load;
 use crate::errors::{ApiError, CLUSTER_NO_PEERS};
@@ -65,7 +65,7 @@ impl Candidate<'_> {
     }
 
     fn free(&self, config: &StreamConfig) -> u64 {
-        let kind = place_of(config.storage);
+        let kind = storage_index(config.storage);
         self.capacity[kind].saturating_sub(self.load.reserved[kind])
     }
 

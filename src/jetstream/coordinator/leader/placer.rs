@@ -5,7 +5,7 @@
 
 use super::placement::{self, Candidate, Rules, unmet_tags};
 use crate::catalog::{read, reservation};
-use crate::cluster::{Assignment, Phase, place_of};
+use crate::cluster::{Assignment, Phase, storage_index};
 use crate::config::{Storage, StreamConfig};
 use crate::coordinator::catalog::Catalog;
 use crate::coordinator::context::Context;
@@ -133,7 +133,7 @@ impl Placer<'_> {
         let (all, mut kept) = (self.candidates(&[]), old.wanted.clone());
         let (more, kind) = (
             reservation(config).saturating_sub(reservation(&old.config)),
-            place_of(config.storage),
+            storage_index(config.storage),
         );
         let is_short = |it: &Candidate<'_>| {
             more > 0

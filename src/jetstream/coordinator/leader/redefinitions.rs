@@ -2,7 +2,7 @@
 //!
 //! Invariant: `bytes` is the sum over the waiting messages.
 
-use crate::cluster::messages::Redefined;
+use crate::cluster::messages::DefinitionChanges;
 use crate::coordinator::catalog::{Catalog, Draft};
 use crate::coordinator::definitions;
 use crate::coordinator::outbox::Outbox;
@@ -12,7 +12,7 @@ use trunkline_consensus::Peer;
 /// The catalog's leader keeps the last message of each stream here until it commits the changes.
 #[derive(Debug, Default)]
 pub(crate) struct Redefinitions {
-    waiting: BTreeMap<u64, (Peer, Redefined)>,
+    waiting: BTreeMap<u64, (Peer, DefinitionChanges)>,
     bytes: usize,
 }
 
@@ -24,7 +24,7 @@ const CATALOG_BYTES_MAX: u64 = 256 << 20;
 const REMOVALS_A_ROUND: usize = 1024;
 
 impl Redefinitions {
-    pub(crate) fn handle_changes(&mut self, from: Peer, redefined: Redefined) {
+    pub(crate) fn handle_changes(&mut self, from: Peer, redefined: DefinitionChanges) {
         if self.bytes < WAITING_BYTES_MAX {
             self.bytes += redefined.bytes();
             let earlier = self.waiting.insert(redefined.number, (from, redefined));

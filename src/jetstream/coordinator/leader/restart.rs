@@ -5,7 +5,7 @@
 //! known to have every committed entry.
 
 use crate::cluster::Assignment;
-use crate::cluster::messages::Standing;
+use crate::cluster::messages::ReplicaStatus;
 use crate::config::Storage;
 use std::collections::BTreeMap;
 use trunkline_consensus::{Members, Peer, majority};
@@ -30,8 +30,8 @@ pub(super) enum Step {
 }
 
 /// `heard` has the replicas that know no leader.
-pub(super) fn judge(stream: &Assignment, heard: &BTreeMap<Peer, Standing>) -> Verdict {
-    let rank = |it: &Standing| {
+pub(super) fn judge(stream: &Assignment, heard: &BTreeMap<Peer, ReplicaStatus>) -> Verdict {
+    let rank = |it: &ReplicaStatus| {
         (
             it.applied > 0,
             it.group,
@@ -43,7 +43,7 @@ pub(super) fn judge(stream: &Assignment, heard: &BTreeMap<Peer, Standing>) -> Ve
         return Verdict::Wait;
     };
     let of_group = || heard.values().filter(|it| it.group == newest.group);
-    let is_voter = |it: &&Standing| it.log.is_some_and(|(id, _)| newest.members.is_voter(id));
+    let is_voter = |it: &&ReplicaStatus| it.log.is_some_and(|(id, _)| newest.members.is_voter(id));
     let voters = match newest.members.0.is_empty() {
         true => stream.voters.len(),
         false => newest.members.voters().count(),
@@ -62,7 +62,7 @@ pub(super) fn judge(stream: &Assignment, heard: &BTreeMap<Peer, Standing>) -> Ve
         return Verdict::Wait;
     }
     let able = heard.iter().filter(|(_, it)| it.can_found);
-    let as_new = |it: &Standing| {
+    let as_new = |it: &ReplicaStatus| {
         (rank(it).0, rank(it).1, rank(it).2) == (rank(newest).0, rank(newest).1, rank(newest).2)
     };
     let best = able.max_by_key(|(_, it)| (as_new(it) && it.is_whole, rank(it)));
@@ -88,12 +88,12 @@ pub(super) fn judge(stream: &Assignment, heard: &BTreeMap<Peer, Standing>) -> Ve
 /// replicas tell after that decides. `may_return`: a server is worth waiting for.
 pub(super) fn without_absent(
     stream: &Assignment,
-    heard: &BTreeMap<Peer, Standing>,
+    heard: &BTreeMap<Peer, ReplicaStatus>,
     may_return: impl Fn(Peer) -> bool,
 ) -> Option<Step> {
     let group = stream.closed_group.unwrap_or(stream.group);
     let of_group = || heard.iter().filter(|(_, it)| it.group == group);
-    let last = |it: &Standing| it.log.map(|(_, last)| last);
+    let last = |it: &ReplicaStatus| it.log.map(|(_, last)| last);
     let (founder, newest) = of_group().max_by_key(|(_, it)| (last(it), it.is_whole, it.applied))?;
     // A log that is cut or old may know too few voters.
     let is_recent = last(newest).is_some_and(|(_, index)| index >= stream.committed);

@@ -5,7 +5,7 @@
 
 use super::restart::{self, Step, Verdict};
 use super::round::RoundContext;
-use crate::cluster::messages::Standing;
+use crate::cluster::messages::ReplicaStatus;
 use crate::cluster::{Assignment, Phase};
 use crate::coordinator::catalog::Draft;
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use trunkline_consensus::Peer;
 #[derive(Debug, Default)]
 pub(super) struct ReplicaStatuses {
     /// By the number of the stream, each with the time at which it came.
-    streams: BTreeMap<u64, BTreeMap<Peer, (Standing, Now)>>,
+    streams: BTreeMap<u64, BTreeMap<Peer, (ReplicaStatus, Now)>>,
 }
 
 /// A replica without a leader repeats its status each second.
@@ -46,7 +46,7 @@ impl ReplicaStatuses {
     pub(super) fn handle_status(
         &mut self,
         from: Peer,
-        status: Standing,
+        status: ReplicaStatus,
         round: &mut RoundContext<'_>,
         draft: &Draft,
     ) -> Option<Assignment> {
@@ -58,7 +58,7 @@ impl ReplicaStatuses {
         let all = self.streams.entry(stream.number).or_default();
         all.insert(from, (status, round.context.time.now));
         let heard = all.iter().filter(|(_, (it, _))| it.knows == knows);
-        let heard: BTreeMap<Peer, Standing> =
+        let heard: BTreeMap<Peer, ReplicaStatus> =
             heard.map(|(peer, (it, _))| (*peer, it.clone())).collect();
         let (name, account) = (stream.name(), &stream.account);
         let step = match restart::judge(&stream, &heard) {

@@ -2,7 +2,7 @@
 
 use super::placement::{Candidate, Rules, choose};
 use super::restart::{Step, Verdict, judge, without_absent};
-use crate::cluster::messages::{Report, Standing};
+use crate::cluster::messages::{LeaderReport, ReplicaStatus};
 use crate::cluster::{Assignment, Phase};
 use crate::config::{Placement, Storage, StreamConfig};
 use crate::coordinator::catalog::Load;
@@ -192,37 +192,37 @@ fn ready(servers: &[u64]) -> Assignment {
 }
 
 /// A voter among the servers 1 to 3, with the term and the index of its last entry.
-fn whole(server: u64, last: (u64, u64)) -> (Peer, Standing) {
+fn whole(server: u64, last: (u64, u64)) -> (Peer, ReplicaStatus) {
     let id_on = |server: u64| 2 * server + 1;
     let voter = |server| Member {
         id: id_on(server),
         peer: Peer(server),
         is_voter: true,
     };
-    let standing = Standing {
+    let standing = ReplicaStatus {
         group: 1,
         applied: 5,
         log: Some((id_on(server), last)),
         members: Members([1, 2, 3].map(voter).into()),
         is_whole: true,
         can_found: true,
-        ..Standing::default()
+        ..ReplicaStatus::default()
     };
     (Peer(server), standing)
 }
 
 /// Its stream is damaged, and its Raft log is not.
-fn damaged(server: u64, last: (u64, u64)) -> (Peer, Standing) {
+fn damaged(server: u64, last: (u64, u64)) -> (Peer, ReplicaStatus) {
     let (peer, mut standing) = whole(server, last);
     standing.is_whole = false;
     (peer, standing)
 }
 
-fn wiped(server: u64) -> (Peer, Standing) {
-    let standing = Standing {
+fn wiped(server: u64) -> (Peer, ReplicaStatus) {
+    let standing = ReplicaStatus {
         group: 1,
         can_found: true,
-        ..Standing::default()
+        ..ReplicaStatus::default()
     };
     (Peer(server), standing)
 }
@@ -231,7 +231,7 @@ fn wiped(server: u64) -> (Peer, Standing) {
 fn a_group_begins_anew_only_where_nothing_is_lost() {
     use Verdict::{Found, NeedsOperator, Wait};
     #[track_caller]
-    fn case(wanted: Verdict, heard: &[(Peer, Standing)], change: fn(&mut Assignment)) {
+    fn case(wanted: Verdict, heard: &[(Peer, ReplicaStatus)], change: fn(&mut Assignment)) {
         let mut stream = ready(&[1, 2, 3]);
         change(&mut stream);
         assert_eq!(judge(&stream, &heard.iter().cloned().collect()), wanted);
@@ -301,7 +301,7 @@ fn the_server_of_a_stand_in_is_not_awaited() {
 fn one_of_two_voters_goes_on_with_a_majority_of_the_wanted_servers() {
     /// The servers 1 and 2 vote, and 1 is gone.
     #[track_caller]
-    fn case(wanted: Option<Step>, change: fn(&mut Assignment, &mut Standing)) {
+    fn case(wanted: Option<Step>, change: fn(&mut Assignment, &mut ReplicaStatus)) {
         let (mut stream, (second, mut voter)) = (ready(&[1, 2, 3]), whole(2, (2, 9)));
         voter.members.0.truncate(2);
         voter.last_members = Some(voter.members.clone());
@@ -328,14 +328,14 @@ fn one_of_two_voters_goes_on_with_a_majority_of_the_wanted_servers() {
 }
 
 /// The leader has done all that the assignment says.
-fn done(stream: &Assignment) -> Report {
-    Report {
+fn done(stream: &Assignment) -> LeaderReport {
+    LeaderReport {
         group: stream.group,
         revision: stream.revision,
         voters: stream.wanted.clone(),
         is_established: true,
         is_done: true,
-        ..Report::default()
+        ..LeaderReport::default()
     }
 }
 
@@ -360,7 +360,7 @@ fn a_move_keeps_the_old_servers_until_the_leader_is_done() {
     };
     assert_eq!(moving, wanted);
 
-    let halfway = Report {
+    let halfway = LeaderReport {
         is_done: false,
         voters: peers(&[2, 3, 4]),
         ..done(&moving)
@@ -386,7 +386,7 @@ fn the_only_replica_founds_the_group_of_a_stream_that_grows() {
 fn a_report_changes_the_phase_only_if_it_is_current() {
     use Phase::{Creating, Deleted, Ready, Restarting};
     #[track_caller]
-    fn case(phase: Phase, wanted: Option<Phase>, change: fn(&mut Report)) {
+    fn case(phase: Phase, wanted: Option<Phase>, change: fn(&mut LeaderReport)) {
         let stream = Assignment {
             phase,
             is_forced: true,
@@ -398,7 +398,7 @@ fn a_report_changes_the_phase_only_if_it_is_current() {
         assert_eq!(after.as_ref().map(|it| it.phase), wanted);
         assert!(after.is_none_or(|it| it.phase != Ready || !it.is_forced));
     }
-    let refuse = |it: &mut Report| it.refusal = Some(CLUSTER_NOT_AVAILABLE);
+    let refuse = |it: &mut LeaderReport| it.refusal = Some(CLUSTER_NOT_AVAILABLE);
     for phase in [Creating, Restarting] {
         case(phase, Some(Ready), |_| {});
         case(phase, None, |it| it.is_established = false);

@@ -9,7 +9,7 @@ use super::redefinitions::Redefinitions;
 use super::round::{CHANGES_A_ROUND, RoundContext};
 use super::statuses::ReplicaStatuses;
 use super::{adoption, servers};
-use crate::cluster::messages::Note;
+use crate::cluster::messages::StatusUpdate;
 use crate::cluster::{Assignment, Phase};
 use crate::coordinator::catalog::Draft;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use trunkline_consensus::Peer;
 
 #[derive(Debug)]
 pub(crate) struct Upkeep {
-    updates: Vec<(Peer, Note)>,
+    updates: Vec<(Peer, StatusUpdate)>,
     pub(super) offers: Offers,
     pub(super) statuses: ReplicaStatuses,
     pub(crate) redefinitions: Redefinitions,
@@ -45,7 +45,7 @@ impl Upkeep {
         }
     }
 
-    pub(crate) fn handle_updates(&mut self, from: Peer, updates: Vec<Note>) {
+    pub(crate) fn handle_updates(&mut self, from: Peer, updates: Vec<StatusUpdate>) {
         if self.updates.len() < UPDATES_MAX {
             self.updates
                 .extend(updates.into_iter().map(|update| (from, update)));
@@ -88,13 +88,13 @@ impl Upkeep {
     fn draft_update(
         &mut self,
         from: Peer,
-        update: Note,
+        update: StatusUpdate,
         awaited: &mut AwaitedAnswers,
         round: &mut RoundContext<'_>,
         draft: &mut Draft,
     ) {
         let new = match update {
-            Note::Report(report) => {
+            StatusUpdate::Report(report) => {
                 let new = round
                     .drafted(report.number, draft)
                     .and_then(|it| it.after(&report));
@@ -104,7 +104,7 @@ impl Upkeep {
                 }
                 new
             }
-            Note::Gone(number) => {
+            StatusUpdate::Gone(number) => {
                 let stream = round.drafted(number, draft);
                 stream
                     .filter(|it| it.holders.contains(&from) && !it.is_active_on(from))
@@ -121,7 +121,7 @@ impl Upkeep {
                         }
                     })
             }
-            Note::Decline(number) => {
+            StatusUpdate::Decline(number) => {
                 let record = draft
                     .servers
                     .get(&from)
@@ -134,8 +134,10 @@ impl Upkeep {
                 }
                 None
             }
-            Note::Standing(status) => self.statuses.handle_status(from, status, round, draft),
-            Note::Adopt(stream) => {
+            StatusUpdate::Replica(status) => {
+                self.statuses.handle_status(from, status, round, draft)
+            }
+            StatusUpdate::Adopt(stream) => {
                 adoption::handle_offer(from, *stream, &mut self.offers, awaited, round, draft)
             }
         };

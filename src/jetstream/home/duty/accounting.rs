@@ -4,8 +4,8 @@
 //! limit counts each replica, and a tier counts one replica of its own streams.
 
 use super::Duty;
-use crate::cluster::messages::{Figures, News, Tally};
-use crate::cluster::place_of;
+use crate::cluster::messages::{BytesByTier, HostEvent, StreamUsage};
+use crate::cluster::storage_index;
 use crate::config::{AccountLimits, Storage, StreamConfig};
 use crate::home::StreamId;
 use crate::home::host::Host;
@@ -15,8 +15,8 @@ use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(super) struct Accounts {
-    pub(super) elsewhere: Tally,
-    led: Tally,
+    pub(super) elsewhere: BytesByTier,
+    led: BytesByTier,
     /// The streams whose figures the coordinator does not know, and when it is told.
     untold: BTreeSet<StreamId>,
     tell_at: Option<Now>,
@@ -62,7 +62,11 @@ impl super::Clustered {
         let Some(max) = StreamConfig::limit(max) else {
             return u64::MAX;
         };
-        let (own, kind, accounts) = (tier_of(config), place_of(config.storage), &self.accounts);
+        let (own, kind, accounts) = (
+            tier_of(config),
+            storage_index(config.storage),
+            &self.accounts,
+        );
         let used =
             |tier: usize| accounts.elsewhere[tier][kind].saturating_add(accounts.led[tier][kind]);
         if limits.is_tier {
@@ -87,7 +91,7 @@ impl Host {
         let (slot, now) = (&self.streams[key], self.responder.time.now);
         let counted = slot.held().filter(|_| slot.is_serving).map(|held| Counted {
             tier: tier_of(held.stream.config()),
-            kind: place_of(held.stream.config().storage),
+            kind: storage_index(held.stream.config().storage),
             bytes: held.stream.log().bytes(),
             consumers: held.stream.consumers().len(),
         });
@@ -101,7 +105,7 @@ impl Host {
         counted.inspect(|new| accounts.led[new.tier][new.kind] += new.bytes);
         if counted.is_none() {
             duty.told = None;
-            cluster.news.push_back(News::Resigned(id.0));
+            cluster.news.push_back(HostEvent::Resigned(id.0));
         } else if before.is_none() {
             // The coordinator has counted the stream as one of another host. Until it sends a new
             // tally, these bytes would count twice, and messages within the limit would be refused.
@@ -119,10 +123,10 @@ impl Host {
         }
     }
 
-    pub(super) fn figures(&self, key: u32) -> Figures {
+    pub(super) fn figures(&self, key: u32) -> StreamUsage {
         let slot = &self.streams[key];
         let bytes = slot.held().map_or(0, |held| held.stream.log().bytes());
-        Figures {
+        StreamUsage {
             number: slot.id.0,
             bytes,
             consumers: slot.consumers(),
@@ -150,7 +154,7 @@ impl Host {
                     .duty
                     .iter_mut()
                     .for_each(|duty| duty.told = Some(figures));
-                self.clustered().news.push_back(News::Figures(figures));
+                self.clustered().news.push_back(HostEvent::Figures(figures));
             }
         }
     }

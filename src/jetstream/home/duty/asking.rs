@@ -7,7 +7,7 @@
 
 use crate::advisory::{Action, Advisory};
 use crate::api::{self, Call, Kind, Success};
-use crate::cluster::messages::{self, Asked, Blob, News, ToReplica};
+use crate::cluster::messages::{self, Base64Bytes, ClientRequest, HostEvent, ToReplica};
 use crate::cluster::{is_for_stream, stepdown, subjects};
 use crate::config::API_LEVEL;
 use crate::consumer::{Interest, Status};
@@ -31,7 +31,7 @@ use trunkline_base::clock::Now;
 #[derive(Debug, Default)]
 pub(super) struct Pending {
     /// Each with the time at which it came.
-    waiting: VecDeque<(StreamId, Box<Asked>, Now)>,
+    waiting: VecDeque<(StreamId, Box<ClientRequest>, Now)>,
     bytes: usize,
     look_at: Option<Now>,
 }
@@ -106,7 +106,7 @@ impl Host {
             Some(_) => match messages::read(message.payload) {
                 Some(ToReplica::Request(asked)) if asked.pull_of.is_some() => self.end_pull(&asked),
                 Some(ToReplica::Request(asked)) => {
-                    self.clustered().news.push_back(News::Request(asked))
+                    self.clustered().news.push_back(HostEvent::Request(asked))
                 }
                 _ => {}
             },
@@ -136,20 +136,20 @@ impl Host {
                 .responder
                 .refuse(&call, message.reply, INVALID_JSON.with(text));
         }
-        let mut asked = Box::new(Asked {
+        let mut asked = Box::new(ClientRequest {
             account: self.responder.account.to_string(),
             origin: self.roster().me,
             subject: text.to_owned(),
-            reply: Blob(message.reply.to_vec()),
-            headers: Blob(message.headers.to_vec()),
-            body: Blob(message.payload.to_vec()),
+            reply: Base64Bytes(message.reply.to_vec()),
+            headers: Base64Bytes(message.headers.to_vec()),
+            body: Base64Bytes(message.payload.to_vec()),
             audited: self.responder.audited_client(&call, message, clients),
             limits: self.limits.to_numbers(),
             counts: api::ApiCounts {
                 level: API_LEVEL,
                 ..self.responder.requests
             },
-            ..Asked::default()
+            ..ClientRequest::default()
         });
         self.responder.requests.total += u64::from(call.is_counted());
         self.responder
@@ -163,12 +163,12 @@ impl Host {
                 .messages
                 .push_back((leader, messages::write(&ToReplica::Request(asked))));
         } else {
-            cluster.news.push_back(News::Request(asked));
+            cluster.news.push_back(HostEvent::Request(asked));
         }
     }
 
     /// Gives a client the answer of a coordinator.
-    pub(super) fn pass_answer(&mut self, asked: &Asked, payload: &[u8], is_refusal: bool) {
+    pub(super) fn pass_answer(&mut self, asked: &ClientRequest, payload: &[u8], is_refusal: bool) {
         let Some(message) = asked.message() else {
             return;
         };
@@ -181,13 +181,13 @@ impl Host {
 
     /// Keeps a pull until its stream has another leader. After a status, some clients wait long.
     pub(super) fn keep_pull(&mut self, key: u32, subject: String, reply: &[u8], body: String) {
-        let asked = Asked {
+        let asked = ClientRequest {
             account: self.responder.account.to_string(),
             pull_of: Some(self.streams[key].name.clone()),
             subject,
-            reply: Blob(reply.to_vec()),
-            body: Blob(body.into_bytes()),
-            ..Asked::default()
+            reply: Base64Bytes(reply.to_vec()),
+            body: Base64Bytes(body.into_bytes()),
+            ..ClientRequest::default()
         };
         self.put_off(
             self.streams[key].id,
@@ -196,7 +196,7 @@ impl Host {
         );
     }
 
-    fn end_pull(&mut self, pull: &Asked) {
+    fn end_pull(&mut self, pull: &ClientRequest) {
         let status = Status::LeadershipChange.to_string();
         self.responder.answer(&pull.reply.0, status.as_bytes(), b"");
     }
@@ -205,10 +205,10 @@ impl Host {
     fn pass_pull(
         &mut self,
         id: StreamId,
-        mut pull: Box<Asked>,
+        mut pull: Box<ClientRequest>,
         waited: Duration,
         clients: &mut dyn Interest,
-    ) -> Option<Box<Asked>> {
+    ) -> Option<Box<ClientRequest>> {
         let leader = subjects::leader(
             self.roster().cluster,
             &pull.account,
@@ -230,7 +230,7 @@ impl Host {
         None
     }
 
-    fn refuse_asked(&mut self, asked: &Asked, error: ApiError) {
+    fn refuse_asked(&mut self, asked: &ClientRequest, error: ApiError) {
         if asked.pull_of.is_some() {
             self.end_pull(asked);
         } else if let Some(call) = Call::of(asked.subject.as_bytes()) {
@@ -238,7 +238,7 @@ impl Host {
         }
     }
 
-    fn put_off(&mut self, id: StreamId, asked: Box<Asked>, since: Now) {
+    fn put_off(&mut self, id: StreamId, asked: Box<ClientRequest>, since: Now) {
         let (now, pending) = (self.responder.time.now, &mut self.clustered().pending);
         if pending.bytes + asked.bytes() > PENDING_BYTES_MAX {
             return self.refuse_asked(&asked, STREAM_TOO_MANY_REQUESTS);
@@ -264,10 +264,10 @@ impl Host {
     fn try_asked(
         &mut self,
         id: StreamId,
-        asked: Box<Asked>,
+        asked: Box<ClientRequest>,
         since: Now,
         clients: &mut dyn Interest,
-    ) -> Option<Box<Asked>> {
+    ) -> Option<Box<ClientRequest>> {
         let waited = self.responder.time.now.since(since);
         if asked.pull_of.is_some() {
             return self.pass_pull(id, asked, waited, clients);
@@ -279,7 +279,7 @@ impl Host {
                 || asked.is_for_any_replica && call.kind == Kind::StreamInfo && slot.is_open()
         });
         let Some(key) = key else {
-            self.clustered().news.push_back(News::Request(asked));
+            self.clustered().news.push_back(HostEvent::Request(asked));
             return None;
         };
         let revised = self.streams[key]
@@ -348,7 +348,7 @@ impl Host {
             stepdown::successor(&replica.group, body, &roster, &self.responder.server, now)?
             && let Some(mut duty) = slot.duty.take()
         {
-            let news = News::StepsDown(duty.assignment.number);
+            let news = HostEvent::StepsDown(duty.assignment.number);
             self.clustered().news.push_back(news);
             self.begin_handover(key, &mut duty, next);
             self.streams[key].duty = Some(duty);

@@ -4,7 +4,7 @@ use super::{Duty, Lead, Stage};
 use crate::advisory::{Action, Advisory};
 use crate::api;
 use crate::capacity::AccountCapacity;
-use crate::cluster::messages::{Found, News, Note, Order, Report};
+use crate::cluster::messages::{FoundFiles, HostCommand, HostEvent, LeaderReport, StatusUpdate};
 use crate::cluster::{Assignment, Phase, subjects};
 use crate::config::{AccountLimits, Storage};
 use crate::consumer::Interest;
@@ -25,11 +25,11 @@ use trunkline_consensus::{Group, Identity, Members, RaftLog};
 const CREATE_EVERY: Duration = Duration::from_secs(1);
 
 impl Host {
-    pub(in crate::home) fn take_order(&mut self, order: Order, clients: &mut dyn Interest) {
+    pub(in crate::home) fn take_order(&mut self, order: HostCommand, clients: &mut dyn Interest) {
         let now = self.responder.time.now;
         let key_of = |host: &Host, number| host.by_id.get(&StreamId(number)).copied();
         match order {
-            Order::Roster(roster) => {
+            HostCommand::Roster(roster) => {
                 self.clustered().roster = roster;
                 for key in self.by_id.values().copied() {
                     if let Some(replica) = self.streams[key]
@@ -42,7 +42,7 @@ impl Host {
                     }
                 }
             }
-            Order::Assign(stream, capacity, found, mirrors) => {
+            HostCommand::Assign(stream, capacity, found, mirrors) => {
                 let number = stream.number;
                 match key_of(self, number) {
                     Some(key) => self.reassign(key, stream),
@@ -53,9 +53,9 @@ impl Host {
                     duty.mirrors = mirrors;
                 }
             }
-            Order::Definitions(number, all) => self.set_definitions(number, all),
-            Order::Definition(number, name, new) => self.set_definition(number, name, new),
-            Order::Remove(number, is_deleted) => match key_of(self, number) {
+            HostCommand::Definitions(number, all) => self.set_definitions(number, all),
+            HostCommand::Definition(number, name, new) => self.set_definition(number, name, new),
+            HostCommand::Remove(number, is_deleted) => match key_of(self, number) {
                 Some(key) => {
                     let slot = &self.streams[key];
                     if is_deleted && slot.is_serving {
@@ -71,17 +71,17 @@ impl Host {
                     self.report_removal(number);
                 }
             },
-            Order::Abandon(number) => match key_of(self, number) {
+            HostCommand::Abandon(number) => match key_of(self, number) {
                 Some(key) => self.abandon(key, clients),
                 None => drop(self.clustered().missing.remove(&number)),
             },
-            Order::HandOver(number, to) => {
+            HostCommand::HandOver(number, to) => {
                 if let Some(key) = key_of(self, number) {
                     self.hand_over_to(key, to);
                 }
             }
-            Order::Elsewhere(tally) => self.clustered().accounts.elsewhere = *tally,
-            Order::Answer(asked, payload, is_refusal) => {
+            HostCommand::Elsewhere(tally) => self.clustered().accounts.elsewhere = *tally,
+            HostCommand::Answer(asked, payload, is_refusal) => {
                 self.pass_answer(&asked, &payload, is_refusal)
             }
         }
@@ -117,13 +117,13 @@ impl Host {
         &mut self,
         stream: Arc<Assignment>,
         capacity: &Arc<AccountCapacity>,
-        found: Option<Box<Found>>,
+        found: Option<Box<FoundFiles>>,
     ) {
         // The limits of the account are counted for the whole cluster.
         self.usage.join(&AccountLimits::default(), capacity);
         // A stream of this name that is still here is about to go.
         self.by_name.remove(stream.name());
-        let Some(Found {
+        let Some(FoundFiles {
             directory,
             mut restored,
             raft_log,
@@ -181,16 +181,16 @@ impl Host {
                 }
                 if is_founder {
                     let (number, group, revision) = (stream.number, stream.group, stream.revision);
-                    let report = Report {
+                    let report = LeaderReport {
                         number,
                         group,
                         revision,
                         refusal: Some(error.clone()),
-                        ..Report::default()
+                        ..LeaderReport::default()
                     };
                     self.clustered()
                         .news
-                        .push_back(News::Note(Note::Report(report)));
+                        .push_back(HostEvent::Status(StatusUpdate::Report(report)));
                 }
                 let cluster = self.clustered();
                 cluster.missing.insert(stream.number, (stream, error));
@@ -327,7 +327,7 @@ impl Host {
     fn report_removal(&mut self, number: u64) {
         let cluster = self.clustered();
         cluster.defined.remove(&number);
-        cluster.news.push_back(News::Removed(number));
+        cluster.news.push_back(HostEvent::Removed(number));
     }
 
     fn abandon(&mut self, key: u32, clients: &mut dyn Interest) {

@@ -7,7 +7,7 @@
 //! From then on, its own log decides.
 
 use super::{Duty, NOTE_EVERY};
-use crate::cluster::messages::{Blob, News, Redefined};
+use crate::cluster::messages::{Base64Bytes, DefinitionChanges, HostEvent};
 use crate::home::StreamId;
 use crate::home::host::Host;
 use crate::stream::Role;
@@ -19,7 +19,7 @@ use trunkline_base::clock::Now;
 /// What the catalog has of the consumers of one stream.
 #[derive(Debug, Default)]
 pub(super) struct Defined {
-    known: BTreeMap<String, Blob>,
+    known: BTreeMap<String, Base64Bytes>,
     /// While the stream serves here.
     comparison: Option<Box<Comparison>>,
 }
@@ -44,7 +44,7 @@ const MESSAGE_BYTES: usize = 128 << 10;
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 impl Host {
-    pub(super) fn set_definitions(&mut self, number: u64, known: BTreeMap<String, Blob>) {
+    pub(super) fn set_definitions(&mut self, number: u64, known: BTreeMap<String, Base64Bytes>) {
         let defined = Defined {
             known,
             comparison: None,
@@ -52,7 +52,7 @@ impl Host {
         self.clustered().defined.insert(number, defined);
     }
 
-    pub(super) fn set_definition(&mut self, number: u64, name: String, new: Option<Blob>) {
+    pub(super) fn set_definition(&mut self, number: u64, name: String, new: Option<Base64Bytes>) {
         let Some(defined) = self.clustered().defined.get_mut(&number) else {
             return;
         };
@@ -117,7 +117,7 @@ impl Host {
             own.open.append(&mut own.sent);
         }
         if own.sent.is_empty() {
-            let mut message = Redefined {
+            let mut message = DefinitionChanges {
                 number,
                 group: duty.assignment.group,
                 consumers: Vec::new(),
@@ -127,7 +127,7 @@ impl Host {
                     break;
                 }
                 let name = own.take_next();
-                let new = stream.definitions().definition(&name).map(Blob);
+                let new = stream.definitions().definition(&name).map(Base64Bytes);
                 if new.as_ref() == known.get(&name)
                     || stream.definitions().is_offline_consumer(&name)
                 {
@@ -144,7 +144,7 @@ impl Host {
             } else {
                 own.unanswered_since.get_or_insert(now);
                 own.repeat_at = Some(now.after(if is_silent { SILENCE_MAX } else { NOTE_EVERY }));
-                cluster.news.push_back(News::Redefined(message));
+                cluster.news.push_back(HostEvent::Redefined(message));
             }
         }
         if has_more {

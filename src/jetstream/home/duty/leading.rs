@@ -7,7 +7,7 @@
 
 use super::{Duty, Lead, NOTE_EVERY, Stage};
 use crate::advisory::ClusterEvent;
-use crate::cluster::messages::{News, Note, Report};
+use crate::cluster::messages::{HostEvent, LeaderReport, StatusUpdate};
 use crate::cluster::replica_report::ReplicaView;
 use crate::cluster::{Assignment, Phase, subjects};
 use crate::consumer::{Interest, Status};
@@ -415,7 +415,7 @@ impl Host {
             .wanted
             .iter()
             .any(|peer| roster.is_up(*peer) && !voters.contains(peer));
-        let report = Report {
+        let report = LeaderReport {
             number: assigned.number,
             group: group.map_or(0, |group| group.identity().group),
             revision: assigned.revision,
@@ -440,7 +440,7 @@ impl Host {
             if assigned.after(&report).is_some() {
                 self.clustered()
                     .news
-                    .push_back(News::Note(Note::Report(report)));
+                    .push_back(HostEvent::Status(StatusUpdate::Report(report)));
             } else if let Some(replica) = duty.replica.as_mut().filter(|_| !is_new) {
                 replica.group.invite(&assigned.wanted);
             }
@@ -452,16 +452,16 @@ impl Host {
     fn report_failed_restore(&mut self, duty: &mut Duty, error: ApiError) -> Now {
         let (now, stream) = (self.responder.time.now, &duty.assignment);
         if duty.note_at <= now {
-            let report = Report {
+            let report = LeaderReport {
                 number: stream.number,
                 group: stream.group,
                 revision: stream.revision,
                 refusal: Some(error),
-                ..Report::default()
+                ..LeaderReport::default()
             };
             self.clustered()
                 .news
-                .push_back(News::Note(Note::Report(report)));
+                .push_back(HostEvent::Status(StatusUpdate::Report(report)));
             duty.note_at = now.after(NOTE_EVERY);
         }
         duty.note_at
@@ -496,7 +496,7 @@ impl Host {
         }
         duty.has_caught_up = true;
         let (cluster, name) = (&self.describe(duty), duty.assignment.name());
-        let news = News::Leads(duty.assignment.account.clone(), name.to_owned());
+        let news = HostEvent::Leads(duty.assignment.account.clone(), name.to_owned());
         self.clustered().news.push_back(news);
         let stream = self.streams[key].open_stream().expect("it serves");
         let consumers: Vec<String> = stream

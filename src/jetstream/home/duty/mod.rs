@@ -30,7 +30,7 @@ mod surveys;
 use super::host::Host;
 use super::interests::{InterestId, Role};
 use super::slot::{State, StreamSlot};
-use crate::cluster::messages::{Figures, News, Standing};
+use crate::cluster::messages::{HostEvent, ReplicaStatus, StreamUsage};
 use crate::cluster::{Assignment, subjects};
 use crate::consumer::Interest;
 use crate::errors::ApiError;
@@ -50,7 +50,7 @@ pub(super) struct Clustered {
     /// Empty until the coordinator has met the host.
     roster: Arc<Roster>,
     /// For the coordinator.
-    pub(super) news: VecDeque<News>,
+    pub(super) news: VecDeque<HostEvent>,
     /// Subjects of the system account, and payloads.
     pub(super) messages: VecDeque<(String, Vec<u8>)>,
     /// Streams that are placed here and have no files, each with the reason.
@@ -98,7 +98,7 @@ pub(super) struct Duty {
     surveys: VecDeque<surveys::Survey>,
     /// What the host has counted of it, and what the coordinator was told.
     counted: Option<accounting::Counted>,
-    told: Option<Figures>,
+    told: Option<StreamUsage>,
 }
 
 #[derive(Debug)]
@@ -112,7 +112,7 @@ enum Stage {
     Member,
     /// Its data is damaged, or of an earlier group. It asks to join under a new id, and keeps its
     /// files until a leader offers a copy. With what it was, and its earlier member.
-    Stale(Box<Standing>, Option<Box<Replica>>),
+    Stale(Box<ReplicaStatus>, Option<Box<Replica>>),
 }
 
 /// What a stream has done since it began to lead.

@@ -13,7 +13,7 @@
 use super::{Duty, NOTE_EVERY, Stage};
 use crate::advisory::ClusterEvent;
 use crate::cluster::Phase;
-use crate::cluster::messages::{News, Note, Standing};
+use crate::cluster::messages::{HostEvent, ReplicaStatus, StatusUpdate};
 use crate::consumer::Interest;
 use crate::home::host::Host;
 use crate::home::slot::State;
@@ -327,7 +327,7 @@ impl Host {
         }
         let mut standing = match &duty.stage {
             Stage::Stale(standing, _) => (**standing).clone(),
-            _ => Standing {
+            _ => ReplicaStatus {
                 is_whole: true,
                 ..standing_of(&replica.group)
             },
@@ -353,19 +353,19 @@ impl Host {
         }
         self.clustered()
             .news
-            .push_back(News::Note(Note::Standing(standing)));
+            .push_back(HostEvent::Status(StatusUpdate::Replica(standing)));
         duty.note_at = now.after(STANDING_AFTER);
         duty.note_at
     }
 }
 
-fn standing_of(group: &Group) -> Standing {
+fn standing_of(group: &Group) -> ReplicaStatus {
     let ((index, term), identity) = (group.last(), group.identity());
-    Standing {
+    ReplicaStatus {
         group: identity.group,
         log: Some((identity.member, (term, index))),
         members: group.members().clone(),
         last_members: group.at(index).map(|(_, members)| members),
-        ..Standing::default()
+        ..ReplicaStatus::default()
     }
 }

@@ -3,7 +3,7 @@
 //! Invariant: an answer names the leader of a group only if a majority has confirmed that leader
 //! since the question came.
 
-use crate::cluster::messages::{self, Control};
+use crate::cluster::messages::{self, ControlMessage};
 use crate::cluster::subjects;
 use crate::home::host::Host;
 use std::time::Duration;
@@ -82,7 +82,7 @@ impl Host {
     fn tell_surveyed(&mut self, key: u32, number: u64, from: Peer, names_leader: Option<bool>) {
         let info = names_leader.and_then(|names_leader| self.shown(key, names_leader));
         let info = info.and_then(|info| serde_json::to_value(info).ok());
-        let answer = Control::Surveyed(number, self.figures(key), info);
+        let answer = ControlMessage::Surveyed(number, self.figures(key), info);
         let subject = subjects::coordinator(self.roster().cluster, from);
         self.clustered()
             .messages

@@ -3,7 +3,7 @@
 use super::Decider;
 use crate::api::{self, Kind, List, NamesRequest, Page};
 use crate::catalog::{NAMES_SHOWN, STREAMS_SHOWN, read, shown_bytes};
-use crate::cluster::messages::Asked;
+use crate::cluster::messages::ClientRequest;
 use crate::cluster::{Assignment, Phase};
 use crate::coordinator::leader::gathering::Gathering;
 use crate::coordinator::leader::outcome::Outcome;
@@ -18,7 +18,7 @@ const SURVEYED_MAX: usize = 256;
 impl Decider<'_> {
     pub(super) fn plan_gathering(
         &self,
-        asked: &Asked,
+        asked: &ClientRequest,
         request: &Request<'_>,
     ) -> Result<Outcome, ApiError> {
         let all = self

@@ -22,7 +22,7 @@ use super::round::RoundContext;
 use super::statuses::ReplicaStatuses;
 use crate::api::{self, Call, Kind, Success, needs_higher_level};
 use crate::catalog::{read, read_new, reservation};
-use crate::cluster::messages::Asked;
+use crate::cluster::messages::ClientRequest;
 use crate::cluster::{Assignment, Phase, is_for_stream};
 use crate::config::{self, AccountLimits, StreamConfig};
 use crate::coordinator::catalog::Draft;
@@ -46,7 +46,7 @@ impl Decider<'_> {
     /// Decides about a request. It changes `draft` only if it succeeds.
     pub(super) fn decide(
         &mut self,
-        asked: &Asked,
+        asked: &ClientRequest,
         draft: &mut Draft,
         network: &mut dyn Network,
     ) -> Result<Outcome, ApiError> {
@@ -121,7 +121,7 @@ impl Decider<'_> {
 
     fn create(
         &mut self,
-        asked: &Asked,
+        asked: &ClientRequest,
         request: &Request<'_>,
         limits: &AccountLimits,
         draft: &mut Draft,
@@ -172,7 +172,7 @@ impl Decider<'_> {
 
     fn update(
         &mut self,
-        asked: &Asked,
+        asked: &ClientRequest,
         request: &Request<'_>,
         limits: &AccountLimits,
         draft: &mut Draft,

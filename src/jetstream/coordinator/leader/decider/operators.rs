@@ -5,7 +5,7 @@ use super::Decider;
 use crate::advisory::ClusterEvent;
 use crate::api::{self, StreamInfo, Success};
 use crate::catalog::read;
-use crate::cluster::messages::Asked;
+use crate::cluster::messages::ClientRequest;
 use crate::cluster::stepdown::successor;
 use crate::cluster::{Assignment, Phase};
 use crate::coordinator::catalog::{Draft, ServerRecord};
@@ -19,7 +19,7 @@ use trunkline_base::log::Level;
 impl Decider<'_> {
     pub(super) fn decide_for_operator(
         &mut self,
-        asked: &Asked,
+        asked: &ClientRequest,
         draft: &mut Draft,
         network: &mut dyn Network,
     ) -> Result<Outcome, ApiError> {
