@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::file_work::FileDone;
-use trunkline_jetstream::home::StreamId;
+use trunkline_jetstream::ids::LogId;
 use trunkline_log::{DiskSpace, FileError, FileOp, Work};
 use trunkline_os::logger::Logger;
 use trunkline_os::ownership;
@@ -33,8 +33,8 @@ pub(super) struct Disk {
 #[derive(Debug)]
 pub(super) struct Job {
     pub(super) shard: ShardId,
-    pub(super) home: ConnectionId,
-    pub(super) stream: StreamId,
+    pub(super) session: ConnectionId,
+    pub(super) log: LogId,
     pub(super) orders: Vec<FileOp>,
 }
 
@@ -85,8 +85,8 @@ impl Job {
             disk.reserve.note_work(&directory, is_large);
         }
         let done = |(ticket, result)| FileDone {
-            home: self.home,
-            stream: self.stream,
+            session: self.session,
+            log: self.log,
             ticket,
             result,
         };
@@ -101,8 +101,8 @@ impl Job {
         disk.figures.faults.note(directory, None);
         disk.reserve.note_work(directory, self.allocates());
         results.extend(self.orders.iter().map(|order| FileDone {
-            home: self.home,
-            stream: self.stream,
+            session: self.session,
+            log: self.log,
             ticket: order.ticket,
             result: Ok(Bytes::new()),
         }));

@@ -1,8 +1,8 @@
 //! The directories of `$RAFT` in the store of a cluster: the catalog, and the Raft logs. *At the
 //! start.*
 //!
-//! Each is a log of states without a stream's configuration, and is always read in full. The Raft
-//! log of the directory with the number N has the number `!N`.
+//! Each is a log of states without a stream's configuration, and is always read in full. [`LogId`] says
+//! which log a directory has.
 
 use super::directory::{Found, StoreDirectory};
 use super::names;
@@ -10,12 +10,10 @@ use super::recovery::{self, Recovered};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::log::{Level, Record};
-use trunkline_jetstream::home::{Outage, Restored, Unopened};
+use trunkline_jetstream::ids::{LogId, StreamId};
+use trunkline_jetstream::restored::{Outage, Restored, Unopened};
 use trunkline_log::{Opening, StreamDirectory};
 use trunkline_os::logger::Logger;
-
-/// The number of the catalog's directory.
-pub(super) const CATALOG: u64 = 1;
 
 /// Removes the Raft logs whose streams have no directory, and returns the other logs.
 ///
@@ -26,9 +24,9 @@ pub(super) fn without_orphans(
     logs: Vec<Found>,
     streams: &[Recovered],
 ) -> Result<Vec<Found>, String> {
-    let numbers = streams.iter().map(|one| !one.directory.number);
-    let needed: BTreeSet<u64> = numbers.chain([CATALOG, !CATALOG]).collect();
-    let is_needed = |log: &Found| needed.contains(&log.directory.number);
+    let ids = streams.iter().map(|one| StreamId(one.directory.number));
+    let needed: BTreeSet<StreamId> = ids.chain([StreamId::CATALOG]).collect();
+    let is_needed = |log: &Found| needed.contains(&LogId::of_directory(&log.directory).stream());
     let (kept, orphans): (Vec<_>, Vec<_>) = logs.into_iter().partition(is_needed);
     for orphan in orphans {
         let path = store.of(&orphan.directory);
@@ -45,7 +43,7 @@ pub(super) fn as_shown(store: &StoreDirectory, directory: &StreamDirectory) -> S
         return directory.clone();
     }
     let name = names::of_stream(&StreamDirectory {
-        number: !directory.number,
+        number: LogId::of_directory(directory).stream().0,
         ..directory.clone()
     });
     let accounts = std::fs::read_dir(store.path())

@@ -25,22 +25,21 @@ use super::raft_logs;
 use super::removal::{SET_ASIDE, remove_remains, set_aside};
 use super::work::{self, Syncs};
 use std::fs::{self, File};
-use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 use trunkline_base::log::{Level, Record};
 use trunkline_base::rng::Rng;
 use trunkline_jetstream::catalog::Entry;
-use trunkline_jetstream::home::{Outage, Restored, Unopened, superseded};
+use trunkline_jetstream::home::superseded;
+use trunkline_jetstream::restored::{Outage, Restored, Unopened};
 use trunkline_jetstream::stream::Resting;
 use trunkline_log::{
     Checkpoint, FileNumber, Fit, Opened, Opening, Report, SMALL_LOG_BYTES, Step, StreamDirectory,
 };
 use trunkline_os::logger::Logger;
-use trunkline_os::ownership;
-use trunkline_os::progress;
+use trunkline_os::{ownership, progress};
 
 /// A stream of the store. If its log could not be opened, its files stay as they are.
 #[derive(Debug)]

@@ -177,8 +177,8 @@ impl StoreWorkers {
     /// Queues the work of a home. Linked work begins when the last part of it is there.
     pub fn submit(&mut self, shard: ShardId, work: FileWork) {
         let FileWork {
-            home,
-            stream,
+            session,
+            log,
             order,
         } = work;
         let is_last = !order.is_linked;
@@ -186,8 +186,8 @@ impl StoreWorkers {
         if is_last {
             self.threads.shared.add(Job {
                 shard,
-                home,
-                stream,
+                session,
+                log,
                 orders: std::mem::take(&mut self.linked),
             });
         }
@@ -314,10 +314,11 @@ mod tests {
     use trunkline_base::ids::{ConnectionId, Slot};
     use trunkline_base::subject::Subject;
     use trunkline_configuration::config::Options;
-    use trunkline_jetstream::home::{Restored, StreamId};
+    use trunkline_jetstream::ids::{LogId, StreamId};
+    use trunkline_jetstream::restored::Restored;
     use trunkline_log::{Log, Lookup, NewMessage, StreamDirectory};
 
-    const HOME: ConnectionId = ConnectionId {
+    const SESSION: ConnectionId = ConnectionId {
         slot: Slot(3),
         reuse: 0,
     };
@@ -375,7 +376,10 @@ mod tests {
                 }
                 for done in self.done.recv().expect("a result") {
                     awaited -= 1;
-                    assert_eq!((done.home, done.stream), (HOME, StreamId(7)));
+                    assert_eq!(
+                        (done.session, done.log),
+                        (SESSION, LogId::Stream(StreamId(7)))
+                    );
                     log.completed(done.ticket, done.result);
                 }
             }
@@ -383,10 +387,10 @@ mod tests {
 
         fn submit(&mut self, orders: Vec<FileOp>) {
             for order in orders {
-                let (home, stream) = (HOME, StreamId(7));
+                let (session, log) = (SESSION, LogId::Stream(StreamId(7)));
                 let work = FileWork {
-                    home,
-                    stream,
+                    session,
+                    log,
                     order,
                 };
                 self.workers.submit(ShardId(1), work);

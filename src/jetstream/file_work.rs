@@ -1,6 +1,6 @@
 //! File operations on their way between a shard and the threads of the disk.
 
-use crate::home::StreamId;
+use crate::ids::LogId;
 use trunkline_base::ids::ConnectionId;
 use trunkline_log::{FileOp, FileResult, Ticket};
 
@@ -8,16 +8,16 @@ use trunkline_log::{FileOp, FileResult, Ticket};
 #[derive(Debug)]
 pub struct FileWork {
     /// The session that wants it. It gets the result.
-    pub home: ConnectionId,
-    pub stream: StreamId,
+    pub session: ConnectionId,
+    pub log: LogId,
     pub order: FileOp,
 }
 
 /// The result of a [`FileWork`].
 #[derive(Debug)]
 pub struct FileDone {
-    pub home: ConnectionId,
-    pub stream: StreamId,
+    pub session: ConnectionId,
+    pub log: LogId,
     pub ticket: Ticket,
     pub result: FileResult,
 }

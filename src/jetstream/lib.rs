@@ -18,6 +18,9 @@
 //! | `advisory` | what the server tells of streams and consumers |
 //! | `api` | requests and answers, as types |
 //! | `config` | configurations of streams: defaults, checks, updates |
+//! | `restored` | the streams that a start finds in the store |
+//! | `interest` | subscriptions that begin or end |
+//! | `ids` | the numbers of streams and of their logs |
 //! | `file_work` | file operations between a shard and the threads of the disk |
 //! | `json` | JSON by Go's rules |
 //! | `errors` | codes and texts |
@@ -39,9 +42,12 @@ pub mod coordinator;
 pub mod errors;
 pub mod file_work;
 pub mod home;
+pub mod ids;
+pub mod interest;
 pub mod json;
 pub mod patterns;
 pub mod portable;
+pub mod restored;
 pub mod schedule;
 pub mod stream;
 

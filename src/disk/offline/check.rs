@@ -7,13 +7,13 @@
 use crate::directory::{CHECKPOINT, Found, Listed, StoreDirectory};
 use crate::journal::Replay;
 use crate::layers::sweep;
-use crate::raft_logs::CATALOG;
 use bytes::Bytes;
 use std::io;
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 use trunkline_configuration::config::StoreKeys;
+use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_jetstream::stream::{has_open_damage, is_readable};
 use trunkline_log::{
     Checkpoint, Doubt, FileError, FileNumber, FileOp, FileResult, LogState, Opened, Opening,
@@ -62,14 +62,13 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
     for found in streams {
         let (account, stream) = (&found.directory.account, &found.directory.stream);
         let is_internal = store.is_internal(&found.directory);
-        let name = match found.directory.number {
+        let name = match LogId::of_directory(&found.directory) {
             _ if !is_internal => format!("Stream {stream:?} of account {account:?}"),
-            CATALOG => "The catalog".to_owned(),
-            number if number == !CATALOG => "The Raft log of the catalog".to_owned(),
-            number => format!(
-                "The Raft log of the stream with the number {:016x}",
-                !number
-            ),
+            LogId::Stream(_) => "The catalog".to_owned(),
+            LogId::Raft(StreamId::CATALOG) => "The Raft log of the catalog".to_owned(),
+            LogId::Raft(StreamId(number)) => {
+                format!("The Raft log of the stream with the number {number:016x}")
+            }
         };
         let path = store.of(&found.directory);
         let Checked {

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
 use trunkline_jetstream::cluster::detach::{self, Detached};
+use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_log::{FileNumber, Log, Opened, Opening};
 use trunkline_os::logger::Logger;
 use trunkline_os::ownership;
@@ -63,14 +64,16 @@ fn detach_all(
     let is_internal = |found: &Found| store.is_internal(&found.directory);
     let (logs, mut streams): (Vec<_>, Vec<_>) = listed.streams.into_iter().partition(is_internal);
     let paths: Vec<_> = logs.iter().map(|log| store.of(&log.directory)).collect();
-    let logs = logs.into_iter().map(|log| (!log.directory.number, log));
-    let mut logs: BTreeMap<u64, Found> = logs.collect();
+    let logs = logs
+        .into_iter()
+        .map(|log| (LogId::of_directory(&log.directory), log));
+    let mut logs: BTreeMap<LogId, Found> = logs.collect();
     streams.sort_by_cached_key(|found| store.of(&found.directory));
     let mut is_whole = true;
     for found in streams {
         let (account, stream) = (&found.directory.account, &found.directory.stream);
         let name = format!("Stream {stream:?} of account {account:?}");
-        let raft_log = logs.remove(&found.directory.number);
+        let raft_log = logs.remove(&LogId::Raft(StreamId(found.directory.number)));
         let (is_good, outcome) = detach_stream(store, found, raft_log, logger)?;
         is_whole &= is_good;
         say(&format!("{name}: {outcome}"));

@@ -4,7 +4,7 @@
 //! So an account with one stream uses one shard, and a shard without streams has no host. The place
 //! is not stored: each start chooses anew, and a stream may move later because of its load.
 
-use crate::home::StreamId;
+use crate::ids::StreamId;
 use std::collections::BTreeMap;
 use trunkline_base::ids::ShardId;
 

@@ -7,7 +7,7 @@ use super::Assignment;
 use crate::api::ApiCounts;
 use crate::capacity::AccountCapacity;
 use crate::errors::ApiError;
-use crate::home::Restored;
+use crate::restored::Restored;
 use crate::stream::Publication;
 use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -163,6 +163,10 @@ pub struct ToCoordinator {
     pub shard: ShardId,
     pub(crate) news: HostEvent,
 }
+
+/// A command of the coordinator for a host on its server.
+#[derive(Debug)]
+pub struct FromCoordinator(pub(crate) HostCommand);
 
 #[derive(Debug)]
 pub(crate) enum HostEvent {

@@ -26,7 +26,7 @@ pub(crate) mod stepdown;
 pub(crate) mod subjects;
 
 pub(crate) use assignment::{Assignment, Phase};
-pub use messages::ToCoordinator;
+pub use messages::{FromCoordinator, ToCoordinator};
 pub use subjects::PREFIX;
 
 use crate::api::{Call, Place};

@@ -1,8 +1,7 @@
 //! This server's replica of the catalog: the committed states, and its member of their Raft group.
 //! *Control path.*
 //!
-//! The catalog's log is in the directory with the number [`CATALOG`], and its Raft log in the one
-//! with the bits of that number inverted.
+//! The catalog's log and its Raft log are stored like those of a stream, [`StreamId::CATALOG`].
 
 use super::catalog::Catalog;
 use super::context::Context;
@@ -11,7 +10,7 @@ use crate::api;
 use crate::cluster::replica_report::ReplicaView;
 use crate::cluster::report::{CatalogReport, ServerReport};
 use crate::cluster::subjects;
-use crate::home::StreamId;
+use crate::ids::{LogId, StreamId};
 use crate::json::Time;
 use crate::stream::Rest;
 use std::sync::Arc;
@@ -29,7 +28,7 @@ pub(super) struct CatalogReplica {
 }
 
 /// The number of the catalog's directory.
-pub(super) const CATALOG: u64 = 1;
+pub(super) const CATALOG: u64 = StreamId::CATALOG.0;
 pub(super) const CATALOG_NAME: &str = "catalog";
 /// The name under which the API and the monitor show the catalog's group.
 const GROUP_NAME: &str = "_meta_";
@@ -86,9 +85,9 @@ impl CatalogReplica {
 
     pub(super) fn remove_files(mut self, removals: &mut Removals) {
         if let Some(raft_log) = self.replica.group.raft_log.take() {
-            removals.remove_log(raft_log.into_log(), !CATALOG, 0);
+            removals.remove_log(raft_log.into_log(), LogId::Raft(StreamId::CATALOG), 0);
         }
-        removals.remove_log(self.catalog.log, CATALOG, 0);
+        removals.remove_log(self.catalog.log, LogId::Stream(StreamId::CATALOG), 0);
     }
 
     pub(super) fn group(&self) -> &Group {
@@ -187,14 +186,16 @@ impl CatalogReplica {
 
     pub(super) fn handle_file_result(
         &mut self,
-        id: StreamId,
+        id: LogId,
         ticket: Ticket,
         result: FileResult,
         now: Now,
     ) {
-        debug_assert!([CATALOG, !CATALOG].contains(&id.0));
+        debug_assert_eq!(id.stream(), StreamId::CATALOG);
         match &mut self.replica.group.raft_log {
-            Some(raft_log) if id.0 != CATALOG => raft_log.completed(ticket, result, now),
+            Some(raft_log) if matches!(id, LogId::Raft(_)) => {
+                raft_log.completed(ticket, result, now)
+            }
             _ => self.catalog.log.completed(ticket, result),
         }
     }

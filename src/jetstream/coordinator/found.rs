@@ -15,8 +15,9 @@ use crate::catalog::Entry;
 use crate::cluster::messages::{FoundFiles, StatusUpdate};
 use crate::cluster::report::LeftOutReport;
 use crate::cluster::{Assignment, Phase};
-use crate::home::Restored;
+use crate::ids::LogId;
 use crate::patterns::Comparison;
+use crate::restored::Restored;
 use crate::stream::has_been_in_cluster;
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
@@ -66,8 +67,10 @@ impl FoundStreams {
         let (raft_logs, streams): (Vec<_>, Vec<_>) = all
             .into_iter()
             .partition(|(it, _)| it.account == RAFT_ACCOUNT);
-        let mut raft_logs: BTreeMap<_, _> =
-            raft_logs.into_iter().map(|it| (!it.0.number, it)).collect();
+        let mut raft_logs: BTreeMap<_, _> = raft_logs
+            .into_iter()
+            .map(|it| (LogId::of_directory(&it.0).stream().0, it))
+            .collect();
         for (directory, restored) in streams {
             let number = directory.number;
             let (entry, has_been_in_cluster, is_unfinished) = match &restored {
@@ -113,7 +116,7 @@ impl FoundStreams {
             }
         }
         for (directory, _) in raft_logs.into_values() {
-            let stream = !directory.number;
+            let stream = LogId::of_directory(&directory).stream().0;
             removals.remove_directory(directory, stream);
         }
         own

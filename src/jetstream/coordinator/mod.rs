@@ -68,11 +68,13 @@ use crate::cluster::messages::{self, ControlMessage, DefinitionChanges, HostEven
 use crate::cluster::subjects;
 use crate::consumer::Moment;
 use crate::errors;
-use crate::home::{InterestChange, InterestId, Restored, StreamId};
+use crate::ids::{LogId, StreamId};
+use crate::interest::{InterestChange, InterestId};
+use crate::restored::Restored;
 use crate::stream::{self, Publication};
 use assignments::{LocalAssignments, Reconciler};
 use balancer::LeadBalancer;
-use catalog_replica::{CATALOG, CatalogReplica};
+use catalog_replica::CatalogReplica;
 use context::Context;
 use detector::FailureDetector;
 use found::FoundStreams;
@@ -140,7 +142,8 @@ impl Coordinator {
             context.outbox.change_interest(change);
         }
         let is_own = |(directory, _): &(Arc<StreamDirectory>, Restored)| {
-            directory.account == RAFT_ACCOUNT && [CATALOG, !CATALOG].contains(&directory.number)
+            directory.account == RAFT_ACCOUNT
+                && LogId::of_directory(directory).stream() == StreamId::CATALOG
         };
         let (own, others) = found.into_iter().partition(is_own);
         let mut removals = Removals::default();
@@ -324,16 +327,10 @@ impl Coordinator {
     }
 
     /// The work for a file is done.
-    pub fn handle_file_result(
-        &mut self,
-        id: StreamId,
-        ticket: Ticket,
-        result: FileResult,
-        now: Now,
-    ) {
+    pub fn handle_file_result(&mut self, id: LogId, ticket: Ticket, result: FileResult, now: Now) {
         self.context.has_work = true;
         let own = self.membership.replica_mut();
-        if let Some(own) = own.filter(|_| [CATALOG, !CATALOG].contains(&id.0)) {
+        if let Some(own) = own.filter(|_| id.stream() == StreamId::CATALOG) {
             own.handle_file_result(id, ticket, result, now);
         } else if let Some(stream) = self.removals.handle_file_result(id, ticket, result) {
             self.assignments.review(stream);

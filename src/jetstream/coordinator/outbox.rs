@@ -4,8 +4,10 @@
 //! the order in which they were made. So a subscription begins before the message that invites
 //! others to use it.
 
+use crate::cluster::FromCoordinator;
 use crate::cluster::messages::HostCommand;
-use crate::home::{InterestChange, Letter, StreamId};
+use crate::ids::LogId;
+use crate::interest::InterestChange;
 use std::collections::{BTreeSet, VecDeque};
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::log::Level;
@@ -23,19 +25,19 @@ pub enum Output {
     Log(Level, String),
     /// A subscription in the system account begins or ends.
     Interest(InterestChange),
-    Letter(Address, Box<Letter>),
+    Command(Address, FromCoordinator),
     /// A subject of the system account, and a payload.
     Publish(String, Vec<u8>),
-    File(StreamId, FileOp),
+    File(LogId, FileOp),
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     log: VecDeque<(Level, String)>,
     interests: VecDeque<InterestChange>,
-    letters: VecDeque<(Address, Box<Letter>)>,
+    commands: VecDeque<(Address, FromCoordinator)>,
     messages: VecDeque<(String, Vec<u8>)>,
-    file_ops: VecDeque<(StreamId, FileOp)>,
+    file_ops: VecDeque<(LogId, FileOp)>,
     /// The texts that [`Outbox::log_once`] has logged.
     logged: BTreeSet<String>,
 }
@@ -59,13 +61,13 @@ impl Outbox {
     }
 
     pub(super) fn send_to_host(&mut self, (account, shard): HomeId, command: HostCommand) {
-        let letter = Box::new(Letter::of_coordinator(command));
-        self.letters.push_back(((account, Some(shard)), letter));
+        let command = FromCoordinator(command);
+        self.commands.push_back(((account, Some(shard)), command));
     }
 
     pub(super) fn send_to_front(&mut self, account: AccountId, command: HostCommand) {
-        let letter = Box::new(Letter::of_coordinator(command));
-        self.letters.push_back(((account, None), letter));
+        let command = FromCoordinator(command);
+        self.commands.push_back(((account, None), command));
     }
 
     /// Publishes a message in the system account.
@@ -73,10 +75,9 @@ impl Outbox {
         self.messages.push_back((subject, payload));
     }
 
-    /// Queues operations for the files of the directory with this number.
-    pub(super) fn submit(&mut self, directory: u64, ops: impl IntoIterator<Item = FileOp>) {
-        self.file_ops
-            .extend(ops.into_iter().map(|op| (StreamId(directory), op)));
+    /// Queues operations for the files of a log.
+    pub(super) fn submit(&mut self, log: LogId, ops: impl IntoIterator<Item = FileOp>) {
+        self.file_ops.extend(ops.into_iter().map(|op| (log, op)));
     }
 
     pub(super) fn poll(&mut self) -> Option<Output> {
@@ -84,8 +85,8 @@ impl Outbox {
             Some(Output::Log(level, text))
         } else if let Some(change) = self.interests.pop_front() {
             Some(Output::Interest(change))
-        } else if let Some((to, letter)) = self.letters.pop_front() {
-            Some(Output::Letter(to, letter))
+        } else if let Some((to, command)) = self.commands.pop_front() {
+            Some(Output::Command(to, command))
         } else if let Some((subject, payload)) = self.messages.pop_front() {
             Some(Output::Publish(subject, payload))
         } else {

@@ -5,7 +5,7 @@
 use super::outbox::Outbox;
 use crate::cluster::BEAT_EVERY;
 use crate::cluster::messages::FoundFiles;
-use crate::home::StreamId;
+use crate::ids::{LogId, StreamId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
@@ -13,8 +13,8 @@ use trunkline_log::{FileResult, Log, StreamDirectory, Ticket};
 
 #[derive(Debug, Default)]
 pub(super) struct Removals {
-    /// By the number of the directory, each with the number of its stream.
-    logs: BTreeMap<u64, (Log, u64)>,
+    /// By the number of the directory, each with its log and the number of its stream.
+    logs: BTreeMap<u64, (LogId, Log, u64)>,
     /// When those that have failed are tried again. A server without a catalog has such, too.
     retry_at: Option<Now>,
 }
@@ -25,19 +25,22 @@ const REMOVALS_A_SLICE: usize = 128;
 impl Removals {
     /// Whether one of the two directories of a stream is being removed.
     pub(super) fn is_removing(&self, number: u64) -> bool {
-        self.logs.contains_key(&number) || self.logs.contains_key(&!number)
+        [LogId::Stream, LogId::Raft]
+            .map(|log| log(StreamId(number)).directory_number())
+            .iter()
+            .any(|it| self.logs.contains_key(it))
     }
 
     /// Removes the directory of a log. `stream` is looked at when it is gone.
-    pub(super) fn remove_log(&mut self, mut log: Log, number: u64, stream: u64) {
+    pub(super) fn remove_log(&mut self, mut log: Log, id: LogId, stream: u64) {
         log.delete();
-        self.logs.insert(number, (log, stream));
+        self.logs.insert(id.directory_number(), (id, log, stream));
     }
 
     /// Removes a directory that the start has found.
     pub(super) fn remove_directory(&mut self, directory: Arc<StreamDirectory>, stream: u64) {
-        let number = directory.number;
-        self.remove_log(Log::in_files(directory, 1, 0), number, stream);
+        let id = LogId::of_directory(&directory);
+        self.remove_log(Log::in_files(directory, 1, 0), id, stream);
     }
 
     /// Removes a stream that the start has found, with its Raft log.
@@ -52,29 +55,30 @@ impl Removals {
     /// `now` is [`Now::NEVER`] when the server stops.
     pub(super) fn submit_file_ops(&mut self, now: Now, outbox: &mut Outbox) {
         let is_due = now < Now::NEVER && self.retry_at.is_none_or(|at| at <= now);
-        for (number, (log, _)) in self.logs.iter_mut().take(REMOVALS_A_SLICE) {
+        for (id, log, _) in self.logs.values_mut().take(REMOVALS_A_SLICE) {
             if log.fault().is_some() && is_due {
                 log.retry();
                 self.retry_at = Some(now.after(BEAT_EVERY));
             }
             let mut ops = Vec::new();
             log.take_orders(&mut ops);
-            outbox.submit(*number, ops);
+            outbox.submit(*id, ops);
         }
     }
 
     /// Returns the number of its stream if the directory is gone now.
     pub(super) fn handle_file_result(
         &mut self,
-        id: StreamId,
+        id: LogId,
         ticket: Ticket,
         result: FileResult,
     ) -> Option<u64> {
-        let (log, _) = self.logs.get_mut(&id.0)?;
+        let number = id.directory_number();
+        let (_, log, _) = self.logs.get_mut(&number)?;
         log.completed(ticket, result);
         if log.durable() != log.end() {
             return None;
         }
-        self.logs.remove(&id.0).map(|(_, stream)| stream)
+        self.logs.remove(&number).map(|(.., stream)| stream)
     }
 }

@@ -1,12 +1,13 @@
 //! Deleted streams. The client is told when no restart can bring the stream back. The memory of a
 //! large one is freed in slices. *Control path.*
 
+use super::Purging;
 use super::host::Host;
 use super::interests::Role;
 use super::slot::{State, StreamSlot};
-use super::{Purging, StreamId};
 use crate::answers::Answers;
 use crate::consumer::Status;
+use crate::ids::StreamId;
 use crate::stream::Consumers;
 use std::time::Duration;
 use trunkline_base::clock::Now;

@@ -6,7 +6,6 @@
 //!
 //! Invariant: an offline stream is never taken for an absent or an empty one.
 
-use super::StreamId;
 use super::host::Host;
 use super::interests::Role;
 use super::letters::{Status, ToFront};
@@ -15,32 +14,13 @@ use super::slot::{Cause, Closed, State};
 use crate::catalog::Entry;
 use crate::config::StreamConfig;
 use crate::errors::{ApiError, STREAM_OFFLINE};
-use crate::json::{self, Time};
+use crate::ids::StreamId;
+use crate::json::{self};
+use crate::restored::Outage;
 use crate::stream::Publication;
 use serde::Serialize;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::StreamDirectory;
-
-/// Why a stream is offline.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outage {
-    /// The system has refused some work on its files.
-    Unreadable,
-    LostConfig,
-    /// Its files have the name of another stream.
-    NameTaken,
-}
-
-/// What a start knows of a stream whose files it could not open.
-#[derive(Debug)]
-pub struct Unopened {
-    /// The stream as its last checkpoint has it.
-    pub entry: Option<Entry>,
-    /// The length of its files.
-    pub bytes: u64,
-    pub outage: Outage,
-}
 
 /// The attempts to open the files of an offline stream.
 #[derive(Debug)]
@@ -70,30 +50,6 @@ const WAIT_MAX: Duration = Duration::from_secs(4);
 /// Reading so much takes some milliseconds. A client waits for a stream up to this size, and
 /// each multiple of it makes the longest wait a second longer.
 const SMALL_BYTES: u64 = 4 << 20;
-
-impl Outage {
-    pub fn text(self) -> &'static str {
-        match self {
-            Outage::Unreadable => "its files cannot be opened",
-            Outage::LostConfig => "its configuration is damaged or missing",
-            Outage::NameTaken => "its files have the name of another stream",
-        }
-    }
-}
-
-impl Unopened {
-    /// The stream, or only the name of its directory if it has no checkpoint.
-    pub(super) fn entry_in(&self, directory: &StreamDirectory) -> Entry {
-        self.entry.clone().unwrap_or_else(|| Entry {
-            config: StreamConfig {
-                name: directory.stream.clone(),
-                max_bytes: -1,
-                ..StreamConfig::default()
-            },
-            created: Time::default(),
-        })
-    }
-}
 
 /// They take some eight seconds.
 const PASSING_ATTEMPTS_MAX: u32 = 6;

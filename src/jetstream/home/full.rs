@@ -2,10 +2,11 @@
 
 use super::failed::refuse_message;
 use super::host::Host;
-use super::interests::{InterestId, Role};
+use super::interests::Role;
 use crate::capacity::Shortage;
 use crate::config::Storage;
 use crate::errors::STREAM_TOO_MANY_REQUESTS;
+use crate::interest::InterestId;
 use crate::stream::service::{Service, Traffic};
 use crate::stream::{Publication, StreamSubscription};
 

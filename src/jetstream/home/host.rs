@@ -9,7 +9,7 @@ use super::backlog::{BACKLOG_BYTES_MAX, QueuedMessage};
 use super::deleting::Remains;
 use super::duty::Clustered;
 use super::full::Refusals;
-use super::interests::{InterestId, InterestKind, Interests, Role, api_patterns};
+use super::interests::{InterestKind, Interests, Role, api_patterns};
 use super::letters::ToFront;
 use super::moving::Moves;
 use super::responder::Responder;
@@ -17,10 +17,12 @@ use super::scheduler::Scheduler;
 use super::slot::{Queued, State, StreamSlot};
 use super::survey::Survey;
 use super::usage::Usage;
-use super::{FIRST_OF_HOST, StreamId, audit};
+use super::{FIRST_OF_HOST, audit};
 use crate::api::{Call, Server};
 use crate::config::AccountLimits;
 use crate::consumer::{Interest, read_ack};
+use crate::ids::{LogId, StreamId};
+use crate::interest::InterestId;
 use crate::stream::service::Services;
 use crate::stream::{OutboundMessage, Outgoing, Publication};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -560,7 +562,7 @@ impl Host {
     }
 
     /// The next work for the files of a stream.
-    pub(super) fn next_order(&mut self) -> Option<(StreamId, FileOp)> {
+    pub(super) fn next_order(&mut self) -> Option<(LogId, FileOp)> {
         let mut orders = Vec::new();
         let now = match self.scheduler.is_stopping {
             true => Now::NEVER,
@@ -572,7 +574,7 @@ impl Host {
             let mut has_raft_log = false;
             if let Some(duty) = &mut slot.duty {
                 duty.take_orders(now, &mut orders);
-                let orders = orders.drain(..).map(|order| (StreamId(!slot.id.0), order));
+                let orders = orders.drain(..).map(|order| (LogId::Raft(slot.id), order));
                 self.scheduler.orders.extend(orders);
                 has_raft_log = duty.has_raft_log();
             }
@@ -592,21 +594,23 @@ impl Host {
                 }
                 _ => {}
             }
-            let orders = orders.drain(..).map(|order| (slot.id, order));
+            let orders = orders
+                .drain(..)
+                .map(|order| (LogId::Stream(slot.id), order));
             self.scheduler.orders.extend(orders);
         }
         self.scheduler.orders.pop_front()
     }
 
     /// The work for a file is done.
-    pub(super) fn file_done(&mut self, id: StreamId, ticket: Ticket, result: FileResult) {
+    pub(super) fn file_done(&mut self, log: LogId, ticket: Ticket, result: FileResult) {
         // A deleted log has not waited for its reads.
-        let Some(key) = self.by_id.get(&id).copied() else {
-            if let Some(key) = self.by_id.get(&StreamId(!id.0)).copied() {
-                self.raft_file_done(key, ticket, result);
-            }
+        let Some(key) = self.by_id.get(&log.stream()).copied() else {
             return;
         };
+        if let LogId::Raft(_) = log {
+            return self.raft_file_done(key, ticket, result);
+        }
         let slot = &mut self.streams[key];
         self.scheduler.busy.add(key);
         if slot.opening_orders > 0 {

@@ -3,14 +3,15 @@
 //! Letters are plain values, and those between two shards stay in order. They name a stream by its
 //! number, so a late letter never meets a new stream of the same name.
 
-use super::StreamId;
 use super::backlog::QueuedMessage;
 use super::moving::MoveStep;
 use crate::api::{ApiCounts, StreamInfo};
 use crate::capacity::AccountCapacity;
 use crate::catalog::{Entry, Used};
+use crate::cluster::FromCoordinator;
 use crate::cluster::messages::HostCommand;
 use crate::config::StreamConfig;
+use crate::ids::StreamId;
 use crate::stream::Publication;
 use std::sync::Arc;
 use trunkline_base::ids::ShardId;
@@ -118,11 +119,13 @@ pub(super) struct Figures {
     pub(super) requests: ApiCounts,
 }
 
-impl Letter {
-    pub(crate) fn of_coordinator(order: HostCommand) -> Letter {
-        Letter(Content::ToHost(ToHost::Order(order)))
+impl From<FromCoordinator> for Letter {
+    fn from(command: FromCoordinator) -> Letter {
+        Letter(Content::ToHost(ToHost::Order(command.0)))
     }
+}
 
+impl Letter {
     /// For the home itself: all shards have passed the [`Gate`] of a stream.
     ///
     /// [`Gate`]: super::Gate

@@ -1,13 +1,14 @@
 //! Opens the files of streams after a start: at once for those that have something to do, and for
 //! the others when a client asks. Streams load side by side. *Control path.*
 
-use super::failed::Outage;
 use super::held::Held;
 use super::host::Host;
 use super::interests::Role;
 use super::letters::{Status, ToFront};
 use super::slot::{Cause, Closed, State};
 use crate::catalog::Entry;
+use crate::ids::LogId;
+use crate::restored::Outage;
 use crate::stream::Stream;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -101,7 +102,9 @@ impl Host {
             let mut orders = Vec::new();
             opening.take_orders(&mut orders);
             slot.opening_orders += orders.len();
-            let orders = orders.into_iter().map(|order| (slot.id, order));
+            let orders = orders
+                .into_iter()
+                .map(|order| (LogId::Stream(slot.id), order));
             self.scheduler.orders.extend(orders);
         }
         match step {

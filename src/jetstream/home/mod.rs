@@ -67,7 +67,10 @@ use super::catalog::Claimed;
 use super::cluster::ToCoordinator;
 use super::config::AccountLimits;
 use super::consumer::{Interest, Moment};
-use super::stream::{Outgoing, Publication, Resting};
+use super::stream::{Outgoing, Publication};
+use crate::ids::{LogId, StreamId};
+use crate::interest::{InterestChange, InterestId};
+use crate::restored::Restored;
 use crate::stream::StreamSubscription;
 use front::Front;
 use host::Host;
@@ -80,31 +83,14 @@ use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::rng::Rng;
-use trunkline_log::{Checkpoint, FileOp, FileResult, Opened, Ticket};
+use trunkline_log::{FileOp, FileResult, Ticket};
 
-pub use failed::{Outage, Unopened};
 pub use full::Limit;
-pub use interests::{InterestChange, InterestId};
+
 pub use letters::Letter;
 pub use moving::Gate;
 pub use restore::{Inherited, spread, superseded};
 pub use survey::StreamTotals;
-
-/// The number of a stream. It names the stream's directory, and no other stream ever has it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct StreamId(pub u64);
-
-/// What a start knows of a stream.
-#[derive(Debug)]
-pub enum Restored {
-    Read(Box<Opened>),
-    /// Its files can wait until a client asks for the stream.
-    Unread(Checkpoint, Box<Resting>),
-    /// Its files could not be opened.
-    Offline(Box<Unopened>),
-    /// It stands for all streams of its account, whose directory could not be listed.
-    Unlisted,
-}
 
 /// How far the deletion of an account's streams is. Of several shards, the greatest one counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -480,13 +466,13 @@ impl Home {
     }
 
     /// The next work for the files of a stream.
-    pub fn next_order(&mut self) -> Option<(StreamId, FileOp)> {
+    pub fn next_order(&mut self) -> Option<(LogId, FileOp)> {
         self.host.next_order()
     }
 
     /// The work for a file is done.
-    pub fn file_done(&mut self, id: StreamId, ticket: Ticket, result: FileResult) {
-        self.host.file_done(id, ticket, result);
+    pub fn file_done(&mut self, log: LogId, ticket: Ticket, result: FileResult) {
+        self.host.file_done(log, ticket, result);
     }
 
     /// Does the next step of deleting all streams of the account. The caller repeats this on all

@@ -1,7 +1,6 @@
 //! Requests at a host: those that the front has forwarded, pulls, and direct gets. *Control path,
 //! but for pulls and direct gets.*
 
-use super::StreamId;
 use super::deleting::Farewell;
 use super::failed::OFFLINE_STATUS;
 use super::front::TAKEN_STEP;
@@ -21,6 +20,7 @@ use crate::errors::{
     ApiError, INSUFFICIENT_RESOURCES, STREAM_CREATE, STREAM_NAME_IN_USE, STREAM_NOT_FOUND,
     STREAM_TOO_MANY_REQUESTS,
 };
+use crate::ids::StreamId;
 use crate::stream::{Publication, Request, Stream};
 use std::sync::Arc;
 use trunkline_base::budget::price;

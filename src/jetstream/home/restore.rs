@@ -1,18 +1,20 @@
 //! The streams that were there before a restart: which of them count, and where they go. *At the
 //! start.*
 
-use super::failed::{Failure, Outage};
+use super::failed::Failure;
 use super::held::Held;
 use super::host::Host;
 use super::slot::{Cause, Closed, State, StreamSlot};
 use super::unloaded::Unloaded;
-use super::{Restored, StreamId, Unopened};
 use crate::capacity::AccountCapacity;
 use crate::catalog::{Entry, Placement};
+use crate::ids::StreamId;
+use crate::restored::{Outage, Restored, Unopened};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use trunkline_base::ids::ShardId;
 use trunkline_log::{Opened, StreamDirectory};
 

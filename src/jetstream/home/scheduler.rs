@@ -1,7 +1,7 @@
 //! What the streams of a host have to do next. *Hot path.*
 
-use super::StreamId;
 use super::ready_queue::ReadyQueue;
+use crate::ids::LogId;
 use std::collections::{BTreeSet, VecDeque};
 use trunkline_base::clock::Now;
 use trunkline_log::FileOp;
@@ -17,7 +17,7 @@ pub(super) struct Scheduler {
     /// Streams that may have file orders.
     pub(super) changed: ReadyQueue,
     /// Those that were taken out of a stream, and not given out yet.
-    pub(super) orders: VecDeque<(StreamId, FileOp)>,
+    pub(super) orders: VecDeque<(LogId, FileOp)>,
     /// Streams with push consumers that have no subscriber.
     pub(super) unheard: ReadyQueue,
     /// Streams that have worked since the driver last asked.

@@ -1,9 +1,9 @@
 //! Registers the services of a home, runs their founder, and shows them to the monitor.
 //! *Control path.*
 
-use super::interests::{InterestChange, InterestId};
 use super::{FIRST_OF_HOST, Home};
 use crate::consumer::{Interest, Moment};
+use crate::interest::{InterestChange, InterestId};
 use crate::stream::Publication;
 use crate::stream::service::{Founder, FounderEffect, Service, Services};
 use std::any::Any;

@@ -4,11 +4,12 @@
 use super::host::Host;
 use super::letters::{Figures, ToFront};
 use super::slot::StreamSlot;
-use super::{Home, Limit, StreamId};
+use super::{Home, Limit};
 use crate::api::{ApiCounts, ConsumerInfo, StreamInfo};
 use crate::catalog::{Entry, Used};
 use crate::config::API_LEVEL;
 use crate::consumer::Moment;
+use crate::ids::StreamId;
 use crate::json::Time;
 use crate::stream::Role;
 use std::iter::Sum;

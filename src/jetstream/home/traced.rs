@@ -1,8 +1,9 @@
 //! Messages that are traced: the stream says what becomes of them. *Off the hot path.*
 
+use super::Home;
 use super::interests::Role;
-use super::{Home, InterestId};
 use crate::consumer::{Interest, Moment};
+use crate::interest::InterestId;
 use crate::stream::Publication;
 use trunkline_protocols::events::trace::{DESTINATION, DISABLED, StreamStep};
 use trunkline_protocols::protocol::headers;

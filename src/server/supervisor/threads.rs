@@ -29,7 +29,7 @@ use trunkline_disk::directory::StoreDirectory;
 use trunkline_disk::figures::StoreFigures;
 use trunkline_disk::recovery::{Recovered, recover};
 use trunkline_disk::workers::StoreWorkers;
-use trunkline_jetstream::home::Restored;
+use trunkline_jetstream::restored::Restored;
 use trunkline_migration::streaming_server::old_channels;
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;

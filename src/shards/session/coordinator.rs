@@ -17,7 +17,8 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_jetstream::coordinator::{Coordinator, Network, Output};
-use trunkline_jetstream::home::InterestId;
+use trunkline_jetstream::home::Letter;
+use trunkline_jetstream::interest::InterestId;
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::Origin;
@@ -153,19 +154,19 @@ impl ClusterCoordinator {
             match output {
                 Output::Log(level, text) => context.log.add(level, text),
                 Output::Interest(change) => self.port.change_interest(&change, context),
-                Output::Letter((account, shard), letter) => {
+                Output::Command((account, shard), command) => {
                     let shard = shard.unwrap_or_else(|| {
                         home_of(context.settings.accounts.name(account), shards)
                     });
                     context.router.charge(price::OPERATION);
-                    context.send_letter(shard, account, letter);
+                    context.send_letter(shard, account, Box::new(Letter::from(command)));
                 }
                 Output::Publish(subject, payload) => {
                     self.port.publish_in_system(&subject, &payload, context)
                 }
-                Output::File(stream, order) => context.requests.files.push(FileWork {
-                    home: self.endpoint.id,
-                    stream,
+                Output::File(log, order) => context.requests.files.push(FileWork {
+                    session: self.endpoint.id,
+                    log,
                     order,
                 }),
             }
@@ -208,7 +209,7 @@ impl Role for ClusterCoordinator {
 
     fn file_done(&mut self, done: FileDone, context: &mut Context<'_>) -> Handled {
         self.get_mut()
-            .handle_file_result(done.stream, done.ticket, done.result, context.now);
+            .handle_file_result(done.log, done.ticket, done.result, context.now);
         Ok(())
     }
 

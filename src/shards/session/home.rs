@@ -35,7 +35,9 @@ use trunkline_configuration::model::JetstreamLimits;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::catalog::Claimed;
 use trunkline_jetstream::consumer::{Interest, Moment};
-use trunkline_jetstream::home::{Home, Inherited, InterestId, Letter, Purging, StreamId};
+use trunkline_jetstream::home::{Home, Inherited, Letter, Purging};
+use trunkline_jetstream::ids::StreamId;
+use trunkline_jetstream::interest::InterestId;
 use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_routing::interest::{Scope, SubscriptionId};
 use trunkline_routing::router::{Origin, Router};
@@ -347,10 +349,10 @@ impl AccountHome {
     }
 
     fn give_out_files(&mut self, context: &mut Context<'_>) {
-        while let Some((stream, order)) = self.home.next_order() {
+        while let Some((log, order)) = self.home.next_order() {
             context.requests.files.push(FileWork {
-                home: self.endpoint.id,
-                stream,
+                session: self.endpoint.id,
+                log,
                 order,
             });
         }
@@ -407,7 +409,7 @@ impl Role for AccountHome {
     }
 
     fn file_done(&mut self, done: FileDone, _context: &mut Context<'_>) -> Handled {
-        self.home.file_done(done.stream, done.ticket, done.result);
+        self.home.file_done(done.log, done.ticket, done.result);
         self.intake.fall_behind();
         Ok(())
     }

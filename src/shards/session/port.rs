@@ -25,7 +25,7 @@ use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::log::Level;
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, is_copy};
-use trunkline_jetstream::home::{InterestChange, InterestId};
+use trunkline_jetstream::interest::{InterestChange, InterestId};
 use trunkline_jetstream::stream::{OutboundMessage, Outgoing, Publication};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_routing::interest::{Memo, SYSTEM_QUEUE, Scope, SubscriptionId};

@@ -24,10 +24,10 @@ use trunkline_jetstream::api::Server;
 use trunkline_jetstream::catalog::Claimed;
 use trunkline_jetstream::config::ServerLimits;
 use trunkline_jetstream::consumer::AckForm;
-use trunkline_jetstream::home::{
-    Home, Inherited, Letter, Location, Purging, Restored, StreamId, spread,
-};
+use trunkline_jetstream::home::{Home, Inherited, Letter, Location, Purging, spread};
+use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_jetstream::json::{Nanos, UnknownFields};
+use trunkline_jetstream::restored::Restored;
 use trunkline_log::{Log, StreamDirectory};
 
 pub use crate::session::places::home_of;
@@ -117,11 +117,11 @@ impl Shard {
     ///
     /// [`Effect::File`]: super::Effect::File
     pub fn file_done(&mut self, done: FileDone) {
-        let id = done.home;
+        let id = done.session;
         let homes = &mut self.sessions.members.homes;
         homes.files_out -= 1;
         if id == NO_HOME {
-            let purged = homes.purged.remove(&done.stream);
+            let purged = homes.purged.remove(&done.log.stream());
             if let Some(left) = purged.filter(|_| done.result.is_err()) {
                 homes.failed_purges.insert(left.directory.account.clone());
                 // It waits for its account again, or goes to the home that has begun meanwhile.
@@ -179,10 +179,10 @@ impl Shard {
         log.take_orders(&mut orders);
         debug_assert_eq!(orders.len(), 1, "one order removes a stream");
         homes.purged.insert(stream, next.purge());
-        let home = NO_HOME;
+
         let works = orders.into_iter().map(|order| FileWork {
-            home,
-            stream,
+            session: NO_HOME,
+            log: LogId::Stream(stream),
             order,
         });
         self.sessions.context().requests.files.extend(works);

@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline::base::ids::ConnectionId;
 use trunkline::base::rng::Rng;
-use trunkline::jetstream::home::{Restored, StreamId};
+use trunkline::jetstream::ids::{LogId, StreamId};
+use trunkline::jetstream::restored::Restored;
 use trunkline::log::testing::Disk;
 use trunkline::log::{FileNumber, FileOp, Report, StreamDirectory, Work};
 use trunkline::session::role::{FileDone, FileWork};
@@ -41,7 +42,7 @@ struct StreamDisk {
     directory: Arc<StreamDirectory>,
     disk: Disk,
     /// The shard and the session that wait for results.
-    home: (usize, ConnectionId),
+    session: (usize, ConnectionId),
     /// Linked orders of which the last one is still to come.
     linked: Vec<FileOp>,
     /// Chains of orders that wait for the end of a [`Stall`].
@@ -132,7 +133,7 @@ impl Disks {
 
     pub(super) fn submit(&mut self, shard: usize, work: FileWork) {
         let FileWork {
-            home, mut order, ..
+            session, mut order, ..
         } = work;
         if self.is_traced {
             trace(&order);
@@ -145,7 +146,7 @@ impl Disks {
             .or_insert_with(|| StreamDisk {
                 directory,
                 disk: Disk::new(seed),
-                home: (shard, home),
+                session: (shard, session),
                 linked: Vec::new(),
                 stalled: Vec::new(),
                 has_grown: false,
@@ -154,7 +155,7 @@ impl Disks {
                 erased: BTreeSet::new(),
                 maybe_torn: BTreeSet::new(),
             });
-        stream.home = (shard, home);
+        stream.session = (shard, session);
         stream.has_grown |= order.is_append;
         if let Work::Write { pieces, .. } = &order.work
             && order.file.is_segment()
@@ -202,10 +203,10 @@ impl Disks {
         stream.disk.failures = self.failures;
         stream.disk.lies = self.lies;
         let (ticket, result) = stream.disk.work()?;
-        let (shard, home) = stream.home;
+        let (shard, session) = stream.session;
         let done = FileDone {
-            home,
-            stream: StreamId(number),
+            session,
+            log: LogId::Stream(StreamId(number)),
             ticket,
             result,
         };
@@ -220,7 +221,7 @@ impl Disks {
     pub(super) fn crash(&mut self, how: End) {
         self.stall(None);
         let grown = self.by_stream.values().filter(|stream| stream.has_grown);
-        let shards: BTreeSet<usize> = grown.map(|stream| stream.home.0).collect();
+        let shards: BTreeSet<usize> = grown.map(|stream| stream.session.0).collect();
         self.counts.spread += u64::from(shards.len() > 1);
         for stream in self.by_stream.values_mut() {
             stream.linked.clear();

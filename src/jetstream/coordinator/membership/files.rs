@@ -6,7 +6,8 @@
 use crate::coordinator::catalog_replica::{CATALOG, CatalogReplica};
 use crate::coordinator::context::Context;
 use crate::coordinator::removals::Removals;
-use crate::home::Restored;
+use crate::ids::{LogId, StreamId};
+use crate::restored::Restored;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -135,10 +136,12 @@ impl WriteTimers {
         if log.wants_retry() {
             self.retry_at = self.retry_at.min(context.time.now.after(RETRY_AFTER));
         }
-        context.outbox.submit(CATALOG, ops.drain(..));
+        context
+            .outbox
+            .submit(LogId::Stream(StreamId::CATALOG), ops.drain(..));
         if let Some(raft_log) = &mut replica.group.raft_log {
             raft_log.take_orders(now, &mut ops);
         }
-        context.outbox.submit(!CATALOG, ops);
+        context.outbox.submit(LogId::Raft(StreamId::CATALOG), ops);
     }
 }

@@ -14,12 +14,13 @@ use crate::consumer::{Interest, Status};
 use crate::errors::{
     ApiError, CLUSTER_NOT_AVAILABLE, CONSUMER_NOT_FOUND, INVALID_JSON, STREAM_TOO_MANY_REQUESTS,
 };
-use crate::home::StreamId;
 use crate::home::front::REQUESTS;
 use crate::home::host::Host;
-use crate::home::interests::{InterestId, InterestKind, Role, api_patterns};
+use crate::home::interests::{InterestKind, Role, api_patterns};
 use crate::home::letters::Forwarded;
 use crate::home::requests::REQUEST_BYTES_MAX;
+use crate::ids::StreamId;
+use crate::interest::InterestId;
 use crate::stream::{Publication, refusal};
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -8,8 +8,8 @@
 
 use super::{Duty, NOTE_EVERY};
 use crate::cluster::messages::{Base64Bytes, DefinitionChanges, HostEvent};
-use crate::home::StreamId;
 use crate::home::host::Host;
+use crate::ids::StreamId;
 use crate::stream::Role;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

@@ -28,12 +28,13 @@ mod stages;
 mod surveys;
 
 use super::host::Host;
-use super::interests::{InterestId, Role};
+use super::interests::Role;
 use super::slot::{State, StreamSlot};
 use crate::cluster::messages::{HostEvent, ReplicaStatus, StreamUsage};
 use crate::cluster::{Assignment, subjects};
 use crate::consumer::Interest;
 use crate::errors::ApiError;
+use crate::interest::InterestId;
 use crate::json::Time;
 use crate::stream::{Recollection, Rest, Stream};
 use std::collections::{BTreeMap, VecDeque};

@@ -3,8 +3,8 @@
 //!
 //! A host reads one stream at a time, at some 2.5 MB a second.
 
-use crate::home::StreamId;
 use crate::home::host::Host;
+use crate::ids::StreamId;
 use std::ops::Bound;
 use std::time::Duration;
 use trunkline_base::clock::Now;

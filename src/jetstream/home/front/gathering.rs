@@ -4,8 +4,8 @@
 use super::Front;
 use crate::api::{ApiCounts, Call, Page};
 use crate::config::API_LEVEL;
-use crate::home::StreamId;
 use crate::home::letters::{Figures, Forwarded, ToHost};
+use crate::ids::StreamId;
 use std::collections::BTreeMap;
 use trunkline_base::ids::ShardId;
 

@@ -5,9 +5,9 @@
 //! group is dearer to route to.
 
 use super::{Front, Unconfirmed};
-use crate::home::StreamId;
 use crate::home::letters::ToHost;
 use crate::home::moving::MoveStep;
+use crate::ids::StreamId;
 use trunkline_base::ids::ShardId;
 
 impl Front {

@@ -3,10 +3,11 @@
 
 use super::{Front, Purpose, UNLISTED, Unconfirmed};
 use crate::catalog::{Claimed, Entry};
+use crate::home::Purging;
 use crate::home::interests::api_patterns;
 use crate::home::letters::{Status, ToHost};
 use crate::home::restore::Listed;
-use crate::home::{Purging, StreamId};
+use crate::ids::StreamId;
 use trunkline_base::ids::ShardId;
 
 impl Front {

@@ -8,7 +8,9 @@
 use super::AccountHome;
 use crate::session::role::Context;
 use trunkline_base::ids::{ShardId, ShardSet};
-use trunkline_jetstream::home::{Gate, InterestId, Letter, StreamId};
+use trunkline_jetstream::home::{Gate, Letter};
+use trunkline_jetstream::ids::StreamId;
+use trunkline_jetstream::interest::InterestId;
 use trunkline_routing::lanes::Lanes;
 use trunkline_routing::router::SinkGate;
 

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
-use trunkline_jetstream::home::InterestId;
+use trunkline_jetstream::interest::InterestId;
 use trunkline_log::DiskSpace;
 use trunkline_routing::lanes::Pause;
 use trunkline_routing::router::{Feeders, Sender};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use trunkline_jetstream::cluster::ToCoordinator;
 use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_jetstream::coordinator::{Coordinator, Setup};
-use trunkline_jetstream::home::Restored;
+use trunkline_jetstream::restored::Restored;
 use trunkline_log::StreamDirectory;
 
 impl crate::shard::Shard {

@@ -4,7 +4,7 @@ use crate::session::home::Switch;
 use crate::shard::Shard;
 use crate::shard::sessions::Sessions;
 use trunkline_base::ids::{AccountId, ShardId};
-use trunkline_jetstream::home::StreamId;
+use trunkline_jetstream::ids::StreamId;
 
 /// A stream on this shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use super::{Disks, Found, Mutant, StreamDisk, trace};
 use crate::chance::{chance, range};
 use std::sync::Arc;
-use trunkline::jetstream::home::Restored;
+use trunkline::jetstream::restored::Restored;
 use trunkline::jetstream::stream::Resting;
 use trunkline::log::{Checkpoint, FileNumber, Fit, Opened, Opening, Report, Step, Work};
 

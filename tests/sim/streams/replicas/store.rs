@@ -8,7 +8,8 @@ use trunkline::base::ids::ConnectionId;
 use trunkline::base::rng::Rng;
 use trunkline::config::RAFT_ACCOUNT;
 use trunkline::jetstream::catalog::Entry;
-use trunkline::jetstream::home::{Outage, Restored, StreamId, Unopened};
+use trunkline::jetstream::ids::{LogId, StreamId};
+use trunkline::jetstream::restored::{Outage, Restored, Unopened};
 use trunkline::jetstream::stream::Resting;
 use trunkline::log::testing::Disk;
 use trunkline::log::{
@@ -35,7 +36,7 @@ struct Folder {
     directory: Arc<StreamDirectory>,
     disk: Disk,
     /// Who waits for results.
-    owner: Option<(usize, ConnectionId, StreamId)>,
+    owner: Option<(usize, ConnectionId, LogId)>,
     /// Linked orders of which the last one is still to come.
     linked: Vec<FileOp>,
 }
@@ -53,8 +54,6 @@ pub(super) struct Content {
     /// Records of states are damaged. A start that reads them notices that, and gets a copy.
     has_doubts: bool,
 }
-
-const CATALOG: u64 = 1;
 
 impl Store {
     pub(super) fn new(seed: u64) -> Store {
@@ -83,8 +82,8 @@ impl Store {
         &mut self,
         shard: usize,
         FileWork {
-            home,
-            stream,
+            session,
+            log,
             order,
         }: FileWork,
     ) {
@@ -92,7 +91,7 @@ impl Store {
             self.removed.push(order.directory.stream.clone());
         }
         let (folder, is_last) = (self.folder(&order.directory), !order.is_linked);
-        folder.owner = Some((shard, home, stream));
+        folder.owner = Some((shard, session, log));
         folder.linked.push(order);
         if is_last {
             folder.disk.submit(std::mem::take(&mut folder.linked));
@@ -120,12 +119,12 @@ impl Store {
             _ => false,
         };
         (folder.disk.failures, folder.disk.lies) = (self.failures, lies.into());
-        let ((ticket, result), (shard, home, stream)) = (folder.disk.work()?, folder.owner?);
+        let ((ticket, result), (shard, session, log)) = (folder.disk.work()?, folder.owner?);
         Some((
             shard,
             FileDone {
-                home,
-                stream,
+                session,
+                log,
                 ticket,
                 result,
             },
@@ -160,8 +159,8 @@ impl Store {
             .map(|(directory, _)| directory.number)
             .collect();
         found.retain(|(directory, _)| {
-            let is_catalog = [CATALOG, !CATALOG].contains(&directory.number);
-            directory.account != RAFT_ACCOUNT || is_catalog || numbers.contains(&!directory.number)
+            let stream = LogId::of_directory(directory).stream();
+            stream == StreamId::CATALOG || numbers.contains(&stream.0)
         });
         self.folders
             .retain(|number, _| found.iter().any(|(it, _)| it.number == *number));
