@@ -7,7 +7,7 @@ use super::api::Server;
 use super::capacity::Capacity;
 use super::config::{AccountLimits, ServerLimits};
 use super::consumer::{Interest, Moment};
-use super::home::{Home, Location};
+use super::home::{Home, Location, Output};
 use super::json::UnknownFields;
 use super::stream::Publication;
 use crate::interest::{InterestChange, InterestId};
@@ -66,7 +66,7 @@ impl Account {
                 wall: 1_800_000_000_000_000_000,
             },
         };
-        account.subscribe();
+        account.collect(&mut Vec::new());
         account
     }
 
@@ -111,26 +111,21 @@ impl Account {
         self.time.wall += u64::try_from(span.as_nanos()).expect("a short time");
     }
 
-    fn subscribe(&mut self) {
-        while let Some(change) = self.home.next_interest() {
-            match change {
-                InterestChange::Add { id, pattern }
-                | InterestChange::AddForDeliveries { id, pattern } => {
-                    self.subscriptions.insert(id, pattern)
-                }
-                InterestChange::Remove { id } => self.subscriptions.remove(&id),
-                InterestChange::AddShared { .. } | InterestChange::AddInSystem { .. } => {
-                    unreachable!("it is in no cluster")
-                }
-            };
-        }
-    }
-
     /// Lets the home do all its work, and takes what it says.
     fn collect(&mut self, answers: &mut Vec<String>) {
         loop {
-            self.subscribe();
-            while let Some(message) = self.home.next_message() {
+            let mut messages = self.home.poll_outputs(|output| match output {
+                Output::Interest(
+                    InterestChange::Add { id, pattern }
+                    | InterestChange::AddForDeliveries { id, pattern },
+                ) => drop(self.subscriptions.insert(id, pattern)),
+                Output::Interest(InterestChange::Remove { id }) => {
+                    drop(self.subscriptions.remove(&id))
+                }
+                Output::Interest(other) => unreachable!("it is in no cluster: {other:?}"),
+                _ => {}
+            });
+            while let Some(message) = messages.poll() {
                 let answer = match message.shown {
                     Some(subject) => {
                         self.last = String::from_utf8_lossy(message.reply).into_owned();
@@ -142,11 +137,11 @@ impl Account {
                 assert!(is_answer(&String::from_utf8_lossy(message.to)));
                 answers.push(answer);
             }
-            while let Some((stream, order)) = self.home.next_order() {
+            while let Some((stream, order)) = self.home.poll_file_op() {
                 // All that is written stays in memory, so there are no reads.
                 self.home.file_done(stream, order.ticket, Ok(Bytes::new()));
             }
-            if self.home.next_time() > self.time.now {
+            if self.home.poll_timeout() > self.time.now {
                 return;
             }
             self.home.run(self.time, &mut Everybody);

@@ -12,7 +12,7 @@ use trunkline_configuration::config::streaming::Streaming;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::config::{AccountLimits, ServerLimits};
 use trunkline_jetstream::consumer::{Interest, Moment};
-use trunkline_jetstream::home::{Home, Location};
+use trunkline_jetstream::home::{Home, Location, Output};
 use trunkline_jetstream::interest::{InterestChange, InterestId};
 use trunkline_jetstream::json::UnknownFields;
 use trunkline_jetstream::stream::Publication;
@@ -122,30 +122,28 @@ impl World {
 
     /// Carries so many messages at most. Returns whether there is more to do now.
     fn carry(&mut self, max: usize) -> bool {
-        if self.home.next_time() <= self.time.now {
+        if self.home.poll_timeout() <= self.time.now {
             self.home.run(self.time, &mut self.network);
         }
-        while let Some(change) = self.home.next_interest() {
-            match change {
-                InterestChange::Add { id, pattern }
-                | InterestChange::AddForDeliveries { id, pattern } => {
-                    self.network.subscriptions.insert(id, pattern)
-                }
-                InterestChange::Remove { id } => self.network.subscriptions.remove(&id),
-                other => unreachable!("it is in no cluster: {other:?}"),
-            };
-        }
         let mut said: Vec<Sent> = Vec::new();
-        while let Some(it) = self.home.next_outbound() {
-            said.push([
+        let subscriptions = &mut self.network.subscriptions;
+        let mut messages = self.home.poll_outputs(|output| match output {
+            Output::Interest(
+                InterestChange::Add { id, pattern }
+                | InterestChange::AddForDeliveries { id, pattern },
+            ) => drop(subscriptions.insert(id, pattern)),
+            Output::Interest(InterestChange::Remove { id }) => drop(subscriptions.remove(&id)),
+            Output::Interest(other) => unreachable!("it is in no cluster: {other:?}"),
+            Output::Outbound(it) => said.push([
                 it.to.clone(),
                 it.to,
                 it.reply.into(),
                 it.headers.into(),
                 it.payload,
-            ]);
-        }
-        while let Some(it) = self.home.next_message() {
+            ]),
+            _ => {}
+        });
+        while let Some(it) = messages.poll() {
             let shown = it.shown.unwrap_or(it.to);
             said.push([it.to, shown, it.reply, it.headers, it.payload].map(Vec::from));
         }
@@ -162,7 +160,7 @@ impl World {
         for sent in self.travelling.drain(..count).collect::<Vec<_>>() {
             self.arrive(&sent);
         }
-        count > 0 || !self.travelling.is_empty() || self.home.next_time() <= self.time.now
+        count > 0 || !self.travelling.is_empty() || self.home.poll_timeout() <= self.time.now
     }
 
     fn arrive(&mut self, [to, shown, reply, headers, payload]: &Sent) {
@@ -224,7 +222,7 @@ impl World {
                 if self.time.now == end {
                     return;
                 }
-                let next = self.home.next_time().min(end);
+                let next = self.home.poll_timeout().min(end);
                 self.time.wall += next.nanos() - self.time.now.nanos();
                 self.time.now = next;
             }
@@ -323,7 +321,7 @@ impl World {
         for has_streaming in [false, true] {
             (self.home).set_limits(AccountLimits::default(), &server(has_streaming));
             self.carry(0);
-            while self.home.next_time() <= self.time.now {
+            while self.home.poll_timeout() <= self.time.now {
                 self.carry(0);
             }
         }

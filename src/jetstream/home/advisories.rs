@@ -1,14 +1,14 @@
 //! Tells those who listen what happens to consumers and batches. *Control path, but for acks with
 //! advisories.*
 
-use super::host::Host;
+use super::view::StreamView;
 use crate::advisory::Advisory;
 use crate::consumer::Interest;
 
-impl Host {
+impl StreamView<'_> {
     /// Tells of the atomic batches that a stream has given up.
-    fn tell_of_batches(&mut self, key: u32, clients: &mut dyn Interest) {
-        while let Some(held) = self.streams[key].held_mut()
+    fn tell_of_batches(&mut self, clients: &mut dyn Interest) {
+        while let Some(held) = self.slot.held_mut()
             && let Some((batch, reason)) = held.stream.intake().next_abandoned_batch()
         {
             let stream = held.stream.config().name.clone();
@@ -17,15 +17,15 @@ impl Host {
                 batch: &batch,
                 reason,
             };
-            self.responder.tell(&advisory, clients);
+            self.context.responder.tell(&advisory, clients);
         }
     }
 
     /// Tells what has happened to the consumers of a stream, and to its batches.
-    pub(super) fn tell_of_consumers(&mut self, key: u32, clients: &mut dyn Interest) {
-        self.tell_of_batches(key, clients);
-        self.tell_of_transfers(key, clients);
-        while let Some(held) = self.streams[key].held_mut()
+    pub(super) fn tell_of_consumers(&mut self, clients: &mut dyn Interest) {
+        self.tell_of_batches(clients);
+        self.tell_of_transfers(clients);
+        while let Some(held) = self.slot.held_mut()
             && let Some((name, event)) = held.stream.next_event()
         {
             let stream = held.stream.config().name.clone();
@@ -37,7 +37,7 @@ impl Host {
                 event: &event,
                 pause_until: pause_until.unwrap_or_default(),
             };
-            self.responder.tell(&advisory, clients);
+            self.context.responder.tell(&advisory, clients);
         }
     }
 }

@@ -8,11 +8,10 @@
 
 use super::held::Held;
 use super::ready_queue::ReadyQueue;
-use super::slot::StreamSlot;
+use super::table::StreamTable;
 use crate::capacity::Share;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_base::slab::Slab;
 use trunkline_log::Shortage;
 
 #[derive(Debug)]
@@ -98,7 +97,7 @@ impl HomeCache {
     }
 
     /// Does a slice of the freeing that is due.
-    pub(super) fn run(&mut self, streams: &mut Slab<StreamSlot>, now: Now) {
+    pub(super) fn run(&mut self, streams: &mut StreamTable, now: Now) {
         self.settle();
         if self.round_laps == 0 && self.next_round() <= now {
             (self.round_laps, self.round_at) = (self.holders.len(), now);
@@ -121,7 +120,7 @@ impl HomeCache {
     }
 
     /// Lets the first stream go on with its lap. Returns whether the lap is over.
-    fn visit_first(&mut self, streams: &mut Slab<StreamSlot>, shortage: Shortage) -> bool {
+    fn visit_first(&mut self, streams: &mut StreamTable, shortage: Shortage) -> bool {
         let first = self.holders.first();
         let Some((key, held)) = first.and_then(|key| Some((key, streams[key].held_mut()?))) else {
             self.round_laps = 0;

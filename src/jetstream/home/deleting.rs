@@ -2,13 +2,17 @@
 //! large one is freed in slices. *Control path.*
 
 use super::Purging;
+use super::context::HostContext;
 use super::host::Host;
 use super::interests::Role;
 use super::slot::{State, StreamSlot};
+use super::table::StreamTable;
+use super::view::StreamView;
 use crate::answers::Answers;
 use crate::consumer::Status;
 use crate::ids::StreamId;
 use crate::stream::Consumers;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::{FileOp, FileResult, Log, Storage, Ticket};
@@ -31,9 +35,12 @@ pub(super) struct Farewell {
     pub(super) payload: Vec<u8>,
 }
 
-/// Memory of deleted streams that is not freed yet.
+/// The deleted streams of a host that are not gone yet.
 #[derive(Debug, Default)]
-pub(super) struct Remains {
+pub(super) struct Deletions {
+    /// The streams whose files are being removed.
+    keys: BTreeSet<u32>,
+    /// Memory that is not freed yet.
     logs: Vec<Log>,
     consumers: Vec<Consumers>,
 }
@@ -50,9 +57,10 @@ impl Deleting {
     }
 }
 
-impl Remains {
+impl Deletions {
+    /// Whether all memory is freed.
     #[inline]
-    pub(super) fn is_empty(&self) -> bool {
+    pub(super) fn is_freed(&self) -> bool {
         self.logs.is_empty() && self.consumers.is_empty()
     }
 
@@ -70,14 +78,12 @@ impl Remains {
     }
 }
 
-impl Host {
-    /// Ends a stream in any state. Its name and its subjects are free at once.
-    pub(super) fn delete(&mut self, key: u32, mut farewell: Farewell) {
-        self.stay(key);
-        self.end_background(key, false);
-        let of_restore = self.streams[key]
-            .held()
-            .and_then(|it| it.stream.restore_farewell());
+impl StreamView<'_> {
+    /// Ends a stream in any state. Its subjects are free at once.
+    pub(super) fn delete(&mut self, mut farewell: Farewell) {
+        assert!(!self.slot.is_leaving, "a deleted stream is about to move");
+        self.end_background(false);
+        let of_restore = self.slot.held().and_then(|it| it.stream.restore_farewell());
         if let Some((to, payload)) = of_restore {
             match farewell.to.is_empty() {
                 true => {
@@ -86,80 +92,67 @@ impl Host {
                         payload,
                     }
                 }
-                false => self.responder.answer(to, b"", &payload),
+                false => self.context.responder.answer(to, b"", &payload),
             }
         }
-        self.forget_name(key);
-        let slot = &mut self.streams[key];
 
-        self.scheduler.set_wake(key, &mut slot.wake, Now::NEVER);
+        let slot = &mut *self.slot;
+
+        self.context
+            .scheduler
+            .set_wake(self.key, &mut slot.wake, Now::NEVER);
         let (log, answers) = match slot.take_state() {
             State::Unloaded(closed) | State::Loading(closed, _) | State::Failed(closed) => {
-                self.usage.storage_changes(closed.bytes, 0);
+                self.context.usage.storage_changes(closed.bytes, 0);
                 // This log writes nothing, so it needs no secret.
                 (Log::in_files(closed.directory, 1, 0), Default::default())
             }
             State::Open(held) | State::Recovering(held) => {
-                self.usage.forget(key, &held);
+                self.context.usage.forget(self.key, &held);
                 let (log, consumers, mut answers, waiting) = held.stream.end();
                 if log.is_replicated() {
                     // They may rest on changes that are never committed.
                     answers = Default::default();
                 }
-                self.remains.consumers.push(consumers);
+                self.context.deletions.consumers.push(consumers);
                 let status = Status::ConsumerDeleted.to_string();
                 for client in waiting {
-                    self.responder.answer(&client, status.as_bytes(), b"");
+                    self.context
+                        .responder
+                        .answer(&client, status.as_bytes(), b"");
                 }
                 (log, answers)
             }
             State::Arriving(_) => unreachable!("the front makes one change at a time"),
             State::Deleting(_) | State::Deleted => unreachable!("a stream is deleted once"),
         };
-        self.interests.set((key, Role::Messages), &[]);
-        self.follow_state(key);
-        self.end_start_of(key);
-        self.usage.settle();
-        self.remove_log(key, log, answers, farewell);
+        self.context.interests.set((self.key, Role::Messages), &[]);
+        self.follow_state();
+        self.end_start();
+        self.context.usage.settle();
+        self.remove_log(log, answers, farewell);
     }
 
-    /// The name of a stream is free. In a cluster, another stream may have it already.
-    pub(super) fn forget_name(&mut self, key: u32) {
-        let name = &self.streams[key].name;
-        if self.by_name.get(name) == Some(&key) {
-            self.by_name.remove(name);
-            self.damaged.remove(name);
-        }
-    }
-
-    /// Removes the files of a stream whose creation a crash has cut short.
-    pub(super) fn delete_unfinished(&mut self, id: StreamId, log: Log) {
-        let slot = StreamSlot::new(id, String::new(), State::Deleted);
-        let key = self.streams.insert(slot);
-        self.by_id.insert(id, key);
-        self.remove_log(key, log, Default::default(), Farewell::default());
-    }
-
-    fn remove_log(&mut self, key: u32, log: Log, answers: [Answers; 2], farewell: Farewell) {
+    fn remove_log(&mut self, log: Log, answers: [Answers; 2], farewell: Farewell) {
         let mut deleting = Deleting {
             log,
             answers,
             farewell,
             retry_at: None,
         };
-        self.scheduler.busy.add(key);
+        self.context.scheduler.busy.add(self.key);
         if deleting.log.storage() == Storage::Memory {
-            return self.finish_deleting(deleting);
+            return self.context.finish_deleting(deleting);
         }
         deleting.log.delete();
-        self.streams[key].state = State::Deleting(Box::new(deleting));
-        self.deleting.insert(key);
-        self.scheduler.changed.add(key);
+        self.slot.state = State::Deleting(Box::new(deleting));
+        self.context.deletions.keys.insert(self.key);
+        self.context.scheduler.changed.add(self.key);
     }
 
     /// Some work on the files of a deleted stream is done.
-    pub(super) fn removal_done(&mut self, key: u32, ticket: Ticket, result: FileResult) {
-        let slot = &mut self.streams[key];
+    pub(super) fn removal_done(&mut self, ticket: Ticket, result: FileResult) {
+        let slot = &mut *self.slot;
         let State::Deleting(deleting) = &mut slot.state else {
             // The deleted log has not waited for this read.
             return;
@@ -167,29 +160,49 @@ impl Host {
         deleting.log.completed(ticket, result);
         if deleting.log.durable() == deleting.log.end() {
             if let State::Deleting(deleting) = slot.take_state() {
-                self.deleting.remove(&key);
-                self.finish_deleting(*deleting);
+                self.context.deletions.keys.remove(&self.key);
+                self.context.finish_deleting(*deleting);
             }
         } else if deleting.log.fault().is_some() {
-            let retry_at = self.responder.time.now.after(RETRY_AFTER);
+            let retry_at = self.context.responder.time.now.after(RETRY_AFTER);
             deleting.retry_at = Some(retry_at);
-            self.scheduler.set_wake(key, &mut slot.wake, retry_at);
+            self.context
+                .scheduler
+                .set_wake(self.key, &mut slot.wake, retry_at);
         } else {
-            self.scheduler.changed.add(key);
+            self.context.scheduler.changed.add(self.key);
         }
     }
 
     /// Tries a removal again if that is due.
-    pub(super) fn run_deleting(&mut self, key: u32) {
-        let now = self.responder.time.now;
-        if let State::Deleting(deleting) = &mut self.streams[key].state
+    pub(super) fn run_deleting(&mut self) {
+        let now = self.context.responder.time.now;
+        if let State::Deleting(deleting) = &mut self.slot.state
             && deleting.retry_at.take_if(|at| *at <= now).is_some()
         {
             deleting.log.retry();
-            self.scheduler.changed.add(key);
+            self.context.scheduler.changed.add(self.key);
         }
     }
+}
 
+impl StreamTable {
+    /// Ends a stream in any state. Its name and its subjects are free at once.
+    pub(super) fn delete(&mut self, context: &mut HostContext, key: u32, farewell: Farewell) {
+        self.forget_name(context, key);
+        self.view(key, context).delete(farewell);
+    }
+
+    /// Removes the files of a stream whose creation a crash has cut short.
+    pub(super) fn delete_unfinished(&mut self, context: &mut HostContext, id: StreamId, log: Log) {
+        let slot = StreamSlot::new(id, String::new(), State::Deleted);
+        let key = self.insert_unnamed(slot);
+        self.view(key, context)
+            .remove_log(log, Default::default(), Farewell::default());
+    }
+}
+
+impl HostContext {
     /// No restart brings the stream back: its last answers leave.
     fn finish_deleting(&mut self, mut deleting: Deleting) {
         for answers in &mut deleting.answers {
@@ -200,32 +213,32 @@ impl Host {
         }
         let Farewell { to, payload } = deleting.farewell;
         self.responder.answer(&to, b"", &payload);
-        self.remains.logs.push(deleting.log);
+        self.deletions.logs.push(deleting.log);
     }
+}
 
+impl Host {
     /// Nothing is left of a stream.
     pub(super) fn remove(&mut self, key: u32) {
-        let slot = self.streams.remove(key).expect("it is removed once");
-        self.by_id.remove(&slot.id);
-        self.scheduler.forget(key, slot.wake);
-        if let Some(duty) = slot.duty {
-            self.duty_has_ended(&duty);
+        self.streams.remove(&mut self.context, key);
+        if let Some(replicas) = &mut self.replicas {
+            replicas.handle_removal(&mut self.streams, &mut self.context, key);
         }
     }
 
     /// Goes on with the deletions so far, and says how far they are. It needs no [`Host::run`].
     pub(super) fn purge_some(&mut self) -> Purging {
-        self.remains.free_some();
+        self.context.deletions.free_some();
         let (mut waiting, mut failed) = (false, false);
-        let first = self.deleting.iter().take(PURGED_A_STEP);
+        let first = self.context.deletions.keys.iter().take(PURGED_A_STEP);
         for key in first.copied().collect::<Vec<_>>() {
-            self.run_deleting(key);
+            self.view(key).run_deleting();
             if let State::Deleting(deleting) = &self.streams[key].state {
                 failed |= deleting.retry_at.is_some();
                 waiting |= deleting.retry_at.is_none();
             }
         }
-        match (self.remains.is_empty(), waiting, failed) {
+        match (self.context.deletions.is_freed(), waiting, failed) {
             (false, ..) => Purging::More,
             (true, true, _) => Purging::Waiting,
             (true, false, true) => Purging::Failed,

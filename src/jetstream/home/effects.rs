@@ -1,33 +1,29 @@
 //! The subscriptions and messages of a host for mirrors, sources, backups and services.
 //! *Hot path* of such streams.
 
-use super::Home;
-use super::host::Host;
 use super::interests::{InterestKind, Role, api_patterns};
 use super::letters::ToFront;
+use super::view::StreamView;
 use crate::advisory::Advisory;
 use crate::consumer::Interest;
 use crate::stream::service::{ServiceSubscription, Traffic};
-use crate::stream::{OutboundMessage, Publication, Quota, Rest, StreamEffect, StreamSubscription};
+use crate::stream::{Publication, Quota, Rest, StreamEffect, StreamSubscription};
 
-impl Host {
+impl StreamView<'_> {
     /// Gives a stream a message of one of its subscriptions.
     pub(super) fn take_on_subscription(
         &mut self,
-        key: u32,
         subscription: StreamSubscription,
         message: &Publication<'_>,
         clients: &mut dyn Interest,
     ) {
-        let (Some(held), time) = (self.streams[key].held_mut(), self.responder.time) else {
+        let (Some(held), time) = (self.slot.held_mut(), self.context.responder.time) else {
             return;
         };
-        held.stream.allow_memory(self.usage.assets.allowance());
+        held.stream
+            .allow_memory(self.context.usage.assets.allowance());
         if let StreamSubscription::Feed(id) = subscription {
-            let mut room = self.usage.room(held, Some(message));
-            if let Some(cluster) = &self.cluster {
-                room.account = cluster.room(&self.limits, held.stream.config());
-            }
+            let room = self.context.room(held, Some(message));
             held.stream
                 .feeds()
                 .take_from_origin(id, message, &room, time);
@@ -37,10 +33,7 @@ impl Host {
             let mut room = Quota::UNLIMITED;
             if subscription.traffic == Traffic::Copies {
                 // The service may store the message several times.
-                room = self.usage.room(held, None);
-                if let Some(cluster) = &self.cluster {
-                    room.account = cluster.room(&self.limits, held.stream.config());
-                }
+                room = self.context.room(held, None);
             }
             held.stream.service_runner().take_for_service(
                 subscription,
@@ -50,7 +43,7 @@ impl Host {
                 clients,
             );
             if !subscription.traffic.is_counted_at_once() {
-                self.scheduler.busy.add(key);
+                self.context.scheduler.busy.add(self.key);
                 return;
             }
         } else if subscription == StreamSubscription::DeadLetters {
@@ -62,22 +55,22 @@ impl Host {
                 .transfers()
                 .take_for_transfer(subscription, message, time);
         }
-        self.touch(key);
+        self.touch();
     }
 
     /// Does one slice of the feeds, the service and the transfers of a stream.
     #[inline(never)]
-    pub(super) fn run_background(&mut self, key: u32, mut room: Quota, clients: &mut dyn Interest) {
-        let (slot, time) = (&mut self.streams[key], self.responder.time);
-        let is_serving = (self.cluster.is_none() || slot.is_serving) && !self.scheduler.is_closing;
+    pub(super) fn run_background(&mut self, mut room: Quota, clients: &mut dyn Interest) {
+        let is_serving = self.is_serving() && !self.context.scheduler.is_closing;
+        let (slot, time) = (&mut *self.slot, self.context.responder.time);
         let stream = &mut slot.held_mut().expect("only an open stream runs").stream;
         let mut rest = Rest::Idle;
         if is_serving {
             rest = stream
                 .feeds()
-                .run_feeds(&self.responder.account, &room, time);
+                .run_feeds(&self.context.responder.account, &room, time);
             rest = rest.or(stream.service_runner().run_service(
-                &self.responder.account,
+                &self.context.responder.account,
                 &room,
                 time,
                 clients,
@@ -87,29 +80,26 @@ impl Host {
             room.account = room.account.saturating_sub(stream.log().bytes());
         }
         if rest.or(stream.run_transfers(&room, is_serving, time, clients)) == Rest::More {
-            self.scheduler.busy.add(key);
+            self.context.scheduler.busy.add(self.key);
         }
     }
 
     /// Ends the feeds, transfers and service of a stream. `is_for_good`: a user has deleted it.
-    pub(super) fn end_background(&mut self, key: u32, is_for_good: bool) {
-        if let Some(held) = self.streams[key].held_mut() {
+    pub(super) fn end_background(&mut self, is_for_good: bool) {
+        if let Some(held) = self.slot.held_mut() {
             held.stream.feeds().stop_feeds(is_for_good);
             held.stream.transfers().stop_transfers();
             held.stream.service_runner().stop_service();
             held.stream.dispatcher().close_letter_inbox();
-            self.apply_effects(key);
+            self.apply_effects();
         }
     }
 
     /// Carries out the effects of a stream.
     #[inline(never)]
-    pub(super) fn apply_effects(&mut self, key: u32) {
-        while let Some(effect) = self.streams[key]
-            .held_mut()
-            .and_then(|it| it.stream.poll_effect())
-        {
-            let slot = &self.streams[key];
+    pub(super) fn apply_effects(&mut self) {
+        while let Some(effect) = self.slot.held_mut().and_then(|it| it.stream.poll_effect()) {
+            let slot = &*self.slot;
             match effect {
                 StreamEffect::Listen(
                     subscription @ (StreamSubscription::Feed(_)
@@ -118,69 +108,66 @@ impl Host {
                         ..
                     })),
                     subject,
-                ) => self.interests.set_in(
+                ) => self.context.interests.set_in(
                     InterestKind::Deliveries,
-                    (key, Role::Requested(subscription)),
+                    (self.key, Role::Requested(subscription)),
                     subject.as_slice(),
                 ),
-                StreamEffect::Listen(subscription, subject) => self
-                    .interests
-                    .set((key, Role::Requested(subscription)), subject.as_slice()),
-                StreamEffect::Send(message) => self.outbound.push_back(message),
+                StreamEffect::Listen(subscription, subject) => self.context.interests.set(
+                    (self.key, Role::Requested(subscription)),
+                    subject.as_slice(),
+                ),
+                StreamEffect::Send(message) => self.context.outbound.push_back(message),
                 StreamEffect::AnswerFor(origin) => {
                     let mirror = slot.config().and_then(|it| it.mirror.as_ref());
                     let is_external = mirror.is_some_and(|it| it.external.is_some());
-                    if self.cluster.is_none() && (is_external || origin.is_none()) {
+                    if is_external || origin.is_none() {
                         let letter = ToFront::AnswersFor(slot.id, origin.clone());
-                        self.letters.push_back(letter);
+                        self.context.send_to_front(letter);
                     }
                     let patterns = origin.map(|name| {
                         let get = format!("DIRECT.GET.{name}");
-                        api_patterns(&self.responder.server.domain, &[&get, &format!("{get}.>")])
+                        api_patterns(
+                            &self.context.responder.server.domain,
+                            &[&get, &format!("{get}.>")],
+                        )
                     });
-                    let purpose = (key, Role::GetsOfOrigin);
-                    self.interests.set_in(
+                    let purpose = (self.key, Role::GetsOfOrigin);
+                    self.context.interests.set_in(
                         InterestKind::Shared,
                         purpose,
                         &patterns.unwrap_or_default(),
                     );
                 }
                 StreamEffect::Warn(what) => {
-                    let (name, account) = (&slot.name, &self.responder.account);
+                    let (name, account) = (&slot.name, &self.context.responder.account);
                     let warning =
                         format!("JetStream stream {name:?} of account {account:?} {what}");
-                    self.refusals.warnings.push(warning);
+                    self.context.refusals.warnings.push(warning);
                 }
-                // In a cluster, its duty tells the catalog.
-                StreamEffect::Open | StreamEffect::GiveUp if self.cluster.is_some() => {}
+                // In a cluster these two do nothing: the stream's replica tells the catalog.
                 StreamEffect::Open => {
-                    let subjects = slot.config().map_or(&[][..], |it| &it.subjects);
-                    self.interests.set((key, Role::Messages), subjects);
+                    let subjects = slot.config().map_or(Vec::new(), |it| it.subjects.clone());
+                    self.subscribe_alone(&subjects);
                 }
                 StreamEffect::GiveUp => self
-                    .letters
-                    .push_back(ToFront::GivenUp(slot.id, slot.name.clone())),
+                    .context
+                    .send_to_front(ToFront::GivenUp(slot.id, slot.name.clone())),
             }
         }
     }
 
     /// Tells of the snapshots and the restore of a stream.
-    pub(super) fn tell_of_transfers(&mut self, key: u32, clients: &mut dyn Interest) {
-        while let Some(event) = self.streams[key]
+    pub(super) fn tell_of_transfers(&mut self, clients: &mut dyn Interest) {
+        while let Some(event) = self
+            .slot
             .held_mut()
             .and_then(|it| it.stream.transfers().next_transfer())
         {
-            let (stream, event) = (&self.streams[key].name, &event);
-            self.responder
+            let (stream, event) = (&self.slot.name, &event);
+            self.context
+                .responder
                 .tell(&Advisory::Transfer { stream, event }, clients);
         }
-    }
-}
-
-impl Home {
-    /// The next message of a feed, a transfer or a service.
-    #[inline]
-    pub fn next_outbound(&mut self) -> Option<OutboundMessage> {
-        self.host.outbound.pop_front()
     }
 }

@@ -11,6 +11,7 @@ use super::interests::Role;
 use super::letters::{Status, ToFront};
 use super::responder::Responder;
 use super::slot::{Cause, Closed, State};
+use super::view::StreamView;
 use crate::catalog::Entry;
 use crate::config::StreamConfig;
 use crate::errors::{ApiError, STREAM_OFFLINE};
@@ -89,11 +90,11 @@ impl Closed {
     }
 }
 
-impl Host {
+impl StreamView<'_> {
     /// An attempt to open the files of a stream has failed. `misnamed` is the stream that they
     /// have, if its name is another one.
-    pub(super) fn fail(&mut self, key: u32, outage: Outage, misnamed: Option<Entry>) {
-        let slot = &mut self.streams[key];
+    pub(super) fn fail(&mut self, outage: Outage, misnamed: Option<Entry>) {
+        let slot = &mut *self.slot;
         let (earlier, is_known) = match slot.failure() {
             Some(before) => (before.attempts, before.outage == outage),
             None => (0, false),
@@ -101,24 +102,29 @@ impl Host {
         let State::Loading(mut closed, _) = slot.take_state() else {
             unreachable!("only a stream that loads can fail");
         };
-        let failure = Failure::new(outage, earlier, closed.bytes, self.responder.time.now);
+        let failure = Failure::new(
+            outage,
+            earlier,
+            closed.bytes,
+            self.context.responder.time.now,
+        );
         closed.cause = Cause::Failed(failure);
         slot.state = State::Failed(closed);
         if !is_known || misnamed.is_some() {
-            self.announce_failure(key, misnamed);
+            self.announce_failure(misnamed);
         }
         if !is_known {
-            self.report_failure(key);
+            self.report_failure();
         }
-        self.follow_state(key);
-        self.scheduler.busy.add(key);
-        self.end_start_of(key);
+        self.follow_state();
+        self.context.scheduler.busy.add(self.key);
+        self.end_start();
     }
 
-    pub(super) fn announce_failure(&mut self, key: u32, misnamed: Option<Entry>) {
-        let slot = &self.streams[key];
+    pub(super) fn announce_failure(&mut self, misnamed: Option<Entry>) {
+        let slot = &*self.slot;
         let (closed, failure) = (slot.closed().zip(slot.failure())).expect("it has failed");
-        self.letters.push_back(ToFront::Status(Box::new(Status {
+        self.context.send_to_front(ToFront::Status(Box::new(Status {
             id: slot.id,
             name: slot.name.clone(),
             entry: misnamed.unwrap_or_else(|| closed.entry.clone()),
@@ -126,54 +132,57 @@ impl Host {
         })));
     }
 
-    pub(super) fn report_failure(&mut self, key: u32) {
-        let slot = &self.streams[key];
+    pub(super) fn report_failure(&mut self) {
+        let slot = &*self.slot;
         let why = slot.failure().expect("it has failed").outage.text();
         let what = format!("is offline, and is tried again: {why}");
-        self.responder.report(&slot.name, &what);
+        self.context.responder.report(&slot.name, &what);
     }
 
     /// Begins the next attempt if it is due, or sets the timer for it.
-    pub(super) fn run_failed(&mut self, key: u32) {
-        let slot = &mut self.streams[key];
+    pub(super) fn run_failed(&mut self) {
+        let slot = &mut *self.slot;
         let retry_at = slot.failure().expect("it has failed").retry_at;
-        if retry_at > self.responder.time.now {
-            self.scheduler.set_wake(key, &mut slot.wake, retry_at);
-        } else if !self.scheduler.is_stopping {
-            self.load(key);
+        if retry_at > self.context.responder.time.now {
+            self.context
+                .scheduler
+                .set_wake(self.key, &mut slot.wake, retry_at);
+        } else if !self.context.scheduler.is_stopping {
+            self.load();
         }
-    }
-
-    /// The catalog has given an offline stream the name that its files have.
-    pub(super) fn rename(&mut self, id: StreamId, entry: Entry) {
-        let key = self.by_id[&id];
-        self.serve(key, false, false);
-        let slot = &mut self.streams[key];
-        let (State::Failed(closed) | State::Loading(closed, _)) = &mut slot.state else {
-            unreachable!("a stream under a wrong name does not open");
-        };
-        self.by_name.remove(&slot.name);
-        slot.name.clone_from(&entry.config.name);
-        self.by_name.insert(slot.name.clone(), key);
-        let subjects = &entry.config.subjects;
-        self.interests.set((key, Role::Messages), subjects);
-        closed.entry = entry;
-        self.follow_state(key);
-        self.load(key);
     }
 
     /// Tells the publisher that the stream for its message is offline.
     #[cold]
-    pub(super) fn refuse_offline_message(&mut self, key: u32, message: &Publication<'_>) {
-        let slot = &self.streams[key];
+    pub(super) fn refuse_offline_message(&mut self, message: &Publication<'_>) {
+        let slot = &*self.slot;
         if let Some((closed, failure)) = slot.closed().zip(slot.failure()) {
             refuse_message(
-                &mut self.responder,
+                &mut self.context.responder,
                 &closed.entry.config,
                 message,
                 failure.error(),
             );
         }
+    }
+}
+
+impl Host {
+    /// The catalog has given an offline stream the name that its files have.
+    pub(super) fn rename(&mut self, id: StreamId, entry: Entry) {
+        let key = self.streams.key_of(id).expect("the front knows the stream");
+        self.view(key).serve(false, false);
+        self.streams.rename(key, &entry.config.name);
+        let slot = &mut self.streams[key];
+        let (State::Failed(closed) | State::Loading(closed, _)) = &mut slot.state else {
+            unreachable!("a stream under a wrong name does not open");
+        };
+
+        let subjects = &entry.config.subjects;
+        self.context.interests.set((key, Role::Messages), subjects);
+        closed.entry = entry;
+        self.view(key).follow_state();
+        self.view(key).load();
     }
 }
 

@@ -1,8 +1,10 @@
 //! Logs and counts what an account's streams refuse because a limit is reached. *Control path.*
 
+use super::context::HostContext;
 use super::failed::refuse_message;
 use super::host::Host;
 use super::interests::Role;
+use super::view::StreamView;
 use crate::capacity::Shortage;
 use crate::config::Storage;
 use crate::errors::STREAM_TOO_MANY_REQUESTS;
@@ -82,7 +84,7 @@ impl Refusals {
 /// The answer to a pull or a direct get for which there is no room.
 const TOO_MANY_REQUESTS: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
 
-impl Host {
+impl HostContext {
     /// Notes `count` refusals of a stream with this storage.
     #[cold]
     pub(super) fn note_shortage(&mut self, shortage: Shortage, storage: Storage, count: u64) {
@@ -97,23 +99,28 @@ impl Host {
         let line = limit.line(&self.responder.account);
         self.refusals.note(limit, count, line);
     }
+}
 
+impl StreamView<'_> {
     /// Notes `count` refusals of a stream for which too much waits.
     #[cold]
-    pub(super) fn note_backlog_refusals(&mut self, key: u32, count: u64) {
-        let (stream, account) = (&self.streams[key].name, &self.responder.account);
+    pub(super) fn note_backlog_refusals(&mut self, count: u64) {
+        let (stream, account) = (&self.slot.name, &self.context.responder.account);
         let line = format!(
             "JetStream stream {stream:?} of account {account:?} refuses messages: its backlog is \
              full"
         );
-        self.refusals.note(Limit::Backlog, count, line);
+        self.context.refusals.note(Limit::Backlog, count, line);
     }
+}
 
+impl Host {
     /// Refuses a message for which there is no room.
     #[cold]
     pub(super) fn refuse_busy(&mut self, id: InterestId, message: &Publication<'_>) {
         // Frames are sent again. The clients of requests wait in vain.
         let Some((key, role)) = self
+            .context
             .interests
             .get(id)
             .filter(|(_, role)| !role.is_of_cluster())
@@ -127,7 +134,7 @@ impl Host {
             // The feed notices the gap, and asks again.
             return;
         }
-        self.note_backlog_refusals(key, 1);
+        self.view(key).note_backlog_refusals(1);
         if let Role::Requested(StreamSubscription::Service(it)) = role
             && !it.traffic.is_refused_with_status()
         {
@@ -136,7 +143,7 @@ impl Host {
         match self.streams[key].config() {
             Some(config) if role == Role::Messages => {
                 let error = STREAM_TOO_MANY_REQUESTS;
-                refuse_message(&mut self.responder, config, message, error);
+                refuse_message(&mut self.context.responder, config, message, error);
             }
             _ if matches!(
                 role,
@@ -144,15 +151,18 @@ impl Host {
             ) =>
             {
                 // Any other answer would confirm the ack.
-                self.no_responders(key, message);
+                self.view(key).no_responders(message);
             }
-            _ => self.responder.answer(message.reply, TOO_MANY_REQUESTS, b""),
+            _ => self
+                .context
+                .responder
+                .answer(message.reply, TOO_MANY_REQUESTS, b""),
         }
     }
 
     /// The bytes that wait for the stream of a subscription to its subjects.
     pub(super) fn waiting_bytes(&self, id: InterestId) -> u64 {
-        let key = match self.interests.get(id) {
+        let key = match self.context.interests.get(id) {
             Some((key, Role::Messages)) => key,
             Some((key, Role::Requested(StreamSubscription::Service(it))))
                 if it.traffic == Traffic::Publishes =>

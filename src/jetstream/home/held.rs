@@ -3,8 +3,7 @@
 
 use super::usage::Counted;
 use crate::consumer::{Interest, Moment};
-use crate::stream::Role;
-use crate::stream::{Quota, Rest, Stream};
+use crate::stream::{Quota, Rest, Role, Stream};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::{FileError, FileOp};

@@ -1,81 +1,42 @@
 //! The streams of one account on one shard. *Hot path.*
 //!
-//! Each stream has a [`StreamSlot`], and goes through the life cycle that is described there.
+//! The host decides which stream gets a message or a turn. The work on that stream is a
+//! [`StreamView`]'s, and in a cluster also its replica's.
 //!
-//! Invariant: after a stream has worked, [`Host::count`] runs before its messages leave. So its
-//! subscriptions follow its configuration and its consumers before any client hears of those.
+//! Invariant: `backlog_bytes` is the sum of the backlogs of all its streams.
 
+use super::audit;
 use super::backlog::{BACKLOG_BYTES_MAX, QueuedMessage};
-use super::deleting::Remains;
-use super::duty::Clustered;
-use super::full::Refusals;
-use super::interests::{InterestKind, Interests, Role, api_patterns};
-use super::letters::ToFront;
+use super::context::HostContext;
+use super::duty::{ClusterContext, Replicas};
+use super::interests::Role;
 use super::moving::Moves;
-use super::responder::Responder;
-use super::scheduler::Scheduler;
-use super::slot::{Queued, State, StreamSlot};
-use super::survey::Survey;
-use super::usage::Usage;
-use super::{FIRST_OF_HOST, audit};
+use super::slot::{Queued, State};
+use super::table::StreamTable;
+use super::view::StreamView;
 use crate::api::{Call, Server};
 use crate::config::AccountLimits;
 use crate::consumer::{Interest, read_ack};
-use crate::ids::{LogId, StreamId};
+use crate::ids::LogId;
 use crate::interest::InterestId;
-use crate::stream::service::Services;
-use crate::stream::{OutboundMessage, Outgoing, Publication};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use crate::stream::{Outgoing, Publication};
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
-use trunkline_base::rng::Rng;
-use trunkline_base::slab::Slab;
+use trunkline_base::ids::AccountId;
 use trunkline_log::{FileOp, FileResult, Ticket};
 
 #[derive(Debug)]
 pub(super) struct Host {
-    pub(super) responder: Responder,
-    pub(super) interests: Interests<(u32, Role)>,
-    /// For the front.
-    pub(super) letters: VecDeque<ToFront>,
-    /// Of feeds and transfers.
-    pub(super) outbound: VecDeque<OutboundMessage>,
-    pub(super) services: Services,
-    pub(super) limits: AccountLimits,
-    /// For keys that no client sees.
-    pub(super) rng: Rng,
-    pub(super) streams: Slab<StreamSlot>,
-    /// All but the deleted ones.
-    pub(super) by_name: BTreeMap<String, u32>,
-    pub(super) by_id: BTreeMap<StreamId, u32>,
-    pub(super) usage: Usage,
-    pub(super) refusals: Refusals,
-    pub(super) scheduler: Scheduler,
-    pub(super) start: Start,
+    pub(super) streams: StreamTable,
+    pub(super) context: HostContext,
     pub(super) moves: Moves,
-    /// `None` on a server alone.
-    pub(super) cluster: Option<Box<Clustered>>,
-    /// The streams whose files are being removed.
-    pub(super) deleting: BTreeSet<u32>,
-    pub(super) remains: Remains,
-    /// The streams that came up with damage about which a user must decide.
-    pub(super) damaged: BTreeSet<String>,
-    /// Lists that wait for streams to load.
-    pub(super) surveys: Vec<Survey>,
+    /// `None` on a single server.
+    pub(super) replicas: Option<Box<Replicas>>,
     /// Bytes in the backlogs of all its streams.
     backlog_bytes: usize,
     /// Bytes of the front's requests that the front does not know to be taken.
     pub(super) taken_bytes: usize,
-}
-
-/// The streams that load because the server starts.
-#[derive(Debug, Default)]
-pub(super) struct Start {
-    /// Those that wait for their turn.
-    pub(super) waiting: VecDeque<StreamId>,
-    /// Those that have begun, and are not open yet.
-    pub(super) loading: usize,
 }
 
 /// Streams that are run in one call, as long as they have little to do.
@@ -94,148 +55,42 @@ impl Host {
         limits: AccountLimits,
         seed: u64,
     ) -> Host {
-        let mut rng = Rng::from_seed(seed);
         Host {
-            usage: Usage::new(&limits, Arc::default(), Arc::clone(&server.capacity)),
-            responder: Responder::new(account, server, rng.next_u64()),
-            interests: Interests::new(FIRST_OF_HOST, rng.next_u64()),
-            letters: VecDeque::new(),
-            outbound: VecDeque::new(),
-            services: Services::NONE,
-            limits,
-            rng,
-            streams: Slab::new(),
-            by_name: BTreeMap::new(),
-            by_id: BTreeMap::new(),
-            refusals: Refusals::default(),
-            scheduler: Scheduler::default(),
-            start: Start::default(),
+            streams: StreamTable::default(),
+            context: HostContext::new(account, server, limits, seed),
             moves: Moves::default(),
-            cluster: None,
-            deleting: BTreeSet::new(),
-            remains: Remains::default(),
-            damaged: BTreeSet::new(),
-            surveys: Vec::new(),
+            replicas: None,
             backlog_bytes: 0,
             taken_bytes: 0,
         }
     }
 
+    /// Makes it a host in a cluster, before it has any stream.
+    pub(super) fn join_cluster(&mut self, account: AccountId) {
+        assert!(self.streams.is_empty(), "a stream has no replica");
+        self.context.usage.set_limits(&AccountLimits::default());
+        self.context.cluster = Some(Box::new(ClusterContext::new(account)));
+        self.replicas = Some(Box::new(Replicas::new()));
+    }
+
+    #[inline]
+    pub(super) fn view(&mut self, key: u32) -> StreamView<'_> {
+        self.streams.view(key, &mut self.context)
+    }
+
     pub(super) fn set_limits(&mut self, limits: AccountLimits, server: &Arc<Server>) {
-        self.limits = limits;
-        self.responder.set_server(server);
-        let server = &self.responder.server;
-        if self.cluster.is_none() {
-            self.usage.set_limits(&limits);
-        }
-        for key in self.by_name.values() {
-            if let Some(held) = self.streams[*key].held_mut() {
+        self.context.set_limits(limits, server);
+        let server = &self.context.responder.server;
+        for key in self.streams.keys_by_name() {
+            if let Some(held) = self.streams[key].held_mut() {
                 let tier = limits.of_replicas(held.stream.config().num_replicas);
                 held.stream
                     .set_limits(tier.unwrap_or(limits), Arc::clone(server));
                 if held.stream.service().is_some() {
                     // A service follows a reload when it runs.
-                    self.scheduler.busy.add(*key);
+                    self.context.scheduler.busy.add(key);
                 }
             }
-        }
-    }
-
-    /// Adds a stream, with its subscriptions.
-    pub(super) fn insert(&mut self, slot: StreamSlot, subjects: &[String]) -> u32 {
-        let (id, name) = (slot.id, slot.name.clone());
-        let key = self.streams.insert(slot);
-        let before = (self.by_name.insert(name, key), self.by_id.insert(id, key));
-        assert_eq!(before, (None, None), "two streams have one name or number");
-        if self.cluster.is_none() {
-            self.interests.set((key, Role::Messages), subjects);
-        }
-        self.follow_state(key);
-        key
-    }
-
-    /// Subscribes to the pulls, acks and direct gets that a stream answers in its present state.
-    pub(super) fn follow_state(&mut self, key: u32) {
-        let slot = &self.streams[key];
-        let (consumers, direct_gets) = match (slot.held(), slot.closed()) {
-            // Consumers come and go. The subscriptions for them stay.
-            (Some(held), _) => (
-                slot.serves_consumers || !held.stream.consumers().is_empty(),
-                held.stream.config().allow_direct,
-            ),
-            (None, Some(closed)) if slot.failure().is_none() => {
-                (slot.consumers() > 0, closed.entry.config.allow_direct)
-            }
-            (None, Some(_)) => (true, true),
-            (None, None) => (slot.config()).map_or((false, false), |of| (true, of.allow_direct)),
-        };
-        let (consumers, direct_gets) = match self.cluster {
-            Some(_) => (slot.is_serving, direct_gets && slot.serves_reads),
-            None => (consumers, direct_gets),
-        };
-        if (consumers, direct_gets) != (slot.serves_consumers, slot.serves_direct_gets) {
-            self.serve(key, consumers, direct_gets);
-        }
-    }
-
-    /// Where the subscriptions for the direct gets of a stream belong.
-    fn kind_of_gets(&self, key: u32) -> InterestKind {
-        let slot = &self.streams[key];
-        // It may answer for its origin under these very subjects, in the queue group.
-        let origin = slot.config().and_then(|it| it.mirror.as_ref());
-        let is_namesake = origin.is_some_and(|origin| origin.name == slot.name);
-        match self.cluster.is_some() || is_namesake || slot.has_stand_in {
-            true => InterestKind::Shared,
-            false => InterestKind::Own,
-        }
-    }
-
-    /// Takes the direct gets of a stream into the queue group of a mirror, or out of it.
-    pub(super) fn share_gets(&mut self, key: u32, has_stand_in: bool) {
-        let before = self.kind_of_gets(key);
-        self.streams[key].has_stand_in = has_stand_in;
-        let place = self.kind_of_gets(key);
-        if place != before {
-            self.interests.move_to(place, (key, Role::DirectGets));
-        }
-    }
-
-    #[cold]
-    pub(super) fn serve(&mut self, key: u32, consumers: bool, direct_gets: bool) {
-        let kind_of_gets = self.kind_of_gets(key);
-        let slot = &mut self.streams[key];
-        (slot.serves_consumers, slot.serves_direct_gets) = (consumers, direct_gets);
-        let (name, domain) = (&slot.name, &self.responder.server.domain);
-        let pulls = api_patterns(domain, &[&format!("CONSUMER.MSG.NEXT.{name}.*")]);
-        let get = format!("DIRECT.GET.{name}");
-        let gets = api_patterns(domain, &[&get, &format!("{get}.>")]);
-        let newer = self.responder.server.ack_form.newer_tokens(name);
-        for (role, is_served, patterns) in [
-            (Role::Pulls, consumers, pulls),
-            (Role::Acks, consumers, vec![format!("$JS.ACK.{name}.>")]),
-            (
-                Role::FlowControl,
-                consumers,
-                vec![format!("$JS.FC.{name}.>")],
-            ),
-            (
-                Role::NewerAcks,
-                consumers,
-                vec![format!("$JS.ACK.{newer}.*.*.*.*.*.>")],
-            ),
-            (
-                Role::NewerFlowControl,
-                consumers,
-                vec![format!("$JS.FC.{newer}.*.*")],
-            ),
-            (Role::DirectGets, direct_gets, gets),
-        ] {
-            let patterns = if is_served { &patterns[..] } else { &[] };
-            let place = match role {
-                Role::DirectGets => kind_of_gets,
-                _ => InterestKind::Own,
-            };
-            self.interests.set_in(place, (key, role), patterns);
         }
     }
 
@@ -247,13 +102,24 @@ impl Host {
         message: &Publication<'_>,
         clients: &mut dyn Interest,
     ) {
-        let Some((key, role)) = self.interests.get(id) else {
+        let Some((key, role)) = self.context.interests.get(id) else {
             return self.take_late(id, message);
         };
         if role.is_of_cluster() {
-            return self.take_in_cluster(key, role, message, clients);
+            return self
+                .replicas
+                .as_mut()
+                .expect("the host is in a cluster")
+                .handle_message(
+                    &mut self.streams,
+                    &mut self.context,
+                    key,
+                    role,
+                    message,
+                    clients,
+                );
         }
-        if self.streams[key].is_open() || !self.must_wait(key) {
+        if self.streams[key].is_open() || !self.view(key).must_wait() {
             return self.handle(key, role, message, clients);
         }
         let queued = QueuedMessage::new(message);
@@ -272,51 +138,42 @@ impl Host {
     /// but none answers a pull, a direct get or an ack.
     #[cold]
     fn take_late(&mut self, id: InterestId, message: &Publication<'_>) {
-        if self.take_retired(id, message) {
-            return;
+        if let Some(role) = self.context.retired_role(id) {
+            return self.context.relay().take_retired(role, message);
         }
-        let subject = self.responder.without_domain(message.subject.as_bytes());
+        let subject = self
+            .context
+            .responder
+            .without_domain(message.subject.as_bytes());
         if Call::of(&subject).is_some() || read_ack(&subject).is_some() {
-            self.responder.no_responders(message);
+            self.context.responder.no_responders(message);
         }
     }
 
     /// Gives a message to its stream, or refuses it if the stream is not open.
     #[inline]
-    pub(super) fn handle(
+    fn handle(
         &mut self,
         key: u32,
         role: Role,
         message: &Publication<'_>,
         clients: &mut dyn Interest,
     ) {
+        let mut view = self.streams.view(key, &mut self.context);
         match role {
-            Role::Messages => {
-                let Some(held) = self.streams[key].held_mut() else {
-                    return self.refuse_offline_message(key, message);
-                };
-                let mut room = self.usage.room(held, Some(message));
-                room.is_paced = clients.is_publisher_paced();
-                if let Some(cluster) = &self.cluster {
-                    room.account = cluster.room(&self.limits, held.stream.config());
-                }
-                held.stream
-                    .intake()
-                    .publish(message, &room, self.responder.time);
-                self.touch(key);
-            }
+            Role::Messages => view.publish(message, clients),
             Role::Requested(subscription) => {
-                self.take_on_subscription(key, subscription, message, clients)
+                view.take_on_subscription(subscription, message, clients)
             }
-            Role::DirectGets if self.cluster.is_some() && self.put_off_read(key, message) => {}
+            Role::DirectGets
+                if (self.replicas.as_mut())
+                    .is_some_and(|all| all[key].put_off_read(&mut view, message)) => {}
             Role::Pulls | Role::DirectGets | Role::GetsOfOrigin => {
-                self.request(key, message, None, clients)
+                view.request(message, None, clients)
             }
-            Role::Acks | Role::NewerAcks => {
-                self.ack(key, message, role == Role::NewerAcks, clients)
-            }
-            Role::FlowControl => self.flow_control_answered(key, message, false),
-            Role::NewerFlowControl => self.flow_control_answered(key, message, true),
+            Role::Acks | Role::NewerAcks => view.ack(message, role == Role::NewerAcks, clients),
+            Role::FlowControl => view.flow_control_answered(message, false),
+            Role::NewerFlowControl => view.flow_control_answered(message, true),
             Role::Frames | Role::Requests | Role::Front => unreachable!("these wait in no backlog"),
         }
     }
@@ -324,7 +181,7 @@ impl Host {
     /// Whether a stream's backlog takes so many bytes more.
     pub(super) fn has_room(&self, key: u32, bytes: usize) -> bool {
         let backlog = &self.streams[key].backlog;
-        let waiting_max = self.responder.server.capacity.disk.waiting_max();
+        let waiting_max = self.context.responder.server.capacity.disk.waiting_max();
         let max = usize::try_from(waiting_max).unwrap_or(usize::MAX);
         let max = max.min(BACKLOG_BYTES_MAX);
         backlog.is_empty() && self.backlog_bytes <= max * FULL_BACKLOGS_MAX
@@ -339,110 +196,72 @@ impl Host {
 
     /// Handles at most `max` of the messages that have waited for a stream.
     fn run_backlog(&mut self, key: u32, max: usize, clients: &mut dyn Interest) {
-        let slice = self.responder.meter.after(price::SLICE);
+        let slice = self.context.responder.meter.after(price::SLICE);
         for _ in 0..max {
             let Some((queued, bytes)) = self.streams[key].backlog.pop() else {
                 break;
             };
             self.backlog_bytes -= bytes;
-            self.responder
+            self.context
+                .responder
                 .meter
                 .count(price::STORED + bytes / price::COPIED);
             match queued {
-                Queued::Message(id, message) => match self.interests.get(id) {
+                Queued::Message(id, message) => match self.context.interests.get(id) {
                     Some((_, role)) => self.handle(key, role, &message.get(), clients),
-                    None => self.responder.no_responders(&message.get()),
+                    None => self.context.responder.no_responders(&message.get()),
                 },
                 Queued::Forwarded(question, request) => {
-                    self.answer_question(key, question, request, clients);
+                    self.view(key).answer_question(question, request, clients);
                 }
             }
-            if self.responder.meter.has_reached(slice) {
+            if self.context.responder.meter.has_reached(slice) {
                 break;
             }
         }
-        self.scheduler.busy.add(key);
-    }
-
-    /// Something has happened to an open stream.
-    #[inline]
-    pub(super) fn touch(&mut self, key: u32) {
-        self.scheduler.busy.add(key);
-        self.count(key);
-    }
-
-    /// Takes note of the work that a stream has done.
-    pub(super) fn count(&mut self, key: u32) {
-        self.scheduler.speaking.add(key);
-        self.scheduler.changed.add(key);
-        let slot = &mut self.streams[key];
-        let (serves_consumers, serves_gets) = (slot.serves_consumers, slot.serves_direct_gets);
-        let Some(held) = slot.held_mut() else {
-            return;
-        };
-        self.usage.update(held);
-        let stream = &mut held.stream;
-        let steps = stream.log().meter.take();
-        self.responder.meter.count(steps);
-        let is_served = (serves_consumers || stream.consumers().is_empty())
-            && serves_gets == stream.config().allow_direct;
-        let (shortage, storage) = (stream.shortages().take(), stream.config().storage);
-        let (refused, may_have_effects) = (
-            stream.intake().take_busy_refusals(),
-            stream.may_have_effects(),
-        );
-        slot.steps += (price::STORED + steps) as u64;
-        self.scheduler.active.add(key);
-        if refused > 0 {
-            self.note_backlog_refusals(key, refused);
-        }
-        if let Some((shortage, count)) = shortage {
-            self.note_shortage(shortage, storage, count);
-        }
-        if !is_served {
-            self.follow_state(key);
-        }
-        if may_have_effects {
-            self.apply_effects(key);
-        }
-        self.count_duty(key);
+        self.context.scheduler.busy.add(key);
     }
 
     /// Does one slice of the work that is left.
     pub(super) fn run(&mut self, clients: &mut dyn Interest) {
-        let now = self.responder.time.now;
-        self.scheduler.wake_due(now);
+        let now = self.context.responder.time.now;
+        self.context.scheduler.wake_due(now);
         self.load_for_start();
-        self.run_moves(now);
-        self.run_cluster(clients);
-        let slice = self.responder.meter.after(price::SLICE);
+        self.moves.run(&mut self.streams, &mut self.context, now);
+        if let Some(replicas) = &mut self.replicas {
+            replicas.run(&mut self.streams, &mut self.context, clients);
+        }
+        let slice = self.context.responder.meter.after(price::SLICE);
         for _ in 0..STREAMS_A_SLICE {
-            let Some(key) = self.scheduler.busy.take() else {
+            let Some(key) = self.context.scheduler.busy.take() else {
                 break;
             };
             self.run_slot(key, clients);
-            if self.responder.meter.has_reached(slice) {
+            if self.context.responder.meter.has_reached(slice) {
                 break;
             }
         }
-        self.remains.free_some();
-        self.usage.settle();
-        self.usage.cache.run(&mut self.streams, now);
+        self.context.deletions.free_some();
+        self.context.usage.settle();
+        self.context.usage.cache.run(&mut self.streams, now);
         if self.next_own_time() <= now {
-            self.responder.meter.count(price::SLICE);
+            self.context.responder.meter.count(price::SLICE);
         }
     }
 
     fn run_slot(&mut self, key: u32, clients: &mut dyn Interest) {
         match self.streams[key].state {
-            State::Open(_) | State::Recovering(_) => self.run_stream(key, clients),
-            State::Loading(..) => self.run_loading(key),
-            State::Deleting(_) => self.run_deleting(key),
+            State::Open(_) | State::Recovering(_) => self.view(key).run(clients),
+            State::Loading(..) => self.view(key).run_loading(),
+            State::Deleting(_) => self.view(key).run_deleting(),
             // Its backlog is refused first.
-            State::Failed(_) if self.streams[key].backlog.is_empty() => self.run_failed(key),
+            State::Failed(_) if self.streams[key].backlog.is_empty() => self.view(key).run_failed(),
             State::Failed(_) | State::Unloaded(_) | State::Arriving(_) | State::Deleted => {}
         }
-        self.run_duty(key, clients);
+        self.answer_surveys();
+        if let Some(replicas) = &mut self.replicas {
+            replicas[key].run(&mut self.streams.view(key, &mut self.context), clients);
+        }
         let slot = &self.streams[key];
         if !slot.backlog.is_empty() {
             if slot.is_settled() {
@@ -451,52 +270,13 @@ impl Host {
         } else if matches!(slot.state, State::Deleted) {
             self.remove(key);
         } else if !slot.is_announced {
-            self.announce_open(key);
-        }
-    }
-
-    fn run_stream(&mut self, key: u32, clients: &mut dyn Interest) {
-        let time = self.responder.time;
-        let slot = &mut self.streams[key];
-        let is_recovering = matches!(slot.state, State::Recovering(_));
-
-        let held = slot.held_mut().expect("only an open stream runs");
-        self.usage.cache.update(key, held);
-        let mut room = self.usage.room(held, None);
-        if let Some(cluster) = &self.cluster {
-            room.account = cluster.room(&self.limits, held.stream.config());
-        }
-        held.stream.allow_memory(self.usage.assets.allowance());
-        if held.stream.may_have_effects() {
-            self.run_background(key, room, clients);
-        }
-        let slot = &mut self.streams[key];
-        let held = slot.held_mut().expect("it has just been used");
-        let was_ready = held.stream.is_ready();
-        let has_more = held.run(&room, time, clients);
-        // Its feeds and its service have run before it, and may have waited for this.
-        let frees_background =
-            !was_ready && held.stream.is_ready() && held.stream.may_have_effects();
-        if has_more || frees_background {
-            self.scheduler.busy.add(key);
-        }
-        self.usage.cache.update(key, held);
-        self.responder.troubles.extend(held.next_trouble());
-        if held.stream.consumers().has_unheard() {
-            self.scheduler.unheard.add(key);
-        }
-        let (wake, is_ready) = (held.next_time(time), held.stream.is_ready());
-        self.scheduler.set_wake(key, &mut slot.wake, wake);
-        self.count(key);
-        self.tell_of_consumers(key, clients);
-        if is_recovering && is_ready {
-            self.finish_recovering(key);
+            self.view(key).announce_open();
         }
     }
 
     /// When [`Host::run`] has something to do.
     pub(super) fn next_time(&self) -> Now {
-        match self.scheduler.next_time() {
+        match self.context.scheduler.next_time() {
             Now::ZERO => Now::ZERO,
             wake => wake.min(self.next_own_time()),
         }
@@ -504,14 +284,15 @@ impl Host {
 
     /// The same, apart from the work of streams.
     fn next_own_time(&self) -> Now {
-        match self.can_load_for_start() || !self.remains.is_empty() {
+        match self.context.can_load_for_start() || !self.context.deletions.is_freed() {
             true => Now::ZERO,
             false => {
                 let of_cluster = self
-                    .cluster
+                    .replicas
                     .as_ref()
-                    .map_or(Now::NEVER, |it| it.next_time());
-                self.usage
+                    .map_or(Now::NEVER, |it| it.next_time(self.context.cluster()));
+                self.context
+                    .usage
                     .cache
                     .next_time()
                     .min(self.moves.next_time())
@@ -523,70 +304,73 @@ impl Host {
     /// The next message for clients of the account.
     #[inline]
     pub(super) fn next_message(&mut self) -> Option<Outgoing<'_>> {
-        self.scheduler.last_speaker = None;
+        self.context.scheduler.last_speaker = None;
         loop {
-            if self.responder.prepare_message() {
-                return self.responder.next_message();
+            if self.context.responder.prepare_message() {
+                return self.context.responder.next_message();
             }
-            let key = self.scheduler.speaking.first()?;
+            let key = self.context.scheduler.speaking.first()?;
             if let Some(held) = self.streams[key].held_mut() {
                 let stream = &mut held.stream;
-                if self.responder.audits.have_begun()
+                if self.context.responder.audits.have_begun()
                     && let Some([ticket, headers, payload]) = stream.next_answer(audit::is_ticket)
                 {
-                    self.responder.end_audit(&ticket, &headers, &payload);
+                    self.context
+                        .responder
+                        .end_audit(&ticket, &headers, &payload);
                     continue;
                 }
                 if stream.prepare_message() {
                     self.streams[key].steps += price::STORED as u64;
-                    self.scheduler.last_speaker = Some(key);
+                    self.context.scheduler.last_speaker = Some(key);
                     return self.streams[key].held_mut()?.stream.next_message();
                 }
                 stream.shrink();
                 if stream.catch_up() {
-                    self.scheduler.busy.add(key);
+                    self.context.scheduler.busy.add(key);
                 }
             }
-            self.scheduler.speaking.take();
+            self.context.scheduler.speaking.take();
         }
     }
 
     /// The last message has reached no client.
     pub(super) fn undelivered(&mut self) {
-        if let Some(key) = self.scheduler.last_speaker.take()
+        if let Some(key) = self.context.scheduler.last_speaker.take()
             && let Some(held) = self.streams[key].held_mut()
             && held.stream.undelivered()
         {
-            self.scheduler.busy.add(key);
+            self.context.scheduler.busy.add(key);
         }
     }
 
     /// The next work for the files of a stream.
     pub(super) fn next_order(&mut self) -> Option<(LogId, FileOp)> {
         let mut orders = Vec::new();
-        let now = match self.scheduler.is_stopping {
+        let now = match self.context.scheduler.is_stopping {
             true => Now::NEVER,
-            false => self.responder.time.now,
+            false => self.context.responder.time.now,
         };
-        while self.scheduler.orders.is_empty() {
-            let key = self.scheduler.changed.take()?;
+        while self.context.scheduler.orders.is_empty() {
+            let key = self.context.scheduler.changed.take()?;
             let slot = &mut self.streams[key];
             let mut has_raft_log = false;
-            if let Some(duty) = &mut slot.duty {
+            if let Some(replicas) = &mut self.replicas {
+                let duty = &mut replicas[key];
                 duty.take_orders(now, &mut orders);
                 let orders = orders.drain(..).map(|order| (LogId::Raft(slot.id), order));
-                self.scheduler.orders.extend(orders);
+                self.context.scheduler.orders.extend(orders);
                 has_raft_log = duty.has_raft_log();
             }
             match &mut slot.state {
-                State::Open(_) if slot.is_leaving && !self.scheduler.is_stopping => {}
+                State::Open(_) if slot.is_leaving && !self.context.scheduler.is_stopping => {}
                 State::Open(held) | State::Recovering(held) => {
                     let later = held.take_orders(now, &mut orders);
                     slot.orders_out += orders.len();
-                    self.usage.cache.update(key, held);
+                    self.context.usage.cache.update(key, held);
                     if let Some(later) = later {
                         let wake = slot.wake.min(later);
-                        self.scheduler.set_wake(key, &mut slot.wake, wake);
+                        self.context.scheduler.set_wake(key, &mut slot.wake, wake);
                     }
                 }
                 State::Deleting(deleting) if slot.opening_orders == 0 && !has_raft_log => {
@@ -597,71 +381,70 @@ impl Host {
             let orders = orders
                 .drain(..)
                 .map(|order| (LogId::Stream(slot.id), order));
-            self.scheduler.orders.extend(orders);
+            self.context.scheduler.orders.extend(orders);
         }
-        self.scheduler.orders.pop_front()
+        self.context.scheduler.orders.pop_front()
     }
 
     /// The work for a file is done.
     pub(super) fn file_done(&mut self, log: LogId, ticket: Ticket, result: FileResult) {
         // A deleted log has not waited for its reads.
-        let Some(key) = self.by_id.get(&log.stream()).copied() else {
+        let Some(key) = self.streams.key_of(log.stream()) else {
             return;
         };
         if let LogId::Raft(_) = log {
-            return self.raft_file_done(key, ticket, result);
+            let replicas = self.replicas.as_mut().expect("the host is in a cluster");
+            let mut view = self.streams.view(key, &mut self.context);
+            return replicas[key].handle_file_result(&mut view, ticket, result);
         }
         let slot = &mut self.streams[key];
-        self.scheduler.busy.add(key);
+        self.context.scheduler.busy.add(key);
         if slot.opening_orders > 0 {
             slot.opening_orders -= 1;
             if let State::Loading(_, opening) = &mut slot.state {
                 opening.completed(ticket, result);
             }
-            self.scheduler.changed.add(key);
+            self.context.scheduler.changed.add(key);
         } else if let Some(held) = slot.held_mut() {
             held.stream.log_mut().completed(ticket, result);
             slot.orders_out -= 1;
             if slot.is_leaving {
-                self.ask_to_move(key);
+                self.moves
+                    .ask_front(&mut self.streams, &mut self.context, key);
             }
-            self.count(key);
+            self.view(key).count();
         } else {
-            self.removal_done(key, ticket, result);
+            self.view(key).removal_done(ticket, result);
         }
     }
 
     /// The server is about to stop: the pull requests that wait get their answer.
     pub(super) fn shut_down(&mut self, clients: &mut dyn Interest) {
-        self.scheduler.is_closing = true;
-        self.run_moves(Now::NEVER);
-        for key in self.by_name.values().copied().collect::<Vec<_>>() {
-            self.end_background(key, false);
+        self.context.scheduler.is_closing = true;
+        self.moves
+            .run(&mut self.streams, &mut self.context, Now::NEVER);
+        for key in self.streams.keys_by_name() {
+            self.view(key).end_background(false);
             let held = self.streams[key].held_mut();
             if let Some(held) = held.filter(|held| !held.stream.consumers().is_empty()) {
                 held.stream.dispatcher().shut_down();
-                self.run_stream(key, clients);
+                self.view(key).run(clients);
+                self.answer_surveys();
             }
         }
-        if self.cluster.is_some() {
-            self.hand_over_all(clients);
+        if let Some(replicas) = &mut self.replicas {
+            replicas.hand_over_all(&mut self.streams, &mut self.context, clients);
         }
     }
 
     /// The server stops: all changes are written, and the progress of consumers.
     pub(super) fn stop(&mut self) {
-        (self.scheduler.is_closing, self.scheduler.is_stopping) = (true, true);
-        for key in self.by_name.values().copied().collect::<Vec<_>>() {
-            self.stop_stream(key);
-        }
-    }
-
-    pub(super) fn stop_stream(&mut self, key: u32) {
-        self.end_background(key, false);
-        if let Some(held) = self.streams[key].held_mut() {
-            held.stream.dispatcher().note_consumers();
-            held.stream.log_mut().upkeep().retry_removals();
-            self.scheduler.changed.add(key);
+        (
+            self.context.scheduler.is_closing,
+            self.context.scheduler.is_stopping,
+        ) = (true, true);
+        for key in self.streams.keys_by_name() {
+            self.view(key).stop();
         }
     }
 }

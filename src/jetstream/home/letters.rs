@@ -47,7 +47,9 @@ pub(super) enum ToHost {
     Survey { number: u64, streams: Vec<StreamId> },
     /// From the coordinator of a server in a cluster.
     Order(HostCommand),
-    /// From another host, or for [`MoveStep::Gets`] from the front.
+    /// The direct gets of the stream move into the queue group of mirrors, or out of it.
+    ShareGets(StreamId, bool),
+    /// From another host.
     Move(StreamId, MoveStep),
 }
 

@@ -1,29 +1,42 @@
 //! Opens the files of streams after a start: at once for those that have something to do, and for
 //! the others when a client asks. Streams load side by side. *Control path.*
 
+use super::context::HostContext;
 use super::held::Held;
 use super::host::Host;
-use super::interests::Role;
 use super::letters::{Status, ToFront};
 use super::slot::{Cause, Closed, State};
+use super::survey::Survey;
+use super::view::StreamView;
 use crate::catalog::Entry;
-use crate::ids::LogId;
+use crate::ids::{LogId, StreamId};
 use crate::restored::Outage;
 use crate::stream::Stream;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_log::{Log, Opened, Opening, Report, SavedState, Step};
 
+/// The streams that load because the server starts.
+#[derive(Debug, Default)]
+pub(super) struct Start {
+    /// Those that wait for their turn.
+    pub(super) waiting: VecDeque<StreamId>,
+    /// Those that have begun, and are not open yet.
+    pub(super) loading: usize,
+    /// Lists that wait for these streams.
+    pub(super) surveys: Vec<Survey>,
+}
+
 /// Streams of one host that load at once for the start. Clients' requests do not wait for a turn.
 const LOADS_MAX: usize = 8;
 
-impl Host {
+impl StreamView<'_> {
     /// Whether a message for a stream that is not open waits in its backlog. If so, the stream
     /// loads. Otherwise the stream is offline.
     #[cold]
-    pub(super) fn must_wait(&mut self, key: u32) -> bool {
-        let (slot, now) = (&self.streams[key], self.responder.time.now);
+    pub(super) fn must_wait(&mut self) -> bool {
+        let (slot, now) = (&*self.slot, self.context.responder.time.now);
         if !slot.backlog.is_empty() {
             return true;
         }
@@ -33,67 +46,41 @@ impl Host {
         if !closed.is_worth_waiting_for(now) {
             return false;
         }
-        self.load(key);
-        !self.streams[key].is_settled()
+        self.load();
+        !self.slot.is_settled()
     }
 
     /// Begins to open the files of a stream, unless that has begun.
-    pub(super) fn load(&mut self, key: u32) {
-        let slot = &mut self.streams[key];
+    pub(super) fn load(&mut self) {
+        let slot = &mut *self.slot;
         slot.state = match slot.take_state() {
             State::Unloaded(closed) | State::Failed(closed) if slot.opening_orders == 0 => {
-                let (directory, seed) = (Arc::clone(&closed.directory), self.rng.next_u64());
+                let (directory, seed) =
+                    (Arc::clone(&closed.directory), self.context.rng.next_u64());
                 let opening = match &closed.cause {
                     Cause::Unloaded(unloaded) => {
                         slot.is_starting = unloaded.loads_at_once();
-                        self.start.loading += usize::from(slot.is_starting);
+                        self.context.start.loading += usize::from(slot.is_starting);
                         unloaded.opening(directory, seed)
                     }
                     Cause::Failed(_) | Cause::RolledBack => Opening::listing(directory, seed),
                 };
-                self.scheduler.busy.add(key);
+                self.context.scheduler.busy.add(self.key);
                 State::Loading(closed, Box::new(opening))
             }
             other => other,
         };
     }
 
-    #[inline]
-    pub(super) fn can_load_for_start(&self) -> bool {
-        !self.start.waiting.is_empty()
-            && self.start.loading < LOADS_MAX
-            && !self.scheduler.is_stopping
-    }
-
-    /// Lets one more of the streams load that do not wait for a client.
-    #[inline]
-    pub(super) fn load_for_start(&mut self) {
-        if self.can_load_for_start()
-            && let Some(id) = self.start.waiting.pop_front()
-        {
-            let is_unloaded = |key: &u32| matches!(self.streams[*key].state, State::Unloaded(_));
-            match self.by_id.get(&id).copied().filter(is_unloaded) {
-                Some(key) => self.load(key),
-                None => self.answer_surveys(),
-            }
-        }
-    }
-
-    /// Whether streams still load for the start.
-    pub(super) fn is_restoring(&self) -> bool {
-        self.start.loading > 0 || !self.start.waiting.is_empty()
-    }
-
     /// A stream is open, has failed or is deleted: the start does not wait for it any more.
-    pub(super) fn end_start_of(&mut self, key: u32) {
-        let was_starting = std::mem::take(&mut self.streams[key].is_starting);
-        self.start.loading -= usize::from(was_starting);
-        self.answer_surveys();
+    pub(super) fn end_start(&mut self) {
+        let was_starting = std::mem::take(&mut self.slot.is_starting);
+        self.context.start.loading -= usize::from(was_starting);
     }
 
     /// Does one step of reading the files of a stream.
-    pub(super) fn run_loading(&mut self, key: u32) {
-        let slot = &mut self.streams[key];
+    pub(super) fn run_loading(&mut self) {
+        let slot = &mut *self.slot;
         let State::Loading(_, opening) = &mut slot.state else {
             unreachable!("the stream loads");
         };
@@ -105,22 +92,22 @@ impl Host {
             let orders = orders
                 .into_iter()
                 .map(|order| (LogId::Stream(slot.id), order));
-            self.scheduler.orders.extend(orders);
+            self.context.scheduler.orders.extend(orders);
         }
         match step {
             Step::Waiting => {}
             Step::More => {
-                self.responder.meter.count(price::SLICE);
-                self.scheduler.busy.add(key);
+                self.context.responder.meter.count(price::SLICE);
+                self.context.scheduler.busy.add(self.key);
             }
-            Step::Failed(_) => self.fail(key, Outage::Unreadable, None),
-            Step::Done(opened) => self.finish_loading(key, *opened),
+            Step::Failed(_) => self.fail(Outage::Unreadable, None),
+            Step::Done(opened) => self.finish_loading(*opened),
         }
     }
 
     /// Puts the stream that the files have in the place of what was known without them.
-    fn finish_loading(&mut self, key: u32, opened: Opened) {
-        let orders = self.streams[key].opening_orders;
+    fn finish_loading(&mut self, opened: Opened) {
+        let orders = self.slot.opening_orders;
         assert_eq!(orders, 0, "an opening is done while its file work is out");
         let Opened {
             log,
@@ -128,40 +115,78 @@ impl Host {
             report,
             ..
         } = opened;
-        let Some(stream) = self.restored(log, &states) else {
-            return self.fail(key, Outage::LostConfig, None);
+        let Some(stream) = self.context.restore_stream(log, &states) else {
+            return self.fail(Outage::LostConfig, None);
         };
         let name = stream.config().name.clone();
-        if name != self.streams[key].name {
-            return self.fail(key, Outage::NameTaken, Some(entry_of(&stream)));
+        if name != self.slot.name {
+            return self.fail(Outage::NameTaken, Some(entry_of(&stream)));
         }
         for lost in &report.lost {
             let (first, last) = (lost.start(), lost.end());
             let what = format!("has lost messages {first} to {last}");
-            self.responder.report(&name, &what);
+            self.context.responder.report(&name, &what);
         }
         for file in &report.missing {
             let what = format!("misses its file {}", file.name());
-            self.responder.report(&name, &what);
+            self.context.responder.report(&name, &what);
         }
         // A replica is repaired from the others.
         if report != Report::default() && !stream.log().is_replicated() {
             let what = "has damaged files: stop the server and check them";
-            self.responder.report(&name, what);
+            self.context.responder.report(&name, what);
         }
-        if self.cluster.is_none() {
-            let subjects = &stream.config().subjects;
-            self.interests.set((key, Role::Messages), subjects);
-        }
-        let slot = &mut self.streams[key];
+        self.subscribe_alone(&stream.config().subjects);
+        let slot = &mut *self.slot;
         let counted = slot.closed().map_or(0, |closed: &Closed| closed.bytes);
-        self.usage.storage_changes(counted, 0);
+        self.context.usage.storage_changes(counted, 0);
         slot.state = State::Recovering(Box::new(Held::new(stream)));
-        self.touch(key);
+        self.touch();
+    }
+
+    /// A stream has read again what it must know before it takes messages.
+    pub(super) fn finish_recovering(&mut self) {
+        let slot = &mut *self.slot;
+        let State::Recovering(held) = slot.take_state() else {
+            unreachable!("the stream recovers");
+        };
+        slot.state = State::Open(held);
+        self.context.scheduler.busy.add(self.key);
+        self.end_start();
+    }
+
+    /// Tells the front what the files of a stream say, once it is open. This waits until its
+    /// backlog is empty or has a request for the catalog, so that no update overtakes the backlog.
+    pub(super) fn announce_open(&mut self) {
+        let slot = &mut *self.slot;
+        if let State::Open(held) = &slot.state
+            && !std::mem::replace(&mut slot.is_announced, true)
+        {
+            self.context.send_to_front(ToFront::Status(Box::new(Status {
+                id: slot.id,
+                name: slot.name.clone(),
+                entry: entry_of(&held.stream),
+                outage: None,
+            })));
+        }
+    }
+}
+
+impl HostContext {
+    #[inline]
+    pub(super) fn can_load_for_start(&self) -> bool {
+        !self.start.waiting.is_empty()
+            && self.start.loading < LOADS_MAX
+            && !self.scheduler.is_stopping
+    }
+
+    /// Whether streams still load for the start.
+    pub(super) fn is_restoring(&self) -> bool {
+        self.start.loading > 0 || !self.start.waiting.is_empty()
     }
 
     /// The stream that a log remembers. `None` if its configuration cannot be read.
-    pub(super) fn restored(
+    pub(super) fn restore_stream(
         &mut self,
         mut log: Log,
         states: &BTreeMap<Box<[u8]>, SavedState>,
@@ -185,31 +210,20 @@ impl Host {
         }
         Some(stream)
     }
+}
 
-    /// A stream has read again what it must know before it takes messages.
-    pub(super) fn finish_recovering(&mut self, key: u32) {
-        let slot = &mut self.streams[key];
-        let State::Recovering(held) = slot.take_state() else {
-            unreachable!("the stream recovers");
-        };
-        slot.state = State::Open(held);
-        self.scheduler.busy.add(key);
-        self.end_start_of(key);
-    }
-
-    /// Tells the front what the files of a stream say, once it is open. This waits until its
-    /// backlog is empty or has a request for the catalog, so that no update overtakes the backlog.
-    pub(super) fn announce_open(&mut self, key: u32) {
-        let slot = &mut self.streams[key];
-        if let State::Open(held) = &slot.state
-            && !std::mem::replace(&mut slot.is_announced, true)
+impl Host {
+    /// Lets one more of the streams load that do not wait for a client.
+    #[inline]
+    pub(super) fn load_for_start(&mut self) {
+        if self.context.can_load_for_start()
+            && let Some(id) = self.context.start.waiting.pop_front()
         {
-            self.letters.push_back(ToFront::Status(Box::new(Status {
-                id: slot.id,
-                name: slot.name.clone(),
-                entry: entry_of(&held.stream),
-                outage: None,
-            })));
+            let is_unloaded = |key: &u32| matches!(self.streams[*key].state, State::Unloaded(_));
+            match self.streams.key_of(id).filter(is_unloaded) {
+                Some(key) => self.view(key).load(),
+                None => self.answer_surveys(),
+            }
         }
     }
 }

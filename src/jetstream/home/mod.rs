@@ -15,16 +15,13 @@
 //!
 //! How to use a [`Home`]
 //! - [`Home::inherit`] takes in what [`spread`] has given to its shard at a start.
-//! - [`Home::next_interest`] names the subscriptions that it wants in its account. What they get
-//!   goes to [`Home::take`], in the order in which it comes. A letter goes to
-//!   [`Home::take_letter`] after the messages that have come before it.
+//! - The messages of its subscriptions go to [`Home::take`], in the order in which they
+//!   come. A message of another shard goes to [`Home::take_letter`] after
+//!   those that have come before it.
 //! - [`Home::run`] does one slice of all work that is left. It is called while
-//!   [`Home::next_time`] is not after the present.
-//! - After each of these: first [`Home::next_interest`], until there is no more. Then
-//!   [`Home::next_gate`], [`Home::next_letter`] and [`Home::next_message`]: the answer to a request
-//!   must not overtake the subscriptions that the request has caused. If a message reaches no
-//!   client, [`Home::undelivered`] says so before the next one is taken out.
-//! - At the end of a turn, [`Home::next_order`] gives the work for files. Each result goes to
+//!   [`Home::poll_timeout`] is not after the present.
+//! - After each of these, [`Home::poll_outputs`] gives what the shard must do.
+//! - At the end of a turn, [`Home::poll_file_op`] gives the work for files. Each result goes to
 //!   [`Home::file_done`].
 //! - [`Home::look_for_receivers`] tells that clients of the account have subscribed, on any shard.
 //!
@@ -37,11 +34,11 @@ mod audit;
 mod backlog;
 mod cache;
 mod clients;
+mod context;
 mod deleting;
 mod duty;
-mod failed;
-
 mod effects;
+mod failed;
 mod front;
 mod full;
 mod held;
@@ -50,6 +47,7 @@ mod interests;
 mod letters;
 mod loading;
 mod moving;
+mod outputs;
 mod ready_queue;
 mod requests;
 mod responder;
@@ -57,19 +55,21 @@ mod restore;
 mod scheduler;
 mod services;
 mod slot;
+mod subscriptions;
 mod survey;
+mod table;
 mod traced;
 mod unloaded;
 mod usage;
+mod view;
 
 use super::api::Server;
 use super::catalog::Claimed;
-use super::cluster::ToCoordinator;
 use super::config::AccountLimits;
 use super::consumer::{Interest, Moment};
-use super::stream::{Outgoing, Publication};
+use super::stream::Publication;
 use crate::ids::{LogId, StreamId};
-use crate::interest::{InterestChange, InterestId};
+use crate::interest::InterestId;
 use crate::restored::Restored;
 use crate::stream::StreamSubscription;
 use front::Front;
@@ -89,6 +89,7 @@ pub use full::Limit;
 
 pub use letters::Letter;
 pub use moving::Gate;
+pub use outputs::{Messages, Output};
 pub use restore::{Inherited, spread, superseded};
 pub use survey::StreamTotals;
 
@@ -161,8 +162,9 @@ impl Home {
         }
     }
 
-    /// The same on a server in a cluster. Its streams come in letters of the coordinator.
+    /// An account on a server in a cluster. Its streams come in commands of the coordinator.
     pub fn in_cluster(
+        id: AccountId,
         account: &str,
         server: Arc<Server>,
         limits: AccountLimits,
@@ -170,10 +172,9 @@ impl Home {
         seed: u64,
     ) -> Home {
         let mut host = Host::new(account, server, limits, seed);
-        host.usage.set_limits(&AccountLimits::default());
-        host.cluster = Some(Box::new(duty::Clustered::new()));
+        host.join_cluster(id);
         if location.shard == location.front {
-            host.become_front();
+            host.context.become_front();
         }
         Home {
             location,
@@ -182,22 +183,6 @@ impl Home {
             host,
             letters: VecDeque::new(),
         }
-    }
-
-    /// The next letter for the coordinator of the server. `account` is the home's.
-    pub fn next_news(&mut self, account: AccountId) -> Option<ToCoordinator> {
-        let news = self.host.cluster.as_mut()?.news.pop_front()?;
-        Some(ToCoordinator {
-            account,
-            shard: self.location.shard,
-            news,
-        })
-    }
-
-    /// The next message for the system account: its subject and its payload.
-    #[inline]
-    pub fn next_system_message(&mut self) -> Option<(String, Vec<u8>)> {
-        self.host.cluster.as_mut()?.messages.pop_front()
     }
 
     /// Takes in its part of a stream that was there before a restart.
@@ -212,7 +197,7 @@ impl Home {
             part,
             ..
         } = inherited;
-        self.host.responder.time = time;
+        self.host.context.responder.time = time;
         if let Some(front) = &mut self.front
             && !matches!(part, Part::EndOfListing)
         {
@@ -232,8 +217,14 @@ impl Home {
                 Ok(Claimed::Alone)
             }
             Part::Host(restored) => {
-                self.host.usage.join(&self.host.limits, &capacity);
-                let restored = self.host.restore(directory, restored);
+                self.host
+                    .context
+                    .usage
+                    .join(&self.host.context.limits, &capacity);
+                let restored =
+                    self.host
+                        .streams
+                        .restore(&mut self.host.context, directory, restored);
                 restored.map(|()| Claimed::Alone)
             }
         }
@@ -246,8 +237,8 @@ impl Home {
     /// Changes what the account may store, and the limits of the server. What the account has
     /// stored already stays.
     pub fn set_limits(&mut self, limits: AccountLimits, server: &Arc<Server>) {
-        let known = &self.host.responder.server;
-        if limits == self.host.limits
+        let known = &self.host.context.responder.server;
+        if limits == self.host.context.limits
             && server.limits == known.limits
             && server.streaming == known.streaming
         {
@@ -260,17 +251,9 @@ impl Home {
         }
     }
 
-    /// The next subscription to begin or to end.
-    pub fn next_interest(&mut self) -> Option<InterestChange> {
-        let of_host = self.host.interests.next_change();
-        of_host
-            .or_else(|| self.front.as_mut()?.interests.next_change())
-            .or_else(|| self.founding.as_mut()?.interest.take())
-    }
-
     /// The work since the last call in steps of a budget, beyond that of an ordinary message.
     pub fn take_steps(&mut self) -> usize {
-        self.host.responder.meter.take()
+        self.host.context.responder.meter.take()
     }
 
     /// Takes what a subscription has got.
@@ -281,7 +264,7 @@ impl Home {
         time: Moment,
         clients: &mut dyn Interest,
     ) {
-        self.host.responder.time = time;
+        self.host.context.responder.time = time;
         if id >= FIRST_OF_HOST {
             return self.host.take(id, message, clients);
         }
@@ -297,8 +280,8 @@ impl Home {
     /// Whether a subscription is for the messages of a stream or of its origins, or for answers,
     /// and not for requests or acks.
     pub fn is_for_messages(&self, id: InterestId) -> bool {
-        let role = self.host.interests.get(id).map(|(_, role)| role);
-        match role.or_else(|| self.host.retired_role(id)) {
+        let role = self.host.context.interests.get(id).map(|(_, role)| role);
+        match role.or_else(|| self.host.context.retired_role(id)) {
             Some(
                 Role::Messages
                 | Role::Requested(StreamSubscription::Feed(_) | StreamSubscription::DeadLetters),
@@ -329,7 +312,7 @@ impl Home {
 
     /// Takes a letter from the account's home on another shard.
     pub fn take_letter(&mut self, letter: Letter, time: Moment, clients: &mut dyn Interest) {
-        self.host.responder.time = time;
+        self.host.context.responder.time = time;
         match letter.0 {
             Content::ToHost(letter) => self.host.take_letter(letter, clients),
             Content::ToFront(from, letter) => {
@@ -345,19 +328,15 @@ impl Home {
     fn pass_letters(&mut self, clients: &mut dyn Interest) {
         let (here, host) = (self.location.shard, &mut self.host);
         let Some(front) = &mut self.front else {
-            if host.cluster.is_some() {
-                // The catalog of a cluster needs none of them.
-                host.letters.clear();
-            }
-            for letter in host.letters.drain(..) {
+            for letter in host.context.letters.drain(..) {
                 let letter = Letter(Content::ToFront(here, letter));
                 self.letters.push_back((self.location.front, letter));
             }
             return;
         };
-        front.responder.time = host.responder.time;
+        front.responder.time = host.context.responder.time;
         loop {
-            if let Some(letter) = host.letters.pop_front() {
+            if let Some(letter) = host.context.letters.pop_front() {
                 front.take_letter(here, letter);
                 continue;
             }
@@ -370,27 +349,23 @@ impl Home {
                 None => break,
             }
         }
-        host.responder.meter.count(front.responder.meter.take());
-    }
-
-    /// The next letter for the account's home on another shard.
-    pub fn next_letter(&mut self) -> Option<(ShardId, Letter)> {
-        self.letters.pop_front().or_else(|| {
-            let (to, letter) = self.host.moves.letters.pop_front()?;
-            Some((to, Letter(Content::ToHost(letter))))
-        })
+        host.context
+            .responder
+            .meter
+            .count(front.responder.meter.take());
     }
 
     /// Begins to move a stream to another shard. Returns whether it can. It may stay all the same.
     pub fn move_stream(&mut self, id: StreamId, to: ShardId, time: Moment) -> bool {
         assert_ne!(to, self.location.shard, "a stream moves to another shard");
-        self.host.responder.time = time;
-        self.host.begin_move(id, to)
-    }
-
-    /// The next change of a gate for a stream that moves.
-    pub fn next_gate(&mut self) -> Option<Gate> {
-        self.host.moves.gates.pop_front()
+        self.host.context.responder.time = time;
+        let Host {
+            streams,
+            context,
+            moves,
+            ..
+        } = &mut self.host;
+        moves.begin(streams, context, id, to)
     }
 
     /// Whether a stream is about to leave, or on its way here.
@@ -405,7 +380,7 @@ impl Home {
 
     /// Does one slice of the work that is left.
     pub fn run(&mut self, time: Moment, clients: &mut dyn Interest) {
-        self.host.responder.time = time;
+        self.host.context.responder.time = time;
         if let Some(front) = self.front.as_mut().filter(|front| front.has_work()) {
             front.responder.time = time;
             front.run();
@@ -415,15 +390,15 @@ impl Home {
         if self.founding.is_some() {
             self.run_founder(time, clients);
         }
-        if !self.host.letters.is_empty() {
+        if !self.host.context.letters.is_empty() {
             self.pass_letters(clients);
         }
     }
 
     /// When [`Home::run`] has something to do.
-    pub fn next_time(&self) -> Now {
+    pub fn poll_timeout(&self) -> Now {
         let has_requests = self.front.as_ref().is_some_and(|front| front.has_work());
-        match has_requests || !self.host.letters.is_empty() {
+        match has_requests || !self.host.context.letters.is_empty() {
             true => Now::ZERO,
             false => match &self.founding {
                 Some(own) => self.host.next_time().min(own.founder.next_time()),
@@ -432,41 +407,13 @@ impl Home {
         }
     }
 
-    /// The next message for clients of the account.
-    pub fn next_message(&mut self) -> Option<Outgoing<'_>> {
-        if let Some(front) = &mut self.front
-            && front.responder.prepare_message()
-        {
-            self.host.scheduler.last_speaker = None;
-            return front.responder.next_message();
-        }
-        self.host.next_message()
-    }
-
-    /// The last message has reached no client.
-    pub fn undelivered(&mut self) {
-        self.host.undelivered();
-    }
-
     /// The account has new subscriptions: push consumers look again whether they have a receiver.
     pub fn look_for_receivers(&mut self) {
         self.host.look_for_receivers();
     }
 
-    /// What an operator should know about files.
-    pub fn next_trouble(&mut self) -> Option<String> {
-        let of_host = self.host.responder.troubles.pop();
-        of_host.or_else(|| self.front.as_mut()?.responder.troubles.pop())
-    }
-
-    /// A line for the log about a limit at which something was refused since the last call.
-    #[inline]
-    pub fn next_warning(&mut self) -> Option<String> {
-        self.host.refusals.warnings.pop()
-    }
-
     /// The next work for the files of a stream.
-    pub fn next_order(&mut self) -> Option<(LogId, FileOp)> {
+    pub fn poll_file_op(&mut self) -> Option<(LogId, FileOp)> {
         self.host.next_order()
     }
 
@@ -479,7 +426,7 @@ impl Home {
     /// shards, the front's first, until all are done or have failed. It needs no [`Home::run`] in
     /// between, but letters and the work on files.
     pub fn purge_some(&mut self, time: Moment, clients: &mut dyn Interest) -> Purging {
-        self.host.responder.time = time;
+        self.host.context.responder.time = time;
         let of_front = self.front.as_mut().map(|front| front.purge_some());
         self.pass_letters(clients);
         let of_host = self.host.purge_some();
@@ -488,7 +435,7 @@ impl Home {
 
     /// The server is about to stop: the pull requests that wait get their answer.
     pub fn shut_down(&mut self, time: Moment, clients: &mut dyn Interest) {
-        self.host.responder.time = time;
+        self.host.context.responder.time = time;
         self.host.shut_down(clients);
     }
 

@@ -17,11 +17,14 @@
 //! - The bytes of the stream count for the limits all the time.
 
 use super::backlog::QueuedMessage;
+use super::context::HostContext;
 use super::held::Held;
 use super::host::Host;
 use super::interests::Role;
 use super::letters::{ToFront, ToHost};
 use super::slot::{State, StreamSlot};
+use super::table::StreamTable;
+use super::view::StreamView;
 use crate::capacity::AccountCapacity;
 use crate::config::StreamConfig;
 use crate::ids::StreamId;
@@ -57,8 +60,6 @@ pub enum Gate {
 /// A message between the old and the new host of a moving stream.
 #[derive(Debug)]
 pub(super) enum MoveStep {
-    /// The stream stays, and its direct gets move into the queue group of mirrors, or out of it.
-    Gets(bool),
     /// For the new host, from the old one.
     Expect(ShardId, Box<StreamConfig>, Arc<AccountCapacity>),
     /// For the old host: the new shard takes no stream now.
@@ -89,8 +90,6 @@ struct Leaving {
     has_asked: bool,
     /// When the stream stays after all. Never, once the front has agreed.
     until: Now,
-    /// Requests that have found no responder since then.
-    unanswered: Vec<QueuedMessage>,
 }
 
 /// How long the writes of a stream wait for its disk and for the front, before it stays.
@@ -108,7 +107,7 @@ impl Moves {
         !self.leaving.is_empty() || !self.arriving.is_empty()
     }
 
-    /// When [`Host::run_moves`] has something to do.
+    /// When [`Moves::run`] has something to do.
     #[inline]
     pub(super) fn next_time(&self) -> Now {
         let times = self.leaving.values().map(|leaving| leaving.until);
@@ -116,221 +115,260 @@ impl Moves {
     }
 }
 
-impl Host {
+impl Moves {
     /// Begins to move a stream to another shard. Returns whether it can.
-    pub(super) fn begin_move(&mut self, id: StreamId, to: ShardId) -> bool {
-        let Some(key) = self.by_id.get(&id).copied() else {
+    pub(super) fn begin(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        id: StreamId,
+        to: ShardId,
+    ) -> bool {
+        let Some(key) = streams.key_of(id) else {
             return false;
         };
-        let is_moving = self.streams[key].is_leaving || self.moves.arriving.contains_key(&key);
-        if is_moving || self.moves.leaving.len() >= LEAVING_MAX || !self.can_leave(key) {
+        let is_moving = streams[key].is_leaving || self.arriving.contains_key(&key);
+        if is_moving || self.leaving.len() >= LEAVING_MAX || !can_leave(&streams[key], context) {
             return false;
         }
         let leaving = Leaving {
             to,
             has_asked: false,
-            until: self.responder.time.now.after(WAIT_MAX),
-            unanswered: Vec::new(),
+            until: context.responder.time.now.after(WAIT_MAX),
         };
-        self.moves.leaving.insert(key, leaving);
-        let slot = &mut self.streams[key];
+        self.leaving.insert(key, leaving);
+        let slot = &mut streams[key];
         slot.is_leaving = true;
         slot.held_mut().expect("it is open").forget_flush();
-        self.ask_to_move(key);
+        self.ask_front(streams, context, key);
         true
-    }
-
-    /// Whether nothing at this host waits for the stream, and no user has to hear of it from here.
-    fn can_leave(&self, key: u32) -> bool {
-        let slot = &self.streams[key];
-        // The subscriptions of feeds and transfers change too often to pass a gate.
-        let is_sound = |held: &Held| {
-            !held.stream.log().wants_retry()
-                && !held.stream.config().has_origins()
-                && !held.stream.has_transfers()
-                && held.stream.service().is_none()
-                && !held.stream.has_letter_inbox()
-        };
-        (slot.is_open() && slot.is_announced && slot.held().is_some_and(is_sound))
-            && !self.damaged.contains(&slot.name)
-            && self.surveys.is_empty()
-            && self.responder.audits.are_answered()
-            && !self.scheduler.is_closing
     }
 
     /// Asks the front for a move, as soon as no file work of the stream is out.
     #[cold]
-    pub(super) fn ask_to_move(&mut self, key: u32) {
-        let slot = &self.streams[key];
-        let leaving = self.moves.leaving.get_mut(&key).expect("it is leaving");
+    pub(super) fn ask_front(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        key: u32,
+    ) {
+        let slot = &streams[key];
+        let leaving = self.leaving.get_mut(&key).expect("it is leaving");
         if slot.orders_out == 0 && !std::mem::replace(&mut leaving.has_asked, true) {
             let letter = ToFront::WantsMove(slot.id, slot.name.clone(), leaving.to);
-            self.letters.push_back(letter);
+            context.send_to_front(letter);
         }
     }
 
     /// Gives up the moves that have waited too long for the disk or the front.
     #[inline]
-    pub(super) fn run_moves(&mut self, now: Now) {
+    pub(super) fn run(&mut self, streams: &mut StreamTable, context: &mut HostContext, now: Now) {
         let is_due = |(key, leaving): (&u32, &Leaving)| {
             (leaving.until <= now && leaving.until < Now::NEVER).then_some(*key)
         };
-        while let Some(key) = self.moves.leaving.iter().find_map(is_due) {
-            self.stay(key);
+        while let Some(key) = self.leaving.iter().find_map(is_due) {
+            self.stay(streams, context, key);
         }
     }
 
     /// Gives up a move, if there is one. The file work of the stream goes on.
-    pub(super) fn stay(&mut self, key: u32) {
-        if let Some(leaving) = self.moves.leaving.remove(&key) {
-            self.streams[key].is_leaving = false;
-            self.scheduler.changed.add(key);
-            self.answer_unanswered(&leaving.unanswered);
+    pub(super) fn stay(&mut self, streams: &mut StreamTable, context: &mut HostContext, key: u32) {
+        if self.leaving.remove(&key).is_some() {
+            streams[key].is_leaving = false;
+            context.scheduler.changed.add(key);
+            context.answer_unanswered(&streams[key].unanswered.take().unwrap_or_default());
         }
     }
 
+    /// The front agrees to a move. Returns `false` if the stream cannot leave any more.
+    pub(super) fn leave(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        id: StreamId,
+        to: ShardId,
+        here: ShardId,
+    ) -> bool {
+        let Some(key) = streams.key_of(id) else {
+            return false;
+        };
+        let is_ready = can_leave(&streams[key], context) && streams[key].orders_out == 0;
+        let leaving = self.leaving.get_mut(&key);
+        let Some(leaving) = leaving.filter(|leaving| is_ready && leaving.to == to) else {
+            self.stay(streams, context, key);
+            return false;
+        };
+        (leaving.has_asked, leaving.until) = (true, Now::NEVER);
+        streams[key].unanswered.get_or_insert_default();
+        let held = streams[key].held().expect("it is open");
+        let config = Box::new(held.stream.config().clone());
+        // A request that is under way may create a consumer, whose pulls must pass the gates too.
+        streams.view(key, context).serve(true, config.allow_direct);
+        self.gates.push_back(Gate::Leaving {
+            stream: id,
+            interests: context.interests.of_stream(key),
+        });
+        let step = MoveStep::Expect(here, config, Arc::clone(&context.usage.account));
+        self.letters.push_back((to, ToHost::Move(id, step)));
+        true
+    }
+
+    pub(super) fn handle_step(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        id: StreamId,
+        step: MoveStep,
+    ) {
+        let known = streams.key_of(id);
+        let key = || known.expect("no stream is deleted while it moves");
+        match step {
+            MoveStep::Expect(from, config, capacity) => {
+                context.usage.join(&context.limits, &capacity);
+                self.expect(streams, context, id, from, config);
+            }
+            MoveStep::Declined => {
+                self.stay(streams, context, key());
+                self.gates.push_back(Gate::Remove { stream: id });
+                context.send_to_front(ToFront::Changed { is_made: false });
+            }
+            MoveStep::Switched if streams[key()].is_leaving => self.depart(streams, context, key()),
+            MoveStep::Switched => self.note_arrival(context, key()),
+            MoveStep::Arrive(held, unanswered) => {
+                self.arrive(streams, context, key(), held);
+                context.answer_unanswered(&unanswered);
+            }
+        }
+    }
+
+    pub(super) fn expect(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        id: StreamId,
+        from: ShardId,
+        config: Box<StreamConfig>,
+    ) {
+        let (name, subjects) = (config.name.clone(), config.subjects.clone());
+        let mut slot = StreamSlot::new(id, name, State::Arriving(config));
+        slot.is_announced = true;
+        let key = streams.insert(context, slot, &subjects);
+        self.arriving.insert(key, 2);
+        self.gates.push_back(Gate::Arriving {
+            stream: id,
+            interests: context.interests.of_stream(key),
+            from,
+        });
+    }
+
+    fn depart(&mut self, streams: &mut StreamTable, context: &mut HostContext, key: u32) {
+        if context.scheduler.is_stopping {
+            // The stop writes its files from here.
+            return;
+        }
+        let leaving = self.leaving.remove(&key).expect("it is leaving");
+        let slot = &mut streams[key];
+        let (id, is_idle) = (slot.id, slot.orders_out == 0 && slot.backlog.is_empty());
+        assert!(is_idle, "a stream leaves its file work or backlog behind");
+        let State::Open(mut held) = slot.take_state() else {
+            unreachable!("only an open stream moves");
+        };
+        let unanswered = slot.unanswered.take().unwrap_or_default();
+        let name = slot.name.clone();
+        streams.free_name(&name);
+        context.usage.hand_over(key, &mut held);
+        context.interests.set((key, Role::Messages), &[]);
+        streams.view(key, context).follow_state();
+        streams.remove(context, key);
+        self.left += 1;
+        self.gates.push_back(Gate::Remove { stream: id });
+        let letter = ToHost::Move(id, MoveStep::Arrive(held, unanswered));
+        self.letters.push_back((leaving.to, letter));
+    }
+
+    fn arrive(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        key: u32,
+        mut held: Box<Held>,
+    ) {
+        context.usage.take_over(&held);
+        let server = Arc::clone(&context.responder.server);
+        held.stream.set_limits(context.limits, server);
+        // It has missed the news of subscriptions on its way.
+        held.stream.dispatcher().look_for_receivers();
+        if context.scheduler.is_closing {
+            held.stream.dispatcher().shut_down();
+        }
+        let before = std::mem::replace(&mut streams[key].state, State::Open(held));
+        assert!(matches!(before, State::Arriving(_)), "it comes once");
+        self.came += 1;
+        streams.view(key, context).touch();
+        if context.scheduler.is_stopping {
+            streams.view(key, context).stop();
+        }
+        self.note_arrival(context, key);
+    }
+
+    fn note_arrival(&mut self, context: &mut HostContext, key: u32) {
+        let awaited = self.arriving.get_mut(&key).expect("it is expected");
+        *awaited -= 1;
+        if *awaited == 0 {
+            self.arriving.remove(&key);
+            context.send_to_front(ToFront::Changed { is_made: true });
+        }
+    }
+}
+
+/// Whether nothing at this host waits for the stream, and no user has to hear of it from here.
+fn can_leave(slot: &StreamSlot, context: &HostContext) -> bool {
+    // The subscriptions of feeds and transfers change too often to pass a gate.
+    let is_sound = |held: &Held| {
+        !held.stream.log().wants_retry()
+            && !held.stream.config().has_origins()
+            && !held.stream.has_transfers()
+            && held.stream.service().is_none()
+            && !held.stream.has_letter_inbox()
+    };
+    (slot.is_open() && slot.is_announced && slot.held().is_some_and(is_sound))
+        && !context.damaged.contains(&slot.name)
+        && context.start.surveys.is_empty()
+        && context.responder.audits.are_answered()
+        && !context.scheduler.is_closing
+}
+
+impl StreamView<'_> {
     /// Answers as if nothing had subscribed to a request for this stream.
     #[cold]
-    pub(super) fn no_responders(&mut self, key: u32, request: &Publication<'_>) {
-        match self.moves.leaving.get_mut(&key) {
-            Some(leaving) if leaving.until == Now::NEVER && !request.reply.is_empty() => {
-                if leaving.unanswered.len() < UNANSWERED_MAX {
-                    leaving.unanswered.push(QueuedMessage::new(&Publication {
+    pub(super) fn no_responders(&mut self, request: &Publication<'_>) {
+        match &mut self.slot.unanswered {
+            Some(unanswered) if !request.reply.is_empty() => {
+                if unanswered.len() < UNANSWERED_MAX {
+                    unanswered.push(QueuedMessage::new(&Publication {
                         headers: b"",
                         payload: b"",
                         ..*request
                     }));
                 }
             }
-            _ => self.responder.no_responders(request),
+            _ => self.context.responder.no_responders(request),
         }
     }
+}
 
+impl HostContext {
     fn answer_unanswered(&mut self, requests: &[QueuedMessage]) {
         for request in requests {
             self.responder.no_responders(&request.get());
         }
     }
+}
 
-    /// The front agrees to a move. Returns `false` if the stream cannot leave any more.
-    pub(super) fn leave(&mut self, id: StreamId, to: ShardId, here: ShardId) -> bool {
-        let Some(key) = self.by_id.get(&id).copied() else {
-            return false;
-        };
-        let is_ready = self.can_leave(key) && self.streams[key].orders_out == 0;
-        let leaving = self.moves.leaving.get_mut(&key);
-        let Some(leaving) = leaving.filter(|leaving| is_ready && leaving.to == to) else {
-            self.stay(key);
-            return false;
-        };
-        (leaving.has_asked, leaving.until) = (true, Now::NEVER);
-        let held = self.streams[key].held().expect("it is open");
-        let config = Box::new(held.stream.config().clone());
-        // A request that is under way may create a consumer, whose pulls must pass the gates too.
-        self.serve(key, true, config.allow_direct);
-        self.moves.gates.push_back(Gate::Leaving {
-            stream: id,
-            interests: self.interests.of_stream(key),
-        });
-        let step = MoveStep::Expect(here, config, Arc::clone(&self.usage.account));
-        self.moves.letters.push_back((to, ToHost::Move(id, step)));
-        true
-    }
-
-    pub(super) fn take_move_step(&mut self, id: StreamId, step: MoveStep) {
-        let known = self.by_id.get(&id).copied();
-        let key = || known.expect("no stream is deleted while it moves");
-        match step {
-            MoveStep::Gets(is_shared) => {
-                if let Some(key) = known {
-                    self.share_gets(key, is_shared);
-                }
-            }
-            MoveStep::Expect(from, config, capacity) => {
-                self.usage.join(&self.limits, &capacity);
-                self.expect(id, from, config);
-            }
-            MoveStep::Declined => {
-                self.stay(key());
-                self.moves.gates.push_back(Gate::Remove { stream: id });
-                self.letters.push_back(ToFront::Changed { is_made: false });
-            }
-            MoveStep::Switched if self.streams[key()].is_leaving => self.depart(key()),
-            MoveStep::Switched => self.note_arrival(key()),
-            MoveStep::Arrive(held, unanswered) => {
-                self.arrive(key(), held);
-                self.answer_unanswered(&unanswered);
-            }
-        }
-    }
-
-    fn expect(&mut self, id: StreamId, from: ShardId, config: Box<StreamConfig>) {
-        let (name, subjects) = (config.name.clone(), config.subjects.clone());
-        let mut slot = StreamSlot::new(id, name, State::Arriving(config));
-        slot.is_announced = true;
-        let key = self.insert(slot, &subjects);
-        self.moves.arriving.insert(key, 2);
-        self.moves.gates.push_back(Gate::Arriving {
-            stream: id,
-            interests: self.interests.of_stream(key),
-            from,
-        });
-    }
-
-    fn depart(&mut self, key: u32) {
-        if self.scheduler.is_stopping {
-            // The stop writes its files from here.
-            return;
-        }
-        let leaving = self.moves.leaving.remove(&key).expect("it is leaving");
-        let slot = &mut self.streams[key];
-        let (id, is_idle) = (slot.id, slot.orders_out == 0 && slot.backlog.is_empty());
-        assert!(is_idle, "a stream leaves its file work or backlog behind");
-        let State::Open(mut held) = slot.take_state() else {
-            unreachable!("only an open stream moves");
-        };
-        self.by_name.remove(&slot.name);
-        self.usage.hand_over(key, &mut held);
-        self.interests.set((key, Role::Messages), &[]);
-        self.follow_state(key);
-        self.remove(key);
-        self.moves.left += 1;
-        self.moves.gates.push_back(Gate::Remove { stream: id });
-        let letter = ToHost::Move(id, MoveStep::Arrive(held, leaving.unanswered));
-        self.moves.letters.push_back((leaving.to, letter));
-    }
-
-    fn arrive(&mut self, key: u32, mut held: Box<Held>) {
-        self.usage.take_over(&held);
-        let server = Arc::clone(&self.responder.server);
-        held.stream.set_limits(self.limits, server);
-        // It has missed the news of subscriptions on its way.
-        held.stream.dispatcher().look_for_receivers();
-        if self.scheduler.is_closing {
-            held.stream.dispatcher().shut_down();
-        }
-        let before = std::mem::replace(&mut self.streams[key].state, State::Open(held));
-        assert!(matches!(before, State::Arriving(_)), "it comes once");
-        self.moves.came += 1;
-        self.touch(key);
-        if self.scheduler.is_stopping {
-            self.stop_stream(key);
-        }
-        self.note_arrival(key);
-    }
-
-    fn note_arrival(&mut self, key: u32) {
-        let awaited = self.moves.arriving.get_mut(&key).expect("it is expected");
-        *awaited -= 1;
-        if *awaited == 0 {
-            self.moves.arriving.remove(&key);
-            self.letters.push_back(ToFront::Changed { is_made: true });
-        }
-    }
-
+impl Host {
     /// Reports the streams that have worked since the last call, each with its steps.
     pub(super) fn take_work(&mut self, mut report: impl FnMut(StreamId, u64)) {
-        while let Some(key) = self.scheduler.active.take() {
+        while let Some(key) = self.context.scheduler.active.take() {
             let slot = &mut self.streams[key];
             report(slot.id, std::mem::take(&mut slot.steps));
         }

@@ -1,6 +1,7 @@
 //! Requests at a host: those that the front has forwarded, pulls, and direct gets. *Control path,
 //! but for pulls and direct gets.*
 
+use super::context::HostContext;
 use super::deleting::Farewell;
 use super::failed::OFFLINE_STATUS;
 use super::front::TAKEN_STEP;
@@ -9,6 +10,8 @@ use super::host::Host;
 use super::interests::Role;
 use super::letters::{Change, Forwarded, Question, ToFront, ToHost};
 use super::slot::{Queued, State, StreamSlot};
+use super::table::StreamTable;
+use super::view::StreamView;
 use crate::account_directory::fits_a_directory;
 use crate::advisory::{Action, Advisory};
 use crate::api::{Call, Kind};
@@ -34,15 +37,29 @@ pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
 impl Host {
     pub(super) fn take_letter(&mut self, letter: ToHost, clients: &mut dyn Interest) {
         // The request before may have taken much.
-        self.usage.assets.settle();
+        self.context.usage.assets.settle();
         match letter {
             ToHost::Change(id, change) => {
                 let is_made = self.change(id, change, clients);
                 let confirmation = is_made.map(|is_made| ToFront::Changed { is_made });
-                self.letters.extend(confirmation);
+                if let Some(confirmation) = confirmation {
+                    self.context.send_to_front(confirmation);
+                }
             }
-            ToHost::Order(order) => self.take_order(order, clients),
-            ToHost::Move(id, step) => self.take_move_step(id, step),
+            ToHost::Order(order) => self
+                .replicas
+                .as_mut()
+                .expect("the host is in a cluster")
+                .handle_command(&mut self.streams, &mut self.context, order, clients),
+            ToHost::Move(id, step) => {
+                self.moves
+                    .handle_step(&mut self.streams, &mut self.context, id, step)
+            }
+            ToHost::ShareGets(id, is_shared) => {
+                if let Some(key) = self.streams.key_of(id) {
+                    self.view(key).share_gets(is_shared);
+                }
+            }
             ToHost::Ask(id, question, request) => {
                 self.take_question(id, question, request, clients)
             }
@@ -62,48 +79,135 @@ impl Host {
         self.taken_bytes += bytes;
         if self.taken_bytes >= TAKEN_STEP {
             let taken = std::mem::take(&mut self.taken_bytes);
-            self.letters.push_back(ToFront::Taken(taken));
+            self.context.send_to_front(ToFront::Taken(taken));
         }
-        let error = match self.by_id.get(&id).copied() {
-            Some(key) if self.streams[key].is_open() || !self.must_wait(key) => {
-                return self.answer_question(key, question, request, clients);
+        let error = match self.streams.key_of(id) {
+            Some(key) if self.streams[key].is_open() || !self.view(key).must_wait() => {
+                return self.view(key).answer_question(question, request, clients);
             }
             Some(key) if self.has_room(key, bytes) => {
                 return self.enqueue(key, Queued::Forwarded(question, request), bytes);
             }
             Some(key) => {
-                self.note_backlog_refusals(key, 1);
+                self.view(key).note_backlog_refusals(1);
                 STREAM_TOO_MANY_REQUESTS
             }
             // A purge of the account has removed it.
             None => STREAM_NOT_FOUND,
         };
-        self.refuse_forwarded(&request, error);
+        self.context.refuse_forwarded(&request, error);
         if question == Question::Load {
             let subject = request.message.get().subject;
-            let subject = self.responder.without_domain(subject.as_bytes());
+            let subject = self.context.responder.without_domain(subject.as_bytes());
             let name = call_of(&subject).stream.to_owned();
-            self.letters.push_back(ToFront::Refused(id, name));
+            self.context.send_to_front(ToFront::Refused(id, name));
         }
     }
 
+    /// Makes a change that the catalog has decided. Returns whether it is made, or `None` if that
+    /// is not known yet.
+    fn change(&mut self, id: StreamId, change: Change, clients: &mut dyn Interest) -> Option<bool> {
+        let (result, action, request) = match change {
+            Change::Create(entry, capacity, request) => {
+                self.context.usage.join(&self.context.limits, &capacity);
+                (
+                    self.streams.create(&mut self.context, id, *entry),
+                    Action::Create,
+                    request,
+                )
+            }
+            Change::Update(config, request) => (self.update(id, *config), Action::Update, request),
+            Change::Delete(request) => {
+                self.delete_for(id, request.as_ref(), clients);
+                return Some(true);
+            }
+            Change::Move { from, to } => {
+                return (!self
+                    .moves
+                    .leave(&mut self.streams, &mut self.context, id, to, from))
+                .then_some(false);
+            }
+        };
+        match result {
+            Ok(key) => {
+                self.view(key).show(&request, true);
+                let name = &self.streams[key].name;
+                let advisory = Advisory::Stream { name, action };
+                self.context.responder.tell(&advisory, clients);
+                Some(true)
+            }
+            Err(error) => {
+                self.context.refuse_forwarded(&request, error);
+                Some(false)
+            }
+        }
+    }
+
+    pub(super) fn update(&mut self, id: StreamId, config: StreamConfig) -> Result<u32, ApiError> {
+        let key = self.streams.key_of(id).ok_or(STREAM_NOT_FOUND)?;
+        let State::Open(held) = &mut self.streams[key].state else {
+            unreachable!("the catalog updates only streams that are open");
+        };
+        if held.stream.is_restoring() {
+            return Err(STREAM_NOT_FOUND);
+        }
+        held.stream
+            .allow_memory(self.context.usage.assets.allowance());
+        held.stream.update(config)?;
+        let subjects = &held.stream.config().subjects;
+        self.context.interests.set((key, Role::Messages), subjects);
+        Ok(key)
+    }
+
+    fn delete_for(
+        &mut self,
+        id: StreamId,
+        request: Option<&Forwarded>,
+        clients: &mut dyn Interest,
+    ) {
+        let farewell = request.map_or_else(Farewell::default, |request| {
+            let (message, responder) = (request.message.get(), &mut self.context.responder);
+            let subject = responder.without_domain(message.subject.as_bytes());
+            let to = responder.reply_to(&message, request.audited.as_deref());
+            Farewell {
+                to: to.into(),
+                payload: Catalog::deleted(&call_of(&subject)),
+            }
+        });
+        let Some(key) = self.streams.key_of(id) else {
+            // A purge of the account has removed it.
+            return self
+                .context
+                .responder
+                .answer(&farewell.to, b"", &farewell.payload);
+        };
+        self.view(key).end_background(true);
+        self.moves.stay(&mut self.streams, &mut self.context, key);
+        self.streams.delete(&mut self.context, key, farewell);
+        self.answer_surveys();
+        let (name, action) = (&*self.streams[key].name, Action::Delete);
+        let advisory = Advisory::Stream { name, action };
+        self.context.responder.tell(&advisory, clients);
+    }
+}
+
+impl StreamView<'_> {
     /// Gives a forwarded request to its stream, or refuses it if the stream is not open.
     pub(super) fn answer_question(
         &mut self,
-        key: u32,
         question: Question,
         request: Forwarded,
         clients: &mut dyn Interest,
     ) {
         let message = request.message.get();
         match question {
-            Question::Request => self.request(key, &message, request.audited.as_deref(), clients),
+            Question::Request => self.request(&message, request.audited.as_deref(), clients),
             // Outside a cluster, nats-server shows `did_create` for a stream that was there, too.
-            Question::Show => self.show(key, &request, true),
+            Question::Show => self.show(&request, true),
             Question::Load => {
-                self.announce_open(key);
-                let id = self.streams[key].id;
-                self.letters.push_back(ToFront::Returned(id, request));
+                self.announce_open();
+                let id = self.slot.id;
+                self.context.send_to_front(ToFront::Returned(id, request));
             }
         }
     }
@@ -111,12 +215,11 @@ impl Host {
     /// Gives a request to its stream.
     pub(super) fn request(
         &mut self,
-        key: u32,
         message: &Publication<'_>,
         audited: Option<&ClientInfo>,
         clients: &mut dyn Interest,
     ) {
-        let responder = &mut self.responder;
+        let responder = &mut self.context.responder;
         let subject = responder.without_domain(message.subject.as_bytes());
         let Some(call) = Call::of(&subject) else {
             return;
@@ -133,7 +236,7 @@ impl Host {
             headers: message.headers,
             body: message.payload,
         };
-        let slot = &mut self.streams[key];
+        let slot = &mut *self.slot;
         let Some(held) = slot.held_mut().filter(|it| !it.stream.is_restoring()) else {
             return match call.is_of_asset() {
                 true => responder.answer(request.reply, OFFLINE_STATUS, b""),
@@ -141,7 +244,7 @@ impl Host {
             };
         };
         let stream = &mut held.stream;
-        stream.allow_memory(self.usage.assets.allowance());
+        stream.allow_memory(self.context.usage.assets.allowance());
         // Whether the stream, or its consumer, has a subscription for the request in nats-server.
         let has_responder = match call.kind {
             Kind::DirectGet | Kind::DirectGetLast
@@ -162,82 +265,61 @@ impl Host {
             }
         };
         if !has_responder {
-            self.no_responders(key, message);
+            self.no_responders(message);
         }
-        self.touch(key);
-    }
-
-    fn refuse_forwarded(&mut self, request: &Forwarded, error: ApiError) {
-        let (message, responder) = (request.message.get(), &mut self.responder);
-        let subject = responder.without_domain(message.subject.as_bytes());
-        let to = responder.reply_to(&message, request.audited.as_deref());
-        responder.refuse(&call_of(&subject), &to, error);
+        self.touch();
     }
 
     /// Answers with the present state of a stream. A new one may wait for its archive instead.
-    pub(super) fn show(&mut self, key: u32, request: &Forwarded, is_change: bool) {
-        let slot = &mut self.streams[key];
+    pub(super) fn show(&mut self, request: &Forwarded, is_change: bool) {
+        let slot = &mut *self.slot;
         let Some(held) = slot.held_mut().filter(|it| !it.stream.is_restoring()) else {
             let error = if slot.held().is_some() {
                 STREAM_NAME_IN_USE
             } else {
                 error_of(slot)
             };
-            return self.refuse_forwarded(request, error);
+            return self.context.refuse_forwarded(request, error);
         };
-        let (message, responder) = (request.message.get(), &mut self.responder);
+        let (message, responder) = (request.message.get(), &mut self.context.responder);
         let subject = responder.without_domain(message.subject.as_bytes());
         let to = responder.reply_to(&message, request.audited.as_deref());
         match call_of(&subject) {
             call if call.kind == Kind::Restore => {
                 held.stream.begin_restore(&to, responder.time);
-                self.interests.set((key, Role::Messages), &[]);
+                self.context.interests.set((self.key, Role::Messages), &[]);
             }
             call => held.stream.announce(&call, &to, is_change, responder.time),
         }
-        self.touch(key);
+        self.touch();
     }
+}
 
-    /// Makes a change that the catalog has decided. Returns whether it is made, or `None` if that
-    /// is not known yet.
-    fn change(&mut self, id: StreamId, change: Change, clients: &mut dyn Interest) -> Option<bool> {
-        let (result, action, request) = match change {
-            Change::Create(entry, capacity, request) => {
-                self.usage.join(&self.limits, &capacity);
-                (self.create(id, *entry), Action::Create, request)
-            }
-            Change::Update(config, request) => (self.update(id, *config), Action::Update, request),
-            Change::Delete(request) => {
-                self.delete_for(id, request.as_ref(), clients);
-                return Some(true);
-            }
-            Change::Move { from, to } => return (!self.leave(id, to, from)).then_some(false),
-        };
-        match result {
-            Ok(key) => {
-                self.show(key, &request, true);
-                let name = &self.streams[key].name;
-                let advisory = Advisory::Stream { name, action };
-                self.responder.tell(&advisory, clients);
-                Some(true)
-            }
-            Err(error) => {
-                self.refuse_forwarded(&request, error);
-                Some(false)
-            }
-        }
+impl HostContext {
+    fn refuse_forwarded(&mut self, request: &Forwarded, error: ApiError) {
+        let (message, responder) = (request.message.get(), &mut self.responder);
+        let subject = responder.without_domain(message.subject.as_bytes());
+        let to = responder.reply_to(&message, request.audited.as_deref());
+        responder.refuse(&call_of(&subject), &to, error);
     }
+}
 
-    pub(super) fn create(&mut self, id: StreamId, entry: Entry) -> Result<u32, ApiError> {
+impl StreamTable {
+    pub(super) fn create(
+        &mut self,
+        context: &mut HostContext,
+        id: StreamId,
+        entry: Entry,
+    ) -> Result<u32, ApiError> {
         let Entry { config, created } = entry;
-        if !self.usage.has_disk_for(config.storage) {
+        if !context.usage.has_disk_for(config.storage) {
             return Err(INSUFFICIENT_RESOURCES);
         }
-        if memory_of(&config) as u64 > self.usage.assets.allowance() {
-            self.note_shortage(Shortage::Assets, config.storage, 1);
+        if memory_of(&config) as u64 > context.usage.assets.allowance() {
+            context.note_shortage(Shortage::Assets, config.storage, 1);
             return Err(INSUFFICIENT_RESOURCES);
         }
-        let (account, seed) = (&*self.responder.account, self.rng.next_u64());
+        let (account, seed) = (&*context.responder.account, context.rng.next_u64());
         let log = match config.storage {
             Storage::Memory => Log::in_memory(config.first_seq, seed),
             Storage::File if !fits_a_directory(account) => {
@@ -251,59 +333,21 @@ impl Host {
                     number: id.0,
                 };
                 let mut log = Log::in_files(Arc::new(directory), config.first_seq, seed);
-                self.responder.server.capacity.tune(&mut log);
+                context.responder.server.capacity.tune(&mut log);
                 log
             }
         };
         let (name, subjects) = (config.name.clone(), config.subjects.clone());
-        let (server, seed) = (Arc::clone(&self.responder.server), self.rng.next_u64());
+        let (server, seed) = (
+            Arc::clone(&context.responder.server),
+            context.rng.next_u64(),
+        );
         let mut stream = Stream::new(Arc::clone(&server), config, created, log, seed);
-        stream.set_limits(self.limits, server);
-        stream.attach_service(self.services);
+        stream.set_limits(context.limits, server);
+        stream.attach_service(context.services);
         let mut slot = StreamSlot::new(id, name, State::Open(Box::new(Held::new(stream))));
         slot.is_announced = true;
-        Ok(self.insert(slot, &subjects))
-    }
-
-    fn update(&mut self, id: StreamId, config: StreamConfig) -> Result<u32, ApiError> {
-        let key = *self.by_id.get(&id).ok_or(STREAM_NOT_FOUND)?;
-        let State::Open(held) = &mut self.streams[key].state else {
-            unreachable!("the catalog updates only streams that are open");
-        };
-        if held.stream.is_restoring() {
-            return Err(STREAM_NOT_FOUND);
-        }
-        held.stream.allow_memory(self.usage.assets.allowance());
-        held.stream.update(config)?;
-        let subjects = &held.stream.config().subjects;
-        self.interests.set((key, Role::Messages), subjects);
-        Ok(key)
-    }
-
-    fn delete_for(
-        &mut self,
-        id: StreamId,
-        request: Option<&Forwarded>,
-        clients: &mut dyn Interest,
-    ) {
-        let farewell = request.map_or_else(Farewell::default, |request| {
-            let (message, responder) = (request.message.get(), &mut self.responder);
-            let subject = responder.without_domain(message.subject.as_bytes());
-            let to = responder.reply_to(&message, request.audited.as_deref());
-            Farewell {
-                to: to.into(),
-                payload: Catalog::deleted(&call_of(&subject)),
-            }
-        });
-        let Some(key) = self.by_id.get(&id).copied() else {
-            // A purge of the account has removed it.
-            return self.responder.answer(&farewell.to, b"", &farewell.payload);
-        };
-        self.end_background(key, true);
-        self.delete(key, farewell);
-        let (name, action) = (&*self.streams[key].name, Action::Delete);
-        let advisory = Advisory::Stream { name, action };
-        self.responder.tell(&advisory, clients);
+        Ok(self.insert(context, slot, &subjects))
     }
 }
 

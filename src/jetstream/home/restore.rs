@@ -1,10 +1,12 @@
 //! The streams that were there before a restart: which of them count, and where they go. *At the
 //! start.*
 
+use super::context::HostContext;
 use super::failed::Failure;
 use super::held::Held;
-use super::host::Host;
+
 use super::slot::{Cause, Closed, State, StreamSlot};
+use super::table::StreamTable;
 use super::unloaded::Unloaded;
 use crate::capacity::AccountCapacity;
 use crate::catalog::{Entry, Placement};
@@ -197,26 +199,27 @@ pub fn superseded<'a>(
     superseded
 }
 
-impl Host {
+impl StreamTable {
     /// Takes in a stream that was there before a restart.
     ///
     /// # Errors
     /// If it cannot be used, with the reason. Its files stay as they are.
     pub(super) fn restore(
         &mut self,
+        context: &mut HostContext,
         directory: Arc<StreamDirectory>,
         restored: Restored,
     ) -> Result<(), &'static str> {
         let id = StreamId(directory.number);
         let (entry, bytes, cause) = match restored {
-            Restored::Read(opened) => return self.restore_read(id, *opened),
+            Restored::Read(opened) => return self.restore_read(context, id, *opened),
             Restored::Unread(checkpoint, resting) => {
                 let (unloaded, entry) = Unloaded::new(checkpoint, *resting);
                 (entry, unloaded.bytes(), Cause::Unloaded(unloaded))
             }
             Restored::Offline(unopened) => {
                 let Unopened { outage, bytes, .. } = *unopened;
-                let failure = Failure::new(outage, 0, bytes, self.responder.time.now);
+                let failure = Failure::new(outage, 0, bytes, context.responder.time.now);
                 (unopened.entry_in(&directory), bytes, Cause::Failed(failure))
             }
             Restored::Unlisted => unreachable!("the front takes that"),
@@ -231,31 +234,36 @@ impl Host {
         });
         let state = match &closed.cause {
             Cause::Unloaded(unloaded) => {
-                (self.start.waiting).extend(unloaded.loads_at_once().then_some(id));
+                (context.start.waiting).extend(unloaded.loads_at_once().then_some(id));
                 State::Unloaded(closed)
             }
             Cause::Failed(_) | Cause::RolledBack => State::Failed(closed),
         };
-        self.usage.storage_changes(0, bytes);
-        self.usage.settle();
-        let key = self.insert(StreamSlot::new(id, name, state), &subjects);
-        if self.streams[key].failure().is_some() {
-            self.announce_failure(key, None);
-            self.report_failure(key);
-            self.scheduler.busy.add(key);
+        context.usage.storage_changes(0, bytes);
+        context.usage.settle();
+        let key = self.insert(context, StreamSlot::new(id, name, state), &subjects);
+        if self[key].failure().is_some() {
+            self.view(key, context).announce_failure(None);
+            self.view(key, context).report_failure();
+            context.scheduler.busy.add(key);
         }
         Ok(())
     }
 
-    fn restore_read(&mut self, id: StreamId, opened: Opened) -> Result<(), &'static str> {
+    fn restore_read(
+        &mut self,
+        context: &mut HostContext,
+        id: StreamId,
+        opened: Opened,
+    ) -> Result<(), &'static str> {
         let Opened { log, states, .. } = opened;
         if states.is_empty() && log.state().last == 0 {
             // The server has ended before its creation was durable, and answered.
             self.check_free(id, "")?;
-            self.delete_unfinished(id, log);
+            self.delete_unfinished(context, id, log);
             return Ok(());
         }
-        let stream = self.restored(log, &states);
+        let stream = context.restore_stream(log, &states);
         let stream = stream.ok_or("its configuration cannot be read")?;
         let (name, subjects) = (
             stream.config().name.clone(),
@@ -264,21 +272,10 @@ impl Host {
         self.check_free(id, &name)?;
         let mut slot = StreamSlot::new(id, name, State::Recovering(Box::new(Held::new(stream))));
         slot.is_starting = true;
-        self.start.loading += 1;
-        let key = self.insert(slot, &subjects);
-        self.touch(key);
-        self.usage.settle();
+        context.start.loading += 1;
+        let key = self.insert(context, slot, &subjects);
+        self.view(key, context).touch();
+        context.usage.settle();
         Ok(())
-    }
-
-    fn check_free(&self, id: StreamId, name: &str) -> Result<(), &'static str> {
-        match (
-            self.by_name.contains_key(name),
-            self.by_id.contains_key(&id),
-        ) {
-            (true, _) => Err("its name is that of another stream"),
-            (_, true) => Err("its number is that of another stream"),
-            _ => Ok(()),
-        }
     }
 }

@@ -16,7 +16,7 @@ pub(super) const OF_FOUNDER: InterestId = InterestId(FIRST_OF_HOST.0 - 1);
 pub(super) struct Founding {
     pub(super) founder: Box<dyn Founder>,
     pub(super) interest: Option<InterestChange>,
-    notice: Option<&'static str>,
+    pub(super) notice: Option<&'static str>,
 }
 
 impl Home {
@@ -26,11 +26,14 @@ impl Home {
             self.host.streams.is_empty(),
             "a stream has missed its service"
         );
-        self.host.services = services;
-        let responder = &self.host.responder;
+        self.host.context.services = services;
+        let responder = &self.host.context.responder;
         if self.location.shard == self.location.front
-            && let Some(founder) =
-                services.founder(&responder.account, &responder.server, &mut self.host.rng)
+            && let Some(founder) = services.founder(
+                &responder.account,
+                &responder.server,
+                &mut self.host.context.rng,
+            )
         {
             let (id, pattern) = (OF_FOUNDER, founder.inbox().into());
             self.founding = Some(Box::new(Founding {
@@ -43,13 +46,13 @@ impl Home {
     }
 
     pub(super) fn run_founder(&mut self, time: Moment, clients: &mut dyn Interest) {
-        if self.host.scheduler.is_closing {
+        if self.host.context.scheduler.is_closing {
             self.founding = None;
         }
         let due = |it: &&mut Box<Founding>| it.founder.next_time() <= time.now;
         if let Some(own) = self.founding.as_mut().filter(due) {
-            match (own.founder).run(&self.host.responder.server, time.now, clients) {
-                Some(FounderEffect::Send(message)) => self.host.outbound.push_back(message),
+            match (own.founder).run(&self.host.context.responder.server, time.now, clients) {
+                Some(FounderEffect::Send(message)) => self.host.context.outbound.push_back(message),
                 Some(FounderEffect::Notice(line)) => own.notice = Some(line),
                 None => {}
             }
@@ -59,19 +62,13 @@ impl Home {
     pub(super) fn take_for_founder(&mut self, answer: &Publication<'_>, time: Moment) {
         let line =
             (self.founding.as_mut()).and_then(|own| own.founder.handle_answer(answer, time.now));
-        self.host.refusals.warnings.extend(line);
-    }
-
-    /// A line for the log that tells of no trouble.
-    #[inline]
-    pub fn next_notice(&mut self) -> Option<&'static str> {
-        self.founding.as_mut()?.notice.take()
+        self.host.context.refusals.warnings.extend(line);
     }
 
     /// The service of a stream, if the stream is open here and its service is a `T`.
     pub fn service<T: Service>(&self, stream: &str) -> Option<&T> {
-        let key = self.host.by_name.get(stream)?;
-        let service: &dyn Any = self.host.streams[*key].held()?.stream.service()?;
+        let key = self.host.streams.key_named(stream)?;
+        let service: &dyn Any = self.host.streams[key].held()?.stream.service()?;
         service.downcast_ref()
     }
 }

@@ -12,7 +12,7 @@
 
 use super::backlog::{Backlog, QueuedMessage};
 use super::deleting::Deleting;
-use super::duty::Duty;
+use super::duty::CountedUsage;
 use super::failed::Failure;
 use super::held::Held;
 use super::letters::{Forwarded, Question};
@@ -51,9 +51,11 @@ pub(super) struct StreamSlot {
     pub(super) serves_direct_gets: bool,
     /// A mirror here answers the direct gets for an external stream of the same name.
     pub(super) has_stand_in: bool,
-    /// In a cluster: its part there, whether it has its subjects, and whether it may answer
-    /// direct gets.
-    pub(super) duty: Option<Box<Duty>>,
+    /// Once the front has agreed to its move: the requests that have found no responder since.
+    pub(super) unanswered: Option<Vec<QueuedMessage>>,
+    /// In a cluster: its part of the account's usage.
+    pub(super) counted: CountedUsage,
+    /// In a cluster: whether it has its subjects, and whether it may answer direct gets.
     pub(super) is_serving: bool,
     pub(super) serves_reads: bool,
 }
@@ -121,7 +123,8 @@ impl StreamSlot {
             serves_consumers: false,
             serves_direct_gets: false,
             has_stand_in: false,
-            duty: None,
+            unanswered: None,
+            counted: CountedUsage::default(),
             is_serving: false,
             serves_reads: false,
         }

@@ -5,7 +5,7 @@ use super::host::Host;
 use super::letters::{Figures, ToFront};
 use super::slot::StreamSlot;
 use super::{Home, Limit};
-use crate::api::{ApiCounts, ConsumerInfo, StreamInfo};
+use crate::api::{ApiCounts, Cluster, ConsumerInfo, Server, StreamInfo};
 use crate::catalog::{Entry, Used};
 use crate::config::API_LEVEL;
 use crate::consumer::Moment;
@@ -106,60 +106,88 @@ impl Host {
     }
 
     /// Answers the surveys that need not wait any more.
+    #[inline]
     pub(super) fn answer_surveys(&mut self) {
-        for survey in std::mem::take(&mut self.surveys) {
+        if self.context.start.surveys.is_empty() {
+            return;
+        }
+        for survey in std::mem::take(&mut self.context.start.surveys) {
             self.answer_survey(survey);
         }
     }
 
     fn answer_survey(&mut self, mut survey: Survey) {
-        let slot_of = |id: &StreamId| Some(&self.streams[*self.by_id.get(id)?]);
+        let slot_of = |id: &StreamId| Some(&self.streams[self.streams.key_of(*id)?]);
         let is_awaited = |slot: &StreamSlot| {
             slot.is_starting || slot.unloaded().is_some_and(|known| known.loads_at_once())
         };
         let rest = survey.streams[survey.ready..].iter();
         let ready = rest.take_while(|id| !slot_of(id).is_some_and(is_awaited));
         survey.ready += ready.count();
-        if survey.ready < survey.streams.len() || survey.streams.is_empty() && self.is_restoring() {
-            return self.surveys.push(survey);
+        if survey.ready < survey.streams.len()
+            || survey.streams.is_empty() && self.context.is_restoring()
+        {
+            return self.context.start.surveys.push(survey);
         }
-        let time = self.responder.time;
-        let slots = survey.streams.iter().filter_map(slot_of);
-        let [memory, storage] = self.usage.bytes();
+        let time = self.context.responder.time;
+        let keys = survey
+            .streams
+            .iter()
+            .filter_map(|id| self.streams.key_of(*id));
+        let [memory, storage] = self.context.usage.bytes();
         let figures = Figures {
-            streams: slots.filter_map(|slot| self.info(slot, time)).collect(),
+            streams: keys.filter_map(|key| self.info(key, time)).collect(),
             used: Used {
                 memory,
                 storage,
                 consumers: self.streams.iter().map(|(_, slot)| slot.consumers()).sum(),
             },
-            requests: self.responder.requests,
+            requests: self.context.responder.requests,
         };
-        self.responder.meter.count(self.streams.len() * price::NODE);
+        self.context
+            .responder
+            .meter
+            .count(self.streams.len() * price::NODE);
         let letter = ToFront::Surveyed(survey.number, Box::new(figures));
-        self.letters.push_back(letter);
+        self.context.send_to_front(letter);
     }
 
+    /// The group of a stream, in a cluster.
+    fn describe_group(&self, key: u32, time: Moment) -> Option<Cluster> {
+        Some(self.replicas.as_ref()?[key].describe(self.context.roster(), true, time.now))
+    }
+
+    pub(super) fn info(&self, key: u32, time: Moment) -> Option<StreamInfo> {
+        self.streams[key].info(
+            self.describe_group(key, time),
+            &self.context.responder.server,
+            time,
+        )
+    }
+}
+
+impl StreamSlot {
     /// A stream as lists show it. `None` if it is offline or deleted, or its figures are not known.
-    pub(super) fn info(&self, slot: &StreamSlot, time: Moment) -> Option<StreamInfo> {
-        let cluster = slot
-            .duty
-            .as_ref()
-            .map(|duty| self.describe_at(duty, time.now));
-        if let Some(held) = slot.held() {
+    pub(super) fn info(
+        &self,
+        cluster: Option<Cluster>,
+        server: &Server,
+        time: Moment,
+    ) -> Option<StreamInfo> {
+        if let Some(held) = self.held() {
             return Some(StreamInfo {
                 cluster,
                 ..held.stream.info(time.wall)
             });
         }
-        let known = slot.unloaded().filter(|known| !known.loads_at_once());
+        let known = self.unloaded().filter(|known| !known.loads_at_once());
         let state = known?.state();
-        let Entry { config, created } = slot.closed()?.entry.clone();
+        let Entry { config, created } = self.closed()?.entry.clone();
         Some(StreamInfo {
             config,
             created,
             state,
-            domain: self.responder.server.domain.clone(),
+            domain: server.domain.clone(),
             cluster,
             time: Time::since_epoch(time.wall),
             ..StreamInfo::default()
@@ -171,7 +199,7 @@ impl Home {
     /// Its part of the account's sums. On a server alone, this costs the same for any number of
     /// streams.
     pub fn totals(&self) -> StreamTotals {
-        let (usage, requests) = (&self.host.usage, self.requests());
+        let (usage, requests) = (&self.host.context.usage, self.requests());
         let [memory, storage] = usage.bytes();
         let catalog = self.front.as_ref().map(|front| &front.catalog);
         let reserved = catalog.map(|catalog| catalog.reserved());
@@ -189,19 +217,21 @@ impl Home {
             index_bytes: usage.index.bytes(),
             asset_bytes: usage.assets.bytes(),
             offline: catalog.map_or(0, |catalog| catalog.offline().len() as u64),
-            streams: self.host.by_name.len() as u64,
+            streams: self.host.streams.named_count() as u64,
             moved_here: self.host.moves.came,
             moved_away: self.host.moves.left,
-            refused_at_limit: self.host.refusals.counts,
+            refused_at_limit: self.host.context.refusals.counts,
             ..StreamTotals::default()
         };
-        self.host.add_replicas(&mut totals);
+        if let Some(replicas) = &self.host.replicas {
+            replicas.add_totals(&self.host.streams, &mut totals);
+        }
         totals
     }
 
     /// Its part of the account's requests to the API since the start.
     pub fn requests(&self) -> ApiCounts {
-        let of_host = self.host.responder.requests;
+        let of_host = self.host.context.responder.requests;
         let of_front = self.front.as_ref().map(|front| front.responder.requests);
         let of_front = of_front.unwrap_or_default();
         ApiCounts {
@@ -213,7 +243,7 @@ impl Home {
 
     /// Whether streams here still load for the start.
     pub fn is_restoring(&self) -> bool {
-        self.host.is_restoring()
+        self.host.context.is_restoring()
     }
 
     /// The streams that are offline or wait for a user, each with the rest of a sentence that says
@@ -221,10 +251,12 @@ impl Home {
     pub fn unhealthy_streams(&self) -> impl Iterator<Item = (&str, String)> {
         let host = &self.host;
         let offline = self.front.iter().flat_map(|front| front.offline_streams());
+        let uncurrent = (host.replicas.iter())
+            .flat_map(|all| all.uncurrent_streams(&host.streams, host.context.roster()));
         offline
-            .chain(host.uncurrent_streams())
-            .chain(host.damaged.iter().filter_map(|name| {
-                let held = host.streams[*host.by_name.get(name)?].held()?;
+            .chain(uncurrent)
+            .chain(host.context.damaged.iter().filter_map(|name| {
+                let held = host.streams[host.streams.key_named(name)?].held()?;
                 Some((&**name, held.stream.open_damage()?))
             }))
     }
@@ -232,21 +264,19 @@ impl Home {
     /// A stream, if it is here.
     pub fn stream_info(&self, name: &str, time: Moment) -> Option<StreamInfo> {
         let host = &self.host;
-        host.info(&host.streams[*host.by_name.get(name)?], time)
+        host.info(host.streams.key_named(name)?, time)
     }
 
     /// The next streams here by name, after the one called `after`.
     pub fn streams_after(&self, after: &str, time: Moment) -> impl Iterator<Item = StreamInfo> {
-        let (host, next) = (&self.host, (Bound::Excluded(after), Bound::Unbounded));
-        let keys = host.by_name.range::<str, _>(next).map(|(_, key)| *key);
-        keys.filter_map(move |key| host.info(&host.streams[key], time))
+        let keys = self.host.streams.by_name(Bound::Excluded(after));
+        keys.filter_map(move |(_, key)| self.host.info(key, time))
     }
 
     /// The names of the streams here from `from` on, and whether each has consumers.
     pub fn stream_names_from(&self, from: &str) -> impl Iterator<Item = (&str, bool)> {
-        let next = (Bound::Included(from), Bound::Unbounded);
-        let streams = self.host.by_name.range::<str, _>(next);
-        streams.map(|(name, key)| (&**name, self.host.streams[*key].consumers() > 0))
+        let streams = self.host.streams.by_name(Bound::Included(from));
+        streams.map(|(name, key)| (name, self.host.streams[key].consumers() > 0))
     }
 
     /// The next consumers of a stream by name, after the one called `after`.
@@ -258,9 +288,10 @@ impl Home {
         time: Moment,
     ) -> Vec<ConsumerInfo> {
         let host = &self.host;
-        let Some(slot) = host.by_name.get(stream).map(|key| &host.streams[*key]) else {
+        let Some(key) = host.streams.key_named(stream) else {
             return Vec::new();
         };
+        let slot = &host.streams[key];
         let mut all = match (slot.held(), slot.unloaded()) {
             (Some(held), _) if held.stream.role() == Role::Following => {
                 held.stream.saved_consumers_after(after, max, time)
@@ -270,14 +301,12 @@ impl Home {
                 let infos = names.filter_map(|name| held.stream.consumer_info_at(name, time));
                 infos.collect()
             }
-            (None, Some(known)) => known.consumers_after(after, max, &host.responder.server, time),
+            (None, Some(known)) => {
+                known.consumers_after(after, max, &host.context.responder.server, time)
+            }
             (None, None) => Vec::new(),
         };
-        if let Some(cluster) = slot
-            .duty
-            .as_ref()
-            .map(|duty| host.describe_at(duty, time.now))
-        {
+        if let Some(cluster) = host.describe_group(key, time) {
             all.iter_mut()
                 .for_each(|info| info.cluster = Some(cluster.clone()));
         }

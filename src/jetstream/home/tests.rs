@@ -7,6 +7,7 @@ use super::*;
 use crate::api::ConsumerInfo;
 use crate::capacity::Capacity;
 use crate::config::ServerLimits;
+use crate::interest::InterestChange;
 use crate::json::UnknownFields;
 use crate::stream::Resting;
 use crate::stream::service::Services;
@@ -35,6 +36,7 @@ struct Clients(BTreeSet<String>);
 struct World {
     home: Home,
     subscriptions: BTreeMap<InterestId, Box<str>>,
+    troubles: String,
     clients: Clients,
     disk: Disk,
     /// Whether file orders are done.
@@ -151,6 +153,23 @@ impl Home {
     }
 }
 
+/// Follows the subscriptions of an account, and collects its errors for the log.
+fn poll<'a>(
+    home: &'a mut Home,
+    subscriptions: &mut BTreeMap<InterestId, Box<str>>,
+    troubles: &mut String,
+) -> Messages<'a> {
+    home.poll_outputs(|output| match output {
+        Output::Interest(
+            InterestChange::Add { id, pattern } | InterestChange::AddForDeliveries { id, pattern },
+        ) => drop(subscriptions.insert(id, pattern)),
+        Output::Interest(InterestChange::Remove { id }) => drop(subscriptions.remove(&id)),
+        Output::Interest(_) => unreachable!("it is in no cluster"),
+        Output::Trouble(line) => troubles.push_str(&line),
+        _ => {}
+    })
+}
+
 impl World {
     fn new(limits: AccountLimits) -> World {
         World::on(Arc::default(), limits)
@@ -162,6 +181,7 @@ impl World {
         let mut world = World {
             home: home_on(capacity, limits, 1),
             subscriptions: BTreeMap::new(),
+            troubles: String::new(),
             clients: Clients(clients.into()),
             disk: Disk::default(),
             is_disk_idle: false,
@@ -183,9 +203,7 @@ impl World {
             let restored = self.home.restore(&directory, opened, self.time);
             restored.expect("the stream can be used");
         }
-        while let Some(change) = self.home.next_interest() {
-            self.change_interest(change);
-        }
+        let _ = self.messages_out();
     }
 
     /// The same, but the files of the stream are not read.
@@ -204,22 +222,11 @@ impl World {
             self.time,
         );
         restored.expect("the stream can be used");
-        while let Some(change) = self.home.next_interest() {
-            self.change_interest(change);
-        }
+        let _ = self.messages_out();
     }
 
-    fn change_interest(&mut self, change: InterestChange) {
-        match change {
-            InterestChange::Add { id, pattern }
-            | InterestChange::AddForDeliveries { id, pattern } => {
-                self.subscriptions.insert(id, pattern)
-            }
-            InterestChange::Remove { id } => self.subscriptions.remove(&id),
-            InterestChange::AddShared { .. } | InterestChange::AddInSystem { .. } => {
-                unreachable!("it is in no cluster")
-            }
-        };
+    fn messages_out(&mut self) -> Messages<'_> {
+        poll(&mut self.home, &mut self.subscriptions, &mut self.troubles)
     }
 
     fn send(&mut self, subject: &str, headers: &str, payload: &str) {
@@ -240,22 +247,20 @@ impl World {
     fn heard(&mut self) -> Vec<String> {
         let mut heard = Vec::new();
         loop {
-            while let Some(change) = self.home.next_interest() {
-                self.change_interest(change);
-            }
-            while let Some(message) = self.home.next_message() {
+            let mut messages = poll(&mut self.home, &mut self.subscriptions, &mut self.troubles);
+            while let Some(message) = messages.poll() {
                 let shown = message.shown.unwrap_or(message.to);
                 let parts = [shown, message.reply, message.headers, message.payload];
                 let parts = parts.map(|part| String::from_utf8_lossy(part).trim().to_owned());
                 let is_heard = self.clients.exists(message.to);
                 heard.push(parts.join("|"));
                 if !is_heard {
-                    self.home.undelivered();
+                    messages.undelivered();
                 }
             }
             let mut has_news = false;
             while !self.is_disk_idle
-                && let Some((stream, order)) = self.home.next_order()
+                && let Some((stream, order)) = self.home.poll_file_op()
             {
                 let result = match self.is_disk_full && !matches!(order.work, Work::Read { .. }) {
                     true => Err(FileError::Full),
@@ -264,7 +269,7 @@ impl World {
                 self.home.file_done(stream, order.ticket, result);
                 has_news = true;
             }
-            if self.home.next_time() <= self.time.now {
+            if self.home.poll_timeout() <= self.time.now {
                 self.home.run(self.time, &mut self.clients);
             } else if !has_news {
                 return heard;
@@ -289,7 +294,7 @@ impl World {
         for _ in 0..1000 {
             self.home.run(self.time, &mut self.clients);
         }
-        assert!(self.home.next_time() > self.time.now, "it still works");
+        assert!(self.home.poll_timeout() > self.time.now, "it still works");
     }
 
     fn wait(&mut self, millis: u64) -> Vec<String> {
@@ -645,7 +650,7 @@ fn a_batch_is_stored_in_one_wave() {
     world.send("a.1", &headers(100, "Nats-Batch-Commit: 1\r\n"), "x");
     assert!(world.heard().is_empty(), "the batch is not durable yet");
     let mut writes = 0;
-    while let Some((stream, order)) = world.home.next_order() {
+    while let Some((stream, order)) = world.home.poll_file_op() {
         writes += u32::from(matches!(order.work, Work::Write { .. }));
         let result = world.disk.work(&order);
         world.home.file_done(stream, order.ticket, Ok(result));
@@ -892,7 +897,7 @@ fn an_idle_account_gives_its_cache_back() {
     assert_eq!(world.home.totals().cache_hits, 3);
     world.wait(10_000);
     assert_eq!(capacity.cache.used(), 0);
-    assert_eq!(world.home.next_time(), Now::NEVER);
+    assert_eq!(world.home.poll_timeout(), Now::NEVER);
     let answer = world.ask("$JS.API.DIRECT.GET.S", r#"{"seq":400}"#);
     assert!(answer.concat().ends_with("0400"));
     assert_eq!(world.home.totals().cache_hits, 3, "it was read");

@@ -19,7 +19,7 @@ impl Home {
         time: Moment,
         clients: &mut dyn Interest,
     ) -> Option<StreamStep> {
-        let Some((key, Role::Messages)) = self.host.interests.get(id) else {
+        let Some((key, Role::Messages)) = self.host.context.interests.get(id) else {
             if !is_only {
                 self.take(id, message, time, clients);
             }
@@ -32,27 +32,25 @@ impl Home {
             ..*message
         };
         let host = &mut self.host;
-        host.responder.time = time;
+        host.context.responder.time = time;
         if host.streams[key].is_open()
             && let Some(held) = host.streams[key].held_mut()
         {
-            let mut room = host.usage.room(held, Some(&message));
+            let mut room = host.context.room(held, Some(&message));
             room.is_paced = clients.is_publisher_paced();
-            if let Some(cluster) = &host.cluster {
-                room.account = cluster.room(&host.limits, held.stream.config());
-            }
+
             let step = held
                 .stream
                 .intake()
                 .publish_traced(&message, is_only, &room, time);
-            host.touch(key);
+            host.view(key).touch();
             return Some(step);
         }
         // The trace does not wait until the files of the stream are read.
         if !is_only {
             host.take(id, &message, clients);
         } else if host.streams[key].failure().is_none() {
-            host.load(key);
+            host.view(key).load();
         }
         let slot = &host.streams[key];
         Some(StreamStep {

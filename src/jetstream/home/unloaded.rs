@@ -3,8 +3,7 @@
 
 use crate::api::{ConsumerInfo, Server, StreamState};
 use crate::catalog::Entry;
-use crate::consumer::Moment;
-use crate::consumer::Stall;
+use crate::consumer::{Moment, Stall};
 use crate::stream::{Resting, Stream};
 use std::sync::Arc;
 use trunkline_log::{Checkpoint, Fit, Log, Opening, StreamDirectory};

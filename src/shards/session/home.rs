@@ -28,14 +28,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
-use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
+use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
 use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::model::JetstreamLimits;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::catalog::Claimed;
 use trunkline_jetstream::consumer::{Interest, Moment};
-use trunkline_jetstream::home::{Home, Inherited, Letter, Purging};
+use trunkline_jetstream::home::{Home, Inherited, Letter, Output, Purging};
 use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::InterestId;
 use trunkline_protocols::events::client_info::ClientInfo;
@@ -219,19 +219,6 @@ impl AccountHome {
         }
     }
 
-    fn send_letters(&mut self, context: &mut Context<'_>) {
-        self.change_gates(context);
-        while let Some((to, letter)) = self.home.next_letter() {
-            context.router.charge(price::OPERATION);
-            let lanes = &mut context.router.lanes;
-            lanes.send_letter(to, self.account, Box::new(letter));
-        }
-        while let Some(news) = self.home.next_news(self.account) {
-            context.router.charge(price::OPERATION);
-            context.send_letter(COORDINATOR_SHARD, self.account, Box::new(news));
-        }
-    }
-
     /// Begins to move a stream to another shard. Returns whether it can.
     pub fn move_stream(&mut self, id: StreamId, to: ShardId, context: &Context<'_>) -> bool {
         self.intake.fall_behind();
@@ -285,7 +272,9 @@ impl AccountHome {
     fn work(&mut self, context: &mut Context<'_>) {
         if self.port.is_resting() {
             // A purge of the account goes on.
-            self.send_letters(context);
+            let (port, own) = (&mut self.port, (self.account, self.endpoint.id.slot));
+            self.home
+                .poll_shard_outputs(|output| carry_out(output, port, own, context));
             return self.give_out_files(context);
         }
         let time = moment(context);
@@ -295,7 +284,7 @@ impl AccountHome {
             self.home.run(time, &mut clients);
             self.speak(context);
             context.router.charge(self.home.take_steps());
-            if self.home.next_time() > context.now {
+            if self.home.poll_timeout() > context.now {
                 break;
             }
             if context.router.is_spent() || context.router.lanes.is_congested() {
@@ -311,7 +300,10 @@ impl AccountHome {
             time,
         };
         // To wake too early does no harm. A new timer for each message would.
-        let wakes_at = self.port.pace(&streams, context).min(self.home.next_time());
+        let wakes_at = self
+            .port
+            .pace(&streams, context)
+            .min(self.home.poll_timeout());
         if self.intake.is_open() && wakes_at < self.wakes_at {
             self.wakes_at = wakes_at;
             context.requests.changed.push(self.endpoint.id);
@@ -320,42 +312,59 @@ impl AccountHome {
 
     /// Begins and ends subscriptions, then sends what the streams have to say.
     fn speak(&mut self, context: &mut Context<'_>) {
-        while let Some(trouble) = self.home.next_trouble() {
-            context.log.add(Level::Error, trouble);
-        }
-        while let Some(line) = self.home.next_warning() {
-            context
-                .log
-                .add_seldom(context.now, Level::Warn, &line, line.clone());
-        }
-        if let Some(line) = self.home.next_notice() {
-            context.log.add(Level::Info, line.to_owned());
-        }
-        while let Some(change) = self.home.next_interest() {
-            self.port.change_interest(&change, context);
-        }
-        self.send_letters(context);
-        while let Some((subject, payload)) = self.home.next_system_message() {
-            self.port.publish_in_system(&subject, &payload, context);
-        }
-        while let Some(ask) = self.home.next_outbound() {
-            self.port.ask(&ask, context);
-        }
-        while let Some(outgoing) = self.home.next_message() {
-            if !self.port.publish(&outgoing, context) {
-                self.home.undelivered();
+        let (port, own) = (&mut self.port, (self.account, self.endpoint.id.slot));
+        let mut messages = self
+            .home
+            .poll_outputs(|output| carry_out(output, port, own, context));
+        while let Some(outgoing) = messages.poll() {
+            if !port.publish(&outgoing, context) {
+                messages.undelivered();
             }
         }
     }
 
     fn give_out_files(&mut self, context: &mut Context<'_>) {
-        while let Some((log, order)) = self.home.next_order() {
+        while let Some((log, order)) = self.home.poll_file_op() {
             context.requests.files.push(FileWork {
                 session: self.endpoint.id,
                 log,
                 order,
             });
         }
+    }
+}
+
+/// Does one thing for the account whose session is in `slot`.
+#[inline]
+fn carry_out(
+    output: Output,
+    port: &mut Port,
+    (account, slot): (AccountId, Slot),
+    context: &mut Context<'_>,
+) {
+    match output {
+        Output::Trouble(line) => context.log.add(Level::Error, line),
+        Output::Warning(line) => {
+            context
+                .log
+                .add_seldom(context.now, Level::Warn, &line, line.clone());
+        }
+        Output::Notice(line) => context.log.add(Level::Info, line.to_owned()),
+        Output::Interest(change) => port.change_interest(&change, context),
+        Output::Gate(change) => switch::change_gate(change, account, slot, context.router),
+        Output::ToShard(to, letter) => {
+            context.router.charge(price::OPERATION);
+            let lanes = &mut context.router.lanes;
+            lanes.send_letter(to, account, Box::new(letter));
+        }
+        Output::ToCoordinator(news) => {
+            context.router.charge(price::OPERATION);
+            context.send_letter(COORDINATOR_SHARD, account, Box::new(news));
+        }
+        Output::SystemMessage(subject, payload) => {
+            port.publish_in_system(&subject, &payload, context);
+        }
+        Output::Outbound(message) => port.ask(&message, context),
     }
 }
 

@@ -343,7 +343,7 @@ impl Sessions {
         let (name, location) = (known.name.to_string(), self.location_of(&known.name));
         let seed = self.members.homes.secrets.next_u64();
         let home = match self.settings.options.is_replicated() {
-            true => Home::in_cluster(&name, server, limits, location, seed),
+            true => Home::in_cluster(account, &name, server, limits, location, seed),
             false => Home::new(&name, server, limits, location, seed),
         }
         .with_services(crate::SERVICES);

@@ -3,11 +3,13 @@
 //! A host counts the streams that it leads itself. The coordinator tells it of all others. A plain
 //! limit counts each replica, and a tier counts one replica of its own streams.
 
-use super::Duty;
+use super::{ClusterContext, Duty, Replicas};
 use crate::cluster::messages::{BytesByTier, HostEvent, StreamUsage};
 use crate::cluster::storage_index;
 use crate::config::{AccountLimits, Storage, StreamConfig};
-use crate::home::host::Host;
+use crate::home::context::HostContext;
+use crate::home::slot::StreamSlot;
+use crate::home::table::StreamTable;
 use crate::ids::StreamId;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,11 +26,20 @@ pub(super) struct Accounts {
 
 /// What a stream adds to the tally of its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Counted {
+struct Counted {
     tier: usize,
     kind: usize,
     bytes: u64,
     consumers: usize,
+}
+
+/// The part of a stream in the tally of its host.
+#[derive(Debug, Default)]
+pub(in crate::home) struct CountedUsage {
+    /// `None` unless the stream serves here.
+    part: Option<Counted>,
+    /// The coordinator has been told of it.
+    is_told: bool,
 }
 
 const TELL_AFTER: Duration = Duration::from_millis(100);
@@ -45,7 +56,7 @@ fn tier_of(config: &StreamConfig) -> usize {
         .clamp(1, 5)
 }
 
-impl super::Clustered {
+impl ClusterContext {
     /// The bytes that the account's limits leave for one replica of a stream.
     #[inline]
     pub(in crate::home) fn room(&self, limits: &AccountLimits, config: &StreamConfig) -> u64 {
@@ -77,35 +88,26 @@ impl super::Clustered {
     }
 }
 
-impl Host {
+impl ClusterContext {
     /// Counts what a stream holds, after it has worked.
     #[inline]
-    pub(in crate::home) fn count_duty(&mut self, key: u32) {
-        if let Some(mut duty) = self.streams[key].duty.take() {
-            self.recount(key, &mut duty);
-            self.streams[key].duty = Some(duty);
-        }
-    }
-
-    pub(super) fn recount(&mut self, key: u32, duty: &mut Duty) {
-        let (slot, now) = (&self.streams[key], self.responder.time.now);
+    pub(in crate::home) fn recount(&mut self, slot: &mut StreamSlot, now: Now) {
         let counted = slot.held().filter(|_| slot.is_serving).map(|held| Counted {
             tier: tier_of(held.stream.config()),
             kind: storage_index(held.stream.config().storage),
             bytes: held.stream.log().bytes(),
             consumers: held.stream.consumers().len(),
         });
-        let before = std::mem::replace(&mut duty.counted, counted);
+        let before = std::mem::replace(&mut slot.counted.part, counted);
         if before == counted {
             return;
         }
-        let (id, cluster) = (slot.id, self.clustered());
-        let accounts = &mut cluster.accounts;
+        let (id, accounts) = (slot.id, &mut self.accounts);
         before.inspect(|old| accounts.led[old.tier][old.kind] -= old.bytes);
         counted.inspect(|new| accounts.led[new.tier][new.kind] += new.bytes);
         if counted.is_none() {
-            duty.told = None;
-            cluster.news.push_back(HostEvent::Resigned(id.0));
+            slot.counted.is_told = false;
+            self.news.push_back(HostEvent::Resigned(id.0));
         } else if before.is_none() {
             // The coordinator has counted the stream as one of another host. Until it sends a new
             // tally, these bytes would count twice, and messages within the limit would be refused.
@@ -115,46 +117,44 @@ impl Host {
             }
             accounts.untold.insert(id);
             accounts.tell_at = Some(now);
-        } else if duty.told.take().is_some() {
+        } else if std::mem::take(&mut slot.counted.is_told) {
             accounts.untold.insert(id);
             accounts
                 .tell_at
                 .get_or_insert_with(|| now.after(TELL_AFTER));
         }
     }
+}
 
-    pub(super) fn figures(&self, key: u32) -> StreamUsage {
-        let slot = &self.streams[key];
+impl Duty {
+    pub(super) fn usage(&self, slot: &StreamSlot) -> StreamUsage {
         let bytes = slot.held().map_or(0, |held| held.stream.log().bytes());
         StreamUsage {
             number: slot.id.0,
             bytes,
             consumers: slot.consumers(),
-            lead: slot
-                .duty
-                .as_ref()
-                .map_or((0, 0), |it| (it.assignment.group, it.lead.term)),
+            lead: (self.assignment.group, self.lead.term),
         }
     }
+}
 
-    pub(super) fn tell_figures(&mut self) {
-        let (now, accounts) = (self.responder.time.now, &mut self.clustered().accounts);
+impl Replicas {
+    pub(super) fn tell_figures(&mut self, streams: &mut StreamTable, context: &mut HostContext) {
+        let (now, accounts) = (
+            context.responder.time.now,
+            &mut context.cluster_mut().accounts,
+        );
         if accounts.tell_at.take_if(|at| *at <= now).is_none() {
             return;
         }
         for id in std::mem::take(&mut accounts.untold) {
-            if let Some(key) = self
-                .by_id
-                .get(&id)
-                .copied()
-                .filter(|key| self.streams[*key].is_serving)
-            {
-                let figures = self.figures(key);
-                self.streams[key]
-                    .duty
-                    .iter_mut()
-                    .for_each(|duty| duty.told = Some(figures));
-                self.clustered().news.push_back(HostEvent::Figures(figures));
+            if let Some(key) = streams.key_of(id).filter(|key| streams[*key].is_serving) {
+                let figures = self[key].usage(&streams[key]);
+                streams[key].counted.is_told = true;
+                context
+                    .cluster_mut()
+                    .news
+                    .push_back(HostEvent::Figures(figures));
             }
         }
     }

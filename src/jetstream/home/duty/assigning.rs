@@ -1,6 +1,6 @@
 //! The orders of the coordinator: replicas that begin and end here. *Control path.*
 
-use super::{Duty, Lead, Stage};
+use super::{ClusterContext, Duty, Lead, Replicas, Stage};
 use crate::advisory::{Action, Advisory};
 use crate::api;
 use crate::capacity::AccountCapacity;
@@ -9,10 +9,12 @@ use crate::cluster::{Assignment, Phase, subjects};
 use crate::config::{AccountLimits, Storage};
 use crate::consumer::Interest;
 use crate::errors::{ApiError, STREAM_OFFLINE};
+use crate::home::context::HostContext;
 use crate::home::deleting::Farewell;
-use crate::home::host::Host;
 use crate::home::interests::{InterestKind, Role};
 use crate::home::slot::State;
+use crate::home::table::StreamTable;
+use crate::home::view::StreamView;
 use crate::ids::StreamId;
 use crate::json::Time;
 use crate::restored::Restored;
@@ -25,112 +27,106 @@ use trunkline_consensus::{Group, Identity, Members, RaftLog};
 /// How often a replica that could not be created is tried again.
 const CREATE_EVERY: Duration = Duration::from_secs(1);
 
-impl Host {
-    pub(in crate::home) fn take_order(&mut self, order: HostCommand, clients: &mut dyn Interest) {
-        let now = self.responder.time.now;
-        let key_of = |host: &Host, number| host.by_id.get(&StreamId(number)).copied();
+impl Replicas {
+    pub(in crate::home) fn handle_command(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        order: HostCommand,
+        clients: &mut dyn Interest,
+    ) {
+        let now = context.responder.time.now;
+
         match order {
             HostCommand::Roster(roster) => {
-                self.clustered().roster = roster;
-                for key in self.by_id.values().copied() {
-                    if let Some(replica) = self.streams[key]
-                        .duty
-                        .as_mut()
-                        .and_then(|it| it.replica.as_mut())
-                    {
+                context.cluster_mut().roster = roster;
+                for (_, key) in streams.by_id(None) {
+                    if let Some(replica) = &mut self[key].member {
                         replica.group.look_around(now);
-                        self.scheduler.busy.add(key);
+                        context.scheduler.busy.add(key);
                     }
                 }
             }
             HostCommand::Assign(stream, capacity, found, mirrors) => {
                 let number = stream.number;
-                match key_of(self, number) {
-                    Some(key) => self.reassign(key, stream),
-                    None => self.begin_duty(stream, &capacity, found),
+                match streams.key_of(StreamId(number)) {
+                    Some(key) => {
+                        if self[key].reassign(&mut streams.view(key, context), stream) {
+                            streams.take_name(key);
+                        }
+                    }
+                    None => self.begin(streams, context, stream, &capacity, found),
                 }
-                let duty = key_of(self, number).and_then(|key| self.streams[key].duty.as_mut());
-                if let Some(duty) = duty {
-                    duty.mirrors = mirrors;
+                if let Some(key) = streams.key_of(StreamId(number)) {
+                    self[key].mirrors = mirrors;
                 }
             }
-            HostCommand::Definitions(number, all) => self.set_definitions(number, all),
-            HostCommand::Definition(number, name, new) => self.set_definition(number, name, new),
-            HostCommand::Remove(number, is_deleted) => match key_of(self, number) {
+            HostCommand::Definitions(number, all) => {
+                context.cluster_mut().set_definitions(number, all)
+            }
+            HostCommand::Definition(number, name, new) => {
+                if context.cluster_mut().set_definition(number, name, new)
+                    && let Some(key) = streams.key_of(StreamId(number))
+                {
+                    context.scheduler.busy.add(key);
+                }
+            }
+            HostCommand::Remove(number, is_deleted) => match streams.key_of(StreamId(number)) {
                 Some(key) => {
-                    let slot = &self.streams[key];
+                    let slot = &streams[key];
                     if is_deleted && slot.is_serving {
                         let (name, action) = (&slot.name.clone(), Action::Delete);
-                        self.responder
+                        context
+                            .responder
                             .tell(&Advisory::Stream { name, action }, clients);
-                        self.end_background(key, true);
+                        streams.view(key, context).end_background(true);
                     }
-                    self.end_replica(key, None);
+                    self.end(streams, context, key, None);
                 }
                 None => {
-                    self.clustered().missing.remove(&number);
-                    self.report_removal(number);
+                    self.missing.remove(&number);
+                    context.cluster_mut().report_removal(number);
                 }
             },
-            HostCommand::Abandon(number) => match key_of(self, number) {
-                Some(key) => self.abandon(key, clients),
-                None => drop(self.clustered().missing.remove(&number)),
+            HostCommand::Abandon(number) => match streams.key_of(StreamId(number)) {
+                Some(key) => {
+                    if self[key].abandon(&mut streams.view(key, context), clients) {
+                        streams.forget_name(context, key);
+                    }
+                }
+                None => drop(self.missing.remove(&number)),
             },
             HostCommand::HandOver(number, to) => {
-                if let Some(key) = key_of(self, number) {
-                    self.hand_over_to(key, to);
+                if let Some(key) = streams.key_of(StreamId(number)) {
+                    self[key].hand_over_to(&mut streams.view(key, context), to);
                 }
             }
-            HostCommand::Elsewhere(tally) => self.clustered().accounts.elsewhere = *tally,
+            HostCommand::Elsewhere(tally) => context.cluster_mut().accounts.elsewhere = *tally,
             HostCommand::Answer(asked, payload, is_refusal) => {
-                self.pass_answer(&asked, &payload, is_refusal)
+                context.relay().pass_answer(&asked, &payload, is_refusal)
             }
         }
     }
 
-    fn reassign(&mut self, key: u32, stream: Arc<Assignment>) {
-        let slot = &mut self.streams[key];
-        let duty = slot
-            .duty
-            .as_mut()
-            .expect("each stream of a cluster has one");
-        if let Some(replica) = duty
-            .replica
-            .as_mut()
-            .filter(|_| stream.wanted != duty.assignment.wanted)
-        {
-            replica.group.look_around(self.responder.time.now);
-            if replica.group.is_leader() {
-                replica.group.invite(&stream.wanted);
-            }
-        }
-        if stream.wanted != duty.assignment.wanted {
-            duty.reshaped_at = Some(Time::since_epoch(self.responder.time.wall));
-        }
-        (duty.assignment, duty.note_at) = (stream, Now::ZERO);
-        if std::mem::take(&mut duty.is_abandoned) {
-            self.by_name.insert(slot.name.clone(), key);
-        }
-        self.scheduler.busy.add(key);
-    }
-
-    fn begin_duty(
+    pub(in crate::home) fn begin(
         &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
         stream: Arc<Assignment>,
         capacity: &Arc<AccountCapacity>,
         found: Option<Box<FoundFiles>>,
     ) {
         // The limits of the account are counted for the whole cluster.
-        self.usage.join(&AccountLimits::default(), capacity);
+        context.usage.join(&AccountLimits::default(), capacity);
         // A stream of this name that is still here is about to go.
-        self.by_name.remove(stream.name());
+        streams.free_name(stream.name());
         let Some(FoundFiles {
             directory,
             mut restored,
             raft_log,
         }) = found.map(|found| *found)
         else {
-            return self.create_replica(stream, None);
+            return self.create(streams, context, stream, None);
         };
         if let Restored::Offline(unopened) = &mut restored {
             unopened.entry = Some(stream.entry());
@@ -141,20 +137,28 @@ impl Host {
             None => None,
         }
         .unzip();
-        match self.restore(directory, restored) {
+        match streams.restore(context, directory, restored) {
             Ok(()) => {
-                let key = self.by_id[&StreamId(stream.number)];
+                let key = streams
+                    .key_of(StreamId(stream.number))
+                    .expect("it is restored");
                 let mut duty = Duty::new(stream, Stage::Opening(saved.flatten().map(Box::new)));
                 duty.spare_log = spare_log;
-                self.attach(key, duty);
+                self.attach(context, key, duty);
             }
-            Err(why) => self.miss(stream, STREAM_OFFLINE.with(why)),
+            Err(why) => self.miss(context, stream, STREAM_OFFLINE.with(why)),
         }
     }
 
     /// Makes the files of a stream that has none here. `member` is the id that has been admitted.
-    fn create_replica(&mut self, stream: Arc<Assignment>, member: Option<u64>) {
-        let roster = Arc::clone(self.roster());
+    pub(in crate::home) fn create(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        stream: Arc<Assignment>,
+        member: Option<u64>,
+    ) {
+        let roster = Arc::clone(context.roster());
         let boot = roster.servers.get(&roster.me).map_or(0, |me| me.boot);
         let is_founder =
             stream.phase == Phase::Creating && stream.founder == Some((roster.me, boot));
@@ -166,12 +170,12 @@ impl Host {
             .as_ref()
             .filter(|_| is_founder)
             .map(|it| &it.0[..]);
-        self.by_name.remove(stream.name());
-        let key = match self.create(StreamId(stream.number), stream.entry()) {
+        streams.free_name(stream.name());
+        let key = match streams.create(context, StreamId(stream.number), stream.entry()) {
             Ok(key) => key,
             Err(error) => {
                 if let Some(to) = restore_for {
-                    self.responder.answer(
+                    context.responder.answer(
                         to,
                         b"",
                         &api::answer(
@@ -189,83 +193,73 @@ impl Host {
                         refusal: Some(error.clone()),
                         ..LeaderReport::default()
                     };
-                    self.clustered()
+                    context
+                        .cluster_mut()
                         .news
                         .push_back(HostEvent::Status(StatusUpdate::Report(report)));
                 }
-                let cluster = self.clustered();
-                cluster.missing.insert(stream.number, (stream, error));
-                self.clustered().create_at = self.responder.time.now.after(CREATE_EVERY);
+                self.missing.insert(stream.number, (stream, error));
+                self.create_at = context.responder.time.now.after(CREATE_EVERY);
                 return;
             }
         };
-        if let Some((to, new)) = restore_for.zip(self.streams[key].open_stream()) {
-            new.begin_restore(to, self.responder.time);
+        if let Some((to, new)) = restore_for.zip(streams[key].open_stream()) {
+            new.begin_restore(to, context.responder.time);
         }
         if has_lost_all {
             let what = "begins again without messages: its only replica was on this server, and its files are not there";
-            self.responder.report(stream.name(), what);
+            context.responder.report(stream.name(), what);
         }
-        self.clustered().missing.remove(&stream.number);
+        self.missing.remove(&stream.number);
         let mut duty = Duty::new(Arc::clone(&stream), Stage::Alone);
         if member.is_some() || !is_founder && stream.group > 0 {
-            let new = self.streams[key]
-                .open_stream()
-                .expect("it was just created");
+            let new = streams[key].open_stream().expect("it was just created");
             new.begin_to_follow(stream.group);
-            let member = member.unwrap_or_else(|| self.rng.next_u64() | 1);
+            let member = member.unwrap_or_else(|| context.rng.next_u64() | 1);
             let identity = Identity {
                 cluster: roster.cluster,
                 group: stream.group,
                 member,
             };
-            let raft_log = self.new_raft_log(&stream);
+            let raft_log = context.new_raft_log(&stream);
             let group = Group::new(
                 identity,
                 roster.me,
                 Members::default(),
                 raft_log,
-                self.rng.next_u64(),
+                context.rng.next_u64(),
             );
-            (duty.stage, duty.replica) = (
+            (duty.stage, duty.member) = (
                 Stage::Member,
-                Some(Replica::new(group, self.rng.next_u64())),
+                Some(Replica::new(group, context.rng.next_u64())),
             );
         } else {
-            self.restore_definitions(key);
+            context.restore_definitions(&mut streams[key]);
         }
-        self.attach(key, duty);
+        self.attach(context, key, duty);
     }
 
-    /// `None` for a stream in memory.
-    pub(super) fn new_raft_log(&mut self, stream: &Assignment) -> Option<RaftLog> {
-        let directory = RaftLog::directory_for(stream.name(), stream.number);
-        (stream.config.storage == Storage::File)
-            .then(|| RaftLog::new(directory, self.rng.next_u64()))
-    }
-
-    fn miss(&mut self, stream: Arc<Assignment>, error: ApiError) {
+    fn miss(&mut self, context: &mut HostContext, stream: Arc<Assignment>, error: ApiError) {
         let (name, what) = (
             stream.name().to_owned(),
             format!("cannot begin: {}", error.description),
         );
         if self
-            .clustered()
             .missing
             .insert(stream.number, (stream, error))
             .is_none()
         {
-            self.responder.report(&name, &what);
+            context.responder.report(&name, &what);
         }
     }
 
-    pub(super) fn create_missing(&mut self) {
-        let (now, cluster) = (self.responder.time.now, self.clustered());
-        if cluster.create_at > now {
+    pub(super) fn create_missing(&mut self, streams: &mut StreamTable, context: &mut HostContext) {
+        let now = context.responder.time.now;
+        if self.create_at > now {
             return;
         }
-        cluster.create_at = Now::NEVER;
-        let all = cluster
+        self.create_at = Now::NEVER;
+        let all = self
             .missing
             .values()
             .filter(|(_, error)| error.err_code != STREAM_OFFLINE.err_code);
@@ -273,77 +267,115 @@ impl Host {
             .map(|(stream, _)| Arc::clone(stream))
             .collect::<Vec<_>>()
         {
-            self.create_replica(stream, None);
+            self.create(streams, context, stream, None);
         }
     }
 
-    fn attach(&mut self, key: u32, duty: Box<Duty>) {
-        let roster = self.roster();
+    fn attach(&mut self, context: &mut HostContext, key: u32, duty: Box<Duty>) {
+        let roster = context.roster();
         let subject = subjects::replica(roster.cluster, roster.me, duty.assignment.number);
-        self.interests
+        context
+            .interests
             .set_in(InterestKind::System, (key, Role::Frames), &[subject]);
-        self.streams[key].duty = Some(duty);
-        self.scheduler.busy.add(key);
-        let now = self.responder.time.now;
-        self.clustered().scrub.begin(now);
+        self.insert(key, duty);
+        context.scheduler.busy.add(key);
+        let now = context.responder.time.now;
+        self.scrub.begin(now);
     }
 
     /// Removes the files of a replica. With `rebirth`, that member takes its place.
-    pub(super) fn end_replica(&mut self, key: u32, rebirth: Option<u64>) {
-        let mut duty = self.streams[key]
-            .duty
-            .take()
-            .expect("each stream of a cluster has one");
+    pub(in crate::home) fn end(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        key: u32,
+        rebirth: Option<u64>,
+    ) {
+        let duty = &mut self[key];
         duty.rebirth = rebirth;
-        if !matches!(self.streams[key].state, State::Deleting(_) | State::Deleted) {
-            self.set_serving(key, &mut duty, false);
-            self.streams[key].serves_reads = false;
-            self.interests.set((key, Role::Frames), &[]);
+        if !matches!(streams[key].state, State::Deleting(_) | State::Deleted) {
+            duty.set_serving(&mut streams.view(key, context), false);
+            streams[key].serves_reads = false;
+            context.interests.set((key, Role::Frames), &[]);
             let of_member = duty
-                .replica
+                .member
                 .take()
                 .and_then(|mut it| it.group.raft_log.take());
             duty.spare_log = of_member.or_else(|| duty.spare_log.take());
             duty.spare_log.iter_mut().for_each(RaftLog::delete);
             (duty.stage, duty.rollback, duty.lead) = (Stage::Alone, None, Lead::default());
-            self.delete(key, Farewell::default());
+            streams.delete(context, key, Farewell::default());
         }
-        self.streams[key].duty = Some(duty);
     }
 
     /// Nothing is left of a replica.
-    pub(in crate::home) fn duty_has_ended(&mut self, duty: &Duty) {
+    pub(in crate::home) fn handle_removal(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        key: u32,
+    ) {
+        let duty = self.remove(key);
         match duty.rebirth {
             Some(member) => {
-                self.create_replica(Arc::clone(&duty.assignment), Some(member));
-                let key = self.by_id.get(&StreamId(duty.assignment.number)).copied();
-                if let Some(new) = key.and_then(|key| self.streams[key].duty.as_mut()) {
-                    new.founded = duty.founded;
+                self.create(streams, context, Arc::clone(&duty.assignment), Some(member));
+                if let Some(key) = streams.key_of(StreamId(duty.assignment.number)) {
+                    self[key].founded = duty.founded;
                 }
             }
-            None => self.report_removal(duty.assignment.number),
+            None => context.cluster_mut().report_removal(duty.assignment.number),
         }
     }
+}
 
-    fn report_removal(&mut self, number: u64) {
-        let cluster = self.clustered();
-        cluster.defined.remove(&number);
-        cluster.news.push_back(HostEvent::Removed(number));
+impl Duty {
+    /// Takes a new assignment. Returns whether the replica was abandoned until now.
+    fn reassign(&mut self, view: &mut StreamView<'_>, stream: Arc<Assignment>) -> bool {
+        if let Some(replica) = self
+            .member
+            .as_mut()
+            .filter(|_| stream.wanted != self.assignment.wanted)
+        {
+            replica.group.look_around(view.context.responder.time.now);
+            if replica.group.is_leader() {
+                replica.group.invite(&stream.wanted);
+            }
+        }
+        if stream.wanted != self.assignment.wanted {
+            self.reshaped_at = Some(Time::since_epoch(view.context.responder.time.wall));
+        }
+        (self.assignment, self.note_at) = (stream, Now::ZERO);
+        view.context.scheduler.busy.add(view.key);
+        std::mem::take(&mut self.is_abandoned)
     }
 
-    fn abandon(&mut self, key: u32, clients: &mut dyn Interest) {
-        let mut duty = self.streams[key]
-            .duty
-            .take()
-            .expect("each stream of a cluster has one");
-        if !std::mem::replace(&mut duty.is_abandoned, true) {
-            self.resign(key, &mut duty);
-            self.follow_duty(key, &mut duty, clients);
-            let name = self.streams[key].name.clone();
-            self.forget_name(key);
+    /// Ceases to serve, and keeps the files. Returns whether that is new.
+    fn abandon(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) -> bool {
+        let is_new = !std::mem::replace(&mut self.is_abandoned, true);
+        if is_new {
+            self.resign(view);
+            self.update_subscriptions(view, clients);
+            let name = view.slot.name.clone();
+
             let what = "is left out, and its files stay: the catalog of the cluster does not place it here";
-            self.responder.report(&name, what);
+            view.context.responder.report(&name, what);
         }
-        self.streams[key].duty = Some(duty);
+        is_new
+    }
+}
+
+impl HostContext {
+    /// `None` for a stream in memory.
+    pub(super) fn new_raft_log(&mut self, stream: &Assignment) -> Option<RaftLog> {
+        let directory = RaftLog::directory_for(stream.name(), stream.number);
+        (stream.config.storage == Storage::File)
+            .then(|| RaftLog::new(directory, self.rng.next_u64()))
+    }
+}
+
+impl ClusterContext {
+    fn report_removal(&mut self, number: u64) {
+        self.defined.remove(&number);
+        self.news.push_back(HostEvent::Removed(number));
     }
 }

@@ -6,10 +6,11 @@
 //! Invariant: a stream takes definitions from the catalog only when it begins without any data.
 //! From then on, its own log decides.
 
-use super::{Duty, NOTE_EVERY};
+use super::{ClusterContext, Duty, NOTE_EVERY};
 use crate::cluster::messages::{Base64Bytes, DefinitionChanges, HostEvent};
-use crate::home::host::Host;
-use crate::ids::StreamId;
+use crate::home::context::HostContext;
+use crate::home::slot::StreamSlot;
+use crate::home::view::StreamView;
 use crate::stream::Role;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -43,38 +44,43 @@ const MESSAGE_BYTES: usize = 128 << 10;
 /// its own replicas. Messages are then repeated after the same time.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
-impl Host {
+impl ClusterContext {
     pub(super) fn set_definitions(&mut self, number: u64, known: BTreeMap<String, Base64Bytes>) {
         let defined = Defined {
             known,
             comparison: None,
         };
-        self.clustered().defined.insert(number, defined);
+        self.defined.insert(number, defined);
     }
 
-    pub(super) fn set_definition(&mut self, number: u64, name: String, new: Option<Base64Bytes>) {
-        let Some(defined) = self.clustered().defined.get_mut(&number) else {
-            return;
+    /// Returns whether the stream compares its consumers, and so has work now.
+    pub(super) fn set_definition(
+        &mut self,
+        number: u64,
+        name: String,
+        new: Option<Base64Bytes>,
+    ) -> bool {
+        let Some(defined) = self.defined.get_mut(&number) else {
+            return false;
         };
         match new {
             Some(new) => defined.known.insert(name.clone(), new),
             None => defined.known.remove(&name),
         };
         let Some(own) = &mut defined.comparison else {
-            return;
+            return false;
         };
         own.sent.remove(&name);
         own.open.insert(name);
         own.unanswered_since = None;
-        if let Some(key) = self.by_id.get(&StreamId(number)).copied() {
-            self.scheduler.busy.add(key);
-        }
+        true
     }
+}
 
+impl HostContext {
     /// Gives a stream without data the consumers that the catalog knows.
-    pub(super) fn restore_definitions(&mut self, key: u32) {
-        let (slot, cluster) = (&mut self.streams[key], self.cluster.as_ref());
-        let defined = cluster.and_then(|it| it.defined.get(&slot.id.0));
+    pub(super) fn restore_definitions(&self, slot: &mut StreamSlot) {
+        let defined = self.cluster().defined.get(&slot.id.0);
         if let Some((defined, stream)) = defined.zip(slot.open_stream()) {
             let all = defined.known.iter().map(|(name, it)| (&**name, &it.0[..]));
             stream
@@ -82,11 +88,17 @@ impl Host {
                 .define_consumers(all, self.responder.time);
         }
     }
+}
 
+impl Duty {
     /// Does one slice of the comparison. Returns when it goes on.
-    pub(super) fn compare_definitions(&mut self, key: u32, duty: &Duty) -> Now {
-        let (slot, now) = (&mut self.streams[key], self.responder.time.now);
-        let cluster = self.cluster.as_mut().expect("the host is in a cluster");
+    pub(super) fn compare_definitions(&self, view: &mut StreamView<'_>) -> Now {
+        let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
+        let cluster = view
+            .context
+            .cluster
+            .as_mut()
+            .expect("the host is in a cluster");
         let (number, is_serving) = (slot.id.0, slot.is_serving);
         let Some(Defined { known, comparison }) = cluster.defined.get_mut(&number) else {
             return Now::NEVER;
@@ -119,7 +131,7 @@ impl Host {
         if own.sent.is_empty() {
             let mut message = DefinitionChanges {
                 number,
-                group: duty.assignment.group,
+                group: self.assignment.group,
                 consumers: Vec::new(),
             };
             for _ in 0..own.open.len().min(COMPARED_A_SLICE) {
@@ -148,7 +160,7 @@ impl Host {
             }
         }
         if has_more {
-            self.scheduler.busy.add(key);
+            view.context.scheduler.busy.add(view.key);
         }
         own.repeat_at.unwrap_or(Now::NEVER)
     }

@@ -1,7 +1,12 @@
-//! What a host does for the streams that the catalog of a cluster places on it: their *duties*.
+//! The replicas that the catalog of a cluster places on a host.
+//!
+//! A [`Duty`] stays in its place in [`Replicas`]. It borrows its stream and the shared
+//! parts of its host as a [`StreamView`].
 //!
 //! | file | what it does |
 //! |---|---|
+//! | `replicas` | the replicas of one host |
+//! | `context` | what they share: the servers, the account's usage, and what leaves |
 //! | `assigning` | takes the coordinator's orders: creates, restores and removes replicas |
 //! | `stages` | makes a replica a member of its group, or replaces it |
 //! | `leading` | takes over, serves, hands over and rolls back |
@@ -19,52 +24,35 @@
 mod accounting;
 mod asking;
 mod assigning;
+mod context;
 mod defining;
 mod leading;
 mod reading;
+mod replicas;
 mod scrubbing;
 mod showing;
 mod stages;
 mod surveys;
 
-use super::host::Host;
-use super::interests::Role;
 use super::slot::{State, StreamSlot};
-use crate::cluster::messages::{HostEvent, ReplicaStatus, StreamUsage};
+use crate::cluster::messages::ReplicaStatus;
 use crate::cluster::{Assignment, subjects};
 use crate::consumer::Interest;
 use crate::errors::ApiError;
-use crate::interest::InterestId;
+use crate::home::view::StreamView;
 use crate::json::Time;
 use crate::stream::{Recollection, Rest, Stream};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::replica::Replica;
-use trunkline_consensus::{Frame, RaftLog, Roster, Saved};
+use trunkline_consensus::{Frame, RaftLog, Saved};
 use trunkline_log::{FileOp, FileResult, Position, Rollback, Ticket};
 
-/// What a host has in a cluster.
-#[derive(Debug)]
-pub(super) struct Clustered {
-    /// Empty until the coordinator has met the host.
-    roster: Arc<Roster>,
-    /// For the coordinator.
-    pub(super) news: VecDeque<HostEvent>,
-    /// Subjects of the system account, and payloads.
-    pub(super) messages: VecDeque<(String, Vec<u8>)>,
-    /// Streams that are placed here and have no files, each with the reason.
-    missing: BTreeMap<u64, (Arc<Assignment>, ApiError)>,
-    create_at: Now,
-    /// What the catalog has of the consumers of each stream here.
-    defined: BTreeMap<u64, defining::Defined>,
-    pending: asking::Pending,
-    /// Subscriptions that have ended lately. Messages may be on their way to them.
-    retired: VecDeque<(InterestId, Role)>,
-    accounts: accounting::Accounts,
-    scrub: scrubbing::Scrub,
-}
+pub(super) use accounting::CountedUsage;
+pub(super) use context::ClusterContext;
+pub(super) use replicas::Replicas;
 
 /// One stream's part in its cluster.
 #[derive(Debug)]
@@ -77,7 +65,8 @@ pub(super) struct Duty {
     /// The catalog does not know it here any more.
     is_abandoned: bool,
     stage: Stage,
-    replica: Option<Replica>,
+    /// Its member of the Raft group.
+    member: Option<Replica>,
     /// The Raft log while no member uses it.
     spare_log: Option<RaftLog>,
     /// The last group that it has founded.
@@ -97,9 +86,6 @@ pub(super) struct Duty {
     reads: reading::Reads,
     /// Lists that wait until a majority has confirmed its lead, oldest first.
     surveys: VecDeque<surveys::Survey>,
-    /// What the host has counted of it, and what the coordinator was told.
-    counted: Option<accounting::Counted>,
-    told: Option<StreamUsage>,
 }
 
 #[derive(Debug)]
@@ -135,30 +121,6 @@ struct Lead {
 /// How often a note is repeated until the catalog shows it.
 const NOTE_EVERY: Duration = Duration::from_millis(250);
 
-impl Clustered {
-    pub(super) fn new() -> Clustered {
-        Clustered {
-            roster: Arc::default(),
-            news: VecDeque::new(),
-            messages: VecDeque::new(),
-            missing: BTreeMap::new(),
-            create_at: Now::NEVER,
-            defined: BTreeMap::new(),
-            pending: asking::Pending::default(),
-            retired: VecDeque::new(),
-            accounts: accounting::Accounts::default(),
-            scrub: scrubbing::Scrub::default(),
-        }
-    }
-
-    /// When [`Host::run_cluster`] has something to do.
-    pub(super) fn next_time(&self) -> Now {
-        let own = self.create_at.min(self.pending.next_time());
-        own.min(self.accounts.next_time())
-            .min(self.scrub.next_time())
-    }
-}
-
 impl Duty {
     fn new(assignment: Arc<Assignment>, stage: Stage) -> Box<Duty> {
         Box::new(Duty {
@@ -167,7 +129,7 @@ impl Duty {
             reshaped_at: None,
             is_abandoned: false,
             stage,
-            replica: None,
+            member: None,
             spare_log: None,
             founded: 0,
             rebirth: None,
@@ -179,14 +141,12 @@ impl Duty {
             has_caught_up: false,
             reads: reading::Reads::default(),
             surveys: VecDeque::new(),
-            counted: None,
-            told: None,
         })
     }
 
     fn raft_log(&mut self) -> Option<&mut RaftLog> {
         let of_member = self
-            .replica
+            .member
             .as_mut()
             .and_then(|it| it.group.raft_log.as_mut());
         of_member.or(self.spare_log.as_mut())
@@ -215,61 +175,31 @@ impl StreamSlot {
     }
 }
 
-impl Host {
-    fn clustered(&mut self) -> &mut Clustered {
-        self.cluster.as_mut().expect("the host is in a cluster")
-    }
-
-    fn roster(&self) -> &Arc<Roster> {
-        &self
-            .cluster
-            .as_ref()
-            .expect("the host is in a cluster")
-            .roster
-    }
-
-    /// Does the work that belongs to no single stream.
-    pub(super) fn run_cluster(&mut self, clients: &mut dyn Interest) {
-        let now = self.responder.time.now;
-        if self
-            .cluster
-            .as_ref()
-            .is_some_and(|cluster| cluster.next_time() <= now)
-        {
-            self.create_missing();
-            self.run_pending(clients);
-            self.tell_figures();
-            self.scrub();
-        }
-    }
-
-    /// Does one slice of a stream's duty, after the stream itself has run.
-    pub(super) fn run_duty(&mut self, key: u32, clients: &mut dyn Interest) {
-        let Some(mut duty) = self.streams[key].duty.take() else {
-            return;
-        };
-        let now = self.responder.time.now;
+impl Duty {
+    /// Does one slice of its work, after the stream itself has run.
+    pub(super) fn run(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
+        let now = view.context.responder.time.now;
         let mut wake = Now::NEVER;
-        if matches!(self.streams[key].state, State::Deleting(_) | State::Deleted) {
-            duty.spare_log.take_if(|raft_log| raft_log.is_idle());
-        } else if !duty.is_abandoned {
-            if duty.rollback.is_none()
-                && let Some(stream) = self.streams[key].open_stream()
-                && let Some(recollection) = duty.recollection.take()
+        if matches!(view.slot.state, State::Deleting(_) | State::Deleted) {
+            self.spare_log.take_if(|raft_log| raft_log.is_idle());
+        } else if !self.is_abandoned {
+            if self.rollback.is_none()
+                && let Some(stream) = view.slot.open_stream()
+                && let Some(recollection) = self.recollection.take()
             {
                 stream.recollect(*recollection);
             }
-            let mut rest = self.run_stage(key, &mut duty);
-            rest = rest.or(self.run_member(key, &mut duty, clients));
-            wake = self.tell_catalog(key, &mut duty, clients);
-            self.follow_duty(key, &mut duty, clients);
-            wake = wake.min(self.compare_definitions(key, &duty));
+            let mut rest = self.run_stage(view);
+            rest = rest.or(self.run_member(view, clients));
+            wake = self.tell_catalog(view, clients);
+            self.update_subscriptions(view, clients);
+            wake = wake.min(self.compare_definitions(view));
             if rest == Rest::More {
-                self.scheduler.busy.add(key);
+                view.context.scheduler.busy.add(view.key);
             }
         }
-        if let Some(replica) = duty.replica.as_mut().filter(|_| !duty.is_abandoned) {
-            let (cluster, number) = (self.clustered(), duty.assignment.number);
+        if let Some(replica) = self.member.as_mut().filter(|_| !self.is_abandoned) {
+            let (cluster, number) = (view.context.cluster_mut(), self.assignment.number);
             for (peer, frame) in replica.group.outbox.drain(..) {
                 let subject = subjects::replica(cluster.roster.cluster, peer, number);
                 cluster.messages.push_back((subject, frame));
@@ -277,59 +207,55 @@ impl Host {
             wake = wake.min(replica.next_time());
         }
         wake = wake.min(
-            duty.spare_log
+            self.spare_log
                 .as_ref()
                 .map_or(Now::NEVER, RaftLog::next_time),
         );
-        wake = wake.min(duty.lead.handover.map_or(Now::NEVER, |(_, until)| until));
-        self.streams[key].duty = Some(duty);
-        wake = wake.min(self.run_surveys(key));
-        self.run_reads(key, clients);
-        let slot = &mut self.streams[key];
-        wake = wake.min(
-            slot.duty
-                .as_ref()
-                .map_or(Now::NEVER, |it| it.reads.next_time()),
-        );
+        wake = wake.min(self.lead.handover.map_or(Now::NEVER, |(_, until)| until));
+
+        wake = wake.min(self.run_surveys(view));
+        self.run_reads(view, clients);
+        let slot = &mut *view.slot;
+        wake = wake.min(self.reads.next_time());
         // A timer of the stream that is due has made it busy already.
         let own = Some(slot.wake)
             .filter(|wake| *wake > now)
             .unwrap_or(Now::NEVER);
         if slot.wake <= now && slot.held().is_some() {
-            self.scheduler.busy.add(key);
+            view.context.scheduler.busy.add(view.key);
         }
-        self.scheduler.set_wake(key, &mut slot.wake, own.min(wake));
-        self.count(key);
+        view.context
+            .scheduler
+            .set_wake(view.key, &mut slot.wake, own.min(wake));
+        view.count();
     }
 
-    /// Takes a frame of a stream's group.
-    fn take_frame(&mut self, key: u32, bytes: &[u8]) {
-        let (slot, now) = (&mut self.streams[key], self.responder.time.now);
-        let (Some(frame), Some(duty)) = (Frame::read(bytes), &mut slot.duty) else {
-            return;
-        };
-        let is_stale = matches!(duty.stage, Stage::Stale(..));
-        let Some(replica) = duty.replica.as_mut().filter(|_| !duty.is_abandoned) else {
-            return;
-        };
+    /// Takes a frame of a stream's group. Returns the member that is to replace this replica.
+    fn handle_frame(&mut self, view: &mut StreamView<'_>, bytes: &[u8]) -> Option<u64> {
+        let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
+        let frame = Frame::read(bytes)?;
+        let is_stale = matches!(self.stage, Stage::Stale(..));
+        let replica = self.member.as_mut().filter(|_| !self.is_abandoned)?;
         let log = match &slot.state {
-            State::Open(held) if !is_stale && duty.rollback.is_none() => Some(held.stream.log()),
+            State::Open(held) if !is_stale && self.rollback.is_none() => Some(held.stream.log()),
             _ => None,
         };
         let member = replica.group.identity().member;
-        self.scheduler.busy.add(key);
-        if replica.take(frame, log, now) && is_stale {
-            // The group has admitted it, so a majority has all that is committed.
-            self.end_replica(key, Some(member));
-        }
+        view.context.scheduler.busy.add(view.key);
+        // The group has admitted it, so a majority has all that is committed.
+        (replica.take(frame, log, now) && is_stale).then_some(member)
     }
 
-    /// Work on the files of a Raft log is done.
-    pub(super) fn raft_file_done(&mut self, key: u32, ticket: Ticket, result: FileResult) {
-        let now = self.responder.time.now;
-        if let Some(raft_log) = self.streams[key].duty.as_mut().and_then(|it| it.raft_log()) {
-            raft_log.completed(ticket, result, now);
-            self.scheduler.busy.add(key);
+    /// Work on the files of its Raft log is done.
+    pub(super) fn handle_file_result(
+        &mut self,
+        view: &mut StreamView<'_>,
+        ticket: Ticket,
+        result: FileResult,
+    ) {
+        if let Some(raft_log) = self.raft_log() {
+            raft_log.completed(ticket, result, view.context.responder.time.now);
+            view.context.scheduler.busy.add(view.key);
         }
     }
 }

@@ -3,9 +3,10 @@
 //! A client hears of its write before the followers hear of the commit. But they have the entry by
 //! then, unless they are behind. So a get waits for the entries that have come before it.
 
+use super::Duty;
 use crate::consumer::Interest;
 use crate::home::backlog::QueuedMessage;
-use crate::home::host::Host;
+use crate::home::view::StreamView;
 use crate::stream::{Publication, Role};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -32,38 +33,39 @@ impl Reads {
     }
 }
 
-impl Host {
+impl Duty {
     /// Returns whether a direct get waits for entries.
-    pub(in crate::home) fn put_off_read(&mut self, key: u32, get: &Publication<'_>) -> bool {
-        let (slot, now) = (&mut self.streams[key], self.responder.time.now);
+    pub(in crate::home) fn put_off_read(
+        &mut self,
+        view: &mut StreamView<'_>,
+        get: &Publication<'_>,
+    ) -> bool {
+        let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
         let held = slot.held().filter(|it| it.stream.role() == Role::Following);
-        let (Some(applied), Some(duty)) = (
-            held.map(|it| it.stream.log().applied().index),
-            &mut slot.duty,
-        ) else {
+        let Some(applied) = held.map(|it| it.stream.log().applied().index) else {
             return false;
         };
-        let group = duty.replica.as_ref().map(|it| &it.group);
+        let group = self.member.as_ref().map(|it| &it.group);
         let last = group
             .filter(|it| it.leader().is_some())
             .map_or(0, |it| it.last().0);
-        if last <= applied && duty.reads.waiting.is_empty() || duty.reads.bytes > WAITING_BYTES_MAX
+        if last <= applied && self.reads.waiting.is_empty() || self.reads.bytes > WAITING_BYTES_MAX
         {
             return false;
         }
         let get = QueuedMessage::new(get);
-        duty.reads.bytes += get.size();
-        duty.reads
+        self.reads.bytes += get.size();
+        self.reads
             .waiting
             .push_back((last, now.after(WAIT_MAX), get));
-        self.scheduler.busy.add(key);
+        view.context.scheduler.busy.add(view.key);
         true
     }
 
     /// Answers some of the gets whose entries are applied.
-    pub(super) fn run_reads(&mut self, key: u32, clients: &mut dyn Interest) {
+    pub(super) fn run_reads(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
         for _ in 0..READS_A_SLICE {
-            let (slot, now) = (&mut self.streams[key], self.responder.time.now);
+            let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
             let applied = slot
                 .held()
                 .map_or(u64::MAX, |it| it.stream.log().applied().index);
@@ -71,7 +73,7 @@ impl Host {
                 let first = reads.waiting.front();
                 first.is_some_and(|(index, until, _)| *index <= applied || *until <= now)
             };
-            let Some(reads) = slot.duty.as_mut().map(|it| &mut it.reads).filter(is_due) else {
+            let Some(reads) = Some(&mut self.reads).filter(is_due) else {
                 return;
             };
             let (_, _, get) = reads.waiting.pop_front().expect("it is due");
@@ -79,9 +81,9 @@ impl Host {
             if reads.waiting.is_empty() {
                 *reads = Reads::default();
             }
-            self.responder.meter.count(price::STREAM_REQUEST);
-            self.request(key, &get.get(), None, clients);
+            view.context.responder.meter.count(price::STREAM_REQUEST);
+            view.request(&get.get(), None, clients);
         }
-        self.scheduler.busy.add(key);
+        view.context.scheduler.busy.add(view.key);
     }
 }

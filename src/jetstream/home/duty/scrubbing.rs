@@ -3,9 +3,9 @@
 //!
 //! A host reads one stream at a time, at some 2.5 MB a second.
 
-use crate::home::host::Host;
+use crate::home::context::HostContext;
+use crate::home::table::StreamTable;
 use crate::ids::StreamId;
-use std::ops::Bound;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::{Copied, Sequence, Storage};
@@ -33,51 +33,50 @@ impl Scrub {
     }
 }
 
-impl Host {
-    pub(super) fn scrub(&mut self) {
-        let now = self.responder.time.now;
-        if self.clustered().scrub.next_time() > now {
+impl Scrub {
+    pub(in crate::home) fn run(&mut self, streams: &mut StreamTable, context: &mut HostContext) {
+        let now = context.responder.time.now;
+        if self.next_time() > now {
             return;
         }
-        let place = self.clustered().scrub.place;
+        let place = self.place;
         let place = place
             .filter(|(_, from, end)| from < end)
-            .or_else(|| self.next_to_scrub(place.map(|it| it.0)));
+            .or_else(|| next_to_scrub(streams, place.map(|it| it.0)));
         let mut wait = if place.is_some() {
             STEP_EVERY
         } else {
             PASS_EVERY
         };
         let place = place.map(|(id, mut from, end)| {
-            let key = self.by_id.get(&id).copied();
-            let stream = key.and_then(|key| self.streams[key].open_stream());
+            let key = streams.key_of(id);
+            let stream = key.and_then(|key| streams[key].open_stream());
             match stream.map(|it| {
                 it.log_mut()
                     .copy_messages(&mut from, end, STEP_BYTES, &mut Vec::new())
             }) {
                 Some(Copied::More) => {}
                 Some(Copied::Reading) => wait = READ_WAIT,
-                // The log has noted damage, and the duty sees to the repair.
+                // The log has noted damage, and the replica sees to the repair.
                 Some(Copied::All | Copied::Damaged) | None => from = end,
             }
-            key.inspect(|key| self.touch(*key));
+            key.inspect(|key| streams.view(*key, context).touch());
             (id, from, end)
         });
-        self.clustered().scrub = Scrub {
+        *self = Scrub {
             step_at: Some(now.after(wait)),
             place,
         };
     }
+}
 
-    fn next_to_scrub(&self, after: Option<StreamId>) -> Option<(StreamId, Sequence, Sequence)> {
-        let later = self.by_id.range((
-            after.map_or(Bound::Unbounded, Bound::Excluded),
-            Bound::Unbounded,
-        ));
-        later.into_iter().find_map(|(id, key)| {
-            let log = self.streams[*key].held()?.stream.log();
-            let is_due = log.is_replicated() && log.storage() == Storage::File && log.bytes() > 0;
-            is_due.then(|| (*id, 1, log.next_sequence()))
-        })
-    }
+fn next_to_scrub(
+    streams: &StreamTable,
+    after: Option<StreamId>,
+) -> Option<(StreamId, Sequence, Sequence)> {
+    streams.by_id(after).find_map(|(id, key)| {
+        let log = streams[key].held()?.stream.log();
+        let is_due = log.is_replicated() && log.storage() == Storage::File && log.bytes() > 0;
+        is_due.then(|| (id, 1, log.next_sequence()))
+    })
 }

@@ -1,65 +1,65 @@
 //! What requests, advisories and the monitor show of replicas. *Control path.*
 
-use super::{Duty, Stage};
+use super::{Duty, Replicas, Stage};
 use crate::advisory::ClusterEvent;
-use crate::api::{Alternate, Cluster, StreamInfo};
-use crate::api::{Desired, DesiredPeer, DesiredStatus, Origin};
+use crate::api::{Alternate, Cluster, Desired, DesiredPeer, DesiredStatus, Origin, StreamInfo};
 use crate::catalog::reservation;
 use crate::cluster::replica_report::ReplicaView;
 use crate::cluster::report::ReplicaReport;
 use crate::cluster::{Assignment, Phase};
 use crate::config::Storage;
 use crate::consumer::{Interest, Moment};
-use crate::home::host::Host;
+use crate::home::context::HostContext;
+use crate::home::responder::Responder;
 use crate::home::slot::StreamSlot;
+use crate::home::table::StreamTable;
+use crate::home::view::StreamView;
 use crate::home::{Home, StreamTotals};
 use std::ops::Bound;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
-use trunkline_consensus::Peer;
+use trunkline_consensus::{Peer, Roster};
 
-impl Host {
-    pub(super) fn describe(&self, duty: &Duty) -> Cluster {
-        self.describe_at(duty, self.responder.time.now)
-    }
-
-    /// Describes a group to clients. They take the state beside a leader's name for that leader's,
-    /// so a replica that does not serve names none.
-    fn describe_to_clients(&self, key: u32, duty: &Duty) -> Cluster {
-        self.describe_as(duty, self.streams[key].is_serving, self.responder.time.now)
-    }
-
-    /// The same with its mirrors. Those in the cluster of `server` come first.
-    pub(super) fn describe_for(&self, key: u32, duty: &Duty, server: Peer) -> Cluster {
-        let roster = self.roster();
+impl Duty {
+    /// Describes its group and its mirrors to clients. Those in the cluster of `server` come first.
+    /// Clients take the state beside a leader's name for that leader's, so a replica that does not
+    /// serve names none.
+    pub(super) fn describe_for(&self, view: &StreamView<'_>, server: Peer) -> Cluster {
+        let roster = view.context.roster();
         let alternate = |stream: &Arc<Assignment>| Alternate {
             name: stream.name().to_owned(),
-            domain: self.responder.server.domain.clone(),
+            domain: view.context.responder.server.domain.clone(),
             cluster: roster.cluster_of(&stream.wanted).to_owned(),
         };
-        let own = Some(&duty.assignment).filter(|_| !duty.mirrors.is_empty());
-        let all = own.into_iter().chain(&duty.mirrors);
+        let own = Some(&self.assignment).filter(|_| !self.mirrors.is_empty());
+        let all = own.into_iter().chain(&self.mirrors);
         let mut alternates: Vec<Alternate> = all.map(alternate).collect();
         alternates.sort_by_key(|one| one.cluster != roster.cluster_of(&[server]));
         Cluster {
             alternates,
-            ..self.describe_to_clients(key, duty)
+            ..self.describe(
+                roster,
+                view.slot.is_serving,
+                view.context.responder.time.now,
+            )
         }
     }
 
-    pub(in crate::home) fn describe_at(&self, duty: &Duty, now: Now) -> Cluster {
-        self.describe_as(duty, true, now)
-    }
-
-    fn describe_as(&self, duty: &Duty, names_leader: bool, now: Now) -> Cluster {
-        let (roster, stream) = (self.roster(), &duty.assignment);
+    /// Describes its group as this member sees it.
+    pub(in crate::home) fn describe(
+        &self,
+        roster: &Roster,
+        names_leader: bool,
+        now: Now,
+    ) -> Cluster {
+        let stream = &self.assignment;
         let is_single = stream.active == [roster.me]
-            && duty.replica.as_ref().is_none_or(|it| it.group.is_leader());
-        let Some(replica) = duty.replica.as_ref().filter(|_| !is_single) else {
+            && self.member.as_ref().is_none_or(|it| it.group.is_leader());
+        let Some(replica) = self.member.as_ref().filter(|_| !is_single) else {
             return Cluster {
                 name: roster.cluster_name.clone(),
                 leader: roster.name(roster.me),
-                desired: self.desired(duty),
+                desired: self.desired(roster),
                 ..Cluster::default()
             };
         };
@@ -77,14 +77,14 @@ impl Host {
             roster,
             now,
         );
-        let since = duty.lead.since.filter(|_| names_leader);
+        let since = self.lead.since.filter(|_| names_leader);
         cluster.leader_since = since.map(|(_, since)| since);
-        cluster.desired = self.desired(duty);
+        cluster.desired = self.desired(roster);
         cluster
     }
 
-    fn desired(&self, duty: &Duty) -> Option<Box<Desired>> {
-        let (roster, stream) = (self.roster(), &duty.assignment);
+    fn desired(&self, roster: &Roster) -> Option<Box<Desired>> {
+        let stream = &self.assignment;
         let (_, before) = stream.origin.as_ref()?;
         let shown = |peer: &Peer| DesiredPeer {
             name: roster.name(*peer),
@@ -100,7 +100,7 @@ impl Host {
             ("catchup", "the new replicas get their copies")
         };
         Some(Box::new(Desired {
-            created: duty.reshaped_at.unwrap_or(stream.created),
+            created: self.reshaped_at.unwrap_or(stream.created),
             name: roster.cluster_of(&stream.wanted).to_owned(),
             replicas,
             origin: Origin {
@@ -111,18 +111,44 @@ impl Host {
         }))
     }
 
-    /// A stream as lists show it.
-    pub(super) fn shown(&self, key: u32, names_leader: bool) -> Option<StreamInfo> {
-        let slot = &self.streams[key];
-        let mut info = self.info(slot, self.responder.time)?;
-        if let Some(duty) = slot.duty.as_deref().filter(|_| !names_leader) {
-            info.cluster = Some(self.describe_as(duty, false, self.responder.time.now));
-        }
-        Some(info)
+    /// The stream as lists show it.
+    pub(super) fn shown(&self, view: &StreamView<'_>, names_leader: bool) -> Option<StreamInfo> {
+        let Responder { server, time, .. } = &view.context.responder;
+        let cluster = self.describe(view.context.roster(), names_leader, time.now);
+        view.slot.info(Some(cluster), server, *time)
     }
 
+    /// Why a replica is not current.
+    pub(super) fn trouble(&self, slot: &StreamSlot, roster: &Roster) -> Option<&'static str> {
+        let log = slot
+            .held()
+            .filter(|_| slot.is_open())
+            .map(|held| held.stream.log());
+        match (&self.stage, &self.member, log) {
+            _ if self.is_abandoned => None,
+            (Stage::Stale(..), ..) => Some("it waits for a copy from a leader"),
+            (_, _, None) if slot.failure().is_some() => slot.failure().map(|it| it.outage.text()),
+            (_, _, None) | (Stage::Opening(_), ..) => Some("its files are being read"),
+            // No client has heard of it yet.
+            _ if self.assignment.phase == Phase::Creating => None,
+            (_, Some(replica), Some(log)) if replica.has_fault(Some(log)) => {
+                Some("its disk takes nothing")
+            }
+            // One that is about to go holds up no upgrade.
+            (_, Some(_), _) if !self.assignment.wanted.contains(&roster.me) => None,
+            (_, Some(replica), Some(log)) => ReplicaView(replica).trouble(log.applied().index),
+            (_, None, _) => None,
+        }
+    }
+}
+
+impl HostContext {
     /// Publishes an advisory in the account, and in the system account.
-    pub(super) fn announce(&mut self, event: &ClusterEvent<'_>, clients: &mut dyn Interest) {
+    pub(in crate::home) fn announce(
+        &mut self,
+        event: &ClusterEvent<'_>,
+        clients: &mut dyn Interest,
+    ) {
         let subject = event.subject();
         if clients.exists(subject.as_bytes()) {
             let payload = self.responder.cluster_advisory(event, false);
@@ -130,52 +156,28 @@ impl Host {
         }
         if clients.exists_in_system(subject.as_bytes()) {
             let payload = self.responder.cluster_advisory(event, true);
-            self.clustered().messages.push_back((subject, payload));
+            self.cluster_mut().messages.push_back((subject, payload));
         }
     }
+}
 
-    /// Why a replica is not current.
-    fn trouble(&self, slot: &StreamSlot, duty: &Duty) -> Option<&'static str> {
-        let log = slot
-            .held()
-            .filter(|_| slot.is_open())
-            .map(|held| held.stream.log());
-        match (&duty.stage, &duty.replica, log) {
-            _ if duty.is_abandoned => None,
-            (Stage::Stale(..), ..) => Some("it waits for a copy from a leader"),
-            (_, _, None) if slot.failure().is_some() => slot.failure().map(|it| it.outage.text()),
-            (_, _, None) | (Stage::Opening(_), ..) => Some("its files are being read"),
-            // No client has heard of it yet.
-            _ if duty.assignment.phase == Phase::Creating => None,
-            (_, Some(replica), Some(log)) if replica.has_fault(Some(log)) => {
-                Some("its disk takes nothing")
-            }
-            // One that is about to go holds up no upgrade.
-            (_, Some(_), _) if !duty.assignment.wanted.contains(&self.roster().me) => None,
-            (_, Some(replica), Some(log)) => ReplicaView(replica).trouble(log.applied().index),
-            (_, None, _) => None,
-        }
-    }
-
+impl Replicas {
     fn missing(&self) -> impl Iterator<Item = (&Assignment, &str)> {
-        let all = self
-            .cluster
-            .iter()
-            .flat_map(|cluster| cluster.missing.values());
-        all.map(|(stream, error)| (&**stream, &*error.description))
+        self.missing
+            .values()
+            .map(|(stream, error)| (&**stream, &*error.description))
     }
 
     /// The replicas that are not current, each with the rest of a sentence that says so.
-    pub(in crate::home) fn uncurrent_streams(&self) -> impl Iterator<Item = (&str, String)> {
-        let slots = self
-            .streams
-            .iter()
-            .map(|(_, slot)| slot)
-            .filter(|_| self.cluster.is_some());
-        let known = slots.filter_map(|slot| {
-            let duty = slot.duty.as_deref()?;
+    pub(in crate::home) fn uncurrent_streams<'a>(
+        &'a self,
+        streams: &'a StreamTable,
+        roster: &'a Roster,
+    ) -> impl Iterator<Item = (&'a str, String)> {
+        let known = streams.iter().filter_map(|(key, slot)| {
+            let duty = &self[key];
             let why = match slot.config() {
-                Some(_) => self.trouble(slot, duty),
+                Some(_) => duty.trouble(slot, roster),
                 None => duty.rebirth.map(|_| "it waits for a copy from a leader"),
             };
             Some((&*slot.name, why?))
@@ -187,16 +189,9 @@ impl Host {
     }
 
     /// Adds what only a host in a cluster knows.
-    pub(in crate::home) fn add_replicas(&self, totals: &mut StreamTotals) {
-        for slot in self
-            .by_name
-            .values()
-            .filter(|_| self.cluster.is_some())
-            .map(|key| &self.streams[*key])
-        {
-            let Some(duty) = &slot.duty else {
-                continue;
-            };
+    pub(in crate::home) fn add_totals(&self, streams: &StreamTable, totals: &mut StreamTotals) {
+        for (_, key) in streams.by_name(Bound::Unbounded) {
+            let (slot, duty) = (&streams[key], &self[key]);
             let (config, consumers) = (&duty.assignment.config, slot.consumers() as u64);
             let reserved = match config.storage {
                 Storage::Memory => &mut totals.reserved_memory,
@@ -220,32 +215,34 @@ impl Host {
 impl Home {
     /// The next replicas here by name, after the one called `after`.
     pub fn replicas_after(&self, after: &str, max: usize, time: Moment) -> Vec<ReplicaReport> {
-        let (host, next) = (&self.host, (Bound::Excluded(after), Bound::Unbounded));
-        let slots = host
-            .by_name
-            .range::<str, _>(next)
-            .map(|(_, key)| &host.streams[*key]);
-        let reports = slots.filter_map(|slot| {
-            let duty = slot.duty.as_deref()?;
-            let applied = slot
-                .held()
-                .map_or(0, |held| held.stream.log().applied().index);
-            let (name, since) = (
-                duty.assignment.group_name(),
-                duty.lead.since.map(|(_, it)| it),
-            );
-            Some(ReplicaReport {
-                stream: slot.name.clone(),
-                replicas: duty.assignment.replicas(),
-                consumers: slot.consumers(),
-                is_leader: slot.is_serving,
-                cluster: host.describe_at(duty, time.now),
-                group: duty.replica.as_ref().map(|it| {
-                    ReplicaView(it).report(name, applied, since, host.roster(), time.now)
-                }),
-                trouble: host.trouble(slot, duty).map(str::to_owned),
-            })
-        });
+        let (host, Some(replicas)) = (&self.host, &self.host.replicas) else {
+            return Vec::new();
+        };
+        let roster = host.context.roster();
+        let reports =
+            host.streams
+                .by_name(Bound::Excluded(after))
+                .map(|(_, key)| {
+                    let (slot, duty) = (&host.streams[key], &replicas[key]);
+                    let applied = slot
+                        .held()
+                        .map_or(0, |held| held.stream.log().applied().index);
+                    let (name, since) = (
+                        duty.assignment.group_name(),
+                        duty.lead.since.map(|(_, it)| it),
+                    );
+                    ReplicaReport {
+                        stream: slot.name.clone(),
+                        replicas: duty.assignment.replicas(),
+                        consumers: slot.consumers(),
+                        is_leader: slot.is_serving,
+                        cluster: duty.describe(roster, true, time.now),
+                        group: duty.member.as_ref().map(|it| {
+                            ReplicaView(it).report(name, applied, since, roster, time.now)
+                        }),
+                        trouble: duty.trouble(slot, roster).map(str::to_owned),
+                    }
+                });
         reports.take(max).collect()
     }
 }

@@ -15,16 +15,16 @@ use crate::advisory::ClusterEvent;
 use crate::cluster::Phase;
 use crate::cluster::messages::{HostEvent, ReplicaStatus, StatusUpdate};
 use crate::consumer::Interest;
-use crate::home::host::Host;
+use crate::home::context::HostContext;
 use crate::home::slot::State;
+use crate::home::view::StreamView;
 use crate::stream::{Rest, Role};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Group, Identity, Member, Members, Saved};
-use trunkline_log::Applied;
-use trunkline_log::Report;
+use trunkline_log::{Applied, Report};
 
 /// How long a member waits for an election before it tells the catalog what it has, and how often
 /// it repeats that.
@@ -32,42 +32,42 @@ const STANDING_AFTER: Duration = Duration::from_secs(1);
 /// After so long without a leader there is an advisory.
 const QUORUM_LOST_AFTER: Duration = Duration::from_secs(3);
 
-impl Host {
+impl Duty {
     /// Takes the next step towards being a member of the group that the catalog names.
-    pub(super) fn run_stage(&mut self, key: u32, duty: &mut Duty) -> Rest {
-        let (stream, roster) = (Arc::clone(&duty.assignment), self.roster());
+    pub(super) fn run_stage(&mut self, view: &mut StreamView<'_>) -> Rest {
+        let (stream, roster) = (Arc::clone(&self.assignment), view.context.roster());
         let boot = || roster.servers.get(&roster.me).map_or(0, |me| me.boot);
         let is_founder = stream.founder.is_some_and(|it| it == (roster.me, boot()));
-        let must_found = is_founder && stream.group > duty.founded;
-        let slot = &mut self.streams[key];
+        let must_found = is_founder && stream.group > self.founded;
+        let slot = &mut *view.slot;
         if matches!(slot.state, State::Unloaded(_)) {
-            self.load(key);
+            view.load();
         }
-        let slot = &mut self.streams[key];
+        let slot = &mut *view.slot;
         let has_failed = slot.failure().is_some();
-        let own_group = duty.replica.as_ref().map(|it| it.group.identity().group);
-        match &mut duty.stage {
+        let own_group = self.member.as_ref().map(|it| it.group.identity().group);
+        match &mut self.stage {
             Stage::Opening(saved)
                 if slot.open_stream().is_some() || has_failed && stream.group > 0 =>
             {
                 let saved = saved.take();
-                self.classify(key, duty, saved.map(|saved| *saved));
+                self.classify(view, saved.map(|saved| *saved));
             }
-            Stage::Alone | Stage::Stale(..) if must_found => return self.found(key, duty),
-            Stage::Alone if stream.group > 0 => self.go_stale(key, duty, None),
+            Stage::Alone | Stage::Stale(..) if must_found => return self.found(view),
+            Stage::Alone if stream.group > 0 => self.go_stale(view, None),
             Stage::Founding(group) => {
                 let group = *group;
                 match slot.open_stream() {
-                    _ if group != stream.group => self.go_stale(key, duty, None),
+                    _ if group != stream.group => self.go_stale(view, None),
                     Some(own) if own.log().stored().group == group => {
-                        if let Some(raft_log) = duty.spare_log.as_mut().filter(|it| it.is_damaged())
+                        if let Some(raft_log) = self.spare_log.as_mut().filter(|it| it.is_damaged())
                         {
                             raft_log.delete();
-                            if duty.spare_log.take_if(|it| it.is_idle()).is_none() {
+                            if self.spare_log.take_if(|it| it.is_idle()).is_none() {
                                 return Rest::Reading;
                             }
                         }
-                        self.begin_group(key, duty, group);
+                        self.begin_group(view, group);
                     }
                     Some(own) if own.log().is_leading() => {
                         own.note_positions();
@@ -78,11 +78,11 @@ impl Host {
                 }
             }
             Stage::Stale(..) if own_group != Some(stream.group) => {
-                duty.replica = Some(self.joiner(stream.group))
+                self.member = Some(joiner(view.context, stream.group))
             }
-            Stage::Member if own_group != Some(stream.group) => self.go_stale(key, duty, None),
-            Stage::Member => match self.fault_of_member(key, duty) {
-                Some(why) => self.go_stale(key, duty, Some(why)),
+            Stage::Member if own_group != Some(stream.group) => self.go_stale(view, None),
+            Stage::Member => match self.fault_of_member(view) {
+                Some(why) => self.go_stale(view, Some(why)),
                 None => return Rest::Idle,
             },
             Stage::Opening(_) | Stage::Alone | Stage::Stale(..) => return Rest::Idle,
@@ -91,14 +91,14 @@ impl Host {
     }
 
     /// Decides what a replica is that the start has found.
-    fn classify(&mut self, key: u32, duty: &mut Duty, saved: Option<Saved>) {
-        let (me, cluster) = (self.roster().me, self.roster().cluster);
-        let log = self.streams[key].open_stream().map(|stream| stream.log());
+    fn classify(&mut self, view: &mut StreamView<'_>, saved: Option<Saved>) {
+        let (me, cluster) = (view.context.roster().me, view.context.roster().cluster);
+        let log = view.slot.open_stream().map(|stream| stream.log());
         let mark = log
             .filter(|log| log.is_replicated())
             .map(|log| log.applied());
         if log.is_some() && mark.is_none() {
-            duty.stage = Stage::Alone;
+            self.stage = Stage::Alone;
             return;
         }
         let is_own = |it: &Saved| {
@@ -107,32 +107,37 @@ impl Host {
         };
         match saved.filter(is_own) {
             Some(saved) => {
-                duty.founded = saved.identity.group;
-                let group = Group::restored(saved, me, duty.spare_log.take(), self.rng.next_u64());
-                (duty.stage, duty.replica) = (
+                self.founded = saved.identity.group;
+                let group = Group::restored(
+                    saved,
+                    me,
+                    self.spare_log.take(),
+                    view.context.rng.next_u64(),
+                );
+                (self.stage, self.member) = (
                     Stage::Member,
-                    Some(Replica::new(group, self.rng.next_u64())),
+                    Some(Replica::new(group, view.context.rng.next_u64())),
                 );
                 // The members that its committed entries have set.
-                duty.replica
+                self.member
                     .iter_mut()
-                    .for_each(|it| it.group.advance(self.responder.time.now));
-                if let Some(why) = self.fault_of_member(key, duty) {
-                    self.go_stale(key, duty, Some(why));
+                    .for_each(|it| it.group.advance(view.context.responder.time.now));
+                if let Some(why) = self.fault_of_member(view) {
+                    self.go_stale(view, Some(why));
                 }
             }
-            None => self.go_stale(key, duty, Some("its Raft log is damaged or missing")),
+            None => self.go_stale(view, Some("its Raft log is damaged or missing")),
         }
     }
 
     /// Why a member cannot go on under its id.
-    fn fault_of_member(&mut self, key: u32, duty: &Duty) -> Option<&'static str> {
-        let (group, slot) = (&duty.replica.as_ref()?.group, &mut self.streams[key]);
+    fn fault_of_member(&self, view: &mut StreamView<'_>) -> Option<&'static str> {
+        let (group, slot) = (&self.member.as_ref()?.group, &mut *view.slot);
         // A sole voter has no other replica to be repaired from.
         let has_others = || !group.is_voter() || group.members().voters().count() > 1;
         // A Raft log that is cut or old may know no other voters, and would elect its member alone.
-        let is_behind = group.identity().group == duty.assignment.group
-            && group.last().0 < duty.assignment.committed;
+        let is_behind = group.identity().group == self.assignment.group
+            && group.last().0 < self.assignment.committed;
         if group.is_broken() || is_behind && !has_others() {
             return Some("it has lost entries that it had acknowledged");
         }
@@ -142,7 +147,7 @@ impl Host {
         }
         let log = slot
             .open_stream()
-            .filter(|_| duty.rollback.is_none())?
+            .filter(|_| self.rollback.is_none())?
             .log();
         let Applied {
             group: number,
@@ -158,15 +163,15 @@ impl Host {
     }
 
     /// Gives up the member, if there is one, and asks to join under a new id.
-    fn go_stale(&mut self, key: u32, duty: &mut Duty, fault: Option<&str>) {
-        self.resign(key, duty);
+    fn go_stale(&mut self, view: &mut StreamView<'_>, fault: Option<&str>) {
+        self.resign(view);
         if let Some(why) = fault {
             let what = format!("gets a new copy from its other replicas: {why}");
-            self.responder.report(duty.assignment.name(), &what);
+            view.context.responder.report(self.assignment.name(), &what);
         }
-        let mut old = duty.replica.take();
+        let mut old = self.member.take();
         if let Some(raft_log) = old.as_mut().and_then(|old| old.group.raft_log.take()) {
-            duty.spare_log = Some(raft_log);
+            self.spare_log = Some(raft_log);
         }
         let known = old.as_ref().map(|old| &old.group);
         let mut standing = known.map(standing_of).unwrap_or_default();
@@ -174,36 +179,20 @@ impl Host {
             .log
             .filter(|_| known.is_some_and(|group| !group.is_broken()));
         standing.is_whole = fault.is_none() && known.is_some();
-        duty.stage = Stage::Stale(Box::new(standing), old.map(Box::new));
-        (duty.replica, duty.has_caught_up) = (Some(self.joiner(duty.assignment.group)), false);
-    }
-
-    /// A member without files, which only asks to join.
-    fn joiner(&mut self, group: u64) -> Replica {
-        let (me, cluster) = (self.roster().me, self.roster().cluster);
-        let identity = Identity {
-            cluster,
-            group,
-            member: self.rng.next_u64() | 1,
-        };
-        Replica::new(
-            Group::new(identity, me, Members::default(), None, self.rng.next_u64()),
-            self.rng.next_u64(),
-        )
+        self.stage = Stage::Stale(Box::new(standing), old.map(Box::new));
+        (self.member, self.has_caught_up) =
+            (Some(joiner(view.context, self.assignment.group)), false);
     }
 
     /// Makes what the stream has the first entry of a new group.
-    fn found(&mut self, key: u32, duty: &mut Duty) -> Rest {
-        let (group, time) = (duty.assignment.group, self.responder.time);
-        let Some(stream) = self.streams[key]
-            .open_stream()
-            .filter(|_| duty.rollback.is_none())
-        else {
-            return self.run_rollback(key, duty);
+    fn found(&mut self, view: &mut StreamView<'_>) -> Rest {
+        let (group, time) = (self.assignment.group, view.context.responder.time);
+        let Some(stream) = view.slot.open_stream().filter(|_| self.rollback.is_none()) else {
+            return self.run_rollback(view);
         };
         if stream.log().is_replicated() {
             // Any entry of the earlier group may have been acknowledged.
-            if let Stage::Stale(_, Some(old)) = &mut duty.stage {
+            if let Stage::Stale(_, Some(old)) = &mut self.stage {
                 let Applied { group, index, .. } = stream.log().applied();
                 let fits = group == old.group.identity().group && index >= old.group.window().0;
                 match fits.then(|| old.apply_up_to(old.group.last().0, stream)) {
@@ -212,9 +201,9 @@ impl Host {
                 }
             }
             if stream.log().applied().index == 0 {
-                self.restore_definitions(key);
+                view.context.restore_definitions(view.slot);
             }
-            let stream = self.streams[key].open_stream().expect("it is open");
+            let stream = view.slot.open_stream().expect("it is open");
             let log = stream.log_mut();
             log.replicate(
                 Applied {
@@ -228,16 +217,19 @@ impl Host {
         } else if !stream.found_group(group, time) {
             return Rest::Reading;
         }
-        (duty.stage, duty.replica, duty.founded) = (Stage::Founding(group), None, group);
+        (self.stage, self.member, self.founded) = (Stage::Founding(group), None, group);
         Rest::More
     }
 
-    fn begin_group(&mut self, key: u32, duty: &mut Duty, group: u64) {
-        let (roster, now) = (Arc::clone(self.roster()), self.responder.time.now);
+    fn begin_group(&mut self, view: &mut StreamView<'_>, group: u64) {
+        let (roster, now) = (
+            Arc::clone(view.context.roster()),
+            view.context.responder.time.now,
+        );
         let identity = Identity {
             cluster: roster.cluster,
             group,
-            member: self.rng.next_u64() | 1,
+            member: view.context.rng.next_u64() | 1,
         };
         let members = Members(vec![Member {
             id: identity.member,
@@ -245,54 +237,66 @@ impl Host {
             is_voter: true,
         }]);
 
-        let raft_log = duty
+        let raft_log = self
             .spare_log
             .take()
-            .or_else(|| self.new_raft_log(&duty.assignment));
-        let mut group = Group::new(identity, roster.me, members, raft_log, self.rng.next_u64());
+            .or_else(|| view.context.new_raft_log(&self.assignment));
+        let mut group = Group::new(
+            identity,
+            roster.me,
+            members,
+            raft_log,
+            view.context.rng.next_u64(),
+        );
         group.begin_alone(now);
-        group.invite(&duty.assignment.wanted);
-        if self.streams[key]
+        group.invite(&self.assignment.wanted);
+        if view
+            .slot
             .open_stream()
             .is_some_and(|it| it.role() == Role::Leading)
         {
-            duty.lead.term = group.term();
+            self.lead.term = group.term();
         }
-        (duty.stage, duty.replica) = (
+        (self.stage, self.member) = (
             Stage::Member,
-            Some(Replica::new(group, self.rng.next_u64())),
+            Some(Replica::new(group, view.context.rng.next_u64())),
         );
     }
 
     /// Tells the catalog what it must know. Returns when that is repeated.
     pub(super) fn tell_catalog(
         &mut self,
-        key: u32,
-        duty: &mut Duty,
+        view: &mut StreamView<'_>,
         clients: &mut dyn Interest,
     ) -> Now {
-        let (now, stream) = (self.responder.time.now, Arc::clone(&duty.assignment));
-        let Some(replica) = duty
-            .replica
+        let (now, stream) = (
+            view.context.responder.time.now,
+            Arc::clone(&self.assignment),
+        );
+        let Some(replica) = self
+            .member
             .as_ref()
             .filter(|it| it.group.leader().is_none())
         else {
-            duty.leaderless = None;
-            return self.report(key, duty);
+            self.leaderless = None;
+            return self.report(view);
         };
-        let (since, is_told) = *duty.leaderless.get_or_insert((now, false));
-        let is_member = matches!(duty.stage, Stage::Member) && replica.group.is_voter();
+        let (since, is_told) = *self.leaderless.get_or_insert((now, false));
+        let is_member = matches!(self.stage, Stage::Member) && replica.group.is_voter();
         if !is_told && replica.group.ever_had_leader() && since.after(QUORUM_LOST_AFTER) <= now {
-            duty.leaderless = Some((since, true));
-            let roster = self.roster();
+            self.leaderless = Some((since, true));
+            let roster = view.context.roster();
             let first = replica
                 .group
                 .members()
                 .voters()
                 .find(|it| roster.is_up(it.peer));
             if first.is_some_and(|it| it.peer == roster.me) {
-                let (cluster, stream) = (&self.describe(duty), stream.name());
-                let own = self.streams[key].open_stream();
+                let (cluster, stream) = (
+                    &self.describe(view.context.roster(), true, view.context.responder.time.now),
+                    stream.name(),
+                );
+                let own = view.slot.open_stream();
                 let consumers: Vec<String> = own
                     .iter()
                     .flat_map(|it| it.saved_consumers(""))
@@ -302,7 +306,7 @@ impl Host {
                     .into_iter()
                     .chain(consumers.iter().map(|it| Some(&**it)))
                 {
-                    self.announce(
+                    view.context.announce(
                         &ClusterEvent::Leader {
                             stream,
                             consumer,
@@ -314,7 +318,7 @@ impl Host {
                 }
             }
         }
-        let due = duty.note_at.max(if is_member {
+        let due = self.note_at.max(if is_member {
             since.after(STANDING_AFTER)
         } else {
             since
@@ -325,7 +329,7 @@ impl Host {
         if due > now {
             return due;
         }
-        let mut standing = match &duty.stage {
+        let mut standing = match &self.stage {
             Stage::Stale(standing, _) => (**standing).clone(),
             _ => ReplicaStatus {
                 is_whole: true,
@@ -333,11 +337,11 @@ impl Host {
             },
         };
         (standing.number, standing.knows) = (stream.number, (stream.revision, stream.group));
-        let slot = &mut self.streams[key];
+        let slot = &mut *view.slot;
         let has_failed = slot.failure().is_some();
         match slot
             .open_stream()
-            .filter(|_| duty.rollback.is_none())
+            .filter(|_| self.rollback.is_none())
             .map(|it| it.log())
         {
             Some(log) if log.is_replicated() => {
@@ -351,12 +355,33 @@ impl Host {
             }
             None => return now.after(NOTE_EVERY),
         }
-        self.clustered()
+        view.context
+            .cluster_mut()
             .news
             .push_back(HostEvent::Status(StatusUpdate::Replica(standing)));
-        duty.note_at = now.after(STANDING_AFTER);
-        duty.note_at
+        self.note_at = now.after(STANDING_AFTER);
+        self.note_at
     }
+}
+
+/// A member without files, which only asks to join.
+fn joiner(context: &mut HostContext, group: u64) -> Replica {
+    let (me, cluster) = (context.roster().me, context.roster().cluster);
+    let identity = Identity {
+        cluster,
+        group,
+        member: context.rng.next_u64() | 1,
+    };
+    Replica::new(
+        Group::new(
+            identity,
+            me,
+            Members::default(),
+            None,
+            context.rng.next_u64(),
+        ),
+        context.rng.next_u64(),
+    )
 }
 
 fn standing_of(group: &Group) -> ReplicaStatus {

@@ -6,7 +6,7 @@
 
 use super::{Front, Unconfirmed};
 use crate::home::letters::ToHost;
-use crate::home::moving::MoveStep;
+
 use crate::ids::StreamId;
 use trunkline_base::ids::ShardId;
 
@@ -40,9 +40,8 @@ impl Front {
         // The end of the move makes up for it.
         let moves = matches!(&self.unconfirmed, Some(Unconfirmed::Move(own, _)) if own == name);
         if let Some(placed) = self.placement.get(name).filter(|_| !moves) {
-            let step = MoveStep::Gets(self.has_stand_in(name));
-            self.letters
-                .push_back((placed.host, ToHost::Move(placed.id, step)));
+            let message = ToHost::ShareGets(placed.id, self.has_stand_in(name));
+            self.letters.push_back((placed.host, message));
         }
     }
 }

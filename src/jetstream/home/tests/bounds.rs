@@ -33,9 +33,10 @@ impl World {
         self.home.take_steps();
         self.send(&format!("$JS.API.{subject}"), "", body);
         let mut slices = vec![self.home.take_steps()];
-        while self.home.next_time() <= self.time.now {
+        while self.home.poll_timeout() <= self.time.now {
             self.home.run(self.time, &mut self.clients);
-            while self.home.next_message().is_some() {}
+            let mut messages = self.messages_out();
+            while messages.poll().is_some() {}
             slices.push(self.home.take_steps());
         }
         let longest = slices.iter().copied().max().unwrap_or(0);
@@ -678,7 +679,7 @@ fn a_consumer_that_cannot_be_read_is_reported_and_keeps_no_files() {
     held.stream.log_mut().put_state(b"odd.", b"no JSON");
     world.ask("a.1", "");
     world.restart();
-    let troubles: String = std::iter::from_fn(|| world.home.next_trouble()).collect();
+    let troubles = world.troubles.clone();
     assert!(troubles.contains(r#""odd" of stream "S""#), "{troubles}");
     let payload = "x".repeat(1 << 20);
     for _ in 0..64 {
@@ -747,7 +748,8 @@ fn a_batch_ends_although_messages_come_in_each_slice() {
     for _ in 0..100 {
         (0..10).for_each(|_| world.send("a.1", "", ""));
         world.home.run(world.time, &mut world.clients);
-        while let Some(message) = world.home.next_message() {
+        let mut messages = world.messages_out();
+        while let Some(message) = messages.poll() {
             if message.headers.starts_with(b"NATS/1.0 204") {
                 return assert!(message.headers.ends_with(b"Sequence: 2000\r\n\r\n"));
             }

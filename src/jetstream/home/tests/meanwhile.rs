@@ -92,7 +92,7 @@ fn a_limit_for_subjects_is_applied_further_after_a_restart() {
     let update = r#"{"name":"S","subjects":["a.>"],"max_msgs_per_subject":2}"#;
     world.send("$JS.API.STREAM.UPDATE.S", "", update);
     world.home.stop();
-    while let Some((_, order)) = world.home.next_order() {
+    while let Some((_, order)) = world.home.poll_file_op() {
         world.disk.work(&order);
     }
     world.restart();

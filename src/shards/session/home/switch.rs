@@ -7,12 +7,12 @@
 
 use super::AccountHome;
 use crate::session::role::Context;
-use trunkline_base::ids::{ShardId, ShardSet};
+use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
 use trunkline_jetstream::home::{Gate, Letter};
 use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::InterestId;
 use trunkline_routing::lanes::Lanes;
-use trunkline_routing::router::SinkGate;
+use trunkline_routing::router::{Router, SinkGate};
 
 /// The further messages of the shard `by` for a stream are for the stream's new shard.
 #[derive(Clone, Copy, Debug)]
@@ -23,47 +23,43 @@ pub(crate) struct Switch {
     pub(crate) by: ShardId,
 }
 
-impl AccountHome {
-    /// Sets up and removes the gates that the host wants, before its letters leave.
-    pub(super) fn change_gates(&mut self, context: &mut Context<'_>) {
-        let (slot, router) = (self.endpoint.id.slot, &mut *context.router);
-        let gate = |stream: StreamId, interests: Vec<InterestId>, lets_in| SinkGate {
-            name: stream.0,
-            keys: interests.into_iter().map(|id| id.0).collect(),
-            lets_in,
-        };
-        while let Some(change) = self.home.next_gate() {
-            match change {
-                Gate::Leaving { stream, interests } => {
-                    let gate = gate(stream, interests, all_shards(&router.lanes));
-                    router.outboxes.add_sink_gate(slot, gate);
-                }
-                Gate::Arriving {
-                    stream,
-                    interests,
-                    from,
-                } => {
-                    let (to, mut lets_in) = (router.lanes.shard(), ShardSet::EMPTY);
-                    lets_in.insert(to);
-                    let gate = gate(stream, interests, lets_in);
-                    router.outboxes.add_sink_gate(slot, gate);
-                    let switch = Switch {
-                        stream,
-                        from,
-                        to,
-                        by: to,
-                    };
-                    for peer in router.lanes.peers() {
-                        router
-                            .lanes
-                            .send_letter(peer, self.account, Box::new(switch));
-                    }
-                }
-                Gate::Remove { stream } => router.outboxes.remove_sink_gate(slot, stream.0),
+/// Sets up or removes a gate, as the host of a stream wants it.
+pub(super) fn change_gate(change: Gate, account: AccountId, slot: Slot, router: &mut Router) {
+    let gate = |stream: StreamId, interests: Vec<InterestId>, lets_in| SinkGate {
+        name: stream.0,
+        keys: interests.into_iter().map(|id| id.0).collect(),
+        lets_in,
+    };
+
+    match change {
+        Gate::Leaving { stream, interests } => {
+            let gate = gate(stream, interests, all_shards(&router.lanes));
+            router.outboxes.add_sink_gate(slot, gate);
+        }
+        Gate::Arriving {
+            stream,
+            interests,
+            from,
+        } => {
+            let (to, mut lets_in) = (router.lanes.shard(), ShardSet::EMPTY);
+            lets_in.insert(to);
+            let gate = gate(stream, interests, lets_in);
+            router.outboxes.add_sink_gate(slot, gate);
+            let switch = Switch {
+                stream,
+                from,
+                to,
+                by: to,
+            };
+            for peer in router.lanes.peers() {
+                router.lanes.send_letter(peer, account, Box::new(switch));
             }
         }
+        Gate::Remove { stream } => router.outboxes.remove_sink_gate(slot, stream.0),
     }
+}
 
+impl AccountHome {
     /// A shard has switched, which may be this one. The stream leaves this shard or comes to it.
     pub(crate) fn take_switch(&mut self, switch: Switch, context: &mut Context<'_>) {
         let (slot, stream) = (self.endpoint.id.slot, switch.stream);

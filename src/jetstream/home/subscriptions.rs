@@ -1,0 +1,111 @@
+//! Which subscriptions a stream has in its present state. *Control path.*
+//!
+//! On a single server a stream always serves. In a cluster its replica says when it does.
+
+use super::interests::{InterestKind, Role, api_patterns};
+use super::view::StreamView;
+
+impl StreamView<'_> {
+    /// Subscribes to the pulls, acks and direct gets that a stream answers in its present state.
+    pub(super) fn follow_state(&mut self) {
+        let slot = &*self.slot;
+        let (consumers, direct_gets) = match (slot.held(), slot.closed()) {
+            // Consumers come and go. The subscriptions for them stay.
+            (Some(held), _) => (
+                slot.serves_consumers || !held.stream.consumers().is_empty(),
+                held.stream.config().allow_direct,
+            ),
+            (None, Some(closed)) if slot.failure().is_none() => {
+                (slot.consumers() > 0, closed.entry.config.allow_direct)
+            }
+            (None, Some(_)) => (true, true),
+            (None, None) => (slot.config()).map_or((false, false), |of| (true, of.allow_direct)),
+        };
+        let (consumers, direct_gets) = match self.context.cluster {
+            Some(_) => (slot.is_serving, direct_gets && slot.serves_reads),
+            None => (consumers, direct_gets),
+        };
+        if (consumers, direct_gets) != (slot.serves_consumers, slot.serves_direct_gets) {
+            self.serve(consumers, direct_gets);
+        }
+    }
+
+    /// Where the subscriptions for the direct gets of a stream belong.
+    fn kind_of_gets(&self) -> InterestKind {
+        let slot = &*self.slot;
+        // It may answer for its origin under these very subjects, in the queue group.
+        let origin = slot.config().and_then(|it| it.mirror.as_ref());
+        let is_namesake = origin.is_some_and(|origin| origin.name == slot.name);
+        match self.context.cluster.is_some() || is_namesake || slot.has_stand_in {
+            true => InterestKind::Shared,
+            false => InterestKind::Own,
+        }
+    }
+
+    /// Takes the direct gets of a stream into the queue group of a mirror, or out of it.
+    pub(super) fn share_gets(&mut self, has_stand_in: bool) {
+        let before = self.kind_of_gets();
+        self.slot.has_stand_in = has_stand_in;
+        let place = self.kind_of_gets();
+        if place != before {
+            self.context
+                .interests
+                .move_to(place, (self.key, Role::DirectGets));
+        }
+    }
+
+    #[cold]
+    pub(super) fn serve(&mut self, consumers: bool, direct_gets: bool) {
+        let kind_of_gets = self.kind_of_gets();
+        let slot = &mut *self.slot;
+        (slot.serves_consumers, slot.serves_direct_gets) = (consumers, direct_gets);
+        let (name, domain) = (&slot.name, &self.context.responder.server.domain);
+        let pulls = api_patterns(domain, &[&format!("CONSUMER.MSG.NEXT.{name}.*")]);
+        let get = format!("DIRECT.GET.{name}");
+        let gets = api_patterns(domain, &[&get, &format!("{get}.>")]);
+        let newer = self.context.responder.server.ack_form.newer_tokens(name);
+        for (role, is_served, patterns) in [
+            (Role::Pulls, consumers, pulls),
+            (Role::Acks, consumers, vec![format!("$JS.ACK.{name}.>")]),
+            (
+                Role::FlowControl,
+                consumers,
+                vec![format!("$JS.FC.{name}.>")],
+            ),
+            (
+                Role::NewerAcks,
+                consumers,
+                vec![format!("$JS.ACK.{newer}.*.*.*.*.*.>")],
+            ),
+            (
+                Role::NewerFlowControl,
+                consumers,
+                vec![format!("$JS.FC.{newer}.*.*")],
+            ),
+            (Role::DirectGets, direct_gets, gets),
+        ] {
+            let patterns = if is_served { &patterns[..] } else { &[] };
+            let place = match role {
+                Role::DirectGets => kind_of_gets,
+                _ => InterestKind::Own,
+            };
+            self.context
+                .interests
+                .set_in(place, (self.key, role), patterns);
+        }
+    }
+
+    /// Whether it takes messages, and runs its feeds and its service.
+    pub(super) fn is_serving(&self) -> bool {
+        self.context.cluster.is_none() || self.slot.is_serving
+    }
+
+    /// Subscribes to its subjects on a single server. In a cluster its replica does that.
+    pub(super) fn subscribe_alone(&mut self, subjects: &[String]) {
+        if self.context.cluster.is_none() {
+            self.context
+                .interests
+                .set((self.key, Role::Messages), subjects);
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! The streams of a host, by key, by number and by name. *Hot path.*
+//!
+//! Invariant: each slot has a number of its own, and a name leads to one slot at most. A stream that
+//! is deleted or abandoned keeps its slot, but its name is free.
+
+use super::context::HostContext;
+use super::slot::StreamSlot;
+
+use super::view::StreamView;
+use crate::ids::StreamId;
+use std::collections::BTreeMap;
+use std::ops::{Bound, Index, IndexMut};
+use trunkline_base::slab::Slab;
+
+#[derive(Debug, Default)]
+pub(super) struct StreamTable {
+    slots: Slab<StreamSlot>,
+    by_name: BTreeMap<String, u32>,
+    by_id: BTreeMap<StreamId, u32>,
+}
+
+impl Index<u32> for StreamTable {
+    type Output = StreamSlot;
+
+    #[inline]
+    fn index(&self, key: u32) -> &StreamSlot {
+        &self.slots[key]
+    }
+}
+
+impl IndexMut<u32> for StreamTable {
+    #[inline]
+    fn index_mut(&mut self, key: u32) -> &mut StreamSlot {
+        &mut self.slots[key]
+    }
+}
+
+impl StreamTable {
+    /// Adds a stream, with its subscriptions.
+    pub(super) fn insert(
+        &mut self,
+        context: &mut HostContext,
+        slot: StreamSlot,
+        subjects: &[String],
+    ) -> u32 {
+        let (id, name) = (slot.id, slot.name.clone());
+        let key = self.slots.insert(slot);
+        let before = (self.by_name.insert(name, key), self.by_id.insert(id, key));
+        assert_eq!(before, (None, None), "two streams have one name or number");
+        let mut view = self.view(key, context);
+        view.subscribe_alone(subjects);
+        view.follow_state();
+        key
+    }
+
+    /// Adds a stream that only waits for the removal of its files.
+    pub(super) fn insert_unnamed(&mut self, slot: StreamSlot) -> u32 {
+        let id = slot.id;
+        let key = self.slots.insert(slot);
+        self.by_id.insert(id, key);
+        key
+    }
+
+    /// Nothing is left of a stream, and another one may get its key.
+    pub(super) fn remove(&mut self, context: &mut HostContext, key: u32) {
+        let slot = self.slots.remove(key).expect("it is removed once");
+        self.by_id.remove(&slot.id);
+        context.scheduler.forget(key, slot.wake);
+    }
+
+    #[inline]
+    pub(super) fn view<'a>(&'a mut self, key: u32, context: &'a mut HostContext) -> StreamView<'a> {
+        StreamView {
+            key,
+            slot: &mut self.slots[key],
+            context,
+        }
+    }
+
+    pub(super) fn key_of(&self, id: StreamId) -> Option<u32> {
+        self.by_id.get(&id).copied()
+    }
+
+    pub(super) fn key_named(&self, name: &str) -> Option<u32> {
+        self.by_name.get(name).copied()
+    }
+
+    /// The streams that have a name, in the order of the names.
+    pub(super) fn by_name(&self, from: Bound<&str>) -> impl Iterator<Item = (&str, u32)> + use<'_> {
+        let names = self.by_name.range::<str, _>((from, Bound::Unbounded));
+        names.map(|(name, key)| (&**name, *key))
+    }
+
+    /// The keys of the streams that have a name, for a loop that changes the streams.
+    pub(super) fn keys_by_name(&self) -> Vec<u32> {
+        self.by_name.values().copied().collect()
+    }
+
+    /// The streams in the order of their numbers.
+    pub(super) fn by_id(&self, after: Option<StreamId>) -> impl Iterator<Item = (StreamId, u32)> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let later = self.by_id.range((from, Bound::Unbounded));
+        later.map(|(id, key)| (*id, *key))
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &StreamSlot)> {
+        self.slots.iter()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.slots.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.slots.is_empty()
+    }
+
+    pub(super) fn named_count(&self) -> usize {
+        self.by_name.len()
+    }
+
+    pub(super) fn check_free(&self, id: StreamId, name: &str) -> Result<(), &'static str> {
+        match (
+            self.by_name.contains_key(name),
+            self.by_id.contains_key(&id),
+        ) {
+            (true, _) => Err("its name is that of another stream"),
+            (_, true) => Err("its number is that of another stream"),
+            _ => Ok(()),
+        }
+    }
+
+    /// Gives a stream the name in its slot, whichever stream has had it.
+    pub(super) fn take_name(&mut self, key: u32) {
+        self.by_name.insert(self.slots[key].name.clone(), key);
+    }
+
+    pub(super) fn free_name(&mut self, name: &str) {
+        self.by_name.remove(name);
+    }
+
+    /// The name of a stream is free. In a cluster, another stream may have it already.
+    pub(super) fn forget_name(&mut self, context: &mut HostContext, key: u32) {
+        let name = &self.slots[key].name;
+        if self.by_name.get(name) == Some(&key) {
+            self.by_name.remove(name);
+            context.damaged.remove(name);
+        }
+    }
+
+    pub(super) fn rename(&mut self, key: u32, name: &str) {
+        let old = std::mem::replace(&mut self.slots[key].name, name.to_owned());
+        self.free_name(&old);
+        self.take_name(key);
+    }
+}

@@ -1,0 +1,126 @@
+//! One stream together with the shared parts of its host, for the length of a call. *Hot path.*
+//!
+//! A view reaches no other stream. The stream goes through the life cycle of its [`StreamSlot`].
+//!
+//! Invariant: after a stream has worked, [`StreamView::count`] runs before its messages leave. So
+//! its subscriptions follow its configuration and its consumers before any client hears of those.
+
+use super::context::HostContext;
+use super::slot::{State, StreamSlot};
+use crate::consumer::Interest;
+use crate::stream::Publication;
+use trunkline_base::budget::price;
+
+#[derive(Debug)]
+pub(super) struct StreamView<'a> {
+    pub(super) key: u32,
+    pub(super) slot: &'a mut StreamSlot,
+    pub(super) context: &'a mut HostContext,
+}
+
+impl StreamView<'_> {
+    /// Gives the stream a message for its subjects, or refuses it if the stream is offline.
+    #[inline]
+    pub(super) fn publish(&mut self, message: &Publication<'_>, clients: &mut dyn Interest) {
+        let Some(held) = self.slot.held_mut() else {
+            return self.refuse_offline_message(message);
+        };
+        let mut room = self.context.room(held, Some(message));
+        room.is_paced = clients.is_publisher_paced();
+        held.stream
+            .publish(message, &room, self.context.responder.time);
+        self.touch();
+    }
+
+    /// Something has happened to an open stream.
+    #[inline]
+    pub(super) fn touch(&mut self) {
+        self.context.scheduler.busy.add(self.key);
+        self.count();
+    }
+
+    /// Takes note of the work that a stream has done.
+    pub(super) fn count(&mut self) {
+        self.context.scheduler.speaking.add(self.key);
+        self.context.scheduler.changed.add(self.key);
+        let slot = &mut *self.slot;
+        let (serves_consumers, serves_gets) = (slot.serves_consumers, slot.serves_direct_gets);
+        let Some(held) = slot.held_mut() else {
+            return;
+        };
+        self.context.usage.update(held);
+        let stream = &mut held.stream;
+        let steps = stream.log().meter.take();
+        self.context.responder.meter.count(steps);
+        let is_served = (serves_consumers || stream.consumers().is_empty())
+            && serves_gets == stream.config().allow_direct;
+        let (shortage, storage) = (stream.shortages().take(), stream.config().storage);
+        let (refused, may_have_effects) = (
+            stream.intake().take_busy_refusals(),
+            stream.may_have_effects(),
+        );
+        slot.steps += (price::STORED + steps) as u64;
+        self.context.scheduler.active.add(self.key);
+        if refused > 0 {
+            self.note_backlog_refusals(refused);
+        }
+        if let Some((shortage, count)) = shortage {
+            self.context.note_shortage(shortage, storage, count);
+        }
+        if !is_served {
+            self.follow_state();
+        }
+        if may_have_effects {
+            self.apply_effects();
+        }
+        self.context.recount(self.slot);
+    }
+
+    pub(super) fn run(&mut self, clients: &mut dyn Interest) {
+        let time = self.context.responder.time;
+        let slot = &mut *self.slot;
+        let is_recovering = matches!(slot.state, State::Recovering(_));
+
+        let held = slot.held_mut().expect("only an open stream runs");
+        self.context.usage.cache.update(self.key, held);
+        let room = self.context.room(held, None);
+        held.stream
+            .allow_memory(self.context.usage.assets.allowance());
+        if held.stream.may_have_effects() {
+            self.run_background(room, clients);
+        }
+        let slot = &mut *self.slot;
+        let held = slot.held_mut().expect("it has just been used");
+        let was_ready = held.stream.is_ready();
+        let has_more = held.run(&room, time, clients);
+        // Its feeds and its service have run before it, and may have waited for this.
+        let frees_background =
+            !was_ready && held.stream.is_ready() && held.stream.may_have_effects();
+        if has_more || frees_background {
+            self.context.scheduler.busy.add(self.key);
+        }
+        self.context.usage.cache.update(self.key, held);
+        self.context.responder.troubles.extend(held.next_trouble());
+        if held.stream.consumers().has_unheard() {
+            self.context.scheduler.unheard.add(self.key);
+        }
+        let (wake, is_ready) = (held.next_time(time), held.stream.is_ready());
+        self.context
+            .scheduler
+            .set_wake(self.key, &mut slot.wake, wake);
+        self.count();
+        self.tell_of_consumers(clients);
+        if is_recovering && is_ready {
+            self.finish_recovering();
+        }
+    }
+
+    pub(super) fn stop(&mut self) {
+        self.end_background(false);
+        if let Some(held) = self.slot.held_mut() {
+            held.stream.dispatcher().note_consumers();
+            held.stream.log_mut().upkeep().retry_removals();
+            self.context.scheduler.changed.add(self.key);
+        }
+    }
+}
