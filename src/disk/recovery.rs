@@ -32,7 +32,7 @@ use std::{io, thread};
 use trunkline_base::log::{Level, Record};
 use trunkline_base::rng::Rng;
 use trunkline_jetstream::catalog::Entry;
-use trunkline_jetstream::home::superseded;
+use trunkline_jetstream::host::superseded;
 use trunkline_jetstream::restored::{Outage, Restored, Unopened};
 use trunkline_jetstream::stream::Resting;
 use trunkline_log::{

@@ -2,7 +2,7 @@
 //!
 //! | folder | what is in it |
 //! |---|---|
-//! | `home` | what an account has on a shard: its front, and a host of streams |
+//! | `host` | what an account has on a shard: its front, and a host of streams |
 //! | `catalog` | the names, subjects and shards of an account's streams |
 //! | `stream` | one stream: publishes, requests about its messages, and the interface of services |
 //! | `consumer` | one consumer: deliveries, acks, and what comes next |
@@ -41,7 +41,7 @@ pub mod consumer;
 pub mod coordinator;
 pub mod errors;
 pub mod file_work;
-pub mod home;
+pub mod host;
 pub mod ids;
 pub mod interest;
 pub mod json;

@@ -61,6 +61,14 @@ pub mod jetstream {
     pub use {trunkline_mqtt as mqtt, trunkline_stan as streaming};
 
     #[doc(hidden)]
+    pub mod home {
+        pub use trunkline_jetstream::host::*;
+        pub use trunkline_jetstream::ids::StreamId;
+        pub use trunkline_jetstream::interest::*;
+        pub use trunkline_jetstream::restored::*;
+    }
+
+    #[doc(hidden)]
     pub mod foreign {
         pub use trunkline_jetstream::archive::nats_files::*;
         pub use trunkline_migration::nats_mqtt::format as mqtt;

@@ -9,7 +9,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::consumer::Moment;
-use trunkline_jetstream::home::Home;
+use trunkline_jetstream::host::Home;
 use trunkline_jetstream::stream::service::{
     Founder, Service, ServiceContext, ServiceFactory, ServiceSubscription,
 };

@@ -12,7 +12,7 @@ use trunkline_configuration::config::streaming::Streaming;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::config::{AccountLimits, ServerLimits};
 use trunkline_jetstream::consumer::{Interest, Moment};
-use trunkline_jetstream::home::{Home, Location, Output};
+use trunkline_jetstream::host::{Home, Location, Output};
 use trunkline_jetstream::interest::{InterestChange, InterestId};
 use trunkline_jetstream::json::UnknownFields;
 use trunkline_jetstream::stream::Publication;

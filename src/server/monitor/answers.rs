@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ClientNumber, ShardId};
-use trunkline_jetstream::home::Purging;
+use trunkline_jetstream::host::Purging;
 use trunkline_routing::links::{EDGE_SHARD, Family, LinkKind};
 use trunkline_shards::session::moving::Immovable;
 use trunkline_shards::shard::command::{Command, Outcome};

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_jetstream::file_work::FileDone;
-use trunkline_jetstream::home::{Inherited, Purging};
+use trunkline_jetstream::host::{Inherited, Purging};
 use trunkline_os::machine::cores::ThreadId;
 use trunkline_protocols::wire::handshake::Relayed;
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies};

@@ -16,7 +16,7 @@ use trunkline_base::log::{Level, Record};
 use trunkline_base::rng::Rng;
 use trunkline_disk::directory::StoreDirectory;
 use trunkline_disk::recovery::recover_listed;
-use trunkline_jetstream::home::Inherited;
+use trunkline_jetstream::host::Inherited;
 use trunkline_os::logger::Logger;
 use trunkline_shards::shard::{home_of, place};
 

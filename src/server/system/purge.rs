@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::api;
 use trunkline_jetstream::errors::{ApiError, STREAM_DELETE, STREAM_GENERAL};
-use trunkline_jetstream::home::Purging;
+use trunkline_jetstream::host::Purging;
 use trunkline_jetstream::json::is_default;
 use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
 use trunkline_protocols::protocol::headers;

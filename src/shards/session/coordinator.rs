@@ -5,19 +5,19 @@
 
 use super::close::CloseReason;
 use super::endpoint::Endpoint;
-use super::home::{NOWHERE, NUMBER, moment};
 use super::intake::Intake;
 use super::places::home_of;
 use super::port::{Arrival, Port, Receiver};
 use super::role::{Context, Ending, FileDone, FileWork, Handled, Role};
 use super::settings::Settings;
+use crate::session::jetstream::{NOWHERE, NUMBER, moment};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_jetstream::coordinator::{Coordinator, Network, Output};
-use trunkline_jetstream::home::Letter;
+use trunkline_jetstream::host::Letter;
 use trunkline_jetstream::interest::InterestId;
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::links::LinkKind;

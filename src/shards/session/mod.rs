@@ -9,7 +9,7 @@
 //! |---|---|
 //! | `client` | a NATS or MQTT client, and in `mqtt` the agent of MQTT clients |
 //! | `internal_client` | the server as a client of its own system account |
-//! | `home` | the streams of an account |
+//! | `jetstream` | the streams of an account |
 //! | `coordinator` | the server as a member of a JetStream cluster |
 //! | `route` | a link to another server: a route, a leaf node or a gateway |
 //!
@@ -39,9 +39,9 @@ mod connected_user;
 mod coordinator;
 pub mod description;
 pub mod endpoint;
-pub(crate) mod home;
 pub mod intake;
 mod internal_client;
+pub(crate) mod jetstream;
 mod liveness;
 mod member;
 pub mod moving;
@@ -62,8 +62,8 @@ use client::Client;
 use client::mqtt::agent::Agent;
 use close::CloseReason;
 use coordinator::ClusterCoordinator;
-use home::AccountHome;
 use internal_client::InternalClient;
+use jetstream::AccountHome;
 use role::{Context, Role};
 use route::Route;
 use std::ops::{Deref, DerefMut};
@@ -71,7 +71,7 @@ use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_jetstream::coordinator::Coordinator;
-use trunkline_jetstream::home::Home;
+use trunkline_jetstream::host::Home;
 use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_routing::links::LinkFacts;
 

@@ -2,7 +2,7 @@
 //!
 //! A reload that changes some accounts visits their sessions, and no others.
 
-use super::homes::Homes;
+use crate::shard::jetstream::Homes;
 use std::collections::BTreeSet;
 use trunkline_base::ids::{AccountId, Slot};
 

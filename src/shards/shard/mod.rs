@@ -33,7 +33,7 @@
 //! | `timers`, `waiting` | sessions that have something to do later |
 //! | `lanes`, `sends` | parcels of other shards; bytes for the kernel |
 //! | `moving` | connections that move to another shard |
-//! | `homes` | the accounts whose streams live here |
+//! | `jetstream` | the accounts whose streams live here |
 //! | `agents` | between MQTT clients and their keepers |
 //! | `routes` | links to other servers |
 //! | `chores` | long work in slices: `reload`, `lame_duck`, `surplus` |
@@ -46,8 +46,8 @@ mod closed;
 pub mod command;
 pub mod ended;
 mod history;
-mod homes;
 mod internal_client;
+mod jetstream;
 mod lame_duck;
 mod lanes;
 mod members;
@@ -72,8 +72,8 @@ use crate::session::slow_consumer::SlowConsumer;
 use chores::Chores;
 use command::{Command, Outcome};
 pub use history::Tally;
-use homes::Homes;
-pub use homes::{HostedStream, home_of, place};
+use jetstream::Homes;
+pub use jetstream::{HostedStream, home_of, place};
 use lame_duck::LameDuck;
 use lanes::Unpacking;
 use moving::Rest;

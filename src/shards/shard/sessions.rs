@@ -13,7 +13,6 @@
 
 use super::Effect;
 use super::history::History;
-use super::homes::Homes;
 use super::members::{Member, Members};
 use super::slots::Slots;
 use super::timers::Timers;
@@ -23,6 +22,7 @@ use crate::session::close::CloseReason;
 use crate::session::role::{Context, Ending, Handled, Requests};
 use crate::session::settings::{Concerned, Settings};
 use crate::session::status::ServerStatus;
+use crate::shard::jetstream::Homes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::budget::price;

@@ -37,7 +37,7 @@ use trunkline_base::limits::{
 use trunkline_base::subject::{Pattern, Subject, covers, intersection};
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
 use trunkline_jetstream::cluster::report::{CatalogReport, ReplicaReport};
-use trunkline_jetstream::home::StreamTotals;
+use trunkline_jetstream::host::StreamTotals;
 use trunkline_routing::interest::{Listed, SubscriptionId};
 use trunkline_routing::links::Family;
 use trunkline_routing::router::LinkTraffic;

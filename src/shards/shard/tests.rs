@@ -2,8 +2,8 @@
 
 mod drains;
 mod endings;
-mod homes;
 mod info;
+mod jetstream;
 mod lame_duck;
 mod logins;
 mod memory;

@@ -13,7 +13,7 @@ use trunkline::base::ids::ShardId;
 use trunkline::base::rng::Rng;
 use trunkline::config::Options;
 use trunkline::jetstream::capacity::Tuning;
-use trunkline::jetstream::home::superseded;
+use trunkline::jetstream::host::superseded;
 use trunkline::log::Log;
 use trunkline::protocol::info::ServerInfo;
 use trunkline::session::settings::Settings;

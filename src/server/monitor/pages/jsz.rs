@@ -20,7 +20,7 @@ use trunkline_jetstream::api::{
     ApiCounts, Cluster, ConsumerInfo, SourceInfo, StreamInfo, StreamState,
 };
 use trunkline_jetstream::config::{API_LEVEL, Storage, StreamConfig};
-use trunkline_jetstream::home::StreamTotals;
+use trunkline_jetstream::host::StreamTotals;
 use trunkline_jetstream::json;
 use trunkline_protocols::events::server_hash;
 

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::limits::SURVEYED_CONSUMERS;
 use trunkline_jetstream::api::{ApiCounts, ConsumerInfo, StreamInfo};
-use trunkline_jetstream::home::{Purging, StreamTotals};
+use trunkline_jetstream::host::{Purging, StreamTotals};
 use trunkline_shards::shard::home_of;
 use trunkline_shards::shard::survey::{StreamCursor, SurveyPage, SurveyQuery};
 

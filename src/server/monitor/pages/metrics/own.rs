@@ -6,7 +6,7 @@ use trunkline_base::histogram::Histogram;
 use trunkline_configuration::config::memory::MemoryBudget;
 use trunkline_configuration::config::{Io, Jetstream};
 use trunkline_disk::figures::{Figures, WAVE_STEPS};
-use trunkline_jetstream::home::{Limit, StreamTotals};
+use trunkline_jetstream::host::{Limit, StreamTotals};
 use trunkline_os::machine::cores::ThreadId;
 use trunkline_shards::session::close::CloseReason;
 use trunkline_shards::session::slow_consumer::SlowConsumer;

@@ -11,7 +11,7 @@
 
 use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
-use crate::session::home::{NOWHERE, NUMBER};
+use crate::session::jetstream::{NOWHERE, NUMBER};
 use crate::session::role::{Context, Ending, Handled, Role};
 use crate::session::settings::Settings;
 use crate::session::subscriptions::{Subscribe, Subscriptions};

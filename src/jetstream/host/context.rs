@@ -1,0 +1,107 @@
+//! The parts of a host that all its streams share. *Hot path.*
+//!
+//! Invariant: `cluster` is set before the first stream comes, or never. A cluster counts the limits
+//! of an account across its servers, and its hosts have no front to report to.
+
+use super::FIRST_OF_HOST;
+use super::deleting::Deletions;
+use super::full::Refusals;
+use super::interests::{Interests, Role};
+use super::loading::Start;
+use super::responder::Responder;
+use super::scheduler::Scheduler;
+use super::slot::StreamSlot;
+use super::usage::Usage;
+use crate::api::Server;
+use crate::config::AccountLimits;
+use crate::host::messages::ToFront;
+use crate::host::open_stream::Held;
+use crate::host::replica::ClusterContext;
+use crate::stream::service::Services;
+use crate::stream::{OutboundMessage, Publication, Quota};
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use trunkline_base::rng::Rng;
+
+#[derive(Debug)]
+pub(super) struct HostContext {
+    pub(super) responder: Responder,
+    pub(super) interests: Interests<(u32, Role)>,
+    /// For the front.
+    pub(super) letters: VecDeque<ToFront>,
+    /// Of feeds and transfers.
+    pub(super) outbound: VecDeque<OutboundMessage>,
+    pub(super) services: Services,
+    pub(super) limits: AccountLimits,
+    /// For keys that no client sees.
+    pub(super) rng: Rng,
+    pub(super) usage: Usage,
+    pub(super) refusals: Refusals,
+    pub(super) scheduler: Scheduler,
+    pub(super) start: Start,
+    pub(super) deletions: Deletions,
+    /// The streams that came up with damage about which a user must decide.
+    pub(super) damaged: BTreeSet<String>,
+    /// `None` on a single server.
+    pub(super) cluster: Option<Box<ClusterContext>>,
+}
+
+impl HostContext {
+    pub(super) fn new(
+        account: &str,
+        server: Arc<Server>,
+        limits: AccountLimits,
+        seed: u64,
+    ) -> HostContext {
+        let mut rng = Rng::from_seed(seed);
+        HostContext {
+            usage: Usage::new(&limits, Arc::default(), Arc::clone(&server.capacity)),
+            responder: Responder::new(account, server, rng.next_u64()),
+            interests: Interests::new(FIRST_OF_HOST, rng.next_u64()),
+            letters: VecDeque::new(),
+            outbound: VecDeque::new(),
+            services: Services::NONE,
+            limits,
+            rng,
+            refusals: Refusals::default(),
+            scheduler: Scheduler::default(),
+            start: Start::default(),
+            deletions: Deletions::default(),
+            damaged: BTreeSet::new(),
+            cluster: None,
+        }
+    }
+
+    pub(super) fn set_limits(&mut self, limits: AccountLimits, server: &Arc<Server>) {
+        self.limits = limits;
+        self.responder.set_server(server);
+        if self.cluster.is_none() {
+            self.usage.set_limits(&limits);
+        }
+    }
+
+    /// The room for a message to a stream, or without one for those that the stream makes.
+    #[inline]
+    pub(super) fn room(&mut self, held: &Held, message: Option<&Publication<'_>>) -> Quota {
+        let mut room = self.usage.room(held, message);
+        if let Some(cluster) = &self.cluster {
+            room.account = cluster.room(&self.limits, held.stream.config());
+        }
+        room
+    }
+
+    /// Counts what a stream holds for the limits of its account in a cluster.
+    #[inline]
+    pub(super) fn recount(&mut self, slot: &mut StreamSlot) {
+        if let Some(cluster) = &mut self.cluster {
+            cluster.recount(slot, self.responder.time.now);
+        }
+    }
+
+    /// The catalog of a cluster needs none of these messages, so they are dropped there.
+    pub(super) fn send_to_front(&mut self, message: ToFront) {
+        if self.cluster.is_none() {
+            self.letters.push_back(message);
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Deleted streams. The client is told when no restart can bring the stream back. The memory of a
+//! large one is freed in slices. *Control path.*
+
+use super::Purging;
+use super::context::HostContext;
+use super::interests::Role;
+use super::slot::{State, StreamSlot};
+use super::table::StreamTable;
+use super::view::StreamView;
+use crate::answers::Answers;
+use crate::consumer::Status;
+use crate::host::stream_host::Host;
+use crate::ids::StreamId;
+use crate::stream::Consumers;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_log::{FileOp, FileResult, Log, Storage, Ticket};
+
+/// A stream whose files are being removed.
+#[derive(Debug)]
+pub(super) struct Deleting {
+    log: Log,
+    /// What the stream has not sent yet: above all to those who have published before the deletion.
+    answers: [Answers; 2],
+    farewell: Farewell,
+    /// When the removal is tried again, if it has failed.
+    retry_at: Option<Now>,
+}
+
+/// The answer for the client that has deleted a stream.
+#[derive(Debug, Default)]
+pub(super) struct Farewell {
+    pub(super) to: Box<[u8]>,
+    pub(super) payload: Vec<u8>,
+}
+
+/// The deleted streams of a host that are not gone yet.
+#[derive(Debug, Default)]
+pub(super) struct Deletions {
+    /// The streams whose files are being removed.
+    keys: BTreeSet<u32>,
+    /// Memory that is not freed yet.
+    logs: Vec<Log>,
+    consumers: Vec<Consumers>,
+}
+
+/// How long a file system gets to recover.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Deletions that one step of a purge looks at. The others follow when these are done.
+const PURGED_A_STEP: usize = 64;
+
+impl Deleting {
+    pub(super) fn take_orders(&mut self, orders: &mut Vec<FileOp>) {
+        self.log.take_orders(orders);
+    }
+}
+
+impl Deletions {
+    /// Whether all memory is freed.
+    #[inline]
+    pub(super) fn is_freed(&self) -> bool {
+        self.logs.is_empty() && self.consumers.is_empty()
+    }
+
+    pub(super) fn add_log(&mut self, log: Log) {
+        self.logs.push(log);
+    }
+
+    pub(super) fn add_consumers(&mut self, consumers: Consumers) {
+        self.consumers.push(consumers);
+    }
+
+    pub(super) fn free_some(&mut self) {
+        self.logs.pop_if(Log::free_some);
+        self.consumers.pop_if(Consumers::free_some);
+    }
+}
+
+impl StreamView<'_> {
+    /// Ends a stream in any state. Its subjects are free at once.
+    pub(super) fn delete(&mut self, mut farewell: Farewell) {
+        assert!(!self.slot.is_leaving, "a deleted stream is about to move");
+        self.end_background(false);
+        let of_restore = self.slot.held().and_then(|it| it.stream.restore_farewell());
+        if let Some((to, payload)) = of_restore {
+            match farewell.to.is_empty() {
+                true => {
+                    farewell = Farewell {
+                        to: to.into(),
+                        payload,
+                    }
+                }
+                false => self.context.responder.answer(to, b"", &payload),
+            }
+        }
+
+        let slot = &mut *self.slot;
+
+        self.context
+            .scheduler
+            .set_wake(self.key, &mut slot.wake, Now::NEVER);
+        let (log, answers) = match slot.take_state() {
+            State::Unloaded(closed) | State::Loading(closed, _) | State::Failed(closed) => {
+                self.context.usage.storage_changes(closed.bytes, 0);
+                // This log writes nothing, so it needs no secret.
+                (Log::in_files(closed.directory, 1, 0), Default::default())
+            }
+            State::Open(held) | State::Recovering(held) => {
+                self.context.usage.forget(self.key, &held);
+                let (log, consumers, mut answers, waiting) = held.stream.end();
+                if log.is_replicated() {
+                    // They may rest on changes that are never committed.
+                    answers = Default::default();
+                }
+                self.context.deletions.consumers.push(consumers);
+                let status = Status::ConsumerDeleted.to_string();
+                for client in waiting {
+                    self.context
+                        .responder
+                        .answer(&client, status.as_bytes(), b"");
+                }
+                (log, answers)
+            }
+            State::Arriving(_) => unreachable!("the front makes one change at a time"),
+            State::Deleting(_) | State::Deleted => unreachable!("a stream is deleted once"),
+        };
+        self.context.interests.set((self.key, Role::Messages), &[]);
+        self.follow_state();
+        self.end_start();
+        self.context.usage.settle();
+        self.remove_log(log, answers, farewell);
+    }
+
+    fn remove_log(&mut self, log: Log, answers: [Answers; 2], farewell: Farewell) {
+        let mut deleting = Deleting {
+            log,
+            answers,
+            farewell,
+            retry_at: None,
+        };
+        self.context.scheduler.busy.add(self.key);
+        if deleting.log.storage() == Storage::Memory {
+            return self.context.finish_deleting(deleting);
+        }
+        deleting.log.delete();
+        self.slot.state = State::Deleting(Box::new(deleting));
+        self.context.deletions.keys.insert(self.key);
+        self.context.scheduler.changed.add(self.key);
+    }
+
+    /// Some work on the files of a deleted stream is done.
+    pub(super) fn removal_done(&mut self, ticket: Ticket, result: FileResult) {
+        let slot = &mut *self.slot;
+        let State::Deleting(deleting) = &mut slot.state else {
+            // The deleted log has not waited for this read.
+            return;
+        };
+        deleting.log.completed(ticket, result);
+        if deleting.log.durable() == deleting.log.end() {
+            if let State::Deleting(deleting) = slot.take_state() {
+                self.context.deletions.keys.remove(&self.key);
+                self.context.finish_deleting(*deleting);
+            }
+        } else if deleting.log.fault().is_some() {
+            let retry_at = self.context.responder.time.now.after(RETRY_AFTER);
+            deleting.retry_at = Some(retry_at);
+            self.context
+                .scheduler
+                .set_wake(self.key, &mut slot.wake, retry_at);
+        } else {
+            self.context.scheduler.changed.add(self.key);
+        }
+    }
+
+    /// Tries a removal again if that is due.
+    pub(super) fn run_deleting(&mut self) {
+        let now = self.context.responder.time.now;
+        if let State::Deleting(deleting) = &mut self.slot.state
+            && deleting.retry_at.take_if(|at| *at <= now).is_some()
+        {
+            deleting.log.retry();
+            self.context.scheduler.changed.add(self.key);
+        }
+    }
+}
+
+impl StreamTable {
+    /// Ends a stream in any state. Its name and its subjects are free at once.
+    pub(super) fn delete(&mut self, context: &mut HostContext, key: u32, farewell: Farewell) {
+        self.forget_name(context, key);
+        self.view(key, context).delete(farewell);
+    }
+
+    /// Removes the files of a stream whose creation a crash has cut short.
+    pub(super) fn delete_unfinished(&mut self, context: &mut HostContext, id: StreamId, log: Log) {
+        let slot = StreamSlot::new(id, String::new(), State::Deleted);
+        let key = self.insert_unnamed(slot);
+        self.view(key, context)
+            .remove_log(log, Default::default(), Farewell::default());
+    }
+}
+
+impl HostContext {
+    /// No restart brings the stream back: its last answers leave.
+    fn finish_deleting(&mut self, mut deleting: Deleting) {
+        for answers in &mut deleting.answers {
+            while let Some(answer) = answers.pop(deleting.log.end()) {
+                self.responder
+                    .answer(answer.to, answer.headers, answer.payload);
+            }
+        }
+        let Farewell { to, payload } = deleting.farewell;
+        self.responder.answer(&to, b"", &payload);
+        self.deletions.logs.push(deleting.log);
+    }
+}
+
+impl Host {
+    /// Nothing is left of a stream.
+    pub(super) fn remove(&mut self, key: u32) {
+        self.streams.remove(&mut self.context, key);
+        if let Some(replicas) = &mut self.replicas {
+            replicas.handle_removal(&mut self.streams, &mut self.context, key);
+        }
+    }
+
+    /// Goes on with the deletions so far, and says how far they are. It needs no [`Host::run`].
+    pub(super) fn purge_some(&mut self) -> Purging {
+        self.context.deletions.free_some();
+        let (mut waiting, mut failed) = (false, false);
+        let first = self.context.deletions.keys.iter().take(PURGED_A_STEP);
+        for key in first.copied().collect::<Vec<_>>() {
+            self.view(key).run_deleting();
+            if let State::Deleting(deleting) = &self.streams[key].state {
+                failed |= deleting.retry_at.is_some();
+                waiting |= deleting.retry_at.is_none();
+            }
+        }
+        match (self.context.deletions.is_freed(), waiting, failed) {
+            (false, ..) => Purging::More,
+            (true, true, _) => Purging::Waiting,
+            (true, false, true) => Purging::Failed,
+            (true, false, false) => Purging::Done,
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! The subscriptions and messages of a host for mirrors, sources, backups and services.
+//! *Hot path* of such streams.
+
+use super::interests::{InterestKind, Role, api_patterns};
+use super::view::StreamView;
+use crate::advisory::Advisory;
+use crate::consumer::Interest;
+use crate::host::messages::ToFront;
+use crate::stream::service::{ServiceSubscription, Traffic};
+use crate::stream::{Publication, Quota, Rest, StreamEffect, StreamSubscription};
+
+impl StreamView<'_> {
+    /// Gives a stream a message of one of its subscriptions.
+    pub(super) fn take_on_subscription(
+        &mut self,
+        subscription: StreamSubscription,
+        message: &Publication<'_>,
+        clients: &mut dyn Interest,
+    ) {
+        let (Some(held), time) = (self.slot.held_mut(), self.context.responder.time) else {
+            return;
+        };
+        held.stream
+            .allow_memory(self.context.usage.assets.allowance());
+        if let StreamSubscription::Feed(id) = subscription {
+            let room = self.context.room(held, Some(message));
+            held.stream
+                .feeds()
+                .take_from_origin(id, message, &room, time);
+        } else if let StreamSubscription::FeedAnswers(id) = subscription {
+            held.stream.feeds().take_answer_of_origin(id, message, time);
+        } else if let StreamSubscription::Service(subscription) = subscription {
+            let mut room = Quota::UNLIMITED;
+            if subscription.traffic == Traffic::Copies {
+                // The service may store the message several times.
+                room = self.context.room(held, None);
+            }
+            held.stream.service_runner().take_for_service(
+                subscription,
+                message,
+                &room,
+                time,
+                clients,
+            );
+            if !subscription.traffic.is_counted_at_once() {
+                self.context.scheduler.busy.add(self.key);
+                return;
+            }
+        } else if subscription == StreamSubscription::DeadLetters {
+            held.stream
+                .dispatcher()
+                .take_for_dead_letters(message, time);
+        } else {
+            held.stream
+                .transfers()
+                .take_for_transfer(subscription, message, time);
+        }
+        self.touch();
+    }
+
+    /// Does one slice of the feeds, the service and the transfers of a stream.
+    #[inline(never)]
+    pub(super) fn run_background(&mut self, mut room: Quota, clients: &mut dyn Interest) {
+        let is_serving = self.is_serving() && !self.context.scheduler.is_closing;
+        let (slot, time) = (&mut *self.slot, self.context.responder.time);
+        let stream = &mut slot.held_mut().expect("only an open stream runs").stream;
+        let mut rest = Rest::Idle;
+        if is_serving {
+            rest = stream
+                .feeds()
+                .run_feeds(&self.context.responder.account, &room, time);
+            rest = rest.or(stream.service_runner().run_service(
+                &self.context.responder.account,
+                &room,
+                time,
+                clients,
+            ));
+        } else {
+            // A cluster counts only the streams that serve.
+            room.account = room.account.saturating_sub(stream.log().bytes());
+        }
+        if rest.or(stream.run_transfers(&room, is_serving, time, clients)) == Rest::More {
+            self.context.scheduler.busy.add(self.key);
+        }
+    }
+
+    /// Ends the feeds, transfers and service of a stream. `is_for_good`: a user has deleted it.
+    pub(super) fn end_background(&mut self, is_for_good: bool) {
+        if let Some(held) = self.slot.held_mut() {
+            held.stream.feeds().stop_feeds(is_for_good);
+            held.stream.transfers().stop_transfers();
+            held.stream.service_runner().stop_service();
+            held.stream.dispatcher().close_letter_inbox();
+            self.apply_effects();
+        }
+    }
+
+    /// Carries out the effects of a stream.
+    #[inline(never)]
+    pub(super) fn apply_effects(&mut self) {
+        while let Some(effect) = self.slot.held_mut().and_then(|it| it.stream.poll_effect()) {
+            let slot = &*self.slot;
+            match effect {
+                StreamEffect::Listen(
+                    subscription @ (StreamSubscription::Feed(_)
+                    | StreamSubscription::Service(ServiceSubscription {
+                        traffic: Traffic::Deliveries,
+                        ..
+                    })),
+                    subject,
+                ) => self.context.interests.set_in(
+                    InterestKind::Deliveries,
+                    (self.key, Role::Requested(subscription)),
+                    subject.as_slice(),
+                ),
+                StreamEffect::Listen(subscription, subject) => self.context.interests.set(
+                    (self.key, Role::Requested(subscription)),
+                    subject.as_slice(),
+                ),
+                StreamEffect::Send(message) => self.context.outbound.push_back(message),
+                StreamEffect::AnswerFor(origin) => {
+                    let mirror = slot.config().and_then(|it| it.mirror.as_ref());
+                    let is_external = mirror.is_some_and(|it| it.external.is_some());
+                    if is_external || origin.is_none() {
+                        let letter = ToFront::AnswersFor(slot.id, origin.clone());
+                        self.context.send_to_front(letter);
+                    }
+                    let patterns = origin.map(|name| {
+                        let get = format!("DIRECT.GET.{name}");
+                        api_patterns(
+                            &self.context.responder.server.domain,
+                            &[&get, &format!("{get}.>")],
+                        )
+                    });
+                    let purpose = (self.key, Role::GetsOfOrigin);
+                    self.context.interests.set_in(
+                        InterestKind::Shared,
+                        purpose,
+                        &patterns.unwrap_or_default(),
+                    );
+                }
+                StreamEffect::Warn(what) => {
+                    let (name, account) = (&slot.name, &self.context.responder.account);
+                    let warning =
+                        format!("JetStream stream {name:?} of account {account:?} {what}");
+                    self.context.refusals.warnings.push(warning);
+                }
+                // In a cluster these two do nothing: the stream's replica tells the catalog.
+                StreamEffect::Open => {
+                    let subjects = slot.config().map_or(Vec::new(), |it| it.subjects.clone());
+                    self.subscribe_alone(&subjects);
+                }
+                StreamEffect::GiveUp => self
+                    .context
+                    .send_to_front(ToFront::GivenUp(slot.id, slot.name.clone())),
+            }
+        }
+    }
+
+    /// Tells of the snapshots and the restore of a stream.
+    pub(super) fn tell_of_transfers(&mut self, clients: &mut dyn Interest) {
+        while let Some(event) = self
+            .slot
+            .held_mut()
+            .and_then(|it| it.stream.transfers().next_transfer())
+        {
+            let (stream, event) = (&self.slot.name, &event);
+            self.context
+                .responder
+                .tell(&Advisory::Transfer { stream, event }, clients);
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Streams whose files cannot be opened. *Control path.*
+//!
+//! Such a stream is *offline*. It keeps its name, and its subjects as far as a checkpoint tells
+//! them, so that no new stream takes its place. Requests and publishes get an error, but for the
+//! request that deletes it. Its files are tried again and again, at growing intervals.
+//!
+//! Invariant: an offline stream is never taken for an absent or an empty one.
+
+use super::interests::Role;
+use super::responder::Responder;
+use super::slot::{Cause, Closed, State};
+use super::view::StreamView;
+use crate::catalog::Entry;
+use crate::config::StreamConfig;
+use crate::errors::{ApiError, STREAM_OFFLINE};
+use crate::host::messages::{Status, ToFront};
+use crate::host::stream_host::Host;
+use crate::ids::StreamId;
+use crate::json::{self};
+use crate::restored::Outage;
+use crate::stream::Publication;
+use serde::Serialize;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+
+/// The attempts to open the files of an offline stream.
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub(super) outage: Outage,
+    attempts: u32,
+    failed_at: Now,
+    /// The time of the next one.
+    retry_at: Now,
+}
+
+/// The acknowledgement of a message that has not reached its stream.
+#[derive(Serialize)]
+struct Refusal<'a> {
+    error: ApiError,
+    stream: &'a str,
+    seq: u64,
+}
+
+/// The answer to a pull or a direct get.
+pub(super) const OFFLINE_STATUS: &[u8] = b"NATS/1.0 503 Stream Is Offline\r\n\r\n";
+
+/// The wait after the first failure. It doubles with each further one.
+const WAIT_MIN: Duration = Duration::from_millis(250);
+/// The longest wait for a small stream.
+const WAIT_MAX: Duration = Duration::from_secs(4);
+/// Reading so much takes some milliseconds. A client waits for a stream up to this size, and
+/// each multiple of it makes the longest wait a second longer.
+const SMALL_BYTES: u64 = 4 << 20;
+
+/// They take some eight seconds.
+const PASSING_ATTEMPTS_MAX: u32 = 6;
+
+impl Failure {
+    /// Whether further attempts are unlikely to open the files.
+    pub(super) fn is_lasting(&self) -> bool {
+        self.outage != Outage::Unreadable || self.attempts >= PASSING_ATTEMPTS_MAX
+    }
+
+    /// The failure of an attempt, after that of so many earlier ones, for a stream of this size.
+    pub(super) fn new(outage: Outage, earlier: u32, bytes: u64, now: Now) -> Failure {
+        let longest = WAIT_MAX + Duration::from_secs(bytes / SMALL_BYTES);
+        let wait = WAIT_MIN.saturating_mul(2_u32.saturating_pow(earlier));
+        Failure {
+            outage,
+            attempts: earlier.saturating_add(1),
+            failed_at: now,
+            retry_at: now.after(wait.min(longest)),
+        }
+    }
+
+    pub(super) fn error(&self) -> ApiError {
+        STREAM_OFFLINE.with(self.outage.text())
+    }
+}
+
+impl Closed {
+    /// Whether a client's message should wait while the files are opened.
+    pub(super) fn is_worth_waiting_for(&self, now: Now) -> bool {
+        match &self.cause {
+            Cause::Unloaded(_) | Cause::RolledBack => true,
+            Cause::Failed(failure) => {
+                self.bytes <= SMALL_BYTES && failure.failed_at.after(WAIT_MIN) <= now
+            }
+        }
+    }
+}
+
+impl StreamView<'_> {
+    /// An attempt to open the files of a stream has failed. `misnamed` is the stream that they
+    /// have, if its name is another one.
+    pub(super) fn fail(&mut self, outage: Outage, misnamed: Option<Entry>) {
+        let slot = &mut *self.slot;
+        let (earlier, is_known) = match slot.failure() {
+            Some(before) => (before.attempts, before.outage == outage),
+            None => (0, false),
+        };
+        let State::Loading(mut closed, _) = slot.take_state() else {
+            unreachable!("only a stream that loads can fail");
+        };
+        let failure = Failure::new(
+            outage,
+            earlier,
+            closed.bytes,
+            self.context.responder.time.now,
+        );
+        closed.cause = Cause::Failed(failure);
+        slot.state = State::Failed(closed);
+        if !is_known || misnamed.is_some() {
+            self.announce_failure(misnamed);
+        }
+        if !is_known {
+            self.report_failure();
+        }
+        self.follow_state();
+        self.context.scheduler.busy.add(self.key);
+        self.end_start();
+    }
+
+    pub(super) fn announce_failure(&mut self, misnamed: Option<Entry>) {
+        let slot = &*self.slot;
+        let (closed, failure) = (slot.closed().zip(slot.failure())).expect("it has failed");
+        self.context.send_to_front(ToFront::Status(Box::new(Status {
+            id: slot.id,
+            name: slot.name.clone(),
+            entry: misnamed.unwrap_or_else(|| closed.entry.clone()),
+            outage: Some(failure.outage.text()),
+        })));
+    }
+
+    pub(super) fn report_failure(&mut self) {
+        let slot = &*self.slot;
+        let why = slot.failure().expect("it has failed").outage.text();
+        let what = format!("is offline, and is tried again: {why}");
+        self.context.responder.report(&slot.name, &what);
+    }
+
+    /// Begins the next attempt if it is due, or sets the timer for it.
+    pub(super) fn run_failed(&mut self) {
+        let slot = &mut *self.slot;
+        let retry_at = slot.failure().expect("it has failed").retry_at;
+        if retry_at > self.context.responder.time.now {
+            self.context
+                .scheduler
+                .set_wake(self.key, &mut slot.wake, retry_at);
+        } else if !self.context.scheduler.is_stopping {
+            self.load();
+        }
+    }
+
+    /// Tells the publisher that the stream for its message is offline.
+    #[cold]
+    pub(super) fn refuse_offline_message(&mut self, message: &Publication<'_>) {
+        let slot = &*self.slot;
+        if let Some((closed, failure)) = slot.closed().zip(slot.failure()) {
+            refuse_message(
+                &mut self.context.responder,
+                &closed.entry.config,
+                message,
+                failure.error(),
+            );
+        }
+    }
+}
+
+impl Host {
+    /// The catalog has given an offline stream the name that its files have.
+    pub(super) fn rename(&mut self, id: StreamId, entry: Entry) {
+        let key = self.streams.key_of(id).expect("the front knows the stream");
+        self.view(key).serve(false, false);
+        self.streams.rename(key, &entry.config.name);
+        let slot = &mut self.streams[key];
+        let (State::Failed(closed) | State::Loading(closed, _)) = &mut slot.state else {
+            unreachable!("a stream under a wrong name does not open");
+        };
+
+        let subjects = &entry.config.subjects;
+        self.context.interests.set((key, Role::Messages), subjects);
+        closed.entry = entry;
+        self.view(key).follow_state();
+        self.view(key).load();
+    }
+}
+
+/// Answers a message with an error in the place of its stream.
+pub(super) fn refuse_message(
+    responder: &mut Responder,
+    config: &StreamConfig,
+    message: &Publication<'_>,
+    error: ApiError,
+) {
+    if !config.no_ack {
+        let payload = json::write(&Refusal {
+            error,
+            stream: &config.name,
+            seq: 0,
+        });
+        responder.answer(message.reply, b"", &payload);
+    }
+}

@@ -1,0 +1,105 @@
+//! Answers that need the figures of several hosts: lists of streams, and the information about an
+//! account. Other requests go on meanwhile. *Control path.*
+
+use super::Front;
+use crate::api::{ApiCounts, Call, Page};
+use crate::config::API_LEVEL;
+use crate::host::messages::{Figures, Forwarded, ToHost};
+use crate::ids::StreamId;
+use std::collections::BTreeMap;
+use trunkline_base::ids::ShardId;
+
+/// A request that waits for figures.
+#[derive(Debug)]
+pub(super) struct Gathering {
+    request: Forwarded,
+    /// `None`: the request is about the account.
+    page: Option<Page>,
+    /// Hosts that have not answered.
+    awaited: usize,
+    sum: Figures,
+}
+
+impl Front {
+    pub(super) fn gather_list(&mut self, request: Forwarded, page: Page, names: &[String]) {
+        let mut hosts: BTreeMap<ShardId, Vec<StreamId>> = BTreeMap::new();
+        for placed in names.iter().map(|name| self.placed(name)) {
+            hosts.entry(placed.host).or_default().push(placed.id);
+        }
+        self.gather(request, Some(page), hosts);
+    }
+
+    pub(super) fn gather_account_info(&mut self, request: Forwarded) {
+        let hosts = self.placement.hosts().map(|host| (host, Vec::new()));
+        self.gather(request, None, hosts.collect());
+    }
+
+    fn gather(
+        &mut self,
+        request: Forwarded,
+        page: Option<Page>,
+        hosts: BTreeMap<ShardId, Vec<StreamId>>,
+    ) {
+        let gathering = Gathering {
+            request,
+            page,
+            awaited: hosts.len(),
+            sum: Figures {
+                requests: ApiCounts {
+                    level: API_LEVEL,
+                    ..self.responder.requests
+                },
+                ..Figures::default()
+            },
+        };
+        if hosts.is_empty() {
+            return self.finish(gathering);
+        }
+        self.last_gathering += 1;
+        let number = self.last_gathering;
+        self.gatherings.insert(number, gathering);
+        for (host, streams) in hosts {
+            let letter = ToHost::Survey { number, streams };
+            self.letters.push_back((host, letter));
+        }
+    }
+
+    pub(super) fn note_figures(&mut self, number: u64, figures: Figures) {
+        let gathering = self.gatherings.remove(&number);
+        let mut gathering = gathering.expect("a host answers each survey once");
+        let sum = &mut gathering.sum;
+        sum.streams.extend(figures.streams);
+        sum.used.memory += figures.used.memory;
+        sum.used.storage += figures.used.storage;
+        sum.used.consumers += figures.used.consumers;
+        sum.requests.total += figures.requests.total;
+        sum.requests.errors += figures.requests.errors;
+        gathering.awaited -= 1;
+        match gathering.awaited {
+            0 => self.finish(gathering),
+            _ => _ = self.gatherings.insert(number, gathering),
+        }
+    }
+
+    fn finish(&mut self, gathering: Gathering) {
+        let Gathering {
+            request,
+            page,
+            mut sum,
+            ..
+        } = gathering;
+        let subject = request.message.get().subject;
+        let subject = self.responder.without_domain(subject.as_bytes());
+        let call = Call::of(&subject).expect("the front keeps only requests that it knows");
+        let (catalog, server) = (&self.catalog, &self.responder.server);
+        let payload = match page {
+            Some(page) => {
+                let streams = &mut sum.streams;
+                streams.sort_unstable_by(|one, other| one.config.name.cmp(&other.config.name));
+                catalog.list(&call, page, sum.streams)
+            }
+            None => catalog.account_info(&call, server, &sum.used, &sum.requests),
+        };
+        self.answer(&request, &payload);
+    }
+}

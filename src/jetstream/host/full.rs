@@ -1,0 +1,182 @@
+//! Logs and counts what an account's streams refuse because a limit is reached. *Control path.*
+
+use super::context::HostContext;
+use super::failed::refuse_message;
+use super::interests::Role;
+use super::view::StreamView;
+use crate::capacity::Shortage;
+use crate::config::Storage;
+use crate::errors::STREAM_TOO_MANY_REQUESTS;
+use crate::host::stream_host::Host;
+use crate::interest::InterestId;
+use crate::stream::service::{Service, Traffic};
+use crate::stream::{Publication, StreamSubscription};
+
+/// A limit of an account or of the server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Limit {
+    AccountMemory,
+    AccountFiles,
+    ServerMemory,
+    ServerFiles,
+    Index,
+    Assets,
+    /// What may wait for a stream: for its disk, or while it loads.
+    Backlog,
+}
+
+/// The refusals of an account, in the order of [`Limit::ALL`].
+#[derive(Debug, Default)]
+pub(super) struct Refusals {
+    pub(super) counts: [u64; Limit::ALL.len()],
+    /// Lines for the log, each once.
+    pub(super) warnings: Vec<String>,
+}
+
+impl Limit {
+    pub const ALL: [Limit; 7] = [
+        Limit::AccountMemory,
+        Limit::AccountFiles,
+        Limit::ServerMemory,
+        Limit::ServerFiles,
+        Limit::Index,
+        Limit::Assets,
+        Limit::Backlog,
+    ];
+
+    /// Its key in the configuration file, if it has one.
+    pub fn name(self) -> &'static str {
+        match self {
+            Limit::AccountMemory => "max_memory",
+            Limit::AccountFiles => "max_file",
+            Limit::ServerMemory => "max_memory_store",
+            Limit::ServerFiles => "max_file_store",
+            Limit::Index => "max_index",
+            Limit::Assets => "max_asset_memory",
+            Limit::Backlog => "backlog",
+        }
+    }
+
+    /// A line for the log about a refusal in an account. It begins as nats-server's.
+    fn line(self, account: &str) -> String {
+        let (whose, what) = match self {
+            Limit::AccountMemory | Limit::AccountFiles => ("account", "messages"),
+            Limit::Assets => ("server", "streams and consumers"),
+            _ => ("server", "messages"),
+        };
+        format!(
+            "JetStream resource limits exceeded for {whose}: {} is reached, so {what} of account \
+             {account:?} are refused",
+            self.name()
+        )
+    }
+}
+
+impl Refusals {
+    fn note(&mut self, limit: Limit, count: u64, line: String) {
+        self.counts[limit as usize] += count;
+        if !self.warnings.contains(&line) {
+            self.warnings.push(line);
+        }
+    }
+}
+
+/// The answer to a pull or a direct get for which there is no room.
+const TOO_MANY_REQUESTS: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
+
+impl HostContext {
+    /// Notes `count` refusals of a stream with this storage.
+    #[cold]
+    pub(super) fn note_shortage(&mut self, shortage: Shortage, storage: Storage, count: u64) {
+        let limit = match (shortage, storage) {
+            (Shortage::Assets, _) => Limit::Assets,
+            (Shortage::Account, Storage::Memory) => Limit::AccountMemory,
+            (Shortage::Account, Storage::File) => Limit::AccountFiles,
+            (Shortage::Server, _) if self.usage.index.allowance() == 0 => Limit::Index,
+            (Shortage::Server, Storage::Memory) => Limit::ServerMemory,
+            (Shortage::Server, Storage::File) => Limit::ServerFiles,
+        };
+        let line = limit.line(&self.responder.account);
+        self.refusals.note(limit, count, line);
+    }
+}
+
+impl StreamView<'_> {
+    /// Notes `count` refusals of a stream for which too much waits.
+    #[cold]
+    pub(super) fn note_backlog_refusals(&mut self, count: u64) {
+        let (stream, account) = (&self.slot.name, &self.context.responder.account);
+        let line = format!(
+            "JetStream stream {stream:?} of account {account:?} refuses messages: its backlog is \
+             full"
+        );
+        self.context.refusals.note(Limit::Backlog, count, line);
+    }
+}
+
+impl Host {
+    /// Refuses a message for which there is no room.
+    #[cold]
+    pub(super) fn refuse_busy(&mut self, id: InterestId, message: &Publication<'_>) {
+        // Frames are sent again. The clients of requests wait in vain.
+        let Some((key, role)) = self
+            .context
+            .interests
+            .get(id)
+            .filter(|(_, role)| !role.is_of_cluster())
+        else {
+            return;
+        };
+        if matches!(
+            role,
+            Role::Requested(StreamSubscription::Feed(_) | StreamSubscription::FeedAnswers(_))
+        ) {
+            // The feed notices the gap, and asks again.
+            return;
+        }
+        self.view(key).note_backlog_refusals(1);
+        if let Role::Requested(StreamSubscription::Service(it)) = role
+            && !it.traffic.is_refused_with_status()
+        {
+            return;
+        }
+        match self.streams[key].config() {
+            Some(config) if role == Role::Messages => {
+                let error = STREAM_TOO_MANY_REQUESTS;
+                refuse_message(&mut self.context.responder, config, message, error);
+            }
+            _ if matches!(
+                role,
+                Role::Acks | Role::FlowControl | Role::NewerAcks | Role::NewerFlowControl
+            ) =>
+            {
+                // Any other answer would confirm the ack.
+                self.view(key).no_responders(message);
+            }
+            _ => self
+                .context
+                .responder
+                .answer(message.reply, TOO_MANY_REQUESTS, b""),
+        }
+    }
+
+    /// The bytes that wait for the stream of a subscription to its subjects.
+    pub(super) fn waiting_bytes(&self, id: InterestId) -> u64 {
+        let key = match self.context.interests.get(id) {
+            Some((key, Role::Messages)) => key,
+            Some((key, Role::Requested(StreamSubscription::Service(it))))
+                if it.traffic == Traffic::Publishes =>
+            {
+                let service = self.streams[key].held().and_then(|it| it.stream.service());
+                return service.map_or(0, Service::waiting_bytes);
+            }
+            _ => return 0,
+        };
+        let slot = &self.streams[key];
+        // The publishers of a log with a fault get errors, and need not wait for them.
+        let held = slot
+            .held()
+            .filter(|held| held.stream.log().fault().is_none());
+        slot.backlog.bytes() as u64 + held.map_or(0, |held| held.stream.waiting_bytes())
+    }
+}

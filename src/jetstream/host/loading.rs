@@ -1,0 +1,236 @@
+//! Opens the files of streams after a start: at once for those that have something to do, and for
+//! the others when a client asks. Streams load side by side. *Control path.*
+
+use super::context::HostContext;
+use super::slot::{Cause, Closed, State};
+use super::survey::Survey;
+use super::view::StreamView;
+use crate::catalog::Entry;
+use crate::host::messages::{Status, ToFront};
+use crate::host::open_stream::Held;
+use crate::host::stream_host::Host;
+use crate::ids::{LogId, StreamId};
+use crate::restored::Outage;
+use crate::stream::Stream;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use trunkline_base::budget::price;
+use trunkline_log::{Log, Opened, Opening, Report, SavedState, Step};
+
+/// The streams that load because the server starts.
+#[derive(Debug, Default)]
+pub(super) struct Start {
+    /// Those that wait for their turn.
+    pub(super) waiting: VecDeque<StreamId>,
+    /// Those that have begun, and are not open yet.
+    pub(super) loading: usize,
+    /// Lists that wait for these streams.
+    pub(super) surveys: Vec<Survey>,
+}
+
+/// Streams of one host that load at once for the start. Clients' requests do not wait for a turn.
+const LOADS_MAX: usize = 8;
+
+impl StreamView<'_> {
+    /// Whether a message for a stream that is not open waits in its backlog. If so, the stream
+    /// loads. Otherwise the stream is offline.
+    #[cold]
+    pub(super) fn must_wait(&mut self) -> bool {
+        let (slot, now) = (&*self.slot, self.context.responder.time.now);
+        if !slot.backlog.is_empty() {
+            return true;
+        }
+        let Some(closed) = slot.closed() else {
+            return slot.config().is_some();
+        };
+        if !closed.is_worth_waiting_for(now) {
+            return false;
+        }
+        self.load();
+        !self.slot.is_settled()
+    }
+
+    /// Begins to open the files of a stream, unless that has begun.
+    pub(super) fn load(&mut self) {
+        let slot = &mut *self.slot;
+        slot.state = match slot.take_state() {
+            State::Unloaded(closed) | State::Failed(closed) if slot.opening_orders == 0 => {
+                let (directory, seed) =
+                    (Arc::clone(&closed.directory), self.context.rng.next_u64());
+                let opening = match &closed.cause {
+                    Cause::Unloaded(unloaded) => {
+                        slot.is_starting = unloaded.loads_at_once();
+                        self.context.start.loading += usize::from(slot.is_starting);
+                        unloaded.opening(directory, seed)
+                    }
+                    Cause::Failed(_) | Cause::RolledBack => Opening::listing(directory, seed),
+                };
+                self.context.scheduler.busy.add(self.key);
+                State::Loading(closed, Box::new(opening))
+            }
+            other => other,
+        };
+    }
+
+    /// A stream is open, has failed or is deleted: the start does not wait for it any more.
+    pub(super) fn end_start(&mut self) {
+        let was_starting = std::mem::take(&mut self.slot.is_starting);
+        self.context.start.loading -= usize::from(was_starting);
+    }
+
+    /// Does one step of reading the files of a stream.
+    pub(super) fn run_loading(&mut self) {
+        let slot = &mut *self.slot;
+        let State::Loading(_, opening) = &mut slot.state else {
+            unreachable!("the stream loads");
+        };
+        let step = opening.step();
+        if matches!(step, Step::More | Step::Waiting) {
+            let mut orders = Vec::new();
+            opening.take_orders(&mut orders);
+            slot.opening_orders += orders.len();
+            let orders = orders
+                .into_iter()
+                .map(|order| (LogId::Stream(slot.id), order));
+            self.context.scheduler.orders.extend(orders);
+        }
+        match step {
+            Step::Waiting => {}
+            Step::More => {
+                self.context.responder.meter.count(price::SLICE);
+                self.context.scheduler.busy.add(self.key);
+            }
+            Step::Failed(_) => self.fail(Outage::Unreadable, None),
+            Step::Done(opened) => self.finish_loading(*opened),
+        }
+    }
+
+    /// Puts the stream that the files have in the place of what was known without them.
+    fn finish_loading(&mut self, opened: Opened) {
+        let orders = self.slot.opening_orders;
+        assert_eq!(orders, 0, "an opening is done while its file work is out");
+        let Opened {
+            log,
+            states,
+            report,
+            ..
+        } = opened;
+        let Some(stream) = self.context.restore_stream(log, &states) else {
+            return self.fail(Outage::LostConfig, None);
+        };
+        let name = stream.config().name.clone();
+        if name != self.slot.name {
+            return self.fail(Outage::NameTaken, Some(entry_of(&stream)));
+        }
+        for lost in &report.lost {
+            let (first, last) = (lost.start(), lost.end());
+            let what = format!("has lost messages {first} to {last}");
+            self.context.responder.report(&name, &what);
+        }
+        for file in &report.missing {
+            let what = format!("misses its file {}", file.name());
+            self.context.responder.report(&name, &what);
+        }
+        // A replica is repaired from the others.
+        if report != Report::default() && !stream.log().is_replicated() {
+            let what = "has damaged files: stop the server and check them";
+            self.context.responder.report(&name, what);
+        }
+        self.subscribe_alone(&stream.config().subjects);
+        let slot = &mut *self.slot;
+        let counted = slot.closed().map_or(0, |closed: &Closed| closed.bytes);
+        self.context.usage.storage_changes(counted, 0);
+        slot.state = State::Recovering(Box::new(Held::new(stream)));
+        self.touch();
+    }
+
+    /// A stream has read again what it must know before it takes messages.
+    pub(super) fn finish_recovering(&mut self) {
+        let slot = &mut *self.slot;
+        let State::Recovering(held) = slot.take_state() else {
+            unreachable!("the stream recovers");
+        };
+        slot.state = State::Open(held);
+        self.context.scheduler.busy.add(self.key);
+        self.end_start();
+    }
+
+    /// Tells the front what the files of a stream say, once it is open. This waits until its
+    /// backlog is empty or has a request for the catalog, so that no update overtakes the backlog.
+    pub(super) fn announce_open(&mut self) {
+        let slot = &mut *self.slot;
+        if let State::Open(held) = &slot.state
+            && !std::mem::replace(&mut slot.is_announced, true)
+        {
+            self.context.send_to_front(ToFront::Status(Box::new(Status {
+                id: slot.id,
+                name: slot.name.clone(),
+                entry: entry_of(&held.stream),
+                outage: None,
+            })));
+        }
+    }
+}
+
+impl HostContext {
+    #[inline]
+    pub(super) fn can_load_for_start(&self) -> bool {
+        !self.start.waiting.is_empty()
+            && self.start.loading < LOADS_MAX
+            && !self.scheduler.is_stopping
+    }
+
+    /// Whether streams still load for the start.
+    pub(super) fn is_restoring(&self) -> bool {
+        self.start.loading > 0 || !self.start.waiting.is_empty()
+    }
+
+    /// The stream that a log remembers. `None` if its configuration cannot be read.
+    pub(super) fn restore_stream(
+        &mut self,
+        mut log: Log,
+        states: &BTreeMap<Box<[u8]>, SavedState>,
+    ) -> Option<Stream> {
+        let (server, time) = (Arc::clone(&self.responder.server), self.responder.time);
+        let seed = self.rng.next_u64();
+        server.capacity.tune(&mut log);
+        let mut stream = Stream::restored(Arc::clone(&server), log, states, seed, time)?;
+        stream.set_limits(self.limits, server);
+        stream.attach_service(self.services);
+        let name = &stream.config().name;
+        for (consumer, what) in stream.damaged_consumers() {
+            let account = &self.responder.account;
+            let text =
+                format!("Consumer {consumer:?} of stream {name:?} of account {account:?} {what}");
+            self.responder.troubles.push(text);
+        }
+        if let Some(what) = stream.open_damage() {
+            self.responder.report(name, &what);
+            self.damaged.insert(name.clone());
+        }
+        Some(stream)
+    }
+}
+
+impl Host {
+    /// Lets one more of the streams load that do not wait for a client.
+    #[inline]
+    pub(super) fn load_for_start(&mut self) {
+        if self.context.can_load_for_start()
+            && let Some(id) = self.context.start.waiting.pop_front()
+        {
+            let is_unloaded = |key: &u32| matches!(self.streams[*key].state, State::Unloaded(_));
+            match self.streams.key_of(id).filter(is_unloaded) {
+                Some(key) => self.view(key).load(),
+                None => self.answer_surveys(),
+            }
+        }
+    }
+}
+
+fn entry_of(stream: &Stream) -> Entry {
+    Entry {
+        config: stream.config().clone(),
+        created: stream.created(),
+    }
+}

@@ -1,0 +1,376 @@
+//! Moves an open stream to the host on another shard. *Per move, not per message.*
+//!
+//! 1. The old host gives out no more file work for the stream. When none is out, it asks the front.
+//! 2. The front treats the move as a change: it holds back requests until the move is confirmed.
+//! 3. The new host subscribes for the stream, and keeps what comes in a backlog.
+//! 4. Shard by shard, the stream's traffic switches from the old host to the new one ([`Gate`]).
+//!    The stream works on meanwhile.
+//! 5. When the old host has read all that is for it, the stream itself goes in a letter, with its
+//!    consumers, its cache and its unsent answers. The new host confirms the move.
+//!
+//! Invariants
+//! - The stream gets each message once, and those of one publisher in order.
+//! - The result of file work comes to the host that has the stream.
+//! - The front waits for no disk. Until it is asked, the old host can give the move up.
+//! - Only a host that subscribes alone says "no responders": the shard drops that answer if another
+//!   subscription gets the request too. So those of the old host go with the stream.
+//! - The bytes of the stream count for the limits all the time.
+
+use super::backlog::QueuedMessage;
+use super::context::HostContext;
+use super::interests::Role;
+use super::slot::{State, StreamSlot};
+use super::table::StreamTable;
+use super::view::StreamView;
+use crate::capacity::AccountCapacity;
+use crate::config::StreamConfig;
+use crate::host::messages::{ToFront, ToHost};
+use crate::host::open_stream::Held;
+use crate::host::stream_host::Host;
+use crate::ids::StreamId;
+use crate::interest::InterestId;
+use crate::stream::Publication;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::ShardId;
+
+/// Decides which of two hosts gets a message for a moving stream, by the shard that it comes from.
+/// The shard keeps the gate, and says when all shards have switched ([`Letter::switched`]).
+///
+/// [`Letter::switched`]: super::Letter::switched
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Gate {
+    /// These subscriptions get the messages of each shard until it switches.
+    Leaving {
+        stream: StreamId,
+        interests: Vec<InterestId>,
+    },
+    /// These get the messages of each shard from when it switches. All shards must now do that.
+    Arriving {
+        stream: StreamId,
+        interests: Vec<InterestId>,
+        from: ShardId,
+    },
+    /// The stream has left and its subscriptions have ended, or it stays after all.
+    Remove { stream: StreamId },
+}
+
+/// A message between the old and the new host of a moving stream.
+#[derive(Debug)]
+pub(super) enum MoveStep {
+    /// For the new host, from the old one.
+    Expect(ShardId, Box<StreamConfig>, Arc<AccountCapacity>),
+    /// For the old host: the new shard takes no stream now.
+    Declined,
+    /// For both: the gate has switched for all shards.
+    Switched,
+    /// For the new host, with the requests that have found no responder during the move.
+    Arrive(Box<Held>, Vec<QueuedMessage>),
+}
+
+/// The moves of a host.
+#[derive(Debug, Default)]
+pub(super) struct Moves {
+    leaving: BTreeMap<u32, Leaving>,
+    /// How many of the stream and the switch of its gate a move still waits for.
+    arriving: BTreeMap<u32, u8>,
+    pub(super) gates: VecDeque<Gate>,
+    /// For other hosts.
+    pub(super) letters: VecDeque<(ShardId, ToHost)>,
+    /// Streams that have come, and that have left, since the start.
+    pub(super) came: u64,
+    pub(super) left: u64,
+}
+
+#[derive(Debug)]
+struct Leaving {
+    to: ShardId,
+    has_asked: bool,
+    /// When the stream stays after all. Never, once the front has agreed.
+    until: Now,
+}
+
+/// How long the writes of a stream wait for its disk and for the front, before it stays.
+const WAIT_MAX: Duration = Duration::from_millis(100);
+
+/// Streams of one host that wait for their move. The front lets one move at a time.
+const LEAVING_MAX: usize = 16;
+
+/// So many requests without a responder go with a stream. The clients of further ones time out.
+const UNANSWERED_MAX: usize = 4096;
+
+impl Moves {
+    /// Whether a stream is between this host and another one, or about to leave.
+    pub(super) fn are_under_way(&self) -> bool {
+        !self.leaving.is_empty() || !self.arriving.is_empty()
+    }
+
+    /// When [`Moves::run`] has something to do.
+    #[inline]
+    pub(super) fn next_time(&self) -> Now {
+        let times = self.leaving.values().map(|leaving| leaving.until);
+        times.min().unwrap_or(Now::NEVER)
+    }
+}
+
+impl Moves {
+    /// Begins to move a stream to another shard. Returns whether it can.
+    pub(super) fn begin(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        id: StreamId,
+        to: ShardId,
+    ) -> bool {
+        let Some(key) = streams.key_of(id) else {
+            return false;
+        };
+        let is_moving = streams[key].is_leaving || self.arriving.contains_key(&key);
+        if is_moving || self.leaving.len() >= LEAVING_MAX || !can_leave(&streams[key], context) {
+            return false;
+        }
+        let leaving = Leaving {
+            to,
+            has_asked: false,
+            until: context.responder.time.now.after(WAIT_MAX),
+        };
+        self.leaving.insert(key, leaving);
+        let slot = &mut streams[key];
+        slot.is_leaving = true;
+        slot.held_mut().expect("it is open").forget_flush();
+        self.ask_front(streams, context, key);
+        true
+    }
+
+    /// Asks the front for a move, as soon as no file work of the stream is out.
+    #[cold]
+    pub(super) fn ask_front(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        key: u32,
+    ) {
+        let slot = &streams[key];
+        let leaving = self.leaving.get_mut(&key).expect("it is leaving");
+        if slot.orders_out == 0 && !std::mem::replace(&mut leaving.has_asked, true) {
+            let letter = ToFront::WantsMove(slot.id, slot.name.clone(), leaving.to);
+            context.send_to_front(letter);
+        }
+    }
+
+    /// Gives up the moves that have waited too long for the disk or the front.
+    #[inline]
+    pub(super) fn run(&mut self, streams: &mut StreamTable, context: &mut HostContext, now: Now) {
+        let is_due = |(key, leaving): (&u32, &Leaving)| {
+            (leaving.until <= now && leaving.until < Now::NEVER).then_some(*key)
+        };
+        while let Some(key) = self.leaving.iter().find_map(is_due) {
+            self.stay(streams, context, key);
+        }
+    }
+
+    /// Gives up a move, if there is one. The file work of the stream goes on.
+    pub(super) fn stay(&mut self, streams: &mut StreamTable, context: &mut HostContext, key: u32) {
+        if self.leaving.remove(&key).is_some() {
+            streams[key].is_leaving = false;
+            context.scheduler.changed.add(key);
+            context.answer_unanswered(&streams[key].unanswered.take().unwrap_or_default());
+        }
+    }
+
+    /// The front agrees to a move. Returns `false` if the stream cannot leave any more.
+    pub(super) fn leave(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        id: StreamId,
+        to: ShardId,
+        here: ShardId,
+    ) -> bool {
+        let Some(key) = streams.key_of(id) else {
+            return false;
+        };
+        let is_ready = can_leave(&streams[key], context) && streams[key].orders_out == 0;
+        let leaving = self.leaving.get_mut(&key);
+        let Some(leaving) = leaving.filter(|leaving| is_ready && leaving.to == to) else {
+            self.stay(streams, context, key);
+            return false;
+        };
+        (leaving.has_asked, leaving.until) = (true, Now::NEVER);
+        streams[key].unanswered.get_or_insert_default();
+        let held = streams[key].held().expect("it is open");
+        let config = Box::new(held.stream.config().clone());
+        // A request that is under way may create a consumer, whose pulls must pass the gates too.
+        streams.view(key, context).serve(true, config.allow_direct);
+        self.gates.push_back(Gate::Leaving {
+            stream: id,
+            interests: context.interests.of_stream(key),
+        });
+        let step = MoveStep::Expect(here, config, Arc::clone(&context.usage.account));
+        self.letters.push_back((to, ToHost::Move(id, step)));
+        true
+    }
+
+    pub(super) fn handle_step(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        id: StreamId,
+        step: MoveStep,
+    ) {
+        let known = streams.key_of(id);
+        let key = || known.expect("no stream is deleted while it moves");
+        match step {
+            MoveStep::Expect(from, config, capacity) => {
+                context.usage.join(&context.limits, &capacity);
+                self.expect(streams, context, id, from, config);
+            }
+            MoveStep::Declined => {
+                self.stay(streams, context, key());
+                self.gates.push_back(Gate::Remove { stream: id });
+                context.send_to_front(ToFront::Changed { is_made: false });
+            }
+            MoveStep::Switched if streams[key()].is_leaving => self.depart(streams, context, key()),
+            MoveStep::Switched => self.note_arrival(context, key()),
+            MoveStep::Arrive(held, unanswered) => {
+                self.arrive(streams, context, key(), held);
+                context.answer_unanswered(&unanswered);
+            }
+        }
+    }
+
+    pub(super) fn expect(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        id: StreamId,
+        from: ShardId,
+        config: Box<StreamConfig>,
+    ) {
+        let (name, subjects) = (config.name.clone(), config.subjects.clone());
+        let mut slot = StreamSlot::new(id, name, State::Arriving(config));
+        slot.is_announced = true;
+        let key = streams.insert(context, slot, &subjects);
+        self.arriving.insert(key, 2);
+        self.gates.push_back(Gate::Arriving {
+            stream: id,
+            interests: context.interests.of_stream(key),
+            from,
+        });
+    }
+
+    fn depart(&mut self, streams: &mut StreamTable, context: &mut HostContext, key: u32) {
+        if context.scheduler.is_stopping {
+            // The stop writes its files from here.
+            return;
+        }
+        let leaving = self.leaving.remove(&key).expect("it is leaving");
+        let slot = &mut streams[key];
+        let (id, is_idle) = (slot.id, slot.orders_out == 0 && slot.backlog.is_empty());
+        assert!(is_idle, "a stream leaves its file work or backlog behind");
+        let State::Open(mut held) = slot.take_state() else {
+            unreachable!("only an open stream moves");
+        };
+        let unanswered = slot.unanswered.take().unwrap_or_default();
+        let name = slot.name.clone();
+        streams.free_name(&name);
+        context.usage.hand_over(key, &mut held);
+        context.interests.set((key, Role::Messages), &[]);
+        streams.view(key, context).follow_state();
+        streams.remove(context, key);
+        self.left += 1;
+        self.gates.push_back(Gate::Remove { stream: id });
+        let letter = ToHost::Move(id, MoveStep::Arrive(held, unanswered));
+        self.letters.push_back((leaving.to, letter));
+    }
+
+    fn arrive(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        key: u32,
+        mut held: Box<Held>,
+    ) {
+        context.usage.take_over(&held);
+        let server = Arc::clone(&context.responder.server);
+        held.stream.set_limits(context.limits, server);
+        // It has missed the news of subscriptions on its way.
+        held.stream.dispatcher().look_for_receivers();
+        if context.scheduler.is_closing {
+            held.stream.dispatcher().shut_down();
+        }
+        let before = std::mem::replace(&mut streams[key].state, State::Open(held));
+        assert!(matches!(before, State::Arriving(_)), "it comes once");
+        self.came += 1;
+        streams.view(key, context).touch();
+        if context.scheduler.is_stopping {
+            streams.view(key, context).stop();
+        }
+        self.note_arrival(context, key);
+    }
+
+    fn note_arrival(&mut self, context: &mut HostContext, key: u32) {
+        let awaited = self.arriving.get_mut(&key).expect("it is expected");
+        *awaited -= 1;
+        if *awaited == 0 {
+            self.arriving.remove(&key);
+            context.send_to_front(ToFront::Changed { is_made: true });
+        }
+    }
+}
+
+/// Whether nothing at this host waits for the stream, and no user has to hear of it from here.
+fn can_leave(slot: &StreamSlot, context: &HostContext) -> bool {
+    // The subscriptions of feeds and transfers change too often to pass a gate.
+    let is_sound = |held: &Held| {
+        !held.stream.log().wants_retry()
+            && !held.stream.config().has_origins()
+            && !held.stream.has_transfers()
+            && held.stream.service().is_none()
+            && !held.stream.has_letter_inbox()
+    };
+    (slot.is_open() && slot.is_announced && slot.held().is_some_and(is_sound))
+        && !context.damaged.contains(&slot.name)
+        && context.start.surveys.is_empty()
+        && context.responder.audits.are_answered()
+        && !context.scheduler.is_closing
+}
+
+impl StreamView<'_> {
+    /// Answers as if nothing had subscribed to a request for this stream.
+    #[cold]
+    pub(super) fn no_responders(&mut self, request: &Publication<'_>) {
+        match &mut self.slot.unanswered {
+            Some(unanswered) if !request.reply.is_empty() => {
+                if unanswered.len() < UNANSWERED_MAX {
+                    unanswered.push(QueuedMessage::new(&Publication {
+                        headers: b"",
+                        payload: b"",
+                        ..*request
+                    }));
+                }
+            }
+            _ => self.context.responder.no_responders(request),
+        }
+    }
+}
+
+impl HostContext {
+    fn answer_unanswered(&mut self, requests: &[QueuedMessage]) {
+        for request in requests {
+            self.responder.no_responders(&request.get());
+        }
+    }
+}
+
+impl Host {
+    /// Reports the streams that have worked since the last call, each with its steps.
+    pub(super) fn take_work(&mut self, mut report: impl FnMut(StreamId, u64)) {
+        while let Some(key) = self.context.scheduler.active.take() {
+            let slot = &mut self.streams[key];
+            report(slot.id, std::mem::take(&mut slot.steps));
+        }
+    }
+}

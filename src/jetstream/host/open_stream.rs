@@ -1,0 +1,173 @@
+//! An open stream in its host: when it works, when its log is written, and what it uses. *Hot
+//! path.*
+
+use crate::consumer::{Interest, Moment};
+use crate::host::usage::Counted;
+use crate::stream::{Quota, Rest, Role, Stream};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_log::{FileError, FileOp};
+
+/// A stream and what the host knows of it.
+#[derive(Debug)]
+pub(super) struct Held {
+    pub(super) stream: Stream,
+    /// When changes that no client waits for are written.
+    flush_at: Now,
+    /// When the log tries again what has failed.
+    retry_at: Now,
+    /// When the replies that the disk holds up are looked at, and what is wrong with it.
+    review: Option<(Now, FileError)>,
+    /// Since when changes of many messages keep the log from beginning a wave.
+    held_back_since: Now,
+    pub(super) counted: Counted,
+    /// The bytes that the host has counted for its cache.
+    pub(super) cached: u64,
+}
+
+/// Changes that no client waits for are written after this time: progress of consumers, above all.
+const FLUSH_AFTER: Duration = Duration::from_millis(100);
+
+const REPLICA_FLUSH_AFTER: Duration = Duration::from_millis(500);
+/// When waves were held back for so long, consumers wait too. Otherwise their acks could begin such
+/// changes without a pause, and no publisher would get an answer.
+const HELD_BACK_MAX: Duration = Duration::from_millis(250);
+
+/// How long a log rests after a fault.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// While reads fail, work that is due and needs one looks again after this time.
+const LOOK_AFTER: Duration = Duration::from_millis(20);
+
+impl Held {
+    pub(super) fn new(stream: Stream) -> Held {
+        Held {
+            stream,
+            flush_at: Now::NEVER,
+            retry_at: Now::NEVER,
+            review: None,
+            held_back_since: Now::NEVER,
+            counted: Counted::default(),
+            cached: 0,
+        }
+    }
+
+    /// Does one slice of work. Returns whether there is more that can be done now.
+    pub(super) fn run(&mut self, room: &Quota, time: Moment, clients: &mut dyn Interest) -> bool {
+        if let Some((_, obstacle)) = self.review.take_if(|(at, _)| *at <= time.now) {
+            self.stream.review_replies(obstacle);
+        }
+        if self.retry_at <= time.now {
+            self.retry_at = Now::NEVER;
+            self.stream.log_mut().retry();
+        }
+        self.stream.fit_segments(room);
+        let has_renewed = self.stream.renew_outdated_state();
+        let has_more = self.stream.run(room, time) == Rest::More;
+        self.held_back_since = match self.stream.is_amid_change() {
+            true => self.held_back_since.min(time.now),
+            false => Now::NEVER,
+        };
+        if self.held_back_since.after(HELD_BACK_MAX) <= time.now {
+            return has_renewed || has_more || self.stream.can_go_on_with_change();
+        }
+        let consumers_have_more =
+            self.stream.dispatcher().run_consumers(time, clients) == Rest::More;
+        has_renewed || has_more || consumers_have_more || self.stream.can_go_on_with_change()
+    }
+
+    /// What an operator should know about damage that reads have found.
+    pub(super) fn next_trouble(&mut self) -> Option<String> {
+        let (first, last) = self
+            .stream
+            .log_mut()
+            .upkeep()
+            .take_new_damage()?
+            .into_inner();
+        let name = &self.stream.config().name;
+        Some(format!(
+            "Stream {name:?} has damaged messages, the first at {first} and the last at {last}"
+        ))
+    }
+
+    /// When the stream has something to do, if no event comes first.
+    pub(super) fn next_time(&self, time: Moment) -> Now {
+        let stream = self.stream.next_time().map_or(Now::NEVER, |wall| {
+            let span = Duration::from_nanos(wall.saturating_sub(time.wall));
+            time.now.after(span)
+        });
+        let consumers = match self.stream.role() {
+            Role::Leading => self.stream.consumers().next_time(),
+            Role::Leaving | Role::Following => Now::NEVER,
+        };
+        let log = self.flush_at.min(self.retry_at);
+        let earliest = match self.stream.log().files().has_failed_reads() {
+            true => time.now.after(LOOK_AFTER),
+            false => Now::ZERO,
+        };
+        let log = log
+            .min(self.review.map_or(Now::NEVER, |(at, _)| at))
+            .min(self.stream.feeds_next_time())
+            .min(self.stream.transfers_next_time())
+            .min((self.stream.service()).map_or(Now::NEVER, |it| it.next_time(time)));
+        stream.min(consumers).max(earliest).min(log)
+    }
+
+    /// No timer asks for a flush, until [`Held::take_orders`] sets it again.
+    pub(super) fn forget_flush(&mut self) {
+        self.flush_at = Now::NEVER;
+    }
+
+    /// Takes out the orders that are due. Returns when the stream must run again for the rest.
+    /// `now` is [`Now::NEVER`] when the server stops.
+    pub(super) fn take_orders(&mut self, now: Now, orders: &mut Vec<FileOp>) -> Option<Now> {
+        if now == Now::NEVER {
+            self.stream.finish_changes();
+            self.stream.note_positions();
+            self.stream.log_mut().upkeep().mark_end();
+        }
+        self.stream.note_positions();
+        let stream = &self.stream;
+        let frees_full_disk = stream.is_disk_full() && stream.log().files().has_empty_files();
+        // What a replica says waits for its Raft log, not for these files.
+        let (is_awaited, flush_after) = match stream.log().is_replicated() {
+            true => (stream.has_full_wave(), REPLICA_FLUSH_AFTER),
+            false => (stream.awaits_log(), FLUSH_AFTER),
+        };
+        let is_due = is_awaited || self.flush_at <= now || frees_full_disk;
+        let is_amid_change = stream.is_amid_change();
+        let log = self.stream.log_mut();
+        log.hold_back_waves(is_amid_change);
+        let end = log.changed();
+        if is_due && log.written() < end {
+            log.flush();
+        }
+        log.take_orders(orders);
+        if is_due && log.changed() > end {
+            // The removal of a file needs a further wave.
+            log.flush();
+            log.take_orders(orders);
+        }
+        self.stream.take_checkpoint(orders);
+        let log = self.stream.log_mut();
+        let mut later = Now::NEVER;
+        if is_due || log.written() == log.changed() {
+            self.flush_at = Now::NEVER;
+        } else if self.flush_at == Now::NEVER {
+            self.flush_at = now.after(flush_after);
+            later = self.flush_at;
+        }
+        if self.retry_at == Now::NEVER && log.wants_retry() {
+            self.retry_at = now.after(RETRY_AFTER);
+            later = later.min(self.retry_at);
+        }
+        if self.review.is_none()
+            && let Some(obstacle) = self.stream.obstacle_of_replies()
+        {
+            let at = now.after(RETRY_AFTER);
+            self.review = Some((at, obstacle));
+            later = later.min(at);
+        }
+        (later < Now::NEVER).then_some(later)
+    }
+}

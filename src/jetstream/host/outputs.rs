@@ -1,0 +1,120 @@
+//! Everything that an account wants its shard to do, in the order in which it must be done. *Hot
+//! path.*
+//!
+//! Invariant: messages for clients leave last, as only [`Home::poll_outputs`] gives
+//! access to them. So an answer never overtakes the subscriptions that its request has caused.
+
+use super::Home;
+use super::moving::Gate;
+use crate::cluster::ToCoordinator;
+use crate::host::messages::{Content, Letter};
+
+use crate::interest::InterestChange;
+use crate::stream::{OutboundMessage, Outgoing};
+use trunkline_base::ids::ShardId;
+
+/// One thing that the shard does for an account. They come in the order of the variants.
+#[derive(Debug)]
+pub enum Output {
+    /// An error for the log, about files.
+    Trouble(String),
+    /// A warning for the log, about a limit. It comes again while the limit is reached.
+    Warning(String),
+    /// A line for the log that tells of no trouble.
+    Notice(&'static str),
+    Interest(InterestChange),
+    Gate(Gate),
+    /// For the same account on another shard.
+    ToShard(ShardId, Letter),
+    ToCoordinator(ToCoordinator),
+    /// A subject of the system account, and a payload.
+    SystemMessage(String, Vec<u8>),
+    /// A message of a feed, a transfer or a service.
+    Outbound(OutboundMessage),
+}
+
+/// The messages of an account for its clients.
+#[derive(Debug)]
+#[must_use = "clients wait for these messages"]
+pub struct Messages<'a> {
+    account: &'a mut Home,
+}
+
+impl Home {
+    /// Gives all outputs to `take`, and returns the messages that follow them.
+    #[inline]
+    pub fn poll_outputs(&mut self, mut take: impl FnMut(Output)) -> Messages<'_> {
+        let (context, front) = (&mut self.host.context, &mut self.front);
+        while let Some(line) =
+            (context.responder.troubles.pop()).or_else(|| front.as_mut()?.responder.troubles.pop())
+        {
+            take(Output::Trouble(line));
+        }
+        while let Some(line) = context.refusals.warnings.pop() {
+            take(Output::Warning(line));
+        }
+        if let Some(line) = self.founding.as_mut().and_then(|own| own.notice.take()) {
+            take(Output::Notice(line));
+        }
+        while let Some(change) = (context.interests.next_change())
+            .or_else(|| front.as_mut()?.interests.next_change())
+            .or_else(|| self.founding.as_mut()?.interest.take())
+        {
+            take(Output::Interest(change));
+        }
+        self.poll_shard_outputs(&mut take);
+        let context = &mut self.host.context;
+        if let Some(cluster) = &mut context.cluster {
+            while let Some((subject, payload)) = cluster.messages.pop_front() {
+                take(Output::SystemMessage(subject, payload));
+            }
+        }
+        while let Some(message) = context.outbound.pop_front() {
+            take(Output::Outbound(message));
+        }
+        Messages { account: self }
+    }
+
+    /// Gives `take` only the outputs that stay inside the server. This is for an account that has
+    /// lost JetStream, and whose purge must go on.
+    #[inline]
+    pub fn poll_shard_outputs(&mut self, mut take: impl FnMut(Output)) {
+        while let Some(gate) = self.host.moves.gates.pop_front() {
+            take(Output::Gate(gate));
+        }
+        while let Some((to, letter)) = self.letters.pop_front() {
+            take(Output::ToShard(to, letter));
+        }
+        while let Some((to, letter)) = self.host.moves.letters.pop_front() {
+            take(Output::ToShard(to, Letter(Content::ToHost(letter))));
+        }
+        if let Some(cluster) = &mut self.host.context.cluster {
+            while let Some(news) = cluster.news.pop_front() {
+                take(Output::ToCoordinator(ToCoordinator {
+                    account: cluster.account,
+                    shard: self.location.shard,
+                    news,
+                }));
+            }
+        }
+    }
+}
+
+impl Messages<'_> {
+    /// The next message.
+    pub fn poll(&mut self) -> Option<Outgoing<'_>> {
+        let Home { front, host, .. } = self.account;
+        if let Some(front) = front
+            && front.responder.prepare_message()
+        {
+            host.context.scheduler.last_speaker = None;
+            return front.responder.next_message();
+        }
+        host.next_message()
+    }
+
+    /// The last message has reached no client.
+    pub fn undelivered(&mut self) {
+        self.account.host.undelivered();
+    }
+}

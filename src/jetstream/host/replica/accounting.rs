@@ -1,0 +1,161 @@
+//! What the streams of an account hold in a cluster, and what is left of its limits. *Hot path.*
+//!
+//! A host counts the streams that it leads itself. The coordinator tells it of all others. A plain
+//! limit counts each replica, and a tier counts one replica of its own streams.
+
+use super::{ClusterContext, Duty, Replicas};
+use crate::cluster::messages::{BytesByTier, HostEvent, StreamUsage};
+use crate::cluster::storage_index;
+use crate::config::{AccountLimits, Storage, StreamConfig};
+use crate::host::context::HostContext;
+use crate::host::slot::StreamSlot;
+use crate::host::table::StreamTable;
+use crate::ids::StreamId;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+
+#[derive(Debug, Default)]
+pub(super) struct Accounts {
+    pub(super) elsewhere: BytesByTier,
+    led: BytesByTier,
+    /// The streams whose figures the coordinator does not know, and when it is told.
+    untold: BTreeSet<StreamId>,
+    tell_at: Option<Now>,
+}
+
+/// What a stream adds to the tally of its host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Counted {
+    tier: usize,
+    kind: usize,
+    bytes: u64,
+    consumers: usize,
+}
+
+/// The part of a stream in the tally of its host.
+#[derive(Debug, Default)]
+pub(in crate::host) struct CountedUsage {
+    /// `None` unless the stream serves here.
+    part: Option<Counted>,
+    /// The coordinator has been told of it.
+    is_told: bool,
+}
+
+const TELL_AFTER: Duration = Duration::from_millis(100);
+
+impl Accounts {
+    pub(super) fn next_time(&self) -> Now {
+        self.tell_at.unwrap_or(Now::NEVER)
+    }
+}
+
+fn tier_of(config: &StreamConfig) -> usize {
+    usize::try_from(config.num_replicas)
+        .unwrap_or(1)
+        .clamp(1, 5)
+}
+
+impl ClusterContext {
+    /// The bytes that the account's limits leave for one replica of a stream.
+    #[inline]
+    pub(in crate::host) fn room(&self, limits: &AccountLimits, config: &StreamConfig) -> u64 {
+        let max_of = |limits: &AccountLimits| match config.storage {
+            Storage::Memory => limits.max_memory,
+            Storage::File => limits.max_storage,
+        };
+        let max = match limits.is_tier {
+            true => limits
+                .of_replicas(config.num_replicas)
+                .map_or(0, |tier| max_of(&tier)),
+            false => max_of(limits),
+        };
+        let Some(max) = StreamConfig::limit(max) else {
+            return u64::MAX;
+        };
+        let (own, kind, accounts) = (
+            tier_of(config),
+            storage_index(config.storage),
+            &self.accounts,
+        );
+        let used =
+            |tier: usize| accounts.elsewhere[tier][kind].saturating_add(accounts.led[tier][kind]);
+        if limits.is_tier {
+            return max.saturating_sub(used(own));
+        }
+        let all = (1..=5).map(|tier| used(tier).saturating_mul(tier as u64));
+        max.saturating_sub(all.fold(0, u64::saturating_add)) / own as u64
+    }
+}
+
+impl ClusterContext {
+    /// Counts what a stream holds, after it has worked.
+    #[inline]
+    pub(in crate::host) fn recount(&mut self, slot: &mut StreamSlot, now: Now) {
+        let counted = slot.held().filter(|_| slot.is_serving).map(|held| Counted {
+            tier: tier_of(held.stream.config()),
+            kind: storage_index(held.stream.config().storage),
+            bytes: held.stream.log().bytes(),
+            consumers: held.stream.consumers().len(),
+        });
+        let before = std::mem::replace(&mut slot.counted.part, counted);
+        if before == counted {
+            return;
+        }
+        let (id, accounts) = (slot.id, &mut self.accounts);
+        before.inspect(|old| accounts.led[old.tier][old.kind] -= old.bytes);
+        counted.inspect(|new| accounts.led[new.tier][new.kind] += new.bytes);
+        if counted.is_none() {
+            slot.counted.is_told = false;
+            self.news.push_back(HostEvent::Resigned(id.0));
+        } else if before.is_none() {
+            // The coordinator has counted the stream as one of another host. Until it sends a new
+            // tally, these bytes would count twice, and messages within the limit would be refused.
+            if let Some(new) = counted {
+                let others = &mut accounts.elsewhere[new.tier][new.kind];
+                *others = others.saturating_sub(new.bytes);
+            }
+            accounts.untold.insert(id);
+            accounts.tell_at = Some(now);
+        } else if std::mem::take(&mut slot.counted.is_told) {
+            accounts.untold.insert(id);
+            accounts
+                .tell_at
+                .get_or_insert_with(|| now.after(TELL_AFTER));
+        }
+    }
+}
+
+impl Duty {
+    pub(super) fn usage(&self, slot: &StreamSlot) -> StreamUsage {
+        let bytes = slot.held().map_or(0, |held| held.stream.log().bytes());
+        StreamUsage {
+            number: slot.id.0,
+            bytes,
+            consumers: slot.consumers(),
+            lead: (self.assignment.group, self.lead.term),
+        }
+    }
+}
+
+impl Replicas {
+    pub(super) fn tell_figures(&mut self, streams: &mut StreamTable, context: &mut HostContext) {
+        let (now, accounts) = (
+            context.responder.time.now,
+            &mut context.cluster_mut().accounts,
+        );
+        if accounts.tell_at.take_if(|at| *at <= now).is_none() {
+            return;
+        }
+        for id in std::mem::take(&mut accounts.untold) {
+            if let Some(key) = streams.key_of(id).filter(|key| streams[*key].is_serving) {
+                let figures = self[key].usage(&streams[key]);
+                streams[key].counted.is_told = true;
+                context
+                    .cluster_mut()
+                    .news
+                    .push_back(HostEvent::Figures(figures));
+            }
+        }
+    }
+}

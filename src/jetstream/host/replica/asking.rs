@@ -1,0 +1,414 @@
+//! Requests in a cluster: from the front of the client's server to the stream's leader, and at that
+//! leader. *Control path.*
+//!
+//! The leader answers in the client's account, behind the subscriptions that the request has
+//! caused. The request has come over another link, so the leader first waits a moment for the
+//! subscription of its reply subject.
+
+use super::{ClusterContext, Duty, Replicas};
+use crate::advisory::{Action, Advisory};
+use crate::api::{self, Call, Kind, Success};
+use crate::cluster::messages::{self, Base64Bytes, ClientRequest, HostEvent, ToReplica};
+use crate::cluster::{is_for_stream, stepdown, subjects};
+use crate::config::{API_LEVEL, AccountLimits};
+use crate::consumer::{Interest, Status};
+use crate::errors::{
+    ApiError, CLUSTER_NOT_AVAILABLE, CONSUMER_NOT_FOUND, INVALID_JSON, STREAM_TOO_MANY_REQUESTS,
+};
+use crate::host::context::HostContext;
+use crate::host::front::REQUESTS;
+use crate::host::interests::{InterestKind, Role, api_patterns};
+use crate::host::messages::Forwarded;
+use crate::host::requests::REQUEST_BYTES_MAX;
+use crate::host::responder::Responder;
+use crate::host::slot::StreamSlot;
+use crate::host::table::StreamTable;
+use crate::host::view::StreamView;
+use crate::ids::StreamId;
+use crate::interest::InterestId;
+use crate::stream::{Publication, refusal};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+
+/// Requests that wait at their leader: for a reply subject, or for a revision of the catalog.
+#[derive(Debug, Default)]
+pub(super) struct Pending {
+    /// Each with the time at which it came.
+    waiting: VecDeque<(StreamId, Box<ClientRequest>, Now)>,
+    bytes: usize,
+    look_at: Option<Now>,
+}
+
+/// A view of a host for the requests that pass it on their way to a leader or a coordinator.
+#[derive(Debug)]
+pub(in crate::host) struct Relay<'a> {
+    responder: &'a mut Responder,
+    cluster: &'a mut ClusterContext,
+}
+
+/// The key of the front's subscriptions, which belong to no stream.
+const FRONT: u32 = u32::MAX;
+const LOOK_EVERY: Duration = Duration::from_millis(1);
+const REPLY_WAIT_MAX: Duration = Duration::from_millis(250);
+const REVISION_WAIT_MAX: Duration = Duration::from_secs(2);
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
+const PENDING_BYTES_MAX: usize = 8 << 20;
+
+impl Pending {
+    pub(super) fn next_time(&self) -> Now {
+        self.look_at.unwrap_or(Now::NEVER)
+    }
+}
+
+impl HostContext {
+    /// Takes the requests of the account's clients on this server, and of servers without
+    /// JetStream.
+    pub(in crate::host) fn become_front(&mut self) {
+        let endings = [&REQUESTS[..], &["CONSUMER.PEER.*.*.*"]].concat();
+        let patterns = api_patterns(&self.responder.server.domain, &endings);
+        self.interests
+            .set_in(InterestKind::Shared, (FRONT, Role::Front), &patterns);
+    }
+
+    pub(in crate::host) fn retired_role(&self, id: InterestId) -> Option<Role> {
+        let mut retired = self.cluster.as_ref()?.retired.iter().rev();
+        retired
+            .find(|(other, _)| *other == id)
+            .map(|(_, role)| *role)
+    }
+
+    pub(in crate::host) fn relay(&mut self) -> Relay<'_> {
+        Relay {
+            responder: &mut self.responder,
+            cluster: self.cluster.as_mut().expect("the host is in a cluster"),
+        }
+    }
+}
+
+impl Replicas {
+    /// Takes what a subscription has got that only a host in a cluster has.
+    pub(in crate::host) fn handle_message(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        key: u32,
+        role: Role,
+        message: &Publication<'_>,
+        clients: &mut dyn Interest,
+    ) {
+        let bytes = message.payload;
+        if role == Role::Front {
+            let limits = context.limits;
+            return context.relay().forward(limits, message, clients);
+        }
+        if !messages::is_control(bytes) {
+            if let Some(member) = self[key].handle_frame(&mut streams.view(key, context), bytes) {
+                self.end(streams, context, key, Some(member));
+            }
+            return;
+        }
+        context
+            .responder
+            .meter
+            .count(price::STREAM_REQUEST + bytes.len() * price::JSON_BYTE);
+        match messages::read(bytes) {
+            Some(ToReplica::Request(asked)) if *asked.account == *context.responder.account => {
+                let (id, now) = (streams[key].id, context.responder.time.now);
+                if let Some(asked) = self.try_asked(streams, context, id, asked, now, clients) {
+                    context.relay().put_off(id, asked, now);
+                }
+            }
+            Some(ToReplica::Survey {
+                number,
+                from,
+                with_info,
+            }) => self[key].take_survey(&mut streams.view(key, context), number, from, with_info),
+            _ => {}
+        }
+    }
+
+    /// Gives a pull to the leader of its stream. Returns it while there is none.
+    fn pass_pull(
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        id: StreamId,
+        mut pull: Box<ClientRequest>,
+        waited: Duration,
+        clients: &mut dyn Interest,
+    ) -> Option<Box<ClientRequest>> {
+        let leader = subjects::leader(
+            context.roster().cluster,
+            &pull.account,
+            pull.pull_of.as_deref()?,
+        );
+        let own = streams.key_of(id);
+        if let Some(key) = own.filter(|key| streams[*key].is_serving) {
+            streams
+                .view(key, context)
+                .request(&pull.message()?, None, clients);
+        } else if pull.hops > 0 || waited >= LEADER_WAIT_MAX {
+            context.relay().end_pull(&pull);
+        } else if clients.has_system_receiver(leader.as_bytes()) {
+            pull.hops = 1;
+            context
+                .cluster_mut()
+                .messages
+                .push_back((leader, messages::write(&ToReplica::Request(pull))));
+        } else {
+            return Some(pull);
+        }
+        None
+    }
+
+    pub(super) fn run_pending(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        clients: &mut dyn Interest,
+    ) {
+        let (now, pending) = (
+            context.responder.time.now,
+            &mut context.cluster_mut().pending,
+        );
+        if pending.next_time() > now {
+            return;
+        }
+        for (id, asked, since) in std::mem::take(pending).waiting {
+            if let Some(asked) = self.try_asked(streams, context, id, asked, since, clients) {
+                context.relay().put_off(id, asked, since);
+            }
+        }
+    }
+
+    /// Gives a request to its stream. Returns it if it must wait.
+    fn try_asked(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        id: StreamId,
+        asked: Box<ClientRequest>,
+        since: Now,
+        clients: &mut dyn Interest,
+    ) -> Option<Box<ClientRequest>> {
+        let waited = context.responder.time.now.since(since);
+        if asked.pull_of.is_some() {
+            return Replicas::pass_pull(streams, context, id, asked, waited, clients);
+        }
+        let (call, message) = (Call::of(asked.subject.as_bytes())?, asked.message()?);
+        let key = streams.key_of(id).filter(|key| {
+            let slot = &streams[*key];
+            slot.is_serving
+                || asked.is_for_any_replica && call.kind == Kind::StreamInfo && slot.is_open()
+        });
+        let Some(key) = key else {
+            context
+                .cluster_mut()
+                .news
+                .push_back(HostEvent::Request(asked));
+            return None;
+        };
+        let revised = self[key].lead.revised.0;
+        let is_unheard =
+            !message.reply.is_empty() && waited < REPLY_WAIT_MAX && !clients.exists(message.reply);
+        if is_unheard || revised < asked.revision && waited < REVISION_WAIT_MAX {
+            return Some(asked);
+        }
+        let cluster = self[key].describe_for(&streams.view(key, context), asked.origin);
+        if let Some(held) = streams[key].held_mut() {
+            held.stream.show_cluster(cluster);
+        }
+        if revised < asked.revision {
+            context.relay().refuse_asked(&asked, CLUSTER_NOT_AVAILABLE);
+        } else if asked.revision > 0 {
+            let request = Forwarded::new(&message, asked.audited.clone());
+            streams.view(key, context).show(&request, asked.is_change);
+            let action = if call.kind == Kind::StreamCreate {
+                Action::Create
+            } else {
+                Action::Update
+            };
+            if asked.is_change {
+                context.responder.tell(
+                    &Advisory::Stream {
+                        name: call.stream,
+                        action,
+                    },
+                    clients,
+                );
+            }
+        } else if call.is_stepdown() {
+            match self[key].step_down(&mut streams.view(key, context), &call, message.payload) {
+                Ok(()) => context.relay().pass_answer(
+                    &asked,
+                    &api::answer(call.answer, Ok(Success::DONE)),
+                    false,
+                ),
+                Err(error) => context.relay().refuse_asked(&asked, error),
+            }
+        } else if is_for_stream(&call) {
+            streams
+                .view(key, context)
+                .request(&message, asked.audited.as_deref(), clients);
+        }
+        None
+    }
+}
+
+impl Relay<'_> {
+    /// A message was on its way when its stream ceased to serve.
+    pub(in crate::host) fn take_retired(&mut self, role: Role, message: &Publication<'_>) {
+        match role {
+            // No stream has looked at it, so its client can repeat it at once.
+            Role::Messages => self.responder.no_responders(message),
+            _ => match messages::read(message.payload) {
+                Some(ToReplica::Request(asked)) if asked.pull_of.is_some() => self.end_pull(&asked),
+                Some(ToReplica::Request(asked)) => {
+                    self.cluster.news.push_back(HostEvent::Request(asked))
+                }
+                _ => {}
+            },
+        }
+    }
+
+    /// Sends a client's request on: to the leader of its stream, or to the coordinator.
+    fn forward(
+        &mut self,
+        limits: AccountLimits,
+        message: &Publication<'_>,
+        clients: &mut dyn Interest,
+    ) {
+        let subject = self.responder.without_domain(message.subject.as_bytes());
+        let (Some(call), Ok(text)) = (Call::of(&subject), std::str::from_utf8(&subject)) else {
+            return;
+        };
+        if message.payload.len() > REQUEST_BYTES_MAX {
+            let text =
+                format!("more than {REQUEST_BYTES_MAX} bytes are not supported by this server");
+            self.responder.requests.total += 1;
+            return self
+                .responder
+                .refuse(&call, message.reply, INVALID_JSON.with(text));
+        }
+        let mut asked = Box::new(ClientRequest {
+            account: self.responder.account.to_string(),
+            origin: self.cluster.roster.me,
+            subject: text.to_owned(),
+            reply: Base64Bytes(message.reply.to_vec()),
+            headers: Base64Bytes(message.headers.to_vec()),
+            body: Base64Bytes(message.payload.to_vec()),
+            audited: self.responder.audited_client(&call, message, clients),
+            limits: limits.to_numbers(),
+            counts: api::ApiCounts {
+                level: API_LEVEL,
+                ..self.responder.requests
+            },
+            ..ClientRequest::default()
+        });
+        self.responder.requests.total += u64::from(call.is_counted());
+        self.responder
+            .meter
+            .count(message.payload.len() * price::JSON_BYTE);
+        let cluster = &mut *self.cluster;
+        let leader = subjects::leader(cluster.roster.cluster, &asked.account, call.stream);
+        if is_for_stream(&call) && clients.has_system_receiver(leader.as_bytes()) {
+            asked.hops = 1;
+            cluster
+                .messages
+                .push_back((leader, messages::write(&ToReplica::Request(asked))));
+        } else {
+            cluster.news.push_back(HostEvent::Request(asked));
+        }
+    }
+
+    /// Gives a client the answer of a coordinator.
+    pub(super) fn pass_answer(&mut self, asked: &ClientRequest, payload: &[u8], is_refusal: bool) {
+        let Some(message) = asked.message() else {
+            return;
+        };
+        if let Some(call) = Call::of(asked.subject.as_bytes()).filter(|_| is_refusal) {
+            self.responder.count_refusals(&call, 1);
+        }
+        let to = self.responder.reply_to(&message, asked.audited.as_deref());
+        self.responder.answer(&to, b"", payload);
+    }
+
+    /// Keeps a pull until its stream has another leader. After a status, some clients wait long.
+    pub(super) fn keep_pull(
+        &mut self,
+        slot: &StreamSlot,
+        subject: String,
+        reply: &[u8],
+        body: String,
+    ) {
+        let asked = ClientRequest {
+            account: self.responder.account.to_string(),
+            pull_of: Some(slot.name.clone()),
+            subject,
+            reply: Base64Bytes(reply.to_vec()),
+            body: Base64Bytes(body.into_bytes()),
+            ..ClientRequest::default()
+        };
+        self.put_off(slot.id, Box::new(asked), self.responder.time.now);
+    }
+
+    fn end_pull(&mut self, pull: &ClientRequest) {
+        let status = Status::LeadershipChange.to_string();
+        self.responder.answer(&pull.reply.0, status.as_bytes(), b"");
+    }
+
+    fn refuse_asked(&mut self, asked: &ClientRequest, error: ApiError) {
+        if asked.pull_of.is_some() {
+            self.end_pull(asked);
+        } else if let Some(call) = Call::of(asked.subject.as_bytes()) {
+            self.pass_answer(asked, &refusal(&call, error), true);
+        }
+    }
+
+    fn put_off(&mut self, id: StreamId, asked: Box<ClientRequest>, since: Now) {
+        let (now, pending) = (self.responder.time.now, &mut self.cluster.pending);
+        if pending.bytes + asked.bytes() > PENDING_BYTES_MAX {
+            return self.refuse_asked(&asked, STREAM_TOO_MANY_REQUESTS);
+        }
+        pending.bytes += asked.bytes();
+        pending.look_at.get_or_insert_with(|| now.after(LOOK_EVERY));
+        pending.waiting.push_back((id, asked, since));
+    }
+}
+
+impl Duty {
+    /// A consumer has the leader of its stream, so that one steps down for both.
+    fn step_down(
+        &mut self,
+        view: &mut StreamView<'_>,
+        call: &Call<'_>,
+        body: &[u8],
+    ) -> Result<(), ApiError> {
+        let (roster, now, slot) = (
+            Arc::clone(view.context.roster()),
+            view.context.responder.time.now,
+            &mut *view.slot,
+        );
+        let stream = slot.open_stream().ok_or(CLUSTER_NOT_AVAILABLE)?;
+        if !call.consumer.is_empty() && stream.consumers().get(call.consumer).is_none() {
+            return Err(CONSUMER_NOT_FOUND);
+        }
+        let Some(replica) = &self.member else {
+            return Ok(());
+        };
+        if let Some(next) = stepdown::successor(
+            &replica.group,
+            body,
+            &roster,
+            &view.context.responder.server,
+            now,
+        )? {
+            let news = HostEvent::StepsDown(self.assignment.number);
+            view.context.cluster_mut().news.push_back(news);
+            self.begin_handover(view, next);
+        }
+        Ok(())
+    }
+}

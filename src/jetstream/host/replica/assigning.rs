@@ -1,0 +1,381 @@
+//! The orders of the coordinator: replicas that begin and end here. *Control path.*
+
+use super::{ClusterContext, Duty, Lead, Replicas, Stage};
+use crate::advisory::{Action, Advisory};
+use crate::api;
+use crate::capacity::AccountCapacity;
+use crate::cluster::messages::{FoundFiles, HostCommand, HostEvent, LeaderReport, StatusUpdate};
+use crate::cluster::{Assignment, Phase, subjects};
+use crate::config::{AccountLimits, Storage};
+use crate::consumer::Interest;
+use crate::errors::{ApiError, STREAM_OFFLINE};
+use crate::host::context::HostContext;
+use crate::host::deleting::Farewell;
+use crate::host::interests::{InterestKind, Role};
+use crate::host::slot::State;
+use crate::host::table::StreamTable;
+use crate::host::view::StreamView;
+use crate::ids::StreamId;
+use crate::json::Time;
+use crate::restored::Restored;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_consensus::replica::Replica;
+use trunkline_consensus::{Group, Identity, Members, RaftLog};
+
+/// How often a replica that could not be created is tried again.
+const CREATE_EVERY: Duration = Duration::from_secs(1);
+
+impl Replicas {
+    pub(in crate::host) fn handle_command(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        order: HostCommand,
+        clients: &mut dyn Interest,
+    ) {
+        let now = context.responder.time.now;
+
+        match order {
+            HostCommand::Roster(roster) => {
+                context.cluster_mut().roster = roster;
+                for (_, key) in streams.by_id(None) {
+                    if let Some(replica) = &mut self[key].member {
+                        replica.group.look_around(now);
+                        context.scheduler.busy.add(key);
+                    }
+                }
+            }
+            HostCommand::Assign(stream, capacity, found, mirrors) => {
+                let number = stream.number;
+                match streams.key_of(StreamId(number)) {
+                    Some(key) => {
+                        if self[key].reassign(&mut streams.view(key, context), stream) {
+                            streams.take_name(key);
+                        }
+                    }
+                    None => self.begin(streams, context, stream, &capacity, found),
+                }
+                if let Some(key) = streams.key_of(StreamId(number)) {
+                    self[key].mirrors = mirrors;
+                }
+            }
+            HostCommand::Definitions(number, all) => {
+                context.cluster_mut().set_definitions(number, all)
+            }
+            HostCommand::Definition(number, name, new) => {
+                if context.cluster_mut().set_definition(number, name, new)
+                    && let Some(key) = streams.key_of(StreamId(number))
+                {
+                    context.scheduler.busy.add(key);
+                }
+            }
+            HostCommand::Remove(number, is_deleted) => match streams.key_of(StreamId(number)) {
+                Some(key) => {
+                    let slot = &streams[key];
+                    if is_deleted && slot.is_serving {
+                        let (name, action) = (&slot.name.clone(), Action::Delete);
+                        context
+                            .responder
+                            .tell(&Advisory::Stream { name, action }, clients);
+                        streams.view(key, context).end_background(true);
+                    }
+                    self.end(streams, context, key, None);
+                }
+                None => {
+                    self.missing.remove(&number);
+                    context.cluster_mut().report_removal(number);
+                }
+            },
+            HostCommand::Abandon(number) => match streams.key_of(StreamId(number)) {
+                Some(key) => {
+                    if self[key].abandon(&mut streams.view(key, context), clients) {
+                        streams.forget_name(context, key);
+                    }
+                }
+                None => drop(self.missing.remove(&number)),
+            },
+            HostCommand::HandOver(number, to) => {
+                if let Some(key) = streams.key_of(StreamId(number)) {
+                    self[key].hand_over_to(&mut streams.view(key, context), to);
+                }
+            }
+            HostCommand::Elsewhere(tally) => context.cluster_mut().accounts.elsewhere = *tally,
+            HostCommand::Answer(asked, payload, is_refusal) => {
+                context.relay().pass_answer(&asked, &payload, is_refusal)
+            }
+        }
+    }
+
+    pub(in crate::host) fn begin(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        stream: Arc<Assignment>,
+        capacity: &Arc<AccountCapacity>,
+        found: Option<Box<FoundFiles>>,
+    ) {
+        // The limits of the account are counted for the whole cluster.
+        context.usage.join(&AccountLimits::default(), capacity);
+        // A stream of this name that is still here is about to go.
+        streams.free_name(stream.name());
+        let Some(FoundFiles {
+            directory,
+            mut restored,
+            raft_log,
+        }) = found.map(|found| *found)
+        else {
+            return self.create(streams, context, stream, None);
+        };
+        if let Restored::Offline(unopened) = &mut restored {
+            unopened.entry = Some(stream.entry());
+        }
+        let (spare_log, saved) = match raft_log {
+            Some((_, Restored::Read(opened))) => Some(RaftLog::opened(*opened)),
+            Some((directory, _)) => Some((RaftLog::unreadable(directory), None)),
+            None => None,
+        }
+        .unzip();
+        match streams.restore(context, directory, restored) {
+            Ok(()) => {
+                let key = streams
+                    .key_of(StreamId(stream.number))
+                    .expect("it is restored");
+                let mut duty = Duty::new(stream, Stage::Opening(saved.flatten().map(Box::new)));
+                duty.spare_log = spare_log;
+                self.attach(context, key, duty);
+            }
+            Err(why) => self.miss(context, stream, STREAM_OFFLINE.with(why)),
+        }
+    }
+
+    /// Makes the files of a stream that has none here. `member` is the id that has been admitted.
+    pub(in crate::host) fn create(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        stream: Arc<Assignment>,
+        member: Option<u64>,
+    ) {
+        let roster = Arc::clone(context.roster());
+        let boot = roster.servers.get(&roster.me).map_or(0, |me| me.boot);
+        let is_founder =
+            stream.phase == Phase::Creating && stream.founder == Some((roster.me, boot));
+        let has_lost_all = stream.group == 0
+            && stream.phase == Phase::Ready
+            && stream.config.storage == Storage::File;
+        let restore_for = stream
+            .restore_for
+            .as_ref()
+            .filter(|_| is_founder)
+            .map(|it| &it.0[..]);
+        streams.free_name(stream.name());
+        let key = match streams.create(context, StreamId(stream.number), stream.entry()) {
+            Ok(key) => key,
+            Err(error) => {
+                if let Some(to) = restore_for {
+                    context.responder.answer(
+                        to,
+                        b"",
+                        &api::answer(
+                            api::RESTORE_ANSWER,
+                            Err::<api::RestoreShown, _>(error.clone()),
+                        ),
+                    );
+                }
+                if is_founder {
+                    let (number, group, revision) = (stream.number, stream.group, stream.revision);
+                    let report = LeaderReport {
+                        number,
+                        group,
+                        revision,
+                        refusal: Some(error.clone()),
+                        ..LeaderReport::default()
+                    };
+                    context
+                        .cluster_mut()
+                        .news
+                        .push_back(HostEvent::Status(StatusUpdate::Report(report)));
+                }
+                self.missing.insert(stream.number, (stream, error));
+                self.create_at = context.responder.time.now.after(CREATE_EVERY);
+                return;
+            }
+        };
+        if let Some((to, new)) = restore_for.zip(streams[key].open_stream()) {
+            new.begin_restore(to, context.responder.time);
+        }
+        if has_lost_all {
+            let what = "begins again without messages: its only replica was on this server, and its files are not there";
+            context.responder.report(stream.name(), what);
+        }
+        self.missing.remove(&stream.number);
+        let mut duty = Duty::new(Arc::clone(&stream), Stage::Alone);
+        if member.is_some() || !is_founder && stream.group > 0 {
+            let new = streams[key].open_stream().expect("it was just created");
+            new.begin_to_follow(stream.group);
+            let member = member.unwrap_or_else(|| context.rng.next_u64() | 1);
+            let identity = Identity {
+                cluster: roster.cluster,
+                group: stream.group,
+                member,
+            };
+            let raft_log = context.new_raft_log(&stream);
+            let group = Group::new(
+                identity,
+                roster.me,
+                Members::default(),
+                raft_log,
+                context.rng.next_u64(),
+            );
+            (duty.stage, duty.member) = (
+                Stage::Member,
+                Some(Replica::new(group, context.rng.next_u64())),
+            );
+        } else {
+            context.restore_definitions(&mut streams[key]);
+        }
+        self.attach(context, key, duty);
+    }
+
+    fn miss(&mut self, context: &mut HostContext, stream: Arc<Assignment>, error: ApiError) {
+        let (name, what) = (
+            stream.name().to_owned(),
+            format!("cannot begin: {}", error.description),
+        );
+        if self
+            .missing
+            .insert(stream.number, (stream, error))
+            .is_none()
+        {
+            context.responder.report(&name, &what);
+        }
+    }
+
+    pub(super) fn create_missing(&mut self, streams: &mut StreamTable, context: &mut HostContext) {
+        let now = context.responder.time.now;
+        if self.create_at > now {
+            return;
+        }
+        self.create_at = Now::NEVER;
+        let all = self
+            .missing
+            .values()
+            .filter(|(_, error)| error.err_code != STREAM_OFFLINE.err_code);
+        for stream in all
+            .map(|(stream, _)| Arc::clone(stream))
+            .collect::<Vec<_>>()
+        {
+            self.create(streams, context, stream, None);
+        }
+    }
+
+    fn attach(&mut self, context: &mut HostContext, key: u32, duty: Box<Duty>) {
+        let roster = context.roster();
+        let subject = subjects::replica(roster.cluster, roster.me, duty.assignment.number);
+        context
+            .interests
+            .set_in(InterestKind::System, (key, Role::Frames), &[subject]);
+        self.insert(key, duty);
+        context.scheduler.busy.add(key);
+        let now = context.responder.time.now;
+        self.scrub.begin(now);
+    }
+
+    /// Removes the files of a replica. With `rebirth`, that member takes its place.
+    pub(in crate::host) fn end(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        key: u32,
+        rebirth: Option<u64>,
+    ) {
+        let duty = &mut self[key];
+        duty.rebirth = rebirth;
+        if !matches!(streams[key].state, State::Deleting(_) | State::Deleted) {
+            duty.set_serving(&mut streams.view(key, context), false);
+            streams[key].serves_reads = false;
+            context.interests.set((key, Role::Frames), &[]);
+            let of_member = duty
+                .member
+                .take()
+                .and_then(|mut it| it.group.raft_log.take());
+            duty.spare_log = of_member.or_else(|| duty.spare_log.take());
+            duty.spare_log.iter_mut().for_each(RaftLog::delete);
+            (duty.stage, duty.rollback, duty.lead) = (Stage::Alone, None, Lead::default());
+            streams.delete(context, key, Farewell::default());
+        }
+    }
+
+    /// Nothing is left of a replica.
+    pub(in crate::host) fn handle_removal(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        key: u32,
+    ) {
+        let duty = self.remove(key);
+        match duty.rebirth {
+            Some(member) => {
+                self.create(streams, context, Arc::clone(&duty.assignment), Some(member));
+                if let Some(key) = streams.key_of(StreamId(duty.assignment.number)) {
+                    self[key].founded = duty.founded;
+                }
+            }
+            None => context.cluster_mut().report_removal(duty.assignment.number),
+        }
+    }
+}
+
+impl Duty {
+    /// Takes a new assignment. Returns whether the replica was abandoned until now.
+    fn reassign(&mut self, view: &mut StreamView<'_>, stream: Arc<Assignment>) -> bool {
+        if let Some(replica) = self
+            .member
+            .as_mut()
+            .filter(|_| stream.wanted != self.assignment.wanted)
+        {
+            replica.group.look_around(view.context.responder.time.now);
+            if replica.group.is_leader() {
+                replica.group.invite(&stream.wanted);
+            }
+        }
+        if stream.wanted != self.assignment.wanted {
+            self.reshaped_at = Some(Time::since_epoch(view.context.responder.time.wall));
+        }
+        (self.assignment, self.note_at) = (stream, Now::ZERO);
+        view.context.scheduler.busy.add(view.key);
+        std::mem::take(&mut self.is_abandoned)
+    }
+
+    /// Ceases to serve, and keeps the files. Returns whether that is new.
+    fn abandon(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) -> bool {
+        let is_new = !std::mem::replace(&mut self.is_abandoned, true);
+        if is_new {
+            self.resign(view);
+            self.update_subscriptions(view, clients);
+            let name = view.slot.name.clone();
+
+            let what = "is left out, and its files stay: the catalog of the cluster does not place it here";
+            view.context.responder.report(&name, what);
+        }
+        is_new
+    }
+}
+
+impl HostContext {
+    /// `None` for a stream in memory.
+    pub(super) fn new_raft_log(&mut self, stream: &Assignment) -> Option<RaftLog> {
+        let directory = RaftLog::directory_for(stream.name(), stream.number);
+        (stream.config.storage == Storage::File)
+            .then(|| RaftLog::new(directory, self.rng.next_u64()))
+    }
+}
+
+impl ClusterContext {
+    fn report_removal(&mut self, number: u64) {
+        self.defined.remove(&number);
+        self.news.push_back(HostEvent::Removed(number));
+    }
+}

@@ -1,0 +1,59 @@
+//! The parts of a host that its replicas share. *Hot path.*
+
+use super::accounting::Accounts;
+use super::asking::Pending;
+use super::defining::Defined;
+use crate::cluster::messages::HostEvent;
+use crate::host::context::HostContext;
+use crate::host::interests::Role;
+use crate::interest::InterestId;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use trunkline_base::ids::AccountId;
+use trunkline_consensus::Roster;
+
+#[derive(Debug)]
+pub(in crate::host) struct ClusterContext {
+    pub(in crate::host) account: AccountId,
+    /// Empty until the coordinator has met the host.
+    pub(super) roster: Arc<Roster>,
+    /// For the coordinator.
+    pub(in crate::host) news: VecDeque<HostEvent>,
+    /// Subjects of the system account, and payloads.
+    pub(in crate::host) messages: VecDeque<(String, Vec<u8>)>,
+    /// What the catalog has of the consumers of each stream here.
+    pub(super) defined: BTreeMap<u64, Defined>,
+    pub(super) pending: Pending,
+    /// Subscriptions that have ended lately. Messages may be on their way to them.
+    pub(super) retired: VecDeque<(InterestId, Role)>,
+    pub(super) accounts: Accounts,
+}
+
+impl ClusterContext {
+    pub(in crate::host) fn new(account: AccountId) -> ClusterContext {
+        ClusterContext {
+            account,
+            roster: Arc::default(),
+            news: VecDeque::new(),
+            messages: VecDeque::new(),
+            defined: BTreeMap::new(),
+            pending: Pending::default(),
+            retired: VecDeque::new(),
+            accounts: Accounts::default(),
+        }
+    }
+}
+
+impl HostContext {
+    pub(in crate::host) fn cluster(&self) -> &ClusterContext {
+        self.cluster.as_ref().expect("the host is in a cluster")
+    }
+
+    pub(super) fn cluster_mut(&mut self) -> &mut ClusterContext {
+        self.cluster.as_mut().expect("the host is in a cluster")
+    }
+
+    pub(in crate::host) fn roster(&self) -> &Arc<Roster> {
+        &self.cluster().roster
+    }
+}

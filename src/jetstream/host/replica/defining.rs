@@ -1,0 +1,176 @@
+//! Keeps the catalog's copy of the definitions of a stream's consumers current. *Control path.*
+//!
+//! The leader compares each consumer that changes, and each change of the catalog, and sends what
+//! differs until the catalog shows it. So it also corrects what a deposed leader has sent.
+//!
+//! Invariant: a stream takes definitions from the catalog only when it begins without any data.
+//! From then on, its own log decides.
+
+use super::{ClusterContext, Duty, NOTE_EVERY};
+use crate::cluster::messages::{Base64Bytes, DefinitionChanges, HostEvent};
+use crate::host::context::HostContext;
+use crate::host::slot::StreamSlot;
+use crate::host::view::StreamView;
+use crate::stream::Role;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+
+/// What the catalog has of the consumers of one stream.
+#[derive(Debug, Default)]
+pub(super) struct Defined {
+    known: BTreeMap<String, Base64Bytes>,
+    /// While the stream serves here.
+    comparison: Option<Box<Comparison>>,
+}
+
+#[derive(Debug, Default)]
+struct Comparison {
+    /// The consumers that may differ. They take turns, from behind `last` on.
+    open: BTreeSet<String>,
+    last: String,
+    /// Those of the last message that the catalog does not show yet, and when that is repeated.
+    sent: BTreeSet<String>,
+    repeat_at: Option<Now>,
+    /// The first message since the catalog has last shown a change.
+    unanswered_since: Option<Now>,
+}
+
+/// Consumers that one slice compares, and the bytes after which a message ends.
+const COMPARED_A_SLICE: usize = 64;
+const MESSAGE_BYTES: usize = 128 << 10;
+/// Clients do not wait for a catalog that has been silent for so long: a running stream needs only
+/// its own replicas. Messages are then repeated after the same time.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
+
+impl ClusterContext {
+    pub(super) fn set_definitions(&mut self, number: u64, known: BTreeMap<String, Base64Bytes>) {
+        let defined = Defined {
+            known,
+            comparison: None,
+        };
+        self.defined.insert(number, defined);
+    }
+
+    /// Returns whether the stream compares its consumers, and so has work now.
+    pub(super) fn set_definition(
+        &mut self,
+        number: u64,
+        name: String,
+        new: Option<Base64Bytes>,
+    ) -> bool {
+        let Some(defined) = self.defined.get_mut(&number) else {
+            return false;
+        };
+        match new {
+            Some(new) => defined.known.insert(name.clone(), new),
+            None => defined.known.remove(&name),
+        };
+        let Some(own) = &mut defined.comparison else {
+            return false;
+        };
+        own.sent.remove(&name);
+        own.open.insert(name);
+        own.unanswered_since = None;
+        true
+    }
+}
+
+impl HostContext {
+    /// Gives a stream without data the consumers that the catalog knows.
+    pub(super) fn restore_definitions(&self, slot: &mut StreamSlot) {
+        let defined = self.cluster().defined.get(&slot.id.0);
+        if let Some((defined, stream)) = defined.zip(slot.open_stream()) {
+            let all = defined.known.iter().map(|(name, it)| (&**name, &it.0[..]));
+            stream
+                .definitions()
+                .define_consumers(all, self.responder.time);
+        }
+    }
+}
+
+impl Duty {
+    /// Does one slice of the comparison. Returns when it goes on.
+    pub(super) fn compare_definitions(&self, view: &mut StreamView<'_>) -> Now {
+        let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
+        let cluster = view
+            .context
+            .cluster
+            .as_mut()
+            .expect("the host is in a cluster");
+        let (number, is_serving) = (slot.id.0, slot.is_serving);
+        let Some(Defined { known, comparison }) = cluster.defined.get_mut(&number) else {
+            return Now::NEVER;
+        };
+        let stream = slot.open_stream();
+        let Some(stream) = stream.filter(|it| is_serving && it.role() == Role::Leading) else {
+            *comparison = None;
+            return Now::NEVER;
+        };
+        let own = comparison.get_or_insert_with(|| {
+            let open = known
+                .keys()
+                .cloned()
+                .chain(stream.definitions().watch_definitions());
+            Box::new(Comparison {
+                open: open.collect(),
+                ..Comparison::default()
+            })
+        });
+        own.open.extend(stream.definitions().take_redefined());
+        if own.open.is_empty() && own.sent.is_empty() {
+            return Now::NEVER;
+        }
+        let since = own.unanswered_since;
+        let is_silent = since.is_some_and(|since| now.since(since) >= SILENCE_MAX);
+        let mut has_more = is_silent && stream.definitions().confirm_all_definitions();
+        if own.repeat_at.is_some_and(|at| at <= now) {
+            own.open.append(&mut own.sent);
+        }
+        if own.sent.is_empty() {
+            let mut message = DefinitionChanges {
+                number,
+                group: self.assignment.group,
+                consumers: Vec::new(),
+            };
+            for _ in 0..own.open.len().min(COMPARED_A_SLICE) {
+                if message.bytes() >= MESSAGE_BYTES {
+                    break;
+                }
+                let name = own.take_next();
+                let new = stream.definitions().definition(&name).map(Base64Bytes);
+                if new.as_ref() == known.get(&name)
+                    || stream.definitions().is_offline_consumer(&name)
+                {
+                    has_more |= stream.definitions().confirm_definition(&name);
+                } else {
+                    own.sent.insert(name.clone());
+                    message.consumers.push((name, new));
+                }
+            }
+            if message.consumers.is_empty() {
+                own.repeat_at = None;
+                has_more |= !own.open.is_empty();
+                own.unanswered_since.take_if(|_| own.open.is_empty());
+            } else {
+                own.unanswered_since.get_or_insert(now);
+                own.repeat_at = Some(now.after(if is_silent { SILENCE_MAX } else { NOTE_EVERY }));
+                cluster.news.push_back(HostEvent::Redefined(message));
+            }
+        }
+        if has_more {
+            view.context.scheduler.busy.add(view.key);
+        }
+        own.repeat_at.unwrap_or(Now::NEVER)
+    }
+}
+
+impl Comparison {
+    fn take_next(&mut self) -> String {
+        let behind = (Bound::Excluded(&*self.last), Bound::Unbounded);
+        let mut names = self.open.range::<str, _>(behind).chain(&self.open);
+        self.last = names.next().expect("one is open").clone();
+        self.open.take(&self.last).expect("it was there")
+    }
+}

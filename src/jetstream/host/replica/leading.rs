@@ -1,0 +1,624 @@
+//! How a replica follows, takes over, serves, hands over and rolls back. *Hot path.*
+//!
+//! Invariants
+//! - A stream leads only in the term in which it has taken over.
+//! - A stream that ceases to lead drops the answers that have not left. If it has uncommitted
+//!   changes, it is opened again, and so loses them. It keeps what it has known beyond its log.
+
+use super::{Duty, Lead, NOTE_EVERY, Replicas, Stage};
+use crate::advisory::ClusterEvent;
+use crate::cluster::messages::{HostEvent, LeaderReport, StatusUpdate};
+use crate::cluster::replica_report::ReplicaView;
+use crate::cluster::{Assignment, Phase, subjects};
+use crate::consumer::{Interest, Status};
+use crate::errors::ApiError;
+use crate::host::context::HostContext;
+use crate::host::interests::{InterestKind, Role as Purpose};
+use crate::host::open_stream::Held;
+use crate::host::slot::{Cause, Closed, State};
+use crate::host::table::StreamTable;
+use crate::host::view::StreamView;
+use crate::json::Time;
+use crate::stream::{Rest, Role};
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_consensus::replica::Replica;
+use trunkline_consensus::{Peer, Reshaped, Roster, majority, voters_needed};
+use trunkline_log::{Log, Rollback};
+
+/// How long a leader that hands over waits for its last commit.
+const HANDOVER_MAX: Duration = Duration::from_secs(1);
+/// A leader hands over if a write of its Raft log takes so long.
+const STALL_MAX: Duration = Duration::from_secs(1);
+/// But not before it has led for so long: the disks of all replicas may be slow.
+const LEAD_MIN: Duration = Duration::from_secs(5);
+/// How long a new group waits for all of its servers. Then a majority is enough.
+const ESTABLISH_WITHIN: Duration = Duration::from_secs(1);
+/// Ended subscriptions that a host remembers.
+const RETIRED_MAX: usize = 4096;
+
+impl Duty {
+    /// Does one slice of a member's work.
+    pub(super) fn run_member(
+        &mut self,
+        view: &mut StreamView<'_>,
+        clients: &mut dyn Interest,
+    ) -> Rest {
+        let (roster, now) = (
+            Arc::clone(view.context.roster()),
+            view.context.responder.time.now,
+        );
+        let mut rest = self.run_rollback(view);
+        if let Some(replica) = &mut self.member {
+            replica.group.advance(now);
+        }
+        let is_member = matches!(self.stage, Stage::Member) && self.rollback.is_none();
+        rest = rest.or(
+            match view
+                .slot
+                .open_stream()
+                .filter(|_| is_member)
+                .map(|it| it.role())
+            {
+                Some(Role::Following) => self.follow(view, &roster),
+                Some(Role::Leading | Role::Leaving) => self.lead(view, &roster, clients),
+                None => self.pass_on_lead(view, &roster),
+            },
+        );
+        let Some(replica) = &mut self.member else {
+            return rest;
+        };
+        let mut stream = view
+            .slot
+            .open_stream()
+            .filter(|_| is_member && self.rollback.is_none());
+        if let Some(stream) = stream.as_deref_mut() {
+            rest = rest.or(replica.send_copies(stream, &roster, now));
+        }
+        let log = stream.map(|stream| stream.log_mut());
+        let (before, term) = (replica.group.committed(), replica.group.term());
+        replica.finish(log.as_deref(), &roster, &self.assignment.active, now);
+        let is_deposed = log.is_some_and(|log| log.is_leading()) && !replica.group.is_leader();
+        match is_deposed || (replica.group.committed(), replica.group.term()) != (before, term) {
+            true => Rest::More,
+            false => rest,
+        }
+    }
+
+    /// A member whose files cannot be opened may win an election, and cannot serve.
+    fn pass_on_lead(&mut self, view: &StreamView<'_>, roster: &Roster) -> Rest {
+        let (now, has_failed) = (
+            view.context.responder.time.now,
+            view.slot.failure().is_some(),
+        );
+        if let Some(Replica { group, .. }) = self
+            .member
+            .as_mut()
+            .filter(|it| has_failed && it.group.can_propose())
+            && let Some(next) = group.successor(roster, now, |_| true)
+        {
+            group.transfer(next.id, now);
+        }
+        Rest::Idle
+    }
+
+    fn follow(&mut self, view: &mut StreamView<'_>, roster: &Roster) -> Rest {
+        let (time, wanted) = (view.context.responder.time, &self.assignment.wanted);
+        let stream = view.slot.open_stream().expect("it is open");
+        let replica = self.member.as_mut().expect("a member has one");
+        let rest = replica.follow(stream, time.now);
+        let applied = stream.log().applied().index;
+        // Without a leader, no replica comes further than what it knows to be committed.
+        let group = &replica.group;
+        let is_left_alone =
+            group.ever_had_leader() && group.leader().is_none() && applied >= group.committed();
+        self.has_caught_up = applied > 0
+            && !replica.is_receiving()
+            && (self.has_caught_up
+                || is_left_alone
+                || ReplicaView(replica).trouble(applied).is_none());
+        if !replica.group.can_propose() {
+            return rest;
+        }
+        let shape = replica.group.reshape(wanted, roster, time.now);
+        let is_unfit = shape == Reshaped::MustHandOver
+            || !roster.can_lead(roster.me)
+            || replica.has_fault(Some(stream.log()));
+        let next = is_unfit.then(|| {
+            replica
+                .group
+                .successor(roster, time.now, |it| wanted.contains(&it))
+        });
+        if let Some(next) = next.flatten().filter(|_| self.lead.handover.is_none()) {
+            // If that fails, it serves until it tries again.
+            self.lead.handover = Some((next.id, time.now.after(HANDOVER_MAX)));
+            replica.group.transfer(next.id, time.now);
+        } else if replica.is_ready_to_lead(stream.log()) {
+            stream.take_over(time);
+            let since = Some((time.now, Time::since_epoch(time.wall)));
+            self.lead = Lead {
+                term: replica.group.term(),
+                since,
+                ..Lead::default()
+            };
+            return Rest::More;
+        }
+        rest
+    }
+
+    fn lead(
+        &mut self,
+        view: &mut StreamView<'_>,
+        roster: &Roster,
+        clients: &mut dyn Interest,
+    ) -> Rest {
+        let now = view.context.responder.time.now;
+        let stream = view.slot.open_stream().expect("it is open");
+        let replica = self.member.as_mut().expect("a member has one");
+        let is_deposed = !replica.group.is_leader() || replica.group.term() != self.lead.term;
+        if is_deposed || replica.is_deadlocked(now) {
+            self.resign(view);
+            return Rest::More;
+        }
+        stream.note_positions();
+        let is_leaving = stream.role() == Role::Leaving;
+        let is_awaited = is_leaving
+            || view.context.scheduler.is_closing
+            || stream.awaits_log()
+            || !self.surveys.is_empty()
+            || stream.log().durable() < self.lead.revised.1;
+        let is_amid_change = stream.is_amid_change();
+        let is_news = replica.lead(stream.log_mut(), is_awaited, is_amid_change, now);
+        if let Some((next, until)) = self.lead.handover {
+            let log = stream.log();
+            if log.durable() == log.end() && !is_news && !stream.has_answers() || until <= now {
+                view.tell_of_consumers(clients);
+                self.resign(view);
+                self.member
+                    .iter_mut()
+                    .for_each(|it| it.group.transfer(next, now));
+                return Rest::More;
+            }
+        } else {
+            let wanted = &self.assignment.wanted;
+            let shape = replica.group.reshape(wanted, roster, now);
+            let led_for = self
+                .lead
+                .since
+                .map_or(Duration::ZERO, |(since, _)| now.since(since));
+            let voters = || replica.group.members().voters();
+            if shape != Reshaped::Done && voters().count() < voters_needed(wanted.len()) {
+                let is_coming =
+                    |peer: &Peer| roster.is_up(*peer) && voters().all(|it| it.peer != *peer);
+                let is_late = self.assignment.phase != Phase::Ready && led_for >= ESTABLISH_WITHIN;
+                if is_late || !wanted.iter().any(is_coming) {
+                    let random = view.context.rng.next_u64();
+                    replica.group.add_stand_in(wanted, roster, random, now);
+                }
+            }
+            if must_hand_over(replica, stream.log(), roster, shape, led_for, now)
+                && let Some(next) = replica
+                    .group
+                    .successor(roster, now, |it| wanted.contains(&it))
+            {
+                self.begin_handover(view, next.id);
+                return Rest::More;
+            }
+        }
+        // Its consumers may have waited for the commit.
+        if is_news { Rest::More } else { Rest::Idle }
+    }
+
+    pub(super) fn hand_over_to(&mut self, view: &mut StreamView<'_>, to: Peer) {
+        let (roster, now) = (
+            Arc::clone(view.context.roster()),
+            view.context.responder.time.now,
+        );
+
+        let group = self
+            .member
+            .as_ref()
+            .map(|it| &it.group)
+            .filter(|_| view.slot.is_serving);
+        if let Some(next) = group.and_then(|group| group.successor(&roster, now, |it| it == to)) {
+            self.begin_handover(view, next.id);
+        }
+    }
+
+    /// Takes no more messages, and hands over to a member when all so far is committed.
+    pub(super) fn begin_handover(&mut self, view: &mut StreamView<'_>, member: u64) {
+        self.set_serving(view, false);
+        let stream = view.slot.open_stream().expect("it leads");
+        for (subject, reply, body) in stream.wind_down(view.context.responder.time) {
+            view.context
+                .relay()
+                .keep_pull(view.slot, subject, &reply, body);
+        }
+        self.lead.handover = Some((member, view.context.responder.time.now.after(HANDOVER_MAX)));
+        view.touch();
+    }
+
+    /// Ceases to lead, if the stream does. One without a group only ceases to serve.
+    pub(super) fn resign(&mut self, view: &mut StreamView<'_>) {
+        self.set_serving(view, false);
+        self.lead = Lead::default();
+        let slot = &mut *view.slot;
+        let Some(stream) = slot.open_stream().filter(|it| it.log().is_leading()) else {
+            return;
+        };
+        self.member.iter_mut().for_each(Replica::forget_log);
+        let (consumers, waiting) = stream.resign();
+        view.context.deletions.add_consumers(consumers);
+        let status = Status::LeadershipChange.to_string();
+        for client in waiting {
+            view.context
+                .responder
+                .answer(&client, status.as_bytes(), b"");
+        }
+        if !stream
+            .log()
+            .replication()
+            .is_some_and(|own| own.has_uncommitted())
+        {
+            self.has_caught_up = true;
+            return stream.log_mut().replicator().follow();
+        }
+        (self.has_caught_up, slot.serves_reads) = (false, false);
+        let stream = slot.open_stream().expect("it is open");
+        self.recollection = Some(Box::new(stream.take_recollection()));
+        let Some(directory) = stream.log().files().directory() else {
+            self.rollback = Some(Box::new(Rollback::new(
+                stream.log_mut(),
+                view.context.rng.next_u64(),
+            )));
+            return view.follow_state();
+        };
+        let State::Open(held) = slot.take_state() else {
+            unreachable!("it is open");
+        };
+        let (entry, bytes) = (self.assignment.entry(), held.stream.log().bytes());
+        slot.state = State::Unloaded(Box::new(Closed {
+            directory,
+            entry,
+            bytes,
+            cause: Cause::RolledBack,
+        }));
+        // Its files are opened when the work that is out is done.
+        slot.opening_orders += std::mem::take(&mut slot.orders_out);
+        view.context.usage.forget(view.key, &held);
+        view.context.usage.storage_changes(0, bytes);
+        view.context.deletions.add_log(held.stream.end().0);
+        view.follow_state();
+    }
+
+    /// Does one slice of the rollback of a stream in memory.
+    pub(super) fn run_rollback(&mut self, view: &mut StreamView<'_>) -> Rest {
+        let Some(rollback) = &mut self.rollback else {
+            return Rest::Idle;
+        };
+        let old = view
+            .slot
+            .open_stream()
+            .expect("it stays until the new one is built");
+        if rollback.step(old.log_mut())
+            && let Some(rollback) = self.rollback.take()
+        {
+            let log = rollback.finish();
+            let states = log.states().clone();
+            let stream = view
+                .context
+                .restore_stream(log, &states)
+                .expect("a leader has committed its configuration");
+            let new = State::Recovering(Box::new(Held::new(stream)));
+            if let State::Open(held) = std::mem::replace(&mut view.slot.state, new) {
+                view.context.usage.forget(view.key, &held);
+                view.context.deletions.add_log(held.stream.end().0);
+            }
+        }
+        Rest::More
+    }
+
+    /// Lets a leader take the configuration of the catalog, and tells the catalog what it has done.
+    /// Returns when that is repeated.
+    pub(super) fn report(&mut self, view: &mut StreamView<'_>) -> Now {
+        let (time, assigned) = (view.context.responder.time, Arc::clone(&self.assignment));
+        let held = view
+            .slot
+            .held()
+            .filter(|_| assigned.phase == Phase::Creating);
+        if let Some(error) = held.and_then(|it| it.stream.restore_failure()) {
+            return self.report_failed_restore(view, error.clone());
+        }
+        let is_leading = matches!(self.stage, Stage::Alone | Stage::Member);
+        let stream = view.slot.open_stream();
+        let Some(stream) = stream.filter(|it| {
+            is_leading && it.role() == Role::Leading && it.is_ready() && !it.is_restoring()
+        }) else {
+            self.lead.handover.take_if(|(_, until)| {
+                *until <= time.now && !view.slot.is_serving && self.lead.term == 0
+            });
+            return Now::NEVER;
+        };
+        let (since, _) = *self
+            .lead
+            .since
+            .get_or_insert_with(|| (time.now, Time::since_epoch(time.wall)));
+        let is_refused = self
+            .lead
+            .refusal
+            .as_ref()
+            .is_some_and(|(it, _)| *it == assigned.revision && assigned.previous.is_some());
+        if assigned.revision > self.lead.revised.0
+            && assigned.revision >= stream.revision()
+            && !is_refused
+        {
+            stream.allow_memory(view.context.usage.assets.allowance());
+            let limits = view
+                .context
+                .limits
+                .of_replicas(assigned.config.num_replicas)
+                .unwrap_or(view.context.limits);
+            stream.set_limits(limits, Arc::clone(&view.context.responder.server));
+            match stream.revise(&assigned.config, assigned.revision) {
+                Ok(()) => {
+                    (self.lead.revised, self.lead.refusal) =
+                        ((assigned.revision, stream.log().end()), None)
+                }
+                Err(error) if assigned.previous.is_some() => {
+                    self.lead.refusal = Some((assigned.revision, error))
+                }
+                Err(_) => return time.now.after(NOTE_EVERY),
+            }
+            if !stream.log().is_replicated() {
+                stream.log_mut().flush();
+            }
+            let subjects = stream.config().subjects.clone();
+            if view.slot.is_serving {
+                view.context
+                    .interests
+                    .set((view.key, Purpose::Messages), &subjects);
+            }
+            view.context.scheduler.busy.add(view.key);
+        }
+        let (roster, group) = (
+            Arc::clone(view.context.roster()),
+            self.member.as_ref().map(|it| &it.group),
+        );
+        let voters = || {
+            group
+                .into_iter()
+                .flat_map(|it| it.members().voting_replicas())
+                .chain(group.is_none().then_some(roster.me))
+        };
+        let stream = view.slot.open_stream().expect("it is open");
+        let refusal = self
+            .lead
+            .refusal
+            .as_ref()
+            .filter(|(it, _)| *it == assigned.revision);
+        let is_revised = self.lead.revised.0 == assigned.revision
+            && stream.log().durable() >= self.lead.revised.1;
+        if is_quiet(&assigned) && voters().eq(assigned.voters.iter().copied())
+            || !is_revised && refusal.is_none()
+        {
+            return Now::NEVER;
+        }
+        let voters: Vec<Peer> = voters().collect();
+        let with_stand_ins = group.map_or(1, |it| it.members().voters().count());
+        let wanted = assigned
+            .wanted
+            .iter()
+            .filter(|peer| voters.contains(peer))
+            .count();
+        let is_awaited = assigned
+            .wanted
+            .iter()
+            .any(|peer| roster.is_up(*peer) && !voters.contains(peer));
+        let report = LeaderReport {
+            number: assigned.number,
+            group: group.map_or(0, |group| group.identity().group),
+            revision: assigned.revision,
+            is_established: wanted >= majority(assigned.wanted.len())
+                && with_stand_ins >= voters_needed(assigned.wanted.len())
+                && (!is_awaited || since.after(ESTABLISH_WITHIN) <= time.now),
+            is_done: wanted == assigned.wanted.len()
+                && group.is_none_or(|it| it.members().0.len() == wanted),
+            refusal: refusal.map(|(_, error)| error.clone()),
+            committed: group.map_or(0, |group| group.committed()),
+            voters,
+        };
+        let summary = (
+            report.revision,
+            report.voters.len(),
+            report.is_established,
+            report.is_done,
+        );
+        let is_new = std::mem::replace(&mut self.lead.reported, summary) != summary;
+        if is_new || self.note_at <= time.now {
+            self.note_at = time.now.after(NOTE_EVERY);
+            if assigned.after(&report).is_some() {
+                view.context
+                    .cluster_mut()
+                    .news
+                    .push_back(HostEvent::Status(StatusUpdate::Report(report)));
+            } else if let Some(replica) = self.member.as_mut().filter(|_| !is_new) {
+                replica.group.invite(&assigned.wanted);
+            }
+        }
+        self.note_at
+    }
+
+    /// The catalog then deletes the stream.
+    fn report_failed_restore(&mut self, view: &mut StreamView<'_>, error: ApiError) -> Now {
+        let (now, stream) = (view.context.responder.time.now, &self.assignment);
+        if self.note_at <= now {
+            let report = LeaderReport {
+                number: stream.number,
+                group: stream.group,
+                revision: stream.revision,
+                refusal: Some(error),
+                ..LeaderReport::default()
+            };
+            view.context
+                .cluster_mut()
+                .news
+                .push_back(HostEvent::Status(StatusUpdate::Report(report)));
+            self.note_at = now.after(NOTE_EVERY);
+        }
+        self.note_at
+    }
+
+    /// Begins and ends the subscriptions of a stream as its replica is now.
+    pub(super) fn update_subscriptions(
+        &mut self,
+        view: &mut StreamView<'_>,
+        clients: &mut dyn Interest,
+    ) {
+        let slot = &mut *view.slot;
+        let is_ready = self.assignment.phase == Phase::Ready && !self.is_abandoned;
+        let has_failed = slot.failure().is_some();
+        let is_serving = is_ready
+            && match (&self.stage, slot.open_stream()) {
+                (Stage::Alone | Stage::Founding(_) | Stage::Member, Some(stream)) => {
+                    stream.role() == Role::Leading && stream.is_ready() && self.lead.revised.0 > 0
+                }
+                // It answers that it is offline.
+                (Stage::Opening(_), None) => has_failed,
+                _ => false,
+            };
+        let serves_reads =
+            is_serving || is_ready && self.has_caught_up && slot.open_stream().is_some();
+        if serves_reads != slot.serves_reads {
+            slot.serves_reads = serves_reads;
+            view.follow_state();
+        }
+        if is_serving == view.slot.is_serving {
+            return;
+        }
+        self.set_serving(view, is_serving);
+        if !is_serving || self.member.is_none() {
+            return;
+        }
+        self.has_caught_up = true;
+        let (cluster, name) = (
+            &self.describe(view.context.roster(), true, view.context.responder.time.now),
+            self.assignment.name(),
+        );
+        let news = HostEvent::Leads(self.assignment.account.clone(), name.to_owned());
+        view.context.cluster_mut().news.push_back(news);
+        let stream = view.slot.open_stream().expect("it serves");
+        let consumers: Vec<String> = stream
+            .consumers()
+            .names_after("")
+            .map(str::to_owned)
+            .collect();
+        for consumer in [None]
+            .into_iter()
+            .chain(consumers.iter().map(|it| Some(&**it)))
+        {
+            view.context.announce(
+                &ClusterEvent::Leader {
+                    stream: name,
+                    consumer,
+                    cluster,
+                    is_lost: false,
+                },
+                clients,
+            );
+        }
+    }
+
+    pub(super) fn set_serving(&mut self, view: &mut StreamView<'_>, is_serving: bool) {
+        if std::mem::replace(&mut view.slot.is_serving, is_serving) == is_serving {
+            return;
+        }
+        match is_serving {
+            true => view.context.scheduler.busy.add(view.key),
+            false => view.end_background(false),
+        }
+        let stream = &self.assignment;
+        let config = view.slot.config().unwrap_or(&stream.config);
+        let (mut subjects, has_acks) = (config.subjects.clone(), !config.no_ack);
+        let mut requests = vec![subjects::leader(
+            view.context.roster().cluster,
+            &stream.account,
+            stream.name(),
+        )];
+        if !is_serving {
+            (subjects, requests) = (Vec::new(), Vec::new());
+            let ended = view
+                .context
+                .interests
+                .of_stream(view.key)
+                .into_iter()
+                .filter_map(|id| Some((id, view.context.interests.get(id)?.1)));
+            let ended = ended.filter(|(_, role)| {
+                *role == Purpose::Requests || *role == Purpose::Messages && has_acks
+            });
+            let ended: Vec<_> = ended.collect();
+            let retired = &mut view.context.cluster_mut().retired;
+            retired.extend(ended);
+            retired.drain(..retired.len().saturating_sub(RETIRED_MAX));
+        }
+        view.context
+            .interests
+            .set((view.key, Purpose::Messages), &subjects);
+        view.follow_state();
+        // Last, so that a server which finds the leader has heard of its subjects.
+        view.context.interests.set_in(
+            InterestKind::System,
+            (view.key, Purpose::Requests),
+            &requests,
+        );
+        view.context.recount(view.slot);
+    }
+}
+
+impl Replicas {
+    /// The server is about to stop: what consumers have done goes to the other replicas.
+    pub(in crate::host) fn hand_over_all(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        clients: &mut dyn Interest,
+    ) {
+        for key in streams.keys_by_name() {
+            if let Some(stream) = streams[key]
+                .open_stream()
+                .filter(|it| it.log().is_leading())
+            {
+                stream.dispatcher().note_consumers();
+
+                self[key].run(&mut streams.view(key, context), clients);
+            }
+        }
+    }
+}
+
+/// Whether the catalog waits for nothing from the leader of a stream.
+fn is_quiet(stream: &Assignment) -> bool {
+    stream.phase == Phase::Ready
+        && stream.previous.is_none()
+        && stream.founder.is_none()
+        && !stream.is_forced
+        && stream.is_settled()
+}
+
+fn must_hand_over(
+    replica: &Replica,
+    log: &Log,
+    roster: &Roster,
+    shape: Reshaped,
+    led_for: Duration,
+    now: Now,
+) -> bool {
+    let is_stalled = || {
+        replica
+            .group
+            .unwritten_since()
+            .is_some_and(|since| now.since(since) > STALL_MAX)
+    };
+    let is_unfit = led_for >= LEAD_MIN && (is_stalled() || replica.has_fault(Some(log)));
+    is_unfit || shape == Reshaped::MustHandOver || !roster.can_lead(roster.me)
+}

@@ -1,0 +1,261 @@
+//! The replicas that the catalog of a cluster places on a host.
+//!
+//! A [`Duty`] stays in its place in [`Replicas`]. It borrows its stream and the shared
+//! parts of its host as a [`StreamView`].
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `replicas` | the replicas of one host |
+//! | `context` | what they share: the servers, the account's usage, and what leaves |
+//! | `assigning` | takes the coordinator's orders: creates, restores and removes replicas |
+//! | `stages` | makes a replica a member of its group, or replaces it |
+//! | `leading` | takes over, serves, hands over and rolls back |
+//! | `asking` | requests: from the front to the leader, and at the leader |
+//! | `surveys` | answers for lists, which name a leader only when a majority has confirmed it |
+//! | `defining` | keeps the definitions of consumers in the catalog, and restores them |
+//! | `reading` | direct gets at a follower |
+//! | `accounting` | what the account's streams hold, and what is left of its limits |
+//! | `scrubbing` | looks for damage in the background |
+//! | `showing` | what requests and the monitor show of replicas |
+//!
+//! Invariant: a stream subscribes to its subjects, pulls and acks only while it *serves*: it leads,
+//! and the catalog says that it is ready.
+
+mod accounting;
+mod asking;
+mod assigning;
+mod context;
+mod defining;
+mod leading;
+mod reading;
+mod replicas;
+mod scrubbing;
+mod showing;
+mod stages;
+mod surveys;
+
+use crate::cluster::messages::ReplicaStatus;
+use crate::cluster::{Assignment, subjects};
+use crate::consumer::Interest;
+use crate::errors::ApiError;
+use crate::host::slot::{State, StreamSlot};
+use crate::host::view::StreamView;
+use crate::json::Time;
+use crate::stream::{Recollection, Rest, Stream};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_consensus::replica::Replica;
+use trunkline_consensus::{Frame, RaftLog, Saved};
+use trunkline_log::{FileOp, FileResult, Position, Rollback, Ticket};
+
+pub(super) use accounting::CountedUsage;
+pub(super) use context::ClusterContext;
+pub(super) use replicas::Replicas;
+
+/// One stream's part in its cluster.
+#[derive(Debug)]
+pub(super) struct Duty {
+    assignment: Arc<Assignment>,
+    /// Its mirrors.
+    mirrors: Vec<Arc<Assignment>>,
+    /// When the wanted servers have last changed.
+    reshaped_at: Option<Time>,
+    /// The catalog does not know it here any more.
+    is_abandoned: bool,
+    stage: Stage,
+    /// Its member of the Raft group.
+    member: Option<Replica>,
+    /// The Raft log while no member uses it.
+    spare_log: Option<RaftLog>,
+    /// The last group that it has founded.
+    founded: u64,
+    /// The member that it becomes when its files are gone.
+    rebirth: Option<u64>,
+    lead: Lead,
+    rollback: Option<Box<Rollback>>,
+    /// What the stream has known beyond its log, until it is open again.
+    recollection: Option<Box<Recollection>>,
+    /// Since when it knows no leader, and whether an advisory has said so.
+    leaderless: Option<(Now, bool)>,
+    /// When it may repeat what it tells the catalog.
+    note_at: Now,
+    /// It has been current, so it answers direct gets.
+    has_caught_up: bool,
+    reads: reading::Reads,
+    /// Lists that wait until a majority has confirmed its lead, oldest first.
+    surveys: VecDeque<surveys::Survey>,
+}
+
+#[derive(Debug)]
+enum Stage {
+    /// The start reads its files. With what its Raft log says.
+    Opening(Option<Box<Saved>>),
+    /// It has always had one replica, and has no group.
+    Alone,
+    /// The group of this number begins when the log has stored its mark.
+    Founding(u64),
+    Member,
+    /// Its data is damaged, or of an earlier group. It asks to join under a new id, and keeps its
+    /// files until a leader offers a copy. With what it was, and its earlier member.
+    Stale(Box<ReplicaStatus>, Option<Box<Replica>>),
+}
+
+/// What a stream has done since it began to lead.
+#[derive(Debug, Default)]
+struct Lead {
+    /// The term in which its log leads.
+    term: u64,
+    since: Option<(Now, Time)>,
+    /// The revision of the catalog that it has taken, and where that is durable.
+    revised: (u64, Position),
+    /// Or the one that it has refused.
+    refusal: Option<(u64, ApiError)>,
+    /// The member that it hands over to, and until when it waits for its last commit.
+    handover: Option<(u64, Now)>,
+    /// Stands for its last report.
+    reported: (u64, usize, bool, bool),
+}
+
+/// How often a note is repeated until the catalog shows it.
+const NOTE_EVERY: Duration = Duration::from_millis(250);
+
+impl Duty {
+    fn new(assignment: Arc<Assignment>, stage: Stage) -> Box<Duty> {
+        Box::new(Duty {
+            assignment,
+            mirrors: Vec::new(),
+            reshaped_at: None,
+            is_abandoned: false,
+            stage,
+            member: None,
+            spare_log: None,
+            founded: 0,
+            rebirth: None,
+            lead: Lead::default(),
+            rollback: None,
+            recollection: None,
+            leaderless: None,
+            note_at: Now::ZERO,
+            has_caught_up: false,
+            reads: reading::Reads::default(),
+            surveys: VecDeque::new(),
+        })
+    }
+
+    fn raft_log(&mut self) -> Option<&mut RaftLog> {
+        let of_member = self
+            .member
+            .as_mut()
+            .and_then(|it| it.group.raft_log.as_mut());
+        of_member.or(self.spare_log.as_mut())
+    }
+
+    /// Whether it has a Raft log. That goes before the files of its stream.
+    pub(super) fn has_raft_log(&mut self) -> bool {
+        self.raft_log().is_some()
+    }
+
+    /// Takes out the orders of its Raft log. `now` is [`Now::NEVER`] when the server stops.
+    pub(super) fn take_orders(&mut self, now: Now, orders: &mut Vec<FileOp>) {
+        if let Some(raft_log) = self.raft_log() {
+            raft_log.take_orders(now, orders);
+        }
+    }
+}
+
+impl StreamSlot {
+    /// The stream, once it knows all that its files say.
+    fn open_stream(&mut self) -> Option<&mut Stream> {
+        match &mut self.state {
+            State::Open(held) => Some(&mut held.stream),
+            _ => None,
+        }
+    }
+}
+
+impl Duty {
+    /// Does one slice of its work, after the stream itself has run.
+    pub(super) fn run(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
+        let now = view.context.responder.time.now;
+        let mut wake = Now::NEVER;
+        if matches!(view.slot.state, State::Deleting(_) | State::Deleted) {
+            self.spare_log.take_if(|raft_log| raft_log.is_idle());
+        } else if !self.is_abandoned {
+            if self.rollback.is_none()
+                && let Some(stream) = view.slot.open_stream()
+                && let Some(recollection) = self.recollection.take()
+            {
+                stream.recollect(*recollection);
+            }
+            let mut rest = self.run_stage(view);
+            rest = rest.or(self.run_member(view, clients));
+            wake = self.tell_catalog(view, clients);
+            self.update_subscriptions(view, clients);
+            wake = wake.min(self.compare_definitions(view));
+            if rest == Rest::More {
+                view.context.scheduler.busy.add(view.key);
+            }
+        }
+        if let Some(replica) = self.member.as_mut().filter(|_| !self.is_abandoned) {
+            let (cluster, number) = (view.context.cluster_mut(), self.assignment.number);
+            for (peer, frame) in replica.group.outbox.drain(..) {
+                let subject = subjects::replica(cluster.roster.cluster, peer, number);
+                cluster.messages.push_back((subject, frame));
+            }
+            wake = wake.min(replica.next_time());
+        }
+        wake = wake.min(
+            self.spare_log
+                .as_ref()
+                .map_or(Now::NEVER, RaftLog::next_time),
+        );
+        wake = wake.min(self.lead.handover.map_or(Now::NEVER, |(_, until)| until));
+
+        wake = wake.min(self.run_surveys(view));
+        self.run_reads(view, clients);
+        let slot = &mut *view.slot;
+        wake = wake.min(self.reads.next_time());
+        // A timer of the stream that is due has made it busy already.
+        let own = Some(slot.wake)
+            .filter(|wake| *wake > now)
+            .unwrap_or(Now::NEVER);
+        if slot.wake <= now && slot.held().is_some() {
+            view.context.scheduler.busy.add(view.key);
+        }
+        view.context
+            .scheduler
+            .set_wake(view.key, &mut slot.wake, own.min(wake));
+        view.count();
+    }
+
+    /// Takes a frame of a stream's group. Returns the member that is to replace this replica.
+    fn handle_frame(&mut self, view: &mut StreamView<'_>, bytes: &[u8]) -> Option<u64> {
+        let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
+        let frame = Frame::read(bytes)?;
+        let is_stale = matches!(self.stage, Stage::Stale(..));
+        let replica = self.member.as_mut().filter(|_| !self.is_abandoned)?;
+        let log = match &slot.state {
+            State::Open(held) if !is_stale && self.rollback.is_none() => Some(held.stream.log()),
+            _ => None,
+        };
+        let member = replica.group.identity().member;
+        view.context.scheduler.busy.add(view.key);
+        // The group has admitted it, so a majority has all that is committed.
+        (replica.take(frame, log, now) && is_stale).then_some(member)
+    }
+
+    /// Work on the files of its Raft log is done.
+    pub(super) fn handle_file_result(
+        &mut self,
+        view: &mut StreamView<'_>,
+        ticket: Ticket,
+        result: FileResult,
+    ) {
+        if let Some(raft_log) = self.raft_log() {
+            raft_log.completed(ticket, result, view.context.responder.time.now);
+            view.context.scheduler.busy.add(view.key);
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Direct gets at a follower. *Hot path* of replicated key-value buckets.
+//!
+//! A client hears of its write before the followers hear of the commit. But they have the entry by
+//! then, unless they are behind. So a get waits for the entries that have come before it.
+
+use super::Duty;
+use crate::consumer::Interest;
+use crate::host::backlog::QueuedMessage;
+use crate::host::view::StreamView;
+use crate::stream::{Publication, Role};
+use std::collections::VecDeque;
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+
+#[derive(Debug, Default)]
+pub(super) struct Reads {
+    /// Each with the index that it waits for, and until when.
+    waiting: VecDeque<(u64, Now, QueuedMessage)>,
+    bytes: usize,
+}
+
+/// Beyond these, a get is answered from what the replica has.
+const WAIT_MAX: Duration = Duration::from_millis(250);
+const WAITING_BYTES_MAX: usize = 4 << 20;
+const READS_A_SLICE: usize = 64;
+
+impl Reads {
+    pub(super) fn next_time(&self) -> Now {
+        self.waiting
+            .front()
+            .map_or(Now::NEVER, |(_, until, _)| *until)
+    }
+}
+
+impl Duty {
+    /// Returns whether a direct get waits for entries.
+    pub(in crate::host) fn put_off_read(
+        &mut self,
+        view: &mut StreamView<'_>,
+        get: &Publication<'_>,
+    ) -> bool {
+        let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
+        let held = slot.held().filter(|it| it.stream.role() == Role::Following);
+        let Some(applied) = held.map(|it| it.stream.log().applied().index) else {
+            return false;
+        };
+        let group = self.member.as_ref().map(|it| &it.group);
+        let last = group
+            .filter(|it| it.leader().is_some())
+            .map_or(0, |it| it.last().0);
+        if last <= applied && self.reads.waiting.is_empty() || self.reads.bytes > WAITING_BYTES_MAX
+        {
+            return false;
+        }
+        let get = QueuedMessage::new(get);
+        self.reads.bytes += get.size();
+        self.reads
+            .waiting
+            .push_back((last, now.after(WAIT_MAX), get));
+        view.context.scheduler.busy.add(view.key);
+        true
+    }
+
+    /// Answers some of the gets whose entries are applied.
+    pub(super) fn run_reads(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
+        for _ in 0..READS_A_SLICE {
+            let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
+            let applied = slot
+                .held()
+                .map_or(u64::MAX, |it| it.stream.log().applied().index);
+            let is_due = |reads: &&mut Reads| {
+                let first = reads.waiting.front();
+                first.is_some_and(|(index, until, _)| *index <= applied || *until <= now)
+            };
+            let Some(reads) = Some(&mut self.reads).filter(is_due) else {
+                return;
+            };
+            let (_, _, get) = reads.waiting.pop_front().expect("it is due");
+            reads.bytes -= get.size();
+            if reads.waiting.is_empty() {
+                *reads = Reads::default();
+            }
+            view.context.responder.meter.count(price::STREAM_REQUEST);
+            view.request(&get.get(), None, clients);
+        }
+        view.context.scheduler.busy.add(view.key);
+    }
+}

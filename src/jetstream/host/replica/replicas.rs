@@ -1,0 +1,90 @@
+//! The replicas of a host in a cluster. *Hot path.*
+//!
+//! Invariant: each stream of the host has one replica here, under its key, until its slot is gone.
+
+use super::scrubbing::Scrub;
+use super::{ClusterContext, Duty};
+use crate::cluster::Assignment;
+use crate::consumer::Interest;
+use crate::errors::ApiError;
+use crate::host::context::HostContext;
+
+use crate::host::table::StreamTable;
+use std::collections::BTreeMap;
+use std::ops::{Index, IndexMut};
+use std::sync::Arc;
+use trunkline_base::clock::Now;
+
+#[derive(Debug)]
+pub(in crate::host) struct Replicas {
+    by_key: Vec<Option<Box<Duty>>>,
+    /// Streams that are placed here and have no files, each with the reason.
+    pub(super) missing: BTreeMap<u64, (Arc<Assignment>, ApiError)>,
+    pub(super) create_at: Now,
+    pub(super) scrub: Scrub,
+}
+
+const ONE_EACH: &str = "each stream of a cluster has one replica";
+
+impl Index<u32> for Replicas {
+    type Output = Duty;
+
+    #[inline]
+    fn index(&self, key: u32) -> &Duty {
+        self.by_key[key as usize].as_ref().expect(ONE_EACH)
+    }
+}
+
+impl IndexMut<u32> for Replicas {
+    #[inline]
+    fn index_mut(&mut self, key: u32) -> &mut Duty {
+        self.by_key[key as usize].as_mut().expect(ONE_EACH)
+    }
+}
+
+impl Replicas {
+    pub(in crate::host) fn new() -> Replicas {
+        Replicas {
+            by_key: Vec::new(),
+            missing: BTreeMap::new(),
+            create_at: Now::NEVER,
+            scrub: Scrub::default(),
+        }
+    }
+
+    pub(in crate::host) fn insert(&mut self, key: u32, replica: Box<Duty>) {
+        let index = key as usize;
+        if index >= self.by_key.len() {
+            self.by_key.resize_with(index + 1, || None);
+        }
+        let before = self.by_key[index].replace(replica);
+        assert!(before.is_none(), "{ONE_EACH}");
+    }
+
+    pub(in crate::host) fn remove(&mut self, key: u32) -> Box<Duty> {
+        self.by_key[key as usize].take().expect(ONE_EACH)
+    }
+
+    /// When [`Replicas::run`] has something to do.
+    pub(in crate::host) fn next_time(&self, cluster: &ClusterContext) -> Now {
+        let own = self.create_at.min(self.scrub.next_time());
+        own.min(cluster.pending.next_time())
+            .min(cluster.accounts.next_time())
+    }
+
+    /// Does the work that belongs to no single stream.
+    pub(in crate::host) fn run(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        clients: &mut dyn Interest,
+    ) {
+        let now = context.responder.time.now;
+        if self.next_time(context.cluster()) <= now {
+            self.create_missing(streams, context);
+            self.run_pending(streams, context, clients);
+            self.tell_figures(streams, context);
+            self.scrub.run(streams, context);
+        }
+    }
+}

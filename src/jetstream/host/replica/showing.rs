@@ -1,0 +1,248 @@
+//! What requests, advisories and the monitor show of replicas. *Control path.*
+
+use super::{Duty, Replicas, Stage};
+use crate::advisory::ClusterEvent;
+use crate::api::{Alternate, Cluster, Desired, DesiredPeer, DesiredStatus, Origin, StreamInfo};
+use crate::catalog::reservation;
+use crate::cluster::replica_report::ReplicaView;
+use crate::cluster::report::ReplicaReport;
+use crate::cluster::{Assignment, Phase};
+use crate::config::Storage;
+use crate::consumer::{Interest, Moment};
+use crate::host::context::HostContext;
+use crate::host::responder::Responder;
+use crate::host::slot::StreamSlot;
+use crate::host::table::StreamTable;
+use crate::host::view::StreamView;
+use crate::host::{Home, StreamTotals};
+use std::ops::Bound;
+use std::sync::Arc;
+use trunkline_base::clock::Now;
+use trunkline_consensus::{Peer, Roster};
+
+impl Duty {
+    /// Describes its group and its mirrors to clients. Those in the cluster of `server` come first.
+    /// Clients take the state beside a leader's name for that leader's, so a replica that does not
+    /// serve names none.
+    pub(super) fn describe_for(&self, view: &StreamView<'_>, server: Peer) -> Cluster {
+        let roster = view.context.roster();
+        let alternate = |stream: &Arc<Assignment>| Alternate {
+            name: stream.name().to_owned(),
+            domain: view.context.responder.server.domain.clone(),
+            cluster: roster.cluster_of(&stream.wanted).to_owned(),
+        };
+        let own = Some(&self.assignment).filter(|_| !self.mirrors.is_empty());
+        let all = own.into_iter().chain(&self.mirrors);
+        let mut alternates: Vec<Alternate> = all.map(alternate).collect();
+        alternates.sort_by_key(|one| one.cluster != roster.cluster_of(&[server]));
+        Cluster {
+            alternates,
+            ..self.describe(
+                roster,
+                view.slot.is_serving,
+                view.context.responder.time.now,
+            )
+        }
+    }
+
+    /// Describes its group as this member sees it.
+    pub(in crate::host) fn describe(
+        &self,
+        roster: &Roster,
+        names_leader: bool,
+        now: Now,
+    ) -> Cluster {
+        let stream = &self.assignment;
+        let is_single = stream.active == [roster.me]
+            && self.member.as_ref().is_none_or(|it| it.group.is_leader());
+        let Some(replica) = self.member.as_ref().filter(|_| !is_single) else {
+            return Cluster {
+                name: roster.cluster_name.clone(),
+                leader: roster.name(roster.me),
+                desired: self.desired(roster),
+                ..Cluster::default()
+            };
+        };
+        // A server that is neither wanted nor a member has only its files left.
+        let is_member = |peer| replica.group.members().0.iter().any(|it| it.peer == peer);
+        let servers = stream
+            .active
+            .iter()
+            .copied()
+            .filter(|it| stream.wanted.contains(it) || is_member(*it));
+        let mut cluster = ReplicaView(replica).describe_under(
+            replica.group.leader().filter(|_| names_leader),
+            stream.group_name(),
+            &servers.collect::<Vec<_>>(),
+            roster,
+            now,
+        );
+        let since = self.lead.since.filter(|_| names_leader);
+        cluster.leader_since = since.map(|(_, since)| since);
+        cluster.desired = self.desired(roster);
+        cluster
+    }
+
+    fn desired(&self, roster: &Roster) -> Option<Box<Desired>> {
+        let stream = &self.assignment;
+        let (_, before) = stream.origin.as_ref()?;
+        let shown = |peer: &Peer| DesiredPeer {
+            name: roster.name(*peer),
+            offline: !roster.is_up(*peer),
+            peer: peer.to_string(),
+        };
+        let replicas: Vec<_> = stream.wanted.iter().map(shown).collect();
+        let (kind, description) = if replicas.iter().any(|it| it.offline) {
+            ("quorum", "a wanted server is down")
+        } else if stream.wanted.iter().all(|it| stream.voters.contains(it)) {
+            ("membership", "the earlier replicas leave")
+        } else {
+            ("catchup", "the new replicas get their copies")
+        };
+        Some(Box::new(Desired {
+            created: self.reshaped_at.unwrap_or(stream.created),
+            name: roster.cluster_of(&stream.wanted).to_owned(),
+            replicas,
+            origin: Origin {
+                replicas: before.num_replicas,
+                placement: before.placement.clone(),
+            },
+            status: DesiredStatus { description, kind },
+        }))
+    }
+
+    /// The stream as lists show it.
+    pub(super) fn shown(&self, view: &StreamView<'_>, names_leader: bool) -> Option<StreamInfo> {
+        let Responder { server, time, .. } = &view.context.responder;
+        let cluster = self.describe(view.context.roster(), names_leader, time.now);
+        view.slot.info(Some(cluster), server, *time)
+    }
+
+    /// Why a replica is not current.
+    pub(super) fn trouble(&self, slot: &StreamSlot, roster: &Roster) -> Option<&'static str> {
+        let log = slot
+            .held()
+            .filter(|_| slot.is_open())
+            .map(|held| held.stream.log());
+        match (&self.stage, &self.member, log) {
+            _ if self.is_abandoned => None,
+            (Stage::Stale(..), ..) => Some("it waits for a copy from a leader"),
+            (_, _, None) if slot.failure().is_some() => slot.failure().map(|it| it.outage.text()),
+            (_, _, None) | (Stage::Opening(_), ..) => Some("its files are being read"),
+            // No client has heard of it yet.
+            _ if self.assignment.phase == Phase::Creating => None,
+            (_, Some(replica), Some(log)) if replica.has_fault(Some(log)) => {
+                Some("its disk takes nothing")
+            }
+            // One that is about to go holds up no upgrade.
+            (_, Some(_), _) if !self.assignment.wanted.contains(&roster.me) => None,
+            (_, Some(replica), Some(log)) => ReplicaView(replica).trouble(log.applied().index),
+            (_, None, _) => None,
+        }
+    }
+}
+
+impl HostContext {
+    /// Publishes an advisory in the account, and in the system account.
+    pub(in crate::host) fn announce(
+        &mut self,
+        event: &ClusterEvent<'_>,
+        clients: &mut dyn Interest,
+    ) {
+        let subject = event.subject();
+        if clients.exists(subject.as_bytes()) {
+            let payload = self.responder.cluster_advisory(event, false);
+            self.responder.answer(subject.as_bytes(), b"", &payload);
+        }
+        if clients.exists_in_system(subject.as_bytes()) {
+            let payload = self.responder.cluster_advisory(event, true);
+            self.cluster_mut().messages.push_back((subject, payload));
+        }
+    }
+}
+
+impl Replicas {
+    fn missing(&self) -> impl Iterator<Item = (&Assignment, &str)> {
+        self.missing
+            .values()
+            .map(|(stream, error)| (&**stream, &*error.description))
+    }
+
+    /// The replicas that are not current, each with the rest of a sentence that says so.
+    pub(in crate::host) fn uncurrent_streams<'a>(
+        &'a self,
+        streams: &'a StreamTable,
+        roster: &'a Roster,
+    ) -> impl Iterator<Item = (&'a str, String)> {
+        let known = streams.iter().filter_map(|(key, slot)| {
+            let duty = &self[key];
+            let why = match slot.config() {
+                Some(_) => duty.trouble(slot, roster),
+                None => duty.rebirth.map(|_| "it waits for a copy from a leader"),
+            };
+            Some((&*slot.name, why?))
+        });
+        let missing = self.missing().map(|(stream, why)| (stream.name(), why));
+        known
+            .chain(missing)
+            .map(|(name, why)| (name, format!("is not current: {why}")))
+    }
+
+    /// Adds what only a host in a cluster knows.
+    pub(in crate::host) fn add_totals(&self, streams: &StreamTable, totals: &mut StreamTotals) {
+        for (_, key) in streams.by_name(Bound::Unbounded) {
+            let (slot, duty) = (&streams[key], &self[key]);
+            let (config, consumers) = (&duty.assignment.config, slot.consumers() as u64);
+            let reserved = match config.storage {
+                Storage::Memory => &mut totals.reserved_memory,
+                Storage::File => &mut totals.reserved_storage,
+            };
+            *reserved = reserved.saturating_add(reservation(config));
+            let (is_replicated, is_led) = (
+                u64::from(config.num_replicas > 1),
+                u64::from(slot.is_serving),
+            );
+            totals.replicated += is_replicated;
+            totals.replicated_consumers += is_replicated * consumers;
+            totals.led += is_led;
+            totals.led_consumers += is_led * consumers;
+            totals.offline += u64::from(slot.failure().is_some());
+        }
+        totals.offline += self.missing().count() as u64;
+    }
+}
+
+impl Home {
+    /// The next replicas here by name, after the one called `after`.
+    pub fn replicas_after(&self, after: &str, max: usize, time: Moment) -> Vec<ReplicaReport> {
+        let (host, Some(replicas)) = (&self.host, &self.host.replicas) else {
+            return Vec::new();
+        };
+        let roster = host.context.roster();
+        let reports =
+            host.streams
+                .by_name(Bound::Excluded(after))
+                .map(|(_, key)| {
+                    let (slot, duty) = (&host.streams[key], &replicas[key]);
+                    let applied = slot
+                        .held()
+                        .map_or(0, |held| held.stream.log().applied().index);
+                    let (name, since) = (
+                        duty.assignment.group_name(),
+                        duty.lead.since.map(|(_, it)| it),
+                    );
+                    ReplicaReport {
+                        stream: slot.name.clone(),
+                        replicas: duty.assignment.replicas(),
+                        consumers: slot.consumers(),
+                        is_leader: slot.is_serving,
+                        cluster: duty.describe(roster, true, time.now),
+                        group: duty.member.as_ref().map(|it| {
+                            ReplicaView(it).report(name, applied, since, roster, time.now)
+                        }),
+                        trouble: duty.trouble(slot, roster).map(str::to_owned),
+                    }
+                });
+        reports.take(max).collect()
+    }
+}

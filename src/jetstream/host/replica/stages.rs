@@ -1,0 +1,396 @@
+//! How a replica becomes a member of its group, and how it is replaced. *Control path.*
+//!
+//! ```text
+//! Opening ──► Alone ──► Founding ──► Member ──► Stale ──► (new files) Member
+//!    └──────────────────────▲──────────▲──────────┘ ▲
+//! ```
+//!
+//! Invariants
+//! - A member goes on under its id only if its Raft log and its stream are whole and fit together.
+//! - The files of a stale replica go only when a leader has admitted its new id.
+//! - A group's Raft log is written when the stream has stored the group's first mark.
+
+use super::{Duty, NOTE_EVERY, Stage};
+use crate::advisory::ClusterEvent;
+use crate::cluster::Phase;
+use crate::cluster::messages::{HostEvent, ReplicaStatus, StatusUpdate};
+use crate::consumer::Interest;
+use crate::host::context::HostContext;
+use crate::host::slot::State;
+use crate::host::view::StreamView;
+use crate::stream::{Rest, Role};
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_consensus::replica::Replica;
+use trunkline_consensus::{Group, Identity, Member, Members, Saved};
+use trunkline_log::{Applied, Report};
+
+/// How long a member waits for an election before it tells the catalog what it has, and how often
+/// it repeats that.
+const STANDING_AFTER: Duration = Duration::from_secs(1);
+/// After so long without a leader there is an advisory.
+const QUORUM_LOST_AFTER: Duration = Duration::from_secs(3);
+
+impl Duty {
+    /// Takes the next step towards being a member of the group that the catalog names.
+    pub(super) fn run_stage(&mut self, view: &mut StreamView<'_>) -> Rest {
+        let (stream, roster) = (Arc::clone(&self.assignment), view.context.roster());
+        let boot = || roster.servers.get(&roster.me).map_or(0, |me| me.boot);
+        let is_founder = stream.founder.is_some_and(|it| it == (roster.me, boot()));
+        let must_found = is_founder && stream.group > self.founded;
+        let slot = &mut *view.slot;
+        if matches!(slot.state, State::Unloaded(_)) {
+            view.load();
+        }
+        let slot = &mut *view.slot;
+        let has_failed = slot.failure().is_some();
+        let own_group = self.member.as_ref().map(|it| it.group.identity().group);
+        match &mut self.stage {
+            Stage::Opening(saved)
+                if slot.open_stream().is_some() || has_failed && stream.group > 0 =>
+            {
+                let saved = saved.take();
+                self.classify(view, saved.map(|saved| *saved));
+            }
+            Stage::Alone | Stage::Stale(..) if must_found => return self.found(view),
+            Stage::Alone if stream.group > 0 => self.go_stale(view, None),
+            Stage::Founding(group) => {
+                let group = *group;
+                match slot.open_stream() {
+                    _ if group != stream.group => self.go_stale(view, None),
+                    Some(own) if own.log().stored().group == group => {
+                        if let Some(raft_log) = self.spare_log.as_mut().filter(|it| it.is_damaged())
+                        {
+                            raft_log.delete();
+                            if self.spare_log.take_if(|it| it.is_idle()).is_none() {
+                                return Rest::Reading;
+                            }
+                        }
+                        self.begin_group(view, group);
+                    }
+                    Some(own) if own.log().is_leading() => {
+                        own.note_positions();
+                        own.log_mut().widen_first_entry();
+                        return Rest::Reading;
+                    }
+                    _ => return Rest::Reading,
+                }
+            }
+            Stage::Stale(..) if own_group != Some(stream.group) => {
+                self.member = Some(joiner(view.context, stream.group))
+            }
+            Stage::Member if own_group != Some(stream.group) => self.go_stale(view, None),
+            Stage::Member => match self.fault_of_member(view) {
+                Some(why) => self.go_stale(view, Some(why)),
+                None => return Rest::Idle,
+            },
+            Stage::Opening(_) | Stage::Alone | Stage::Stale(..) => return Rest::Idle,
+        }
+        Rest::More
+    }
+
+    /// Decides what a replica is that the start has found.
+    fn classify(&mut self, view: &mut StreamView<'_>, saved: Option<Saved>) {
+        let (me, cluster) = (view.context.roster().me, view.context.roster().cluster);
+        let log = view.slot.open_stream().map(|stream| stream.log());
+        let mark = log
+            .filter(|log| log.is_replicated())
+            .map(|log| log.applied());
+        if log.is_some() && mark.is_none() {
+            self.stage = Stage::Alone;
+            return;
+        }
+        let is_own = |it: &Saved| {
+            it.identity.cluster == cluster
+                && mark.is_none_or(|mark| mark.group == it.identity.group)
+        };
+        match saved.filter(is_own) {
+            Some(saved) => {
+                self.founded = saved.identity.group;
+                let group = Group::restored(
+                    saved,
+                    me,
+                    self.spare_log.take(),
+                    view.context.rng.next_u64(),
+                );
+                (self.stage, self.member) = (
+                    Stage::Member,
+                    Some(Replica::new(group, view.context.rng.next_u64())),
+                );
+                // The members that its committed entries have set.
+                self.member
+                    .iter_mut()
+                    .for_each(|it| it.group.advance(view.context.responder.time.now));
+                if let Some(why) = self.fault_of_member(view) {
+                    self.go_stale(view, Some(why));
+                }
+            }
+            None => self.go_stale(view, Some("its Raft log is damaged or missing")),
+        }
+    }
+
+    /// Why a member cannot go on under its id.
+    fn fault_of_member(&self, view: &mut StreamView<'_>) -> Option<&'static str> {
+        let (group, slot) = (&self.member.as_ref()?.group, &mut *view.slot);
+        // A sole voter has no other replica to be repaired from.
+        let has_others = || !group.is_voter() || group.members().voters().count() > 1;
+        // A Raft log that is cut or old may know no other voters, and would elect its member alone.
+        let is_behind = group.identity().group == self.assignment.group
+            && group.last().0 < self.assignment.committed;
+        if group.is_broken() || is_behind && !has_others() {
+            return Some("it has lost entries that it had acknowledged");
+        }
+        if let Some(failure) = slot.failure() {
+            // It goes on voting while the failure may pass.
+            return (failure.is_lasting() && has_others()).then_some("its files cannot be opened");
+        }
+        let log = slot
+            .open_stream()
+            .filter(|_| self.rollback.is_none())?
+            .log();
+        let Applied {
+            group: number,
+            index,
+            ..
+        } = log.applied();
+        if number != group.identity().group || index < group.window().0 {
+            return Some("its files are older than its Raft log");
+        }
+        // A power cut may tear the same erasure on all replicas, and costs nothing.
+        let has_lost = log.damage().is_some_and(Report::has_losses);
+        (has_lost && has_others()).then_some("its files are damaged")
+    }
+
+    /// Gives up the member, if there is one, and asks to join under a new id.
+    fn go_stale(&mut self, view: &mut StreamView<'_>, fault: Option<&str>) {
+        self.resign(view);
+        if let Some(why) = fault {
+            let what = format!("gets a new copy from its other replicas: {why}");
+            view.context.responder.report(self.assignment.name(), &what);
+        }
+        let mut old = self.member.take();
+        if let Some(raft_log) = old.as_mut().and_then(|old| old.group.raft_log.take()) {
+            self.spare_log = Some(raft_log);
+        }
+        let known = old.as_ref().map(|old| &old.group);
+        let mut standing = known.map(standing_of).unwrap_or_default();
+        standing.log = standing
+            .log
+            .filter(|_| known.is_some_and(|group| !group.is_broken()));
+        standing.is_whole = fault.is_none() && known.is_some();
+        self.stage = Stage::Stale(Box::new(standing), old.map(Box::new));
+        (self.member, self.has_caught_up) =
+            (Some(joiner(view.context, self.assignment.group)), false);
+    }
+
+    /// Makes what the stream has the first entry of a new group.
+    fn found(&mut self, view: &mut StreamView<'_>) -> Rest {
+        let (group, time) = (self.assignment.group, view.context.responder.time);
+        let Some(stream) = view.slot.open_stream().filter(|_| self.rollback.is_none()) else {
+            return self.run_rollback(view);
+        };
+        if stream.log().is_replicated() {
+            // Any entry of the earlier group may have been acknowledged.
+            if let Stage::Stale(_, Some(old)) = &mut self.stage {
+                let Applied { group, index, .. } = stream.log().applied();
+                let fits = group == old.group.identity().group && index >= old.group.window().0;
+                match fits.then(|| old.apply_up_to(old.group.last().0, stream)) {
+                    None | Some(Rest::Idle) => {}
+                    Some(rest) => return rest,
+                }
+            }
+            if stream.log().applied().index == 0 {
+                view.context.restore_definitions(view.slot);
+            }
+            let stream = view.slot.open_stream().expect("it is open");
+            let log = stream.log_mut();
+            log.replicate(
+                Applied {
+                    group,
+                    index: 1,
+                    erased_at: 0,
+                },
+                None,
+            );
+            log.store_applied();
+        } else if !stream.found_group(group, time) {
+            return Rest::Reading;
+        }
+        (self.stage, self.member, self.founded) = (Stage::Founding(group), None, group);
+        Rest::More
+    }
+
+    fn begin_group(&mut self, view: &mut StreamView<'_>, group: u64) {
+        let (roster, now) = (
+            Arc::clone(view.context.roster()),
+            view.context.responder.time.now,
+        );
+        let identity = Identity {
+            cluster: roster.cluster,
+            group,
+            member: view.context.rng.next_u64() | 1,
+        };
+        let members = Members(vec![Member {
+            id: identity.member,
+            peer: roster.me,
+            is_voter: true,
+        }]);
+
+        let raft_log = self
+            .spare_log
+            .take()
+            .or_else(|| view.context.new_raft_log(&self.assignment));
+        let mut group = Group::new(
+            identity,
+            roster.me,
+            members,
+            raft_log,
+            view.context.rng.next_u64(),
+        );
+        group.begin_alone(now);
+        group.invite(&self.assignment.wanted);
+        if view
+            .slot
+            .open_stream()
+            .is_some_and(|it| it.role() == Role::Leading)
+        {
+            self.lead.term = group.term();
+        }
+        (self.stage, self.member) = (
+            Stage::Member,
+            Some(Replica::new(group, view.context.rng.next_u64())),
+        );
+    }
+
+    /// Tells the catalog what it must know. Returns when that is repeated.
+    pub(super) fn tell_catalog(
+        &mut self,
+        view: &mut StreamView<'_>,
+        clients: &mut dyn Interest,
+    ) -> Now {
+        let (now, stream) = (
+            view.context.responder.time.now,
+            Arc::clone(&self.assignment),
+        );
+        let Some(replica) = self
+            .member
+            .as_ref()
+            .filter(|it| it.group.leader().is_none())
+        else {
+            self.leaderless = None;
+            return self.report(view);
+        };
+        let (since, is_told) = *self.leaderless.get_or_insert((now, false));
+        let is_member = matches!(self.stage, Stage::Member) && replica.group.is_voter();
+        if !is_told && replica.group.ever_had_leader() && since.after(QUORUM_LOST_AFTER) <= now {
+            self.leaderless = Some((since, true));
+            let roster = view.context.roster();
+            let first = replica
+                .group
+                .members()
+                .voters()
+                .find(|it| roster.is_up(it.peer));
+            if first.is_some_and(|it| it.peer == roster.me) {
+                let (cluster, stream) = (
+                    &self.describe(view.context.roster(), true, view.context.responder.time.now),
+                    stream.name(),
+                );
+                let own = view.slot.open_stream();
+                let consumers: Vec<String> = own
+                    .iter()
+                    .flat_map(|it| it.saved_consumers(""))
+                    .map(str::to_owned)
+                    .collect();
+                for consumer in [None]
+                    .into_iter()
+                    .chain(consumers.iter().map(|it| Some(&**it)))
+                {
+                    view.context.announce(
+                        &ClusterEvent::Leader {
+                            stream,
+                            consumer,
+                            cluster,
+                            is_lost: true,
+                        },
+                        clients,
+                    );
+                }
+            }
+        }
+        let due = self.note_at.max(if is_member {
+            since.after(STANDING_AFTER)
+        } else {
+            since
+        });
+        if stream.founder.is_some() || stream.phase == Phase::Creating {
+            return now.after(STANDING_AFTER);
+        }
+        if due > now {
+            return due;
+        }
+        let mut standing = match &self.stage {
+            Stage::Stale(standing, _) => (**standing).clone(),
+            _ => ReplicaStatus {
+                is_whole: true,
+                ..standing_of(&replica.group)
+            },
+        };
+        (standing.number, standing.knows) = (stream.number, (stream.revision, stream.group));
+        let slot = &mut *view.slot;
+        let has_failed = slot.failure().is_some();
+        match slot
+            .open_stream()
+            .filter(|_| self.rollback.is_none())
+            .map(|it| it.log())
+        {
+            Some(log) if log.is_replicated() => {
+                (standing.group, standing.applied) = (log.applied().group, log.applied().index);
+                standing.can_found = true;
+            }
+            Some(_) => (standing.group, standing.applied, standing.can_found) = (0, 1, true),
+            // Its Raft log tells that it has had data.
+            None if has_failed => {
+                standing.applied = standing.log.map_or(0, |(_, (_, index))| index)
+            }
+            None => return now.after(NOTE_EVERY),
+        }
+        view.context
+            .cluster_mut()
+            .news
+            .push_back(HostEvent::Status(StatusUpdate::Replica(standing)));
+        self.note_at = now.after(STANDING_AFTER);
+        self.note_at
+    }
+}
+
+/// A member without files, which only asks to join.
+fn joiner(context: &mut HostContext, group: u64) -> Replica {
+    let (me, cluster) = (context.roster().me, context.roster().cluster);
+    let identity = Identity {
+        cluster,
+        group,
+        member: context.rng.next_u64() | 1,
+    };
+    Replica::new(
+        Group::new(
+            identity,
+            me,
+            Members::default(),
+            None,
+            context.rng.next_u64(),
+        ),
+        context.rng.next_u64(),
+    )
+}
+
+fn standing_of(group: &Group) -> ReplicaStatus {
+    let ((index, term), identity) = (group.last(), group.identity());
+    ReplicaStatus {
+        group: identity.group,
+        log: Some((identity.member, (term, index))),
+        members: group.members().clone(),
+        last_members: group.at(index).map(|(_, members)| members),
+        ..ReplicaStatus::default()
+    }
+}

@@ -1,0 +1,101 @@
+//! Answers the catalog's leader, which gathers the streams of a list. *Control path.*
+//!
+//! Invariant: an answer names the leader of a group only if a majority has confirmed that leader
+//! since the question came.
+
+use super::Duty;
+use crate::cluster::messages::{self, ControlMessage};
+use crate::cluster::subjects;
+use crate::host::view::StreamView;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_consensus::Peer;
+use trunkline_log::Position;
+
+/// A question that waits at a leader.
+#[derive(Debug)]
+pub(super) struct Survey {
+    number: u64,
+    from: Peer,
+    /// The lead is confirmed when the log is durable up to here.
+    position: Position,
+    until: Now,
+}
+
+/// After this time the stream is shown without a leader. A list waits 2 s for its streams.
+const CONFIRM_WITHIN: Duration = Duration::from_millis(1500);
+/// The catalog's leader gathers no more lists than this at once.
+const WAITING_MAX: usize = 256;
+
+impl Duty {
+    pub(super) fn take_survey(
+        &mut self,
+        view: &mut StreamView<'_>,
+        number: u64,
+        from: Peer,
+        with_info: bool,
+    ) {
+        let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
+        let is_serving = slot.is_serving;
+        let has_room = self.surveys.len() < WAITING_MAX;
+        let log = slot.open_stream().map(|stream| stream.log_mut());
+        let Some(log) = log.filter(|log| with_info && is_serving && log.is_replicated()) else {
+            return self.tell_surveyed(view, number, from, with_info.then_some(is_serving));
+        };
+        if !has_room {
+            return self.tell_surveyed(view, number, from, Some(false));
+        }
+        log.confirm_lead();
+        let survey = Survey {
+            number,
+            from,
+            position: log.end(),
+            until: now.after(CONFIRM_WITHIN),
+        };
+        self.surveys.push_back(survey);
+        view.context.scheduler.busy.add(view.key);
+    }
+
+    /// Answers the questions that have waited enough. Returns when the next one is given up.
+    #[inline]
+    pub(super) fn run_surveys(&mut self, view: &mut StreamView<'_>) -> Now {
+        loop {
+            let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
+            let oldest = self.surveys.front();
+            let Some(&Survey {
+                number,
+                from,
+                position,
+                until,
+            }) = oldest
+            else {
+                return Now::NEVER;
+            };
+            let held = slot.held().filter(|_| slot.is_serving);
+            let is_confirmed = held.is_some_and(|it| it.stream.log().durable() >= position);
+            if held.is_some() && !is_confirmed && until > now {
+                return until;
+            }
+            self.surveys.pop_front();
+            self.tell_surveyed(view, number, from, Some(is_confirmed));
+        }
+    }
+
+    /// `names_leader` is `None` if only the figures of the stream are wanted.
+    fn tell_surveyed(
+        &self,
+        view: &mut StreamView<'_>,
+        number: u64,
+        from: Peer,
+        names_leader: Option<bool>,
+    ) {
+        let info = names_leader.and_then(|names_leader| self.shown(view, names_leader));
+        let info = info.and_then(|info| serde_json::to_value(info).ok());
+        let answer = ControlMessage::Surveyed(number, self.usage(view.slot), info);
+        let subject = subjects::coordinator(view.context.roster().cluster, from);
+        view.context
+            .cluster_mut()
+            .messages
+            .push_back((subject, messages::write(&answer)));
+    }
+}

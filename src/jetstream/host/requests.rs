@@ -1,0 +1,362 @@
+//! Requests at a host: those that the front has forwarded, pulls, and direct gets. *Control path,
+//! but for pulls and direct gets.*
+
+use super::context::HostContext;
+use super::deleting::Farewell;
+use super::failed::OFFLINE_STATUS;
+use super::front::TAKEN_STEP;
+use super::interests::Role;
+use super::slot::{Queued, State, StreamSlot};
+use super::table::StreamTable;
+use super::view::StreamView;
+use crate::account_directory::fits_a_directory;
+use crate::advisory::{Action, Advisory};
+use crate::api::{Call, Kind};
+use crate::capacity::Shortage;
+use crate::catalog::{Catalog, Entry};
+use crate::config::{Storage, StreamConfig, memory_of};
+use crate::consumer::Interest;
+use crate::errors::{
+    ApiError, INSUFFICIENT_RESOURCES, STREAM_CREATE, STREAM_NAME_IN_USE, STREAM_NOT_FOUND,
+    STREAM_TOO_MANY_REQUESTS,
+};
+use crate::host::messages::{Change, Forwarded, Question, ToFront, ToHost};
+use crate::host::open_stream::Held;
+use crate::host::stream_host::Host;
+use crate::ids::StreamId;
+use crate::stream::{Publication, Request, Stream};
+use std::sync::Arc;
+use trunkline_base::budget::price;
+use trunkline_log::{Log, StreamDirectory};
+use trunkline_protocols::events::client_info::ClientInfo;
+
+/// Bytes of a request. Reading, storing and showing a configuration of this size takes some 10 ms,
+/// and cannot be interrupted. nats-server takes `max_payload`.
+pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
+
+impl Host {
+    pub(super) fn take_letter(&mut self, letter: ToHost, clients: &mut dyn Interest) {
+        // The request before may have taken much.
+        self.context.usage.assets.settle();
+        match letter {
+            ToHost::Change(id, change) => {
+                let is_made = self.change(id, change, clients);
+                let confirmation = is_made.map(|is_made| ToFront::Changed { is_made });
+                if let Some(confirmation) = confirmation {
+                    self.context.send_to_front(confirmation);
+                }
+            }
+            ToHost::Order(order) => self
+                .replicas
+                .as_mut()
+                .expect("the host is in a cluster")
+                .handle_command(&mut self.streams, &mut self.context, order, clients),
+            ToHost::Move(id, step) => {
+                self.moves
+                    .handle_step(&mut self.streams, &mut self.context, id, step)
+            }
+            ToHost::ShareGets(id, is_shared) => {
+                if let Some(key) = self.streams.key_of(id) {
+                    self.view(key).share_gets(is_shared);
+                }
+            }
+            ToHost::Ask(id, question, request) => {
+                self.take_question(id, question, request, clients)
+            }
+            ToHost::Rename(id, entry) => self.rename(id, *entry),
+            ToHost::Survey { number, streams } => self.survey(number, streams),
+        }
+    }
+
+    fn take_question(
+        &mut self,
+        id: StreamId,
+        question: Question,
+        request: Forwarded,
+        clients: &mut dyn Interest,
+    ) {
+        let bytes = request.message.size();
+        self.taken_bytes += bytes;
+        if self.taken_bytes >= TAKEN_STEP {
+            let taken = std::mem::take(&mut self.taken_bytes);
+            self.context.send_to_front(ToFront::Taken(taken));
+        }
+        let error = match self.streams.key_of(id) {
+            Some(key) if self.streams[key].is_open() || !self.view(key).must_wait() => {
+                return self.view(key).answer_question(question, request, clients);
+            }
+            Some(key) if self.has_room(key, bytes) => {
+                return self.enqueue(key, Queued::Forwarded(question, request), bytes);
+            }
+            Some(key) => {
+                self.view(key).note_backlog_refusals(1);
+                STREAM_TOO_MANY_REQUESTS
+            }
+            // A purge of the account has removed it.
+            None => STREAM_NOT_FOUND,
+        };
+        self.context.refuse_forwarded(&request, error);
+        if question == Question::Load {
+            let subject = request.message.get().subject;
+            let subject = self.context.responder.without_domain(subject.as_bytes());
+            let name = call_of(&subject).stream.to_owned();
+            self.context.send_to_front(ToFront::Refused(id, name));
+        }
+    }
+
+    /// Makes a change that the catalog has decided. Returns whether it is made, or `None` if that
+    /// is not known yet.
+    fn change(&mut self, id: StreamId, change: Change, clients: &mut dyn Interest) -> Option<bool> {
+        let (result, action, request) = match change {
+            Change::Create(entry, capacity, request) => {
+                self.context.usage.join(&self.context.limits, &capacity);
+                (
+                    self.streams.create(&mut self.context, id, *entry),
+                    Action::Create,
+                    request,
+                )
+            }
+            Change::Update(config, request) => (self.update(id, *config), Action::Update, request),
+            Change::Delete(request) => {
+                self.delete_for(id, request.as_ref(), clients);
+                return Some(true);
+            }
+            Change::Move { from, to } => {
+                return (!self
+                    .moves
+                    .leave(&mut self.streams, &mut self.context, id, to, from))
+                .then_some(false);
+            }
+        };
+        match result {
+            Ok(key) => {
+                self.view(key).show(&request, true);
+                let name = &self.streams[key].name;
+                let advisory = Advisory::Stream { name, action };
+                self.context.responder.tell(&advisory, clients);
+                Some(true)
+            }
+            Err(error) => {
+                self.context.refuse_forwarded(&request, error);
+                Some(false)
+            }
+        }
+    }
+
+    pub(super) fn update(&mut self, id: StreamId, config: StreamConfig) -> Result<u32, ApiError> {
+        let key = self.streams.key_of(id).ok_or(STREAM_NOT_FOUND)?;
+        let State::Open(held) = &mut self.streams[key].state else {
+            unreachable!("the catalog updates only streams that are open");
+        };
+        if held.stream.is_restoring() {
+            return Err(STREAM_NOT_FOUND);
+        }
+        held.stream
+            .allow_memory(self.context.usage.assets.allowance());
+        held.stream.update(config)?;
+        let subjects = &held.stream.config().subjects;
+        self.context.interests.set((key, Role::Messages), subjects);
+        Ok(key)
+    }
+
+    fn delete_for(
+        &mut self,
+        id: StreamId,
+        request: Option<&Forwarded>,
+        clients: &mut dyn Interest,
+    ) {
+        let farewell = request.map_or_else(Farewell::default, |request| {
+            let (message, responder) = (request.message.get(), &mut self.context.responder);
+            let subject = responder.without_domain(message.subject.as_bytes());
+            let to = responder.reply_to(&message, request.audited.as_deref());
+            Farewell {
+                to: to.into(),
+                payload: Catalog::deleted(&call_of(&subject)),
+            }
+        });
+        let Some(key) = self.streams.key_of(id) else {
+            // A purge of the account has removed it.
+            return self
+                .context
+                .responder
+                .answer(&farewell.to, b"", &farewell.payload);
+        };
+        self.view(key).end_background(true);
+        self.moves.stay(&mut self.streams, &mut self.context, key);
+        self.streams.delete(&mut self.context, key, farewell);
+        self.answer_surveys();
+        let (name, action) = (&*self.streams[key].name, Action::Delete);
+        let advisory = Advisory::Stream { name, action };
+        self.context.responder.tell(&advisory, clients);
+    }
+}
+
+impl StreamView<'_> {
+    /// Gives a forwarded request to its stream, or refuses it if the stream is not open.
+    pub(super) fn answer_question(
+        &mut self,
+        question: Question,
+        request: Forwarded,
+        clients: &mut dyn Interest,
+    ) {
+        let message = request.message.get();
+        match question {
+            Question::Request => self.request(&message, request.audited.as_deref(), clients),
+            // Outside a cluster, nats-server shows `did_create` for a stream that was there, too.
+            Question::Show => self.show(&request, true),
+            Question::Load => {
+                self.announce_open();
+                let id = self.slot.id;
+                self.context.send_to_front(ToFront::Returned(id, request));
+            }
+        }
+    }
+
+    /// Gives a request to its stream.
+    pub(super) fn request(
+        &mut self,
+        message: &Publication<'_>,
+        audited: Option<&ClientInfo>,
+        clients: &mut dyn Interest,
+    ) {
+        let responder = &mut self.context.responder;
+        let subject = responder.without_domain(message.subject.as_bytes());
+        let Some(call) = Call::of(&subject) else {
+            return;
+        };
+        if message.payload.len() > REQUEST_BYTES_MAX {
+            return responder.answer(message.reply, b"NATS/1.0 400 Bad Request\r\n\r\n", b"");
+        }
+        responder
+            .meter
+            .count(message.payload.len() * price::JSON_BYTE);
+        let request = Request {
+            call,
+            reply: &responder.reply_to(message, audited),
+            headers: message.headers,
+            body: message.payload,
+        };
+        let slot = &mut *self.slot;
+        let Some(held) = slot.held_mut().filter(|it| !it.stream.is_restoring()) else {
+            return match call.is_of_asset() {
+                true => responder.answer(request.reply, OFFLINE_STATUS, b""),
+                false => responder.refuse(&call, request.reply, error_of(slot)),
+            };
+        };
+        let stream = &mut held.stream;
+        stream.allow_memory(self.context.usage.assets.allowance());
+        // Whether the stream, or its consumer, has a subscription for the request in nats-server.
+        let has_responder = match call.kind {
+            Kind::DirectGet | Kind::DirectGetLast
+                if !stream.config().allow_direct && !stream.config().mirror_direct =>
+            {
+                false
+            }
+            Kind::ConsumerNext => {
+                stream
+                    .dispatcher()
+                    .next_messages(&request, responder.time, clients)
+            }
+            _ => {
+                let before = stream.refusals();
+                stream.request(&request, responder.time, clients);
+                responder.count_refusals(&call, stream.refusals() - before);
+                true
+            }
+        };
+        if !has_responder {
+            self.no_responders(message);
+        }
+        self.touch();
+    }
+
+    /// Answers with the present state of a stream. A new one may wait for its archive instead.
+    pub(super) fn show(&mut self, request: &Forwarded, is_change: bool) {
+        let slot = &mut *self.slot;
+        let Some(held) = slot.held_mut().filter(|it| !it.stream.is_restoring()) else {
+            let error = if slot.held().is_some() {
+                STREAM_NAME_IN_USE
+            } else {
+                error_of(slot)
+            };
+            return self.context.refuse_forwarded(request, error);
+        };
+        let (message, responder) = (request.message.get(), &mut self.context.responder);
+        let subject = responder.without_domain(message.subject.as_bytes());
+        let to = responder.reply_to(&message, request.audited.as_deref());
+        match call_of(&subject) {
+            call if call.kind == Kind::Restore => {
+                held.stream.begin_restore(&to, responder.time);
+                self.context.interests.set((self.key, Role::Messages), &[]);
+            }
+            call => held.stream.announce(&call, &to, is_change, responder.time),
+        }
+        self.touch();
+    }
+}
+
+impl HostContext {
+    fn refuse_forwarded(&mut self, request: &Forwarded, error: ApiError) {
+        let (message, responder) = (request.message.get(), &mut self.responder);
+        let subject = responder.without_domain(message.subject.as_bytes());
+        let to = responder.reply_to(&message, request.audited.as_deref());
+        responder.refuse(&call_of(&subject), &to, error);
+    }
+}
+
+impl StreamTable {
+    pub(super) fn create(
+        &mut self,
+        context: &mut HostContext,
+        id: StreamId,
+        entry: Entry,
+    ) -> Result<u32, ApiError> {
+        let Entry { config, created } = entry;
+        if !context.usage.has_disk_for(config.storage) {
+            return Err(INSUFFICIENT_RESOURCES);
+        }
+        if memory_of(&config) as u64 > context.usage.assets.allowance() {
+            context.note_shortage(Shortage::Assets, config.storage, 1);
+            return Err(INSUFFICIENT_RESOURCES);
+        }
+        let (account, seed) = (&*context.responder.account, context.rng.next_u64());
+        let log = match config.storage {
+            Storage::Memory => Log::in_memory(config.first_seq, seed),
+            Storage::File if !fits_a_directory(account) => {
+                let why = "error creating store for stream: the name of the account is too long";
+                return Err(STREAM_CREATE.with(why));
+            }
+            Storage::File => {
+                let directory = StreamDirectory {
+                    account: account.to_owned(),
+                    stream: config.name.clone(),
+                    number: id.0,
+                };
+                let mut log = Log::in_files(Arc::new(directory), config.first_seq, seed);
+                context.responder.server.capacity.tune(&mut log);
+                log
+            }
+        };
+        let (name, subjects) = (config.name.clone(), config.subjects.clone());
+        let (server, seed) = (
+            Arc::clone(&context.responder.server),
+            context.rng.next_u64(),
+        );
+        let mut stream = Stream::new(Arc::clone(&server), config, created, log, seed);
+        stream.set_limits(context.limits, server);
+        stream.attach_service(context.services);
+        let mut slot = StreamSlot::new(id, name, State::Open(Box::new(Held::new(stream))));
+        slot.is_announced = true;
+        Ok(self.insert(context, slot, &subjects))
+    }
+}
+
+fn call_of(subject: &[u8]) -> Call<'_> {
+    Call::of(subject).expect("the front forwards only requests that it knows")
+}
+
+/// The error for a request to a stream that has failed or is deleted.
+fn error_of(slot: &StreamSlot) -> ApiError {
+    slot.failure()
+        .map_or(STREAM_NOT_FOUND, |failure| failure.error())
+}

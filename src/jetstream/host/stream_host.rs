@@ -1,0 +1,450 @@
+//! The streams of one account on one shard. *Hot path.*
+//!
+//! The host decides which stream gets a message or a turn. The work on that stream is a
+//! [`StreamView`]'s, and in a cluster also its replica's.
+//!
+//! Invariant: `backlog_bytes` is the sum of the backlogs of all its streams.
+
+use crate::api::{Call, Server};
+use crate::config::AccountLimits;
+use crate::consumer::{Interest, read_ack};
+use crate::host::audit;
+use crate::host::backlog::{BACKLOG_BYTES_MAX, QueuedMessage};
+use crate::host::context::HostContext;
+use crate::host::interests::Role;
+use crate::host::moving::Moves;
+use crate::host::replica::{ClusterContext, Replicas};
+use crate::host::slot::{Queued, State};
+use crate::host::table::StreamTable;
+use crate::host::view::StreamView;
+use crate::ids::LogId;
+use crate::interest::InterestId;
+use crate::stream::{Outgoing, Publication};
+use std::sync::Arc;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
+use trunkline_log::{FileOp, FileResult, Ticket};
+
+#[derive(Debug)]
+pub(super) struct Host {
+    pub(super) streams: StreamTable,
+    pub(super) context: HostContext,
+    pub(super) moves: Moves,
+    /// `None` on a single server.
+    pub(super) replicas: Option<Box<Replicas>>,
+    /// Bytes in the backlogs of all its streams.
+    backlog_bytes: usize,
+    /// Bytes of the front's requests that the front does not know to be taken.
+    pub(super) taken_bytes: usize,
+}
+
+/// Streams that are run in one call, as long as they have little to do.
+const STREAMS_A_SLICE: usize = 4;
+
+/// Messages of a backlog that one slice handles.
+const QUEUED_A_SLICE: usize = 64;
+
+/// The backlogs of a host together hold as much as so many full ones.
+const FULL_BACKLOGS_MAX: usize = 2;
+
+impl Host {
+    pub(super) fn new(
+        account: &str,
+        server: Arc<Server>,
+        limits: AccountLimits,
+        seed: u64,
+    ) -> Host {
+        Host {
+            streams: StreamTable::default(),
+            context: HostContext::new(account, server, limits, seed),
+            moves: Moves::default(),
+            replicas: None,
+            backlog_bytes: 0,
+            taken_bytes: 0,
+        }
+    }
+
+    /// Makes it a host in a cluster, before it has any stream.
+    pub(super) fn join_cluster(&mut self, account: AccountId) {
+        assert!(self.streams.is_empty(), "a stream has no replica");
+        self.context.usage.set_limits(&AccountLimits::default());
+        self.context.cluster = Some(Box::new(ClusterContext::new(account)));
+        self.replicas = Some(Box::new(Replicas::new()));
+    }
+
+    #[inline]
+    pub(super) fn view(&mut self, key: u32) -> StreamView<'_> {
+        self.streams.view(key, &mut self.context)
+    }
+
+    pub(super) fn set_limits(&mut self, limits: AccountLimits, server: &Arc<Server>) {
+        self.context.set_limits(limits, server);
+        let server = &self.context.responder.server;
+        for key in self.streams.keys_by_name() {
+            if let Some(held) = self.streams[key].held_mut() {
+                let tier = limits.of_replicas(held.stream.config().num_replicas);
+                held.stream
+                    .set_limits(tier.unwrap_or(limits), Arc::clone(server));
+                if held.stream.service().is_some() {
+                    // A service follows a reload when it runs.
+                    self.context.scheduler.busy.add(key);
+                }
+            }
+        }
+    }
+
+    /// Takes what a subscription has got.
+    #[inline]
+    pub(super) fn take(
+        &mut self,
+        id: InterestId,
+        message: &Publication<'_>,
+        clients: &mut dyn Interest,
+    ) {
+        let Some((key, role)) = self.context.interests.get(id) else {
+            return self.take_late(id, message);
+        };
+        if role.is_of_cluster() {
+            return self
+                .replicas
+                .as_mut()
+                .expect("the host is in a cluster")
+                .handle_message(
+                    &mut self.streams,
+                    &mut self.context,
+                    key,
+                    role,
+                    message,
+                    clients,
+                );
+        }
+        if self.streams[key].is_open() || !self.view(key).must_wait() {
+            return self.handle(key, role, message, clients);
+        }
+        let queued = QueuedMessage::new(message);
+        let bytes = queued.size();
+        match self.has_room(key, bytes) {
+            true => self.enqueue(key, Queued::Message(id, queued), bytes),
+            false => self.refuse_busy(id, message),
+        }
+        if self.streams[key].is_settled() {
+            // So a backlog ends, however fast messages come.
+            self.run_backlog(key, 2, clients);
+        }
+    }
+
+    /// A message was on its way when its subscription ended. Others may want a published message,
+    /// but none answers a pull, a direct get or an ack.
+    #[cold]
+    fn take_late(&mut self, id: InterestId, message: &Publication<'_>) {
+        if let Some(role) = self.context.retired_role(id) {
+            return self.context.relay().take_retired(role, message);
+        }
+        let subject = self
+            .context
+            .responder
+            .without_domain(message.subject.as_bytes());
+        if Call::of(&subject).is_some() || read_ack(&subject).is_some() {
+            self.context.responder.no_responders(message);
+        }
+    }
+
+    /// Gives a message to its stream, or refuses it if the stream is not open.
+    #[inline]
+    fn handle(
+        &mut self,
+        key: u32,
+        role: Role,
+        message: &Publication<'_>,
+        clients: &mut dyn Interest,
+    ) {
+        let mut view = self.streams.view(key, &mut self.context);
+        match role {
+            Role::Messages => view.publish(message, clients),
+            Role::Requested(subscription) => {
+                view.take_on_subscription(subscription, message, clients)
+            }
+            Role::DirectGets
+                if (self.replicas.as_mut())
+                    .is_some_and(|all| all[key].put_off_read(&mut view, message)) => {}
+            Role::Pulls | Role::DirectGets | Role::GetsOfOrigin => {
+                view.request(message, None, clients)
+            }
+            Role::Acks | Role::NewerAcks => view.ack(message, role == Role::NewerAcks, clients),
+            Role::FlowControl => view.flow_control_answered(message, false),
+            Role::NewerFlowControl => view.flow_control_answered(message, true),
+            Role::Frames | Role::Requests | Role::Front => unreachable!("these wait in no backlog"),
+        }
+    }
+
+    /// Whether a stream's backlog takes so many bytes more.
+    pub(super) fn has_room(&self, key: u32, bytes: usize) -> bool {
+        let backlog = &self.streams[key].backlog;
+        let waiting_max = self.context.responder.server.capacity.disk.waiting_max();
+        let max = usize::try_from(waiting_max).unwrap_or(usize::MAX);
+        let max = max.min(BACKLOG_BYTES_MAX);
+        backlog.is_empty() && self.backlog_bytes <= max * FULL_BACKLOGS_MAX
+            || backlog.bytes() + bytes <= max
+                && self.backlog_bytes + bytes <= max * FULL_BACKLOGS_MAX
+    }
+
+    pub(super) fn enqueue(&mut self, key: u32, queued: Queued, bytes: usize) {
+        self.backlog_bytes += bytes;
+        self.streams[key].backlog.push(queued, bytes);
+    }
+
+    /// Handles at most `max` of the messages that have waited for a stream.
+    fn run_backlog(&mut self, key: u32, max: usize, clients: &mut dyn Interest) {
+        let slice = self.context.responder.meter.after(price::SLICE);
+        for _ in 0..max {
+            let Some((queued, bytes)) = self.streams[key].backlog.pop() else {
+                break;
+            };
+            self.backlog_bytes -= bytes;
+            self.context
+                .responder
+                .meter
+                .count(price::STORED + bytes / price::COPIED);
+            match queued {
+                Queued::Message(id, message) => match self.context.interests.get(id) {
+                    Some((_, role)) => self.handle(key, role, &message.get(), clients),
+                    None => self.context.responder.no_responders(&message.get()),
+                },
+                Queued::Forwarded(question, request) => {
+                    self.view(key).answer_question(question, request, clients);
+                }
+            }
+            if self.context.responder.meter.has_reached(slice) {
+                break;
+            }
+        }
+        self.context.scheduler.busy.add(key);
+    }
+
+    /// Does one slice of the work that is left.
+    pub(super) fn run(&mut self, clients: &mut dyn Interest) {
+        let now = self.context.responder.time.now;
+        self.context.scheduler.wake_due(now);
+        self.load_for_start();
+        self.moves.run(&mut self.streams, &mut self.context, now);
+        if let Some(replicas) = &mut self.replicas {
+            replicas.run(&mut self.streams, &mut self.context, clients);
+        }
+        let slice = self.context.responder.meter.after(price::SLICE);
+        for _ in 0..STREAMS_A_SLICE {
+            let Some(key) = self.context.scheduler.busy.take() else {
+                break;
+            };
+            self.run_slot(key, clients);
+            if self.context.responder.meter.has_reached(slice) {
+                break;
+            }
+        }
+        self.context.deletions.free_some();
+        self.context.usage.settle();
+        self.context.usage.cache.run(&mut self.streams, now);
+        if self.next_own_time() <= now {
+            self.context.responder.meter.count(price::SLICE);
+        }
+    }
+
+    fn run_slot(&mut self, key: u32, clients: &mut dyn Interest) {
+        match self.streams[key].state {
+            State::Open(_) | State::Recovering(_) => self.view(key).run(clients),
+            State::Loading(..) => self.view(key).run_loading(),
+            State::Deleting(_) => self.view(key).run_deleting(),
+            // Its backlog is refused first.
+            State::Failed(_) if self.streams[key].backlog.is_empty() => self.view(key).run_failed(),
+            State::Failed(_) | State::Unloaded(_) | State::Arriving(_) | State::Deleted => {}
+        }
+        self.answer_surveys();
+        if let Some(replicas) = &mut self.replicas {
+            replicas[key].run(&mut self.streams.view(key, &mut self.context), clients);
+        }
+        let slot = &self.streams[key];
+        if !slot.backlog.is_empty() {
+            if slot.is_settled() {
+                self.run_backlog(key, QUEUED_A_SLICE, clients);
+            }
+        } else if matches!(slot.state, State::Deleted) {
+            self.remove(key);
+        } else if !slot.is_announced {
+            self.view(key).announce_open();
+        }
+    }
+
+    /// When [`Host::run`] has something to do.
+    pub(super) fn next_time(&self) -> Now {
+        match self.context.scheduler.next_time() {
+            Now::ZERO => Now::ZERO,
+            wake => wake.min(self.next_own_time()),
+        }
+    }
+
+    /// The same, apart from the work of streams.
+    fn next_own_time(&self) -> Now {
+        match self.context.can_load_for_start() || !self.context.deletions.is_freed() {
+            true => Now::ZERO,
+            false => {
+                let of_cluster = self
+                    .replicas
+                    .as_ref()
+                    .map_or(Now::NEVER, |it| it.next_time(self.context.cluster()));
+                self.context
+                    .usage
+                    .cache
+                    .next_time()
+                    .min(self.moves.next_time())
+                    .min(of_cluster)
+            }
+        }
+    }
+
+    /// The next message for clients of the account.
+    #[inline]
+    pub(super) fn next_message(&mut self) -> Option<Outgoing<'_>> {
+        self.context.scheduler.last_speaker = None;
+        loop {
+            if self.context.responder.prepare_message() {
+                return self.context.responder.next_message();
+            }
+            let key = self.context.scheduler.speaking.first()?;
+            if let Some(held) = self.streams[key].held_mut() {
+                let stream = &mut held.stream;
+                if self.context.responder.audits.have_begun()
+                    && let Some([ticket, headers, payload]) = stream.next_answer(audit::is_ticket)
+                {
+                    self.context
+                        .responder
+                        .end_audit(&ticket, &headers, &payload);
+                    continue;
+                }
+                if stream.prepare_message() {
+                    self.streams[key].steps += price::STORED as u64;
+                    self.context.scheduler.last_speaker = Some(key);
+                    return self.streams[key].held_mut()?.stream.next_message();
+                }
+                stream.shrink();
+                if stream.catch_up() {
+                    self.context.scheduler.busy.add(key);
+                }
+            }
+            self.context.scheduler.speaking.take();
+        }
+    }
+
+    /// The last message has reached no client.
+    pub(super) fn undelivered(&mut self) {
+        if let Some(key) = self.context.scheduler.last_speaker.take()
+            && let Some(held) = self.streams[key].held_mut()
+            && held.stream.undelivered()
+        {
+            self.context.scheduler.busy.add(key);
+        }
+    }
+
+    /// The next work for the files of a stream.
+    pub(super) fn next_order(&mut self) -> Option<(LogId, FileOp)> {
+        let mut orders = Vec::new();
+        let now = match self.context.scheduler.is_stopping {
+            true => Now::NEVER,
+            false => self.context.responder.time.now,
+        };
+        while self.context.scheduler.orders.is_empty() {
+            let key = self.context.scheduler.changed.take()?;
+            let slot = &mut self.streams[key];
+            let mut has_raft_log = false;
+            if let Some(replicas) = &mut self.replicas {
+                let duty = &mut replicas[key];
+                duty.take_orders(now, &mut orders);
+                let orders = orders.drain(..).map(|order| (LogId::Raft(slot.id), order));
+                self.context.scheduler.orders.extend(orders);
+                has_raft_log = duty.has_raft_log();
+            }
+            match &mut slot.state {
+                State::Open(_) if slot.is_leaving && !self.context.scheduler.is_stopping => {}
+                State::Open(held) | State::Recovering(held) => {
+                    let later = held.take_orders(now, &mut orders);
+                    slot.orders_out += orders.len();
+                    self.context.usage.cache.update(key, held);
+                    if let Some(later) = later {
+                        let wake = slot.wake.min(later);
+                        self.context.scheduler.set_wake(key, &mut slot.wake, wake);
+                    }
+                }
+                State::Deleting(deleting) if slot.opening_orders == 0 && !has_raft_log => {
+                    deleting.take_orders(&mut orders);
+                }
+                _ => {}
+            }
+            let orders = orders
+                .drain(..)
+                .map(|order| (LogId::Stream(slot.id), order));
+            self.context.scheduler.orders.extend(orders);
+        }
+        self.context.scheduler.orders.pop_front()
+    }
+
+    /// The work for a file is done.
+    pub(super) fn file_done(&mut self, log: LogId, ticket: Ticket, result: FileResult) {
+        // A deleted log has not waited for its reads.
+        let Some(key) = self.streams.key_of(log.stream()) else {
+            return;
+        };
+        if let LogId::Raft(_) = log {
+            let replicas = self.replicas.as_mut().expect("the host is in a cluster");
+            let mut view = self.streams.view(key, &mut self.context);
+            return replicas[key].handle_file_result(&mut view, ticket, result);
+        }
+        let slot = &mut self.streams[key];
+        self.context.scheduler.busy.add(key);
+        if slot.opening_orders > 0 {
+            slot.opening_orders -= 1;
+            if let State::Loading(_, opening) = &mut slot.state {
+                opening.completed(ticket, result);
+            }
+            self.context.scheduler.changed.add(key);
+        } else if let Some(held) = slot.held_mut() {
+            held.stream.log_mut().completed(ticket, result);
+            slot.orders_out -= 1;
+            if slot.is_leaving {
+                self.moves
+                    .ask_front(&mut self.streams, &mut self.context, key);
+            }
+            self.view(key).count();
+        } else {
+            self.view(key).removal_done(ticket, result);
+        }
+    }
+
+    /// The server is about to stop: the pull requests that wait get their answer.
+    pub(super) fn shut_down(&mut self, clients: &mut dyn Interest) {
+        self.context.scheduler.is_closing = true;
+        self.moves
+            .run(&mut self.streams, &mut self.context, Now::NEVER);
+        for key in self.streams.keys_by_name() {
+            self.view(key).end_background(false);
+            let held = self.streams[key].held_mut();
+            if let Some(held) = held.filter(|held| !held.stream.consumers().is_empty()) {
+                held.stream.dispatcher().shut_down();
+                self.view(key).run(clients);
+                self.answer_surveys();
+            }
+        }
+        if let Some(replicas) = &mut self.replicas {
+            replicas.hand_over_all(&mut self.streams, &mut self.context, clients);
+        }
+    }
+
+    /// The server stops: all changes are written, and the progress of consumers.
+    pub(super) fn stop(&mut self) {
+        (
+            self.context.scheduler.is_closing,
+            self.context.scheduler.is_stopping,
+        ) = (true, true);
+        for key in self.streams.keys_by_name() {
+            self.view(key).stop();
+        }
+    }
+}

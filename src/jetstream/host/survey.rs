@@ -1,0 +1,315 @@
+//! What lists and the monitor show of a home: its streams and consumers, some at a time. *Control
+//! path.*
+
+use super::slot::StreamSlot;
+use super::{Home, Limit};
+use crate::api::{ApiCounts, Cluster, ConsumerInfo, Server, StreamInfo};
+use crate::catalog::{Entry, Used};
+use crate::config::API_LEVEL;
+use crate::consumer::Moment;
+use crate::host::messages::{Figures, ToFront};
+use crate::host::stream_host::Host;
+use crate::ids::StreamId;
+use crate::json::Time;
+use crate::stream::Role;
+use std::iter::Sum;
+use std::ops::Bound;
+use trunkline_base::budget::price;
+
+/// What all streams of some accounts hold together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StreamTotals {
+    pub accounts: usize,
+    pub streams: u64,
+    pub memory: u64,
+    pub storage: u64,
+    pub reserved_memory: u64,
+    pub reserved_storage: u64,
+    /// Requests to the API since the start.
+    pub requests: u64,
+    pub refused_requests: u64,
+    /// Memory that records of files take.
+    pub cache_bytes: u64,
+    /// Messages of files that were found there, since the start.
+    pub cache_hits: u64,
+    /// Memory that the indexes of streams take.
+    pub index_bytes: u64,
+    /// Memory that streams and consumers themselves take.
+    pub asset_bytes: u64,
+    /// Streams whose files cannot be opened.
+    pub offline: u64,
+    /// Streams that have come from another shard, and that have left for one, since the start.
+    pub moved_here: u64,
+    pub moved_away: u64,
+    /// In a cluster: streams with several replicas, streams that are led here, and their consumers.
+    pub replicated: u64,
+    pub led: u64,
+    pub replicated_consumers: u64,
+    pub led_consumers: u64,
+    /// Refusals since the start, in the order of [`Limit::ALL`].
+    pub refused_at_limit: [u64; Limit::ALL.len()],
+}
+
+impl StreamTotals {
+    pub fn add(&mut self, other: &StreamTotals) {
+        self.accounts += other.accounts;
+        self.memory += other.memory;
+        self.storage += other.storage;
+        self.reserved_memory = self.reserved_memory.saturating_add(other.reserved_memory);
+        self.reserved_storage = self.reserved_storage.saturating_add(other.reserved_storage);
+        self.requests += other.requests;
+        self.refused_requests += other.refused_requests;
+        self.cache_bytes += other.cache_bytes;
+        self.cache_hits += other.cache_hits;
+        self.index_bytes += other.index_bytes;
+        self.asset_bytes += other.asset_bytes;
+        self.offline += other.offline;
+        self.streams += other.streams;
+        self.moved_here += other.moved_here;
+        self.moved_away += other.moved_away;
+        self.replicated += other.replicated;
+        self.led += other.led;
+        self.replicated_consumers += other.replicated_consumers;
+        self.led_consumers += other.led_consumers;
+        for (sum, count) in self.refused_at_limit.iter_mut().zip(other.refused_at_limit) {
+            *sum += count;
+        }
+    }
+}
+
+impl<'a> Sum<&'a StreamTotals> for StreamTotals {
+    fn sum<I: Iterator<Item = &'a StreamTotals>>(parts: I) -> StreamTotals {
+        let mut all = StreamTotals::default();
+        parts.for_each(|part| all.add(part));
+        all
+    }
+}
+
+/// The front's question about some streams.
+#[derive(Debug)]
+pub(super) struct Survey {
+    number: u64,
+    streams: Vec<StreamId>,
+    /// So many of them are known to be ready for it.
+    ready: usize,
+}
+
+impl Host {
+    /// Tells the front about streams, or without any about the account. Those that load for the
+    /// start count when they are open: their checkpoints may be old, and messages may have expired.
+    pub(super) fn survey(&mut self, number: u64, streams: Vec<StreamId>) {
+        self.answer_survey(Survey {
+            number,
+            streams,
+            ready: 0,
+        });
+    }
+
+    /// Answers the surveys that need not wait any more.
+    #[inline]
+    pub(super) fn answer_surveys(&mut self) {
+        if self.context.start.surveys.is_empty() {
+            return;
+        }
+        for survey in std::mem::take(&mut self.context.start.surveys) {
+            self.answer_survey(survey);
+        }
+    }
+
+    fn answer_survey(&mut self, mut survey: Survey) {
+        let slot_of = |id: &StreamId| Some(&self.streams[self.streams.key_of(*id)?]);
+        let is_awaited = |slot: &StreamSlot| {
+            slot.is_starting || slot.unloaded().is_some_and(|known| known.loads_at_once())
+        };
+        let rest = survey.streams[survey.ready..].iter();
+        let ready = rest.take_while(|id| !slot_of(id).is_some_and(is_awaited));
+        survey.ready += ready.count();
+        if survey.ready < survey.streams.len()
+            || survey.streams.is_empty() && self.context.is_restoring()
+        {
+            return self.context.start.surveys.push(survey);
+        }
+        let time = self.context.responder.time;
+        let keys = survey
+            .streams
+            .iter()
+            .filter_map(|id| self.streams.key_of(*id));
+        let [memory, storage] = self.context.usage.bytes();
+        let figures = Figures {
+            streams: keys.filter_map(|key| self.info(key, time)).collect(),
+            used: Used {
+                memory,
+                storage,
+                consumers: self.streams.iter().map(|(_, slot)| slot.consumers()).sum(),
+            },
+            requests: self.context.responder.requests,
+        };
+        self.context
+            .responder
+            .meter
+            .count(self.streams.len() * price::NODE);
+        let letter = ToFront::Surveyed(survey.number, Box::new(figures));
+        self.context.send_to_front(letter);
+    }
+
+    /// The group of a stream, in a cluster.
+    fn describe_group(&self, key: u32, time: Moment) -> Option<Cluster> {
+        Some(self.replicas.as_ref()?[key].describe(self.context.roster(), true, time.now))
+    }
+
+    pub(super) fn info(&self, key: u32, time: Moment) -> Option<StreamInfo> {
+        self.streams[key].info(
+            self.describe_group(key, time),
+            &self.context.responder.server,
+            time,
+        )
+    }
+}
+
+impl StreamSlot {
+    /// A stream as lists show it. `None` if it is offline or deleted, or its figures are not known.
+    pub(super) fn info(
+        &self,
+        cluster: Option<Cluster>,
+        server: &Server,
+        time: Moment,
+    ) -> Option<StreamInfo> {
+        if let Some(held) = self.held() {
+            return Some(StreamInfo {
+                cluster,
+                ..held.stream.info(time.wall)
+            });
+        }
+        let known = self.unloaded().filter(|known| !known.loads_at_once());
+        let state = known?.state();
+        let Entry { config, created } = self.closed()?.entry.clone();
+        Some(StreamInfo {
+            config,
+            created,
+            state,
+            domain: server.domain.clone(),
+            cluster,
+            time: Time::since_epoch(time.wall),
+            ..StreamInfo::default()
+        })
+    }
+}
+
+impl Home {
+    /// Its part of the account's sums. On a server alone, this costs the same for any number of
+    /// streams.
+    pub fn totals(&self) -> StreamTotals {
+        let (usage, requests) = (&self.host.context.usage, self.requests());
+        let [memory, storage] = usage.bytes();
+        let catalog = self.front.as_ref().map(|front| &front.catalog);
+        let reserved = catalog.map(|catalog| catalog.reserved());
+        let reserved = reserved.unwrap_or_default();
+        let mut totals = StreamTotals {
+            accounts: usize::from(self.location.shard == self.location.front),
+            memory,
+            storage,
+            reserved_memory: reserved.memory,
+            reserved_storage: reserved.storage,
+            requests: requests.total,
+            refused_requests: requests.errors,
+            cache_bytes: usage.cache.bytes(),
+            cache_hits: usage.cache.hits(),
+            index_bytes: usage.index.bytes(),
+            asset_bytes: usage.assets.bytes(),
+            offline: catalog.map_or(0, |catalog| catalog.offline().len() as u64),
+            streams: self.host.streams.named_count() as u64,
+            moved_here: self.host.moves.came,
+            moved_away: self.host.moves.left,
+            refused_at_limit: self.host.context.refusals.counts,
+            ..StreamTotals::default()
+        };
+        if let Some(replicas) = &self.host.replicas {
+            replicas.add_totals(&self.host.streams, &mut totals);
+        }
+        totals
+    }
+
+    /// Its part of the account's requests to the API since the start.
+    pub fn requests(&self) -> ApiCounts {
+        let of_host = self.host.context.responder.requests;
+        let of_front = self.front.as_ref().map(|front| front.responder.requests);
+        let of_front = of_front.unwrap_or_default();
+        ApiCounts {
+            level: API_LEVEL,
+            total: of_front.total + of_host.total,
+            errors: of_front.errors + of_host.errors,
+        }
+    }
+
+    /// Whether streams here still load for the start.
+    pub fn is_restoring(&self) -> bool {
+        self.host.context.is_restoring()
+    }
+
+    /// The streams that are offline or wait for a user, each with the rest of a sentence that says
+    /// so. The empty name stands for streams that are not known.
+    pub fn unhealthy_streams(&self) -> impl Iterator<Item = (&str, String)> {
+        let host = &self.host;
+        let offline = self.front.iter().flat_map(|front| front.offline_streams());
+        let uncurrent = (host.replicas.iter())
+            .flat_map(|all| all.uncurrent_streams(&host.streams, host.context.roster()));
+        offline
+            .chain(uncurrent)
+            .chain(host.context.damaged.iter().filter_map(|name| {
+                let held = host.streams[host.streams.key_named(name)?].held()?;
+                Some((&**name, held.stream.open_damage()?))
+            }))
+    }
+
+    /// A stream, if it is here.
+    pub fn stream_info(&self, name: &str, time: Moment) -> Option<StreamInfo> {
+        let host = &self.host;
+        host.info(host.streams.key_named(name)?, time)
+    }
+
+    /// The next streams here by name, after the one called `after`.
+    pub fn streams_after(&self, after: &str, time: Moment) -> impl Iterator<Item = StreamInfo> {
+        let keys = self.host.streams.by_name(Bound::Excluded(after));
+        keys.filter_map(move |(_, key)| self.host.info(key, time))
+    }
+
+    /// The names of the streams here from `from` on, and whether each has consumers.
+    pub fn stream_names_from(&self, from: &str) -> impl Iterator<Item = (&str, bool)> {
+        let streams = self.host.streams.by_name(Bound::Included(from));
+        streams.map(|(name, key)| (name, self.host.streams[key].consumers() > 0))
+    }
+
+    /// The next consumers of a stream by name, after the one called `after`.
+    pub fn consumers_after(
+        &self,
+        stream: &str,
+        after: &str,
+        max: usize,
+        time: Moment,
+    ) -> Vec<ConsumerInfo> {
+        let host = &self.host;
+        let Some(key) = host.streams.key_named(stream) else {
+            return Vec::new();
+        };
+        let slot = &host.streams[key];
+        let mut all = match (slot.held(), slot.unloaded()) {
+            (Some(held), _) if held.stream.role() == Role::Following => {
+                held.stream.saved_consumers_after(after, max, time)
+            }
+            (Some(held), _) => {
+                let names = held.stream.consumers().names_after(after).take(max);
+                let infos = names.filter_map(|name| held.stream.consumer_info_at(name, time));
+                infos.collect()
+            }
+            (None, Some(known)) => {
+                known.consumers_after(after, max, &host.context.responder.server, time)
+            }
+            (None, None) => Vec::new(),
+        };
+        if let Some(cluster) = host.describe_group(key, time) {
+            all.iter_mut()
+                .for_each(|info| info.cluster = Some(cluster.clone()));
+        }
+        all
+    }
+}

@@ -1,0 +1,306 @@
+//! What the streams of a host hold, beside what their account and the server may hold. *Hot path.*
+
+use super::cache::HomeCache;
+use crate::capacity::{AccountCapacity, Capacity, FairPool, Holding, Pool, Share};
+use crate::config::{AccountLimits, Storage, StreamConfig};
+use crate::host::open_stream::Held;
+use crate::stream::{BATCHES_BYTES_MAX, Publication, Quota};
+use std::sync::Arc;
+
+#[derive(Debug)]
+pub(super) struct Usage {
+    memory: Use,
+    storage: Use,
+    pub(super) cache: HomeCache,
+    pub(super) index: SharedUse,
+    pub(super) assets: SharedUse,
+    /// All hosts of the account share it.
+    pub(super) account: Arc<AccountCapacity>,
+    /// All accounts share it.
+    capacity: Arc<Capacity>,
+}
+
+/// What a host has counted for one open stream.
+#[derive(Debug, Default)]
+pub(super) struct Counted {
+    bytes: u64,
+    /// What waits to be written.
+    unwritten: u64,
+    in_batches: u64,
+    in_index: u64,
+    /// The stream itself and its consumers.
+    in_assets: u64,
+}
+
+/// The bytes in one kind of storage.
+#[derive(Debug, Default)]
+struct Use {
+    bytes: u64,
+    of_server: Lease,
+    of_account: Lease,
+    /// Whether the account has a limit. Without one, it needs no leases.
+    is_limited: bool,
+}
+
+/// What a host has taken of a [`Pool`]: the bytes that it stores, and some for what comes.
+#[derive(Debug, Default)]
+struct Lease(u64);
+
+/// Memory of a pool that all accounts share.
+#[derive(Debug)]
+pub(super) struct SharedUse {
+    /// The share hears of it once in a slice.
+    bytes: u64,
+    share: Share,
+    /// What it has allowed then in addition. So most messages read nothing that other shards write.
+    allowance: u64,
+}
+
+/// What a message counts at most, beside its content.
+const MESSAGE_BYTES: usize = 64;
+
+/// The disk's space hears of what waits to be written in such steps.
+const UNWRITTEN_STEP: u64 = 16 << 10;
+
+impl Lease {
+    /// Takes `needed` bytes beyond the `stored` ones, as far as the pool has them. Returns what it
+    /// has beyond them.
+    #[inline]
+    fn extend(&mut self, pool: &Pool, stored: u64, needed: u64) -> u64 {
+        if self.0 < stored {
+            self.settle(pool, stored);
+        }
+        if self.0 - stored < needed {
+            self.0 += pool.lease(needed - (self.0 - stored));
+        }
+        self.0 - stored
+    }
+
+    /// Keeps exactly the `stored` bytes.
+    #[inline]
+    fn settle(&mut self, pool: &Pool, stored: u64) {
+        if self.0 != stored {
+            pool.settle(std::mem::replace(&mut self.0, stored), stored);
+        }
+    }
+}
+
+impl SharedUse {
+    fn new(pool: &Arc<FairPool>, account: &Holding) -> SharedUse {
+        SharedUse {
+            bytes: 0,
+            share: Share::new(pool, account),
+            allowance: 0,
+        }
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// What the host may take in addition. The host's own bytes count at once. Those of other hosts
+    /// may be as old as one slice, unless nothing is left.
+    pub(super) fn allowance(&self) -> u64 {
+        let unsettled = self.bytes.saturating_sub(self.share.bytes());
+        match self.allowance.saturating_sub(unsettled) {
+            0 => self.share.allowance().saturating_sub(unsettled),
+            allowance => allowance,
+        }
+    }
+
+    /// A stream that has taken `counted` bytes takes `now` bytes.
+    fn recount(&mut self, counted: &mut u64, now: u64) {
+        self.bytes = self.bytes - std::mem::replace(counted, now) + now;
+    }
+
+    pub(super) fn settle(&mut self) {
+        self.share.set_bytes(self.bytes);
+        self.allowance = self.share.allowance();
+    }
+}
+
+impl Usage {
+    pub(super) fn new(
+        limits: &AccountLimits,
+        account: Arc<AccountCapacity>,
+        capacity: Arc<Capacity>,
+    ) -> Usage {
+        let mut usage = Usage {
+            memory: Use::default(),
+            storage: Use::default(),
+            cache: HomeCache::new(Share::new(&capacity.cache, &account.cache)),
+            index: SharedUse::new(&capacity.index, &account.index),
+            assets: SharedUse::new(&capacity.assets, &account.assets),
+            account,
+            capacity,
+        };
+        usage.set_limits(limits);
+        usage
+    }
+
+    /// Counts together with the other hosts of the account. This comes with its first stream.
+    pub(super) fn join(&mut self, limits: &AccountLimits, account: &Arc<AccountCapacity>) {
+        if !Arc::ptr_eq(&self.account, account) {
+            assert_eq!(self.bytes(), [0, 0], "an account has two capacities");
+            *self = Usage::new(limits, Arc::clone(account), Arc::clone(&self.capacity));
+        }
+    }
+
+    /// Changes the limits. The streams hold what they did.
+    pub(super) fn set_limits(&mut self, limits: &AccountLimits) {
+        for (used, pool, limit) in [
+            (&mut self.memory, &self.account.memory, limits.max_memory),
+            (&mut self.storage, &self.account.storage, limits.max_storage),
+        ] {
+            let max = StreamConfig::limit(limit);
+            used.is_limited = max.is_some();
+            pool.set_max(max.unwrap_or(u64::MAX));
+        }
+    }
+
+    fn of(&mut self, storage: Storage) -> &mut Use {
+        match storage {
+            Storage::Memory => &mut self.memory,
+            Storage::File => &mut self.storage,
+        }
+    }
+
+    /// What is left for a message to a stream, or without one for those that the stream makes.
+    pub(super) fn room(&mut self, held: &Held, message: Option<&Publication<'_>>) -> Quota {
+        let config = held.stream.config();
+        let needed = message.map_or(0, |message| {
+            let parts = [message.subject.as_bytes(), message.headers, message.payload];
+            (MESSAGE_BYTES + parts.iter().map(|part| part.len()).sum::<usize>()) as u64
+        });
+        let (account, server) = (&*self.account, &*self.capacity);
+        let (used, account_pool, server_pool) = match config.storage {
+            Storage::Memory => (&mut self.memory, &account.memory, &server.memory),
+            Storage::File => (&mut self.storage, &account.storage, &server.storage),
+        };
+        // More than the message may be stored: its whole batch, a counter's value, another subject.
+        let has_batches = config.allow_atomic || config.allow_batched;
+        let may_grow = config.allow_msg_counter || config.subject_transform.is_some();
+        let left_in = |pool: &Pool, lease: &mut Lease, needed: u64| {
+            let leased = lease.extend(pool, used.bytes, needed);
+            match message.is_none() || has_batches || may_grow {
+                true => leased.saturating_add(pool.free()),
+                false => leased,
+            }
+        };
+        let of_server = left_in(server_pool, &mut used.of_server, needed);
+        let of_account = match used.is_limited {
+            // The message may commit a batch, whose room no other host must take meanwhile.
+            true if message.is_some() => {
+                let needed = needed + held.counted.in_batches;
+                left_in(account_pool, &mut used.of_account, needed)
+            }
+            true => left_in(account_pool, &mut used.of_account, 0),
+            false => u64::MAX,
+        };
+        // Open batches wait in memory, as unwritten messages do.
+        let batches_max = server.disk.waiting_max().min(BATCHES_BYTES_MAX as u64);
+        let of_others = account.in_batches.bytes() - held.counted.in_batches;
+        Quota {
+            account: of_account,
+            server: of_server,
+            has_index: self.index.allowance() > 0,
+            batches: usize::try_from(batches_max.saturating_sub(of_others)).unwrap_or(usize::MAX),
+            is_paced: false,
+        }
+    }
+
+    /// Whether a new stream with this storage could be written.
+    pub(super) fn has_disk_for(&self, storage: Storage) -> bool {
+        storage == Storage::Memory || !self.capacity.disk.is_full()
+    }
+
+    /// Gives back what is left of the leases, and tells the shared pools what the host takes.
+    pub(super) fn settle(&mut self) {
+        self.index.settle();
+        self.assets.settle();
+        let (account, server) = (&*self.account, &*self.capacity);
+        for (used, account_pool, server_pool) in [
+            (&mut self.memory, &account.memory, &server.memory),
+            (&mut self.storage, &account.storage, &server.storage),
+        ] {
+            used.of_server.settle(server_pool, used.bytes);
+            used.of_account.settle(account_pool, used.bytes);
+        }
+    }
+
+    /// Counts what a stream holds now.
+    pub(super) fn update(&mut self, held: &mut Held) {
+        let Held {
+            stream, counted, ..
+        } = held;
+        let bytes = stream.log().bytes();
+        let used = self.of(stream.config().storage);
+        used.bytes = used.bytes - std::mem::replace(&mut counted.bytes, bytes) + bytes;
+        let unwritten = stream.log().waiting_bytes();
+        let unwritten = unwritten - unwritten % UNWRITTEN_STEP;
+        if unwritten != counted.unwritten {
+            let before = std::mem::replace(&mut counted.unwritten, unwritten);
+            self.capacity.disk.recount_waiting(before, unwritten);
+        }
+        let in_batches = stream.batches_bytes() as u64;
+        if in_batches != counted.in_batches {
+            let before = std::mem::replace(&mut counted.in_batches, in_batches);
+            self.account.in_batches.recount(before, in_batches);
+        }
+        self.index
+            .recount(&mut counted.in_index, stream.index_bytes());
+        self.assets
+            .recount(&mut counted.in_assets, stream.asset_bytes());
+    }
+
+    /// Counts streams whose files are not open.
+    pub(super) fn storage_changes(&mut self, from: u64, to: u64) {
+        self.storage.bytes = self.storage.bytes - from + to;
+    }
+
+    /// A stream is gone.
+    pub(super) fn forget(&mut self, key: u32, held: &Held) {
+        let counted = &held.counted;
+        self.cache.forget(key, held);
+        self.of(held.stream.config().storage).bytes -= counted.bytes;
+        self.capacity.disk.recount_waiting(counted.unwritten, 0);
+        self.account.in_batches.recount(counted.in_batches, 0);
+        self.index.bytes -= counted.in_index;
+        self.assets.bytes -= counted.in_assets;
+    }
+
+    /// A stream leaves for another host. It takes along what it has of the limits of storage.
+    pub(super) fn hand_over(&mut self, key: u32, held: &mut Held) {
+        self.settle();
+        self.cache.forget(key, held);
+        held.cached = 0;
+        let (used, counted) = (self.of(held.stream.config().storage), &held.counted);
+        for bytes in [
+            &mut used.bytes,
+            &mut used.of_server.0,
+            &mut used.of_account.0,
+        ] {
+            *bytes -= counted.bytes;
+        }
+        self.index.bytes -= counted.in_index;
+        self.assets.bytes -= counted.in_assets;
+    }
+
+    /// A stream has come from another host.
+    pub(super) fn take_over(&mut self, held: &Held) {
+        let (used, counted) = (self.of(held.stream.config().storage), &held.counted);
+        for bytes in [
+            &mut used.bytes,
+            &mut used.of_server.0,
+            &mut used.of_account.0,
+        ] {
+            *bytes += counted.bytes;
+        }
+        self.index.bytes += counted.in_index;
+        self.assets.bytes += counted.in_assets;
+    }
+
+    pub(super) fn bytes(&self) -> [u64; 2] {
+        [self.memory.bytes, self.storage.bytes]
+    }
+}

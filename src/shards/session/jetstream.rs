@@ -1,0 +1,479 @@
+//! The home of an account's streams on one shard, as a session: it subscribes and publishes in the
+//! account like a client. *Hot path* for the messages of streams.
+//!
+//! It has a port in place of a socket. The shard tells it of new messages ([`Role::take_in`]), and
+//! lets it go on like a session that is behind ([`Role::resume`]).
+//!
+//! It is no client: it has no limits, no pings and no row in the monitor, and lame duck mode does
+//! not close it. A slow receiver of its messages pauses it, as any publisher.
+//!
+//! If a reload takes JetStream from the account, the home rests: it ends its subscriptions, and
+//! keeps its streams. With another reload it goes on where it was.
+//!
+//! Invariant: subscriptions begin before messages leave. So an answer to a request never overtakes
+//! what the request has caused.
+
+mod switch;
+
+use crate::session::close::CloseReason;
+use crate::session::endpoint::Endpoint;
+use crate::session::intake::Intake;
+use crate::session::places::COORDINATOR_SHARD;
+use crate::session::port::{Arrival, Port, Receiver, is_for_session_stores, is_reserved};
+use crate::session::role::{Context, Ending, FileDone, FileWork, Handled, Role};
+use crate::session::settings::Settings;
+use std::collections::VecDeque;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
+use trunkline_base::log::Level;
+use trunkline_base::peer_address::PeerAddress;
+use trunkline_configuration::model::JetstreamLimits;
+use trunkline_jetstream::api::Server;
+use trunkline_jetstream::catalog::Claimed;
+use trunkline_jetstream::consumer::{Interest, Moment};
+use trunkline_jetstream::host::{Home, Inherited, Letter, Output, Purging};
+use trunkline_jetstream::ids::StreamId;
+use trunkline_jetstream::interest::InterestId;
+use trunkline_protocols::events::client_info::ClientInfo;
+use trunkline_routing::interest::{Scope, SubscriptionId};
+use trunkline_routing::router::{Origin, Router};
+use trunkline_routing::services::Services;
+
+pub(crate) use switch::Switch;
+
+/// No connection from outside has this number.
+pub(super) const NUMBER: ClientNumber = ClientNumber(0);
+pub(super) const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+
+/// The streams of one account.
+#[derive(Debug)]
+pub struct AccountHome {
+    endpoint: Endpoint,
+    account: AccountId,
+    home: Home,
+    port: Port,
+    intake: Intake,
+    /// Letters of other shards, each with the mark of the messages that came before it.
+    letters: VecDeque<(u64, Letter)>,
+    /// The deadline that the shard knows.
+    wakes_at: Now,
+}
+
+/// The streams as they take messages, at one time.
+struct Streams<'a> {
+    home: &'a mut Home,
+    account: AccountId,
+    time: Moment,
+}
+
+impl Receiver for Streams<'_> {
+    #[inline]
+    fn take(&mut self, arrival: &Arrival<'_>, context: &mut Context<'_>) {
+        let (home, id, message) = (&mut *self.home, arrival.id, &arrival.message);
+        let mut clients = Clients {
+            router: context.router,
+            account: self.account,
+            taking: Some((arrival, context.services)),
+        };
+        let mut step = None;
+        match (arrival.trace, arrival.is_refused) {
+            // No permission was checked for the subject of what a stream says.
+            _ if arrival.sender.origin() == Origin::Stream && !home.is_for_messages(id) => {
+                clients.router.counters.dropped_no_interest += 1;
+            }
+            (None, false) => home.take(id, message, self.time, &mut clients),
+            (Some(ticket), false) => {
+                step = home.take_traced(id, message, ticket.is_only(), self.time, &mut clients);
+            }
+            (Some(ticket), true) if ticket.is_only() => {}
+            (_, true) => home.refuse_busy(id, message),
+        }
+        context.router.charge(home.take_steps());
+        if let Some(ticket) = arrival.trace {
+            context.traces.report_stream(ticket, step, context.router);
+        }
+    }
+
+    #[inline]
+    fn waiting_bytes(&self, id: InterestId) -> u64 {
+        self.home.waiting_bytes(id)
+    }
+}
+
+/// The clients of the account, for its consumers.
+struct Clients<'a> {
+    router: &'a mut Router,
+    account: AccountId,
+    /// The message that the streams take now, and where its publisher may be described.
+    taking: Option<(&'a Arrival<'a>, &'a Services)>,
+}
+
+impl Clients<'_> {
+    fn new(router: &mut Router, account: AccountId) -> Clients<'_> {
+        Clients {
+            router,
+            account,
+            taking: None,
+        }
+    }
+}
+
+impl Interest for Clients<'_> {
+    fn requester(&self) -> Option<ClientInfo> {
+        let (arrival, services) = self.taking.filter(|(one, _)| !one.is_imported)?;
+        let known = services.requester(self.account, arrival.sender);
+        Some(known.cloned().unwrap_or_default())
+    }
+
+    fn is_publisher_paced(&self) -> bool {
+        self.taking.is_some_and(|(arrival, _)| arrival.is_paced)
+    }
+
+    fn exists(&mut self, subject: &[u8]) -> bool {
+        self.router
+            .charge(price::NODE + subject.len() / price::SUBJECT_BYTES);
+        self.router.is_wanted(self.account, subject)
+    }
+
+    fn exists_in_system(&mut self, subject: &[u8]) -> bool {
+        let system = self.router.interest().accounts().system();
+        self.router.is_wanted(system, subject)
+    }
+
+    fn has_system_receiver(&mut self, subject: &[u8]) -> bool {
+        let system = self.router.interest().accounts().system();
+        self.router.has_subscription(system, subject, true)
+    }
+
+    fn has_receiver(&mut self, subject: &[u8], group: &[u8]) -> bool {
+        let scope = Scope::published(self.account);
+        !is_reserved(subject)
+            && !is_for_session_stores(subject)
+            && self
+                .router
+                .has_subscription(self.account, subject, group.is_empty())
+            && (group.is_empty() || self.router.is_heard_in_group(scope, subject, group))
+    }
+}
+
+impl AccountHome {
+    /// The home in `account`. Its outbox is open. It begins with its first [`Role::resume`].
+    pub(super) fn new(
+        id: ConnectionId,
+        account: AccountId,
+        home: Home,
+        context: &mut Context<'_>,
+    ) -> AccountHome {
+        let mut intake = Intake::default();
+        intake.fall_behind();
+        AccountHome {
+            endpoint: Endpoint::new(id, NUMBER, PeerAddress::Network(NOWHERE), context.now),
+            account,
+            home,
+            port: Port::open(id, account, context),
+            intake,
+            letters: VecDeque::new(),
+            wakes_at: Now::NEVER,
+        }
+    }
+
+    /// Takes in a stream that was there before a restart.
+    ///
+    /// # Errors
+    /// If the stream cannot be used, with the reason.
+    pub fn inherit(
+        &mut self,
+        inherited: Inherited,
+        context: &Context<'_>,
+    ) -> Result<Claimed, &'static str> {
+        self.intake.fall_behind();
+        self.home.inherit(inherited, moment(context))
+    }
+
+    /// Takes a letter from another shard. It is read after the messages that have come before it.
+    pub fn take_letter(&mut self, letter: Letter, context: &Context<'_>) {
+        self.letters.push_back((self.port.mark(context), letter));
+        self.intake.fall_behind();
+    }
+
+    /// Reads the letters that are due, as far as the budget allows.
+    fn read_letters(&mut self, context: &mut Context<'_>) {
+        while let Some((mark, _)) = self.letters.front()
+            && self.port.has_read(*mark)
+            && let Some((_, letter)) = self.letters.pop_front()
+        {
+            let time = moment(context);
+            let mut clients = Clients::new(context.router, self.account);
+            self.home.take_letter(letter, time, &mut clients);
+            let steps = price::STREAM_REQUEST + self.home.take_steps();
+            context.router.charge(steps);
+            if context.router.is_spent() {
+                self.intake.fall_behind();
+                context.requests.changed.push(self.endpoint.id);
+                return;
+            }
+        }
+    }
+
+    /// Begins to move a stream to another shard. Returns whether it can.
+    pub fn move_stream(&mut self, id: StreamId, to: ShardId, context: &Context<'_>) -> bool {
+        self.intake.fall_behind();
+        !self.port.is_resting() && self.home.move_stream(id, to, moment(context))
+    }
+
+    /// Reports the streams that have worked since the last call, each with its steps.
+    pub fn take_work(&mut self, mut report: impl FnMut(AccountId, StreamId, u64)) {
+        let account = self.account;
+        self.home.take_work(|id, steps| report(account, id, steps));
+    }
+
+    pub(super) fn streams(&self) -> &Home {
+        &self.home
+    }
+
+    /// The server is about to stop: clients whose pull requests wait are told.
+    pub fn shut_down(&mut self, context: &mut Context<'_>) {
+        if !self.port.is_resting() {
+            let time = moment(context);
+            let mut clients = Clients::new(context.router, self.account);
+            self.home.shut_down(time, &mut clients);
+            self.speak(context);
+            self.intake.fall_behind();
+        }
+    }
+
+    /// Does the next step of deleting all streams, also while the home rests.
+    pub fn purge_some(&mut self, context: &mut Context<'_>) -> Purging {
+        let time = moment(context);
+        let mut clients = Clients::new(context.router, self.account);
+        let purging = self.home.purge_some(time, &mut clients);
+        self.intake.fall_behind();
+        purging
+    }
+
+    /// Reads messages that have arrived, as far as the budget allows.
+    fn read_some(&mut self, context: &mut Context<'_>) {
+        let mut streams = Streams {
+            home: &mut self.home,
+            account: self.account,
+            time: moment(context),
+        };
+        if self.port.read(&mut streams, context) {
+            self.intake.fall_behind();
+            context.requests.changed.push(self.endpoint.id);
+        }
+    }
+
+    /// Lets the streams work, as far as the budget and the lanes allow.
+    fn work(&mut self, context: &mut Context<'_>) {
+        if self.port.is_resting() {
+            // A purge of the account goes on.
+            let (port, own) = (&mut self.port, (self.account, self.endpoint.id.slot));
+            self.home
+                .poll_shard_outputs(|output| carry_out(output, port, own, context));
+            return self.give_out_files(context);
+        }
+        let time = moment(context);
+        loop {
+            context.router.charge(price::LOOK_UP);
+            let mut clients = Clients::new(context.router, self.account);
+            self.home.run(time, &mut clients);
+            self.speak(context);
+            context.router.charge(self.home.take_steps());
+            if self.home.poll_timeout() > context.now {
+                break;
+            }
+            if context.router.is_spent() || context.router.lanes.is_congested() {
+                self.intake.fall_behind();
+                context.requests.changed.push(self.endpoint.id);
+                break;
+            }
+        }
+        self.give_out_files(context);
+        let streams = Streams {
+            home: &mut self.home,
+            account: self.account,
+            time,
+        };
+        // To wake too early does no harm. A new timer for each message would.
+        let wakes_at = self
+            .port
+            .pace(&streams, context)
+            .min(self.home.poll_timeout());
+        if self.intake.is_open() && wakes_at < self.wakes_at {
+            self.wakes_at = wakes_at;
+            context.requests.changed.push(self.endpoint.id);
+        }
+    }
+
+    /// Begins and ends subscriptions, then sends what the streams have to say.
+    fn speak(&mut self, context: &mut Context<'_>) {
+        let (port, own) = (&mut self.port, (self.account, self.endpoint.id.slot));
+        let mut messages = self
+            .home
+            .poll_outputs(|output| carry_out(output, port, own, context));
+        while let Some(outgoing) = messages.poll() {
+            if !port.publish(&outgoing, context) {
+                messages.undelivered();
+            }
+        }
+    }
+
+    fn give_out_files(&mut self, context: &mut Context<'_>) {
+        while let Some((log, order)) = self.home.poll_file_op() {
+            context.requests.files.push(FileWork {
+                session: self.endpoint.id,
+                log,
+                order,
+            });
+        }
+    }
+}
+
+/// Does one thing for the account whose session is in `slot`.
+#[inline]
+fn carry_out(
+    output: Output,
+    port: &mut Port,
+    (account, slot): (AccountId, Slot),
+    context: &mut Context<'_>,
+) {
+    match output {
+        Output::Trouble(line) => context.log.add(Level::Error, line),
+        Output::Warning(line) => {
+            context
+                .log
+                .add_seldom(context.now, Level::Warn, &line, line.clone());
+        }
+        Output::Notice(line) => context.log.add(Level::Info, line.to_owned()),
+        Output::Interest(change) => port.change_interest(&change, context),
+        Output::Gate(change) => switch::change_gate(change, account, slot, context.router),
+        Output::ToShard(to, letter) => {
+            context.router.charge(price::OPERATION);
+            let lanes = &mut context.router.lanes;
+            lanes.send_letter(to, account, Box::new(letter));
+        }
+        Output::ToCoordinator(news) => {
+            context.router.charge(price::OPERATION);
+            context.send_letter(COORDINATOR_SHARD, account, Box::new(news));
+        }
+        Output::SystemMessage(subject, payload) => {
+            port.publish_in_system(&subject, &payload, context);
+        }
+        Output::Outbound(message) => port.ask(&message, context),
+    }
+}
+
+impl Role for AccountHome {
+    fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
+    }
+
+    fn endpoint_mut(&mut self) -> &mut Endpoint {
+        &mut self.endpoint
+    }
+
+    fn account(&self) -> AccountId {
+        self.account
+    }
+
+    /// It has no peer that could send bytes.
+    fn receive(&mut self, bytes: &[u8], _context: &mut Context<'_>) -> Result<usize, CloseReason> {
+        Ok(bytes.len())
+    }
+
+    fn take_in(&mut self, context: &mut Context<'_>) -> Handled {
+        self.read_some(context);
+        self.intake.fall_behind();
+        Ok(())
+    }
+
+    fn serve_account(
+        &mut self,
+        terms: Option<(JetstreamLimits, Arc<Server>)>,
+        context: &mut Context<'_>,
+    ) {
+        if let Some((limits, server)) = terms {
+            self.home.set_limits(limits, &server);
+            self.port.go_on(context);
+        } else {
+            self.port.rest(context);
+        }
+        self.intake.fall_behind();
+    }
+
+    fn clients_changed(&mut self) {
+        self.home.look_for_receivers();
+        self.intake.fall_behind();
+    }
+
+    fn stop(&mut self, context: &mut Context<'_>) {
+        self.home.stop();
+        self.intake.fall_behind();
+        self.give_out_files(context);
+    }
+
+    fn file_done(&mut self, done: FileDone, _context: &mut Context<'_>) -> Handled {
+        self.home.file_done(done.log, done.ticket, done.result);
+        self.intake.fall_behind();
+        Ok(())
+    }
+
+    fn deadline(&self) -> Now {
+        self.wakes_at
+    }
+
+    fn tick(&mut self, context: &mut Context<'_>) -> Handled {
+        self.wakes_at = Now::NEVER;
+        if self.intake.is_open() {
+            self.work(context);
+        }
+        Ok(())
+    }
+
+    fn write_deadline(&self, _settings: &Settings) -> Option<Duration> {
+        None
+    }
+
+    fn intake(&mut self) -> Option<&mut Intake> {
+        Some(&mut self.intake)
+    }
+
+    fn resume(&mut self, context: &mut Context<'_>) -> Handled {
+        if self.intake.resume() {
+            self.read_some(context);
+            self.read_letters(context);
+            self.work(context);
+        }
+        Ok(())
+    }
+
+    fn subscription_count(&self) -> usize {
+        self.port.subscription_count()
+    }
+
+    fn subscription_ids(&self) -> Vec<SubscriptionId> {
+        self.port.subscription_ids()
+    }
+
+    fn end(&mut self, _ending: Ending<'_>, context: &mut Context<'_>) -> bool {
+        self.end_subscriptions(context)
+    }
+
+    fn end_subscriptions(&mut self, context: &mut Context<'_>) -> bool {
+        self.port.end_some(context)
+    }
+}
+
+/// The present, for streams.
+pub(crate) fn moment(context: &Context<'_>) -> Moment {
+    let wall = context.status.wall.at(context.now);
+    Moment {
+        now: context.now,
+        wall: u64::try_from(wall.as_nanos()).unwrap_or(u64::MAX),
+    }
+}

@@ -1,0 +1,90 @@
+//! Switches the traffic of a moving stream from its old shard to its new one. *Per move.*
+//!
+//! This is how connections move (`shard::moving`, which has the proof), for some subscriptions of a
+//! home. The new shard subscribes, and sends a [`Switch`] to all others. Each passes it on to the
+//! old and to the new shard. On each lane, the messages before the `Switch` are for the old shard,
+//! and those behind it for the new one.
+
+use super::AccountHome;
+use crate::session::role::Context;
+use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
+use trunkline_jetstream::host::{Gate, Letter};
+use trunkline_jetstream::ids::StreamId;
+use trunkline_jetstream::interest::InterestId;
+use trunkline_routing::lanes::Lanes;
+use trunkline_routing::router::{Router, SinkGate};
+
+/// The further messages of the shard `by` for a stream are for the stream's new shard.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Switch {
+    pub(crate) stream: StreamId,
+    pub(crate) from: ShardId,
+    pub(crate) to: ShardId,
+    pub(crate) by: ShardId,
+}
+
+/// Sets up or removes a gate, as the host of a stream wants it.
+pub(super) fn change_gate(change: Gate, account: AccountId, slot: Slot, router: &mut Router) {
+    let gate = |stream: StreamId, interests: Vec<InterestId>, lets_in| SinkGate {
+        name: stream.0,
+        keys: interests.into_iter().map(|id| id.0).collect(),
+        lets_in,
+    };
+
+    match change {
+        Gate::Leaving { stream, interests } => {
+            let gate = gate(stream, interests, all_shards(&router.lanes));
+            router.outboxes.add_sink_gate(slot, gate);
+        }
+        Gate::Arriving {
+            stream,
+            interests,
+            from,
+        } => {
+            let (to, mut lets_in) = (router.lanes.shard(), ShardSet::EMPTY);
+            lets_in.insert(to);
+            let gate = gate(stream, interests, lets_in);
+            router.outboxes.add_sink_gate(slot, gate);
+            let switch = Switch {
+                stream,
+                from,
+                to,
+                by: to,
+            };
+            for peer in router.lanes.peers() {
+                router.lanes.send_letter(peer, account, Box::new(switch));
+            }
+        }
+        Gate::Remove { stream } => router.outboxes.remove_sink_gate(slot, stream.0),
+    }
+}
+
+impl AccountHome {
+    /// A shard has switched, which may be this one. The stream leaves this shard or comes to it.
+    pub(crate) fn take_switch(&mut self, switch: Switch, context: &mut Context<'_>) {
+        let (slot, stream) = (self.endpoint.id.slot, switch.stream);
+        let (lanes, outboxes) = (&context.router.lanes, &mut context.router.outboxes);
+        let lets_in = outboxes.sink_gate(slot, stream.0);
+        if lanes.shard() == switch.from {
+            lets_in.remove(switch.by);
+            if !lets_in.is_empty() {
+                return;
+            }
+        } else {
+            lets_in.insert(switch.by);
+            if *lets_in != all_shards(lanes) {
+                return;
+            }
+            outboxes.remove_sink_gate(slot, stream.0);
+        }
+        self.take_letter(Letter::switched(stream), context);
+    }
+}
+
+fn all_shards(lanes: &Lanes) -> ShardSet {
+    let mut all = ShardSet::EMPTY;
+    for shard in lanes.peers().chain([lanes.shard()]) {
+        all.insert(shard);
+    }
+    all
+}

@@ -1,0 +1,436 @@
+//! The accounts whose streams live on this shard, and the messages for sessions without a socket.
+//!
+//! A hash of an account's name chooses the shard of its front, so all shards know it without
+//! asking. There, the account has a session (`session::home`). On another shard it gets one with
+//! its first stream there.
+
+mod cluster;
+mod moving;
+
+use crate::session::Session;
+use crate::session::jetstream::AccountHome;
+use crate::session::role::{Context, FileDone, FileWork};
+use crate::session::settings::Settings;
+use crate::shard::Shard;
+use crate::shard::sessions::Sessions;
+use crate::shard::slots::Slots;
+use std::any::Any;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use trunkline_base::ids::{AccountId, ConnectionId, Slot};
+use trunkline_base::log::Level;
+use trunkline_base::secrets::Secrets;
+use trunkline_jetstream::api::Server;
+use trunkline_jetstream::catalog::Claimed;
+use trunkline_jetstream::config::ServerLimits;
+use trunkline_jetstream::consumer::AckForm;
+use trunkline_jetstream::host::{Home, Inherited, Letter, Location, Purging, spread};
+use trunkline_jetstream::ids::{LogId, StreamId};
+use trunkline_jetstream::json::{Nanos, UnknownFields};
+use trunkline_jetstream::restored::Restored;
+use trunkline_log::{Log, StreamDirectory};
+
+pub use crate::session::places::home_of;
+pub use moving::HostedStream;
+
+/// The homes on this shard.
+#[derive(Debug)]
+pub(super) struct Homes {
+    by_account: BTreeMap<AccountId, ConnectionId>,
+    /// Streams in the store whose accounts have no home yet, by the name of the account.
+    waiting: BTreeMap<String, Vec<Inherited>>,
+    /// Letters that have come before the settings that give their account JetStream.
+    early_letters: BTreeMap<AccountId, Vec<Letter>>,
+    /// Such streams whose files are being removed, by their numbers.
+    purged: BTreeMap<StreamId, Inherited>,
+    /// The accounts for which that has failed, until their purge hears of it.
+    failed_purges: BTreeSet<String>,
+    /// Work on files that the driver has got and not reported.
+    pub(super) files_out: usize,
+    /// The homes that have got messages since the driver last asked for the work of streams.
+    active: BTreeSet<Slot>,
+    /// The server is about to stop.
+    is_closing: bool,
+    /// On the first shard of a server in a cluster.
+    coordinator: Option<ConnectionId>,
+    secrets: Secrets,
+}
+
+/// Work on the files of a stream without a home is done for this connection, which does not exist.
+const NO_HOME: ConnectionId = ConnectionId {
+    slot: Slot(u32::MAX),
+    reuse: 0,
+};
+
+/// Streams without a home whose files are removed at once.
+const PURGED_MAX: usize = 8;
+
+impl Homes {
+    pub(super) fn new(secrets: Secrets) -> Homes {
+        Homes {
+            by_account: BTreeMap::new(),
+            waiting: BTreeMap::new(),
+            early_letters: BTreeMap::new(),
+            purged: BTreeMap::new(),
+            failed_purges: BTreeSet::new(),
+            files_out: 0,
+            active: BTreeSet::new(),
+            is_closing: false,
+            coordinator: None,
+            secrets,
+        }
+    }
+
+    /// The homes here, from `account` on.
+    pub(super) fn all_from<'a>(
+        &'a self,
+        account: AccountId,
+        slots: &'a Slots,
+    ) -> impl Iterator<Item = (AccountId, &'a Home)> {
+        let homes = self.by_account.range(account..);
+        homes.filter_map(|(account, id)| Some((*account, slots.get(*id)?.streams()?)))
+    }
+
+    /// The home of an account, if it is here.
+    pub(super) fn of<'a>(&self, account: AccountId, slots: &'a Slots) -> Option<&'a Home> {
+        let id = self.by_account.get(&account)?;
+        slots.get(*id)?.streams()
+    }
+}
+
+impl Shard {
+    /// Takes in a stream that was there before a restart. [`place`] says which shard gets it.
+    /// If its account has no JetStream now, or is not known yet, the stream waits for that.
+    ///
+    /// # Errors
+    /// If the stream cannot be used, with the reason. Its files stay as they are.
+    pub fn inherit(&mut self, inherited: Inherited) -> Result<Claimed, &'static str> {
+        self.sessions.inherit(inherited)
+    }
+
+    /// As [`Shard::inherit`]. What is wrong becomes a line in the log.
+    pub fn inherit_or_warn(&mut self, inherited: Inherited) {
+        self.sessions.inherit_or_warn(inherited);
+    }
+
+    /// The work of an [`Effect::File`] is done.
+    ///
+    /// [`Effect::File`]: crate::shard::Effect::File
+    pub fn file_done(&mut self, done: FileDone) {
+        let id = done.session;
+        let homes = &mut self.sessions.members.homes;
+        homes.files_out -= 1;
+        if id == NO_HOME {
+            let purged = homes.purged.remove(&done.log.stream());
+            if let Some(left) = purged.filter(|_| done.result.is_err()) {
+                homes.failed_purges.insert(left.directory.account.clone());
+                // It waits for its account again, or goes to the home that has begun meanwhile.
+                self.sessions.inherit_or_warn(left);
+            }
+            return;
+        }
+        self.sessions
+            .step(id, |session, context| session.file_done(done, context));
+        self.sessions.enqueue(id);
+        self.sessions.settle();
+    }
+
+    /// Does the next step of deleting all streams of an account. It need not have JetStream, nor
+    /// exist.
+    pub fn purge_some_streams(&mut self, account: &str) -> Purging {
+        let id = self.sessions.settings.accounts.named(account.as_bytes());
+        let homes = &self.sessions.members.homes;
+        let home = id.and_then(|id| homes.by_account.get(&id).copied());
+        let mut purging = self.purge_waiting(account);
+        if let (Purging::Done, Some(home)) = (purging, home) {
+            self.sessions
+                .with_home(home, |home, context| purging = home.purge_some(context));
+        }
+        self.sessions.settle();
+        purging
+    }
+
+    /// The same for the streams that wait for a home.
+    fn purge_waiting(&mut self, account: &str) -> Purging {
+        let homes = &mut self.sessions.members.homes;
+        if homes.failed_purges.remove(account) {
+            return Purging::Failed;
+        }
+        if homes.purged.len() >= PURGED_MAX {
+            return Purging::Waiting;
+        }
+        let waiting = homes.waiting.get_mut(account);
+        let has_files = |one: &mut Inherited| one.has_files();
+        let Some(next) = waiting.and_then(|waiting| waiting.extract_if(.., has_files).next())
+        else {
+            if (homes.purged.values()).any(|one| one.directory.account == account) {
+                return Purging::Waiting;
+            }
+            let mut left = homes.waiting.get(account).into_iter().flatten();
+            return match left.any(Inherited::is_unlisted) {
+                true => Purging::Failed,
+                false => Purging::Done,
+            };
+        };
+        let stream = StreamId(next.directory.number);
+        let mut log = Log::in_files(Arc::clone(&next.directory), 1, 0);
+        let mut orders = Vec::new();
+        log.delete();
+        log.take_orders(&mut orders);
+        debug_assert_eq!(orders.len(), 1, "one order removes a stream");
+        homes.purged.insert(stream, next.purge());
+
+        let works = orders.into_iter().map(|order| FileWork {
+            session: NO_HOME,
+            log: LogId::Stream(stream),
+            order,
+        });
+        self.sessions.context().requests.files.extend(works);
+        Purging::More
+    }
+
+    /// The server is about to stop: homes answer the pull requests that wait.
+    pub fn shut_down_streams(&mut self) {
+        self.sessions.members.homes.is_closing = true;
+        let homes = self.sessions.members.homes.by_account.values();
+        for home in homes.copied().collect::<Vec<_>>() {
+            self.sessions.with_home(home, AccountHome::shut_down);
+        }
+        self.sessions.settle();
+    }
+
+    /// The server stops: homes write what would wait for more to write with it.
+    pub(super) fn stop_homes(&mut self) {
+        let all = &self.sessions.members.homes;
+        let homes = all.by_account.values().chain(&all.coordinator);
+        for home in homes.copied().collect::<Vec<_>>() {
+            self.sessions.step(home, |session, context| {
+                session.stop(context);
+                Ok(())
+            });
+            self.sessions.enqueue(home);
+        }
+    }
+
+    /// Whether the driver has work on files that it has not reported.
+    pub fn has_files_out(&self) -> bool {
+        self.sessions.members.homes.files_out > 0
+    }
+}
+
+impl Sessions {
+    fn inherit(&mut self, inherited: Inherited) -> Result<Claimed, &'static str> {
+        let name = &inherited.directory.account;
+        let account = self.settings.accounts.named(name.as_bytes());
+        let Some(home) = account.and_then(|account| self.home_for(account)) else {
+            let has_files = inherited.has_files() || inherited.is_unlisted();
+            let waiting = self.members.homes.waiting.entry(name.clone());
+            match inherited.is_end_of_listing() {
+                true => waiting.or_default().retain(|one| !one.is_unlisted()),
+                false => waiting.or_default().push(inherited),
+            }
+            // The stream's host says it, so that it is said once.
+            return match has_files {
+                true => Err("its account has no JetStream"),
+                false => Ok(Claimed::Alone),
+            };
+        };
+        let mut result = Ok(Claimed::Alone);
+        self.with_home(home, |home, context| {
+            result = home.inherit(inherited, context)
+        });
+        result
+    }
+
+    /// Calls a home, which then gets a turn.
+    fn with_home(
+        &mut self,
+        id: ConnectionId,
+        call: impl FnOnce(&mut AccountHome, &mut Context<'_>),
+    ) {
+        self.step(id, |session, context| {
+            let Session::Home(home) = session else {
+                unreachable!("a home keeps its slot");
+            };
+            call(home, context);
+            Ok(())
+        });
+        self.enqueue(id);
+    }
+
+    /// Takes a letter that the account's home on another shard has sent.
+    #[cold]
+    pub(super) fn take_letter(&mut self, account: AccountId, letter: Box<dyn Any + Send>) {
+        match letter.downcast() {
+            Ok(letter) => self.give_letter(account, *letter),
+            Err(other) => match other.downcast() {
+                Ok(switch) => self.take_switch(account, *switch),
+                Err(other) => self
+                    .give_to_coordinator(*other.downcast().expect("no letter is of another type")),
+            },
+        }
+    }
+
+    fn give_letter(&mut self, account: AccountId, letter: Letter) {
+        let home = self.home_for(account);
+        let homes = &mut self.members.homes;
+        if (home.is_none() || homes.is_closing)
+            && let Some((to, refusal)) = letter.refusal()
+        {
+            return self
+                .router
+                .lanes
+                .send_letter(to, account, Box::new(refusal));
+        }
+        let Some(home) = home else {
+            return homes.early_letters.entry(account).or_default().push(letter);
+        };
+        homes.active.insert(home.slot);
+        self.with_home(home, |home, context| home.take_letter(letter, context));
+    }
+
+    fn inherit_or_warn(&mut self, inherited: Inherited) {
+        let directory = Arc::clone(&inherited.directory);
+        let what = match self.inherit(inherited) {
+            Ok(Claimed::Alone) => return,
+            Ok(Claimed::Shared) => {
+                "shares subjects with another stream: update or delete one of them".to_owned()
+            }
+            Err(why) => format!("is left out, and its files stay: {why}"),
+        };
+        let (stream, account) = (&directory.stream, &directory.account);
+        let text = format!("Stream {stream:?} of account {account:?} {what}");
+        self.log.add(Level::Warn, text);
+    }
+
+    /// Begins the homes that the settings want here, and lets the others rest. Looks at these
+    /// accounts only, or at all.
+    pub(super) fn update_homes(&mut self, changed: Option<&BTreeSet<AccountId>>) {
+        self.update_coordinator();
+        let accounts = &self.settings.accounts;
+        let server = server_of(&self.settings).map(Arc::new);
+        let all = || accounts.iter().map(|(id, _)| id).collect();
+        let ids: Vec<AccountId> = changed.map_or_else(all, |ids| ids.iter().copied().collect());
+        for id in ids {
+            let account = self.settings.accounts.get(id);
+            let homes = &self.members.homes;
+            if let Some(home) = homes.by_account.get(&id).copied() {
+                let terms = account.and_then(|account| Some((account.jetstream?, server.clone()?)));
+                self.step(home, |session, context| {
+                    session.serve_account(terms, context);
+                    Ok(())
+                });
+                self.enqueue(home);
+            } else if account.is_some_and(|account| {
+                let location = self.location_of(&account.name);
+                location.shard == location.front
+                    || homes.waiting.contains_key(&*account.name)
+                    || homes.early_letters.contains_key(&id)
+            }) {
+                self.home_for(id);
+            }
+        }
+    }
+
+    /// The home of an account here. It begins now if there is none. `None` if the account has
+    /// never had JetStream here, and has none now.
+    fn home_for(&mut self, account: AccountId) -> Option<ConnectionId> {
+        if let Some(id) = self.members.homes.by_account.get(&account) {
+            return Some(*id);
+        }
+        let known = self.settings.accounts.get(account)?;
+        let (limits, server) = (known.jetstream?, Arc::new(server_of(&self.settings)?));
+        let (name, location) = (known.name.to_string(), self.location_of(&known.name));
+        let seed = self.members.homes.secrets.next_u64();
+        let home = match self.settings.options.is_replicated() {
+            true => Home::in_cluster(account, &name, server, limits, location, seed),
+            false => Home::new(&name, server, limits, location, seed),
+        }
+        .with_services(crate::SERVICES);
+        let id = self.add(|id, context| Session::home(id, account, home, context));
+        self.members.homes.by_account.insert(account, id);
+        self.router.watch_account(account, true);
+        self.enqueue(id);
+        for inherited in self.members.homes.waiting.remove(&name).unwrap_or_default() {
+            self.inherit_or_warn(inherited);
+        }
+        let early = self.members.homes.early_letters.remove(&account);
+        for letter in early.unwrap_or_default() {
+            self.give_letter(account, letter);
+        }
+        Some(id)
+    }
+
+    fn location_of(&self, account: &str) -> Location {
+        let shards = self.router.lanes.peers().count() + 1;
+        Location {
+            shard: self.router.lanes.shard(),
+            front: home_of(account, shards),
+            shards,
+        }
+    }
+
+    /// Tells homes that clients of their accounts have begun or ended subscriptions.
+    pub(super) fn tell_homes_of_clients(&mut self) {
+        while let Some(account) = self.router.next_changed_account() {
+            let homes = &self.members.homes;
+            let coordinator = homes
+                .coordinator
+                .filter(|_| self.settings.system == Some(account));
+            if let Some(id) = coordinator.or_else(|| homes.by_account.get(&account).copied()) {
+                self.step(id, |session, _| {
+                    session.clients_changed();
+                    Ok(())
+                });
+                self.enqueue(id);
+            }
+        }
+    }
+
+    /// Lets a session without a socket read its sink.
+    pub(super) fn hand_in(&mut self, slot: Slot) {
+        let id = self.slots.id_of(slot);
+        if self
+            .slots
+            .get(id)
+            .is_some_and(|session| session.streams().is_some())
+        {
+            self.members.homes.active.insert(slot);
+        }
+        self.step(id, |session, context| session.take_in(context));
+        self.enqueue(id);
+    }
+}
+
+/// What the settings say about JetStream. `None` if the server has none.
+fn server_of(settings: &Settings) -> Option<Server> {
+    let options = settings.options.jetstream.as_ref()?;
+    let window = i64::try_from(options.duplicate_window.as_nanos()).unwrap_or(i64::MAX);
+    Some(Server {
+        name: settings.info.server_name.clone(),
+        version: settings.info.version.clone(),
+        domain: options.domain.clone(),
+        ack_form: AckForm::new(settings.options.writes_v2_acks),
+        site: settings.options.mqtt_site(&settings.info.server_name),
+        streaming: settings.options.streaming.clone(),
+        unknown_fields: match options.strict {
+            true => UnknownFields::Refuse,
+            false => UnknownFields::Ignore,
+        },
+        limits: ServerLimits {
+            duplicate_window: Nanos(window),
+            max_ack_pending: options.max_ack_pending,
+            max_request_batch: options.max_request_batch,
+            default_max_consumers: options.default_max_consumers,
+            batch: options.batch,
+        },
+        max_payload: settings.payload_max,
+        max_pending: settings.options.max_pending,
+        capacity: Arc::clone(&settings.capacity),
+    })
+}
+
+/// What each shard gets of the streams of a store, for [`Shard::inherit`].
+pub fn place(found: Vec<(Arc<StreamDirectory>, Restored)>, shards: usize) -> Vec<Vec<Inherited>> {
+    spread(found, shards, |account| home_of(account, shards))
+}

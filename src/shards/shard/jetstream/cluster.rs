@@ -1,0 +1,110 @@
+//! The coordinator of a server in a JetStream cluster, and the letters between it and the homes.
+//! *Control path.*
+
+use super::server_of;
+use crate::session::Session;
+use crate::session::jetstream::moment;
+use crate::session::places::COORDINATOR_SHARD;
+use crate::shard::sessions::Sessions;
+use std::sync::Arc;
+use trunkline_jetstream::cluster::ToCoordinator;
+use trunkline_jetstream::cluster::report::CatalogReport;
+use trunkline_jetstream::coordinator::{Coordinator, Setup};
+use trunkline_jetstream::restored::Restored;
+use trunkline_log::StreamDirectory;
+
+impl crate::shard::Shard {
+    /// On the first shard of a server in a cluster: begins the coordinator, with all that the start
+    /// has found in the store. It takes the place of [`place`] and [`Shard::inherit`].
+    ///
+    /// [`place`]: super::place
+    /// [`Shard::inherit`]: crate::shard::Shard::inherit
+    pub fn coordinate(&mut self, found: Vec<(Arc<StreamDirectory>, Restored)>) {
+        let sessions = &mut self.sessions;
+        assert_eq!(sessions.router.lanes.shard(), COORDINATOR_SHARD);
+        let setup = sessions
+            .cluster_setup()
+            .expect("the server is in a JetStream cluster");
+        let system = sessions
+            .settings
+            .system
+            .expect("such a server has a system account");
+        let seed = sessions.members.homes.secrets.next_u64();
+        let id = sessions.add(|id, context| {
+            let coordinator = Coordinator::new(setup, found, seed, moment(context));
+            Session::coordinator(id, system, coordinator, context)
+        });
+        sessions.members.homes.coordinator = Some(id);
+        sessions.router.watch_account(system, true);
+        sessions.enqueue(id);
+    }
+}
+
+impl Sessions {
+    fn cluster_setup(&self) -> Option<Setup> {
+        let (settings, options) = (&self.settings, &self.settings.options);
+        let (jetstream, cluster) = (options.jetstream.as_ref()?, options.cluster.as_ref()?);
+        let gateways = options.gateway.iter().flat_map(|own| {
+            let others = own.gateways.iter().filter(|other| other.name != own.name);
+            others.map(|other| (other.name.clone(), other.urls.len()))
+        });
+        Some(Setup {
+            server: Arc::new(server_of(settings)?),
+            server_id: settings.info.server_id.clone(),
+            cluster_name: cluster.name.clone().unwrap_or_default(),
+            system_account: settings.accounts.name(settings.system?).to_owned(),
+            tags: options.labels.tags().to_vec(),
+            routes: cluster.routes.len(),
+            routed: settings.info.topology.routed.clone(),
+            gateways: gateways.collect(),
+            unique_tag: jetstream.unique_tag.clone(),
+            max_ha_assets: u64::try_from(jetstream.max_ha_assets).unwrap_or(0),
+            capacity: [jetstream.memory_store(), jetstream.file_store()],
+            shards: self.router.lanes.peers().count() + 1,
+            is_leaving: self.status.is_lame_duck,
+        })
+    }
+
+    fn with_coordinator(
+        &mut self,
+        call: impl FnOnce(&mut Coordinator, &crate::session::role::Context<'_>),
+    ) {
+        let Some(id) = self.members.homes.coordinator else {
+            return;
+        };
+        self.step(id, |session, context| {
+            let Session::Coordinator(session) = session else {
+                unreachable!("the coordinator keeps its slot");
+            };
+            call(session.get_mut(), context);
+            Ok(())
+        });
+        self.enqueue(id);
+    }
+
+    /// Tells the coordinator, if it is here, of new settings or of lame duck mode.
+    pub(in crate::shard) fn update_coordinator(&mut self) {
+        if let Some(setup) = self
+            .members
+            .homes
+            .coordinator
+            .and_then(|_| self.cluster_setup())
+        {
+            self.with_coordinator(|coordinator, _| coordinator.handle_setup(setup));
+        }
+    }
+
+    pub(super) fn give_to_coordinator(&mut self, letter: ToCoordinator) {
+        self.with_coordinator(|coordinator, context| {
+            coordinator.handle_letter(letter, moment(context))
+        });
+    }
+
+    /// The cluster as the coordinator sees it, if that is here.
+    pub(in crate::shard) fn catalog_report(&self) -> Option<CatalogReport> {
+        match self.slots.get(self.members.homes.coordinator?)? {
+            Session::Coordinator(session) => Some(session.get().report(self.now)),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Streams that move to another shard, and the work by which a driver chooses them. *Per move.*
+
+use crate::session::jetstream::Switch;
+use crate::shard::Shard;
+use crate::shard::sessions::Sessions;
+use trunkline_base::ids::{AccountId, ShardId};
+use trunkline_jetstream::ids::StreamId;
+
+/// A stream on this shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HostedStream {
+    pub account: AccountId,
+    pub id: StreamId,
+}
+
+impl Shard {
+    /// The streams that have worked since the last call, each with its steps.
+    pub fn take_stream_work(&mut self) -> Vec<(HostedStream, u64)> {
+        let (sessions, mut all) = (&mut self.sessions, Vec::new());
+        for slot in std::mem::take(&mut sessions.members.homes.active) {
+            let report = |account, id, steps| all.push((HostedStream { account, id }, steps));
+            sessions.with_home(sessions.slots.id_of(slot), |home, _| home.take_work(report));
+        }
+        all
+    }
+
+    /// Begins to move a stream to another shard. Returns whether it can. It may stay all the same.
+    pub fn move_stream(&mut self, stream: HostedStream, to: ShardId) -> bool {
+        if self.sessions.settings.options.is_replicated() {
+            return false;
+        }
+        let (sessions, mut has_begun) = (&mut self.sessions, false);
+        let home = sessions.members.homes.by_account.get(&stream.account);
+        let is_peer = sessions.router.lanes.peers().any(|peer| peer == to);
+        if let Some(id) = home.copied().filter(|_| is_peer) {
+            sessions.with_home(id, |home, context| {
+                has_begun = home.move_stream(stream.id, to, context);
+            });
+            sessions.settle();
+        }
+        has_begun
+    }
+
+    /// Whether a stream is about to leave this shard, or on its way to it.
+    pub fn has_moving_streams(&self) -> bool {
+        let (homes, slots) = (&self.sessions.members.homes, &self.sessions.slots);
+        let mut homes = homes.all_from(AccountId::default(), slots);
+        homes.any(|(_, home)| home.has_moving_streams())
+    }
+}
+
+impl Sessions {
+    /// Another shard has switched. If it is the stream's new shard, this one follows.
+    pub(super) fn take_switch(&mut self, account: AccountId, switch: Switch) {
+        let by = self.router.lanes.shard();
+        let own = (switch.by == switch.to).then_some(Switch { by, ..switch });
+        if let Some(own) = own {
+            for shard in [own.from, own.to].into_iter().filter(|shard| *shard != by) {
+                self.router.lanes.send_letter(shard, account, Box::new(own));
+            }
+        }
+        if by == switch.from || by == switch.to {
+            let id = self.members.homes.by_account[&account];
+            self.with_home(id, |home, context| {
+                for switch in own.into_iter().chain([switch]) {
+                    home.take_switch(switch, context);
+                }
+            });
+        }
+    }
+}
