@@ -1,8 +1,8 @@
 //! The directories of `$RAFT` in the store of a cluster: the catalog, and the Raft logs. *At the
 //! start.*
 //!
-//! Each is a log of states without a stream's configuration, and is always read in full. [`LogId`] says
-//! which log a directory has.
+//! Each is a log of states without a stream's configuration, and is always read in full. [`LogId`]
+//! says which log a directory has.
 
 use super::directory::{Found, StoreDirectory};
 use super::names;

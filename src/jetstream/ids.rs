@@ -30,7 +30,8 @@ impl LogId {
         }
     }
 
-    /// The number in the name of its directory. A Raft log has its stream's, with the bits inverted.
+    /// The number in the name of its directory. A Raft log has its stream's, with the bits
+    /// inverted.
     pub fn directory_number(self) -> u64 {
         match self {
             LogId::Stream(stream) => stream.0,

@@ -9,7 +9,7 @@ use super::config::{AccountLimits, ServerLimits};
 use super::consumer::{Interest, Moment};
 use super::json::UnknownFields;
 use super::stream::Publication;
-use crate::host::{Home, Location, Output};
+use crate::host::{JetStreamAccount, Location, Output};
 use crate::interest::{InterestChange, InterestId};
 use bytes::Bytes;
 use dialogue::{Step, is_answer, is_expected, shown, shown_stored, steps};
@@ -22,7 +22,7 @@ use trunkline_protocols::protocol::reply::no_responders_headers;
 
 /// One account with its subscriptions and clients.
 struct Account {
-    home: Home,
+    jetstream: JetStreamAccount,
     subscriptions: BTreeMap<InterestId, Box<str>>,
     time: Moment,
     /// The reply subject of the last message from a consumer.
@@ -58,7 +58,13 @@ impl Account {
             capacity: Arc::new(Capacity::new(1 << 40, 1 << 40)),
         });
         let mut account = Account {
-            home: Home::new("A", server, AccountLimits::default(), Location::ALONE, 1),
+            jetstream: JetStreamAccount::new(
+                "A",
+                server,
+                AccountLimits::default(),
+                Location::ALONE,
+                1,
+            ),
             subscriptions: BTreeMap::new(),
             last: String::new(),
             time: Moment {
@@ -90,7 +96,8 @@ impl Account {
         for (id, pattern) in &self.subscriptions {
             if matches(pattern.as_bytes(), subject.as_bytes()) {
                 is_heard = true;
-                self.home.take(*id, &message, self.time, &mut Everybody);
+                self.jetstream
+                    .take(*id, &message, self.time, &mut Everybody);
             }
         }
         if !is_heard && subject.starts_with("$JS.") && !step.reply.is_empty() {
@@ -114,7 +121,7 @@ impl Account {
     /// Lets the home do all its work, and takes what it says.
     fn collect(&mut self, answers: &mut Vec<String>) {
         loop {
-            let mut messages = self.home.poll_outputs(|output| match output {
+            let mut messages = self.jetstream.poll_outputs(|output| match output {
                 Output::Interest(
                     InterestChange::Add { id, pattern }
                     | InterestChange::AddForDeliveries { id, pattern },
@@ -137,14 +144,15 @@ impl Account {
                 assert!(is_answer(&String::from_utf8_lossy(message.to)));
                 answers.push(answer);
             }
-            while let Some((stream, order)) = self.home.poll_file_op() {
+            while let Some((stream, order)) = self.jetstream.poll_file_op() {
                 // All that is written stays in memory, so there are no reads.
-                self.home.file_done(stream, order.ticket, Ok(Bytes::new()));
+                self.jetstream
+                    .file_done(stream, order.ticket, Ok(Bytes::new()));
             }
-            if self.home.poll_timeout() > self.time.now {
+            if self.jetstream.poll_timeout() > self.time.now {
                 return;
             }
-            self.home.run(self.time, &mut Everybody);
+            self.jetstream.run(self.time, &mut Everybody);
         }
     }
 }

@@ -63,6 +63,7 @@ pub mod jetstream {
     #[doc(hidden)]
     pub mod home {
         pub use trunkline_jetstream::host::*;
+        pub use trunkline_jetstream::host::{HostMessage as Letter, JetStreamAccount as Home};
         pub use trunkline_jetstream::ids::StreamId;
         pub use trunkline_jetstream::interest::*;
         pub use trunkline_jetstream::restored::*;

@@ -9,7 +9,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::consumer::Moment;
-use trunkline_jetstream::host::Home;
+use trunkline_jetstream::host::JetStreamAccount;
 use trunkline_jetstream::stream::service::{
     Founder, Service, ServiceContext, ServiceFactory, ServiceSubscription,
 };
@@ -38,8 +38,9 @@ impl ServiceFactory for StanFactory {
 }
 
 /// The adapter, if it runs in this home.
-pub fn adapter_in(home: &Home) -> Option<&Adapter> {
-    home.service::<StanService>(CLIENTS_STREAM)?
+pub fn adapter_in(jetstream: &JetStreamAccount) -> Option<&Adapter> {
+    jetstream
+        .service::<StanService>(CLIENTS_STREAM)?
         .adapter
         .as_ref()
 }

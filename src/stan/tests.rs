@@ -12,7 +12,7 @@ use trunkline_configuration::config::streaming::Streaming;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::config::{AccountLimits, ServerLimits};
 use trunkline_jetstream::consumer::{Interest, Moment};
-use trunkline_jetstream::host::{Home, Location, Output};
+use trunkline_jetstream::host::{JetStreamAccount, Location, Output};
 use trunkline_jetstream::interest::{InterestChange, InterestId};
 use trunkline_jetstream::json::UnknownFields;
 use trunkline_jetstream::stream::Publication;
@@ -52,7 +52,7 @@ struct Member {
 }
 
 struct World {
-    home: Home,
+    jetstream: JetStreamAccount,
     network: Network,
     rng: Rng,
     time: Moment,
@@ -97,7 +97,7 @@ impl World {
     fn new(seed: u64) -> World {
         let limits = AccountLimits::default();
         World {
-            home: Home::new("$G", server(true), limits, Location::ALONE, seed)
+            jetstream: JetStreamAccount::new("$G", server(true), limits, Location::ALONE, seed)
                 .with_services(Services::new(&[&StanFactory])),
             network: Network::default(),
             rng: Rng::from_seed(seed),
@@ -122,12 +122,12 @@ impl World {
 
     /// Carries so many messages at most. Returns whether there is more to do now.
     fn carry(&mut self, max: usize) -> bool {
-        if self.home.poll_timeout() <= self.time.now {
-            self.home.run(self.time, &mut self.network);
+        if self.jetstream.poll_timeout() <= self.time.now {
+            self.jetstream.run(self.time, &mut self.network);
         }
         let mut said: Vec<Sent> = Vec::new();
         let subscriptions = &mut self.network.subscriptions;
-        let mut messages = self.home.poll_outputs(|output| match output {
+        let mut messages = self.jetstream.poll_outputs(|output| match output {
             Output::Interest(
                 InterestChange::Add { id, pattern }
                 | InterestChange::AddForDeliveries { id, pattern },
@@ -160,7 +160,7 @@ impl World {
         for sent in self.travelling.drain(..count).collect::<Vec<_>>() {
             self.arrive(&sent);
         }
-        count > 0 || !self.travelling.is_empty() || self.home.poll_timeout() <= self.time.now
+        count > 0 || !self.travelling.is_empty() || self.jetstream.poll_timeout() <= self.time.now
     }
 
     fn arrive(&mut self, [to, shown, reply, headers, payload]: &Sent) {
@@ -176,7 +176,8 @@ impl World {
         let all = self.network.subscriptions.iter();
         let ids = all.filter(|(_, it)| matches(it.as_bytes(), to));
         for id in ids.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.home.take(id, &message, self.time, &mut self.network);
+            self.jetstream
+                .take(id, &message, self.time, &mut self.network);
         }
     }
 
@@ -222,7 +223,7 @@ impl World {
                 if self.time.now == end {
                     return;
                 }
-                let next = self.home.poll_timeout().min(end);
+                let next = self.jetstream.poll_timeout().min(end);
                 self.time.wall += next.nanos() - self.time.now.nanos();
                 self.time.now = next;
             }
@@ -319,9 +320,9 @@ impl World {
     /// The adapter ends, and another one starts from the log.
     fn restart(&mut self) {
         for has_streaming in [false, true] {
-            (self.home).set_limits(AccountLimits::default(), &server(has_streaming));
+            (self.jetstream).set_limits(AccountLimits::default(), &server(has_streaming));
             self.carry(0);
-            while self.home.poll_timeout() <= self.time.now {
+            while self.jetstream.poll_timeout() <= self.time.now {
                 self.carry(0);
             }
         }
@@ -383,7 +384,7 @@ fn simulate(seed: u64) {
     assert!(!world.stored.is_empty() && lost.is_empty(), "{lost:?}");
     world.close("last");
     world.pass(15 * second);
-    let counts = adapter_in(&world.home).expect("it serves").counts();
+    let counts = adapter_in(&world.jetstream).expect("it serves").counts();
     assert_eq!((counts.clients, counts.subscriptions), (0, 0));
     let mut lines = world.network.subscriptions.values();
     assert_eq!(lines.find(|it| it.contains(".next.")), None);

@@ -89,9 +89,9 @@ pub enum Kind {
     Restore,
 }
 
-/// Which part of the server answers.
+/// The part of the server that answers a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum Handler {
     Catalog,
     /// The host of the stream. If there is none, the catalog says so.
     Host,
@@ -276,7 +276,7 @@ impl<'a> Call<'a> {
         self.answer.ends_with("stream_adopt_response")
     }
 
-    pub fn place(&self) -> Place {
+    pub fn handler(&self) -> Handler {
         match self.kind {
             Kind::AccountInfo
             | Kind::StreamCreate
@@ -285,8 +285,8 @@ impl<'a> Call<'a> {
             | Kind::StreamNames
             | Kind::StreamList
             | Kind::OfCluster
-            | Kind::Restore => Place::Catalog,
-            _ => Place::Host,
+            | Kind::Restore => Handler::Catalog,
+            _ => Handler::Host,
         }
     }
 }

@@ -29,7 +29,7 @@ pub(crate) use assignment::{Assignment, Phase};
 pub use messages::{FromCoordinator, ToCoordinator};
 pub use subjects::PREFIX;
 
-use crate::api::{Call, Place};
+use crate::api::{Call, Handler};
 use crate::config::Storage;
 use std::time::Duration;
 
@@ -43,5 +43,5 @@ pub(crate) fn storage_index(storage: Storage) -> usize {
 
 /// Whether the leader of a stream answers a request.
 pub(crate) fn is_for_stream(call: &Call<'_>) -> bool {
-    call.place() == Place::Host || call.is_stepdown()
+    call.handler() == Handler::Host || call.is_stepdown()
 }

@@ -8,10 +8,10 @@ use crate::consumer::Interest;
 impl StreamView<'_> {
     /// Tells of the atomic batches that a stream has given up.
     fn tell_of_batches(&mut self, clients: &mut dyn Interest) {
-        while let Some(held) = self.slot.held_mut()
-            && let Some((batch, reason)) = held.stream.intake().next_abandoned_batch()
+        while let Some(open) = self.slot.as_open_mut()
+            && let Some((batch, reason)) = open.stream.intake().next_abandoned_batch()
         {
-            let stream = held.stream.config().name.clone();
+            let stream = open.stream.config().name.clone();
             let advisory = Advisory::BatchAbandoned {
                 stream: &stream,
                 batch: &batch,
@@ -25,11 +25,11 @@ impl StreamView<'_> {
     pub(super) fn tell_of_consumers(&mut self, clients: &mut dyn Interest) {
         self.tell_of_batches(clients);
         self.tell_of_transfers(clients);
-        while let Some(held) = self.slot.held_mut()
-            && let Some((name, event)) = held.stream.next_event()
+        while let Some(open) = self.slot.as_open_mut()
+            && let Some((name, event)) = open.stream.next_event()
         {
-            let stream = held.stream.config().name.clone();
-            let consumer = held.stream.consumers().get(&name);
+            let stream = open.stream.config().name.clone();
+            let consumer = open.stream.consumers().get(&name);
             let pause_until = consumer.and_then(|consumer| consumer.config().pause_until);
             let advisory = Advisory::OfConsumer {
                 stream: &stream,

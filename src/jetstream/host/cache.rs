@@ -2,26 +2,26 @@
 //!
 //! The streams with something in memory stand in a line. The first one does its lap
 //! (`store/cache.rs`), and goes to the end of the line. This happens for two reasons:
-//! - The home holds too much ([`Share::excess`]). The laps go on until that is over.
+//! - The host holds too much ([`Share::excess`]). The laps go on until that is over.
 //! - [`ROUND_EVERY`] has passed. In a *round*, each stream does one lap. So what is not used goes
-//!   within some rounds, and then the home has no timer.
+//!   within some rounds, and then the host has no timer.
 
 use super::ready_queue::ReadyQueue;
 use super::table::StreamTable;
 use crate::capacity::Share;
-use crate::host::open_stream::Held;
+use crate::host::open_stream::OpenStream;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::Shortage;
 
 #[derive(Debug)]
-pub(super) struct HomeCache {
+pub(super) struct HostCache {
     share: Share,
     /// What the streams hold. The share hears of it once in a slice.
     bytes: u64,
     hits: u64,
     holders: ReadyQueue,
-    /// What the home must free.
+    /// What the host must free.
     excess: u64,
     /// What the cache had left at the last look.
     room: u64,
@@ -35,7 +35,7 @@ pub(super) struct HomeCache {
 
 const ROUND_EVERY: Duration = Duration::from_secs(10);
 
-/// While the home holds too much and can free nothing. A round takes the pieces that were read for
+/// While the host holds too much and can free nothing. A round takes the pieces that were read for
 /// clients that are gone.
 const ROUND_EVERY_WHEN_FULL: Duration = Duration::from_secs(1);
 
@@ -46,9 +46,9 @@ const LAPS_TO_FREE: usize = 3;
 /// Streams that one slice visits, as long as they have little to free.
 const STREAMS_A_SLICE: usize = 8;
 
-impl HomeCache {
-    pub(super) fn new(share: Share) -> HomeCache {
-        HomeCache {
+impl HostCache {
+    pub(super) fn new(share: Share) -> HostCache {
+        HostCache {
             room: share.room(),
             share,
             bytes: 0,
@@ -72,27 +72,27 @@ impl HomeCache {
 
     /// Counts what a stream holds after it has done something.
     #[inline]
-    pub(super) fn update(&mut self, key: u32, held: &mut Held) {
-        self.count(key, held);
+    pub(super) fn update(&mut self, key: u32, open: &mut OpenStream) {
+        self.count(key, open);
         self.vain_laps = 0;
-        let log = held.stream.log_mut();
+        let log = open.stream.log_mut();
         self.hits += log.cache().take_hits();
         let taken_since = self.bytes.saturating_sub(self.share.bytes());
         log.cache().set_room(self.room.saturating_sub(taken_since));
     }
 
-    fn count(&mut self, key: u32, held: &mut Held) {
-        let bytes = held.stream.log().files().cache_bytes();
-        self.bytes = self.bytes - held.cached + bytes;
-        held.cached = bytes;
+    fn count(&mut self, key: u32, open: &mut OpenStream) {
+        let bytes = open.stream.log().files().cache_bytes();
+        self.bytes = self.bytes - open.cached + bytes;
+        open.cached = bytes;
         if bytes > 0 {
             self.holders.add(key);
         }
     }
 
     /// A stream is gone.
-    pub(super) fn forget(&mut self, key: u32, held: &Held) {
-        self.bytes -= held.cached;
+    pub(super) fn forget(&mut self, key: u32, open: &OpenStream) {
+        self.bytes -= open.cached;
         self.holders.remove(key);
     }
 
@@ -122,18 +122,19 @@ impl HomeCache {
     /// Lets the first stream go on with its lap. Returns whether the lap is over.
     fn visit_first(&mut self, streams: &mut StreamTable, shortage: Shortage) -> bool {
         let first = self.holders.first();
-        let Some((key, held)) = first.and_then(|key| Some((key, streams[key].held_mut()?))) else {
+        let Some((key, open)) = first.and_then(|key| Some((key, streams[key].as_open_mut()?)))
+        else {
             self.round_laps = 0;
             return false;
         };
         let before = self.bytes;
-        let is_over = held.stream.log_mut().cache().free(shortage);
+        let is_over = open.stream.log_mut().cache().free(shortage);
         if is_over {
             self.holders.take();
             self.round_laps = self.round_laps.saturating_sub(1);
             self.vain_laps += 1;
         }
-        self.count(key, held);
+        self.count(key, open);
         if self.bytes < before || shortage == Shortage::None {
             self.excess = self
                 .excess
@@ -160,7 +161,7 @@ impl HomeCache {
         }
     }
 
-    /// When [`HomeCache::run`] has something to do.
+    /// When [`HostCache::run`] has something to do.
     pub(super) fn next_time(&self) -> Now {
         match self.round_laps > 0 || self.can_free() || self.bytes != self.share.bytes() {
             true => Now::ZERO,

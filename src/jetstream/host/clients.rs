@@ -6,7 +6,7 @@
 use super::requests::REQUEST_BYTES_MAX;
 use super::view::StreamView;
 use crate::consumer::{ClientAck, Interest, read_ack, read_flow_control};
-use crate::host::stream_host::Host;
+use crate::host::stream_host::StreamHost;
 use crate::stream::Publication;
 use trunkline_base::budget::price;
 use trunkline_protocols::protocol::headers;
@@ -30,7 +30,7 @@ impl StreamView<'_> {
         let mut is_taken = false;
         if let Some((address, numbers)) = ack.filter(|_| len <= REQUEST_BYTES_MAX)
             && let Ok(name) = std::str::from_utf8(address.consumer)
-            && let Some(held) = self.slot.held_mut()
+            && let Some(open) = self.slot.as_open_mut()
         {
             // Anything but a plain ack may have JSON, or be a pull request.
             if len > b"+ACK".len() {
@@ -42,7 +42,7 @@ impl StreamView<'_> {
                 body: message.payload,
                 reply: message.reply,
             };
-            is_taken = held.stream.dispatcher().ack(name, &ack, time, clients);
+            is_taken = open.stream.dispatcher().ack(name, &ack, time, clients);
             self.touch();
         }
         if !is_taken {
@@ -57,9 +57,9 @@ impl StreamView<'_> {
         if let Some((address, question)) = read_flow_control(message.subject.as_bytes())
             && address.account_hash.is_some() == is_newer
             && let Ok(name) = std::str::from_utf8(address.consumer)
-            && let Some(held) = self.slot.held_mut()
+            && let Some(open) = self.slot.as_open_mut()
         {
-            (held.stream).tell_consumer(name, time, |consumer, _, outputs| {
+            (open.stream).tell_consumer(name, time, |consumer, _, outputs| {
                 consumer.flow_control_answered(question, handled, time, outputs);
             });
             self.touch();
@@ -67,12 +67,12 @@ impl StreamView<'_> {
     }
 }
 
-impl Host {
+impl StreamHost {
     /// The account has new subscriptions: push consumers look again whether they have a receiver.
     pub(super) fn look_for_receivers(&mut self) {
         while let Some(key) = self.context.scheduler.unheard.take() {
-            if let Some(held) = self.streams[key].held_mut() {
-                held.stream.dispatcher().look_for_receivers();
+            if let Some(open) = self.streams[key].as_open_mut() {
+                open.stream.dispatcher().look_for_receivers();
                 self.context.scheduler.busy.add(key);
             }
         }

@@ -15,7 +15,7 @@ use super::usage::Usage;
 use crate::api::Server;
 use crate::config::AccountLimits;
 use crate::host::messages::ToFront;
-use crate::host::open_stream::Held;
+use crate::host::open_stream::OpenStream;
 use crate::host::replica::ClusterContext;
 use crate::stream::service::Services;
 use crate::stream::{OutboundMessage, Publication, Quota};
@@ -28,7 +28,7 @@ pub(super) struct HostContext {
     pub(super) responder: Responder,
     pub(super) interests: Interests<(u32, Role)>,
     /// For the front.
-    pub(super) letters: VecDeque<ToFront>,
+    pub(super) outbox: VecDeque<ToFront>,
     /// Of feeds and transfers.
     pub(super) outbound: VecDeque<OutboundMessage>,
     pub(super) services: Services,
@@ -58,7 +58,7 @@ impl HostContext {
             usage: Usage::new(&limits, Arc::default(), Arc::clone(&server.capacity)),
             responder: Responder::new(account, server, rng.next_u64()),
             interests: Interests::new(FIRST_OF_HOST, rng.next_u64()),
-            letters: VecDeque::new(),
+            outbox: VecDeque::new(),
             outbound: VecDeque::new(),
             services: Services::NONE,
             limits,
@@ -82,10 +82,10 @@ impl HostContext {
 
     /// The room for a message to a stream, or without one for those that the stream makes.
     #[inline]
-    pub(super) fn room(&mut self, held: &Held, message: Option<&Publication<'_>>) -> Quota {
-        let mut room = self.usage.room(held, message);
+    pub(super) fn room(&mut self, open: &OpenStream, message: Option<&Publication<'_>>) -> Quota {
+        let mut room = self.usage.room(open, message);
         if let Some(cluster) = &self.cluster {
-            room.account = cluster.room(&self.limits, held.stream.config());
+            room.account = cluster.room(&self.limits, open.stream.config());
         }
         room
     }
@@ -101,7 +101,7 @@ impl HostContext {
     /// The catalog of a cluster needs none of these messages, so they are dropped there.
     pub(super) fn send_to_front(&mut self, message: ToFront) {
         if self.cluster.is_none() {
-            self.letters.push_back(message);
+            self.outbox.push_back(message);
         }
     }
 }

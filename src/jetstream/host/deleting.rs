@@ -9,7 +9,7 @@ use super::table::StreamTable;
 use super::view::StreamView;
 use crate::answers::Answers;
 use crate::consumer::Status;
-use crate::host::stream_host::Host;
+use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
 use crate::stream::Consumers;
 use std::collections::BTreeSet;
@@ -83,7 +83,10 @@ impl StreamView<'_> {
     pub(super) fn delete(&mut self, mut farewell: Farewell) {
         assert!(!self.slot.is_leaving, "a deleted stream is about to move");
         self.end_background(false);
-        let of_restore = self.slot.held().and_then(|it| it.stream.restore_farewell());
+        let of_restore = self
+            .slot
+            .as_open()
+            .and_then(|it| it.stream.restore_farewell());
         if let Some((to, payload)) = of_restore {
             match farewell.to.is_empty() {
                 true => {
@@ -107,9 +110,9 @@ impl StreamView<'_> {
                 // This log writes nothing, so it needs no secret.
                 (Log::in_files(closed.directory, 1, 0), Default::default())
             }
-            State::Open(held) | State::Recovering(held) => {
-                self.context.usage.forget(self.key, &held);
-                let (log, consumers, mut answers, waiting) = held.stream.end();
+            State::Open(open) | State::Recovering(open) => {
+                self.context.usage.forget(self.key, &open);
+                let (log, consumers, mut answers, waiting) = open.stream.end();
                 if log.is_replicated() {
                     // They may rest on changes that are never committed.
                     answers = Default::default();
@@ -217,7 +220,7 @@ impl HostContext {
     }
 }
 
-impl Host {
+impl StreamHost {
     /// Nothing is left of a stream.
     pub(super) fn remove(&mut self, key: u32) {
         self.streams.remove(&mut self.context, key);
@@ -226,7 +229,8 @@ impl Host {
         }
     }
 
-    /// Goes on with the deletions so far, and says how far they are. It needs no [`Host::run`].
+    /// Goes on with the deletions so far, and says how far they are. It needs no
+    /// [`StreamHost::run`].
     pub(super) fn purge_some(&mut self) -> Purging {
         self.context.deletions.free_some();
         let (mut waiting, mut failed) = (false, false);

@@ -17,25 +17,25 @@ impl StreamView<'_> {
         message: &Publication<'_>,
         clients: &mut dyn Interest,
     ) {
-        let (Some(held), time) = (self.slot.held_mut(), self.context.responder.time) else {
+        let (Some(open), time) = (self.slot.as_open_mut(), self.context.responder.time) else {
             return;
         };
-        held.stream
+        open.stream
             .allow_memory(self.context.usage.assets.allowance());
         if let StreamSubscription::Feed(id) = subscription {
-            let room = self.context.room(held, Some(message));
-            held.stream
+            let room = self.context.room(open, Some(message));
+            open.stream
                 .feeds()
                 .take_from_origin(id, message, &room, time);
         } else if let StreamSubscription::FeedAnswers(id) = subscription {
-            held.stream.feeds().take_answer_of_origin(id, message, time);
+            open.stream.feeds().take_answer_of_origin(id, message, time);
         } else if let StreamSubscription::Service(subscription) = subscription {
             let mut room = Quota::UNLIMITED;
             if subscription.traffic == Traffic::Copies {
                 // The service may store the message several times.
-                room = self.context.room(held, None);
+                room = self.context.room(open, None);
             }
-            held.stream.service_runner().take_for_service(
+            open.stream.service_runner().take_for_service(
                 subscription,
                 message,
                 &room,
@@ -47,11 +47,11 @@ impl StreamView<'_> {
                 return;
             }
         } else if subscription == StreamSubscription::DeadLetters {
-            held.stream
+            open.stream
                 .dispatcher()
                 .take_for_dead_letters(message, time);
         } else {
-            held.stream
+            open.stream
                 .transfers()
                 .take_for_transfer(subscription, message, time);
         }
@@ -63,7 +63,7 @@ impl StreamView<'_> {
     pub(super) fn run_background(&mut self, mut room: Quota, clients: &mut dyn Interest) {
         let is_serving = self.is_serving() && !self.context.scheduler.is_closing;
         let (slot, time) = (&mut *self.slot, self.context.responder.time);
-        let stream = &mut slot.held_mut().expect("only an open stream runs").stream;
+        let stream = &mut slot.as_open_mut().expect("only an open stream runs").stream;
         let mut rest = Rest::Idle;
         if is_serving {
             rest = stream
@@ -86,11 +86,11 @@ impl StreamView<'_> {
 
     /// Ends the feeds, transfers and service of a stream. `is_for_good`: a user has deleted it.
     pub(super) fn end_background(&mut self, is_for_good: bool) {
-        if let Some(held) = self.slot.held_mut() {
-            held.stream.feeds().stop_feeds(is_for_good);
-            held.stream.transfers().stop_transfers();
-            held.stream.service_runner().stop_service();
-            held.stream.dispatcher().close_letter_inbox();
+        if let Some(open) = self.slot.as_open_mut() {
+            open.stream.feeds().stop_feeds(is_for_good);
+            open.stream.transfers().stop_transfers();
+            open.stream.service_runner().stop_service();
+            open.stream.dispatcher().close_letter_inbox();
             self.apply_effects();
         }
     }
@@ -98,7 +98,11 @@ impl StreamView<'_> {
     /// Carries out the effects of a stream.
     #[inline(never)]
     pub(super) fn apply_effects(&mut self) {
-        while let Some(effect) = self.slot.held_mut().and_then(|it| it.stream.poll_effect()) {
+        while let Some(effect) = self
+            .slot
+            .as_open_mut()
+            .and_then(|it| it.stream.poll_effect())
+        {
             let slot = &*self.slot;
             match effect {
                 StreamEffect::Listen(
@@ -122,8 +126,8 @@ impl StreamView<'_> {
                     let mirror = slot.config().and_then(|it| it.mirror.as_ref());
                     let is_external = mirror.is_some_and(|it| it.external.is_some());
                     if is_external || origin.is_none() {
-                        let letter = ToFront::AnswersFor(slot.id, origin.clone());
-                        self.context.send_to_front(letter);
+                        let message = ToFront::AnswersFor(slot.id, origin.clone());
+                        self.context.send_to_front(message);
                     }
                     let patterns = origin.map(|name| {
                         let get = format!("DIRECT.GET.{name}");
@@ -161,7 +165,7 @@ impl StreamView<'_> {
     pub(super) fn tell_of_transfers(&mut self, clients: &mut dyn Interest) {
         while let Some(event) = self
             .slot
-            .held_mut()
+            .as_open_mut()
             .and_then(|it| it.stream.transfers().next_transfer())
         {
             let (stream, event) = (&self.slot.name, &event);

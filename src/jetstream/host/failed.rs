@@ -14,7 +14,7 @@ use crate::catalog::Entry;
 use crate::config::StreamConfig;
 use crate::errors::{ApiError, STREAM_OFFLINE};
 use crate::host::messages::{Status, ToFront};
-use crate::host::stream_host::Host;
+use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
 use crate::json::{self};
 use crate::restored::Outage;
@@ -167,7 +167,7 @@ impl StreamView<'_> {
     }
 }
 
-impl Host {
+impl StreamHost {
     /// The catalog has given an offline stream the name that its files have.
     pub(super) fn rename(&mut self, id: StreamId, entry: Entry) {
         let key = self.streams.key_of(id).expect("the front knows the stream");

@@ -19,7 +19,7 @@ use super::failed::OFFLINE_STATUS;
 use super::interests::{Interests, api_patterns};
 use super::requests::REQUEST_BYTES_MAX;
 use super::responder::Responder;
-use crate::api::{Call, Kind, Place, Server};
+use crate::api::{Call, Handler, Kind, Server};
 use crate::capacity::AccountCapacity;
 use crate::catalog::{Catalog, Decision, Order, Placed, Placement};
 use crate::config::{AccountLimits, StreamConfig};
@@ -41,7 +41,7 @@ pub(super) struct Front {
     pub(super) responder: Responder,
     pub(super) interests: Interests<Purpose>,
     /// For the hosts.
-    pub(super) letters: VecDeque<(ShardId, ToHost)>,
+    pub(super) outbox: VecDeque<(ShardId, ToHost)>,
     pub(super) catalog: Catalog,
     placement: Placement,
     /// What the hosts share.
@@ -61,7 +61,7 @@ pub(super) struct Front {
     /// Streams whose restore has failed.
     given_up: Vec<(StreamId, String)>,
     /// The mirrors that answer direct gets for an external origin, each with its name.
-    stand_ins: BTreeMap<(ShardId, StreamId), String>,
+    sharing_mirrors: BTreeMap<(ShardId, StreamId), String>,
     /// The account may have any streams: its directory could not be listed.
     is_unlisted: bool,
 }
@@ -130,7 +130,7 @@ impl Front {
             catalog: Catalog::new(limits, Arc::clone(&server.capacity)),
             responder: Responder::new(account, server, rng.next_u64()),
             interests,
-            letters: VecDeque::new(),
+            outbox: VecDeque::new(),
             placement: Placement::new(location.front, location.shards),
             capacity: Arc::default(),
             rng,
@@ -141,7 +141,7 @@ impl Front {
             waiting: Backlog::default(),
             moves: VecDeque::new(),
             given_up: Vec::new(),
-            stand_ins: BTreeMap::new(),
+            sharing_mirrors: BTreeMap::new(),
             is_unlisted: false,
         }
     }
@@ -252,8 +252,8 @@ impl Front {
         }
     }
 
-    pub(super) fn take_letter(&mut self, from: ShardId, letter: ToFront) {
-        match letter {
+    pub(super) fn handle_host_message(&mut self, from: ShardId, message: ToFront) {
+        match message {
             ToFront::Changed { is_made } => self.confirm(is_made),
             ToFront::Status(status) => self.note_status(from, *status),
             ToFront::Returned(id, request) => {
@@ -268,7 +268,7 @@ impl Front {
             }
             ToFront::Surveyed(number, figures) => self.note_figures(number, *figures),
             ToFront::GivenUp(id, name) => self.given_up.push((id, name)),
-            ToFront::AnswersFor(id, origin) => self.note_stand_in((from, id), origin),
+            ToFront::AnswersFor(id, origin) => self.note_sharing_mirror((from, id), origin),
             ToFront::Taken(bytes) => self.forwarded_bytes -= bytes,
             ToFront::WantsMove(id, name, to) => {
                 if self.moves.len() < MOVES_MAX {
@@ -322,8 +322,8 @@ impl Front {
 
     fn ask(&mut self, stream: Placed, question: Question, request: Forwarded) {
         self.forwarded_bytes += request.message.size();
-        let letter = ToHost::Ask(stream.id, question, request);
-        self.letters.push_back((stream.host, letter));
+        let message = ToHost::Ask(stream.id, question, request);
+        self.outbox.push_back((stream.host, message));
     }
 
     /// Passes a request to the part that answers it. `has_waited`: for its stream to load.
@@ -334,7 +334,7 @@ impl Front {
         let Some(placed) = self.placement.get(call.stream) else {
             return self.decide(call, request);
         };
-        let needs_files = call.place() == Place::Catalog && call.kind != Kind::StreamDelete;
+        let needs_files = call.handler() == Handler::Catalog && call.kind != Kind::StreamDelete;
         // A request follows those that are away, so that it does not overtake them.
         let must_wait = placed.requests_away > 0 || (needs_files && !placed.is_open);
         if must_wait && !has_waited {
@@ -343,7 +343,7 @@ impl Front {
             }
             return self.ask(placed, Question::Load, request);
         }
-        if call.place() == Place::Host {
+        if call.handler() == Handler::Host {
             return self.ask(placed, Question::Request, request);
         }
         match self.catalog.offline().get(call.stream) {
@@ -404,8 +404,8 @@ impl Front {
     fn change(&mut self, stream: Placed, change: Change, unconfirmed: Unconfirmed) {
         let before = self.unconfirmed.replace(unconfirmed);
         assert!(before.is_none(), "one change at a time");
-        let letter = ToHost::Change(stream.id, change);
-        self.letters.push_back((stream.host, letter));
+        let message = ToHost::Change(stream.id, change);
+        self.outbox.push_back((stream.host, message));
     }
 
     /// Has a stream deleted that the catalog has forgotten.

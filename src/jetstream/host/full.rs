@@ -7,7 +7,7 @@ use super::view::StreamView;
 use crate::capacity::Shortage;
 use crate::config::Storage;
 use crate::errors::STREAM_TOO_MANY_REQUESTS;
-use crate::host::stream_host::Host;
+use crate::host::stream_host::StreamHost;
 use crate::interest::InterestId;
 use crate::stream::service::{Service, Traffic};
 use crate::stream::{Publication, StreamSubscription};
@@ -114,7 +114,7 @@ impl StreamView<'_> {
     }
 }
 
-impl Host {
+impl StreamHost {
     /// Refuses a message for which there is no room.
     #[cold]
     pub(super) fn refuse_busy(&mut self, id: InterestId, message: &Publication<'_>) {
@@ -167,16 +167,18 @@ impl Host {
             Some((key, Role::Requested(StreamSubscription::Service(it))))
                 if it.traffic == Traffic::Publishes =>
             {
-                let service = self.streams[key].held().and_then(|it| it.stream.service());
+                let service = self.streams[key]
+                    .as_open()
+                    .and_then(|it| it.stream.service());
                 return service.map_or(0, Service::waiting_bytes);
             }
             _ => return 0,
         };
         let slot = &self.streams[key];
         // The publishers of a log with a fault get errors, and need not wait for them.
-        let held = slot
-            .held()
-            .filter(|held| held.stream.log().fault().is_none());
-        slot.backlog.bytes() as u64 + held.map_or(0, |held| held.stream.waiting_bytes())
+        let open = slot
+            .as_open()
+            .filter(|open| open.stream.log().fault().is_none());
+        slot.backlog.bytes() as u64 + open.map_or(0, |open| open.stream.waiting_bytes())
     }
 }

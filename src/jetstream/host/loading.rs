@@ -7,8 +7,8 @@ use super::survey::Survey;
 use super::view::StreamView;
 use crate::catalog::Entry;
 use crate::host::messages::{Status, ToFront};
-use crate::host::open_stream::Held;
-use crate::host::stream_host::Host;
+use crate::host::open_stream::OpenStream;
+use crate::host::stream_host::StreamHost;
 use crate::ids::{LogId, StreamId};
 use crate::restored::Outage;
 use crate::stream::Stream;
@@ -140,17 +140,17 @@ impl StreamView<'_> {
         let slot = &mut *self.slot;
         let counted = slot.closed().map_or(0, |closed: &Closed| closed.bytes);
         self.context.usage.storage_changes(counted, 0);
-        slot.state = State::Recovering(Box::new(Held::new(stream)));
+        slot.state = State::Recovering(Box::new(OpenStream::new(stream)));
         self.touch();
     }
 
     /// A stream has read again what it must know before it takes messages.
     pub(super) fn finish_recovering(&mut self) {
         let slot = &mut *self.slot;
-        let State::Recovering(held) = slot.take_state() else {
+        let State::Recovering(open) = slot.take_state() else {
             unreachable!("the stream recovers");
         };
-        slot.state = State::Open(held);
+        slot.state = State::Open(open);
         self.context.scheduler.busy.add(self.key);
         self.end_start();
     }
@@ -159,13 +159,13 @@ impl StreamView<'_> {
     /// backlog is empty or has a request for the catalog, so that no update overtakes the backlog.
     pub(super) fn announce_open(&mut self) {
         let slot = &mut *self.slot;
-        if let State::Open(held) = &slot.state
+        if let State::Open(open) = &slot.state
             && !std::mem::replace(&mut slot.is_announced, true)
         {
             self.context.send_to_front(ToFront::Status(Box::new(Status {
                 id: slot.id,
                 name: slot.name.clone(),
-                entry: entry_of(&held.stream),
+                entry: entry_of(&open.stream),
                 outage: None,
             })));
         }
@@ -212,7 +212,7 @@ impl HostContext {
     }
 }
 
-impl Host {
+impl StreamHost {
     /// Lets one more of the streams load that do not wait for a client.
     #[inline]
     pub(super) fn load_for_start(&mut self) {

@@ -1,7 +1,7 @@
 //! What the front of an account and its hosts tell each other. *Control path.*
 //!
-//! Letters are plain values, and those between two shards stay in order. They name a stream by its
-//! number, so a late letter never meets a new stream of the same name.
+//! Messages are plain values, and those between two shards stay in order. They name a stream by its
+//! number, so a late message never meets a new stream of the same name.
 
 use crate::api::{ApiCounts, StreamInfo};
 use crate::capacity::AccountCapacity;
@@ -17,9 +17,9 @@ use std::sync::Arc;
 use trunkline_base::ids::ShardId;
 use trunkline_protocols::events::client_info::ClientInfo;
 
-/// A message for the home of the same account on another shard.
+/// A message for the host of the same account on another shard.
 #[derive(Debug)]
-pub struct Letter(pub(super) Content);
+pub struct HostMessage(pub(super) Content);
 
 #[derive(Debug)]
 pub(super) enum Content {
@@ -121,27 +121,27 @@ pub(super) struct Figures {
     pub(super) requests: ApiCounts,
 }
 
-impl From<FromCoordinator> for Letter {
-    fn from(command: FromCoordinator) -> Letter {
-        Letter(Content::ToHost(ToHost::Order(command.0)))
+impl From<FromCoordinator> for HostMessage {
+    fn from(command: FromCoordinator) -> HostMessage {
+        HostMessage(Content::ToHost(ToHost::Order(command.0)))
     }
 }
 
-impl Letter {
-    /// For the home itself: all shards have passed the [`Gate`] of a stream.
+impl HostMessage {
+    /// For the host itself: all shards have passed the [`Gate`] of a stream.
     ///
     /// [`Gate`]: crate::host::Gate
-    pub fn switched(stream: StreamId) -> Letter {
-        Letter(Content::ToHost(ToHost::Move(stream, MoveStep::Switched)))
+    pub fn switched(stream: StreamId) -> HostMessage {
+        HostMessage(Content::ToHost(ToHost::Move(stream, MoveStep::Switched)))
     }
 
     /// If it announces a stream that moves here: the answer of a shard that takes none.
-    pub fn refusal(&self) -> Option<(ShardId, Letter)> {
+    pub fn refusal(&self) -> Option<(ShardId, HostMessage)> {
         let Content::ToHost(ToHost::Move(id, MoveStep::Expect(from, ..))) = self.0 else {
             return None;
         };
-        let letter = ToHost::Move(id, MoveStep::Declined);
-        Some((from, Letter(Content::ToHost(letter))))
+        let message = ToHost::Move(id, MoveStep::Declined);
+        Some((from, HostMessage(Content::ToHost(message))))
     }
 }
 

@@ -1,33 +1,39 @@
-//! What one account has of JetStream on one shard: its *home* there.
+//! The JetStream of one account on one shard: a [`JetStreamAccount`].
 //!
 //! | part | where | work |
 //! |---|---|---|
 //! | front, with the catalog | on one shard | takes API requests; decides, forwards, gathers |
 //! | host | on each shard with streams | runs them; takes their messages, pulls and acks directly |
 //!
-//! In a cluster the catalog is the coordinator's (`cluster`). The front only passes requests on,
-//! and a host has a duty for each stream (`replica`).
+//! | file | the part of a host in it |
+//! |---|---|
+//! | `stream_host` | decides which stream gets a message or a turn |
+//! | `table`, `slot` | the streams, and the life cycle of each |
+//! | `context` | the parts that all streams share |
+//! | `view` | the work on one stream |
+//! | `moving` | streams that move to another shard |
+//! | `replica` | the replicas of streams in a cluster |
 //!
-//! The parts share nothing but counts of bytes (`capacity`). They send each other letters.
+//! In a cluster the catalog is the coordinator's (`coordinator`). The front only passes requests
+//! on, and a host has a replica for each stream.
 //!
-//! A home is pure. Messages of the account, letters, the time, and results of file work come in as
-//! values; subscriptions, messages, letters and file work go out as values.
+//! Front and hosts share only counts of bytes (`capacity`). They send each other [`HostMessage`]s.
 //!
-//! How to use a [`Home`]
-//! - [`Home::inherit`] takes in what [`spread`] has given to its shard at a start.
-//! - The messages of its subscriptions go to [`Home::take`], in the order in which they
-//!   come. A message of another shard goes to [`Home::take_letter`] after
-//!   those that have come before it.
-//! - [`Home::run`] does one slice of all work that is left. It is called while
-//!   [`Home::poll_timeout`] is not after the present.
-//! - After each of these, [`Home::poll_outputs`] gives what the shard must do.
-//! - At the end of a turn, [`Home::poll_file_op`] gives the work for files. Each result goes to
-//!   [`Home::file_done`].
-//! - [`Home::look_for_receivers`] tells that clients of the account have subscribed, on any shard.
+//! An account is sans-IO. Messages, the time, and results of file work come in as values;
+//! subscriptions, messages and file work go out as values.
+//!
+//! How to use a [`JetStreamAccount`]
+//! - `inherit` takes in what [`spread`] has given to its shard at a start.
+//! - `take` gets the messages of its subscriptions, in the order in which they come. A
+//!   [`HostMessage`] goes to `handle_host_message` after the messages that have come before it.
+//! - `run` does one slice of the work that is left, while `poll_timeout` is not after the present.
+//! - After each of these, `poll_outputs` gives what the shard must do.
+//! - At the end of a turn, `poll_file_op` gives the work for files. Results go to `file_done`.
+//! - `look_for_receivers` tells that clients of the account have subscribed, on any shard.
 //!
 //! Pulls and acks for a consumer that does not exist are answered as if they had no responder.
 //!
-//! Invariant: each call does a limited amount of work. [`Home::take_steps`] says how much.
+//! Invariant: each call does a limited amount of work. `take_steps` says how much.
 
 mod advisories;
 mod audit;
@@ -79,7 +85,7 @@ use restore::Part;
 use services::{Founding, OF_FOUNDER};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use stream_host::Host;
+use stream_host::StreamHost;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::rng::Rng;
@@ -87,7 +93,7 @@ use trunkline_log::{FileOp, FileResult, Ticket};
 
 pub use full::Limit;
 
-pub use messages::Letter;
+pub use messages::HostMessage;
 pub use moving::Gate;
 pub use outputs::{Messages, Output};
 pub use restore::{Inherited, spread, superseded};
@@ -106,7 +112,7 @@ pub enum Purging {
     More,
 }
 
-/// Where a home is.
+/// Where an account is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Location {
     pub shard: ShardId,
@@ -127,38 +133,38 @@ impl Location {
 
 /// The JetStream of one account on one shard.
 #[derive(Debug)]
-pub struct Home {
+pub struct JetStreamAccount {
     location: Location,
     front: Option<Box<Front>>,
     founding: Option<Box<Founding>>,
-    host: Host,
+    host: StreamHost,
     /// For other shards.
-    letters: VecDeque<(ShardId, Letter)>,
+    outbox: VecDeque<(ShardId, HostMessage)>,
 }
 
 /// The subscriptions of a front have lower numbers.
 const FIRST_OF_HOST: InterestId = InterestId(100);
 
-impl Home {
-    /// A home without streams. `seed` is a secret, and another one after each start.
+impl JetStreamAccount {
+    /// An account without streams. `seed` is a secret, and another one after each start.
     pub fn new(
         account: &str,
         server: Arc<Server>,
         limits: AccountLimits,
         location: Location,
         seed: u64,
-    ) -> Home {
+    ) -> JetStreamAccount {
         let mut rng = Rng::from_seed(seed);
         let front = (location.shard == location.front).then(|| {
             let (server, seed) = (Arc::clone(&server), rng.next_u64());
             Box::new(Front::new(account, server, limits, location, seed))
         });
-        Home {
+        JetStreamAccount {
             location,
             front,
-            host: Host::new(account, server, limits, rng.next_u64()),
+            host: StreamHost::new(account, server, limits, rng.next_u64()),
             founding: None,
-            letters: VecDeque::new(),
+            outbox: VecDeque::new(),
         }
     }
 
@@ -170,18 +176,18 @@ impl Home {
         limits: AccountLimits,
         location: Location,
         seed: u64,
-    ) -> Home {
-        let mut host = Host::new(account, server, limits, seed);
+    ) -> JetStreamAccount {
+        let mut host = StreamHost::new(account, server, limits, seed);
         host.join_cluster(id);
         if location.shard == location.front {
             host.context.become_front();
         }
-        Home {
+        JetStreamAccount {
             location,
             front: None,
             founding: None,
             host,
-            letters: VecDeque::new(),
+            outbox: VecDeque::new(),
         }
     }
 
@@ -272,9 +278,9 @@ impl Home {
             return self.take_for_founder(message, time);
         }
         // The request finds what the host has had to tell.
-        self.pass_letters(clients);
+        self.pass_host_messages(clients);
         self.front_mut().take(id, message, clients);
-        self.pass_letters(clients);
+        self.pass_host_messages(clients);
     }
 
     /// Whether a subscription is for the messages of a stream or of its origins, or for answers,
@@ -310,41 +316,46 @@ impl Home {
         }
     }
 
-    /// Takes a letter from the account's home on another shard.
-    pub fn take_letter(&mut self, letter: Letter, time: Moment, clients: &mut dyn Interest) {
+    /// Takes a message from the same account on another shard.
+    pub fn handle_host_message(
+        &mut self,
+        message: HostMessage,
+        time: Moment,
+        clients: &mut dyn Interest,
+    ) {
         self.host.context.responder.time = time;
-        match letter.0 {
-            Content::ToHost(letter) => self.host.take_letter(letter, clients),
-            Content::ToFront(from, letter) => {
+        match message.0 {
+            Content::ToHost(message) => self.host.handle_host_message(message, clients),
+            Content::ToFront(from, message) => {
                 let front = self.front_mut();
                 front.responder.time = time;
-                front.take_letter(from, letter);
+                front.handle_host_message(from, message);
             }
         }
-        self.pass_letters(clients);
+        self.pass_host_messages(clients);
     }
 
-    /// Hands over the letters between the front and the host here, and sets the others aside.
-    fn pass_letters(&mut self, clients: &mut dyn Interest) {
+    /// Hands over the messages between the front and the host here, and sets the others aside.
+    fn pass_host_messages(&mut self, clients: &mut dyn Interest) {
         let (here, host) = (self.location.shard, &mut self.host);
         let Some(front) = &mut self.front else {
-            for letter in host.context.letters.drain(..) {
-                let letter = Letter(Content::ToFront(here, letter));
-                self.letters.push_back((self.location.front, letter));
+            for message in host.context.outbox.drain(..) {
+                let message = HostMessage(Content::ToFront(here, message));
+                self.outbox.push_back((self.location.front, message));
             }
             return;
         };
         front.responder.time = host.context.responder.time;
         loop {
-            if let Some(letter) = host.context.letters.pop_front() {
-                front.take_letter(here, letter);
+            if let Some(message) = host.context.outbox.pop_front() {
+                front.handle_host_message(here, message);
                 continue;
             }
-            match front.letters.pop_front() {
-                Some((to, letter)) if to == here => host.take_letter(letter, clients),
-                Some((to, letter)) => {
-                    let letter = Letter(Content::ToHost(letter));
-                    self.letters.push_back((to, letter));
+            match front.outbox.pop_front() {
+                Some((to, message)) if to == here => host.handle_host_message(message, clients),
+                Some((to, message)) => {
+                    let message = HostMessage(Content::ToHost(message));
+                    self.outbox.push_back((to, message));
                 }
                 None => break,
             }
@@ -359,7 +370,7 @@ impl Home {
     pub fn move_stream(&mut self, id: StreamId, to: ShardId, time: Moment) -> bool {
         assert_ne!(to, self.location.shard, "a stream moves to another shard");
         self.host.context.responder.time = time;
-        let Host {
+        let StreamHost {
             streams,
             context,
             moves,
@@ -384,21 +395,21 @@ impl Home {
         if let Some(front) = self.front.as_mut().filter(|front| front.has_work()) {
             front.responder.time = time;
             front.run();
-            self.pass_letters(clients);
+            self.pass_host_messages(clients);
         }
         self.host.run(clients);
         if self.founding.is_some() {
             self.run_founder(time, clients);
         }
-        if !self.host.context.letters.is_empty() {
-            self.pass_letters(clients);
+        if !self.host.context.outbox.is_empty() {
+            self.pass_host_messages(clients);
         }
     }
 
-    /// When [`Home::run`] has something to do.
+    /// When [`JetStreamAccount::run`] has something to do.
     pub fn poll_timeout(&self) -> Now {
         let has_requests = self.front.as_ref().is_some_and(|front| front.has_work());
-        match has_requests || !self.host.context.letters.is_empty() {
+        match has_requests || !self.host.context.outbox.is_empty() {
             true => Now::ZERO,
             false => match &self.founding {
                 Some(own) => self.host.next_time().min(own.founder.next_time()),
@@ -423,12 +434,12 @@ impl Home {
     }
 
     /// Does the next step of deleting all streams of the account. The caller repeats this on all
-    /// shards, the front's first, until all are done or have failed. It needs no [`Home::run`] in
-    /// between, but letters and the work on files.
+    /// shards, the front's first, until all are done or have failed. It needs no
+    /// [`JetStreamAccount::run`] in between, but messages and the work on files.
     pub fn purge_some(&mut self, time: Moment, clients: &mut dyn Interest) -> Purging {
         self.host.context.responder.time = time;
         let of_front = self.front.as_mut().map(|front| front.purge_some());
-        self.pass_letters(clients);
+        self.pass_host_messages(clients);
         let of_host = self.host.purge_some();
         of_front.unwrap_or(Purging::Done).max(of_host)
     }

@@ -5,7 +5,7 @@
 //! 3. The new host subscribes for the stream, and keeps what comes in a backlog.
 //! 4. Shard by shard, the stream's traffic switches from the old host to the new one ([`Gate`]).
 //!    The stream works on meanwhile.
-//! 5. When the old host has read all that is for it, the stream itself goes in a letter, with its
+//! 5. When the old host has read all that is for it, the stream itself goes in a message, with its
 //!    consumers, its cache and its unsent answers. The new host confirms the move.
 //!
 //! Invariants
@@ -25,8 +25,8 @@ use super::view::StreamView;
 use crate::capacity::AccountCapacity;
 use crate::config::StreamConfig;
 use crate::host::messages::{ToFront, ToHost};
-use crate::host::open_stream::Held;
-use crate::host::stream_host::Host;
+use crate::host::open_stream::OpenStream;
+use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
 use crate::interest::InterestId;
 use crate::stream::Publication;
@@ -37,9 +37,9 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 
 /// Decides which of two hosts gets a message for a moving stream, by the shard that it comes from.
-/// The shard keeps the gate, and says when all shards have switched ([`Letter::switched`]).
+/// The shard keeps the gate, and says when all shards have switched ([`HostMessage::switched`]).
 ///
-/// [`Letter::switched`]: super::Letter::switched
+/// [`HostMessage::switched`]: super::HostMessage::switched
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Gate {
     /// These subscriptions get the messages of each shard until it switches.
@@ -67,7 +67,7 @@ pub(super) enum MoveStep {
     /// For both: the gate has switched for all shards.
     Switched,
     /// For the new host, with the requests that have found no responder during the move.
-    Arrive(Box<Held>, Vec<QueuedMessage>),
+    Arrive(Box<OpenStream>, Vec<QueuedMessage>),
 }
 
 /// The moves of a host.
@@ -78,7 +78,7 @@ pub(super) struct Moves {
     arriving: BTreeMap<u32, u8>,
     pub(super) gates: VecDeque<Gate>,
     /// For other hosts.
-    pub(super) letters: VecDeque<(ShardId, ToHost)>,
+    pub(super) outbox: VecDeque<(ShardId, ToHost)>,
     /// Streams that have come, and that have left, since the start.
     pub(super) came: u64,
     pub(super) left: u64,
@@ -139,7 +139,7 @@ impl Moves {
         self.leaving.insert(key, leaving);
         let slot = &mut streams[key];
         slot.is_leaving = true;
-        slot.held_mut().expect("it is open").forget_flush();
+        slot.as_open_mut().expect("it is open").forget_flush();
         self.ask_front(streams, context, key);
         true
     }
@@ -155,8 +155,8 @@ impl Moves {
         let slot = &streams[key];
         let leaving = self.leaving.get_mut(&key).expect("it is leaving");
         if slot.orders_out == 0 && !std::mem::replace(&mut leaving.has_asked, true) {
-            let letter = ToFront::WantsMove(slot.id, slot.name.clone(), leaving.to);
-            context.send_to_front(letter);
+            let message = ToFront::WantsMove(slot.id, slot.name.clone(), leaving.to);
+            context.send_to_front(message);
         }
     }
 
@@ -200,8 +200,8 @@ impl Moves {
         };
         (leaving.has_asked, leaving.until) = (true, Now::NEVER);
         streams[key].unanswered.get_or_insert_default();
-        let held = streams[key].held().expect("it is open");
-        let config = Box::new(held.stream.config().clone());
+        let open = streams[key].as_open().expect("it is open");
+        let config = Box::new(open.stream.config().clone());
         // A request that is under way may create a consumer, whose pulls must pass the gates too.
         streams.view(key, context).serve(true, config.allow_direct);
         self.gates.push_back(Gate::Leaving {
@@ -209,7 +209,7 @@ impl Moves {
             interests: context.interests.of_stream(key),
         });
         let step = MoveStep::Expect(here, config, Arc::clone(&context.usage.account));
-        self.letters.push_back((to, ToHost::Move(id, step)));
+        self.outbox.push_back((to, ToHost::Move(id, step)));
         true
     }
 
@@ -234,8 +234,8 @@ impl Moves {
             }
             MoveStep::Switched if streams[key()].is_leaving => self.depart(streams, context, key()),
             MoveStep::Switched => self.note_arrival(context, key()),
-            MoveStep::Arrive(held, unanswered) => {
-                self.arrive(streams, context, key(), held);
+            MoveStep::Arrive(open, unanswered) => {
+                self.arrive(streams, context, key(), open);
                 context.answer_unanswered(&unanswered);
             }
         }
@@ -270,20 +270,20 @@ impl Moves {
         let slot = &mut streams[key];
         let (id, is_idle) = (slot.id, slot.orders_out == 0 && slot.backlog.is_empty());
         assert!(is_idle, "a stream leaves its file work or backlog behind");
-        let State::Open(mut held) = slot.take_state() else {
+        let State::Open(mut open) = slot.take_state() else {
             unreachable!("only an open stream moves");
         };
         let unanswered = slot.unanswered.take().unwrap_or_default();
         let name = slot.name.clone();
         streams.free_name(&name);
-        context.usage.hand_over(key, &mut held);
+        context.usage.hand_over(key, &mut open);
         context.interests.set((key, Role::Messages), &[]);
         streams.view(key, context).follow_state();
         streams.remove(context, key);
         self.left += 1;
         self.gates.push_back(Gate::Remove { stream: id });
-        let letter = ToHost::Move(id, MoveStep::Arrive(held, unanswered));
-        self.letters.push_back((leaving.to, letter));
+        let message = ToHost::Move(id, MoveStep::Arrive(open, unanswered));
+        self.outbox.push_back((leaving.to, message));
     }
 
     fn arrive(
@@ -291,17 +291,17 @@ impl Moves {
         streams: &mut StreamTable,
         context: &mut HostContext,
         key: u32,
-        mut held: Box<Held>,
+        mut open: Box<OpenStream>,
     ) {
-        context.usage.take_over(&held);
+        context.usage.take_over(&open);
         let server = Arc::clone(&context.responder.server);
-        held.stream.set_limits(context.limits, server);
+        open.stream.set_limits(context.limits, server);
         // It has missed the news of subscriptions on its way.
-        held.stream.dispatcher().look_for_receivers();
+        open.stream.dispatcher().look_for_receivers();
         if context.scheduler.is_closing {
-            held.stream.dispatcher().shut_down();
+            open.stream.dispatcher().shut_down();
         }
-        let before = std::mem::replace(&mut streams[key].state, State::Open(held));
+        let before = std::mem::replace(&mut streams[key].state, State::Open(open));
         assert!(matches!(before, State::Arriving(_)), "it comes once");
         self.came += 1;
         streams.view(key, context).touch();
@@ -324,14 +324,14 @@ impl Moves {
 /// Whether nothing at this host waits for the stream, and no user has to hear of it from here.
 fn can_leave(slot: &StreamSlot, context: &HostContext) -> bool {
     // The subscriptions of feeds and transfers change too often to pass a gate.
-    let is_sound = |held: &Held| {
-        !held.stream.log().wants_retry()
-            && !held.stream.config().has_origins()
-            && !held.stream.has_transfers()
-            && held.stream.service().is_none()
-            && !held.stream.has_letter_inbox()
+    let is_sound = |open: &OpenStream| {
+        !open.stream.log().wants_retry()
+            && !open.stream.config().has_origins()
+            && !open.stream.has_transfers()
+            && open.stream.service().is_none()
+            && !open.stream.has_letter_inbox()
     };
-    (slot.is_open() && slot.is_announced && slot.held().is_some_and(is_sound))
+    (slot.is_open() && slot.is_announced && slot.as_open().is_some_and(is_sound))
         && !context.damaged.contains(&slot.name)
         && context.start.surveys.is_empty()
         && context.responder.audits.are_answered()
@@ -365,7 +365,7 @@ impl HostContext {
     }
 }
 
-impl Host {
+impl StreamHost {
     /// Reports the streams that have worked since the last call, each with its steps.
     pub(super) fn take_work(&mut self, mut report: impl FnMut(StreamId, u64)) {
         while let Some(key) = self.context.scheduler.active.take() {

@@ -10,7 +10,7 @@ use trunkline_log::{FileError, FileOp};
 
 /// A stream and what the host knows of it.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct OpenStream {
     pub(super) stream: Stream,
     /// When changes that no client waits for are written.
     flush_at: Now,
@@ -39,9 +39,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// While reads fail, work that is due and needs one looks again after this time.
 const LOOK_AFTER: Duration = Duration::from_millis(20);
 
-impl Held {
-    pub(super) fn new(stream: Stream) -> Held {
-        Held {
+impl OpenStream {
+    pub(super) fn new(stream: Stream) -> OpenStream {
+        OpenStream {
             stream,
             flush_at: Now::NEVER,
             retry_at: Now::NEVER,
@@ -113,7 +113,7 @@ impl Held {
         stream.min(consumers).max(earliest).min(log)
     }
 
-    /// No timer asks for a flush, until [`Held::take_orders`] sets it again.
+    /// No timer asks for a flush, until [`OpenStream::take_orders`] sets it again.
     pub(super) fn forget_flush(&mut self) {
         self.flush_at = Now::NEVER;
     }

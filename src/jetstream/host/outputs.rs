@@ -1,13 +1,13 @@
 //! Everything that an account wants its shard to do, in the order in which it must be done. *Hot
 //! path.*
 //!
-//! Invariant: messages for clients leave last, as only [`Home::poll_outputs`] gives
+//! Invariant: messages for clients leave last, as only [`JetStreamAccount::poll_outputs`] gives
 //! access to them. So an answer never overtakes the subscriptions that its request has caused.
 
-use super::Home;
+use super::JetStreamAccount;
 use super::moving::Gate;
 use crate::cluster::ToCoordinator;
-use crate::host::messages::{Content, Letter};
+use crate::host::messages::{Content, HostMessage};
 
 use crate::interest::InterestChange;
 use crate::stream::{OutboundMessage, Outgoing};
@@ -25,7 +25,7 @@ pub enum Output {
     Interest(InterestChange),
     Gate(Gate),
     /// For the same account on another shard.
-    ToShard(ShardId, Letter),
+    ToShard(ShardId, HostMessage),
     ToCoordinator(ToCoordinator),
     /// A subject of the system account, and a payload.
     SystemMessage(String, Vec<u8>),
@@ -37,10 +37,10 @@ pub enum Output {
 #[derive(Debug)]
 #[must_use = "clients wait for these messages"]
 pub struct Messages<'a> {
-    account: &'a mut Home,
+    account: &'a mut JetStreamAccount,
 }
 
-impl Home {
+impl JetStreamAccount {
     /// Gives all outputs to `take`, and returns the messages that follow them.
     #[inline]
     pub fn poll_outputs(&mut self, mut take: impl FnMut(Output)) -> Messages<'_> {
@@ -82,11 +82,11 @@ impl Home {
         while let Some(gate) = self.host.moves.gates.pop_front() {
             take(Output::Gate(gate));
         }
-        while let Some((to, letter)) = self.letters.pop_front() {
-            take(Output::ToShard(to, letter));
+        while let Some((to, message)) = self.outbox.pop_front() {
+            take(Output::ToShard(to, message));
         }
-        while let Some((to, letter)) = self.host.moves.letters.pop_front() {
-            take(Output::ToShard(to, Letter(Content::ToHost(letter))));
+        while let Some((to, message)) = self.host.moves.outbox.pop_front() {
+            take(Output::ToShard(to, HostMessage(Content::ToHost(message))));
         }
         if let Some(cluster) = &mut self.host.context.cluster {
             while let Some(news) = cluster.news.pop_front() {
@@ -103,7 +103,7 @@ impl Home {
 impl Messages<'_> {
     /// The next message.
     pub fn poll(&mut self) -> Option<Outgoing<'_>> {
-        let Home { front, host, .. } = self.account;
+        let JetStreamAccount { front, host, .. } = self.account;
         if let Some(front) = front
             && front.responder.prepare_message()
         {

@@ -21,8 +21,8 @@ use crate::errors::{
     STREAM_TOO_MANY_REQUESTS,
 };
 use crate::host::messages::{Change, Forwarded, Question, ToFront, ToHost};
-use crate::host::open_stream::Held;
-use crate::host::stream_host::Host;
+use crate::host::open_stream::OpenStream;
+use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
 use crate::stream::{Publication, Request, Stream};
 use std::sync::Arc;
@@ -34,11 +34,11 @@ use trunkline_protocols::events::client_info::ClientInfo;
 /// and cannot be interrupted. nats-server takes `max_payload`.
 pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
 
-impl Host {
-    pub(super) fn take_letter(&mut self, letter: ToHost, clients: &mut dyn Interest) {
+impl StreamHost {
+    pub(super) fn handle_host_message(&mut self, message: ToHost, clients: &mut dyn Interest) {
         // The request before may have taken much.
         self.context.usage.assets.settle();
-        match letter {
+        match message {
             ToHost::Change(id, change) => {
                 let is_made = self.change(id, change, clients);
                 let confirmation = is_made.map(|is_made| ToFront::Changed { is_made });
@@ -145,16 +145,16 @@ impl Host {
 
     pub(super) fn update(&mut self, id: StreamId, config: StreamConfig) -> Result<u32, ApiError> {
         let key = self.streams.key_of(id).ok_or(STREAM_NOT_FOUND)?;
-        let State::Open(held) = &mut self.streams[key].state else {
+        let State::Open(open) = &mut self.streams[key].state else {
             unreachable!("the catalog updates only streams that are open");
         };
-        if held.stream.is_restoring() {
+        if open.stream.is_restoring() {
             return Err(STREAM_NOT_FOUND);
         }
-        held.stream
+        open.stream
             .allow_memory(self.context.usage.assets.allowance());
-        held.stream.update(config)?;
-        let subjects = &held.stream.config().subjects;
+        open.stream.update(config)?;
+        let subjects = &open.stream.config().subjects;
         self.context.interests.set((key, Role::Messages), subjects);
         Ok(key)
     }
@@ -237,13 +237,13 @@ impl StreamView<'_> {
             body: message.payload,
         };
         let slot = &mut *self.slot;
-        let Some(held) = slot.held_mut().filter(|it| !it.stream.is_restoring()) else {
+        let Some(open) = slot.as_open_mut().filter(|it| !it.stream.is_restoring()) else {
             return match call.is_of_asset() {
                 true => responder.answer(request.reply, OFFLINE_STATUS, b""),
                 false => responder.refuse(&call, request.reply, error_of(slot)),
             };
         };
-        let stream = &mut held.stream;
+        let stream = &mut open.stream;
         stream.allow_memory(self.context.usage.assets.allowance());
         // Whether the stream, or its consumer, has a subscription for the request in nats-server.
         let has_responder = match call.kind {
@@ -273,8 +273,8 @@ impl StreamView<'_> {
     /// Answers with the present state of a stream. A new one may wait for its archive instead.
     pub(super) fn show(&mut self, request: &Forwarded, is_change: bool) {
         let slot = &mut *self.slot;
-        let Some(held) = slot.held_mut().filter(|it| !it.stream.is_restoring()) else {
-            let error = if slot.held().is_some() {
+        let Some(open) = slot.as_open_mut().filter(|it| !it.stream.is_restoring()) else {
+            let error = if slot.as_open().is_some() {
                 STREAM_NAME_IN_USE
             } else {
                 error_of(slot)
@@ -286,10 +286,10 @@ impl StreamView<'_> {
         let to = responder.reply_to(&message, request.audited.as_deref());
         match call_of(&subject) {
             call if call.kind == Kind::Restore => {
-                held.stream.begin_restore(&to, responder.time);
+                open.stream.begin_restore(&to, responder.time);
                 self.context.interests.set((self.key, Role::Messages), &[]);
             }
-            call => held.stream.announce(&call, &to, is_change, responder.time),
+            call => open.stream.announce(&call, &to, is_change, responder.time),
         }
         self.touch();
     }
@@ -345,7 +345,7 @@ impl StreamTable {
         let mut stream = Stream::new(Arc::clone(&server), config, created, log, seed);
         stream.set_limits(context.limits, server);
         stream.attach_service(context.services);
-        let mut slot = StreamSlot::new(id, name, State::Open(Box::new(Held::new(stream))));
+        let mut slot = StreamSlot::new(id, name, State::Open(Box::new(OpenStream::new(stream))));
         slot.is_announced = true;
         Ok(self.insert(context, slot, &subjects))
     }

@@ -3,7 +3,7 @@
 
 use super::context::HostContext;
 use super::failed::Failure;
-use crate::host::open_stream::Held;
+use crate::host::open_stream::OpenStream;
 
 use super::slot::{Cause, Closed, State, StreamSlot};
 use super::table::StreamTable;
@@ -28,7 +28,8 @@ pub struct Inherited {
     /// It is the same for all streams of the account.
     pub(super) capacity: Arc<AccountCapacity>,
     pub(super) part: Part,
-    /// Both parts of a stream share it. A purge has taken the files before the account had a home.
+    /// Both parts of a stream share it. A purge has taken the files before the account had an
+    /// account.
     is_purged: Arc<AtomicBool>,
 }
 
@@ -270,7 +271,11 @@ impl StreamTable {
             stream.config().subjects.clone(),
         );
         self.check_free(id, &name)?;
-        let mut slot = StreamSlot::new(id, name, State::Recovering(Box::new(Held::new(stream))));
+        let mut slot = StreamSlot::new(
+            id,
+            name,
+            State::Recovering(Box::new(OpenStream::new(stream))),
+        );
         slot.is_starting = true;
         context.start.loading += 1;
         let key = self.insert(context, slot, &subjects);

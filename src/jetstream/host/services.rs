@@ -1,7 +1,7 @@
-//! Registers the services of a home, runs their founder, and shows them to the monitor.
+//! Registers the services of an account, runs their founder, and shows them to the monitor.
 //! *Control path.*
 
-use super::{FIRST_OF_HOST, Home};
+use super::{FIRST_OF_HOST, JetStreamAccount};
 use crate::consumer::{Interest, Moment};
 use crate::interest::{InterestChange, InterestId};
 use crate::stream::Publication;
@@ -11,7 +11,7 @@ use std::any::Any;
 /// The subscription for the answers to the founder.
 pub(super) const OF_FOUNDER: InterestId = InterestId(FIRST_OF_HOST.0 - 1);
 
-/// Only the home with the front of an account may have a founder.
+/// Only the host with the front of an account may have a founder.
 #[derive(Debug)]
 pub(super) struct Founding {
     pub(super) founder: Box<dyn Founder>,
@@ -19,9 +19,9 @@ pub(super) struct Founding {
     pub(super) notice: Option<&'static str>,
 }
 
-impl Home {
-    /// Registers the kinds of services, before the home has any stream.
-    pub fn with_services(mut self, services: Services) -> Home {
+impl JetStreamAccount {
+    /// Registers the kinds of services, before the host has any stream.
+    pub fn with_services(mut self, services: Services) -> JetStreamAccount {
         assert!(
             self.host.streams.is_empty(),
             "a stream has missed its service"
@@ -68,7 +68,7 @@ impl Home {
     /// The service of a stream, if the stream is open here and its service is a `T`.
     pub fn service<T: Service>(&self, stream: &str) -> Option<&T> {
         let key = self.host.streams.key_named(stream)?;
-        let service: &dyn Any = self.host.streams[key].held()?.stream.service()?;
+        let service: &dyn Any = self.host.streams[key].as_open()?.stream.service()?;
         service.downcast_ref()
     }
 }

@@ -17,7 +17,7 @@ use super::unloaded::Unloaded;
 use crate::catalog::Entry;
 use crate::config::StreamConfig;
 use crate::host::messages::{Forwarded, Question};
-use crate::host::open_stream::Held;
+use crate::host::open_stream::OpenStream;
 use crate::host::replica::CountedUsage;
 use crate::ids::StreamId;
 use crate::interest::InterestId;
@@ -50,7 +50,7 @@ pub(super) struct StreamSlot {
     pub(super) serves_consumers: bool,
     pub(super) serves_direct_gets: bool,
     /// A mirror here answers the direct gets for an external stream of the same name.
-    pub(super) has_stand_in: bool,
+    pub(super) has_sharing_mirror: bool,
     /// Once the front has agreed to its move: the requests that have found no responder since.
     pub(super) unanswered: Option<Vec<QueuedMessage>>,
     /// In a cluster: its part of the account's usage.
@@ -67,10 +67,10 @@ pub(super) enum State {
     /// Its files are read.
     Loading(Box<Closed>, Box<Opening>),
     /// The second part of loading: it reads its message ids, and counts for its consumers.
-    Recovering(Box<Held>),
+    Recovering(Box<OpenStream>),
     /// It is on its way from another shard.
     Arriving(Box<StreamConfig>),
-    Open(Box<Held>),
+    Open(Box<OpenStream>),
     /// Its files could not be opened, and are tried again. Clients know it as offline.
     Failed(Box<Closed>),
     /// Its files are removed.
@@ -122,7 +122,7 @@ impl StreamSlot {
             is_announced: false,
             serves_consumers: false,
             serves_direct_gets: false,
-            has_stand_in: false,
+            has_sharing_mirror: false,
             unanswered: None,
             counted: CountedUsage::default(),
             is_serving: false,
@@ -132,17 +132,17 @@ impl StreamSlot {
 
     /// The stream, if its files are open.
     #[inline]
-    pub(super) fn held(&self) -> Option<&Held> {
+    pub(super) fn as_open(&self) -> Option<&OpenStream> {
         match &self.state {
-            State::Open(held) | State::Recovering(held) => Some(held),
+            State::Open(open) | State::Recovering(open) => Some(open),
             _ => None,
         }
     }
 
     #[inline]
-    pub(super) fn held_mut(&mut self) -> Option<&mut Held> {
+    pub(super) fn as_open_mut(&mut self) -> Option<&mut OpenStream> {
         match &mut self.state {
-            State::Open(held) | State::Recovering(held) => Some(held),
+            State::Open(open) | State::Recovering(open) => Some(open),
             _ => None,
         }
     }
@@ -159,7 +159,7 @@ impl StreamSlot {
     /// The best that is known of its configuration. `None` if it is deleted.
     pub(super) fn config(&self) -> Option<&StreamConfig> {
         match &self.state {
-            State::Open(held) | State::Recovering(held) => Some(held.stream.config()),
+            State::Open(open) | State::Recovering(open) => Some(open.stream.config()),
             State::Arriving(config) => Some(config),
             _ => Some(&self.closed()?.entry.config),
         }
@@ -201,8 +201,8 @@ impl StreamSlot {
     }
 
     pub(super) fn consumers(&self) -> usize {
-        match (self.held(), self.unloaded()) {
-            (Some(held), _) => held.stream.consumer_count(),
+        match (self.as_open(), self.unloaded()) {
+            (Some(open), _) => open.stream.consumer_count(),
             (None, unloaded) => unloaded.map_or(0, Unloaded::consumers),
         }
     }

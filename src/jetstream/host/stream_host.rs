@@ -27,7 +27,7 @@ use trunkline_base::ids::AccountId;
 use trunkline_log::{FileOp, FileResult, Ticket};
 
 #[derive(Debug)]
-pub(super) struct Host {
+pub(super) struct StreamHost {
     pub(super) streams: StreamTable,
     pub(super) context: HostContext,
     pub(super) moves: Moves,
@@ -48,14 +48,14 @@ const QUEUED_A_SLICE: usize = 64;
 /// The backlogs of a host together hold as much as so many full ones.
 const FULL_BACKLOGS_MAX: usize = 2;
 
-impl Host {
+impl StreamHost {
     pub(super) fn new(
         account: &str,
         server: Arc<Server>,
         limits: AccountLimits,
         seed: u64,
-    ) -> Host {
-        Host {
+    ) -> StreamHost {
+        StreamHost {
             streams: StreamTable::default(),
             context: HostContext::new(account, server, limits, seed),
             moves: Moves::default(),
@@ -82,11 +82,11 @@ impl Host {
         self.context.set_limits(limits, server);
         let server = &self.context.responder.server;
         for key in self.streams.keys_by_name() {
-            if let Some(held) = self.streams[key].held_mut() {
-                let tier = limits.of_replicas(held.stream.config().num_replicas);
-                held.stream
+            if let Some(open) = self.streams[key].as_open_mut() {
+                let tier = limits.of_replicas(open.stream.config().num_replicas);
+                open.stream
                     .set_limits(tier.unwrap_or(limits), Arc::clone(server));
-                if held.stream.service().is_some() {
+                if open.stream.service().is_some() {
                     // A service follows a reload when it runs.
                     self.context.scheduler.busy.add(key);
                 }
@@ -274,7 +274,7 @@ impl Host {
         }
     }
 
-    /// When [`Host::run`] has something to do.
+    /// When [`StreamHost::run`] has something to do.
     pub(super) fn next_time(&self) -> Now {
         match self.context.scheduler.next_time() {
             Now::ZERO => Now::ZERO,
@@ -310,8 +310,8 @@ impl Host {
                 return self.context.responder.next_message();
             }
             let key = self.context.scheduler.speaking.first()?;
-            if let Some(held) = self.streams[key].held_mut() {
-                let stream = &mut held.stream;
+            if let Some(open) = self.streams[key].as_open_mut() {
+                let stream = &mut open.stream;
                 if self.context.responder.audits.have_begun()
                     && let Some([ticket, headers, payload]) = stream.next_answer(audit::is_ticket)
                 {
@@ -323,7 +323,7 @@ impl Host {
                 if stream.prepare_message() {
                     self.streams[key].steps += price::STORED as u64;
                     self.context.scheduler.last_speaker = Some(key);
-                    return self.streams[key].held_mut()?.stream.next_message();
+                    return self.streams[key].as_open_mut()?.stream.next_message();
                 }
                 stream.shrink();
                 if stream.catch_up() {
@@ -337,8 +337,8 @@ impl Host {
     /// The last message has reached no client.
     pub(super) fn undelivered(&mut self) {
         if let Some(key) = self.context.scheduler.last_speaker.take()
-            && let Some(held) = self.streams[key].held_mut()
-            && held.stream.undelivered()
+            && let Some(open) = self.streams[key].as_open_mut()
+            && open.stream.undelivered()
         {
             self.context.scheduler.busy.add(key);
         }
@@ -356,18 +356,18 @@ impl Host {
             let slot = &mut self.streams[key];
             let mut has_raft_log = false;
             if let Some(replicas) = &mut self.replicas {
-                let duty = &mut replicas[key];
-                duty.take_orders(now, &mut orders);
+                let replica = &mut replicas[key];
+                replica.take_orders(now, &mut orders);
                 let orders = orders.drain(..).map(|order| (LogId::Raft(slot.id), order));
                 self.context.scheduler.orders.extend(orders);
-                has_raft_log = duty.has_raft_log();
+                has_raft_log = replica.has_raft_log();
             }
             match &mut slot.state {
                 State::Open(_) if slot.is_leaving && !self.context.scheduler.is_stopping => {}
-                State::Open(held) | State::Recovering(held) => {
-                    let later = held.take_orders(now, &mut orders);
+                State::Open(open) | State::Recovering(open) => {
+                    let later = open.take_orders(now, &mut orders);
                     slot.orders_out += orders.len();
-                    self.context.usage.cache.update(key, held);
+                    self.context.usage.cache.update(key, open);
                     if let Some(later) = later {
                         let wake = slot.wake.min(later);
                         self.context.scheduler.set_wake(key, &mut slot.wake, wake);
@@ -405,8 +405,8 @@ impl Host {
                 opening.completed(ticket, result);
             }
             self.context.scheduler.changed.add(key);
-        } else if let Some(held) = slot.held_mut() {
-            held.stream.log_mut().completed(ticket, result);
+        } else if let Some(open) = slot.as_open_mut() {
+            open.stream.log_mut().completed(ticket, result);
             slot.orders_out -= 1;
             if slot.is_leaving {
                 self.moves
@@ -425,9 +425,9 @@ impl Host {
             .run(&mut self.streams, &mut self.context, Now::NEVER);
         for key in self.streams.keys_by_name() {
             self.view(key).end_background(false);
-            let held = self.streams[key].held_mut();
-            if let Some(held) = held.filter(|held| !held.stream.consumers().is_empty()) {
-                held.stream.dispatcher().shut_down();
+            let open = self.streams[key].as_open_mut();
+            if let Some(open) = open.filter(|open| !open.stream.consumers().is_empty()) {
+                open.stream.dispatcher().shut_down();
                 self.view(key).run(clients);
                 self.answer_surveys();
             }

@@ -9,11 +9,11 @@ impl StreamView<'_> {
     /// Subscribes to the pulls, acks and direct gets that a stream answers in its present state.
     pub(super) fn follow_state(&mut self) {
         let slot = &*self.slot;
-        let (consumers, direct_gets) = match (slot.held(), slot.closed()) {
+        let (consumers, direct_gets) = match (slot.as_open(), slot.closed()) {
             // Consumers come and go. The subscriptions for them stay.
-            (Some(held), _) => (
-                slot.serves_consumers || !held.stream.consumers().is_empty(),
-                held.stream.config().allow_direct,
+            (Some(open), _) => (
+                slot.serves_consumers || !open.stream.consumers().is_empty(),
+                open.stream.config().allow_direct,
             ),
             (None, Some(closed)) if slot.failure().is_none() => {
                 (slot.consumers() > 0, closed.entry.config.allow_direct)
@@ -36,16 +36,16 @@ impl StreamView<'_> {
         // It may answer for its origin under these very subjects, in the queue group.
         let origin = slot.config().and_then(|it| it.mirror.as_ref());
         let is_namesake = origin.is_some_and(|origin| origin.name == slot.name);
-        match self.context.cluster.is_some() || is_namesake || slot.has_stand_in {
+        match self.context.cluster.is_some() || is_namesake || slot.has_sharing_mirror {
             true => InterestKind::Shared,
             false => InterestKind::Own,
         }
     }
 
     /// Takes the direct gets of a stream into the queue group of a mirror, or out of it.
-    pub(super) fn share_gets(&mut self, has_stand_in: bool) {
+    pub(super) fn share_gets(&mut self, has_sharing_mirror: bool) {
         let before = self.kind_of_gets();
-        self.slot.has_stand_in = has_stand_in;
+        self.slot.has_sharing_mirror = has_sharing_mirror;
         let place = self.kind_of_gets();
         if place != before {
             self.context

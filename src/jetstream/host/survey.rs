@@ -1,14 +1,14 @@
-//! What lists and the monitor show of a home: its streams and consumers, some at a time. *Control
-//! path.*
+//! What lists and the monitor show of an account: its streams and consumers, some at a time.
+//! *Control path.*
 
 use super::slot::StreamSlot;
-use super::{Home, Limit};
+use super::{JetStreamAccount, Limit};
 use crate::api::{ApiCounts, Cluster, ConsumerInfo, Server, StreamInfo};
 use crate::catalog::{Entry, Used};
 use crate::config::API_LEVEL;
 use crate::consumer::Moment;
 use crate::host::messages::{Figures, ToFront};
-use crate::host::stream_host::Host;
+use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
 use crate::json::Time;
 use crate::stream::Role;
@@ -94,7 +94,7 @@ pub(super) struct Survey {
     ready: usize,
 }
 
-impl Host {
+impl StreamHost {
     /// Tells the front about streams, or without any about the account. Those that load for the
     /// start count when they are open: their checkpoints may be old, and messages may have expired.
     pub(super) fn survey(&mut self, number: u64, streams: Vec<StreamId>) {
@@ -148,8 +148,8 @@ impl Host {
             .responder
             .meter
             .count(self.streams.len() * price::NODE);
-        let letter = ToFront::Surveyed(survey.number, Box::new(figures));
-        self.context.send_to_front(letter);
+        let message = ToFront::Surveyed(survey.number, Box::new(figures));
+        self.context.send_to_front(message);
     }
 
     /// The group of a stream, in a cluster.
@@ -174,10 +174,10 @@ impl StreamSlot {
         server: &Server,
         time: Moment,
     ) -> Option<StreamInfo> {
-        if let Some(held) = self.held() {
+        if let Some(open) = self.as_open() {
             return Some(StreamInfo {
                 cluster,
-                ..held.stream.info(time.wall)
+                ..open.stream.info(time.wall)
             });
         }
         let known = self.unloaded().filter(|known| !known.loads_at_once());
@@ -195,7 +195,7 @@ impl StreamSlot {
     }
 }
 
-impl Home {
+impl JetStreamAccount {
     /// Its part of the account's sums. On a server alone, this costs the same for any number of
     /// streams.
     pub fn totals(&self) -> StreamTotals {
@@ -256,8 +256,8 @@ impl Home {
         offline
             .chain(uncurrent)
             .chain(host.context.damaged.iter().filter_map(|name| {
-                let held = host.streams[host.streams.key_named(name)?].held()?;
-                Some((&**name, held.stream.open_damage()?))
+                let open = host.streams[host.streams.key_named(name)?].as_open()?;
+                Some((&**name, open.stream.open_damage()?))
             }))
     }
 
@@ -292,13 +292,13 @@ impl Home {
             return Vec::new();
         };
         let slot = &host.streams[key];
-        let mut all = match (slot.held(), slot.unloaded()) {
-            (Some(held), _) if held.stream.role() == Role::Following => {
-                held.stream.saved_consumers_after(after, max, time)
+        let mut all = match (slot.as_open(), slot.unloaded()) {
+            (Some(open), _) if open.stream.role() == Role::Following => {
+                open.stream.saved_consumers_after(after, max, time)
             }
-            (Some(held), _) => {
-                let names = held.stream.consumers().names_after(after).take(max);
-                let infos = names.filter_map(|name| held.stream.consumer_info_at(name, time));
+            (Some(open), _) => {
+                let names = open.stream.consumers().names_after(after).take(max);
+                let infos = names.filter_map(|name| open.stream.consumer_info_at(name, time));
                 infos.collect()
             }
             (None, Some(known)) => {

@@ -1,7 +1,7 @@
 //! The streams of a host, by key, by number and by name. *Hot path.*
 //!
-//! Invariant: each slot has a number of its own, and a name leads to one slot at most. A stream that
-//! is deleted or abandoned keeps its slot, but its name is free.
+//! Invariant: each slot has a number of its own, and a name leads to one slot at most. A stream
+//! that is deleted or abandoned keeps its slot, but its name is free.
 
 use super::context::HostContext;
 use super::slot::StreamSlot;

@@ -34,7 +34,7 @@ struct Disk {
 struct Clients(BTreeSet<String>);
 
 struct World {
-    home: Home,
+    account: JetStreamAccount,
     subscriptions: BTreeMap<InterestId, Box<str>>,
     troubles: String,
     clients: Clients,
@@ -123,7 +123,7 @@ impl Disk {
     }
 }
 
-impl Home {
+impl JetStreamAccount {
     /// Takes in both parts of a stream, as a start does.
     fn restore_as(
         &mut self,
@@ -155,11 +155,11 @@ impl Home {
 
 /// Follows the subscriptions of an account, and collects its errors for the log.
 fn poll<'a>(
-    home: &'a mut Home,
+    account: &'a mut JetStreamAccount,
     subscriptions: &mut BTreeMap<InterestId, Box<str>>,
     troubles: &mut String,
 ) -> Messages<'a> {
-    home.poll_outputs(|output| match output {
+    account.poll_outputs(|output| match output {
         Output::Interest(
             InterestChange::Add { id, pattern } | InterestChange::AddForDeliveries { id, pattern },
         ) => drop(subscriptions.insert(id, pattern)),
@@ -179,7 +179,7 @@ impl World {
     fn on(capacity: Arc<Capacity>, limits: AccountLimits) -> World {
         let clients = ["$JS.EVENT.ADVISORY.STREAM.CREATED.S", "inbox"].map(str::to_owned);
         let mut world = World {
-            home: home_on(capacity, limits, 1),
+            account: account_on(capacity, limits, 1),
             subscriptions: BTreeMap::new(),
             troubles: String::new(),
             clients: Clients(clients.into()),
@@ -197,10 +197,10 @@ impl World {
 
     /// The server ends at once, and starts again.
     fn restart(&mut self) {
-        self.home = new_home(AccountLimits::default(), 2);
+        self.account = new_account(AccountLimits::default(), 2);
         self.subscriptions.clear();
         if let Some((directory, opened)) = self.disk.open() {
-            let restored = self.home.restore(&directory, opened, self.time);
+            let restored = self.account.restore(&directory, opened, self.time);
             restored.expect("the stream can be used");
         }
         let _ = self.messages_out();
@@ -214,9 +214,9 @@ impl World {
         let checkpoint = Checkpoint::new(files.collect(), opened.log.state(), &opened.states);
         let resting = Resting::read(&checkpoint.state, &opened.states, Services::NONE)
             .expect("nothing to do");
-        self.home = new_home(AccountLimits::default(), 3);
+        self.account = new_account(AccountLimits::default(), 3);
         self.subscriptions.clear();
-        let restored = self.home.restore_as(
+        let restored = self.account.restore_as(
             &directory,
             Restored::Unread(checkpoint, Box::new(resting)),
             self.time,
@@ -226,7 +226,11 @@ impl World {
     }
 
     fn messages_out(&mut self) -> Messages<'_> {
-        poll(&mut self.home, &mut self.subscriptions, &mut self.troubles)
+        poll(
+            &mut self.account,
+            &mut self.subscriptions,
+            &mut self.troubles,
+        )
     }
 
     fn send(&mut self, subject: &str, headers: &str, payload: &str) {
@@ -238,7 +242,8 @@ impl World {
         };
         for (id, pattern) in &self.subscriptions {
             if matches(pattern.as_bytes(), subject.as_bytes()) {
-                self.home.take(*id, &message, self.time, &mut self.clients);
+                self.account
+                    .take(*id, &message, self.time, &mut self.clients);
             }
         }
     }
@@ -247,7 +252,11 @@ impl World {
     fn heard(&mut self) -> Vec<String> {
         let mut heard = Vec::new();
         loop {
-            let mut messages = poll(&mut self.home, &mut self.subscriptions, &mut self.troubles);
+            let mut messages = poll(
+                &mut self.account,
+                &mut self.subscriptions,
+                &mut self.troubles,
+            );
             while let Some(message) = messages.poll() {
                 let shown = message.shown.unwrap_or(message.to);
                 let parts = [shown, message.reply, message.headers, message.payload];
@@ -260,17 +269,17 @@ impl World {
             }
             let mut has_news = false;
             while !self.is_disk_idle
-                && let Some((stream, order)) = self.home.poll_file_op()
+                && let Some((stream, order)) = self.account.poll_file_op()
             {
                 let result = match self.is_disk_full && !matches!(order.work, Work::Read { .. }) {
                     true => Err(FileError::Full),
                     false => Ok(self.disk.work(&order)),
                 };
-                self.home.file_done(stream, order.ticket, result);
+                self.account.file_done(stream, order.ticket, result);
                 has_news = true;
             }
-            if self.home.poll_timeout() <= self.time.now {
-                self.home.run(self.time, &mut self.clients);
+            if self.account.poll_timeout() <= self.time.now {
+                self.account.run(self.time, &mut self.clients);
             } else if !has_news {
                 return heard;
             }
@@ -292,9 +301,12 @@ impl World {
     /// Does the work that is left. [`World::heard`] would hang if that had no end.
     fn expect_to_finish(&mut self) {
         for _ in 0..1000 {
-            self.home.run(self.time, &mut self.clients);
+            self.account.run(self.time, &mut self.clients);
         }
-        assert!(self.home.poll_timeout() > self.time.now, "it still works");
+        assert!(
+            self.account.poll_timeout() > self.time.now,
+            "it still works"
+        );
     }
 
     fn wait(&mut self, millis: u64) -> Vec<String> {
@@ -323,11 +335,11 @@ impl World {
     }
 }
 
-fn new_home(limits: AccountLimits, seed: u64) -> Home {
-    home_on(Arc::default(), limits, seed)
+fn new_account(limits: AccountLimits, seed: u64) -> JetStreamAccount {
+    account_on(Arc::default(), limits, seed)
 }
 
-fn home_on(capacity: Arc<Capacity>, limits: AccountLimits, seed: u64) -> Home {
+fn account_on(capacity: Arc<Capacity>, limits: AccountLimits, seed: u64) -> JetStreamAccount {
     let server = Server {
         name: "S1".to_owned(),
         version: "1".to_owned(),
@@ -341,7 +353,7 @@ fn home_on(capacity: Arc<Capacity>, limits: AccountLimits, seed: u64) -> Home {
         limits: ServerLimits::default(),
         capacity,
     };
-    Home::new("A", Arc::new(server), limits, Location::ALONE, seed)
+    JetStreamAccount::new("A", Arc::new(server), limits, Location::ALONE, seed)
 }
 
 #[test]
@@ -506,10 +518,10 @@ fn a_resting_stream_wakes_when_it_is_used() {
         world.ask("$JS.API.STREAM.LIST", ""),
         world.ask("$JS.API.INFO", ""),
     );
-    let consumers = world.home.consumers_after("S", "", 9, world.time);
+    let consumers = world.account.consumers_after("S", "", 9, world.time);
 
     world.restart_unread();
-    assert!(!world.home.is_restoring());
+    assert!(!world.account.is_restoring());
     let after = (
         world.ask("$JS.API.STREAM.LIST", ""),
         world.ask("$JS.API.INFO", ""),
@@ -517,13 +529,13 @@ fn a_resting_stream_wakes_when_it_is_used() {
     assert_eq!(after.0, before.0);
     let usage = |info: &[String]| info[0].split("\"limits\"").next().map(str::to_owned);
     assert_eq!(usage(&after.1), usage(&before.1));
-    let resting = world.home.consumers_after("S", "", 9, world.time);
+    let resting = world.account.consumers_after("S", "", 9, world.time);
     let numbers = |infos: &[ConsumerInfo]| {
         let pending = |info: &ConsumerInfo| (info.num_pending, info.num_ack_pending);
         infos.iter().map(pending).collect::<Vec<_>>()
     };
     assert_eq!(numbers(&resting), numbers(&consumers));
-    assert_eq!(world.home.streams_after("", world.time).count(), 1);
+    assert_eq!(world.account.streams_after("", world.time).count(), 1);
 
     // The first message comes while the files are read, and its id is known.
     world.send("a.1", "NATS/1.0\r\nNats-Msg-Id: one\r\n\r\n", "x");
@@ -552,9 +564,9 @@ fn a_stream_rests_if_its_state_says_how_far_consumers_are_behind() {
         world
     };
     let mut world = begin("");
-    let before = world.home.consumers_after("S", "", 9, world.time);
+    let before = world.account.consumers_after("S", "", 9, world.time);
     world.restart_unread();
-    let resting = world.home.consumers_after("S", "", 9, world.time);
+    let resting = world.account.consumers_after("S", "", 9, world.time);
     assert_eq!((before[0].num_pending, resting[0].num_pending), (3, 3));
     assert_eq!(world.ask("$JS.API.CONSUMER.MSG.NEXT.S.c", "3").len(), 3);
 
@@ -650,10 +662,10 @@ fn a_batch_is_stored_in_one_wave() {
     world.send("a.1", &headers(100, "Nats-Batch-Commit: 1\r\n"), "x");
     assert!(world.heard().is_empty(), "the batch is not durable yet");
     let mut writes = 0;
-    while let Some((stream, order)) = world.home.poll_file_op() {
+    while let Some((stream, order)) = world.account.poll_file_op() {
         writes += u32::from(matches!(order.work, Work::Write { .. }));
         let result = world.disk.work(&order);
-        world.home.file_done(stream, order.ticket, Ok(result));
+        world.account.file_done(stream, order.ticket, Ok(result));
     }
     assert_eq!(writes, 1);
     let ack = r#"inbox|||{"stream":"S","seq":100,"batch":"b","count":100}"#;
@@ -686,13 +698,13 @@ fn what_reaches_no_client_is_delivered_again() {
     world.create_consumer(r#","deliver_subject":"to""#);
     assert_eq!(world.ask("a.1", "x").len(), 1, "the acknowledgement");
     world.clients.0.insert("to".to_owned());
-    world.home.look_for_receivers();
+    world.account.look_for_receivers();
     // The client leaves before the message does.
-    world.home.run(world.time, &mut world.clients);
+    world.account.run(world.time, &mut world.clients);
     world.clients.0.remove("to");
     assert_eq!(world.heard().len(), 1);
     world.clients.0.insert("to".to_owned());
-    world.home.look_for_receivers();
+    world.account.look_for_receivers();
     let heard = world.heard();
     assert!(heard[0].starts_with("a.1|$JS.ACK.S.c."), "{heard:?}");
 }
@@ -868,9 +880,9 @@ fn accounts_share_one_cache_with_a_limit() {
     let keeps_limit = || assert!(capacity.cache.used() <= MAX);
     let mut first = with_large_stream(&capacity, keeps_limit);
     let held = |world: &World| world.home.totals().cache_bytes;
-    assert!(held(&first) > MAX * 3 / 4, "one account uses nearly all");
+    assert!(as_open(&first) > MAX * 3 / 4, "one account uses nearly all");
     let mut second = with_large_stream(&capacity, keeps_limit);
-    assert_eq!(held(&first) + held(&second), capacity.cache.used());
+    assert_eq!(as_open(&first) + as_open(&second), capacity.cache.used());
     // Both go on, and get about the same.
     for _ in 0..400 {
         for world in [&mut first, &mut second] {
@@ -878,9 +890,9 @@ fn accounts_share_one_cache_with_a_limit() {
             keeps_limit();
         }
     }
-    assert!(held(&first).min(held(&second)) > MAX / 4);
+    assert!(as_open(&first).min(as_open(&second)) > MAX / 4);
     first.ask("$JS.API.STREAM.DELETE.S", "");
-    assert_eq!(held(&second), capacity.cache.used());
+    assert_eq!(as_open(&second), capacity.cache.used());
 }
 
 #[test]

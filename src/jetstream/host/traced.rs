@@ -1,6 +1,6 @@
 //! Messages that are traced: the stream says what becomes of them. *Off the hot path.*
 
-use super::Home;
+use super::JetStreamAccount;
 use super::interests::Role;
 use crate::consumer::{Interest, Moment};
 use crate::interest::InterestId;
@@ -8,9 +8,9 @@ use crate::stream::Publication;
 use trunkline_protocols::events::trace::{DESTINATION, DISABLED, StreamStep};
 use trunkline_protocols::protocol::headers;
 
-impl Home {
-    /// [`Home::take`] for a traced message. Returns the step of its stream, if it is for one. A
-    /// message that is only traced changes nothing.
+impl JetStreamAccount {
+    /// [`JetStreamAccount::take`] for a traced message. Returns the step of its stream, if it is
+    /// for one. A message that is only traced changes nothing.
     pub fn take_traced(
         &mut self,
         id: InterestId,
@@ -34,12 +34,12 @@ impl Home {
         let host = &mut self.host;
         host.context.responder.time = time;
         if host.streams[key].is_open()
-            && let Some(held) = host.streams[key].held_mut()
+            && let Some(open) = host.streams[key].as_open_mut()
         {
-            let mut room = host.context.room(held, Some(&message));
+            let mut room = host.context.room(open, Some(&message));
             room.is_paced = clients.is_publisher_paced();
 
-            let step = held
+            let step = open
                 .stream
                 .intake()
                 .publish_traced(&message, is_only, &room, time);

@@ -1,9 +1,9 @@
 //! What the streams of a host hold, beside what their account and the server may hold. *Hot path.*
 
-use super::cache::HomeCache;
+use super::cache::HostCache;
 use crate::capacity::{AccountCapacity, Capacity, FairPool, Holding, Pool, Share};
 use crate::config::{AccountLimits, Storage, StreamConfig};
-use crate::host::open_stream::Held;
+use crate::host::open_stream::OpenStream;
 use crate::stream::{BATCHES_BYTES_MAX, Publication, Quota};
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use std::sync::Arc;
 pub(super) struct Usage {
     memory: Use,
     storage: Use,
-    pub(super) cache: HomeCache,
+    pub(super) cache: HostCache,
     pub(super) index: SharedUse,
     pub(super) assets: SharedUse,
     /// All hosts of the account share it.
@@ -128,7 +128,7 @@ impl Usage {
         let mut usage = Usage {
             memory: Use::default(),
             storage: Use::default(),
-            cache: HomeCache::new(Share::new(&capacity.cache, &account.cache)),
+            cache: HostCache::new(Share::new(&capacity.cache, &account.cache)),
             index: SharedUse::new(&capacity.index, &account.index),
             assets: SharedUse::new(&capacity.assets, &account.assets),
             account,
@@ -166,8 +166,8 @@ impl Usage {
     }
 
     /// What is left for a message to a stream, or without one for those that the stream makes.
-    pub(super) fn room(&mut self, held: &Held, message: Option<&Publication<'_>>) -> Quota {
-        let config = held.stream.config();
+    pub(super) fn room(&mut self, open: &OpenStream, message: Option<&Publication<'_>>) -> Quota {
+        let config = open.stream.config();
         let needed = message.map_or(0, |message| {
             let parts = [message.subject.as_bytes(), message.headers, message.payload];
             (MESSAGE_BYTES + parts.iter().map(|part| part.len()).sum::<usize>()) as u64
@@ -191,7 +191,7 @@ impl Usage {
         let of_account = match used.is_limited {
             // The message may commit a batch, whose room no other host must take meanwhile.
             true if message.is_some() => {
-                let needed = needed + held.counted.in_batches;
+                let needed = needed + open.counted.in_batches;
                 left_in(account_pool, &mut used.of_account, needed)
             }
             true => left_in(account_pool, &mut used.of_account, 0),
@@ -199,7 +199,7 @@ impl Usage {
         };
         // Open batches wait in memory, as unwritten messages do.
         let batches_max = server.disk.waiting_max().min(BATCHES_BYTES_MAX as u64);
-        let of_others = account.in_batches.bytes() - held.counted.in_batches;
+        let of_others = account.in_batches.bytes() - open.counted.in_batches;
         Quota {
             account: of_account,
             server: of_server,
@@ -229,10 +229,10 @@ impl Usage {
     }
 
     /// Counts what a stream holds now.
-    pub(super) fn update(&mut self, held: &mut Held) {
-        let Held {
+    pub(super) fn update(&mut self, open: &mut OpenStream) {
+        let OpenStream {
             stream, counted, ..
-        } = held;
+        } = open;
         let bytes = stream.log().bytes();
         let used = self.of(stream.config().storage);
         used.bytes = used.bytes - std::mem::replace(&mut counted.bytes, bytes) + bytes;
@@ -259,10 +259,10 @@ impl Usage {
     }
 
     /// A stream is gone.
-    pub(super) fn forget(&mut self, key: u32, held: &Held) {
-        let counted = &held.counted;
-        self.cache.forget(key, held);
-        self.of(held.stream.config().storage).bytes -= counted.bytes;
+    pub(super) fn forget(&mut self, key: u32, open: &OpenStream) {
+        let counted = &open.counted;
+        self.cache.forget(key, open);
+        self.of(open.stream.config().storage).bytes -= counted.bytes;
         self.capacity.disk.recount_waiting(counted.unwritten, 0);
         self.account.in_batches.recount(counted.in_batches, 0);
         self.index.bytes -= counted.in_index;
@@ -270,11 +270,11 @@ impl Usage {
     }
 
     /// A stream leaves for another host. It takes along what it has of the limits of storage.
-    pub(super) fn hand_over(&mut self, key: u32, held: &mut Held) {
+    pub(super) fn hand_over(&mut self, key: u32, open: &mut OpenStream) {
         self.settle();
-        self.cache.forget(key, held);
-        held.cached = 0;
-        let (used, counted) = (self.of(held.stream.config().storage), &held.counted);
+        self.cache.forget(key, open);
+        open.cached = 0;
+        let (used, counted) = (self.of(open.stream.config().storage), &open.counted);
         for bytes in [
             &mut used.bytes,
             &mut used.of_server.0,
@@ -287,8 +287,8 @@ impl Usage {
     }
 
     /// A stream has come from another host.
-    pub(super) fn take_over(&mut self, held: &Held) {
-        let (used, counted) = (self.of(held.stream.config().storage), &held.counted);
+    pub(super) fn take_over(&mut self, open: &OpenStream) {
+        let (used, counted) = (self.of(open.stream.config().storage), &open.counted);
         for bytes in [
             &mut used.bytes,
             &mut used.of_server.0,

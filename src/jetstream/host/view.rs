@@ -22,12 +22,13 @@ impl StreamView<'_> {
     /// Gives the stream a message for its subjects, or refuses it if the stream is offline.
     #[inline]
     pub(super) fn publish(&mut self, message: &Publication<'_>, clients: &mut dyn Interest) {
-        let Some(held) = self.slot.held_mut() else {
+        let Some(open) = self.slot.as_open_mut() else {
             return self.refuse_offline_message(message);
         };
-        let mut room = self.context.room(held, Some(message));
+        let mut room = self.context.room(open, Some(message));
         room.is_paced = clients.is_publisher_paced();
-        held.stream
+        open.stream
+            .intake()
             .publish(message, &room, self.context.responder.time);
         self.touch();
     }
@@ -45,11 +46,11 @@ impl StreamView<'_> {
         self.context.scheduler.changed.add(self.key);
         let slot = &mut *self.slot;
         let (serves_consumers, serves_gets) = (slot.serves_consumers, slot.serves_direct_gets);
-        let Some(held) = slot.held_mut() else {
+        let Some(open) = slot.as_open_mut() else {
             return;
         };
-        self.context.usage.update(held);
-        let stream = &mut held.stream;
+        self.context.usage.update(open);
+        let stream = &mut open.stream;
         let steps = stream.log().meter.take();
         self.context.responder.meter.count(steps);
         let is_served = (serves_consumers || stream.consumers().is_empty())
@@ -81,30 +82,30 @@ impl StreamView<'_> {
         let slot = &mut *self.slot;
         let is_recovering = matches!(slot.state, State::Recovering(_));
 
-        let held = slot.held_mut().expect("only an open stream runs");
-        self.context.usage.cache.update(self.key, held);
-        let room = self.context.room(held, None);
-        held.stream
+        let open = slot.as_open_mut().expect("only an open stream runs");
+        self.context.usage.cache.update(self.key, open);
+        let room = self.context.room(open, None);
+        open.stream
             .allow_memory(self.context.usage.assets.allowance());
-        if held.stream.may_have_effects() {
+        if open.stream.may_have_effects() {
             self.run_background(room, clients);
         }
         let slot = &mut *self.slot;
-        let held = slot.held_mut().expect("it has just been used");
-        let was_ready = held.stream.is_ready();
-        let has_more = held.run(&room, time, clients);
+        let open = slot.as_open_mut().expect("it has just been used");
+        let was_ready = open.stream.is_ready();
+        let has_more = open.run(&room, time, clients);
         // Its feeds and its service have run before it, and may have waited for this.
         let frees_background =
-            !was_ready && held.stream.is_ready() && held.stream.may_have_effects();
+            !was_ready && open.stream.is_ready() && open.stream.may_have_effects();
         if has_more || frees_background {
             self.context.scheduler.busy.add(self.key);
         }
-        self.context.usage.cache.update(self.key, held);
-        self.context.responder.troubles.extend(held.next_trouble());
-        if held.stream.consumers().has_unheard() {
+        self.context.usage.cache.update(self.key, open);
+        self.context.responder.troubles.extend(open.next_trouble());
+        if open.stream.consumers().has_unheard() {
             self.context.scheduler.unheard.add(self.key);
         }
-        let (wake, is_ready) = (held.next_time(time), held.stream.is_ready());
+        let (wake, is_ready) = (open.next_time(time), open.stream.is_ready());
         self.context
             .scheduler
             .set_wake(self.key, &mut slot.wake, wake);
@@ -117,9 +118,9 @@ impl StreamView<'_> {
 
     pub(super) fn stop(&mut self) {
         self.end_background(false);
-        if let Some(held) = self.slot.held_mut() {
-            held.stream.dispatcher().note_consumers();
-            held.stream.log_mut().upkeep().retry_removals();
+        if let Some(open) = self.slot.as_open_mut() {
+            open.stream.dispatcher().note_consumers();
+            open.stream.log_mut().upkeep().retry_removals();
             self.context.scheduler.changed.add(self.key);
         }
     }

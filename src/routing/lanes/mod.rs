@@ -342,8 +342,13 @@ impl Lanes {
     }
 
     /// Sends a value to the streams of an account on another shard, in order with messages.
-    pub fn send_letter(&mut self, to: ShardId, account: AccountId, letter: Box<dyn Any + Send>) {
-        self.open(to).put_letter(account, letter);
+    pub fn send_host_message(
+        &mut self,
+        to: ShardId,
+        account: AccountId,
+        value: Box<dyn Any + Send>,
+    ) {
+        self.open(to).put_host_message(account, value);
     }
 
     /// Lets a publisher of another shard go on.

@@ -11,7 +11,7 @@
 //! | `Traced` | a message with a trace | see below |
 //! | `Report` | what became of a traced message | see below |
 //! | `Move` | later messages for this connection are for its new shard | see below |
-//! | `Letter` | a value for the streams of an account | see below |
+//! | `HostMessage` | a value for the streams of an account | see below |
 //! | `Shown` | a message that shows another subject | see below |
 //!
 //! A parcel can be lost only with its shard, and a dead shard ends the process.
@@ -44,8 +44,8 @@ pub struct Parcel {
     /// Tails of large messages, which are shared and not copied.
     shared: Vec<Bytes>,
     shared_bytes: usize,
-    /// The values of the `Letter` items, until they are taken.
-    letters: Vec<Option<Box<dyn Any + Send>>>,
+    /// The values of the `HostMessage` items, until they are taken.
+    host_messages: Vec<Option<Box<dyn Any + Send>>>,
     sealed_at: Now,
 }
 
@@ -67,8 +67,8 @@ pub enum Item<'a> {
     Traced(Ticket, Carried<'a>),
     Report(Report<'a>),
     Move(Move),
-    /// A value for the streams of an account, and its place for [`Parcel::take_letter`].
-    Letter(AccountId, usize),
+    /// A value for the streams of an account, and its place for [`Parcel::take_host_message`].
+    HostMessage(AccountId, usize),
     /// A message, and the subject that subscribers see.
     Shown(&'a [u8], Carried<'a>),
 }
@@ -177,7 +177,7 @@ const SHOWN: u8 = 9;
 const PAUSE_LONG: u8 = 10;
 const PAUSE_HELD: u8 = 11;
 const PAUSE_LIFTED: u8 = 12;
-const LETTER: u8 = 13;
+const HOST_MESSAGE: u8 = 13;
 const PAUSE_STALL: u8 = 14;
 
 impl Parcel {
@@ -193,7 +193,7 @@ impl Parcel {
             packed,
             shared: Vec::new(),
             shared_bytes: 0,
-            letters: Vec::new(),
+            host_messages: Vec::new(),
             sealed_at,
         }
     }
@@ -210,9 +210,11 @@ impl Parcel {
         self.sealed_at
     }
 
-    /// The value of an [`Item::Letter`].
-    pub fn take_letter(&mut self, place: usize) -> Box<dyn Any + Send> {
-        self.letters[place].take().expect("a letter is taken once")
+    /// The value of an [`Item::HostMessage`].
+    pub fn take_host_message(&mut self, place: usize) -> Box<dyn Any + Send> {
+        self.host_messages[place]
+            .take()
+            .expect("a letter is taken once")
     }
 
     pub(super) fn into_buffer(self) -> Vec<u8> {

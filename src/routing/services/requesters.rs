@@ -30,8 +30,8 @@ impl Services {
         for peer in router.peers_for(Scope::published(account), subject).iter() {
             router.charge(steps);
             router.lanes.burden(peer, steps);
-            let letter = Box::new(requester.clone());
-            router.lanes.send_letter(peer, account, letter);
+            let value = Box::new(requester.clone());
+            router.lanes.send_host_message(peer, account, value);
         }
         router.charge(steps);
         self.note_requester(account, requester);

@@ -173,7 +173,7 @@ impl Routers {
                 }
                 Item::Wants(wants) => router.peer_wants(peer, &wants),
                 Item::Responder { .. }
-                | Item::Letter(..)
+                | Item::HostMessage(..)
                 | Item::Pause(..)
                 | Item::Resume(_)
                 | Item::Move(_)

@@ -18,7 +18,7 @@ use trunkline_disk::directory::StoreDirectory;
 use trunkline_disk::recovery::recover_listed;
 use trunkline_jetstream::host::Inherited;
 use trunkline_os::logger::Logger;
-use trunkline_shards::shard::{home_of, place};
+use trunkline_shards::shard::{front_shard_of, place};
 
 const RETRY_EVERY: Duration = Duration::from_secs(1);
 
@@ -64,7 +64,7 @@ fn adopt(
     let found = recovered.into_iter();
     let found = found.map(|one| (one.directory, one.restored)).collect();
     let (front, placed) = (
-        home_of(account, bells.shards()),
+        front_shard_of(account, bells.shards()),
         place(found, bells.shards()),
     );
     let mut parts: Vec<_> = (0..).map(ShardId).zip(placed).collect();

@@ -6,7 +6,7 @@
 use super::close::CloseReason;
 use super::endpoint::Endpoint;
 use super::intake::Intake;
-use super::places::home_of;
+use super::places::front_shard_of;
 use super::port::{Arrival, Port, Receiver};
 use super::role::{Context, Ending, FileDone, FileWork, Handled, Role};
 use super::settings::Settings;
@@ -17,7 +17,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_jetstream::coordinator::{Coordinator, Network, Output};
-use trunkline_jetstream::host::Letter;
+use trunkline_jetstream::host::HostMessage;
 use trunkline_jetstream::interest::InterestId;
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::links::LinkKind;
@@ -156,10 +156,10 @@ impl ClusterCoordinator {
                 Output::Interest(change) => self.port.change_interest(&change, context),
                 Output::Command((account, shard), command) => {
                     let shard = shard.unwrap_or_else(|| {
-                        home_of(context.settings.accounts.name(account), shards)
+                        front_shard_of(context.settings.accounts.name(account), shards)
                     });
                     context.router.charge(price::OPERATION);
-                    context.send_letter(shard, account, Box::new(Letter::from(command)));
+                    context.send_host_message(shard, account, Box::new(HostMessage::from(command)));
                 }
                 Output::Publish(subject, payload) => {
                     self.port.publish_in_system(&subject, &payload, context)

@@ -1,5 +1,5 @@
-//! The home of an account's streams on one shard, as a session: it subscribes and publishes in the
-//! account like a client. *Hot path* for the messages of streams.
+//! The session of an account's streams on one shard, as a session: it subscribes and publishes in
+//! the account like a client. *Hot path* for the messages of streams.
 //!
 //! It has a port in place of a socket. The shard tells it of new messages ([`Role::take_in`]), and
 //! lets it go on like a session that is behind ([`Role::resume`]).
@@ -7,7 +7,7 @@
 //! It is no client: it has no limits, no pings and no row in the monitor, and lame duck mode does
 //! not close it. A slow receiver of its messages pauses it, as any publisher.
 //!
-//! If a reload takes JetStream from the account, the home rests: it ends its subscriptions, and
+//! If a reload takes JetStream from the account, the session rests: it ends its subscriptions, and
 //! keeps its streams. With another reload it goes on where it was.
 //!
 //! Invariant: subscriptions begin before messages leave. So an answer to a request never overtakes
@@ -35,7 +35,7 @@ use trunkline_configuration::model::JetstreamLimits;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::catalog::Claimed;
 use trunkline_jetstream::consumer::{Interest, Moment};
-use trunkline_jetstream::host::{Home, Inherited, Letter, Output, Purging};
+use trunkline_jetstream::host::{HostMessage, Inherited, JetStreamAccount, Output, Purging};
 use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::InterestId;
 use trunkline_protocols::events::client_info::ClientInfo;
@@ -51,21 +51,21 @@ pub(super) const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSP
 
 /// The streams of one account.
 #[derive(Debug)]
-pub struct AccountHome {
+pub struct JetStreamSession {
     endpoint: Endpoint,
     account: AccountId,
-    home: Home,
+    jetstream: JetStreamAccount,
     port: Port,
     intake: Intake,
-    /// Letters of other shards, each with the mark of the messages that came before it.
-    letters: VecDeque<(u64, Letter)>,
+    /// Messages of other shards, each with the mark of the messages that came before it.
+    host_messages: VecDeque<(u64, HostMessage)>,
     /// The deadline that the shard knows.
     wakes_at: Now,
 }
 
 /// The streams as they take messages, at one time.
 struct Streams<'a> {
-    home: &'a mut Home,
+    jetstream: &'a mut JetStreamAccount,
     account: AccountId,
     time: Moment,
 }
@@ -73,7 +73,7 @@ struct Streams<'a> {
 impl Receiver for Streams<'_> {
     #[inline]
     fn take(&mut self, arrival: &Arrival<'_>, context: &mut Context<'_>) {
-        let (home, id, message) = (&mut *self.home, arrival.id, &arrival.message);
+        let (jetstream, id, message) = (&mut *self.jetstream, arrival.id, &arrival.message);
         let mut clients = Clients {
             router: context.router,
             account: self.account,
@@ -82,17 +82,18 @@ impl Receiver for Streams<'_> {
         let mut step = None;
         match (arrival.trace, arrival.is_refused) {
             // No permission was checked for the subject of what a stream says.
-            _ if arrival.sender.origin() == Origin::Stream && !home.is_for_messages(id) => {
+            _ if arrival.sender.origin() == Origin::Stream && !jetstream.is_for_messages(id) => {
                 clients.router.counters.dropped_no_interest += 1;
             }
-            (None, false) => home.take(id, message, self.time, &mut clients),
+            (None, false) => jetstream.take(id, message, self.time, &mut clients),
             (Some(ticket), false) => {
-                step = home.take_traced(id, message, ticket.is_only(), self.time, &mut clients);
+                step =
+                    jetstream.take_traced(id, message, ticket.is_only(), self.time, &mut clients);
             }
             (Some(ticket), true) if ticket.is_only() => {}
-            (_, true) => home.refuse_busy(id, message),
+            (_, true) => jetstream.refuse_busy(id, message),
         }
-        context.router.charge(home.take_steps());
+        context.router.charge(jetstream.take_steps());
         if let Some(ticket) = arrival.trace {
             context.traces.report_stream(ticket, step, context.router);
         }
@@ -100,7 +101,7 @@ impl Receiver for Streams<'_> {
 
     #[inline]
     fn waiting_bytes(&self, id: InterestId) -> u64 {
-        self.home.waiting_bytes(id)
+        self.jetstream.waiting_bytes(id)
     }
 }
 
@@ -160,23 +161,23 @@ impl Interest for Clients<'_> {
     }
 }
 
-impl AccountHome {
-    /// The home in `account`. Its outbox is open. It begins with its first [`Role::resume`].
+impl JetStreamSession {
+    /// The session in `account`. Its outbox is open. It begins with its first [`Role::resume`].
     pub(super) fn new(
         id: ConnectionId,
         account: AccountId,
-        home: Home,
+        jetstream: JetStreamAccount,
         context: &mut Context<'_>,
-    ) -> AccountHome {
+    ) -> JetStreamSession {
         let mut intake = Intake::default();
         intake.fall_behind();
-        AccountHome {
+        JetStreamSession {
             endpoint: Endpoint::new(id, NUMBER, PeerAddress::Network(NOWHERE), context.now),
             account,
-            home,
+            jetstream,
             port: Port::open(id, account, context),
             intake,
-            letters: VecDeque::new(),
+            host_messages: VecDeque::new(),
             wakes_at: Now::NEVER,
         }
     }
@@ -191,25 +192,27 @@ impl AccountHome {
         context: &Context<'_>,
     ) -> Result<Claimed, &'static str> {
         self.intake.fall_behind();
-        self.home.inherit(inherited, moment(context))
+        self.jetstream.inherit(inherited, moment(context))
     }
 
-    /// Takes a letter from another shard. It is read after the messages that have come before it.
-    pub fn take_letter(&mut self, letter: Letter, context: &Context<'_>) {
-        self.letters.push_back((self.port.mark(context), letter));
+    /// Takes a message from another shard. It is read after the messages that have come before it.
+    pub fn take_host_message(&mut self, message: HostMessage, context: &Context<'_>) {
+        self.host_messages
+            .push_back((self.port.mark(context), message));
         self.intake.fall_behind();
     }
 
-    /// Reads the letters that are due, as far as the budget allows.
-    fn read_letters(&mut self, context: &mut Context<'_>) {
-        while let Some((mark, _)) = self.letters.front()
+    /// Reads the messages that are due, as far as the budget allows.
+    fn read_host_messages(&mut self, context: &mut Context<'_>) {
+        while let Some((mark, _)) = self.host_messages.front()
             && self.port.has_read(*mark)
-            && let Some((_, letter)) = self.letters.pop_front()
+            && let Some((_, message)) = self.host_messages.pop_front()
         {
             let time = moment(context);
             let mut clients = Clients::new(context.router, self.account);
-            self.home.take_letter(letter, time, &mut clients);
-            let steps = price::STREAM_REQUEST + self.home.take_steps();
+            self.jetstream
+                .handle_host_message(message, time, &mut clients);
+            let steps = price::STREAM_REQUEST + self.jetstream.take_steps();
             context.router.charge(steps);
             if context.router.is_spent() {
                 self.intake.fall_behind();
@@ -222,17 +225,18 @@ impl AccountHome {
     /// Begins to move a stream to another shard. Returns whether it can.
     pub fn move_stream(&mut self, id: StreamId, to: ShardId, context: &Context<'_>) -> bool {
         self.intake.fall_behind();
-        !self.port.is_resting() && self.home.move_stream(id, to, moment(context))
+        !self.port.is_resting() && self.jetstream.move_stream(id, to, moment(context))
     }
 
     /// Reports the streams that have worked since the last call, each with its steps.
     pub fn take_work(&mut self, mut report: impl FnMut(AccountId, StreamId, u64)) {
         let account = self.account;
-        self.home.take_work(|id, steps| report(account, id, steps));
+        self.jetstream
+            .take_work(|id, steps| report(account, id, steps));
     }
 
-    pub(super) fn streams(&self) -> &Home {
-        &self.home
+    pub(super) fn streams(&self) -> &JetStreamAccount {
+        &self.jetstream
     }
 
     /// The server is about to stop: clients whose pull requests wait are told.
@@ -240,17 +244,17 @@ impl AccountHome {
         if !self.port.is_resting() {
             let time = moment(context);
             let mut clients = Clients::new(context.router, self.account);
-            self.home.shut_down(time, &mut clients);
+            self.jetstream.shut_down(time, &mut clients);
             self.speak(context);
             self.intake.fall_behind();
         }
     }
 
-    /// Does the next step of deleting all streams, also while the home rests.
+    /// Does the next step of deleting all streams, also while the session rests.
     pub fn purge_some(&mut self, context: &mut Context<'_>) -> Purging {
         let time = moment(context);
         let mut clients = Clients::new(context.router, self.account);
-        let purging = self.home.purge_some(time, &mut clients);
+        let purging = self.jetstream.purge_some(time, &mut clients);
         self.intake.fall_behind();
         purging
     }
@@ -258,7 +262,7 @@ impl AccountHome {
     /// Reads messages that have arrived, as far as the budget allows.
     fn read_some(&mut self, context: &mut Context<'_>) {
         let mut streams = Streams {
-            home: &mut self.home,
+            jetstream: &mut self.jetstream,
             account: self.account,
             time: moment(context),
         };
@@ -273,7 +277,7 @@ impl AccountHome {
         if self.port.is_resting() {
             // A purge of the account goes on.
             let (port, own) = (&mut self.port, (self.account, self.endpoint.id.slot));
-            self.home
+            self.jetstream
                 .poll_shard_outputs(|output| carry_out(output, port, own, context));
             return self.give_out_files(context);
         }
@@ -281,10 +285,10 @@ impl AccountHome {
         loop {
             context.router.charge(price::LOOK_UP);
             let mut clients = Clients::new(context.router, self.account);
-            self.home.run(time, &mut clients);
+            self.jetstream.run(time, &mut clients);
             self.speak(context);
-            context.router.charge(self.home.take_steps());
-            if self.home.poll_timeout() > context.now {
+            context.router.charge(self.jetstream.take_steps());
+            if self.jetstream.poll_timeout() > context.now {
                 break;
             }
             if context.router.is_spent() || context.router.lanes.is_congested() {
@@ -295,7 +299,7 @@ impl AccountHome {
         }
         self.give_out_files(context);
         let streams = Streams {
-            home: &mut self.home,
+            jetstream: &mut self.jetstream,
             account: self.account,
             time,
         };
@@ -303,7 +307,7 @@ impl AccountHome {
         let wakes_at = self
             .port
             .pace(&streams, context)
-            .min(self.home.poll_timeout());
+            .min(self.jetstream.poll_timeout());
         if self.intake.is_open() && wakes_at < self.wakes_at {
             self.wakes_at = wakes_at;
             context.requests.changed.push(self.endpoint.id);
@@ -314,7 +318,7 @@ impl AccountHome {
     fn speak(&mut self, context: &mut Context<'_>) {
         let (port, own) = (&mut self.port, (self.account, self.endpoint.id.slot));
         let mut messages = self
-            .home
+            .jetstream
             .poll_outputs(|output| carry_out(output, port, own, context));
         while let Some(outgoing) = messages.poll() {
             if !port.publish(&outgoing, context) {
@@ -324,7 +328,7 @@ impl AccountHome {
     }
 
     fn give_out_files(&mut self, context: &mut Context<'_>) {
-        while let Some((log, order)) = self.home.poll_file_op() {
+        while let Some((log, order)) = self.jetstream.poll_file_op() {
             context.requests.files.push(FileWork {
                 session: self.endpoint.id,
                 log,
@@ -352,14 +356,14 @@ fn carry_out(
         Output::Notice(line) => context.log.add(Level::Info, line.to_owned()),
         Output::Interest(change) => port.change_interest(&change, context),
         Output::Gate(change) => switch::change_gate(change, account, slot, context.router),
-        Output::ToShard(to, letter) => {
+        Output::ToShard(to, message) => {
             context.router.charge(price::OPERATION);
             let lanes = &mut context.router.lanes;
-            lanes.send_letter(to, account, Box::new(letter));
+            lanes.send_host_message(to, account, Box::new(message));
         }
         Output::ToCoordinator(news) => {
             context.router.charge(price::OPERATION);
-            context.send_letter(COORDINATOR_SHARD, account, Box::new(news));
+            context.send_host_message(COORDINATOR_SHARD, account, Box::new(news));
         }
         Output::SystemMessage(subject, payload) => {
             port.publish_in_system(&subject, &payload, context);
@@ -368,7 +372,7 @@ fn carry_out(
     }
 }
 
-impl Role for AccountHome {
+impl Role for JetStreamSession {
     fn endpoint(&self) -> &Endpoint {
         &self.endpoint
     }
@@ -398,7 +402,7 @@ impl Role for AccountHome {
         context: &mut Context<'_>,
     ) {
         if let Some((limits, server)) = terms {
-            self.home.set_limits(limits, &server);
+            self.jetstream.set_limits(limits, &server);
             self.port.go_on(context);
         } else {
             self.port.rest(context);
@@ -407,18 +411,18 @@ impl Role for AccountHome {
     }
 
     fn clients_changed(&mut self) {
-        self.home.look_for_receivers();
+        self.jetstream.look_for_receivers();
         self.intake.fall_behind();
     }
 
     fn stop(&mut self, context: &mut Context<'_>) {
-        self.home.stop();
+        self.jetstream.stop();
         self.intake.fall_behind();
         self.give_out_files(context);
     }
 
     fn file_done(&mut self, done: FileDone, _context: &mut Context<'_>) -> Handled {
-        self.home.file_done(done.log, done.ticket, done.result);
+        self.jetstream.file_done(done.log, done.ticket, done.result);
         self.intake.fall_behind();
         Ok(())
     }
@@ -446,7 +450,7 @@ impl Role for AccountHome {
     fn resume(&mut self, context: &mut Context<'_>) -> Handled {
         if self.intake.resume() {
             self.read_some(context);
-            self.read_letters(context);
+            self.read_host_messages(context);
             self.work(context);
         }
         Ok(())

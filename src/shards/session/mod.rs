@@ -63,7 +63,7 @@ use client::mqtt::agent::Agent;
 use close::CloseReason;
 use coordinator::ClusterCoordinator;
 use internal_client::InternalClient;
-use jetstream::AccountHome;
+use jetstream::JetStreamSession;
 use role::{Context, Role};
 use route::Route;
 use std::ops::{Deref, DerefMut};
@@ -71,7 +71,7 @@ use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_jetstream::coordinator::Coordinator;
-use trunkline_jetstream::host::Home;
+use trunkline_jetstream::host::JetStreamAccount;
 use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_routing::links::LinkFacts;
 
@@ -80,7 +80,7 @@ use trunkline_routing::links::LinkFacts;
 pub enum Session {
     Client(Box<Client>),
     Internal(Box<InternalClient>),
-    Home(Box<AccountHome>),
+    JetStream(Box<JetStreamSession>),
     Coordinator(Box<ClusterCoordinator>),
     Route(Box<Route>),
     Agent(Box<Agent>),
@@ -123,13 +123,15 @@ impl Session {
     }
 
     /// The streams of `account`.
-    pub fn home(
+    pub fn jetstream(
         id: ConnectionId,
         account: AccountId,
-        home: Home,
+        jetstream: JetStreamAccount,
         context: &mut Context<'_>,
     ) -> Session {
-        Session::Home(Box::new(AccountHome::new(id, account, home, context)))
+        Session::JetStream(Box::new(JetStreamSession::new(
+            id, account, jetstream, context,
+        )))
     }
 
     /// The coordinator of a server in a JetStream cluster, in the system account.
@@ -177,7 +179,7 @@ impl Session {
             | Session::Internal(_)
             | Session::Coordinator(_)
             | Session::Agent(_)
-            | Session::Home(_) => None,
+            | Session::JetStream(_) => None,
         }
     }
 
@@ -188,14 +190,14 @@ impl Session {
             | Session::Internal(_)
             | Session::Coordinator(_)
             | Session::Agent(_)
-            | Session::Home(_) => None,
+            | Session::JetStream(_) => None,
         }
     }
 
     /// The streams of the account, if the session is their home.
-    pub fn streams(&self) -> Option<&Home> {
+    pub fn streams(&self) -> Option<&JetStreamAccount> {
         match self {
-            Session::Home(home) => Some(home.streams()),
+            Session::JetStream(jetstream) => Some(jetstream.streams()),
             Session::Client(_)
             | Session::Internal(_)
             | Session::Coordinator(_)
@@ -211,7 +213,7 @@ impl Session {
             Session::Internal(_)
             | Session::Coordinator(_)
             | Session::Agent(_)
-            | Session::Home(_)
+            | Session::JetStream(_)
             | Session::Route(_) => None,
         }
     }
@@ -230,7 +232,7 @@ impl Session {
         match self {
             Session::Client(client) => client.receive(bytes, context),
             Session::Internal(client) => client.receive(bytes, context),
-            Session::Home(home) => home.receive(bytes, context),
+            Session::JetStream(jetstream) => jetstream.receive(bytes, context),
             Session::Coordinator(session) => session.receive(bytes, context),
             Session::Route(route) => route.receive(bytes, context),
             Session::Agent(agent) => agent.receive(bytes, context),
@@ -245,7 +247,7 @@ impl Deref for Session {
         match self {
             Session::Client(client) => &**client,
             Session::Internal(client) => &**client,
-            Session::Home(home) => &**home,
+            Session::JetStream(jetstream) => &**jetstream,
             Session::Coordinator(session) => &**session,
             Session::Route(route) => &**route,
             Session::Agent(agent) => &**agent,
@@ -258,7 +260,7 @@ impl DerefMut for Session {
         match self {
             Session::Client(client) => &mut **client,
             Session::Internal(client) => &mut **client,
-            Session::Home(home) => &mut **home,
+            Session::JetStream(jetstream) => &mut **jetstream,
             Session::Coordinator(session) => &mut **session,
             Session::Route(route) => &mut **route,
             Session::Agent(agent) => &mut **agent,

@@ -201,11 +201,16 @@ pub struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Sends a letter to a shard, which may be this one.
-    pub fn send_letter(&mut self, to: ShardId, account: AccountId, letter: Box<dyn Any + Send>) {
+    /// Sends a message to a shard, which may be this one.
+    pub fn send_host_message(
+        &mut self,
+        to: ShardId,
+        account: AccountId,
+        message: Box<dyn Any + Send>,
+    ) {
         match to == self.router.lanes.shard() {
-            true => self.requests.letters.push_back((account, letter)),
-            false => self.router.lanes.send_letter(to, account, letter),
+            true => self.requests.host_messages.push_back((account, message)),
+            false => self.router.lanes.send_host_message(to, account, message),
         }
     }
 }
@@ -219,8 +224,8 @@ pub struct Requests {
     pub account_changes: Vec<Change>,
     /// In operator mode: accounts to load for their streams or for links, without a client.
     pub wanted_accounts: Vec<String>,
-    /// Letters for a home or the coordinator on this shard, each with the account of the home.
-    pub letters: VecDeque<(AccountId, Box<dyn Any + Send>)>,
+    /// Messages for a home or the coordinator on this shard, each with the account of the home.
+    pub host_messages: VecDeque<(AccountId, Box<dyn Any + Send>)>,
     /// Work on the files of streams.
     pub files: Vec<FileWork>,
     /// What the membership of the cluster must know of links.

@@ -58,7 +58,7 @@ impl Chores {
 
     /// Makes a small step of each chore.
     pub(super) fn go_on(&mut self, sessions: &mut Sessions) {
-        sessions.tell_homes_of_clients();
+        sessions.tell_jetstream_of_clients();
         match sessions.router.outboxes.next_unread() {
             Some(slot) => sessions.hand_in(slot),
             None => sessions.catch_up(),

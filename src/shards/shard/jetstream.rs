@@ -1,14 +1,14 @@
 //! The accounts whose streams live on this shard, and the messages for sessions without a socket.
 //!
 //! A hash of an account's name chooses the shard of its front, so all shards know it without
-//! asking. There, the account has a session (`session::home`). On another shard it gets one with
+//! asking. There, the account has a session (`session::session`). On another shard it gets one with
 //! its first stream there.
 
 mod cluster;
 mod moving;
 
 use crate::session::Session;
-use crate::session::jetstream::AccountHome;
+use crate::session::jetstream::JetStreamSession;
 use crate::session::role::{Context, FileDone, FileWork};
 use crate::session::settings::Settings;
 use crate::shard::Shard;
@@ -24,30 +24,32 @@ use trunkline_jetstream::api::Server;
 use trunkline_jetstream::catalog::Claimed;
 use trunkline_jetstream::config::ServerLimits;
 use trunkline_jetstream::consumer::AckForm;
-use trunkline_jetstream::host::{Home, Inherited, Letter, Location, Purging, spread};
+use trunkline_jetstream::host::{
+    HostMessage, Inherited, JetStreamAccount, Location, Purging, spread,
+};
 use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_jetstream::json::{Nanos, UnknownFields};
 use trunkline_jetstream::restored::Restored;
 use trunkline_log::{Log, StreamDirectory};
 
-pub use crate::session::places::home_of;
+pub use crate::session::places::front_shard_of;
 pub use moving::HostedStream;
 
-/// The homes on this shard.
+/// The sessions on this shard.
 #[derive(Debug)]
-pub(super) struct Homes {
+pub(super) struct JetStreamAccounts {
     by_account: BTreeMap<AccountId, ConnectionId>,
-    /// Streams in the store whose accounts have no home yet, by the name of the account.
+    /// Streams in the store whose accounts have no session yet, by the name of the account.
     waiting: BTreeMap<String, Vec<Inherited>>,
-    /// Letters that have come before the settings that give their account JetStream.
-    early_letters: BTreeMap<AccountId, Vec<Letter>>,
+    /// Messages that have come before the settings that give their account JetStream.
+    early_messages: BTreeMap<AccountId, Vec<HostMessage>>,
     /// Such streams whose files are being removed, by their numbers.
     purged: BTreeMap<StreamId, Inherited>,
     /// The accounts for which that has failed, until their purge hears of it.
     failed_purges: BTreeSet<String>,
     /// Work on files that the driver has got and not reported.
     pub(super) files_out: usize,
-    /// The homes that have got messages since the driver last asked for the work of streams.
+    /// The sessions that have got messages since the driver last asked for the work of streams.
     active: BTreeSet<Slot>,
     /// The server is about to stop.
     is_closing: bool,
@@ -56,21 +58,22 @@ pub(super) struct Homes {
     secrets: Secrets,
 }
 
-/// Work on the files of a stream without a home is done for this connection, which does not exist.
-const NO_HOME: ConnectionId = ConnectionId {
+/// Work on the files of a stream without a session is done for this connection, which does not
+/// exist.
+const NO_SESSION: ConnectionId = ConnectionId {
     slot: Slot(u32::MAX),
     reuse: 0,
 };
 
-/// Streams without a home whose files are removed at once.
+/// Streams without a session whose files are removed at once.
 const PURGED_MAX: usize = 8;
 
-impl Homes {
-    pub(super) fn new(secrets: Secrets) -> Homes {
-        Homes {
+impl JetStreamAccounts {
+    pub(super) fn new(secrets: Secrets) -> JetStreamAccounts {
+        JetStreamAccounts {
             by_account: BTreeMap::new(),
             waiting: BTreeMap::new(),
-            early_letters: BTreeMap::new(),
+            early_messages: BTreeMap::new(),
             purged: BTreeMap::new(),
             failed_purges: BTreeSet::new(),
             files_out: 0,
@@ -81,18 +84,22 @@ impl Homes {
         }
     }
 
-    /// The homes here, from `account` on.
+    /// The sessions here, from `account` on.
     pub(super) fn all_from<'a>(
         &'a self,
         account: AccountId,
         slots: &'a Slots,
-    ) -> impl Iterator<Item = (AccountId, &'a Home)> {
-        let homes = self.by_account.range(account..);
-        homes.filter_map(|(account, id)| Some((*account, slots.get(*id)?.streams()?)))
+    ) -> impl Iterator<Item = (AccountId, &'a JetStreamAccount)> {
+        let jetstream_accounts = self.by_account.range(account..);
+        jetstream_accounts.filter_map(|(account, id)| Some((*account, slots.get(*id)?.streams()?)))
     }
 
-    /// The home of an account, if it is here.
-    pub(super) fn of<'a>(&self, account: AccountId, slots: &'a Slots) -> Option<&'a Home> {
+    /// The session of an account, if it is here.
+    pub(super) fn of<'a>(
+        &self,
+        account: AccountId,
+        slots: &'a Slots,
+    ) -> Option<&'a JetStreamAccount> {
         let id = self.by_account.get(&account)?;
         slots.get(*id)?.streams()
     }
@@ -118,13 +125,15 @@ impl Shard {
     /// [`Effect::File`]: crate::shard::Effect::File
     pub fn file_done(&mut self, done: FileDone) {
         let id = done.session;
-        let homes = &mut self.sessions.members.homes;
-        homes.files_out -= 1;
-        if id == NO_HOME {
-            let purged = homes.purged.remove(&done.log.stream());
+        let jetstream_accounts = &mut self.sessions.members.jetstream_accounts;
+        jetstream_accounts.files_out -= 1;
+        if id == NO_SESSION {
+            let purged = jetstream_accounts.purged.remove(&done.log.stream());
             if let Some(left) = purged.filter(|_| done.result.is_err()) {
-                homes.failed_purges.insert(left.directory.account.clone());
-                // It waits for its account again, or goes to the home that has begun meanwhile.
+                jetstream_accounts
+                    .failed_purges
+                    .insert(left.directory.account.clone());
+                // It waits for its account again, or goes to the session that has begun meanwhile.
                 self.sessions.inherit_or_warn(left);
             }
             return;
@@ -139,34 +148,40 @@ impl Shard {
     /// exist.
     pub fn purge_some_streams(&mut self, account: &str) -> Purging {
         let id = self.sessions.settings.accounts.named(account.as_bytes());
-        let homes = &self.sessions.members.homes;
-        let home = id.and_then(|id| homes.by_account.get(&id).copied());
+        let jetstream_accounts = &self.sessions.members.jetstream_accounts;
+        let jetstream = id.and_then(|id| jetstream_accounts.by_account.get(&id).copied());
         let mut purging = self.purge_waiting(account);
-        if let (Purging::Done, Some(home)) = (purging, home) {
+        if let (Purging::Done, Some(jetstream)) = (purging, jetstream) {
             self.sessions
-                .with_home(home, |home, context| purging = home.purge_some(context));
+                .with_jetstream_session(jetstream, |jetstream, context| {
+                    purging = jetstream.purge_some(context)
+                });
         }
         self.sessions.settle();
         purging
     }
 
-    /// The same for the streams that wait for a home.
+    /// The same for the streams that wait for a session.
     fn purge_waiting(&mut self, account: &str) -> Purging {
-        let homes = &mut self.sessions.members.homes;
-        if homes.failed_purges.remove(account) {
+        let jetstream_accounts = &mut self.sessions.members.jetstream_accounts;
+        if jetstream_accounts.failed_purges.remove(account) {
             return Purging::Failed;
         }
-        if homes.purged.len() >= PURGED_MAX {
+        if jetstream_accounts.purged.len() >= PURGED_MAX {
             return Purging::Waiting;
         }
-        let waiting = homes.waiting.get_mut(account);
+        let waiting = jetstream_accounts.waiting.get_mut(account);
         let has_files = |one: &mut Inherited| one.has_files();
         let Some(next) = waiting.and_then(|waiting| waiting.extract_if(.., has_files).next())
         else {
-            if (homes.purged.values()).any(|one| one.directory.account == account) {
+            if (jetstream_accounts.purged.values()).any(|one| one.directory.account == account) {
                 return Purging::Waiting;
             }
-            let mut left = homes.waiting.get(account).into_iter().flatten();
+            let mut left = jetstream_accounts
+                .waiting
+                .get(account)
+                .into_iter()
+                .flatten();
             return match left.any(Inherited::is_unlisted) {
                 true => Purging::Failed,
                 false => Purging::Done,
@@ -178,10 +193,10 @@ impl Shard {
         log.delete();
         log.take_orders(&mut orders);
         debug_assert_eq!(orders.len(), 1, "one order removes a stream");
-        homes.purged.insert(stream, next.purge());
+        jetstream_accounts.purged.insert(stream, next.purge());
 
         let works = orders.into_iter().map(|order| FileWork {
-            session: NO_HOME,
+            session: NO_SESSION,
             log: LogId::Stream(stream),
             order,
         });
@@ -189,32 +204,33 @@ impl Shard {
         Purging::More
     }
 
-    /// The server is about to stop: homes answer the pull requests that wait.
+    /// The server is about to stop: sessions answer the pull requests that wait.
     pub fn shut_down_streams(&mut self) {
-        self.sessions.members.homes.is_closing = true;
-        let homes = self.sessions.members.homes.by_account.values();
-        for home in homes.copied().collect::<Vec<_>>() {
-            self.sessions.with_home(home, AccountHome::shut_down);
+        self.sessions.members.jetstream_accounts.is_closing = true;
+        let jetstream_accounts = self.sessions.members.jetstream_accounts.by_account.values();
+        for jetstream in jetstream_accounts.copied().collect::<Vec<_>>() {
+            self.sessions
+                .with_jetstream_session(jetstream, JetStreamSession::shut_down);
         }
         self.sessions.settle();
     }
 
-    /// The server stops: homes write what would wait for more to write with it.
-    pub(super) fn stop_homes(&mut self) {
-        let all = &self.sessions.members.homes;
-        let homes = all.by_account.values().chain(&all.coordinator);
-        for home in homes.copied().collect::<Vec<_>>() {
-            self.sessions.step(home, |session, context| {
+    /// The server stops: sessions write what would wait for more to write with it.
+    pub(super) fn stop_jetstream(&mut self) {
+        let all = &self.sessions.members.jetstream_accounts;
+        let jetstream_accounts = all.by_account.values().chain(&all.coordinator);
+        for jetstream in jetstream_accounts.copied().collect::<Vec<_>>() {
+            self.sessions.step(jetstream, |session, context| {
                 session.stop(context);
                 Ok(())
             });
-            self.sessions.enqueue(home);
+            self.sessions.enqueue(jetstream);
         }
     }
 
     /// Whether the driver has work on files that it has not reported.
     pub fn has_files_out(&self) -> bool {
-        self.sessions.members.homes.files_out > 0
+        self.sessions.members.jetstream_accounts.files_out > 0
     }
 }
 
@@ -222,9 +238,10 @@ impl Sessions {
     fn inherit(&mut self, inherited: Inherited) -> Result<Claimed, &'static str> {
         let name = &inherited.directory.account;
         let account = self.settings.accounts.named(name.as_bytes());
-        let Some(home) = account.and_then(|account| self.home_for(account)) else {
+        let Some(jetstream) = account.and_then(|account| self.jetstream_session_for(account))
+        else {
             let has_files = inherited.has_files() || inherited.is_unlisted();
-            let waiting = self.members.homes.waiting.entry(name.clone());
+            let waiting = self.members.jetstream_accounts.waiting.entry(name.clone());
             match inherited.is_end_of_listing() {
                 true => waiting.or_default().retain(|one| !one.is_unlisted()),
                 false => waiting.or_default().push(inherited),
@@ -236,33 +253,33 @@ impl Sessions {
             };
         };
         let mut result = Ok(Claimed::Alone);
-        self.with_home(home, |home, context| {
-            result = home.inherit(inherited, context)
+        self.with_jetstream_session(jetstream, |jetstream, context| {
+            result = jetstream.inherit(inherited, context)
         });
         result
     }
 
-    /// Calls a home, which then gets a turn.
-    fn with_home(
+    /// Calls a session, which then gets a turn.
+    fn with_jetstream_session(
         &mut self,
         id: ConnectionId,
-        call: impl FnOnce(&mut AccountHome, &mut Context<'_>),
+        call: impl FnOnce(&mut JetStreamSession, &mut Context<'_>),
     ) {
         self.step(id, |session, context| {
-            let Session::Home(home) = session else {
+            let Session::JetStream(jetstream) = session else {
                 unreachable!("a home keeps its slot");
             };
-            call(home, context);
+            call(jetstream, context);
             Ok(())
         });
         self.enqueue(id);
     }
 
-    /// Takes a letter that the account's home on another shard has sent.
+    /// Takes a message that the account's session on another shard has sent.
     #[cold]
-    pub(super) fn take_letter(&mut self, account: AccountId, letter: Box<dyn Any + Send>) {
-        match letter.downcast() {
-            Ok(letter) => self.give_letter(account, *letter),
+    pub(super) fn take_host_message(&mut self, account: AccountId, message: Box<dyn Any + Send>) {
+        match message.downcast() {
+            Ok(message) => self.give_host_message(account, *message),
             Err(other) => match other.downcast() {
                 Ok(switch) => self.take_switch(account, *switch),
                 Err(other) => self
@@ -271,22 +288,28 @@ impl Sessions {
         }
     }
 
-    fn give_letter(&mut self, account: AccountId, letter: Letter) {
-        let home = self.home_for(account);
-        let homes = &mut self.members.homes;
-        if (home.is_none() || homes.is_closing)
-            && let Some((to, refusal)) = letter.refusal()
+    fn give_host_message(&mut self, account: AccountId, message: HostMessage) {
+        let jetstream = self.jetstream_session_for(account);
+        let jetstream_accounts = &mut self.members.jetstream_accounts;
+        if (jetstream.is_none() || jetstream_accounts.is_closing)
+            && let Some((to, refusal)) = message.refusal()
         {
             return self
                 .router
                 .lanes
-                .send_letter(to, account, Box::new(refusal));
+                .send_host_message(to, account, Box::new(refusal));
         }
-        let Some(home) = home else {
-            return homes.early_letters.entry(account).or_default().push(letter);
+        let Some(jetstream) = jetstream else {
+            return jetstream_accounts
+                .early_messages
+                .entry(account)
+                .or_default()
+                .push(message);
         };
-        homes.active.insert(home.slot);
-        self.with_home(home, |home, context| home.take_letter(letter, context));
+        jetstream_accounts.active.insert(jetstream.slot);
+        self.with_jetstream_session(jetstream, |jetstream, context| {
+            jetstream.take_host_message(message, context)
+        });
     }
 
     fn inherit_or_warn(&mut self, inherited: Inherited) {
@@ -303,9 +326,9 @@ impl Sessions {
         self.log.add(Level::Warn, text);
     }
 
-    /// Begins the homes that the settings want here, and lets the others rest. Looks at these
+    /// Begins the sessions that the settings want here, and lets the others rest. Looks at these
     /// accounts only, or at all.
-    pub(super) fn update_homes(&mut self, changed: Option<&BTreeSet<AccountId>>) {
+    pub(super) fn update_jetstream(&mut self, changed: Option<&BTreeSet<AccountId>>) {
         self.update_coordinator();
         let accounts = &self.settings.accounts;
         let server = server_of(&self.settings).map(Arc::new);
@@ -313,50 +336,63 @@ impl Sessions {
         let ids: Vec<AccountId> = changed.map_or_else(all, |ids| ids.iter().copied().collect());
         for id in ids {
             let account = self.settings.accounts.get(id);
-            let homes = &self.members.homes;
-            if let Some(home) = homes.by_account.get(&id).copied() {
+            let jetstream_accounts = &self.members.jetstream_accounts;
+            if let Some(jetstream) = jetstream_accounts.by_account.get(&id).copied() {
                 let terms = account.and_then(|account| Some((account.jetstream?, server.clone()?)));
-                self.step(home, |session, context| {
+                self.step(jetstream, |session, context| {
                     session.serve_account(terms, context);
                     Ok(())
                 });
-                self.enqueue(home);
+                self.enqueue(jetstream);
             } else if account.is_some_and(|account| {
                 let location = self.location_of(&account.name);
                 location.shard == location.front
-                    || homes.waiting.contains_key(&*account.name)
-                    || homes.early_letters.contains_key(&id)
+                    || jetstream_accounts.waiting.contains_key(&*account.name)
+                    || jetstream_accounts.early_messages.contains_key(&id)
             }) {
-                self.home_for(id);
+                self.jetstream_session_for(id);
             }
         }
     }
 
-    /// The home of an account here. It begins now if there is none. `None` if the account has
+    /// The session of an account here. It begins now if there is none. `None` if the account has
     /// never had JetStream here, and has none now.
-    fn home_for(&mut self, account: AccountId) -> Option<ConnectionId> {
-        if let Some(id) = self.members.homes.by_account.get(&account) {
+    fn jetstream_session_for(&mut self, account: AccountId) -> Option<ConnectionId> {
+        if let Some(id) = self.members.jetstream_accounts.by_account.get(&account) {
             return Some(*id);
         }
         let known = self.settings.accounts.get(account)?;
         let (limits, server) = (known.jetstream?, Arc::new(server_of(&self.settings)?));
         let (name, location) = (known.name.to_string(), self.location_of(&known.name));
-        let seed = self.members.homes.secrets.next_u64();
-        let home = match self.settings.options.is_replicated() {
-            true => Home::in_cluster(account, &name, server, limits, location, seed),
-            false => Home::new(&name, server, limits, location, seed),
+        let seed = self.members.jetstream_accounts.secrets.next_u64();
+        let jetstream = match self.settings.options.is_replicated() {
+            true => JetStreamAccount::in_cluster(account, &name, server, limits, location, seed),
+            false => JetStreamAccount::new(&name, server, limits, location, seed),
         }
         .with_services(crate::SERVICES);
-        let id = self.add(|id, context| Session::home(id, account, home, context));
-        self.members.homes.by_account.insert(account, id);
+        let id = self.add(|id, context| Session::jetstream(id, account, jetstream, context));
+        self.members
+            .jetstream_accounts
+            .by_account
+            .insert(account, id);
         self.router.watch_account(account, true);
         self.enqueue(id);
-        for inherited in self.members.homes.waiting.remove(&name).unwrap_or_default() {
+        for inherited in self
+            .members
+            .jetstream_accounts
+            .waiting
+            .remove(&name)
+            .unwrap_or_default()
+        {
             self.inherit_or_warn(inherited);
         }
-        let early = self.members.homes.early_letters.remove(&account);
-        for letter in early.unwrap_or_default() {
-            self.give_letter(account, letter);
+        let early = self
+            .members
+            .jetstream_accounts
+            .early_messages
+            .remove(&account);
+        for message in early.unwrap_or_default() {
+            self.give_host_message(account, message);
         }
         Some(id)
     }
@@ -365,19 +401,21 @@ impl Sessions {
         let shards = self.router.lanes.peers().count() + 1;
         Location {
             shard: self.router.lanes.shard(),
-            front: home_of(account, shards),
+            front: front_shard_of(account, shards),
             shards,
         }
     }
 
-    /// Tells homes that clients of their accounts have begun or ended subscriptions.
-    pub(super) fn tell_homes_of_clients(&mut self) {
+    /// Tells sessions that clients of their accounts have begun or ended subscriptions.
+    pub(super) fn tell_jetstream_of_clients(&mut self) {
         while let Some(account) = self.router.next_changed_account() {
-            let homes = &self.members.homes;
-            let coordinator = homes
+            let jetstream_accounts = &self.members.jetstream_accounts;
+            let coordinator = jetstream_accounts
                 .coordinator
                 .filter(|_| self.settings.system == Some(account));
-            if let Some(id) = coordinator.or_else(|| homes.by_account.get(&account).copied()) {
+            if let Some(id) =
+                coordinator.or_else(|| jetstream_accounts.by_account.get(&account).copied())
+            {
                 self.step(id, |session, _| {
                     session.clients_changed();
                     Ok(())
@@ -395,7 +433,7 @@ impl Sessions {
             .get(id)
             .is_some_and(|session| session.streams().is_some())
         {
-            self.members.homes.active.insert(slot);
+            self.members.jetstream_accounts.active.insert(slot);
         }
         self.step(id, |session, context| session.take_in(context));
         self.enqueue(id);
@@ -432,5 +470,5 @@ fn server_of(settings: &Settings) -> Option<Server> {
 
 /// What each shard gets of the streams of a store, for [`Shard::inherit`].
 pub fn place(found: Vec<(Arc<StreamDirectory>, Restored)>, shards: usize) -> Vec<Vec<Inherited>> {
-    spread(found, shards, |account| home_of(account, shards))
+    spread(found, shards, |account| front_shard_of(account, shards))
 }

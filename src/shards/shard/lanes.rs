@@ -190,12 +190,12 @@ impl Shard {
                     self.sessions.resume(publisher);
                     self.sessions.router.outboxes.set_source(peer);
                 }
-                Item::Letter(account, place) => {
+                Item::HostMessage(account, place) => {
                     let left = items.left();
                     let sessions = &mut self.sessions;
-                    match parcel.take_letter(place).downcast::<Requester>() {
+                    match parcel.take_host_message(place).downcast::<Requester>() {
                         Ok(requester) => sessions.services.note_requester(account, *requester),
-                        Err(letter) => sessions.take_letter(account, letter),
+                        Err(message) => sessions.take_host_message(account, message),
                     }
                     items = parcel.items_left(left);
                 }

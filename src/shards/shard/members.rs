@@ -2,7 +2,7 @@
 //!
 //! A reload that changes some accounts visits their sessions, and no others.
 
-use crate::shard::jetstream::Homes;
+use crate::shard::jetstream::JetStreamAccounts;
 use std::collections::BTreeSet;
 use trunkline_base::ids::{AccountId, Slot};
 
@@ -14,15 +14,15 @@ pub(super) struct Members {
     all: BTreeSet<Member>,
     /// The last account of each slot.
     accounts: Vec<AccountId>,
-    pub(super) homes: Homes,
+    pub(super) jetstream_accounts: JetStreamAccounts,
 }
 
 impl Members {
-    pub(super) fn new(homes: Homes) -> Members {
+    pub(super) fn new(jetstream_accounts: JetStreamAccounts) -> Members {
         Members {
             all: BTreeSet::new(),
             accounts: Vec::new(),
-            homes,
+            jetstream_accounts,
         }
     }
 

@@ -72,8 +72,8 @@ use crate::session::slow_consumer::SlowConsumer;
 use chores::Chores;
 use command::{Command, Outcome};
 pub use history::Tally;
-use jetstream::Homes;
-pub use jetstream::{HostedStream, home_of, place};
+use jetstream::JetStreamAccounts;
+pub use jetstream::{HostedStream, front_shard_of, place};
 use lame_duck::LameDuck;
 use lanes::Unpacking;
 use moving::Rest;
@@ -196,9 +196,9 @@ impl Shard {
         }
         let services = Services::new(secrets.child());
         let rng = Rng::from_seed(secrets.next_u64());
-        let homes = Homes::new(secrets);
-        let mut sessions = Sessions::new(settings, router, services, homes);
-        sessions.update_homes(None);
+        let jetstream_accounts = JetStreamAccounts::new(secrets);
+        let mut sessions = Sessions::new(settings, router, services, jetstream_accounts);
+        sessions.update_jetstream(None);
         Shard {
             sessions,
             lane_times: Histogram::default(),
@@ -607,7 +607,7 @@ impl Shard {
         for id in all.collect::<Vec<_>>() {
             self.sessions.close(id, CloseReason::ServerShutdown);
         }
-        self.stop_homes();
+        self.stop_jetstream();
         // Without a limit, a stream would send all that its consumers want.
         self.grant(CHORE_STEPS);
         self.run_chores();

@@ -76,7 +76,7 @@ impl Reloading {
         let router = &mut sessions.router;
         let streams = router.reload(&settings.accounts, settings.outbox, options.trace);
         super::routes::relay_if_needed(settings, router);
-        sessions.update_homes(has_same_jetstream.then_some(&changed));
+        sessions.update_jetstream(has_same_jetstream.then_some(&changed));
         sessions.tell_routes_of_accounts(&changed);
         Reloading {
             phase: Phase::Settings(Member::default()),

@@ -22,7 +22,7 @@ use crate::session::close::CloseReason;
 use crate::session::role::{Context, Ending, Handled, Requests};
 use crate::session::settings::{Concerned, Settings};
 use crate::session::status::ServerStatus;
-use crate::shard::jetstream::Homes;
+use crate::shard::jetstream::JetStreamAccounts;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::budget::price;
@@ -74,7 +74,7 @@ impl Sessions {
         settings: Arc<Settings>,
         mut router: Router,
         mut services: Services,
-        homes: Homes,
+        jetstream_accounts: JetStreamAccounts,
     ) -> Sessions {
         let options = &settings.options;
         super::routes::relay_if_needed(&settings, &mut router);
@@ -90,7 +90,7 @@ impl Sessions {
             router,
             services,
             slots: Slots::default(),
-            members: Members::new(homes),
+            members: Members::new(jetstream_accounts),
             timers: Timers::default(),
             waiting: Waiting::default(),
             history: History::new(settings.closed_connections_max),
@@ -231,7 +231,7 @@ impl Sessions {
             || self.router.has_observed()
             || self.router.has_spent()
             || !self.requests.changed.is_empty()
-            || !self.requests.letters.is_empty()
+            || !self.requests.host_messages.is_empty()
             || self.router.links.oversized.is_some()
             || outboxes.has_overflowed()
             || outboxes.has_pauses()
@@ -251,8 +251,8 @@ impl Sessions {
         {
             self.end_spent(id);
         }
-        while let Some((account, letter)) = self.requests.letters.pop_front() {
-            self.take_letter(account, letter);
+        while let Some((account, message)) = self.requests.host_messages.pop_front() {
+            self.take_host_message(account, message);
         }
         while let Some(id) = self.requests.changed.pop() {
             self.follow_change(id);
@@ -510,7 +510,7 @@ impl Sessions {
         self.effects.extend(changes.map(Effect::AccountChanged));
         let wanted = self.requests.wanted_accounts.drain(..);
         self.effects.extend(wanted.map(Effect::AccountWanted));
-        self.members.homes.files_out += self.requests.files.len();
+        self.members.jetstream_accounts.files_out += self.requests.files.len();
         let files = self.requests.files.drain(..);
         self.effects.extend(files.map(Effect::File));
         let news = self.requests.links.drain(..);

@@ -59,8 +59,8 @@ impl Front {
         let number = self.last_gathering;
         self.gatherings.insert(number, gathering);
         for (host, streams) in hosts {
-            let letter = ToHost::Survey { number, streams };
-            self.letters.push_back((host, letter));
+            let message = ToHost::Survey { number, streams };
+            self.outbox.push_back((host, message));
         }
     }
 

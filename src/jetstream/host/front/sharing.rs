@@ -12,13 +12,17 @@ use trunkline_base::ids::ShardId;
 
 impl Front {
     /// A mirror on this host begins or ceases to answer for an external origin.
-    pub(super) fn note_stand_in(&mut self, mirror: (ShardId, StreamId), origin: Option<String>) {
+    pub(super) fn note_sharing_mirror(
+        &mut self,
+        mirror: (ShardId, StreamId),
+        origin: Option<String>,
+    ) {
         let changed = match origin {
             Some(origin) => {
-                self.stand_ins.insert(mirror, origin.clone());
+                self.sharing_mirrors.insert(mirror, origin.clone());
                 Some(origin)
             }
-            None => self.stand_ins.remove(&mirror),
+            None => self.sharing_mirrors.remove(&mirror),
         };
         if let Some(name) = changed {
             self.tell_sharing(&name);
@@ -27,21 +31,21 @@ impl Front {
 
     /// A stream has come to a host, where it begins outside the group.
     pub(super) fn review_sharing(&mut self, name: &str) {
-        if self.has_stand_in(name) {
+        if self.has_sharing_mirror(name) {
             self.tell_sharing(name);
         }
     }
 
-    fn has_stand_in(&self, name: &str) -> bool {
-        self.stand_ins.values().any(|origin| origin == name)
+    fn has_sharing_mirror(&self, name: &str) -> bool {
+        self.sharing_mirrors.values().any(|origin| origin == name)
     }
 
     fn tell_sharing(&mut self, name: &str) {
         // The end of the move makes up for it.
         let moves = matches!(&self.unconfirmed, Some(Unconfirmed::Move(own, _)) if own == name);
         if let Some(placed) = self.placement.get(name).filter(|_| !moves) {
-            let message = ToHost::ShareGets(placed.id, self.has_stand_in(name));
-            self.letters.push_back((placed.host, message));
+            let message = ToHost::ShareGets(placed.id, self.has_sharing_mirror(name));
+            self.outbox.push_back((placed.host, message));
         }
     }
 }

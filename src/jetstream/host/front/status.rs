@@ -61,7 +61,7 @@ impl Front {
         let is_misnamed = entry.config.name != name;
         let Some(placed) = self.placement.get_mut(&name, id) else {
             if outage.is_some() && !is_misnamed {
-                // A purge could not remove its files, when the account had no home.
+                // A purge could not remove its files, when the account had no JetStream.
                 let _ = self.adopt(entry, id, host, outage);
             }
             return;
@@ -77,8 +77,8 @@ impl Front {
                     self.placement.remove(&name);
                     let adopted = self.adopt(entry.clone(), id, host, outage);
                     assert!(adopted.is_ok(), "the name is free");
-                    let letter = ToHost::Rename(id, Box::new(entry));
-                    self.letters.push_back((host, letter));
+                    let message = ToHost::Rename(id, Box::new(entry));
+                    self.outbox.push_back((host, message));
                 }
             }
         }

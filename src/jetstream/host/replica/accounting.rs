@@ -3,7 +3,7 @@
 //! A host counts the streams that it leads itself. The coordinator tells it of all others. A plain
 //! limit counts each replica, and a tier counts one replica of its own streams.
 
-use super::{ClusterContext, Duty, Replicas};
+use super::{ClusterContext, Replicas, StreamReplica};
 use crate::cluster::messages::{BytesByTier, HostEvent, StreamUsage};
 use crate::cluster::storage_index;
 use crate::config::{AccountLimits, Storage, StreamConfig};
@@ -92,12 +92,15 @@ impl ClusterContext {
     /// Counts what a stream holds, after it has worked.
     #[inline]
     pub(in crate::host) fn recount(&mut self, slot: &mut StreamSlot, now: Now) {
-        let counted = slot.held().filter(|_| slot.is_serving).map(|held| Counted {
-            tier: tier_of(held.stream.config()),
-            kind: storage_index(held.stream.config().storage),
-            bytes: held.stream.log().bytes(),
-            consumers: held.stream.consumers().len(),
-        });
+        let counted = slot
+            .as_open()
+            .filter(|_| slot.is_serving)
+            .map(|open| Counted {
+                tier: tier_of(open.stream.config()),
+                kind: storage_index(open.stream.config().storage),
+                bytes: open.stream.log().bytes(),
+                consumers: open.stream.consumers().len(),
+            });
         let before = std::mem::replace(&mut slot.counted.part, counted);
         if before == counted {
             return;
@@ -126,9 +129,9 @@ impl ClusterContext {
     }
 }
 
-impl Duty {
+impl StreamReplica {
     pub(super) fn usage(&self, slot: &StreamSlot) -> StreamUsage {
-        let bytes = slot.held().map_or(0, |held| held.stream.log().bytes());
+        let bytes = slot.as_open().map_or(0, |open| open.stream.log().bytes());
         StreamUsage {
             number: slot.id.0,
             bytes,

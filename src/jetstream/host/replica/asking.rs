@@ -5,7 +5,7 @@
 //! caused. The request has come over another link, so the leader first waits a moment for the
 //! subscription of its reply subject.
 
-use super::{ClusterContext, Duty, Replicas};
+use super::{ClusterContext, Replicas, StreamReplica};
 use crate::advisory::{Action, Advisory};
 use crate::api::{self, Call, Kind, Success};
 use crate::cluster::messages::{self, Base64Bytes, ClientRequest, HostEvent, ToReplica};
@@ -217,8 +217,8 @@ impl Replicas {
             return Some(asked);
         }
         let cluster = self[key].describe_for(&streams.view(key, context), asked.origin);
-        if let Some(held) = streams[key].held_mut() {
-            held.stream.show_cluster(cluster);
+        if let Some(open) = streams[key].as_open_mut() {
+            open.stream.show_cluster(cluster);
         }
         if revised < asked.revision {
             context.relay().refuse_asked(&asked, CLUSTER_NOT_AVAILABLE);
@@ -378,7 +378,7 @@ impl Relay<'_> {
     }
 }
 
-impl Duty {
+impl StreamReplica {
     /// A consumer has the leader of its stream, so that one steps down for both.
     fn step_down(
         &mut self,
@@ -391,7 +391,7 @@ impl Duty {
             view.context.responder.time.now,
             &mut *view.slot,
         );
-        let stream = slot.open_stream().ok_or(CLUSTER_NOT_AVAILABLE)?;
+        let stream = slot.recovered_stream().ok_or(CLUSTER_NOT_AVAILABLE)?;
         if !call.consumer.is_empty() && stream.consumers().get(call.consumer).is_none() {
             return Err(CONSUMER_NOT_FOUND);
         }

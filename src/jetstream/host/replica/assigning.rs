@@ -1,6 +1,6 @@
 //! The orders of the coordinator: replicas that begin and end here. *Control path.*
 
-use super::{ClusterContext, Duty, Lead, Replicas, Stage};
+use super::{ClusterContext, Lead, Replicas, Stage, StreamReplica};
 use crate::advisory::{Action, Advisory};
 use crate::api;
 use crate::capacity::AccountCapacity;
@@ -41,8 +41,8 @@ impl Replicas {
             HostCommand::Roster(roster) => {
                 context.cluster_mut().roster = roster;
                 for (_, key) in streams.by_id(None) {
-                    if let Some(replica) = &mut self[key].member {
-                        replica.group.look_around(now);
+                    if let Some(member) = &mut self[key].member {
+                        member.group.look_around(now);
                         context.scheduler.busy.add(key);
                     }
                 }
@@ -142,9 +142,10 @@ impl Replicas {
                 let key = streams
                     .key_of(StreamId(stream.number))
                     .expect("it is restored");
-                let mut duty = Duty::new(stream, Stage::Opening(saved.flatten().map(Box::new)));
-                duty.spare_log = spare_log;
-                self.attach(context, key, duty);
+                let mut replica =
+                    StreamReplica::new(stream, Stage::Opening(saved.flatten().map(Box::new)));
+                replica.spare_log = spare_log;
+                self.attach(context, key, replica);
             }
             Err(why) => self.miss(context, stream, STREAM_OFFLINE.with(why)),
         }
@@ -203,7 +204,7 @@ impl Replicas {
                 return;
             }
         };
-        if let Some((to, new)) = restore_for.zip(streams[key].open_stream()) {
+        if let Some((to, new)) = restore_for.zip(streams[key].recovered_stream()) {
             new.begin_restore(to, context.responder.time);
         }
         if has_lost_all {
@@ -211,9 +212,11 @@ impl Replicas {
             context.responder.report(stream.name(), what);
         }
         self.missing.remove(&stream.number);
-        let mut duty = Duty::new(Arc::clone(&stream), Stage::Alone);
+        let mut replica = StreamReplica::new(Arc::clone(&stream), Stage::Alone);
         if member.is_some() || !is_founder && stream.group > 0 {
-            let new = streams[key].open_stream().expect("it was just created");
+            let new = streams[key]
+                .recovered_stream()
+                .expect("it was just created");
             new.begin_to_follow(stream.group);
             let member = member.unwrap_or_else(|| context.rng.next_u64() | 1);
             let identity = Identity {
@@ -229,14 +232,14 @@ impl Replicas {
                 raft_log,
                 context.rng.next_u64(),
             );
-            (duty.stage, duty.member) = (
+            (replica.stage, replica.member) = (
                 Stage::Member,
                 Some(Replica::new(group, context.rng.next_u64())),
             );
         } else {
             context.restore_definitions(&mut streams[key]);
         }
-        self.attach(context, key, duty);
+        self.attach(context, key, replica);
     }
 
     fn miss(&mut self, context: &mut HostContext, stream: Arc<Assignment>, error: ApiError) {
@@ -271,13 +274,13 @@ impl Replicas {
         }
     }
 
-    fn attach(&mut self, context: &mut HostContext, key: u32, duty: Box<Duty>) {
+    fn attach(&mut self, context: &mut HostContext, key: u32, replica: Box<StreamReplica>) {
         let roster = context.roster();
-        let subject = subjects::replica(roster.cluster, roster.me, duty.assignment.number);
+        let subject = subjects::replica(roster.cluster, roster.me, replica.assignment.number);
         context
             .interests
             .set_in(InterestKind::System, (key, Role::Frames), &[subject]);
-        self.insert(key, duty);
+        self.insert(key, replica);
         context.scheduler.busy.add(key);
         let now = context.responder.time.now;
         self.scrub.begin(now);
@@ -291,19 +294,19 @@ impl Replicas {
         key: u32,
         rebirth: Option<u64>,
     ) {
-        let duty = &mut self[key];
-        duty.rebirth = rebirth;
+        let replica = &mut self[key];
+        replica.rebirth = rebirth;
         if !matches!(streams[key].state, State::Deleting(_) | State::Deleted) {
-            duty.set_serving(&mut streams.view(key, context), false);
+            replica.set_serving(&mut streams.view(key, context), false);
             streams[key].serves_reads = false;
             context.interests.set((key, Role::Frames), &[]);
-            let of_member = duty
+            let of_member = replica
                 .member
                 .take()
                 .and_then(|mut it| it.group.raft_log.take());
-            duty.spare_log = of_member.or_else(|| duty.spare_log.take());
-            duty.spare_log.iter_mut().for_each(RaftLog::delete);
-            (duty.stage, duty.rollback, duty.lead) = (Stage::Alone, None, Lead::default());
+            replica.spare_log = of_member.or_else(|| replica.spare_log.take());
+            replica.spare_log.iter_mut().for_each(RaftLog::delete);
+            (replica.stage, replica.rollback, replica.lead) = (Stage::Alone, None, Lead::default());
             streams.delete(context, key, Farewell::default());
         }
     }
@@ -315,30 +318,37 @@ impl Replicas {
         context: &mut HostContext,
         key: u32,
     ) {
-        let duty = self.remove(key);
-        match duty.rebirth {
+        let replica = self.remove(key);
+        match replica.rebirth {
             Some(member) => {
-                self.create(streams, context, Arc::clone(&duty.assignment), Some(member));
-                if let Some(key) = streams.key_of(StreamId(duty.assignment.number)) {
-                    self[key].founded = duty.founded;
+                self.create(
+                    streams,
+                    context,
+                    Arc::clone(&replica.assignment),
+                    Some(member),
+                );
+                if let Some(key) = streams.key_of(StreamId(replica.assignment.number)) {
+                    self[key].founded = replica.founded;
                 }
             }
-            None => context.cluster_mut().report_removal(duty.assignment.number),
+            None => context
+                .cluster_mut()
+                .report_removal(replica.assignment.number),
         }
     }
 }
 
-impl Duty {
+impl StreamReplica {
     /// Takes a new assignment. Returns whether the replica was abandoned until now.
     fn reassign(&mut self, view: &mut StreamView<'_>, stream: Arc<Assignment>) -> bool {
-        if let Some(replica) = self
+        if let Some(member) = self
             .member
             .as_mut()
             .filter(|_| stream.wanted != self.assignment.wanted)
         {
-            replica.group.look_around(view.context.responder.time.now);
-            if replica.group.is_leader() {
-                replica.group.invite(&stream.wanted);
+            member.group.look_around(view.context.responder.time.now);
+            if member.group.is_leader() {
+                member.group.invite(&stream.wanted);
             }
         }
         if stream.wanted != self.assignment.wanted {

@@ -6,7 +6,7 @@
 //! Invariant: a stream takes definitions from the catalog only when it begins without any data.
 //! From then on, its own log decides.
 
-use super::{ClusterContext, Duty, NOTE_EVERY};
+use super::{ClusterContext, NOTE_EVERY, StreamReplica};
 use crate::cluster::messages::{Base64Bytes, DefinitionChanges, HostEvent};
 use crate::host::context::HostContext;
 use crate::host::slot::StreamSlot;
@@ -81,7 +81,7 @@ impl HostContext {
     /// Gives a stream without data the consumers that the catalog knows.
     pub(super) fn restore_definitions(&self, slot: &mut StreamSlot) {
         let defined = self.cluster().defined.get(&slot.id.0);
-        if let Some((defined, stream)) = defined.zip(slot.open_stream()) {
+        if let Some((defined, stream)) = defined.zip(slot.recovered_stream()) {
             let all = defined.known.iter().map(|(name, it)| (&**name, &it.0[..]));
             stream
                 .definitions()
@@ -90,7 +90,7 @@ impl HostContext {
     }
 }
 
-impl Duty {
+impl StreamReplica {
     /// Does one slice of the comparison. Returns when it goes on.
     pub(super) fn compare_definitions(&self, view: &mut StreamView<'_>) -> Now {
         let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
@@ -103,7 +103,7 @@ impl Duty {
         let Some(Defined { known, comparison }) = cluster.defined.get_mut(&number) else {
             return Now::NEVER;
         };
-        let stream = slot.open_stream();
+        let stream = slot.recovered_stream();
         let Some(stream) = stream.filter(|it| is_serving && it.role() == Role::Leading) else {
             *comparison = None;
             return Now::NEVER;

@@ -5,7 +5,7 @@
 //! - A stream that ceases to lead drops the answers that have not left. If it has uncommitted
 //!   changes, it is opened again, and so loses them. It keeps what it has known beyond its log.
 
-use super::{Duty, Lead, NOTE_EVERY, Replicas, Stage};
+use super::{Lead, NOTE_EVERY, Replicas, Stage, StreamReplica};
 use crate::advisory::ClusterEvent;
 use crate::cluster::messages::{HostEvent, LeaderReport, StatusUpdate};
 use crate::cluster::replica_report::ReplicaView;
@@ -14,7 +14,7 @@ use crate::consumer::{Interest, Status};
 use crate::errors::ApiError;
 use crate::host::context::HostContext;
 use crate::host::interests::{InterestKind, Role as Purpose};
-use crate::host::open_stream::Held;
+use crate::host::open_stream::OpenStream;
 use crate::host::slot::{Cause, Closed, State};
 use crate::host::table::StreamTable;
 use crate::host::view::StreamView;
@@ -38,7 +38,7 @@ const ESTABLISH_WITHIN: Duration = Duration::from_secs(1);
 /// Ended subscriptions that a host remembers.
 const RETIRED_MAX: usize = 4096;
 
-impl Duty {
+impl StreamReplica {
     /// Does one slice of a member's work.
     pub(super) fn run_member(
         &mut self,
@@ -57,7 +57,7 @@ impl Duty {
         rest = rest.or(
             match view
                 .slot
-                .open_stream()
+                .recovered_stream()
                 .filter(|_| is_member)
                 .map(|it| it.role())
             {
@@ -71,7 +71,7 @@ impl Duty {
         };
         let mut stream = view
             .slot
-            .open_stream()
+            .recovered_stream()
             .filter(|_| is_member && self.rollback.is_none());
         if let Some(stream) = stream.as_deref_mut() {
             rest = rest.or(replica.send_copies(stream, &roster, now));
@@ -105,7 +105,7 @@ impl Duty {
 
     fn follow(&mut self, view: &mut StreamView<'_>, roster: &Roster) -> Rest {
         let (time, wanted) = (view.context.responder.time, &self.assignment.wanted);
-        let stream = view.slot.open_stream().expect("it is open");
+        let stream = view.slot.recovered_stream().expect("it is open");
         let replica = self.member.as_mut().expect("a member has one");
         let rest = replica.follow(stream, time.now);
         let applied = stream.log().applied().index;
@@ -154,7 +154,7 @@ impl Duty {
         clients: &mut dyn Interest,
     ) -> Rest {
         let now = view.context.responder.time.now;
-        let stream = view.slot.open_stream().expect("it is open");
+        let stream = view.slot.recovered_stream().expect("it is open");
         let replica = self.member.as_mut().expect("a member has one");
         let is_deposed = !replica.group.is_leader() || replica.group.term() != self.lead.term;
         if is_deposed || replica.is_deadlocked(now) {
@@ -229,7 +229,7 @@ impl Duty {
     /// Takes no more messages, and hands over to a member when all so far is committed.
     pub(super) fn begin_handover(&mut self, view: &mut StreamView<'_>, member: u64) {
         self.set_serving(view, false);
-        let stream = view.slot.open_stream().expect("it leads");
+        let stream = view.slot.recovered_stream().expect("it leads");
         for (subject, reply, body) in stream.wind_down(view.context.responder.time) {
             view.context
                 .relay()
@@ -244,7 +244,7 @@ impl Duty {
         self.set_serving(view, false);
         self.lead = Lead::default();
         let slot = &mut *view.slot;
-        let Some(stream) = slot.open_stream().filter(|it| it.log().is_leading()) else {
+        let Some(stream) = slot.recovered_stream().filter(|it| it.log().is_leading()) else {
             return;
         };
         self.member.iter_mut().for_each(Replica::forget_log);
@@ -265,7 +265,7 @@ impl Duty {
             return stream.log_mut().replicator().follow();
         }
         (self.has_caught_up, slot.serves_reads) = (false, false);
-        let stream = slot.open_stream().expect("it is open");
+        let stream = slot.recovered_stream().expect("it is open");
         self.recollection = Some(Box::new(stream.take_recollection()));
         let Some(directory) = stream.log().files().directory() else {
             self.rollback = Some(Box::new(Rollback::new(
@@ -274,10 +274,10 @@ impl Duty {
             )));
             return view.follow_state();
         };
-        let State::Open(held) = slot.take_state() else {
+        let State::Open(open) = slot.take_state() else {
             unreachable!("it is open");
         };
-        let (entry, bytes) = (self.assignment.entry(), held.stream.log().bytes());
+        let (entry, bytes) = (self.assignment.entry(), open.stream.log().bytes());
         slot.state = State::Unloaded(Box::new(Closed {
             directory,
             entry,
@@ -286,9 +286,9 @@ impl Duty {
         }));
         // Its files are opened when the work that is out is done.
         slot.opening_orders += std::mem::take(&mut slot.orders_out);
-        view.context.usage.forget(view.key, &held);
+        view.context.usage.forget(view.key, &open);
         view.context.usage.storage_changes(0, bytes);
-        view.context.deletions.add_log(held.stream.end().0);
+        view.context.deletions.add_log(open.stream.end().0);
         view.follow_state();
     }
 
@@ -299,7 +299,7 @@ impl Duty {
         };
         let old = view
             .slot
-            .open_stream()
+            .recovered_stream()
             .expect("it stays until the new one is built");
         if rollback.step(old.log_mut())
             && let Some(rollback) = self.rollback.take()
@@ -310,10 +310,10 @@ impl Duty {
                 .context
                 .restore_stream(log, &states)
                 .expect("a leader has committed its configuration");
-            let new = State::Recovering(Box::new(Held::new(stream)));
-            if let State::Open(held) = std::mem::replace(&mut view.slot.state, new) {
-                view.context.usage.forget(view.key, &held);
-                view.context.deletions.add_log(held.stream.end().0);
+            let new = State::Recovering(Box::new(OpenStream::new(stream)));
+            if let State::Open(open) = std::mem::replace(&mut view.slot.state, new) {
+                view.context.usage.forget(view.key, &open);
+                view.context.deletions.add_log(open.stream.end().0);
             }
         }
         Rest::More
@@ -323,15 +323,15 @@ impl Duty {
     /// Returns when that is repeated.
     pub(super) fn report(&mut self, view: &mut StreamView<'_>) -> Now {
         let (time, assigned) = (view.context.responder.time, Arc::clone(&self.assignment));
-        let held = view
+        let open = view
             .slot
-            .held()
+            .as_open()
             .filter(|_| assigned.phase == Phase::Creating);
-        if let Some(error) = held.and_then(|it| it.stream.restore_failure()) {
+        if let Some(error) = open.and_then(|it| it.stream.restore_failure()) {
             return self.report_failed_restore(view, error.clone());
         }
         let is_leading = matches!(self.stage, Stage::Alone | Stage::Member);
-        let stream = view.slot.open_stream();
+        let stream = view.slot.recovered_stream();
         let Some(stream) = stream.filter(|it| {
             is_leading && it.role() == Role::Leading && it.is_ready() && !it.is_restoring()
         }) else {
@@ -391,7 +391,7 @@ impl Duty {
                 .flat_map(|it| it.members().voting_replicas())
                 .chain(group.is_none().then_some(roster.me))
         };
-        let stream = view.slot.open_stream().expect("it is open");
+        let stream = view.slot.recovered_stream().expect("it is open");
         let refusal = self
             .lead
             .refusal
@@ -479,7 +479,7 @@ impl Duty {
         let is_ready = self.assignment.phase == Phase::Ready && !self.is_abandoned;
         let has_failed = slot.failure().is_some();
         let is_serving = is_ready
-            && match (&self.stage, slot.open_stream()) {
+            && match (&self.stage, slot.recovered_stream()) {
                 (Stage::Alone | Stage::Founding(_) | Stage::Member, Some(stream)) => {
                     stream.role() == Role::Leading && stream.is_ready() && self.lead.revised.0 > 0
                 }
@@ -488,7 +488,7 @@ impl Duty {
                 _ => false,
             };
         let serves_reads =
-            is_serving || is_ready && self.has_caught_up && slot.open_stream().is_some();
+            is_serving || is_ready && self.has_caught_up && slot.recovered_stream().is_some();
         if serves_reads != slot.serves_reads {
             slot.serves_reads = serves_reads;
             view.follow_state();
@@ -507,7 +507,7 @@ impl Duty {
         );
         let news = HostEvent::Leads(self.assignment.account.clone(), name.to_owned());
         view.context.cluster_mut().news.push_back(news);
-        let stream = view.slot.open_stream().expect("it serves");
+        let stream = view.slot.recovered_stream().expect("it serves");
         let consumers: Vec<String> = stream
             .consumers()
             .names_after("")
@@ -585,7 +585,7 @@ impl Replicas {
     ) {
         for key in streams.keys_by_name() {
             if let Some(stream) = streams[key]
-                .open_stream()
+                .recovered_stream()
                 .filter(|it| it.log().is_leading())
             {
                 stream.dispatcher().note_consumers();

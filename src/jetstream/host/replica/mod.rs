@@ -1,6 +1,6 @@
 //! The replicas that the catalog of a cluster places on a host.
 //!
-//! A [`Duty`] stays in its place in [`Replicas`]. It borrows its stream and the shared
+//! A [`StreamReplica`] stays in its place in [`Replicas`]. It borrows its stream and the shared
 //! parts of its host as a [`StreamView`].
 //!
 //! | file | what it does |
@@ -56,7 +56,7 @@ pub(super) use replicas::Replicas;
 
 /// One stream's part in its cluster.
 #[derive(Debug)]
-pub(super) struct Duty {
+pub(super) struct StreamReplica {
     assignment: Arc<Assignment>,
     /// Its mirrors.
     mirrors: Vec<Arc<Assignment>>,
@@ -121,9 +121,9 @@ struct Lead {
 /// How often a note is repeated until the catalog shows it.
 const NOTE_EVERY: Duration = Duration::from_millis(250);
 
-impl Duty {
-    fn new(assignment: Arc<Assignment>, stage: Stage) -> Box<Duty> {
-        Box::new(Duty {
+impl StreamReplica {
+    fn new(assignment: Arc<Assignment>, stage: Stage) -> Box<StreamReplica> {
+        Box::new(StreamReplica {
             assignment,
             mirrors: Vec::new(),
             reshaped_at: None,
@@ -167,15 +167,15 @@ impl Duty {
 
 impl StreamSlot {
     /// The stream, once it knows all that its files say.
-    fn open_stream(&mut self) -> Option<&mut Stream> {
+    fn recovered_stream(&mut self) -> Option<&mut Stream> {
         match &mut self.state {
-            State::Open(held) => Some(&mut held.stream),
+            State::Open(open) => Some(&mut open.stream),
             _ => None,
         }
     }
 }
 
-impl Duty {
+impl StreamReplica {
     /// Does one slice of its work, after the stream itself has run.
     pub(super) fn run(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
         let now = view.context.responder.time.now;
@@ -184,7 +184,7 @@ impl Duty {
             self.spare_log.take_if(|raft_log| raft_log.is_idle());
         } else if !self.is_abandoned {
             if self.rollback.is_none()
-                && let Some(stream) = view.slot.open_stream()
+                && let Some(stream) = view.slot.recovered_stream()
                 && let Some(recollection) = self.recollection.take()
             {
                 stream.recollect(*recollection);
@@ -221,7 +221,7 @@ impl Duty {
         let own = Some(slot.wake)
             .filter(|wake| *wake > now)
             .unwrap_or(Now::NEVER);
-        if slot.wake <= now && slot.held().is_some() {
+        if slot.wake <= now && slot.as_open().is_some() {
             view.context.scheduler.busy.add(view.key);
         }
         view.context
@@ -237,7 +237,7 @@ impl Duty {
         let is_stale = matches!(self.stage, Stage::Stale(..));
         let replica = self.member.as_mut().filter(|_| !self.is_abandoned)?;
         let log = match &slot.state {
-            State::Open(held) if !is_stale && self.rollback.is_none() => Some(held.stream.log()),
+            State::Open(open) if !is_stale && self.rollback.is_none() => Some(open.stream.log()),
             _ => None,
         };
         let member = replica.group.identity().member;

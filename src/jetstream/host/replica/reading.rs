@@ -3,7 +3,7 @@
 //! A client hears of its write before the followers hear of the commit. But they have the entry by
 //! then, unless they are behind. So a get waits for the entries that have come before it.
 
-use super::Duty;
+use super::StreamReplica;
 use crate::consumer::Interest;
 use crate::host::backlog::QueuedMessage;
 use crate::host::view::StreamView;
@@ -33,7 +33,7 @@ impl Reads {
     }
 }
 
-impl Duty {
+impl StreamReplica {
     /// Returns whether a direct get waits for entries.
     pub(in crate::host) fn put_off_read(
         &mut self,
@@ -41,8 +41,10 @@ impl Duty {
         get: &Publication<'_>,
     ) -> bool {
         let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
-        let held = slot.held().filter(|it| it.stream.role() == Role::Following);
-        let Some(applied) = held.map(|it| it.stream.log().applied().index) else {
+        let open = slot
+            .as_open()
+            .filter(|it| it.stream.role() == Role::Following);
+        let Some(applied) = open.map(|it| it.stream.log().applied().index) else {
             return false;
         };
         let group = self.member.as_ref().map(|it| &it.group);
@@ -67,7 +69,7 @@ impl Duty {
         for _ in 0..READS_A_SLICE {
             let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
             let applied = slot
-                .held()
+                .as_open()
                 .map_or(u64::MAX, |it| it.stream.log().applied().index);
             let is_due = |reads: &&mut Reads| {
                 let first = reads.waiting.front();

@@ -3,7 +3,7 @@
 //! Invariant: each stream of the host has one replica here, under its key, until its slot is gone.
 
 use super::scrubbing::Scrub;
-use super::{ClusterContext, Duty};
+use super::{ClusterContext, StreamReplica};
 use crate::cluster::Assignment;
 use crate::consumer::Interest;
 use crate::errors::ApiError;
@@ -17,7 +17,7 @@ use trunkline_base::clock::Now;
 
 #[derive(Debug)]
 pub(in crate::host) struct Replicas {
-    by_key: Vec<Option<Box<Duty>>>,
+    by_key: Vec<Option<Box<StreamReplica>>>,
     /// Streams that are placed here and have no files, each with the reason.
     pub(super) missing: BTreeMap<u64, (Arc<Assignment>, ApiError)>,
     pub(super) create_at: Now,
@@ -27,17 +27,17 @@ pub(in crate::host) struct Replicas {
 const ONE_EACH: &str = "each stream of a cluster has one replica";
 
 impl Index<u32> for Replicas {
-    type Output = Duty;
+    type Output = StreamReplica;
 
     #[inline]
-    fn index(&self, key: u32) -> &Duty {
+    fn index(&self, key: u32) -> &StreamReplica {
         self.by_key[key as usize].as_ref().expect(ONE_EACH)
     }
 }
 
 impl IndexMut<u32> for Replicas {
     #[inline]
-    fn index_mut(&mut self, key: u32) -> &mut Duty {
+    fn index_mut(&mut self, key: u32) -> &mut StreamReplica {
         self.by_key[key as usize].as_mut().expect(ONE_EACH)
     }
 }
@@ -52,7 +52,7 @@ impl Replicas {
         }
     }
 
-    pub(in crate::host) fn insert(&mut self, key: u32, replica: Box<Duty>) {
+    pub(in crate::host) fn insert(&mut self, key: u32, replica: Box<StreamReplica>) {
         let index = key as usize;
         if index >= self.by_key.len() {
             self.by_key.resize_with(index + 1, || None);
@@ -61,7 +61,7 @@ impl Replicas {
         assert!(before.is_none(), "{ONE_EACH}");
     }
 
-    pub(in crate::host) fn remove(&mut self, key: u32) -> Box<Duty> {
+    pub(in crate::host) fn remove(&mut self, key: u32) -> Box<StreamReplica> {
         self.by_key[key as usize].take().expect(ONE_EACH)
     }
 

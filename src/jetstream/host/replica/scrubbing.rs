@@ -50,7 +50,7 @@ impl Scrub {
         };
         let place = place.map(|(id, mut from, end)| {
             let key = streams.key_of(id);
-            let stream = key.and_then(|key| streams[key].open_stream());
+            let stream = key.and_then(|key| streams[key].recovered_stream());
             match stream.map(|it| {
                 it.log_mut()
                     .copy_messages(&mut from, end, STEP_BYTES, &mut Vec::new())
@@ -75,7 +75,7 @@ fn next_to_scrub(
     after: Option<StreamId>,
 ) -> Option<(StreamId, Sequence, Sequence)> {
     streams.by_id(after).find_map(|(id, key)| {
-        let log = streams[key].held()?.stream.log();
+        let log = streams[key].as_open()?.stream.log();
         let is_due = log.is_replicated() && log.storage() == Storage::File && log.bytes() > 0;
         is_due.then(|| (id, 1, log.next_sequence()))
     })

@@ -1,6 +1,6 @@
 //! What requests, advisories and the monitor show of replicas. *Control path.*
 
-use super::{Duty, Replicas, Stage};
+use super::{Replicas, Stage, StreamReplica};
 use crate::advisory::ClusterEvent;
 use crate::api::{Alternate, Cluster, Desired, DesiredPeer, DesiredStatus, Origin, StreamInfo};
 use crate::catalog::reservation;
@@ -14,13 +14,13 @@ use crate::host::responder::Responder;
 use crate::host::slot::StreamSlot;
 use crate::host::table::StreamTable;
 use crate::host::view::StreamView;
-use crate::host::{Home, StreamTotals};
+use crate::host::{JetStreamAccount, StreamTotals};
 use std::ops::Bound;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_consensus::{Peer, Roster};
 
-impl Duty {
+impl StreamReplica {
     /// Describes its group and its mirrors to clients. Those in the cluster of `server` come first.
     /// Clients take the state beside a leader's name for that leader's, so a replica that does not
     /// serve names none.
@@ -55,7 +55,7 @@ impl Duty {
         let stream = &self.assignment;
         let is_single = stream.active == [roster.me]
             && self.member.as_ref().is_none_or(|it| it.group.is_leader());
-        let Some(replica) = self.member.as_ref().filter(|_| !is_single) else {
+        let Some(member) = self.member.as_ref().filter(|_| !is_single) else {
             return Cluster {
                 name: roster.cluster_name.clone(),
                 leader: roster.name(roster.me),
@@ -64,14 +64,14 @@ impl Duty {
             };
         };
         // A server that is neither wanted nor a member has only its files left.
-        let is_member = |peer| replica.group.members().0.iter().any(|it| it.peer == peer);
+        let is_member = |peer| member.group.members().0.iter().any(|it| it.peer == peer);
         let servers = stream
             .active
             .iter()
             .copied()
             .filter(|it| stream.wanted.contains(it) || is_member(*it));
-        let mut cluster = ReplicaView(replica).describe_under(
-            replica.group.leader().filter(|_| names_leader),
+        let mut cluster = ReplicaView(member).describe_under(
+            member.group.leader().filter(|_| names_leader),
             stream.group_name(),
             &servers.collect::<Vec<_>>(),
             roster,
@@ -121,9 +121,9 @@ impl Duty {
     /// Why a replica is not current.
     pub(super) fn trouble(&self, slot: &StreamSlot, roster: &Roster) -> Option<&'static str> {
         let log = slot
-            .held()
+            .as_open()
             .filter(|_| slot.is_open())
-            .map(|held| held.stream.log());
+            .map(|open| open.stream.log());
         match (&self.stage, &self.member, log) {
             _ if self.is_abandoned => None,
             (Stage::Stale(..), ..) => Some("it waits for a copy from a leader"),
@@ -131,12 +131,12 @@ impl Duty {
             (_, _, None) | (Stage::Opening(_), ..) => Some("its files are being read"),
             // No client has heard of it yet.
             _ if self.assignment.phase == Phase::Creating => None,
-            (_, Some(replica), Some(log)) if replica.has_fault(Some(log)) => {
+            (_, Some(member), Some(log)) if member.has_fault(Some(log)) => {
                 Some("its disk takes nothing")
             }
             // One that is about to go holds up no upgrade.
             (_, Some(_), _) if !self.assignment.wanted.contains(&roster.me) => None,
-            (_, Some(replica), Some(log)) => ReplicaView(replica).trouble(log.applied().index),
+            (_, Some(member), Some(log)) => ReplicaView(member).trouble(log.applied().index),
             (_, None, _) => None,
         }
     }
@@ -175,10 +175,10 @@ impl Replicas {
         roster: &'a Roster,
     ) -> impl Iterator<Item = (&'a str, String)> {
         let known = streams.iter().filter_map(|(key, slot)| {
-            let duty = &self[key];
+            let replica = &self[key];
             let why = match slot.config() {
-                Some(_) => duty.trouble(slot, roster),
-                None => duty.rebirth.map(|_| "it waits for a copy from a leader"),
+                Some(_) => replica.trouble(slot, roster),
+                None => replica.rebirth.map(|_| "it waits for a copy from a leader"),
             };
             Some((&*slot.name, why?))
         });
@@ -191,8 +191,8 @@ impl Replicas {
     /// Adds what only a host in a cluster knows.
     pub(in crate::host) fn add_totals(&self, streams: &StreamTable, totals: &mut StreamTotals) {
         for (_, key) in streams.by_name(Bound::Unbounded) {
-            let (slot, duty) = (&streams[key], &self[key]);
-            let (config, consumers) = (&duty.assignment.config, slot.consumers() as u64);
+            let (slot, replica) = (&streams[key], &self[key]);
+            let (config, consumers) = (&replica.assignment.config, slot.consumers() as u64);
             let reserved = match config.storage {
                 Storage::Memory => &mut totals.reserved_memory,
                 Storage::File => &mut totals.reserved_storage,
@@ -212,7 +212,7 @@ impl Replicas {
     }
 }
 
-impl Home {
+impl JetStreamAccount {
     /// The next replicas here by name, after the one called `after`.
     pub fn replicas_after(&self, after: &str, max: usize, time: Moment) -> Vec<ReplicaReport> {
         let (host, Some(replicas)) = (&self.host, &self.host.replicas) else {
@@ -223,24 +223,24 @@ impl Home {
             host.streams
                 .by_name(Bound::Excluded(after))
                 .map(|(_, key)| {
-                    let (slot, duty) = (&host.streams[key], &replicas[key]);
+                    let (slot, replica) = (&host.streams[key], &replicas[key]);
                     let applied = slot
-                        .held()
-                        .map_or(0, |held| held.stream.log().applied().index);
+                        .as_open()
+                        .map_or(0, |open| open.stream.log().applied().index);
                     let (name, since) = (
-                        duty.assignment.group_name(),
-                        duty.lead.since.map(|(_, it)| it),
+                        replica.assignment.group_name(),
+                        replica.lead.since.map(|(_, it)| it),
                     );
                     ReplicaReport {
                         stream: slot.name.clone(),
-                        replicas: duty.assignment.replicas(),
+                        replicas: replica.assignment.replicas(),
                         consumers: slot.consumers(),
                         is_leader: slot.is_serving,
-                        cluster: duty.describe(roster, true, time.now),
-                        group: duty.member.as_ref().map(|it| {
+                        cluster: replica.describe(roster, true, time.now),
+                        group: replica.member.as_ref().map(|it| {
                             ReplicaView(it).report(name, applied, since, roster, time.now)
                         }),
-                        trouble: duty.trouble(slot, roster).map(str::to_owned),
+                        trouble: replica.trouble(slot, roster).map(str::to_owned),
                     }
                 });
         reports.take(max).collect()

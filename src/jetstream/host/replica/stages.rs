@@ -10,7 +10,7 @@
 //! - The files of a stale replica go only when a leader has admitted its new id.
 //! - A group's Raft log is written when the stream has stored the group's first mark.
 
-use super::{Duty, NOTE_EVERY, Stage};
+use super::{NOTE_EVERY, Stage, StreamReplica};
 use crate::advisory::ClusterEvent;
 use crate::cluster::Phase;
 use crate::cluster::messages::{HostEvent, ReplicaStatus, StatusUpdate};
@@ -32,7 +32,7 @@ const STANDING_AFTER: Duration = Duration::from_secs(1);
 /// After so long without a leader there is an advisory.
 const QUORUM_LOST_AFTER: Duration = Duration::from_secs(3);
 
-impl Duty {
+impl StreamReplica {
     /// Takes the next step towards being a member of the group that the catalog names.
     pub(super) fn run_stage(&mut self, view: &mut StreamView<'_>) -> Rest {
         let (stream, roster) = (Arc::clone(&self.assignment), view.context.roster());
@@ -48,7 +48,7 @@ impl Duty {
         let own_group = self.member.as_ref().map(|it| it.group.identity().group);
         match &mut self.stage {
             Stage::Opening(saved)
-                if slot.open_stream().is_some() || has_failed && stream.group > 0 =>
+                if slot.recovered_stream().is_some() || has_failed && stream.group > 0 =>
             {
                 let saved = saved.take();
                 self.classify(view, saved.map(|saved| *saved));
@@ -57,7 +57,7 @@ impl Duty {
             Stage::Alone if stream.group > 0 => self.go_stale(view, None),
             Stage::Founding(group) => {
                 let group = *group;
-                match slot.open_stream() {
+                match slot.recovered_stream() {
                     _ if group != stream.group => self.go_stale(view, None),
                     Some(own) if own.log().stored().group == group => {
                         if let Some(raft_log) = self.spare_log.as_mut().filter(|it| it.is_damaged())
@@ -93,7 +93,7 @@ impl Duty {
     /// Decides what a replica is that the start has found.
     fn classify(&mut self, view: &mut StreamView<'_>, saved: Option<Saved>) {
         let (me, cluster) = (view.context.roster().me, view.context.roster().cluster);
-        let log = view.slot.open_stream().map(|stream| stream.log());
+        let log = view.slot.recovered_stream().map(|stream| stream.log());
         let mark = log
             .filter(|log| log.is_replicated())
             .map(|log| log.applied());
@@ -146,7 +146,7 @@ impl Duty {
             return (failure.is_lasting() && has_others()).then_some("its files cannot be opened");
         }
         let log = slot
-            .open_stream()
+            .recovered_stream()
             .filter(|_| self.rollback.is_none())?
             .log();
         let Applied {
@@ -187,7 +187,11 @@ impl Duty {
     /// Makes what the stream has the first entry of a new group.
     fn found(&mut self, view: &mut StreamView<'_>) -> Rest {
         let (group, time) = (self.assignment.group, view.context.responder.time);
-        let Some(stream) = view.slot.open_stream().filter(|_| self.rollback.is_none()) else {
+        let Some(stream) = view
+            .slot
+            .recovered_stream()
+            .filter(|_| self.rollback.is_none())
+        else {
             return self.run_rollback(view);
         };
         if stream.log().is_replicated() {
@@ -203,7 +207,7 @@ impl Duty {
             if stream.log().applied().index == 0 {
                 view.context.restore_definitions(view.slot);
             }
-            let stream = view.slot.open_stream().expect("it is open");
+            let stream = view.slot.recovered_stream().expect("it is open");
             let log = stream.log_mut();
             log.replicate(
                 Applied {
@@ -252,7 +256,7 @@ impl Duty {
         group.invite(&self.assignment.wanted);
         if view
             .slot
-            .open_stream()
+            .recovered_stream()
             .is_some_and(|it| it.role() == Role::Leading)
         {
             self.lead.term = group.term();
@@ -296,7 +300,7 @@ impl Duty {
                     &self.describe(view.context.roster(), true, view.context.responder.time.now),
                     stream.name(),
                 );
-                let own = view.slot.open_stream();
+                let own = view.slot.recovered_stream();
                 let consumers: Vec<String> = own
                     .iter()
                     .flat_map(|it| it.saved_consumers(""))
@@ -340,7 +344,7 @@ impl Duty {
         let slot = &mut *view.slot;
         let has_failed = slot.failure().is_some();
         match slot
-            .open_stream()
+            .recovered_stream()
             .filter(|_| self.rollback.is_none())
             .map(|it| it.log())
         {

@@ -3,7 +3,7 @@
 //! Invariant: an answer names the leader of a group only if a majority has confirmed that leader
 //! since the question came.
 
-use super::Duty;
+use super::StreamReplica;
 use crate::cluster::messages::{self, ControlMessage};
 use crate::cluster::subjects;
 use crate::host::view::StreamView;
@@ -27,7 +27,7 @@ const CONFIRM_WITHIN: Duration = Duration::from_millis(1500);
 /// The catalog's leader gathers no more lists than this at once.
 const WAITING_MAX: usize = 256;
 
-impl Duty {
+impl StreamReplica {
     pub(super) fn take_survey(
         &mut self,
         view: &mut StreamView<'_>,
@@ -38,7 +38,7 @@ impl Duty {
         let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
         let is_serving = slot.is_serving;
         let has_room = self.surveys.len() < WAITING_MAX;
-        let log = slot.open_stream().map(|stream| stream.log_mut());
+        let log = slot.recovered_stream().map(|stream| stream.log_mut());
         let Some(log) = log.filter(|log| with_info && is_serving && log.is_replicated()) else {
             return self.tell_surveyed(view, number, from, with_info.then_some(is_serving));
         };
@@ -71,9 +71,9 @@ impl Duty {
             else {
                 return Now::NEVER;
             };
-            let held = slot.held().filter(|_| slot.is_serving);
-            let is_confirmed = held.is_some_and(|it| it.stream.log().durable() >= position);
-            if held.is_some() && !is_confirmed && until > now {
+            let open = slot.as_open().filter(|_| slot.is_serving);
+            let is_confirmed = open.is_some_and(|it| it.stream.log().durable() >= position);
+            if open.is_some() && !is_confirmed && until > now {
                 return until;
             }
             self.surveys.pop_front();

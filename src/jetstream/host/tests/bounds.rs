@@ -1,4 +1,4 @@
-//! What one client can make a home do at once, or keep: each limit at its edge.
+//! What one client can make an account do at once, or keep: each limit at its edge.
 
 use super::*;
 use crate::host::requests::REQUEST_BYTES_MAX;
@@ -30,14 +30,14 @@ impl World {
 
     /// Does all work for a request. Returns the steps of its longest slice, and of all together.
     fn steps_of(&mut self, subject: &str, body: &str) -> (usize, usize) {
-        self.home.take_steps();
+        self.account.take_steps();
         self.send(&format!("$JS.API.{subject}"), "", body);
-        let mut slices = vec![self.home.take_steps()];
-        while self.home.poll_timeout() <= self.time.now {
-            self.home.run(self.time, &mut self.clients);
+        let mut slices = vec![self.account.take_steps()];
+        while self.account.poll_timeout() <= self.time.now {
+            self.account.run(self.time, &mut self.clients);
             let mut messages = self.messages_out();
             while messages.poll().is_some() {}
-            slices.push(self.home.take_steps());
+            slices.push(self.account.take_steps());
         }
         let longest = slices.iter().copied().max().unwrap_or(0);
         (longest, slices.into_iter().sum())
@@ -99,7 +99,7 @@ fn a_batch_searches_no_longer_than_a_single_message() {
             lines.extend((number == count).then(|| "Nats-Batch-Commit: 1".to_owned()));
             world.send(&format!("a.q.{number}"), &headers(&lines), "");
         }
-        (world.home.take_steps(), world.heard().concat())
+        (world.account.take_steps(), world.heard().concat())
     };
     let (steps, answer) = commit(2);
     assert!(
@@ -350,7 +350,7 @@ fn ids_of_messages_that_are_gone_count_for_the_index() {
     // Seven eighths of the limit, at 36 bytes each.
     assert!((19_430..19_450).contains(&world.fill(with_id)));
     world.wait(120_000);
-    assert!(world.home.totals().index_bytes < 1000);
+    assert!(world.account.totals().index_bytes < 1000);
     assert!(
         world
             .ask("a.1", "")
@@ -452,7 +452,7 @@ fn messages_without_acks_count_and_consumers_go_on_with_few() {
         "{}",
         delivered.len()
     );
-    // The home notices within one slice of work.
+    // The host notices within one slice of work.
     assert!(capacity.assets.used() < ASSETS_MAX + 50_000);
     for _ in 0..100 {
         world.ask("$JS.API.CONSUMER.MSG.NEXT.S.c", "1");
@@ -675,8 +675,10 @@ fn a_time_is_taken_only_if_it_can_be_read_again() {
 fn a_consumer_that_cannot_be_read_is_reported_and_keeps_no_files() {
     let mut world = World::new(AccountLimits::default());
     world.create_stream(r#","max_msgs":1"#);
-    let held = world.home.host.streams[0].held_mut().expect("the stream");
-    held.stream.log_mut().put_state(b"odd.", b"no JSON");
+    let open = world.account.host.streams[0]
+        .as_open_mut()
+        .expect("the stream");
+    open.stream.log_mut().put_state(b"odd.", b"no JSON");
     world.ask("a.1", "");
     world.restart();
     let troubles = world.troubles.clone();
@@ -747,7 +749,7 @@ fn a_batch_ends_although_messages_come_in_each_slice() {
     world.send("$JS.API.DIRECT.GET.S", "", r#"{"seq":1,"batch":100000}"#);
     for _ in 0..100 {
         (0..10).for_each(|_| world.send("a.1", "", ""));
-        world.home.run(world.time, &mut world.clients);
+        world.account.run(world.time, &mut world.clients);
         let mut messages = world.messages_out();
         while let Some(message) = messages.poll() {
             if message.headers.starts_with(b"NATS/1.0 204") {

@@ -91,8 +91,8 @@ fn a_limit_for_subjects_is_applied_further_after_a_restart() {
     let mut world = World::with_many("");
     let update = r#"{"name":"S","subjects":["a.>"],"max_msgs_per_subject":2}"#;
     world.send("$JS.API.STREAM.UPDATE.S", "", update);
-    world.home.stop();
-    while let Some((_, order)) = world.home.poll_file_op() {
+    world.account.stop();
+    while let Some((_, order)) = world.account.poll_file_op() {
         world.disk.work(&order);
     }
     world.restart();
@@ -114,7 +114,9 @@ fn streams_that_a_crash_has_left_with_the_same_subjects_are_both_there() {
         number: 1,
     };
     let mut world = World::with_many("");
-    let claimed = world.home.restore(&Arc::new(directory), opened, world.time);
+    let claimed = world
+        .account
+        .restore(&Arc::new(directory), opened, world.time);
     assert_eq!(claimed, Ok(Claimed::Shared));
     assert_eq!(world.answer("STREAM.NAMES", &json!({}))["total"], 2);
 

@@ -2,8 +2,8 @@
 
 use super::head::{COUNT_MAX, HEAD, MessageHead, PICKS_AT, PICKS_MAX};
 use super::{
-    LETTER, MOVE, Move, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG, PAUSE_STALL, Parcel, Pause,
-    REPORT, RESPONDER, RESUME, Report, Routing, SHOWN, TRACED, Ticket, WANTS, narrow,
+    HOST_MESSAGE, MOVE, Move, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG, PAUSE_STALL, Parcel,
+    Pause, REPORT, RESPONDER, RESUME, Report, Routing, SHOWN, TRACED, Ticket, WANTS, narrow,
 };
 use crate::interest::{Layer, Wants};
 use bytes::Bytes;
@@ -178,11 +178,11 @@ impl Parcel {
         self.put_number(report.hops);
     }
 
-    pub fn put_letter(&mut self, account: AccountId, letter: Box<dyn Any + Send>) {
-        self.packed.push(LETTER);
+    pub fn put_host_message(&mut self, account: AccountId, value: Box<dyn Any + Send>) {
+        self.packed.push(HOST_MESSAGE);
         self.put_number(account.0);
-        self.put_number(narrow(self.letters.len()));
-        self.letters.push(Some(letter));
+        self.put_number(narrow(self.host_messages.len()));
+        self.host_messages.push(Some(value));
     }
 
     pub fn put_move(&mut self, moved: Move) {

@@ -2,7 +2,7 @@
 
 use super::head::{ECHO, MessageHead, PLAIN, SHARED};
 use super::{
-    Carried, Item, LETTER, MESSAGES, MOVE, Move, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG,
+    Carried, HOST_MESSAGE, Item, MESSAGES, MOVE, Move, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG,
     PAUSE_STALL, Parcel, Pause, REPORT, RESPONDER, RESUME, Report, SHOWN, TRACED, Ticket, WANTS,
 };
 use crate::interest::{Layer, Scope, Wants};
@@ -101,7 +101,9 @@ impl<'a> Iterator for Items<'a> {
                 Item::Pause(self.take_connection(), Pause::Stall(millis))
             }
             PAUSE_LONG => Item::Pause(self.take_connection(), Pause::Long),
-            LETTER => Item::Letter(AccountId(self.take_number()), self.take_number() as usize),
+            HOST_MESSAGE => {
+                Item::HostMessage(AccountId(self.take_number()), self.take_number() as usize)
+            }
             PAUSE_HELD => Item::Pause(self.take_connection(), Pause::Held),
             PAUSE_LIFTED => Item::Pause(self.take_connection(), Pause::Lifted),
             RESUME => Item::Resume(self.take_connection()),
@@ -157,7 +159,7 @@ impl<'a> Items<'a> {
             | Item::Traced(..)
             | Item::Report(_)
             | Item::Move(_)
-            | Item::Letter(..)
+            | Item::HostMessage(..)
             | Item::Shown(..) => None,
         })
     }

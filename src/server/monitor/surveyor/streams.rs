@@ -10,7 +10,7 @@ use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::limits::SURVEYED_CONSUMERS;
 use trunkline_jetstream::api::{ApiCounts, ConsumerInfo, StreamInfo};
 use trunkline_jetstream::host::{Purging, StreamTotals};
-use trunkline_shards::shard::home_of;
+use trunkline_shards::shard::front_shard_of;
 use trunkline_shards::shard::survey::{StreamCursor, SurveyPage, SurveyQuery};
 
 /// The streams of one account, by name.
@@ -34,7 +34,7 @@ impl Surveyor {
         account: Arc<str>,
     ) -> Result<Purging, Refusal> {
         // The front comes first: when it is done, all hosts have begun their deletions.
-        let front = home_of(&account, self.shards().count());
+        let front = front_shard_of(&account, self.shards().count());
         let others = self.shards().filter(|shard| *shard != front);
         let mut all = Purging::Done;
         for shard in std::iter::once(front).chain(others) {

@@ -1,14 +1,14 @@
 //! Switches the traffic of a moving stream from its old shard to its new one. *Per move.*
 //!
 //! This is how connections move (`shard::moving`, which has the proof), for some subscriptions of a
-//! home. The new shard subscribes, and sends a [`Switch`] to all others. Each passes it on to the
-//! old and to the new shard. On each lane, the messages before the `Switch` are for the old shard,
-//! and those behind it for the new one.
+//! session. The new shard subscribes, and sends a [`Switch`] to all others. Each passes it on to
+//! the old and to the new shard. On each lane, the messages before the `Switch` are for the old
+//! shard, and those behind it for the new one.
 
-use super::AccountHome;
+use super::JetStreamSession;
 use crate::session::role::Context;
 use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
-use trunkline_jetstream::host::{Gate, Letter};
+use trunkline_jetstream::host::{Gate, HostMessage};
 use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::InterestId;
 use trunkline_routing::lanes::Lanes;
@@ -52,14 +52,16 @@ pub(super) fn change_gate(change: Gate, account: AccountId, slot: Slot, router: 
                 by: to,
             };
             for peer in router.lanes.peers() {
-                router.lanes.send_letter(peer, account, Box::new(switch));
+                router
+                    .lanes
+                    .send_host_message(peer, account, Box::new(switch));
             }
         }
         Gate::Remove { stream } => router.outboxes.remove_sink_gate(slot, stream.0),
     }
 }
 
-impl AccountHome {
+impl JetStreamSession {
     /// A shard has switched, which may be this one. The stream leaves this shard or comes to it.
     pub(crate) fn take_switch(&mut self, switch: Switch, context: &mut Context<'_>) {
         let (slot, stream) = (self.endpoint.id.slot, switch.stream);
@@ -77,7 +79,7 @@ impl AccountHome {
             }
             outboxes.remove_sink_gate(slot, stream.0);
         }
-        self.take_letter(Letter::switched(stream), context);
+        self.take_host_message(HostMessage::switched(stream), context);
     }
 }
 

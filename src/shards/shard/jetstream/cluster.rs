@@ -1,5 +1,5 @@
-//! The coordinator of a server in a JetStream cluster, and the letters between it and the homes.
-//! *Control path.*
+//! The coordinator of a server in a JetStream cluster, and the messages between it and the
+//! sessions. *Control path.*
 
 use super::server_of;
 use crate::session::Session;
@@ -29,12 +29,12 @@ impl crate::shard::Shard {
             .settings
             .system
             .expect("such a server has a system account");
-        let seed = sessions.members.homes.secrets.next_u64();
+        let seed = sessions.members.jetstream_accounts.secrets.next_u64();
         let id = sessions.add(|id, context| {
             let coordinator = Coordinator::new(setup, found, seed, moment(context));
             Session::coordinator(id, system, coordinator, context)
         });
-        sessions.members.homes.coordinator = Some(id);
+        sessions.members.jetstream_accounts.coordinator = Some(id);
         sessions.router.watch_account(system, true);
         sessions.enqueue(id);
     }
@@ -69,7 +69,7 @@ impl Sessions {
         &mut self,
         call: impl FnOnce(&mut Coordinator, &crate::session::role::Context<'_>),
     ) {
-        let Some(id) = self.members.homes.coordinator else {
+        let Some(id) = self.members.jetstream_accounts.coordinator else {
             return;
         };
         self.step(id, |session, context| {
@@ -86,7 +86,7 @@ impl Sessions {
     pub(in crate::shard) fn update_coordinator(&mut self) {
         if let Some(setup) = self
             .members
-            .homes
+            .jetstream_accounts
             .coordinator
             .and_then(|_| self.cluster_setup())
         {
@@ -94,15 +94,18 @@ impl Sessions {
         }
     }
 
-    pub(super) fn give_to_coordinator(&mut self, letter: ToCoordinator) {
+    pub(super) fn give_to_coordinator(&mut self, message: ToCoordinator) {
         self.with_coordinator(|coordinator, context| {
-            coordinator.handle_letter(letter, moment(context))
+            coordinator.handle_letter(message, moment(context))
         });
     }
 
     /// The cluster as the coordinator sees it, if that is here.
     pub(in crate::shard) fn catalog_report(&self) -> Option<CatalogReport> {
-        match self.slots.get(self.members.homes.coordinator?)? {
+        match self
+            .slots
+            .get(self.members.jetstream_accounts.coordinator?)?
+        {
             Session::Coordinator(session) => Some(session.get().report(self.now)),
             _ => None,
         }

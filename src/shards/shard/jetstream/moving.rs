@@ -17,9 +17,11 @@ impl Shard {
     /// The streams that have worked since the last call, each with its steps.
     pub fn take_stream_work(&mut self) -> Vec<(HostedStream, u64)> {
         let (sessions, mut all) = (&mut self.sessions, Vec::new());
-        for slot in std::mem::take(&mut sessions.members.homes.active) {
+        for slot in std::mem::take(&mut sessions.members.jetstream_accounts.active) {
             let report = |account, id, steps| all.push((HostedStream { account, id }, steps));
-            sessions.with_home(sessions.slots.id_of(slot), |home, _| home.take_work(report));
+            sessions.with_jetstream_session(sessions.slots.id_of(slot), |jetstream, _| {
+                jetstream.take_work(report)
+            });
         }
         all
     }
@@ -30,11 +32,15 @@ impl Shard {
             return false;
         }
         let (sessions, mut has_begun) = (&mut self.sessions, false);
-        let home = sessions.members.homes.by_account.get(&stream.account);
+        let jetstream = sessions
+            .members
+            .jetstream_accounts
+            .by_account
+            .get(&stream.account);
         let is_peer = sessions.router.lanes.peers().any(|peer| peer == to);
-        if let Some(id) = home.copied().filter(|_| is_peer) {
-            sessions.with_home(id, |home, context| {
-                has_begun = home.move_stream(stream.id, to, context);
+        if let Some(id) = jetstream.copied().filter(|_| is_peer) {
+            sessions.with_jetstream_session(id, |jetstream, context| {
+                has_begun = jetstream.move_stream(stream.id, to, context);
             });
             sessions.settle();
         }
@@ -43,9 +49,12 @@ impl Shard {
 
     /// Whether a stream is about to leave this shard, or on its way to it.
     pub fn has_moving_streams(&self) -> bool {
-        let (homes, slots) = (&self.sessions.members.homes, &self.sessions.slots);
-        let mut homes = homes.all_from(AccountId::default(), slots);
-        homes.any(|(_, home)| home.has_moving_streams())
+        let (jetstream_accounts, slots) = (
+            &self.sessions.members.jetstream_accounts,
+            &self.sessions.slots,
+        );
+        let mut jetstream_accounts = jetstream_accounts.all_from(AccountId::default(), slots);
+        jetstream_accounts.any(|(_, jetstream)| jetstream.has_moving_streams())
     }
 }
 
@@ -56,14 +65,16 @@ impl Sessions {
         let own = (switch.by == switch.to).then_some(Switch { by, ..switch });
         if let Some(own) = own {
             for shard in [own.from, own.to].into_iter().filter(|shard| *shard != by) {
-                self.router.lanes.send_letter(shard, account, Box::new(own));
+                self.router
+                    .lanes
+                    .send_host_message(shard, account, Box::new(own));
             }
         }
         if by == switch.from || by == switch.to {
-            let id = self.members.homes.by_account[&account];
-            self.with_home(id, |home, context| {
+            let id = self.members.jetstream_accounts.by_account[&account];
+            self.with_jetstream_session(id, |jetstream, context| {
                 for switch in own.into_iter().chain([switch]) {
-                    home.take_switch(switch, context);
+                    jetstream.take_switch(switch, context);
                 }
             });
         }

@@ -6,9 +6,12 @@ use trunkline_base::limits::SURVEYED_STREAMS;
 impl Survey<'_> {
     /// An account without replicas counts as one, so that the page stays short.
     pub(super) fn replicas(&self, from: &StreamCursor) -> SurveyPage {
-        let (homes, slots) = (&self.sessions.members.homes, &self.sessions.slots);
+        let (jetstream_accounts, slots) = (
+            &self.sessions.members.jetstream_accounts,
+            &self.sessions.slots,
+        );
         let (mut replicas, mut next, mut room) = (Vec::new(), None, SURVEYED_STREAMS);
-        for (account, home) in homes.all_from(from.account, slots) {
+        for (account, jetstream) in jetstream_accounts.all_from(from.account, slots) {
             if room == 0 {
                 let after = String::new();
                 next = Some(StreamCursor { account, after });
@@ -19,7 +22,7 @@ impl Survey<'_> {
             } else {
                 ""
             };
-            let found = home.replicas_after(after, room, self.moment());
+            let found = jetstream.replicas_after(after, room, self.moment());
             let last = found.last().filter(|_| found.len() == room);
             next = last.map(|last| StreamCursor {
                 account,

@@ -8,7 +8,7 @@ use trunkline_base::limits::{
 };
 use trunkline_jetstream::api::{ApiCounts, StreamInfo};
 use trunkline_jetstream::consumer::Moment;
-use trunkline_jetstream::host::{Home, StreamTotals};
+use trunkline_jetstream::host::{JetStreamAccount, StreamTotals};
 use trunkline_stan::{Adapter, adapter_in};
 
 /// Where a list of streams goes on.
@@ -34,13 +34,16 @@ pub struct AccountStreams {
 
 impl Survey<'_> {
     pub(super) fn stream_totals(&self, from: AccountId) -> SurveyPage {
-        let (homes, slots) = (&self.sessions.members.homes, &self.sessions.slots);
-        let mut homes = homes.all_from(from, slots);
+        let (jetstream_accounts, slots) = (
+            &self.sessions.members.jetstream_accounts,
+            &self.sessions.slots,
+        );
+        let mut jetstream_accounts = jetstream_accounts.all_from(from, slots);
         let mut totals = StreamTotals::default();
-        for (_, home) in homes.by_ref().take(SURVEYED_ACCOUNTS) {
-            totals.add(&home.totals());
+        for (_, jetstream) in jetstream_accounts.by_ref().take(SURVEYED_ACCOUNTS) {
+            totals.add(&jetstream.totals());
         }
-        let next = homes.next().map(|(account, _)| account);
+        let next = jetstream_accounts.next().map(|(account, _)| account);
         SurveyPage::StreamTotals { totals, next }
     }
 
@@ -49,15 +52,18 @@ impl Survey<'_> {
         let mut room = SURVEYED_STREAMS;
         let mut accounts = Vec::new();
         let mut after = from.after.as_str();
-        let (homes, slots) = (&self.sessions.members.homes, &self.sessions.slots);
-        for (account, home) in homes.all_from(from.account, slots) {
+        let (jetstream_accounts, slots) = (
+            &self.sessions.members.jetstream_accounts,
+            &self.sessions.slots,
+        );
+        for (account, jetstream) in jetstream_accounts.all_from(from.account, slots) {
             if room == 0 {
                 let after = String::new();
                 let next = Some(StreamCursor { account, after });
                 return SurveyPage::Streams { accounts, next };
             }
             let mut streams = Vec::new();
-            for info in home.streams_after(after, self.moment()) {
+            for info in jetstream.streams_after(after, self.moment()) {
                 room = room.saturating_sub(room_for(&info));
                 streams.push(info);
                 if room == 0 {
@@ -70,11 +76,11 @@ impl Survey<'_> {
                 account,
                 after: last.config.name.clone(),
             });
-            let unhealthy = home.unhealthy_streams().take(SURVEYED_STREAMS);
+            let unhealthy = jetstream.unhealthy_streams().take(SURVEYED_STREAMS);
             accounts.push(AccountStreams {
                 account,
-                requests: home.requests(),
-                is_restoring: home.is_restoring(),
+                requests: jetstream.requests(),
+                is_restoring: jetstream.is_restoring(),
                 unhealthy: unhealthy
                     .map(|(name, why)| (name.to_owned(), why))
                     .collect(),
@@ -91,15 +97,17 @@ impl Survey<'_> {
 
     pub(super) fn stream(&self, account: AccountId, name: &str) -> SurveyPage {
         let info = self
-            .home_of(account)
-            .and_then(|home| home.stream_info(name, self.moment()));
+            .jetstream_of(account)
+            .and_then(|jetstream| jetstream.stream_info(name, self.moment()));
         SurveyPage::Stream(info.map(Box::new))
     }
 
     pub(super) fn consumers(&self, account: AccountId, stream: &str, after: &str) -> SurveyPage {
-        let consumers = self.home_of(account).map_or_else(Vec::new, |home| {
-            home.consumers_after(stream, after, SURVEYED_CONSUMERS, self.moment())
-        });
+        let consumers = self
+            .jetstream_of(account)
+            .map_or_else(Vec::new, |jetstream| {
+                jetstream.consumers_after(stream, after, SURVEYED_CONSUMERS, self.moment())
+            });
         SurveyPage::Consumers(consumers)
     }
 
@@ -109,12 +117,13 @@ impl Survey<'_> {
         stream: &str,
         after: &str,
     ) -> SurveyPage {
-        let (mut consumers, mut next, home) = (Vec::new(), None, self.home_of(account));
-        let streams = home.into_iter().flat_map(|home| {
-            home.stream_names_from(stream)
-                .map(move |found| (home, found))
+        let (mut consumers, mut next, jetstream) = (Vec::new(), None, self.jetstream_of(account));
+        let streams = jetstream.into_iter().flat_map(|jetstream| {
+            jetstream
+                .stream_names_from(stream)
+                .map(move |found| (jetstream, found))
         });
-        for (passed, (home, (name, has_consumers))) in streams.enumerate() {
+        for (passed, (jetstream, (name, has_consumers))) in streams.enumerate() {
             if passed == SURVEYED_RECORDS {
                 next = Some([name.into(), Box::default()]);
                 break;
@@ -124,7 +133,7 @@ impl Survey<'_> {
                     if name == stream { after } else { "" },
                     SURVEYED_CONSUMERS - consumers.len(),
                 );
-                consumers.extend(home.consumers_after(name, after, room, self.moment()));
+                consumers.extend(jetstream.consumers_after(name, after, room, self.moment()));
             }
             if let Some(last) = consumers.get(SURVEYED_CONSUMERS - 1) {
                 next = Some([name.into(), last.name.as_str().into()]);
@@ -135,20 +144,24 @@ impl Survey<'_> {
     }
 
     pub(super) fn streaming_counts(&self, account: AccountId) -> SurveyPage {
-        let adapter = self.home_of(account).and_then(adapter_in);
+        let adapter = self.jetstream_of(account).and_then(adapter_in);
         SurveyPage::StreamingCounts(adapter.map(Adapter::counts))
     }
 
     pub(super) fn streaming_clients(&self, account: AccountId, after: &str) -> SurveyPage {
-        let clients = |home: &Home| {
-            adapter_in(home).map_or_else(Vec::new, |it| it.clients_after(after, SURVEYED_RECORDS))
+        let clients = |jetstream: &JetStreamAccount| {
+            adapter_in(jetstream)
+                .map_or_else(Vec::new, |it| it.clients_after(after, SURVEYED_RECORDS))
         };
-        SurveyPage::StreamingClients(self.home_of(account).map_or_else(Vec::new, clients))
+        SurveyPage::StreamingClients(self.jetstream_of(account).map_or_else(Vec::new, clients))
     }
 
-    fn home_of(&self, account: AccountId) -> Option<&Home> {
-        let (homes, slots) = (&self.sessions.members.homes, &self.sessions.slots);
-        homes.of(account, slots)
+    fn jetstream_of(&self, account: AccountId) -> Option<&JetStreamAccount> {
+        let (jetstream_accounts, slots) = (
+            &self.sessions.members.jetstream_accounts,
+            &self.sessions.slots,
+        );
+        jetstream_accounts.of(account, slots)
     }
 
     pub(super) fn moment(&self) -> Moment {
