@@ -879,10 +879,10 @@ fn accounts_share_one_cache_with_a_limit() {
     let capacity = with_cache(MAX);
     let keeps_limit = || assert!(capacity.cache.used() <= MAX);
     let mut first = with_large_stream(&capacity, keeps_limit);
-    let held = |world: &World| world.home.totals().cache_bytes;
-    assert!(as_open(&first) > MAX * 3 / 4, "one account uses nearly all");
+    let held = |world: &World| world.account.totals().cache_bytes;
+    assert!(held(&first) > MAX * 3 / 4, "one account uses nearly all");
     let mut second = with_large_stream(&capacity, keeps_limit);
-    assert_eq!(as_open(&first) + as_open(&second), capacity.cache.used());
+    assert_eq!(held(&first) + held(&second), capacity.cache.used());
     // Both go on, and get about the same.
     for _ in 0..400 {
         for world in [&mut first, &mut second] {
@@ -890,9 +890,9 @@ fn accounts_share_one_cache_with_a_limit() {
             keeps_limit();
         }
     }
-    assert!(as_open(&first).min(as_open(&second)) > MAX / 4);
+    assert!(held(&first).min(held(&second)) > MAX / 4);
     first.ask("$JS.API.STREAM.DELETE.S", "");
-    assert_eq!(as_open(&second), capacity.cache.used());
+    assert_eq!(held(&second), capacity.cache.used());
 }
 
 #[test]
@@ -906,13 +906,13 @@ fn an_idle_account_gives_its_cache_back() {
         world.wait(10_000);
     }
     assert!((10_000..300_000).contains(&capacity.cache.used()));
-    assert_eq!(world.home.totals().cache_hits, 3);
+    assert_eq!(world.account.totals().cache_hits, 3);
     world.wait(10_000);
     assert_eq!(capacity.cache.used(), 0);
-    assert_eq!(world.home.poll_timeout(), Now::NEVER);
+    assert_eq!(world.account.poll_timeout(), Now::NEVER);
     let answer = world.ask("$JS.API.DIRECT.GET.S", r#"{"seq":400}"#);
     assert!(answer.concat().ends_with("0400"));
-    assert_eq!(world.home.totals().cache_hits, 3, "it was read");
+    assert_eq!(world.account.totals().cache_hits, 3, "it was read");
 }
 
 #[test]

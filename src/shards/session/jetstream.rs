@@ -1,4 +1,4 @@
-//! The session of an account's streams on one shard, as a session: it subscribes and publishes in
+//! The JetStream of an account on one shard, as a session: it subscribes and publishes in
 //! the account like a client. *Hot path* for the messages of streams.
 //!
 //! It has a port in place of a socket. The shard tells it of new messages ([`Role::take_in`]), and

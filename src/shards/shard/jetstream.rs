@@ -267,7 +267,7 @@ impl Sessions {
     ) {
         self.step(id, |session, context| {
             let Session::JetStream(jetstream) = session else {
-                unreachable!("a home keeps its slot");
+                unreachable!("a JetStream session keeps its slot");
             };
             call(jetstream, context);
             Ok(())
@@ -283,7 +283,7 @@ impl Sessions {
             Err(other) => match other.downcast() {
                 Ok(switch) => self.take_switch(account, *switch),
                 Err(other) => self
-                    .give_to_coordinator(*other.downcast().expect("no letter is of another type")),
+                    .give_to_coordinator(*other.downcast().expect("no message is of another type")),
             },
         }
     }
