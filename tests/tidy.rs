@@ -151,12 +151,12 @@ const FENCE_EXCEPTIONS: &[(&str, &str, &str)] = &[
         "installs a seccomp filter in a process that is about to become a server",
     ),
     (
-        "tests/ordinary/disks/calls.rs",
+        "tests/jetstream/disks/calls.rs",
         "unsafe",
         "supervises a server's system calls with seccomp, for which libc has the only functions",
     ),
     (
-        "tests/ordinary/disks/full_disk.rs",
+        "tests/jetstream/disks/full_disk.rs",
         "unsafe",
         "mounts a small disk in a namespace of the test's own thread",
     ),

@@ -6,7 +6,7 @@
 //! | `group` | one member of a group: frames in and out, proposals, writes |
 //! | `timing` | when a member ticks, campaigns and rests |
 //! | `reshaping` | the leader's steps towards other members |
-//! | `members` | who is in a group; `roster` knows the servers |
+//! | `members` | who is in a group; `peers` knows the servers |
 //! | `window` | the entries in memory, which are the library's storage |
 //! | `raft_log` | what a member keeps on its disk |
 //! | `frames` | what members say to each other |
@@ -22,19 +22,19 @@
 mod frames;
 mod group;
 mod members;
+mod peers;
 mod raft_log;
 pub mod replica;
 mod reshaping;
-mod roster;
 mod timing;
 mod window;
 
 pub use frames::{Body, CopyStep, Frame, VERSION};
 pub use group::{Group, Identity, Next, Progress};
 pub use members::{Member, Members};
+pub use peers::{Peer, Peers, Presence};
 pub use raft_log::{RaftLog, Saved};
 pub use reshaping::{Reshaped, voters_needed};
-pub use roster::{Peer, Presence, Roster};
 
 /// The smallest number of `count` members that is more than half.
 pub fn majority(count: usize) -> usize {

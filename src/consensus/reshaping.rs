@@ -8,7 +8,7 @@
 //! - No step leaves fewer voters than [`voters_needed`], or no majority that is up.
 
 use super::window::MEMBERS;
-use super::{Body, Group, Member, Members, Peer, Roster, majority};
+use super::{Body, Group, Member, Members, Peer, Peers, majority};
 use raft::eraftpb::{Entry, EntryType};
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -35,7 +35,7 @@ pub fn voters_needed(wanted: usize) -> usize {
 
 impl Group {
     /// Takes the next step, if one is possible.
-    pub fn reshape(&mut self, wanted: &[Peer], roster: &Roster, now: Now) -> Reshaped {
+    pub fn reshape(&mut self, wanted: &[Peer], known_peers: &Peers, now: Now) -> Reshaped {
         if !self.can_propose() || self.node.raft.has_pending_conf() {
             return Reshaped::UnderWay;
         }
@@ -43,7 +43,7 @@ impl Group {
         if is_whole && self.joining.is_empty() {
             return Reshaped::Done;
         }
-        if let Some(members) = self.next_members(wanted, roster, now) {
+        if let Some(members) = self.next_members(wanted, known_peers, now) {
             self.propose_members(&members, now);
             return Reshaped::UnderWay;
         }
@@ -56,9 +56,9 @@ impl Group {
     /// Gives an absent server a voter that never answers, if only that makes each commit need a
     /// majority of the wanted servers. When that server comes, it replaces the voter as it would
     /// after the loss of its disk.
-    pub fn add_stand_in(&mut self, wanted: &[Peer], roster: &Roster, random: u64, now: Now) {
+    pub fn add_stand_in(&mut self, wanted: &[Peer], known_peers: &Peers, random: u64, now: Now) {
         let members = self.members();
-        let up = members.voters().filter(|it| roster.is_up(it.peer));
+        let up = members.voters().filter(|it| known_peers.is_up(it.peer));
         if members.voters().count() >= voters_needed(wanted.len())
             || up.count() < majority(wanted.len())
             || !self.can_propose()
@@ -67,7 +67,7 @@ impl Group {
             return;
         }
         let absent = wanted.iter().filter(|it| !self.has_voters_on(&[**it]));
-        let peer = absent.copied().min_by_key(|it| roster.is_up(*it));
+        let peer = absent.copied().min_by_key(|it| known_peers.is_up(*it));
         let stand_in = peer.map(|peer| Member::stand_in(peer, random));
         if let Some(stand_in) = stand_in.filter(|it| members.get(it.id).is_none()) {
             let mut members = members.clone();
@@ -101,7 +101,7 @@ impl Group {
         servers.iter().all(has_voter)
     }
 
-    fn next_members(&mut self, wanted: &[Peer], roster: &Roster, now: Now) -> Option<Members> {
+    fn next_members(&mut self, wanted: &[Peer], known_peers: &Peers, now: Now) -> Option<Members> {
         let (own, members) = (self.identity().member, self.members().clone());
         let without =
             |id: u64| Members(members.0.iter().copied().filter(|it| it.id != id).collect());
@@ -109,7 +109,7 @@ impl Group {
             let left = members.voters().filter(|voter| voter.id != member.id);
             let (count, up) = (
                 left.clone().count(),
-                left.filter(|it| roster.is_up(it.peer)).count(),
+                left.filter(|it| known_peers.is_up(it.peer)).count(),
             );
             let is_safe = count >= voters_needed(wanted.len()) && up >= majority(count);
             member.id != own && (!member.is_voter || is_safe)
@@ -157,7 +157,7 @@ impl Group {
                 return Some(promoted);
             }
             let is_unwanted =
-                !is_wanted && (has_all || !member.is_voter || !roster.is_up(member.peer));
+                !is_wanted && (has_all || !member.is_voter || !known_peers.is_up(member.peer));
             if is_unwanted && may_go(member) {
                 return Some(without(member.id));
             }
@@ -168,7 +168,7 @@ impl Group {
     /// The voter that could take the lead soonest, among those on servers that `suits`.
     pub fn successor(
         &self,
-        roster: &Roster,
+        known_peers: &Peers,
         now: Now,
         suits: impl Fn(Peer) -> bool,
     ) -> Option<Member> {
@@ -184,7 +184,7 @@ impl Group {
             .members()
             .voters()
             .filter(|voter| voter.peer != self.me);
-        let able = others.filter(|voter| roster.can_lead(voter.peer) && suits(voter.peer));
+        let able = others.filter(|voter| known_peers.can_lead(voter.peer) && suits(voter.peer));
         // Among equals the choice changes with the term.
         let order = |voter: &Member| voter.id.wrapping_mul(2 * self.term() + 1).rotate_left(32);
         able.filter(is_alive)

@@ -7,7 +7,7 @@
 //! Invariant: no promise rests on a clock. Timers only decide when a member tries something.
 
 use super::group::ELECTION_TICKS;
-use super::{Body, Group, Peer, Roster, majority};
+use super::{Body, Group, Peer, Peers, majority};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
@@ -115,13 +115,16 @@ impl Group {
     /// serve as a leader. `is_busy`: the owner has work for which the group must not rest.
     pub fn run_timers(
         &mut self,
-        roster: &Roster,
+        known_peers: &Peers,
         others: &[Peer],
         is_fit: bool,
         is_busy: bool,
         now: Now,
     ) {
-        if self.leader().is_some_and(|leader| !roster.is_up(leader)) {
+        if self
+            .leader()
+            .is_some_and(|leader| !known_peers.is_up(leader))
+        {
             self.forget_leader(self.node.raft.leader_id);
         }
         if is_busy {
@@ -129,7 +132,7 @@ impl Group {
         }
         if self.leader().is_none() {
             self.wake(now);
-            return self.seek_leader(roster, others, is_fit, now);
+            return self.seek_leader(known_peers, others, is_fit, now);
         }
         (self.timing.attempt, self.timing.ever_had_leader) = (None, true);
         if self.timing.is_resting || self.timing.tick_at > now {
@@ -142,9 +145,9 @@ impl Group {
             raft.election_elapsed += 1;
             if raft.election_elapsed >= ELECTION_TICKS + self.timing.rng.below(5) as usize {
                 self.forget_leader(self.node.raft.leader_id);
-                self.seek_leader(roster, others, is_fit, now);
+                self.seek_leader(known_peers, others, is_fit, now);
             }
-        } else if self.timing.quiet_ticks >= QUIET_TICKS && self.can_rest(roster) {
+        } else if self.timing.quiet_ticks >= QUIET_TICKS && self.can_rest(known_peers) {
             self.timing.is_resting = true;
             self.node.ping();
         } else {
@@ -153,12 +156,12 @@ impl Group {
         }
     }
 
-    fn seek_leader(&mut self, roster: &Roster, others: &[Peer], is_fit: bool, now: Now) {
+    fn seek_leader(&mut self, known_peers: &Peers, others: &[Peer], is_fit: bool, now: Now) {
         let own = self.identity().member;
         let up = self
             .members()
             .voters()
-            .filter(|voter| roster.is_up(voter.peer));
+            .filter(|voter| known_peers.is_up(voter.peer));
         let has_majority = up.clone().count() >= majority(self.members().voters().count());
         let rank = up.filter(|voter| voter.id < own).count();
         let wait = STAGGER * u32::try_from(rank).unwrap_or(0).min(8);
@@ -181,20 +184,20 @@ impl Group {
             let me = self.me;
             for peer in others
                 .iter()
-                .filter(|peer| **peer != me && roster.is_up(**peer))
+                .filter(|peer| **peer != me && known_peers.is_up(**peer))
             {
                 self.send_to(*peer, 0, Body::Join);
             }
         }
     }
 
-    fn can_rest(&self, roster: &Roster) -> bool {
+    fn can_rest(&self, known_peers: &Peers) -> bool {
         let (last, raft) = (self.last().0, &self.node.raft);
         let up = self
             .members()
             .0
             .iter()
-            .filter(|member| roster.is_up(member.peer));
+            .filter(|member| known_peers.is_up(member.peer));
         let has_all = |id| raft.prs().get(id).is_some_and(|own| own.matched == last);
         self.can_propose()
             && self.committed() == last

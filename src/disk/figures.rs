@@ -32,9 +32,9 @@ const FAILED_READ_KEPT: Duration = Duration::from_secs(5);
 pub struct Figures {
     /// How long it took to write and flush the changes of a stream.
     pub waves: Histogram,
-    /// Waves by their size, in the classes of [`WAVE_STEPS`], and one for larger ones.
-    pub wave_sizes: [u64; WAVE_STEPS.len() + 1],
-    pub wave_bytes: u64,
+    /// Waves by their size, in the classes of [`COMMIT_BATCH_STEPS`], and one for larger ones.
+    pub commit_batch_sizes: [u64; COMMIT_BATCH_STEPS.len() + 1],
+    pub commit_batch_bytes: u64,
     /// What streams have given to the workers, and what is not durable yet.
     pub waiting_bytes: u64,
     /// Reads of messages that were not in memory.
@@ -47,7 +47,7 @@ pub struct Figures {
 }
 
 /// The upper ends of the classes of sizes.
-pub const WAVE_STEPS: [u64; 8] = [
+pub const COMMIT_BATCH_STEPS: [u64; 8] = [
     1 << 10,
     4 << 10,
     16 << 10,
@@ -61,7 +61,7 @@ pub const WAVE_STEPS: [u64; 8] = [
 /// What a piece of work was for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    Wave,
+    CommitBatch,
     Read,
     Copy,
     Other,
@@ -114,10 +114,13 @@ impl StoreFigures {
     /// A piece of work is done.
     pub(super) fn count_done(&self, kind: Kind, bytes: u64, took: Duration) {
         self.with(|figures| match kind {
-            Kind::Wave => {
-                let larger = WAVE_STEPS.iter().take_while(|step| bytes > **step).count();
-                figures.wave_sizes[larger] += 1;
-                figures.wave_bytes += bytes;
+            Kind::CommitBatch => {
+                let larger = COMMIT_BATCH_STEPS
+                    .iter()
+                    .take_while(|step| bytes > **step)
+                    .count();
+                figures.commit_batch_sizes[larger] += 1;
+                figures.commit_batch_bytes += bytes;
                 figures.waiting_bytes -= bytes;
                 figures.waves.record(Now::ZERO, Now::ZERO.after(took));
             }
@@ -142,9 +145,12 @@ mod tests {
             let before = figures.get();
             figures.waits(bytes);
             assert_eq!(figures.get().waiting_bytes, bytes);
-            figures.count_done(Kind::Wave, bytes, Duration::from_millis(1));
+            figures.count_done(Kind::CommitBatch, bytes, Duration::from_millis(1));
             let after = figures.get();
-            assert_eq!(after.wave_sizes[class], before.wave_sizes[class] + 1);
+            assert_eq!(
+                after.commit_batch_sizes[class],
+                before.commit_batch_sizes[class] + 1
+            );
             assert_eq!(after.waiting_bytes, 0);
         }
         assert_eq!(figures.get().waves.sum(), Duration::from_millis(5));

@@ -56,8 +56,9 @@ impl Job {
     pub(super) fn perform(self, disk: &Disk, syncs: Syncs<'_>) -> Vec<FileDone> {
         let ((kind, bytes), begun) = (self.size(), Instant::now());
         let directory = Arc::clone(&self.orders[0].directory);
-        let is_write = kind == Kind::Wave || self.has(|work| matches!(work, Work::RemoveStream));
-        let is_large = kind != Kind::Wave || self.allocates();
+        let is_write =
+            kind == Kind::CommitBatch || self.has(|work| matches!(work, Work::RemoveStream));
+        let is_large = kind != Kind::CommitBatch || self.allocates();
         let report = |path: &Path, error| {
             let advice = ownership::advice(path, &error);
             let text = format!("Store: {}: {error}{advice}", path.display());
@@ -66,8 +67,8 @@ impl Job {
         let (figures, reserve) = (&disk.figures, Some(&disk.reserve));
         let results = work::perform_with_reserve(&disk.store, syncs, reserve, self.orders, report);
         figures.count_done(kind, bytes, begun.elapsed());
-        if kind == Kind::Wave {
-            disk.space.end_wave();
+        if kind == Kind::CommitBatch {
+            disk.space.end_commit_batch();
         }
         let error = results.iter().find_map(|(_, done)| done.as_ref().err());
         let error = error.filter(|error| **error != FileError::Closed);
@@ -94,10 +95,16 @@ impl Job {
     }
 
     /// Notes a wave that the journal has made durable, and adds its results.
-    pub(super) fn finish_wave(self, disk: &Disk, took: Duration, results: &mut Vec<FileDone>) {
+    pub(super) fn finish_commit_batch(
+        self,
+        disk: &Disk,
+        took: Duration,
+        results: &mut Vec<FileDone>,
+    ) {
         let directory = &self.orders[0].directory;
-        disk.figures.count_done(Kind::Wave, self.size().1, took);
-        disk.space.end_wave();
+        disk.figures
+            .count_done(Kind::CommitBatch, self.size().1, took);
+        disk.space.end_commit_batch();
         disk.figures.faults.note(directory, None);
         disk.reserve.note_work(directory, self.allocates());
         results.extend(self.orders.iter().map(|order| FileDone {
@@ -123,7 +130,7 @@ impl Job {
         }
         match (self.can_wait(), is_synced) {
             (true, true) => (Kind::Copy, written as u64),
-            (false, true) if written > 0 => (Kind::Wave, written as u64),
+            (false, true) if written > 0 => (Kind::CommitBatch, written as u64),
             (false, _) if read > 0 => (Kind::Read, read as u64),
             _ => (Kind::Other, 0),
         }

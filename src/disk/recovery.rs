@@ -34,7 +34,7 @@ use trunkline_base::rng::Rng;
 use trunkline_jetstream::catalog::Entry;
 use trunkline_jetstream::host::superseded;
 use trunkline_jetstream::restored::{Outage, Restored, Unopened};
-use trunkline_jetstream::stream::Resting;
+use trunkline_jetstream::stream::UnloadedStream;
 use trunkline_log::{
     Checkpoint, FileNumber, Fit, Opened, Opening, Report, SMALL_LOG_BYTES, Step, StreamDirectory,
 };
@@ -328,7 +328,7 @@ pub(super) fn segments_bytes(files: &[(FileNumber, u64)]) -> u64 {
 fn unread(mut checkpoint: Checkpoint, fit: Fit, found: &Found) -> Option<Recovered> {
     let directory = &found.directory;
     let is_large = segments_bytes(&found.files) > SMALL_LOG_BYTES;
-    let resting = Resting::at_start(&checkpoint, fit, is_large, crate::SERVICES)?;
+    let resting = UnloadedStream::at_start(&checkpoint, fit, is_large, crate::SERVICES)?;
     checkpoint.files.clone_from(&found.files);
     Some(Recovered {
         directory: Arc::new(directory.clone()),

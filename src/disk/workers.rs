@@ -20,7 +20,7 @@
 use super::directory::StoreDirectory;
 use super::figures::{Kind, StoreFigures};
 use super::job::{Disk, Job};
-use super::journal::{Journal, Maintenance, SmallWave};
+use super::journal::{Journal, Maintenance, SmallCommitBatch};
 use super::reserve::Reserve;
 use super::unsynced::Unsynced;
 use super::work::Syncs;
@@ -44,7 +44,7 @@ const THREADS: usize = 8;
 const PATIENT_THREADS: usize = 2;
 
 /// Waves that share one flush of the journal.
-const BATCH_WAVES_MAX: usize = 256;
+const COMMIT_BATCHES_A_FLUSH_MAX: usize = 256;
 
 /// A handle to the workers. Clones share them. They end when the last handle is dropped and the
 /// queue is empty.
@@ -88,7 +88,7 @@ struct Shared {
     disk: Disk,
     queue: WorkQueue<Jobs>,
     /// The waves that wait for the journal.
-    small_waves: WorkQueue<VecDeque<Job>>,
+    small_commit_batches: WorkQueue<VecDeque<Job>>,
     journal: Arc<Journal>,
     /// With a `sync_interval`: the files that wait. There is no journal then.
     unsynced: Option<Unsynced>,
@@ -105,7 +105,7 @@ struct StopOnDrop {
 impl Drop for StopOnDrop {
     fn drop(&mut self) {
         let shared = &self.shared;
-        shared.small_waves.close();
+        shared.small_commit_batches.close();
         shared.queue.close();
         shared.disk.reserve.close();
         // The server is about to end, and should leave all data durable in the segments.
@@ -150,7 +150,7 @@ impl StoreWorkers {
                 logger: logger.clone(),
             },
             queue: WorkQueue::default(),
-            small_waves: WorkQueue::default(),
+            small_commit_batches: WorkQueue::default(),
             journal: Arc::new(Journal::new(store.path())),
             unsynced: (sync_interval != SyncInterval::Always).then(Unsynced::default),
         });
@@ -206,19 +206,19 @@ impl Shared {
     }
 
     fn add(&self, job: Job) {
-        if let (Kind::Wave, bytes) = job.size() {
+        if let (Kind::CommitBatch, bytes) = job.size() {
             self.disk.figures.waits(bytes);
-            self.disk.space.begin_wave();
+            self.disk.space.begin_commit_batch();
         }
-        if !self.journal.takes_waves() || SmallWave::of(&job.orders).is_none() {
+        if !self.journal.takes_commit_batches() || SmallCommitBatch::of(&job.orders).is_none() {
             return self.give_to_worker(job);
         }
-        let mut waiting = self.small_waves.lock();
+        let mut waiting = self.small_commit_batches.lock();
         let is_first = waiting.work.is_empty();
         waiting.work.push_back(job);
         drop(waiting);
         if is_first {
-            self.small_waves.wake_one();
+            self.small_commit_batches.wake_one();
         }
     }
 
@@ -235,8 +235,8 @@ impl Shared {
         };
         while let Some(job) = self.queue.next(Jobs::take) {
             let (shard, can_wait) = (job.shard, job.can_wait());
-            if self.unsynced.is_none() && SmallWave::of(&job.orders).is_some() {
-                self.journal.count_wave();
+            if self.unsynced.is_none() && SmallCommitBatch::of(&job.orders).is_some() {
+                self.journal.count_commit_batch();
             }
             done(shard, job.perform(&self.disk, syncs));
             if can_wait {
@@ -249,17 +249,17 @@ impl Shared {
     /// The life of the journal's thread.
     fn write_batches(&self, done: impl Fn(ShardId, Vec<FileDone>)) {
         let take = |jobs: &mut VecDeque<Job>| {
-            let count = jobs.len().min(BATCH_WAVES_MAX);
+            let count = jobs.len().min(COMMIT_BATCHES_A_FLUSH_MAX);
             (count > 0).then(|| jobs.drain(..count).collect::<Vec<Job>>())
         };
-        while let Some(jobs) = self.small_waves.next(take) {
+        while let Some(jobs) = self.small_commit_batches.next(take) {
             let begun = Instant::now();
             let durable = self.write_batch(jobs);
             let took = begun.elapsed();
             let mut results: BTreeMap<ShardId, Vec<FileDone>> = BTreeMap::new();
             for job in durable {
                 let results = results.entry(job.shard).or_default();
-                job.finish_wave(&self.disk, took, results);
+                job.finish_commit_batch(&self.disk, took, results);
             }
             for (shard, results) in results {
                 done(shard, results);
@@ -273,7 +273,7 @@ impl Shared {
         let mut added = Vec::with_capacity(jobs.len());
         let result = self.journal.write_batch(|batch| {
             added.extend(jobs.extract_if(.., |job| {
-                let wave = SmallWave::of(&job.orders).expect("only small waves wait here");
+                let wave = SmallCommitBatch::of(&job.orders).expect("only small waves wait here");
                 let stream = self.disk.store.of(&job.orders[0].directory);
                 batch.add(&self.disk.store, stream, &wave).is_ok()
             }));
@@ -545,7 +545,7 @@ mod tests {
         let mut log = fill(&mut stage, 1, 110);
         // A disk that is nearly full, or remote, gets no journal.
         let begun = Instant::now();
-        while !journal.takes_waves() && begun.elapsed() < Duration::from_secs(10) {
+        while !journal.takes_commit_batches() && begun.elapsed() < Duration::from_secs(10) {
             thread::sleep(Duration::from_millis(5));
         }
         append(&mut log, 1);

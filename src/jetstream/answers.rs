@@ -44,7 +44,7 @@ impl Answer<'_> {
 
 #[derive(Clone, Copy, Debug)]
 struct Waiting {
-    rests_on: Position,
+    waits_for: Position,
     to: usize,
     headers: usize,
     payload: usize,
@@ -57,9 +57,9 @@ struct Waiting {
 }
 
 impl Answers {
-    /// Holds back an answer until the log is durable up to `rests_on`.
-    pub fn push(&mut self, rests_on: Position, answer: Answer<'_>) {
-        self.write(rests_on, answer.to, answer.headers, |bytes| {
+    /// Holds back an answer until the log is durable up to `waits_for`.
+    pub fn push(&mut self, waits_for: Position, answer: Answer<'_>) {
+        self.write(waits_for, answer.to, answer.headers, |bytes| {
             bytes.extend_from_slice(answer.payload);
         });
     }
@@ -86,7 +86,7 @@ impl Answers {
         self.waiting.retain_mut(|one| {
             let own = from..from + one.to + one.headers + one.payload + one.reply as usize;
             from = own.end;
-            if one.reviews_left == 1 && one.rests_on > durable {
+            if one.reviews_left == 1 && one.waits_for > durable {
                 let (to, rest) = bytes[own].split_at(one.to);
                 let (headers, payload) = rest.split_at(one.headers);
                 give_up(
@@ -114,7 +114,7 @@ impl Answers {
     #[inline]
     pub fn write(
         &mut self,
-        rests_on: Position,
+        waits_for: Position,
         to: &[u8],
         headers: &[u8],
         write: impl FnOnce(&mut Vec<u8>),
@@ -131,7 +131,7 @@ impl Answers {
         let before = self.bytes.len();
         write(&mut self.bytes);
         self.waiting.push_back(Waiting {
-            rests_on,
+            waits_for,
             to: to.len(),
             headers: headers.len(),
             payload: self.bytes.len() - before,
@@ -146,7 +146,7 @@ impl Answers {
     #[inline]
     pub fn is_ready(&self, durable: Position) -> bool {
         let next = self.waiting.front();
-        next.is_some_and(|next| next.rests_on <= durable)
+        next.is_some_and(|next| next.waits_for <= durable)
     }
 
     /// Where the next answer goes, if it may leave.

@@ -3,7 +3,7 @@
 use crate::catalog::Entry;
 use crate::config::StreamConfig;
 use crate::json::Time;
-use crate::stream::Resting;
+use crate::stream::UnloadedStream;
 use trunkline_log::{Checkpoint, Opened, StreamDirectory};
 
 /// What a start knows of a stream.
@@ -11,7 +11,7 @@ use trunkline_log::{Checkpoint, Opened, StreamDirectory};
 pub enum Restored {
     Read(Box<Opened>),
     /// Its files can wait until a client asks for the stream.
-    Unread(Checkpoint, Box<Resting>),
+    Unread(Checkpoint, Box<UnloadedStream>),
     /// Its files could not be opened.
     Offline(Box<Unopened>),
     /// It stands for all streams of its account, whose directory could not be listed.

@@ -96,10 +96,8 @@ pub use messages::subjects::{SubjectId, SubjectState};
 pub use recovery::opening::{Opened, Opening, Step};
 pub use recovery::salvage::Salvage;
 pub use replication::{Applied, MARK_STATE, Replication, Replicator};
-pub use report::{Doubt, Place, Report};
+pub use report::{Doubt, FileOffset, Report};
 pub use states::CONFIG_STATE;
-#[doc(hidden)]
-pub use trunkline_base::codec;
 
 use trunkline_base::subject::Subject;
 

@@ -21,13 +21,13 @@ pub struct Report {
     /// Segments that the log had given up. They are set aside when no state rests on them.
     pub unexpected: Vec<FileNumber>,
     /// Where records are lost of which nothing is known. Ascending.
-    pub gaps: Vec<Place>,
+    pub gaps: Vec<FileOffset>,
     /// The states that may not be as they were written last.
     pub doubts: BTreeMap<Box<[u8]>, Doubt>,
 }
 
 /// A file, and an offset in it.
-pub type Place = (u32, u32);
+pub type FileOffset = (u32, u32);
 
 /// Why a state may not be the one that was written last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,8 +12,8 @@
 //! Invariant: no more bytes are confirmed than were sent, whatever a frame claims.
 
 use super::records::Record;
+use trunkline_base::codec::{Put, Take};
 use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
-use trunkline_log::codec::{Put, Take};
 
 /// A side begins no new work while the other side has not taken this many of its bytes.
 const CREDIT_BYTES: u64 = 2 << 20;

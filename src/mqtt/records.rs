@@ -9,7 +9,7 @@
 //! Older versions skip a request or news of a new kind, and an [`Added`] field. They cannot skip a
 //! note, so a new one is an [`Addition`].
 
-use trunkline_log::codec::{Put, Take};
+use trunkline_base::codec::{Put, Take};
 
 pub trait Record<'a>: Sized {
     fn write(&self, into: &mut Vec<u8>);

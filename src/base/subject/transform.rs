@@ -3,7 +3,7 @@
 //!
 //! Subject mappings and imports use them; streams will. The tokens of a destination may be
 //! functions of the source's tokens (`function`). Source, with its oddities: nats-server
-//! `subject_transform.go`. `tests/transforms` compares both.
+//! `subject_transform.go`. `tests/core/transforms.rs` compares both.
 //!
 //! Invariant: applying a transform never fails. The same subject gives the same result, unless
 //! [`Transform::is_random`].

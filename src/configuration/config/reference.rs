@@ -1,6 +1,6 @@
 //! The tables of `docs/reference/configuration.md`, made from the table of options.
 //!
-//! *Control path.* Pure. `tests/config_files` checks that the page is current.
+//! *Control path.* Pure. `tests/commands/config_files` checks that the page is current.
 
 use super::help::{HEADINGS, dashed};
 use super::table::blocks::{BLOCKS, HEADINGS as HEADINGS_OF_BLOCKS};

@@ -11,7 +11,7 @@
 mod receiving;
 mod sending;
 
-use crate::{Body, CopyStep, Frame, Group, Next, Peer, Roster};
+use crate::{Body, CopyStep, Frame, Group, Next, Peer, Peers};
 use bytes::{Buf, Bytes};
 use receiving::Receiving;
 use sending::Sending;
@@ -238,15 +238,17 @@ impl Replica {
     }
 
     /// Runs the timers, sends and writes what is ready, and frees what the log has stored.
-    pub fn finish(&mut self, log: Option<&Log>, roster: &Roster, others: &[Peer], now: Now) {
+    pub fn finish(&mut self, log: Option<&Log>, known_peers: &Peers, others: &[Peer], now: Now) {
         let has_fault = self.has_fault(log);
-        let is_fit = log.is_some() && !has_fault && roster.can_lead(roster.me);
+        let is_fit = log.is_some() && !has_fault && known_peers.can_lead(known_peers.me);
         let is_busy = !self.sendings.is_empty() || self.receiving.is_some();
-        self.group.run_timers(roster, others, is_fit, is_busy, now);
+        self.group
+            .run_timers(known_peers, others, is_fit, is_busy, now);
         self.group.advance(now);
         if let Some(stored) = log.map(Log::stored) {
             let members = self.group.members().0.iter();
-            let mut up = members.filter(|it| it.peer != roster.me && roster.is_up(it.peer));
+            let mut up =
+                members.filter(|it| it.peer != known_peers.me && known_peers.is_up(it.peer));
             let is_lacked = self.group.is_leader()
                 && up.any(|member| self.group.progress(member.id, now).matched < stored.index);
             self.group

@@ -14,7 +14,7 @@
 //! message whose removal is taken back.
 
 use super::{Machine, Replica};
-use crate::{Body, CopyStep, Group, Roster};
+use crate::{Body, CopyStep, Group, Peers};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -231,7 +231,12 @@ impl Replica {
     }
 
     /// Does one slice of the copies for members that are behind.
-    pub fn send_copies(&mut self, machine: &mut impl Machine, roster: &Roster, now: Now) -> Rest {
+    pub fn send_copies(
+        &mut self,
+        machine: &mut impl Machine,
+        known_peers: &Peers,
+        now: Now,
+    ) -> Rest {
         let (group, log) = (&mut self.group, machine.log());
         if !log.is_leading() {
             group.note_committed(log.applied().index);
@@ -258,7 +263,7 @@ impl Replica {
             let is_up = group
                 .members()
                 .get(one.to)
-                .is_some_and(|it| roster.is_up(it.peer));
+                .is_some_and(|it| known_peers.is_up(it.peer));
             let (goal, is_awaited) = match one.phase {
                 Phase::Offered => (base, true),
                 Phase::Finished(index) => (

@@ -16,7 +16,7 @@ struct Node {
     group: Group,
     /// For its disk.
     run: Run,
-    roster: Roster,
+    known_peers: Peers,
     promised: Promised,
 }
 
@@ -67,9 +67,9 @@ impl Net {
             let mut node = Node {
                 group: founder(me.0, raft_log, seed),
                 run: Run::new(seed),
-                roster: Roster {
+                known_peers: Peers {
                     me,
-                    ..Roster::default()
+                    ..Peers::default()
                 },
                 promised: Promised::default(),
             };
@@ -99,10 +99,10 @@ impl Net {
         for node in &mut self.nodes {
             for peer in PEERS {
                 let presence = Presence {
-                    is_up: cut != Some(node.roster.me) && cut != Some(peer),
+                    is_up: cut != Some(node.known_peers.me) && cut != Some(peer),
                     ..Presence::default()
                 };
-                node.roster.servers.insert(peer, presence);
+                node.known_peers.servers.insert(peer, presence);
             }
             node.group.look_around(self.now);
         }
@@ -111,14 +111,16 @@ impl Net {
     fn step(&mut self) {
         let (place, now) = (self.below(3), self.now);
         let (kind, other) = (self.below(1000), self.below(3));
-        let Node { group, roster, .. } = &mut self.nodes[place];
+        let Node {
+            group, known_peers, ..
+        } = &mut self.nodes[place];
         match kind {
             0..400 => return self.deliver(),
             400..750 => (0..=other).for_each(|_| _ = self.nodes[place].work(now)),
             750..900 => {
                 self.now = now.after(Duration::from_millis(15));
-                group.run_timers(roster, &PEERS, true, false, self.now);
-                group.reshape(&PEERS, roster, self.now);
+                group.run_timers(known_peers, &PEERS, true, false, self.now);
+                group.reshape(&PEERS, known_peers, self.now);
             }
             900..950 if group.can_propose() => {
                 group.propose(&self.rng.next_u64().to_le_bytes(), now);
@@ -224,17 +226,19 @@ impl Net {
             if !self.mutates {
                 self.note_promise(place, &bytes);
             }
-            if self.nodes[place].roster.is_up(peer) {
+            if self.nodes[place].known_peers.is_up(peer) {
                 self.frames.push_back((peer, bytes));
             }
         }
         for to in self.nodes[place].group.take_behind() {
-            let Node { group, roster, .. } = &self.nodes[place];
+            let Node {
+                group, known_peers, ..
+            } = &self.nodes[place];
             let (leader, index) = ((group.identity().member, group.term()), group.committed());
             if group.is_leader()
-                && roster.is_up(Peer(to))
+                && known_peers.is_up(Peer(to))
                 && let Some((term, all)) = group.at(index)
-                && let Some(node) = self.nodes.iter_mut().find(|it| it.roster.me.0 == to)
+                && let Some(node) = self.nodes.iter_mut().find(|it| it.known_peers.me.0 == to)
             {
                 node.group.restore(leader, (index, term), all, self.now);
             }
@@ -313,7 +317,7 @@ impl Net {
             }
         }
         let seed = self.rng.next_u64();
-        node.group = Group::restored(saved, node.roster.me, Some(raft_log), seed);
+        node.group = Group::restored(saved, node.known_peers.me, Some(raft_log), seed);
     }
 }
 

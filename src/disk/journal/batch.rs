@@ -15,14 +15,14 @@ use std::time::Instant;
 use trunkline_log::{FileNumber, FileOp, Work};
 
 /// To write a larger wave twice costs more than a flush of its own.
-const WAVE_BYTES_MAX: usize = 32 << 10;
+const COMMIT_BATCH_BYTES_MAX: usize = 32 << 10;
 
 /// A half with less room is retired.
 const ROOM_BYTES_MIN: usize = HALF_BYTES / 8;
 
 /// A wave that the journal can take.
 #[derive(Debug)]
-pub(crate) struct SmallWave<'a> {
+pub(crate) struct SmallCommitBatch<'a> {
     file: FileNumber,
     allocate: Option<u32>,
     offset: u32,
@@ -39,9 +39,9 @@ pub(crate) struct Batch<'a> {
     entries: Vec<u8>,
 }
 
-impl<'a> SmallWave<'a> {
+impl<'a> SmallCommitBatch<'a> {
     /// `None` for all other work, and for the first wave of a segment.
-    pub(crate) fn of(orders: &'a [FileOp]) -> Option<SmallWave<'a>> {
+    pub(crate) fn of(orders: &'a [FileOp]) -> Option<SmallCommitBatch<'a>> {
         let (before, [write, sync]) = orders.split_last_chunk()?;
         let (&Work::Write { offset, ref pieces }, Work::Sync) = (&write.work, &sync.work) else {
             return None;
@@ -51,8 +51,8 @@ impl<'a> SmallWave<'a> {
             (1, Some(Work::Allocate { bytes })) => Some(*bytes),
             _ => return None,
         };
-        let is_small = pieces.iter().map(Bytes::len).sum::<usize>() <= WAVE_BYTES_MAX;
-        (write.is_append && is_small && offset >= ANCHOR_BYTES).then_some(SmallWave {
+        let is_small = pieces.iter().map(Bytes::len).sum::<usize>() <= COMMIT_BATCH_BYTES_MAX;
+        (write.is_append && is_small && offset >= ANCHOR_BYTES).then_some(SmallCommitBatch {
             file: write.file,
             allocate,
             offset,
@@ -66,7 +66,10 @@ impl Journal {
     /// error, each needs a flush of its own.
     pub(crate) fn write_batch(&self, fill: impl FnOnce(&mut Batch<'_>)) -> Option<io::Result<()>> {
         let mut state = held(self.state.lock());
-        let file = state.file.clone().filter(|_| state.takes_waves())?;
+        let file = state
+            .file
+            .clone()
+            .filter(|_| state.takes_commit_batches())?;
         if state.used_since.is_none() {
             state.used_since = Some(Instant::now());
             self.changed.notify_all();
@@ -105,7 +108,7 @@ impl Batch<'_> {
         &mut self,
         store: &StoreDirectory,
         stream: PathBuf,
-        wave: &SmallWave<'_>,
+        wave: &SmallCommitBatch<'_>,
     ) -> io::Result<()> {
         let mut segment = stream;
         segment.push(wave.file.name());

@@ -29,7 +29,7 @@ mod format;
 mod maintenance;
 mod replay;
 
-pub(super) use batch::SmallWave;
+pub(super) use batch::SmallCommitBatch;
 pub(super) use maintenance::Maintenance;
 pub use replay::Replay;
 pub(super) use replay::replay;
@@ -49,15 +49,15 @@ use std::time::{Duration, Instant};
 pub(super) const NAME: &str = "%journal";
 
 /// The journal is made after so many small waves in so long a time.
-const BUSY_WAVES: u32 = 100;
+const BUSY_COMMIT_BATCHES: u32 = 100;
 const BUSY_WITHIN: Duration = Duration::from_secs(10);
 
 /// What the threads of the store share.
 #[derive(Debug)]
 pub(super) struct Journal {
     store: PathBuf,
-    /// [`State::takes_waves`], for shards.
-    takes_waves: AtomicBool,
+    /// [`State::takes_commit_batches`], for shards.
+    takes_commit_batches: AtomicBool,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -104,7 +104,7 @@ fn relative<'a>(store: &Path, path: &'a Path) -> &'a [u8] {
 }
 
 impl State {
-    fn takes_waves(&self) -> bool {
+    fn takes_commit_batches(&self) -> bool {
         self.file.is_some() && !(self.is_failing || self.is_being_removed || self.is_closed)
     }
 }
@@ -119,27 +119,27 @@ impl Journal {
     pub(super) fn new(store: &Path) -> Journal {
         Journal {
             store: store.to_owned(),
-            takes_waves: AtomicBool::new(false),
+            takes_commit_batches: AtomicBool::new(false),
             state: Mutex::default(),
             changed: Condvar::new(),
         }
     }
 
     /// A hint, which takes no lock.
-    pub(super) fn takes_waves(&self) -> bool {
-        self.takes_waves.load(Ordering::Relaxed)
+    pub(super) fn takes_commit_batches(&self) -> bool {
+        self.takes_commit_batches.load(Ordering::Relaxed)
     }
 
     fn change(&self, change: impl FnOnce(&mut State)) {
         let mut state = held(self.state.lock());
         change(&mut state);
-        self.takes_waves
-            .store(state.takes_waves(), Ordering::Relaxed);
+        self.takes_commit_batches
+            .store(state.takes_commit_batches(), Ordering::Relaxed);
         self.changed.notify_all();
     }
 
     /// Counts a small wave that is flushed in its segment.
-    pub(super) fn count_wave(&self) {
+    pub(super) fn count_commit_batch(&self) {
         let mut state = held(self.state.lock());
         if state.file.is_some() {
             return;
@@ -148,7 +148,7 @@ impl Journal {
         let recent = state.counted.filter(is_recent);
         let (count, since) = recent.unwrap_or_else(|| (0, Instant::now()));
         state.counted = Some((count + 1, since));
-        if count + 1 == BUSY_WAVES {
+        if count + 1 == BUSY_COMMIT_BATCHES {
             state.is_due = true;
             self.changed.notify_all();
         }

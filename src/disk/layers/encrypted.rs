@@ -82,9 +82,9 @@ impl StoreKey {
         (header.key_name == self.name).then_some(FileCipher { header, key })
     }
 
-    pub(super) fn new_cipher(&self, takes_waves: bool) -> io::Result<FileCipher> {
+    pub(super) fn new_cipher(&self, takes_commit_batches: bool) -> io::Result<FileCipher> {
         let mut id = random()?;
-        if takes_waves {
+        if takes_commit_batches {
             id[..self.run.len()].copy_from_slice(&self.run);
         }
         let header = Header {

@@ -155,17 +155,19 @@ impl LogFile {
         )
     }
 
-    /// Creates a file, or empties it. With a key it is encrypted. Only a file that `takes_waves`
+    /// Creates a file, or empties it. With a key it is encrypted. Only a file that `takes_commit_batches`
     /// can be the open segment of a log.
     pub(super) fn create(
         key: Option<&StoreKey>,
         path: &Path,
-        takes_waves: bool,
+        takes_commit_batches: bool,
     ) -> io::Result<LogFile> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(true);
         let stored = options.mode(0o600).open(path)?;
-        let cipher = key.map(|key| key.new_cipher(takes_waves)).transpose()?;
+        let cipher = key
+            .map(|key| key.new_cipher(takes_commit_batches))
+            .transpose()?;
         if let Some(cipher) = &cipher {
             stored.write_all_at(&cipher.header.to_bytes(), 0)?;
         }

@@ -19,7 +19,7 @@ use crate::removal::SET_ASIDE;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::{Options, StoreKeys};
-use trunkline_jetstream::stream::{Mended, States, has_open_damage};
+use trunkline_jetstream::stream::{RepairedStates, States, has_open_damage};
 use trunkline_log::{
     Change, Checkpoint, FileNumber, MARK_STATE, NewMessage, Opened, Report, Salvage, Sequence,
 };
@@ -216,15 +216,15 @@ impl Remains {
         )
     }
 
-    fn states(&self, name: &str) -> Result<Mended, String> {
+    fn states(&self, name: &str) -> Result<RepairedStates, String> {
         let noted = self
             .checkpoint
             .as_ref()
             .map_or_else(States::new, Checkpoint::states);
         let now = unix_seconds().unsigned_abs() * 1_000_000_000;
         match self.does_it_fit {
-            true => Mended::of(name, &noted, &Report::default(), &[], now, crate::SERVICES),
-            false => Mended::of(
+            true => RepairedStates::of(name, &noted, &Report::default(), &[], now, crate::SERVICES),
+            false => RepairedStates::of(
                 name,
                 &self.opened.states,
                 &self.opened.report,

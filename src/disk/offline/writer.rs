@@ -9,7 +9,7 @@ use trunkline_jetstream::config::{Compression, StreamConfig};
 use trunkline_log::{Change, Log, NewMessage, Pinned, Sequence, StreamDirectory};
 
 /// A segment can end only between waves.
-const WAVE_BYTES: u64 = 512 << 10;
+const COMMIT_BATCH_BYTES: u64 = 512 << 10;
 
 #[derive(Debug)]
 pub struct StreamWriter<'a> {
@@ -40,7 +40,7 @@ impl<'a> StreamWriter<'a> {
 
     pub fn append(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> Result<(), Failure> {
         self.log.apply(&Change::Append(sequence, *message));
-        match self.log.waiting_bytes() < WAVE_BYTES {
+        match self.log.waiting_bytes() < COMMIT_BATCH_BYTES {
             true => Ok(()),
             false => self.work(false),
         }

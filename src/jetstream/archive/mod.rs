@@ -14,7 +14,7 @@
 pub mod nats_files;
 
 use nats_files::block;
-use trunkline_log::codec::{Put, Take};
+use trunkline_base::codec::{Put, Take};
 use trunkline_protocols::wire::s2::S2;
 use trunkline_protocols::wire::stages::{self, StreamEnd};
 

@@ -18,7 +18,7 @@ use super::config::{self, AccountLimits, Storage, StreamConfig};
 use super::errors::{self, ApiError};
 use super::json::{self, Time};
 use super::patterns::Comparison;
-use super::stream::{Request, Resting};
+use super::stream::{Request, UnloadedStream};
 use crate::config::channel::channel_of;
 pub(crate) use claims::Claims;
 use serde::de::DeserializeOwned;
@@ -63,7 +63,7 @@ impl Entry {
     /// The stream that the states of a log describe. `None` if they have no configuration that can
     /// be read.
     pub fn read(states: &BTreeMap<Box<[u8]>, SavedState>) -> Option<Entry> {
-        let (config, created) = Resting::config_in(states)?;
+        let (config, created) = UnloadedStream::config_in(states)?;
         Some(Entry { config, created })
     }
 }

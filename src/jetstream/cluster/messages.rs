@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::subject::Subject;
-use trunkline_consensus::{Members, Peer, Roster};
+use trunkline_consensus::{Members, Peer, Peers};
 use trunkline_log::StreamDirectory;
 use trunkline_protocols::events::client_info::ClientInfo;
 
@@ -189,7 +189,7 @@ pub(crate) enum HostEvent {
 /// A letter from the coordinator for a home.
 #[derive(Debug)]
 pub(crate) enum HostCommand {
-    Roster(Arc<Roster>),
+    Peers(Arc<Peers>),
     /// With what the start has found of it, the first time, and its mirrors.
     Assign(
         Arc<Assignment>,

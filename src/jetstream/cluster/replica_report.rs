@@ -5,7 +5,7 @@ use crate::cluster::report::{GroupReport, MemberReport};
 use crate::json::{Nanos, Time};
 use trunkline_base::clock::Now;
 use trunkline_consensus::replica::Replica;
-use trunkline_consensus::{Peer, Roster};
+use trunkline_consensus::{Peer, Peers};
 
 /// A follower that lacks so many committed entries is current. Under load, some are always on
 /// their way.
@@ -20,10 +20,10 @@ impl ReplicaView<'_> {
         &self,
         name: String,
         servers: &[Peer],
-        roster: &Roster,
+        known_peers: &Peers,
         now: Now,
     ) -> Cluster {
-        self.describe_under(self.0.group.leader(), name, servers, roster, now)
+        self.describe_under(self.0.group.leader(), name, servers, known_peers, now)
     }
 
     /// The same with the leader that the caller vouches for. Without one, no replica is current.
@@ -32,32 +32,40 @@ impl ReplicaView<'_> {
         leader: Option<Peer>,
         name: String,
         servers: &[Peer],
-        roster: &Roster,
+        known_peers: &Peers,
         now: Now,
     ) -> Cluster {
         let group = &self.0.group;
         let others = servers.iter().filter(|peer| Some(**peer) != leader);
-        let others =
-            others.filter(|peer| leader.is_none() || **peer != roster.me || !group.is_leader());
+        let others = others
+            .filter(|peer| leader.is_none() || **peer != known_peers.me || !group.is_leader());
         let mut replicas: Vec<_> = others
-            .map(|peer| self.describe_peer(*peer, leader.is_some(), roster, now))
+            .map(|peer| self.describe_peer(*peer, leader.is_some(), known_peers, now))
             .collect();
         replicas.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         Cluster {
-            name: roster.cluster_name.clone(),
+            name: known_peers.cluster_name.clone(),
             raft_group: name,
-            leader: leader.map(|leader| roster.name(leader)).unwrap_or_default(),
+            leader: leader
+                .map(|leader| known_peers.name(leader))
+                .unwrap_or_default(),
             leader_since: None,
             system_account: true,
-            traffic_account: roster.system_account.clone(),
+            traffic_account: known_peers.system_account.clone(),
             replicas,
             desired: None,
             alternates: Vec::new(),
         }
     }
 
-    fn describe_peer(&self, peer: Peer, has_leader: bool, roster: &Roster, now: Now) -> PeerInfo {
-        let (group, is_up) = (&self.0.group, roster.is_up(peer));
+    fn describe_peer(
+        &self,
+        peer: Peer,
+        has_leader: bool,
+        known_peers: &Peers,
+        now: Now,
+    ) -> PeerInfo {
+        let (group, is_up) = (&self.0.group, known_peers.is_up(peer));
         let member = group.members().0.iter().rfind(|member| member.peer == peer);
         let progress = member.map(|member| group.progress(member.id, now));
         // Only the leader knows how far the others are.
@@ -81,7 +89,7 @@ impl ReplicaView<'_> {
         let current =
             is_up && is_voter && !is_joining && has_answered && lag <= LAG_MAX && has_leader;
         PeerInfo {
-            name: roster.name(peer),
+            name: known_peers.name(peer),
             current,
             offline: !is_up,
             active: Nanos(i64::try_from(silence.as_nanos()).unwrap_or(i64::MAX)),
@@ -112,7 +120,7 @@ impl ReplicaView<'_> {
         name: String,
         applied: u64,
         since: Option<Time>,
-        roster: &Roster,
+        known_peers: &Peers,
         now: Now,
     ) -> GroupReport {
         let group = &self.0.group;
@@ -126,7 +134,7 @@ impl ReplicaView<'_> {
         let peers = others.map(|member| {
             let progress = group.progress(member.id, now);
             MemberReport {
-                name: roster.name(member.peer),
+                name: known_peers.name(member.peer),
                 peer: member.peer.to_string(),
                 is_voter: member.is_voter,
                 last_replicated_index: progress.matched,
@@ -135,7 +143,7 @@ impl ReplicaView<'_> {
         });
         GroupReport {
             name,
-            peer: roster.me.to_string(),
+            peer: known_peers.me.to_string(),
             state: match (group.is_leader(), group.is_candidate()) {
                 (true, _) => "LEADER",
                 (_, true) => "CANDIDATE",

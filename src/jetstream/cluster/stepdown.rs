@@ -7,7 +7,7 @@ use crate::errors::{ApiError, CLUSTER_NO_PEERS};
 use crate::json;
 use serde::Deserialize;
 use trunkline_base::clock::Now;
-use trunkline_consensus::{Group, Peer, Roster};
+use trunkline_consensus::{Group, Peer, Peers};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename = "JSApiLeaderStepdownRequest")]
@@ -23,7 +23,7 @@ struct StepdownRequest {
 pub(crate) fn successor(
     group: &Group,
     body: &[u8],
-    roster: &Roster,
+    known_peers: &Peers,
     server: &Server,
     now: Now,
 ) -> Result<Option<u64>, ApiError> {
@@ -38,7 +38,7 @@ pub(crate) fn successor(
     }) = request.placement
     else {
         return Ok(group
-            .successor(roster, now, |_| true)
+            .successor(known_peers, now, |_| true)
             .map(|member| member.id));
     };
     let refuse = |why: String| ApiError {
@@ -48,10 +48,10 @@ pub(crate) fn successor(
     let mut wanted = None;
     if !preferred.is_empty() {
         let is_member = |peer: &Peer| group.members().voters().any(|voter| voter.peer == *peer);
-        wanted = roster.find(&preferred).filter(is_member);
+        wanted = known_peers.find(&preferred).filter(is_member);
         match wanted {
             None => return Err(refuse(format!("preferred server {preferred:?} not known"))),
-            Some(peer) if peer == roster.me => {
+            Some(peer) if peer == known_peers.me => {
                 return Err(refuse(format!(
                     "preferred server {preferred:?} is already leader"
                 )));
@@ -61,12 +61,12 @@ pub(crate) fn successor(
     }
     let suits = |peer: Peer| match wanted {
         Some(wanted) => peer == wanted,
-        None => roster.servers.get(&peer).is_some_and(|it| {
+        None => known_peers.servers.get(&peer).is_some_and(|it| {
             tags.iter().all(|tag| it.has_tag(tag))
                 && (cluster.is_empty() || cluster == it.cluster_name)
         }),
     };
-    let member = group.successor(roster, now, suits);
+    let member = group.successor(known_peers, now, suits);
     member
         .map(|member| Some(member.id))
         .ok_or_else(|| refuse("no replacement peer connected".to_owned()))

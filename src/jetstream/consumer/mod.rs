@@ -460,7 +460,7 @@ fn filter_of(config: &ConsumerConfig) -> Filter {
 /// Adds an output that rests on nothing that could be lost.
 fn say(outputs: &mut Vec<Output>, action: Action) {
     outputs.push(Output {
-        rests_on: Position::default(),
+        waits_for: Position::default(),
         action,
     });
 }

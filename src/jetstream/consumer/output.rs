@@ -10,10 +10,10 @@ use trunkline_log::{Position, Sequence};
 pub type ReplySubject = Arc<[u8]>;
 
 /// One thing that a consumer wants to have done. It may leave when the log is durable up to
-/// `rests_on`.
+/// `waits_for`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Output {
-    pub rests_on: Position,
+    pub waits_for: Position,
     pub action: Action,
 }
 

@@ -160,11 +160,11 @@ impl Consumer {
         self.config.num_replicas != 1 && (self.awaits_acks() || !self.config.direct)
     }
 
-    /// Answers all acks so far, as soon as the log is durable up to `rests_on`.
-    pub fn answer_acks(&mut self, rests_on: Position, outputs: &mut Vec<Output>) {
+    /// Answers all acks so far, as soon as the log is durable up to `waits_for`.
+    pub fn answer_acks(&mut self, waits_for: Position, outputs: &mut Vec<Output>) {
         let answers = self.progress_log.take_answers();
         outputs.extend(answers.into_iter().map(|to| Output {
-            rests_on,
+            waits_for,
             action: Action::AnswerAck { to },
         }));
     }

@@ -136,7 +136,7 @@ impl LocalAssignments {
 impl Reconciler<'_> {
     /// Does one slice of the work.
     pub(super) fn run(&mut self, network: &mut dyn Network) {
-        let (now, me) = (self.context.time.now, self.context.roster.me);
+        let (now, me) = (self.context.time.now, self.context.known_peers.me);
         let changed = std::mem::take(&mut self.catalog.changed);
         self.usage.handle_catalog_changes(&changed, self.catalog);
         if self.local.pending_at.take_if(|at| *at <= now).is_some() {
@@ -168,7 +168,7 @@ impl Reconciler<'_> {
     /// Does what the catalog says about one stream.
     fn reconcile(&mut self, number: u64, network: &mut dyn Network) {
         let (local, context) = (&mut *self.local, &mut *self.context);
-        let (me, now) = (context.roster.me, context.time.now);
+        let (me, now) = (context.known_peers.me, context.time.now);
         let (stream, hosted) = (
             self.catalog.streams.get(&number).cloned(),
             local.hosted.get_mut(&number),

@@ -18,7 +18,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_configuration::config::RAFT_ACCOUNT;
 use trunkline_consensus::replica::Replica;
-use trunkline_consensus::{Group, Identity, Members, Peer, RaftLog, Reshaped, Roster};
+use trunkline_consensus::{Group, Identity, Members, Peer, Peers, RaftLog, Reshaped};
 use trunkline_log::{Applied, FileResult, Log, StreamDirectory, Ticket};
 
 #[derive(Debug)]
@@ -75,7 +75,7 @@ impl CatalogReplica {
         );
         let group = Group::new(
             identity,
-            context.roster.me,
+            context.known_peers.me,
             founders,
             Some(raft_log),
             rng.next_u64(),
@@ -111,7 +111,7 @@ impl CatalogReplica {
 
     /// The servers that belong into the catalog's group. One that is removed stays while it is up
     /// and has streams, so that it hears where they go.
-    fn wanted_servers(&self, roster: &Roster) -> Vec<Peer> {
+    fn wanted_servers(&self, known_peers: &Peers) -> Vec<Peer> {
         let catalog = &self.catalog;
         let holds = |peer: Peer| {
             catalog
@@ -120,8 +120,8 @@ impl CatalogReplica {
                 .any(|it| it.holders.contains(&peer))
         };
         let records = catalog.servers.iter();
-        let wanted =
-            records.filter(|(peer, it)| !it.is_removed || roster.is_up(**peer) && holds(**peer));
+        let wanted = records
+            .filter(|(peer, it)| !it.is_removed || known_peers.is_up(**peer) && holds(**peer));
         wanted.map(|(peer, _)| *peer).collect()
     }
 
@@ -130,7 +130,7 @@ impl CatalogReplica {
         let (CatalogReplica { catalog, replica }, now) = (self, context.time.now);
         replica.group.advance(now);
         let mut rest = replica.follow(catalog, now);
-        rest = rest.or(replica.send_copies(catalog, &context.roster, now));
+        rest = rest.or(replica.send_copies(catalog, &context.known_peers, now));
         if let Some(name) = catalog.log.upkeep().outdated_state() {
             catalog.log.rewrite_state(&name);
             rest = Rest::More;
@@ -141,24 +141,25 @@ impl CatalogReplica {
     }
 
     /// Keeps the group's members in step with the servers. A leader that is unfit hands over.
-    pub(super) fn reshape(&mut self, roster: &Roster, now: Now) {
-        let wanted = self.wanted_servers(roster);
+    pub(super) fn reshape(&mut self, known_peers: &Peers, now: Now) {
+        let wanted = self.wanted_servers(known_peers);
         let CatalogReplica { catalog, replica } = self;
         // A catalog that lacks entries may lack servers.
         let must_go = !catalog.servers.is_empty()
             && catalog.log.applied().index >= replica.group.committed()
-            && replica.group.reshape(&wanted, roster, now) == Reshaped::MustHandOver;
+            && replica.group.reshape(&wanted, known_peers, now) == Reshaped::MustHandOver;
         let is_stalled = replica
             .group
             .unwritten_since()
             .is_some_and(|since| now.since(since) > STALL_MAX);
-        let is_unfit =
-            !roster.can_lead(roster.me) || is_stalled || replica.has_fault(Some(&catalog.log));
+        let is_unfit = !known_peers.can_lead(known_peers.me)
+            || is_stalled
+            || replica.has_fault(Some(&catalog.log));
         if replica.group.can_propose()
             && (must_go || is_unfit)
             && let Some(next) = replica
                 .group
-                .successor(roster, now, |peer| wanted.contains(&peer))
+                .successor(known_peers, now, |peer| wanted.contains(&peer))
         {
             replica.group.transfer(next.id, now);
         }
@@ -167,10 +168,10 @@ impl CatalogReplica {
     /// Ends a run, and sends the frames of the group.
     pub(super) fn send_frames(&mut self, context: &mut Context) {
         let CatalogReplica { catalog, replica } = self;
-        let others: Vec<Peer> = context.roster.servers.keys().copied().collect();
+        let others: Vec<Peer> = context.known_peers.servers.keys().copied().collect();
         replica.finish(
             Some(&catalog.log),
-            &context.roster,
+            &context.known_peers,
             &others,
             context.time.now,
         );
@@ -178,9 +179,10 @@ impl CatalogReplica {
             && !replica.is_receiving()
             && !replica.has_fault(Some(&catalog.log));
         for (peer, frame) in replica.group.outbox.drain(..) {
-            context
-                .outbox
-                .publish(subjects::coordinator(context.roster.cluster, peer), frame);
+            context.outbox.publish(
+                subjects::coordinator(context.known_peers.cluster, peer),
+                frame,
+            );
         }
     }
 
@@ -201,9 +203,9 @@ impl CatalogReplica {
     }
 
     /// The catalog's group as the API shows it.
-    pub(super) fn describe(&self, roster: &Roster, now: Now) -> api::Cluster {
-        let servers = self.wanted_servers(roster);
-        ReplicaView(&self.replica).describe(GROUP_NAME.to_owned(), &servers, roster, now)
+    pub(super) fn describe(&self, known_peers: &Peers, now: Now) -> api::Cluster {
+        let servers = self.wanted_servers(known_peers);
+        ReplicaView(&self.replica).describe(GROUP_NAME.to_owned(), &servers, known_peers, now)
     }
 
     /// Adds the group, its servers and the streams without a running server to a report.
@@ -211,27 +213,28 @@ impl CatalogReplica {
         &self,
         report: &mut CatalogReport,
         leader_since: Option<Time>,
-        roster: &Roster,
+        known_peers: &Peers,
         now: Now,
     ) {
         let CatalogReplica { catalog, replica } = self;
         let (name, applied) = (GROUP_NAME.to_owned(), catalog.log.applied().index);
-        report.cluster = self.describe(roster, now);
+        report.cluster = self.describe(known_peers, now);
         report.leader_peer = replica
             .group
             .leader()
             .map(|it| it.to_string())
             .unwrap_or_default();
-        report.group = Some(ReplicaView(replica).report(name, applied, leader_since, roster, now));
+        report.group =
+            Some(ReplicaView(replica).report(name, applied, leader_since, known_peers, now));
         let shown = |peer: &Peer| ServerReport {
-            name: roster.name(*peer),
+            name: known_peers.name(*peer),
             peer: peer.to_string(),
-            is_up: roster.is_up(*peer),
+            is_up: known_peers.is_up(*peer),
         };
-        report.servers = self.wanted_servers(roster).iter().map(shown).collect();
+        report.servers = self.wanted_servers(known_peers).iter().map(shown).collect();
         if report.servers.iter().any(|server| !server.is_up) {
             let all = catalog.streams.values().filter(|it| !it.active.is_empty());
-            let stranded = all.filter(|it| !it.active.iter().any(|peer| roster.is_up(*peer)));
+            let stranded = all.filter(|it| !it.active.iter().any(|peer| known_peers.is_up(*peer)));
             report.stranded = stranded
                 .map(|it| (it.account.clone(), it.config.name.clone()))
                 .collect();

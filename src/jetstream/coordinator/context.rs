@@ -20,7 +20,7 @@ use std::sync::Arc;
 use trunkline_base::ids::AccountId;
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
-use trunkline_consensus::{Peer, Roster};
+use trunkline_consensus::{Peer, Peers};
 
 #[derive(Debug)]
 pub(super) struct Context {
@@ -30,7 +30,7 @@ pub(super) struct Context {
     pub(super) rng: Rng,
     /// Of the present call.
     pub(super) time: Moment,
-    pub(super) roster: Arc<Roster>,
+    pub(super) known_peers: Arc<Peers>,
     pub(super) beat_timer: BeatTimer,
     pub(super) disk: DiskWatch,
     pub(super) outbox: Outbox,
@@ -52,9 +52,9 @@ impl Context {
             names: Secrets::from_seed(rng.next_u64()),
             rng,
             time,
-            roster: Arc::new(Roster {
+            known_peers: Arc::new(Peers {
                 me: Peer::named(&setup.server.name),
-                ..Roster::default()
+                ..Peers::default()
             }),
             setup,
             beat_timer: BeatTimer::default(),
@@ -86,7 +86,7 @@ impl Context {
 
     /// The start of a server, as far as it is known.
     pub(super) fn boot_of(&self, server: Peer) -> u64 {
-        self.roster
+        self.known_peers
             .servers
             .get(&server)
             .map_or(0, |server| server.boot)
@@ -94,7 +94,7 @@ impl Context {
 
     /// Sends a message to the coordinator of another server.
     pub(super) fn send(&mut self, to: Peer, control: &ControlMessage) {
-        let subject = subjects::coordinator(self.roster.cluster, to);
+        let subject = subjects::coordinator(self.known_peers.cluster, to);
         self.outbox.publish(subject, messages::write(control));
     }
 
@@ -123,7 +123,7 @@ impl Context {
         if asked.audited.is_none() {
             asked.body = Base64Bytes::default();
         }
-        match asked.origin == self.roster.me {
+        match asked.origin == self.known_peers.me {
             true => self.answer_here(Box::new(asked), payload, is_refusal),
             false => self.send(
                 asked.origin,

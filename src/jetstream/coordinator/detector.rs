@@ -60,7 +60,7 @@ impl FailureDetector {
         let (peer, now) = (Peer::named(&beat.name), context.time.now);
         let known = self.heard.get(&peer);
         let is_twin = known.is_some_and(|known| known.is_heard && known.beat.boot != beat.boot);
-        if peer == context.roster.me || is_twin {
+        if peer == context.known_peers.me || is_twin {
             // After a power cut, the beats of a server may overtake the end of its old links.
             if known.is_none_or(|known| now.since(known.at) < 2 * BEAT_EVERY) {
                 let name = &beat.name;
@@ -110,7 +110,7 @@ impl FailureDetector {
                 .values()
                 .all(|one| one.is_heard || one.up_since.is_none())
         );
-        debug_assert!(!self.heard.contains_key(&context.roster.me));
+        debug_assert!(!self.heard.contains_key(&context.known_peers.me));
     }
 
     /// The other servers that are up, of any cluster.

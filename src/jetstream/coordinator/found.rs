@@ -179,7 +179,10 @@ impl FoundStreams {
         context: &mut Context,
     ) -> Option<StatusUpdate> {
         let unclaimed = self.unclaimed.get(&number)?;
-        let (directory, me) = (Arc::clone(&unclaimed.found.directory), context.roster.me);
+        let (directory, me) = (
+            Arc::clone(&unclaimed.found.directory),
+            context.known_peers.me,
+        );
         let meter = Meter::default();
         let is_declined = catalog
             .servers

@@ -29,15 +29,15 @@ impl Homes {
         if self.known.insert(home) {
             context
                 .outbox
-                .send_to_host(home, HostCommand::Roster(Arc::clone(&context.roster)));
+                .send_to_host(home, HostCommand::Peers(Arc::clone(&context.known_peers)));
         }
     }
 
-    pub(super) fn send_roster(&self, context: &mut Context) {
+    pub(super) fn send_known_peers(&self, context: &mut Context) {
         for home in &self.known {
             context
                 .outbox
-                .send_to_host(*home, HostCommand::Roster(Arc::clone(&context.roster)));
+                .send_to_host(*home, HostCommand::Peers(Arc::clone(&context.known_peers)));
         }
     }
 
@@ -45,7 +45,11 @@ impl Homes {
     pub(super) fn add_stream(&mut self, account: AccountId, context: &Context) -> HomeId {
         // Servers that share a machine begin with different shards.
         let count = context.setup.shards;
-        let place = context.roster.servers.range(..context.roster.me).count();
+        let place = context
+            .known_peers
+            .servers
+            .range(..context.known_peers.me)
+            .count();
         let all = (0..=u8::MAX).take(count).map(ShardId);
         let shards = all.cycle().skip((place + 1) % count.max(1)).take(count);
         let load = |shard: &ShardId| {

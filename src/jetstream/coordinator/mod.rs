@@ -13,7 +13,7 @@
 //! | `detector` | the beats of the other servers, and which of these are up |
 //! | `definitions` | what the catalog keeps of consumers |
 //! | `catalog` | the committed states of the catalog |
-//! | `roster` | derives the roster from the beats and the catalog |
+//! | `known_peers` | derives the roster from the beats and the catalog |
 //! | `removals` | removes directories that no host has |
 //! | `catalog_replica` | the catalog with this server's member of its Raft group |
 //! | `left_out` | why the cluster does not run a stream whose files are here |
@@ -47,6 +47,7 @@ mod definitions;
 mod detector;
 mod found;
 mod homes;
+mod known_peers;
 mod leader;
 mod left_out;
 mod membership;
@@ -55,7 +56,6 @@ mod operator_request;
 mod outbox;
 mod removals;
 mod requests;
-mod roster;
 mod setup;
 mod status;
 mod usage;
@@ -219,7 +219,7 @@ impl Coordinator {
     /// Takes a message to the API in the system account. Each server gets one about a rescue.
     fn handle_operator_message(&mut self, message: &Publication<'_>, is_rescue: bool) {
         let context = &mut self.context;
-        let Some(asked) = operator_request::accept(message, &context.setup, context.roster.me)
+        let Some(asked) = operator_request::accept(message, &context.setup, context.known_peers.me)
         else {
             return;
         };
@@ -253,7 +253,7 @@ impl Coordinator {
         let Some((peer, beat)) = self.detector.handle_beat(bytes, &mut self.context) else {
             return;
         };
-        if beat.cluster == self.context.roster.cluster {
+        if beat.cluster == self.context.known_peers.cluster {
             let (catalog, figures) = (self.membership.catalog(), std::mem::take(&mut beat.figures));
             self.usage
                 .handle_figures(peer, figures, catalog, self.membership.has_been_current());
@@ -299,7 +299,7 @@ impl Coordinator {
                 // Its answer goes to this home's account.
                 context.learn_account(&asked.account, letter.account);
                 if asked.hops == 0 {
-                    asked.origin = context.roster.me;
+                    asked.origin = context.known_peers.me;
                 }
                 self.requests.hold(*asked, context);
             }
@@ -343,7 +343,7 @@ impl Coordinator {
         if self.context.beat_timer.is_overdue(time.now) {
             self.detector.handle_pause(time.now);
         }
-        self.update_roster(network);
+        self.update_known_peers(network);
         self.run_membership(network);
         self.run_assignments(network);
         self.send_updates();
@@ -384,23 +384,23 @@ impl Coordinator {
     }
 
     /// Finds out which servers are up, and tells the other parts if that has changed.
-    fn update_roster(&mut self, network: &mut dyn Network) {
+    fn update_known_peers(&mut self, network: &mut dyn Network) {
         let (context, membership) = (&mut self.context, &mut self.membership);
         self.detector.review(context, network);
-        let new = roster::derive(
+        let new = known_peers::derive(
             membership.cluster(),
             membership.catalog(),
             &self.detector,
             context,
         );
-        if new == *context.roster {
+        if new == *context.known_peers {
             return;
         }
-        if roster::log_changes(&context.roster, &new, &mut context.outbox) {
+        if known_peers::log_changes(&context.known_peers, &new, &mut context.outbox) {
             self.usage.report_all_again();
         }
-        context.roster = Arc::new(new);
-        self.homes.send_roster(context);
+        context.known_peers = Arc::new(new);
+        self.homes.send_known_peers(context);
         self.requests.retry_soon();
         if let Some(own) = membership.replica_mut() {
             own.replica.group.look_around(context.time.now);
@@ -423,7 +423,7 @@ impl Coordinator {
             self.end_leader();
         }
         if self.membership.update_inbox(&mut self.context) {
-            self.update_roster(network);
+            self.update_known_peers(network);
         }
         let changes = self.membership.run_replica(&mut self.context);
         if changes.have_servers_changed {
@@ -468,14 +468,14 @@ impl Coordinator {
         if let Some(leader) = self.catalog_leader().filter(|_| !updates.is_empty()) {
             self.deliver(
                 leader,
-                ControlMessage::Updates(self.context.roster.me, updates),
+                ControlMessage::Updates(self.context.known_peers.me, updates),
             );
         }
     }
 
     /// Passes on the definitions that a host here has sent. An earlier version could not read them.
     fn send_definitions(&mut self, changes: DefinitionChanges) {
-        let me = self.context.roster.me;
+        let me = self.context.known_peers.me;
         let can_read = |peer: &Peer| {
             *peer == me
                 || self
@@ -490,7 +490,7 @@ impl Coordinator {
 
     /// Gives a message to the coordinator of a server, which may be this one.
     fn deliver(&mut self, to: Peer, control: ControlMessage) {
-        match to == self.context.roster.me {
+        match to == self.context.known_peers.me {
             true => self.handle_control(control),
             false => self.context.send(to, &control),
         }
@@ -549,14 +549,14 @@ impl Coordinator {
 
     fn catalog_leader(&self) -> Option<Peer> {
         self.membership
-            .catalog_leader(&self.detector, &self.context.roster)
+            .catalog_leader(&self.detector, &self.context.known_peers)
     }
 
     fn is_catalog_current(&self) -> bool {
         self.membership.is_current(
             self.leader.is_some(),
             &self.detector,
-            self.context.roster.me,
+            self.context.known_peers.me,
         )
     }
 }

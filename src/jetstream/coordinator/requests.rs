@@ -129,7 +129,7 @@ impl WaitingRequests {
 impl Forwarder<'_> {
     /// Returns the request if it must wait on.
     fn forward(&mut self, mut waiting: Waiting, network: &mut dyn Network) -> Option<Waiting> {
-        let (asked, cluster) = (&waiting.asked, self.context.roster.cluster);
+        let (asked, cluster) = (&waiting.asked, self.context.known_peers.cluster);
         let call = Call::of(asked.subject.as_bytes());
         let stream = call.filter(|call| is_for_stream(call) || asked.revision > 0);
         let subject = stream.map(|call| subjects::leader(cluster, &asked.account, call.stream));
@@ -140,7 +140,8 @@ impl Forwarder<'_> {
             waiting.asked.hops += 1;
             let message = messages::write(&ToReplica::Request(Box::new(waiting.asked)));
             self.context.outbox.publish(subject, message);
-        } else if let Some(leader) = leader.filter(|leader| *leader != self.context.roster.me) {
+        } else if let Some(leader) = leader.filter(|leader| *leader != self.context.known_peers.me)
+        {
             waiting.asked.hops += 1;
             self.context
                 .send(leader, &ControlMessage::Request(Box::new(waiting.asked)));
@@ -167,7 +168,7 @@ impl Forwarder<'_> {
             !stream
                 .active
                 .iter()
-                .any(|peer| self.context.roster.is_up(*peer))
+                .any(|peer| self.context.known_peers.is_up(*peer))
         })
     }
 
@@ -185,12 +186,12 @@ impl Forwarder<'_> {
         let up = stream
             .active
             .iter()
-            .find(|peer| self.context.roster.is_up(**peer));
+            .find(|peer| self.context.known_peers.is_up(**peer));
         let is_offline = up.is_none() || stream.group == 0;
         let running = stream
             .active
             .iter()
-            .filter(|it| self.context.roster.is_up(**it));
+            .filter(|it| self.context.known_peers.is_up(**it));
         let has_majority = running.count() >= majority(stream.active.len());
         let call = call.filter(|_| (is_offline || !has_majority) && self.is_catalog_current);
         let listed = self.catalog.zip(call).and_then(|(catalog, call)| {
@@ -211,9 +212,10 @@ impl Forwarder<'_> {
                 let up = stream
                     .active
                     .iter()
-                    .filter(|peer| self.context.roster.is_up(**peer));
-                let mut all =
-                    up.map(|it| subjects::replica(self.context.roster.cluster, *it, stream.number));
+                    .filter(|peer| self.context.known_peers.is_up(**peer));
+                let mut all = up.map(|it| {
+                    subjects::replica(self.context.known_peers.cluster, *it, stream.number)
+                });
                 let Some(subject) = all.find(|subject| network.has_receiver(subject)) else {
                     return self.context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE);
                 };

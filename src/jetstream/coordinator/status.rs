@@ -28,7 +28,7 @@ impl Coordinator {
             capacity: context.free_capacity(),
             is_stalled: context.disk.is_stalled(now),
             hears: self.detector.heard_boots(),
-            cluster: context.roster.cluster,
+            cluster: context.known_peers.cluster,
             offer: self.founding.offer(),
             is_rescuing: self.membership.is_rescuing(now),
             leads: self.usage.replicated_leads(),
@@ -55,12 +55,12 @@ impl Coordinator {
     }
 
     pub fn report(&self, now: Now) -> CatalogReport {
-        let (roster, leader) = (&*self.context.roster, self.leader.as_deref());
+        let (known_peers, leader) = (&*self.context.known_peers, self.leader.as_deref());
         let (catalog, found) = (self.membership.catalog(), &self.assignments.found);
         let mut report = CatalogReport {
             is_rescuing: self.membership.is_rescuing(now),
             pending_requests: self.requests.len() + leader.map_or(0, |leader| leader.queue.len()),
-            unplaced: self.assignments.unplaced(catalog, roster.me),
+            unplaced: self.assignments.unplaced(catalog, known_peers.me),
             trouble: self.membership.trouble().map(str::to_owned),
             awaited: self.founding.awaited().map(str::to_owned),
             is_standing_by: self.founding.awaited().is_some() && found.is_empty(),
@@ -72,7 +72,7 @@ impl Coordinator {
             .name
             .clone_from(&self.context.setup.cluster_name);
         if let Some(own) = self.membership.replica() {
-            own.report(&mut report, leader.map(Leader::since), roster, now);
+            own.report(&mut report, leader.map(Leader::since), known_peers, now);
             report.is_current = self.is_catalog_current()
                 && own.group().is_voter()
                 && self.membership.has_been_current()

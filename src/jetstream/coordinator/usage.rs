@@ -127,7 +127,12 @@ impl Usage {
                 .send_within(context.time.now, NEW_LEAD_TOLD_WITHIN);
         }
         self.unreported.insert(figures.number);
-        self.handle_figures(context.roster.me, vec![figures], catalog, has_been_current);
+        self.handle_figures(
+            context.known_peers.me,
+            vec![figures],
+            catalog,
+            has_been_current,
+        );
         is_new
     }
 

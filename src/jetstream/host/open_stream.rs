@@ -131,13 +131,13 @@ impl OpenStream {
         let frees_full_disk = stream.is_disk_full() && stream.log().files().has_empty_files();
         // What a replica says waits for its Raft log, not for these files.
         let (is_awaited, flush_after) = match stream.log().is_replicated() {
-            true => (stream.has_full_wave(), REPLICA_FLUSH_AFTER),
+            true => (stream.has_full_commit_batch(), REPLICA_FLUSH_AFTER),
             false => (stream.awaits_log(), FLUSH_AFTER),
         };
         let is_due = is_awaited || self.flush_at <= now || frees_full_disk;
         let is_amid_change = stream.is_amid_change();
         let log = self.stream.log_mut();
-        log.hold_back_waves(is_amid_change);
+        log.hold_back_commit_batches(is_amid_change);
         let end = log.changed();
         if is_due && log.written() < end {
             log.flush();

@@ -154,7 +154,7 @@ impl StreamHost {
 
     /// The group of a stream, in a cluster.
     fn describe_group(&self, key: u32, time: Moment) -> Option<Cluster> {
-        Some(self.replicas.as_ref()?[key].describe(self.context.roster(), true, time.now))
+        Some(self.replicas.as_ref()?[key].describe(self.context.known_peers(), true, time.now))
     }
 
     pub(super) fn info(&self, key: u32, time: Moment) -> Option<StreamInfo> {
@@ -252,7 +252,7 @@ impl JetStreamAccount {
         let host = &self.host;
         let offline = self.front.iter().flat_map(|front| front.offline_streams());
         let uncurrent = (host.replicas.iter())
-            .flat_map(|all| all.uncurrent_streams(&host.streams, host.context.roster()));
+            .flat_map(|all| all.uncurrent_streams(&host.streams, host.context.known_peers()));
         offline
             .chain(uncurrent)
             .chain(host.context.damaged.iter().filter_map(|name| {

@@ -9,7 +9,7 @@ use crate::capacity::Capacity;
 use crate::config::ServerLimits;
 use crate::interest::InterestChange;
 use crate::json::UnknownFields;
-use crate::stream::Resting;
+use crate::stream::UnloadedStream;
 use crate::stream::service::Services;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -212,7 +212,7 @@ impl World {
         let files = self.disk.files.iter();
         let files = files.map(|(number, file)| (*number, file.len() as u64));
         let checkpoint = Checkpoint::new(files.collect(), opened.log.state(), &opened.states);
-        let resting = Resting::read(&checkpoint.state, &opened.states, Services::NONE)
+        let resting = UnloadedStream::read(&checkpoint.state, &opened.states, Services::NONE)
             .expect("nothing to do");
         self.account = new_account(AccountLimits::default(), 3);
         self.subscriptions.clear();
@@ -578,7 +578,9 @@ fn a_stream_rests_if_its_state_says_how_far_consumers_are_behind() {
     world.wait(1000);
     for mut world in [world, with_hole, with_filter] {
         let (_, opened) = world.disk.open().expect("a stream");
-        assert!(Resting::read(&opened.log.state(), &opened.states, Services::NONE).is_none());
+        assert!(
+            UnloadedStream::read(&opened.log.state(), &opened.states, Services::NONE).is_none()
+        );
     }
 }
 

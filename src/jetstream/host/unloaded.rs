@@ -4,7 +4,7 @@
 use crate::api::{ConsumerInfo, Server, StreamState};
 use crate::catalog::Entry;
 use crate::consumer::{Moment, Stall};
-use crate::stream::{Resting, Stream};
+use crate::stream::{Stream, UnloadedStream};
 use std::sync::Arc;
 use trunkline_log::{Checkpoint, Fit, Log, Opening, StreamDirectory};
 
@@ -16,7 +16,7 @@ pub(super) struct Unloaded {
 }
 
 impl Unloaded {
-    pub(super) fn new(checkpoint: Checkpoint, resting: Resting) -> (Unloaded, Entry) {
+    pub(super) fn new(checkpoint: Checkpoint, resting: UnloadedStream) -> (Unloaded, Entry) {
         let unloaded = Unloaded {
             checkpoint,
             consumers: resting.consumers,
@@ -70,7 +70,7 @@ impl Unloaded {
         let names = stream.consumers().names_after(after).take(max);
         let infos = names.filter_map(|name| {
             let mut info = stream.consumer_info_at(name, time)?;
-            info.num_pending = Resting::left_for(name, state, &states)?;
+            info.num_pending = UnloadedStream::left_for(name, state, &states)?;
             // A pull would have loaded the stream.
             info.stall = (info.num_pending > 0).then_some(Stall::NoClient);
             Some(info)

@@ -9,7 +9,7 @@ use crate::errors::{ApiError, INSUFFICIENT_RESOURCES, STREAM_STORE_FAILED};
 use trunkline_log::{FileError, Storage};
 
 /// So many are written even if no client waits for them.
-const WAVE_DUE_BYTES: u64 = 1 << 20;
+const COMMIT_BATCH_DUE_BYTES: u64 = 1 << 20;
 
 const UNWRITTEN: &str =
     "insufficient resources: the disk is full, and the request may still take effect";
@@ -31,7 +31,7 @@ impl Stream {
     pub fn awaits_log(&self) -> bool {
         self.core.replies.bytes() > 0
             || self.core.consumers.await_log(&self.core.log)
-            || self.has_full_wave()
+            || self.has_full_commit_batch()
             || self.sourcing.as_ref().is_some_and(|own| own.awaits_log())
             || self.service().is_some_and(|own| own.awaits_log())
     }
@@ -66,8 +66,8 @@ impl Stream {
     }
 
     /// Whether so much waits that it is written even if no client waits for it.
-    pub fn has_full_wave(&self) -> bool {
-        self.core.log.waiting_bytes() > WAVE_DUE_BYTES
+    pub fn has_full_commit_batch(&self) -> bool {
+        self.core.log.waiting_bytes() > COMMIT_BATCH_DUE_BYTES
     }
 
     /// Tells the log how large it can become.

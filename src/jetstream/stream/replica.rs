@@ -24,7 +24,7 @@ use trunkline_log::{Applied, Change, Forgotten, Log, Sequence};
 /// A deposed leader with uncommitted changes is built anew from its log. That log lacks the ids of
 /// messages that are gone, and the times at which consumers were last active.
 #[derive(Debug)]
-pub struct Recollection {
+pub struct UnloggedState {
     ids: MessageIds,
     activity: Activity,
 }
@@ -224,8 +224,8 @@ impl Stream {
     }
 
     /// Takes out what its log does not have. The stream is of no further use.
-    pub fn take_recollection(&mut self) -> Recollection {
-        Recollection {
+    pub fn take_unlogged_state(&mut self) -> UnloggedState {
+        UnloggedState {
             ids: std::mem::replace(&mut self.admission.ids, MessageIds::new(0)),
             activity: std::mem::take(&mut self.activity),
         }
@@ -233,8 +233,8 @@ impl Stream {
 
     /// Takes that in again. The stream is ready, and has applied nothing since it was opened: the
     /// committed ones of the later messages will bring their ids again.
-    pub fn recollect(&mut self, recollection: Recollection) {
-        let Recollection { mut ids, activity } = recollection;
+    pub fn restore_unlogged_state(&mut self, unlogged_state: UnloggedState) {
+        let UnloggedState { mut ids, activity } = unlogged_state;
         let next = self.core.log.next_sequence();
         ids.forget_from(next);
         (self.admission.ids, self.activity) = (ids, activity);

@@ -19,7 +19,7 @@ pub(super) struct Replies {
     /// Bytes of the copies that gets have made of messages before these were durable.
     copied_bytes: usize,
     /// What the first of these copies waits for.
-    copies_rest_on: Position,
+    copies_wait_for: Position,
     /// How many requests were refused.
     pub(super) refusals: u64,
 }
@@ -135,9 +135,9 @@ impl Replies {
     /// write there is room again.
     pub(super) fn has_no_room_for(&mut self, log: &Log, sequence: Sequence) -> bool {
         let durable = log.durable();
-        if self.copies_rest_on <= durable {
+        if self.copies_wait_for <= durable {
             self.copied_bytes = 0;
-            self.copies_rest_on = log.end();
+            self.copies_wait_for = log.end();
         }
         self.copied_bytes > COPIED_BYTES_MAX && log.position_of(sequence) > durable
     }

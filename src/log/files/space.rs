@@ -52,11 +52,11 @@ impl DiskSpace {
         self.free.load(Relaxed).saturating_sub(waiting)
     }
 
-    pub fn begin_wave(&self) {
+    pub fn begin_commit_batch(&self) {
         self.batches_begun.fetch_add(1, Relaxed);
     }
 
-    pub fn end_wave(&self) {
+    pub fn end_commit_batch(&self) {
         self.batches_ended.fetch_add(1, Relaxed);
     }
 

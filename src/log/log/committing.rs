@@ -83,7 +83,7 @@ impl Log {
 
     /// While batches are held back, none begins. So all changes meanwhile are durable together, or
     /// not at all.
-    pub fn hold_back_waves(&mut self, is_held_back: bool) {
+    pub fn hold_back_commit_batches(&mut self, is_held_back: bool) {
         if let Some(files) = &mut self.files {
             files.writer.hold_back(is_held_back);
         }

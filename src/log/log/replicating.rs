@@ -27,7 +27,7 @@ impl Log {
         let (durable, files) = (self.written(), self.files.as_ref());
         let (next, _) = files.map_or((self.messages.next, 0), |files| files.writer.durable_end());
         self.replicator().lead_with_first_entry(durable, next);
-        self.hold_back_waves(false);
+        self.hold_back_commit_batches(false);
         self.widen_first_entry();
     }
 

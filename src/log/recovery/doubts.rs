@@ -8,24 +8,24 @@
 use crate::format::checkpoint::SavedState;
 use crate::format::file_op::FileNumber;
 use crate::format::record::{self, Record, Salt, length};
-use crate::report::{Doubt, Place};
+use crate::report::{Doubt, FileOffset};
 use std::collections::BTreeMap;
 
 /// Follows the records of states, and the damage between them.
 #[derive(Debug, Default)]
 pub(crate) struct Doubts {
     /// Of the value of each state, and of its changes.
-    places: BTreeMap<Box<[u8]>, Vec<Place>>,
+    places: BTreeMap<Box<[u8]>, Vec<FileOffset>>,
     /// The states with a damaged record, and its file.
     hit: BTreeMap<Box<[u8]>, FileNumber>,
     /// The last change of each state that has no value.
-    orphans: BTreeMap<Box<[u8]>, Place>,
-    pub(crate) gaps: Vec<Place>,
+    orphans: BTreeMap<Box<[u8]>, FileOffset>,
+    pub(crate) gaps: Vec<FileOffset>,
 }
 
 impl Doubts {
     /// Notes a good record.
-    pub(crate) fn note(&mut self, record: &Record<'_>, place: Place) {
+    pub(crate) fn note(&mut self, record: &Record<'_>, place: FileOffset) {
         match *record {
             Record::PutState { name, .. } => {
                 self.forget(name);
@@ -49,12 +49,12 @@ impl Doubts {
     }
 
     /// Whether a record of this state may be lost after `place`.
-    pub(super) fn has_loss_after(&self, name: &[u8], place: Place) -> bool {
+    pub(super) fn has_loss_after(&self, name: &[u8], place: FileOffset) -> bool {
         self.hit.contains_key(name) || self.gaps.iter().any(|gap| *gap > place)
     }
 
     /// Notes damaged bytes that begin where a record should.
-    pub(crate) fn note_damage(&mut self, mut bytes: &[u8], salt: Salt, place: Place) {
+    pub(crate) fn note_damage(&mut self, mut bytes: &[u8], salt: Salt, place: FileOffset) {
         let (file, mut offset) = place;
         while !bytes.is_empty() {
             let mended = record::mended(bytes, salt, offset);
@@ -101,7 +101,7 @@ impl Doubts {
             };
             let later = &self.gaps[self.gaps.partition_point(|gap| gap < value)..];
             if let Some((first, last)) = later.first().zip(later.last()) {
-                let before = |gap: &Place| changes.partition_point(|change| change < gap);
+                let before = |gap: &FileOffset| changes.partition_point(|change| change < gap);
                 let (first, last) = (before(first), before(last));
                 doubts.insert(name.clone(), Doubt::Gaps { first, last });
             }

@@ -37,7 +37,7 @@ use crate::format::manifest::Manifest;
 use crate::format::record::{COMMIT_BYTES, Commit, Salt, length};
 use crate::log::Log;
 use crate::messages::segment::{Segment, SegmentFile};
-use crate::report::{Place, Report};
+use crate::report::{FileOffset, Report};
 use bytes::Bytes;
 use indexing::IndexProgress;
 use replaying::Records;
@@ -87,7 +87,7 @@ pub struct Opening {
     damage: Option<Sequence>,
     doubts: Doubts,
     /// The last manifest, and where it stands.
-    manifest: Option<(Manifest, Place)>,
+    manifest: Option<(Manifest, FileOffset)>,
     /// The last file with a valid batch.
     last_written: FileNumber,
     /// For each segment, the sequence after those of the segments before it.

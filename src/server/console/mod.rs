@@ -7,7 +7,7 @@
 //! | file | what |
 //! |---|---|
 //! | `web/` | the JavaScript, HTML and CSS; `page.js` begins |
-//! | `web/vendor/` | their libraries, from `scripts/vendor-console` |
+//! | `web/vendor/` | their libraries, from `scripts/packaging/vendor-console` |
 //! | `page` | serves these files |
 //! | `feed` | an event each second: the server and its shards |
 //! | `lists` | lists of the whole cluster, which are searched, sorted and paged here |

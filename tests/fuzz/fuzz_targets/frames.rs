@@ -11,7 +11,7 @@ use replica::Machine;
 use std::time::Duration;
 use trio::{Owner, Trio};
 use trunkline::consensus::{
-    Frame, Group, Identity, Member, Members, Peer, Presence, Roster, replica,
+    Frame, Group, Identity, Member, Members, Peer, Presence, Peers, replica,
 };
 use trunkline_log::{Change, Forgotten, Log};
 

@@ -1,6 +1,6 @@
 //! Whole configurations: no panic, the same options for the same bytes, and consistent options.
 //!
-//! `scripts/fuzz-smoke` starts with the files of `tests/config`.
+//! `scripts/fuzz-smoke` starts with the files of `tests/commands/config_files/cases`.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

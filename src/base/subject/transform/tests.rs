@@ -1,4 +1,4 @@
-//! Single rules and results. `tests/transforms` compares hundreds of them with nats-server.
+//! Single rules and results. `tests/core/transforms.rs` compares hundreds of them with nats-server.
 
 use super::*;
 use proptest::prelude::*;

@@ -1,6 +1,6 @@
 //! Reading of configuration files: which keys there are, and which value wins.
 //!
-//! `tests/config_files` compares verdicts on whole files with nats-server's.
+//! `tests/commands/config_files` compares verdicts on whole files with nats-server's.
 
 use super::*;
 use crate::config::{Action, Identity, parse_command_line};

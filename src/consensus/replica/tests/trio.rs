@@ -2,7 +2,7 @@
 //! one founds the group, and the others join it. The fuzz target `frames` uses this file too.
 
 use crate::replica::{Machine, Replica};
-use crate::{Frame, Group, Identity, Member, Members, Peer, Presence, Roster};
+use crate::{Frame, Group, Identity, Member, Members, Peer, Peers, Presence};
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -21,7 +21,7 @@ pub(crate) trait Owner: Machine {
 pub(crate) struct Node<O> {
     pub(crate) owner: O,
     pub(crate) replica: Replica,
-    roster: Roster,
+    known_peers: Peers,
     /// The term in which its log leads.
     term: u64,
 }
@@ -62,9 +62,9 @@ impl<O: Owner> Trio<O> {
             Node {
                 owner,
                 replica: Replica::new(group, seed),
-                roster: Roster {
+                known_peers: Peers {
                     me,
-                    ..Roster::default()
+                    ..Peers::default()
                 },
                 term: 0,
             }
@@ -82,13 +82,13 @@ impl<O: Owner> Trio<O> {
     pub(crate) fn cut_off(&mut self, place: Option<usize>) {
         let cut = place.map(|place| PEERS[place]);
         for node in &mut self.nodes {
-            let me = node.roster.me;
+            let me = node.known_peers.me;
             for peer in PEERS {
                 let presence = Presence {
                     is_up: cut != Some(me) && cut != Some(peer),
                     ..Presence::default()
                 };
-                node.roster.servers.insert(peer, presence);
+                node.known_peers.servers.insert(peer, presence);
             }
             node.replica.group.look_around(self.now);
         }
@@ -117,7 +117,7 @@ impl<O: Owner> Trio<O> {
             node.turn(self.now);
             for (peer, frame) in node.replica.group.outbox.drain(..) {
                 let place = PEERS.iter().position(|it| *it == peer);
-                let place = place.filter(|_| node.roster.is_up(peer));
+                let place = place.filter(|_| node.known_peers.is_up(peer));
                 self.frames.extend(place.map(|place| (place, frame)));
             }
         }
@@ -140,7 +140,7 @@ impl<O: Owner> Node<O> {
         let is_deposed = !replica.group.is_leader() || replica.group.term() != self.term;
         if !self.owner.log().is_leading() {
             let _ = replica.follow(&mut self.owner, now);
-            replica.group.reshape(&PEERS, &self.roster, now);
+            replica.group.reshape(&PEERS, &self.known_peers, now);
             if replica.is_ready_to_lead(self.owner.log()) {
                 self.owner.take_over();
                 self.owner.log().replicator().lead();
@@ -150,11 +150,14 @@ impl<O: Owner> Node<O> {
             self.resign();
         } else {
             replica.lead(self.owner.log(), true, false, now);
-            replica.group.reshape(&PEERS, &self.roster, now);
+            replica.group.reshape(&PEERS, &self.known_peers, now);
         }
-        let _ = self.replica.send_copies(&mut self.owner, &self.roster, now);
+        let _ = self
+            .replica
+            .send_copies(&mut self.owner, &self.known_peers, now);
         let log = self.owner.log();
-        self.replica.finish(Some(log), &self.roster, &PEERS, now);
+        self.replica
+            .finish(Some(log), &self.known_peers, &PEERS, now);
     }
 
     fn resign(&mut self) {

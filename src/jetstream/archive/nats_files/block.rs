@@ -9,8 +9,8 @@
 //! bytes, and those bytes. The length is not used: nats-server 2.11 writes the packed one there.
 
 use super::{CHECKSUM_BYTES, Checksum, take_array, unsigned_time};
+use trunkline_base::codec::Take;
 use trunkline_base::subject::{Subject, has_white_space};
-use trunkline_log::codec::Take;
 use trunkline_log::{NewMessage, Sequence};
 use trunkline_protocols::wire::s2;
 

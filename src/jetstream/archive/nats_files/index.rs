@@ -3,8 +3,8 @@
 
 use super::{CHECKSUM_BYTES, Checksum, take_array, take_signed, unsigned_time};
 use std::collections::BTreeMap;
+use trunkline_base::codec::Take;
 use trunkline_log::Sequence;
-use trunkline_log::codec::Take;
 
 #[derive(Debug)]
 pub struct Index {

@@ -19,7 +19,7 @@ pub mod progress;
 
 use highway::{HighwayHash, HighwayHasher, Key};
 use sha2::{Digest, Sha256};
-use trunkline_log::codec::{Put, Take};
+use trunkline_base::codec::{Put, Take};
 
 /// The checksum of these files: HighwayHash-64, with the SHA-256 of a name as its key.
 #[derive(Clone, Debug)]

@@ -11,7 +11,7 @@
 
 use super::{put_signed, take_signed, unsigned_time};
 use crate::consumer::{PortablePending, PortableProgress, Progress};
-use trunkline_log::codec::{Put, Take};
+use trunkline_base::codec::{Put, Take};
 
 const START: &[u8] = &[22, 2];
 

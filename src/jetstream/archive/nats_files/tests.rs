@@ -1,5 +1,5 @@
 //! What is written is read again, and no bytes make a reader panic. Files of the real nats-server
-//! are in `tests/ordinary/migration`.
+//! are in `tests/migration`.
 
 use super::block::{self, Records};
 use super::index::Index;
@@ -8,9 +8,9 @@ use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{ConsumerState, PortableProgress};
 use crate::json::Nanos;
 use proptest::prelude::*;
+use trunkline_base::codec::Put;
 use trunkline_base::subject::Subject;
 use trunkline_log::NewMessage;
-use trunkline_log::codec::Put;
 use trunkline_protocols::wire::s2::S2;
 
 fn message(subject: &str) -> NewMessage<'_> {

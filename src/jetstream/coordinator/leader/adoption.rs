@@ -45,10 +45,10 @@ pub(super) fn review_offers(offers: &mut Offers, round: &RoundContext<'_>) {
     // One that has no cluster is about to join this one.
     let others = round.view.detector.up();
     let others =
-        others.filter(|(_, beat)| [0, round.context.roster.cluster].contains(&beat.cluster));
+        others.filter(|(_, beat)| [0, round.context.known_peers.cluster].contains(&beat.cluster));
     let mut up: Vec<_> = others.map(|(peer, beat)| (peer, beat.offers)).collect();
     up.push((
-        round.context.roster.me,
+        round.context.known_peers.me,
         round.view.found.offer_count(Some(round.catalog)),
     ));
     let expected = round.quorum().servers_expected();
@@ -89,7 +89,7 @@ pub(super) fn handle_offer(
     if is_taken {
         offers.close(&stream);
         let (server, last) = (
-            round.context.roster.name(from),
+            round.context.known_peers.name(from),
             stream.adopted_at.unwrap_or(0),
         );
         let text = format!(
@@ -118,10 +118,10 @@ pub(super) fn decide(
         round.view.found.declined(),
         left_out::key_of(account, call.stream),
     );
-    let others = round.view.detector.up_in(round.context.roster.cluster);
+    let others = round.view.detector.up_in(round.context.known_peers.cluster);
     let all = others.map(|(peer, beat)| (peer, &beat.declined));
     let copies = all
-        .chain([(round.context.roster.me, &own)])
+        .chain([(round.context.known_peers.me, &own)])
         .flat_map(|(peer, all)| all.iter().map(move |copy| (peer, copy)));
     let newest = copies
         .filter(|(_, copy)| copy.key == key)

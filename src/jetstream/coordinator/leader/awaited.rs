@@ -92,7 +92,7 @@ impl AwaitedAnswers {
                     let down = it
                         .voters
                         .iter()
-                        .filter(|peer| !context.roster.is_up(**peer));
+                        .filter(|peer| !context.known_peers.is_up(**peer));
                     !it.is_forced && down.count() >= majority(it.voters.len())
                 };
                 if stream.is_some_and(|stream| is_stuck(stream)) {
@@ -114,7 +114,7 @@ impl AwaitedAnswers {
                     .iter()
                     .filter_map(|it| streams.get(it))
                     .flat_map(|it| &it.holders);
-                one.until <= now || !holders.any(|peer| context.roster.is_up(*peer))
+                one.until <= now || !holders.any(|peer| context.known_peers.is_up(*peer))
             }
             Outcome::Adoption(number, payload) => {
                 let mut records = catalog.servers.values();

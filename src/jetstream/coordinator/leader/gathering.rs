@@ -79,17 +79,17 @@ impl Gatherings {
         let (number, with_info) = (context.rng.next_u64(), gathering.page.is_some());
         let survey = messages::write(&ToReplica::Survey {
             number,
-            from: context.roster.me,
+            from: context.known_peers.me,
             with_info,
         });
         for stream in &gathering.streams {
-            let cluster = context.roster.cluster;
+            let cluster = context.known_peers.cluster;
             // Without a leader, any replica shows a stream.
             let up = stream
                 .active
                 .iter()
-                .find(|peer| with_info && stream.group > 0 && context.roster.is_up(**peer));
-            let subject = leader_subject(stream, &context.roster, network)
+                .find(|peer| with_info && stream.group > 0 && context.known_peers.is_up(**peer));
+            let subject = leader_subject(stream, &context.known_peers, network)
                 .or_else(|| up.map(|peer| subjects::replica(cluster, *peer, stream.number)));
             gathering.awaited += usize::from(subject.is_some());
             if let Some(subject) = subject {

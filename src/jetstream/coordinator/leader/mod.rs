@@ -93,9 +93,9 @@ impl Leader {
     pub(super) fn begin(own: &CatalogReplica, context: &mut Context) -> Leader {
         context.beat_timer.send_soon();
         context.has_work = true;
-        let mut cluster = own.describe(&context.roster, context.time.now);
+        let mut cluster = own.describe(&context.known_peers, context.time.now);
         // Unlike the advisory of a stream, it has the peer id.
-        cluster.leader = context.roster.me.to_string();
+        cluster.leader = context.known_peers.me.to_string();
         context.advise(&ClusterEvent::CatalogLeader(&cluster));
         Leader {
             term: own.group().term(),

@@ -35,7 +35,7 @@ impl Placer<'_> {
             let heard = self.detector.last_beat(*peer);
             Some(Candidate {
                 peer: *peer,
-                presence: self.context.roster.servers.get(peer)?,
+                presence: self.context.known_peers.servers.get(peer)?,
                 load: catalog.loads.get(peer).copied().unwrap_or_default(),
                 capacity: heard.map_or_else(|| self.context.free_capacity(), |beat| beat.capacity),
                 is_stalled: heard.map_or_else(
@@ -88,7 +88,7 @@ impl Placer<'_> {
         let members = records.filter(|(_, it)| !it.is_removed);
         let running = members
             .clone()
-            .filter(|(peer, _)| self.context.roster.is_up(**peer));
+            .filter(|(peer, _)| self.context.known_peers.is_up(**peer));
         let running = running.count();
         let all = (running + self.context.setup.routed.unanswered.len()).max(members.count());
         if running < all {
@@ -157,7 +157,7 @@ impl Placer<'_> {
                 let leader = self.usage.of(old.number).map(|(_, leader)| leader);
                 kept.sort_by_key(|peer| {
                     (
-                        !self.context.roster.is_up(*peer),
+                        !self.context.known_peers.is_up(*peer),
                         Some(*peer) != leader,
                         !old.voters.contains(peer),
                     )
@@ -165,8 +165,8 @@ impl Placer<'_> {
                 kept.truncate(usize::try_from(config.num_replicas).unwrap_or(1));
             }
             let clusters = match is_moved {
-                true => self.context.roster.clusters_from(&[origin]),
-                false => vec![self.context.roster.cluster_of(&old.wanted)],
+                true => self.context.known_peers.clusters_from(&[origin]),
+                false => vec![self.context.known_peers.cluster_of(&old.wanted)],
             };
             let wanted = self.place(config, &kept, &clusters)?;
             new.move_to(wanted, |peer| self.context.boot_of(peer));
@@ -181,7 +181,7 @@ impl Placer<'_> {
         config: &StreamConfig,
         peer: Peer,
     ) -> Result<Assignment, ApiError> {
-        let own = self.context.roster.cluster_of(&stream.wanted);
+        let own = self.context.known_peers.cluster_of(&stream.wanted);
         self.without_in(stream, config, peer, &[own])
     }
 
@@ -218,18 +218,18 @@ impl Placer<'_> {
             tags,
         } = read(body, &self.context.setup.server)?;
         let is_meant = |peer: &Peer| {
-            (cluster.is_empty() || cluster == self.context.roster.cluster_of(&[*peer]))
+            (cluster.is_empty() || cluster == self.context.known_peers.cluster_of(&[*peer]))
                 && (domain.is_empty() || domain == self.context.setup.server.domain)
         };
         let mut config = stream.config.clone();
         config.placement.get_or_insert_default().tags.extend(tags);
         let suits = |peer: &Peer| {
-            let presence = self.context.roster.servers.get(peer);
+            let presence = self.context.known_peers.servers.get(peer);
             presence.is_some_and(|it| unmet_tags(&config, it).next().is_none())
         };
         let peer = match server.is_empty() {
             true => stream.wanted.iter().copied().min_by_key(suits),
-            false => self.context.roster.find(&server).filter(is_meant),
+            false => self.context.known_peers.find(&server).filter(is_meant),
         };
         let peer = peer.ok_or(errors::CLUSTER_SERVER_NOT_MEMBER)?;
         if !stream.wanted.contains(&peer) {
@@ -238,7 +238,7 @@ impl Placer<'_> {
         if !stream.is_settled() {
             return Err(errors::STREAM_MOVE_IN_PROGRESS);
         }
-        let clusters = self.context.roster.clusters_from(&stream.wanted);
+        let clusters = self.context.known_peers.clusters_from(&stream.wanted);
         self.without_in(stream, &config, peer, &clusters)
     }
 
@@ -263,7 +263,7 @@ impl Placer<'_> {
         peer: Peer,
         is_gone: bool,
     ) -> Option<Assignment> {
-        if stream.active == [peer] && !self.context.roster.is_up(peer) {
+        if stream.active == [peer] && !self.context.known_peers.is_up(peer) {
             return None;
         }
         let mut new = self
@@ -314,7 +314,7 @@ impl Placer<'_> {
         peer: Peer,
         moved: Result<Assignment, ApiError>,
     ) -> Result<Assignment, ApiError> {
-        let is_up = self.context.roster.is_up(peer);
+        let is_up = self.context.known_peers.is_up(peer);
         if stream.active == [peer] && (stream.group == 0 || !is_up) {
             // Nothing could be copied. The operator can delete the stream.
             return Err(errors::STREAM_IS_OFFLINE);

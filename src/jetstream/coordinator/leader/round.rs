@@ -14,7 +14,7 @@ use crate::coordinator::membership::Founding;
 use crate::coordinator::setup::Network;
 use crate::coordinator::usage::Usage;
 use std::time::Duration;
-use trunkline_consensus::{Group, Peer, Roster};
+use trunkline_consensus::{Group, Peer, Peers};
 
 /// The other parts of the coordinator, which the leader only reads.
 #[derive(Clone, Copy)]
@@ -43,10 +43,10 @@ const RETURN_WITHIN: Duration = Duration::from_secs(3);
 /// Returns the subject of a stream's leader, if it has one that serves.
 pub(super) fn leader_subject(
     stream: &Assignment,
-    roster: &Roster,
+    known_peers: &Peers,
     network: &mut dyn Network,
 ) -> Option<String> {
-    let subject = subjects::leader(roster.cluster, &stream.account, stream.name());
+    let subject = subjects::leader(known_peers.cluster, &stream.account, stream.name());
     network.has_receiver(&subject).then_some(subject)
 }
 
@@ -74,7 +74,7 @@ impl RoundContext<'_> {
 
     /// Whether a stream has a leader that serves.
     pub(super) fn is_led(&self, stream: &Assignment, network: &mut dyn Network) -> bool {
-        leader_subject(stream, &self.context.roster, network).is_some()
+        leader_subject(stream, &self.context.known_peers, network).is_some()
     }
 
     /// Whether some servers of a replicated stream are down, and others are up. Without a leader,
@@ -83,7 +83,7 @@ impl RoundContext<'_> {
         let up = stream
             .active
             .iter()
-            .filter(|it| self.context.roster.is_up(**it));
+            .filter(|it| self.context.known_peers.is_up(**it));
         (1..stream.active.len()).contains(&up.count())
     }
 
@@ -91,6 +91,6 @@ impl RoundContext<'_> {
     pub(super) fn may_return(&self, server: Peer) -> bool {
         let silence = self.view.detector.silence(server, self.context.time.now);
         let silence = silence.unwrap_or(self.led_for);
-        self.context.roster.is_up(server) || silence < RETURN_WITHIN
+        self.context.known_peers.is_up(server) || silence < RETURN_WITHIN
     }
 }

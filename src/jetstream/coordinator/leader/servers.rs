@@ -19,7 +19,7 @@ pub(super) fn admit(round: &RoundContext<'_>, draft: &mut Draft) {
     }
     for (peer, server) in round
         .context
-        .roster
+        .known_peers
         .servers
         .iter()
         .filter(|(_, server)| server.is_up)
@@ -57,7 +57,7 @@ pub(super) fn admit(round: &RoundContext<'_>, draft: &mut Draft) {
                 .detector
                 .last_beat(member.peer)
                 .map(|beat| beat.name.clone());
-            let name = name.unwrap_or_else(|| round.context.roster.name(member.peer));
+            let name = name.unwrap_or_else(|| round.context.known_peers.name(member.peer));
             draft
                 .servers
                 .entry(member.peer)
@@ -79,7 +79,7 @@ pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut Draft) {
             .filter(|it| it.dismissed.is_some())
     };
     let is_gone = |peer: &Peer| {
-        record(peer).is_some_and(|it| it.is_removed) && !round.context.roster.is_up(*peer)
+        record(peer).is_some_and(|it| it.is_removed) && !round.context.known_peers.is_up(*peer)
     };
     let mut has_placed = false;
     for stream in catalog.streams.values() {
@@ -112,7 +112,7 @@ pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut Draft) {
         } else if stream.wanted.len() < stream.replicas() {
             let (kept, own) = (
                 &stream.wanted,
-                round.context.roster.cluster_of(&stream.wanted),
+                round.context.known_peers.cluster_of(&stream.wanted),
             );
             new = placer
                 .place_some(&stream.config, kept.len() + 1, kept, &[], &[own])

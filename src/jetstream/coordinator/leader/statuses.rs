@@ -81,7 +81,7 @@ impl ReplicaStatuses {
                 ..stream
             },
             Step::Found(founder, group) => {
-                let server = round.context.roster.name(founder);
+                let server = round.context.known_peers.name(founder);
                 let text = format!(
                     "Stream {name:?} of account {account:?} goes on from its replica on {server:?}"
                 );

@@ -162,7 +162,7 @@ impl Upkeep {
             };
             let server = round
                 .context
-                .roster
+                .known_peers
                 .servers
                 .get(&founder)
                 .filter(|server| server.is_up);

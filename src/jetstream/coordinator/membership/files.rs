@@ -80,7 +80,7 @@ pub(super) fn open(
         if let Some(applied) = mark.or(empty).filter(|mark| is_sound && fits(mark)) {
             let rescued_group = is_rescued(&applied).then_some(applied.group);
             log.replicate(applied, mark);
-            let group = Group::restored(saved, context.roster.me, Some(raft_log), seed);
+            let group = Group::restored(saved, context.known_peers.me, Some(raft_log), seed);
             let replica = Some(CatalogReplica::new(log, group, context.rng.next_u64()));
             return OpenedCatalog {
                 replica,

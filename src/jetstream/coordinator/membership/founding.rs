@@ -20,11 +20,11 @@ use crate::coordinator::setup::Network;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::codec::Put;
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_base::log::Level;
 use trunkline_base::rng::Rng;
 use trunkline_consensus::{Member, Members, Peer};
-use trunkline_log::codec::Put;
 
 #[derive(Debug)]
 pub(crate) struct Founding {
@@ -134,7 +134,7 @@ impl Founding {
                 .filter(|(_, beat)| beat.cluster == 0 && beat.offer.0 != 0)
         };
         let mut all: Vec<(Peer, u64)> = free().map(|(peer, beat)| (peer, beat.offer.0)).collect();
-        all.push((context.roster.me, member));
+        all.push((context.known_peers.me, member));
         all.sort_unstable();
         let mut bytes = Vec::new();
         all.iter()

@@ -64,12 +64,12 @@ impl LeaderWatch {
         self.told_leader = Some(leader);
         context.outbox.log(
             Level::Info,
-            match leader == context.roster.me {
+            match leader == context.known_peers.me {
                 true => "Self is new JetStream cluster metadata leader".to_owned(),
                 false => format!(
                     "JetStream cluster new metadata leader: {}/{}",
-                    context.roster.name(leader),
-                    context.roster.cluster_of(&[leader])
+                    context.known_peers.name(leader),
+                    context.known_peers.cluster_of(&[leader])
                 ),
             },
         );

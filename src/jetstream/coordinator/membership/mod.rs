@@ -51,7 +51,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::log::Level;
-use trunkline_consensus::{Identity, Members, Peer, Roster, majority};
+use trunkline_consensus::{Identity, Members, Peer, Peers, majority};
 use trunkline_log::StreamDirectory;
 
 #[derive(Debug)]
@@ -148,15 +148,15 @@ impl Membership {
     pub(super) fn catalog_leader(
         &self,
         detector: &FailureDetector,
-        roster: &Roster,
+        known_peers: &Peers,
     ) -> Option<Peer> {
         let of_group = self.replica().and_then(|own| own.group().leader());
         // A server that is no member knows it from the beats.
         let is_member = self.replica().is_some_and(|own| {
-            let record = own.catalog.servers.get(&roster.me);
+            let record = own.catalog.servers.get(&known_peers.me);
             own.group().is_voter() && !record.is_some_and(|record| record.is_removed)
         });
-        let leading = detector.up_in(roster.cluster);
+        let leading = detector.up_in(known_peers.cluster);
         let leading = leading
             .filter_map(|(peer, beat)| Some((beat.lead?, peer)))
             .max();
@@ -197,7 +197,7 @@ impl Membership {
     ) {
         let is_established = self.replica().is_some_and(CatalogReplica::is_established);
         founding.begin_run(is_established, context, network);
-        let (cluster, now) = (context.roster.cluster, context.time.now);
+        let (cluster, now) = (context.known_peers.cluster, context.time.now);
         let established = detector.up().filter(|(_, beat)| beat.is_established);
         let foreign = established
             .clone()
@@ -328,7 +328,7 @@ impl Membership {
             .outbox
             .change_interest(InterestChange::Remove { id });
         let id = InterestId(id.0 + 1);
-        let pattern = subjects::coordinator(cluster, context.roster.me).into();
+        let pattern = subjects::coordinator(cluster, context.known_peers.me).into();
         context
             .outbox
             .change_interest(InterestChange::AddInSystem { id, pattern });
@@ -390,7 +390,7 @@ impl Membership {
             return CatalogChanges::default();
         };
         let have_servers_changed = own.apply(context);
-        own.reshape(&context.roster, context.time.now);
+        own.reshape(&context.known_peers, context.time.now);
         let has_new_leader = self.leader_watch.observe(own.group(), context);
         CatalogChanges {
             have_servers_changed,

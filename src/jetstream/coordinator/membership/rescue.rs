@@ -53,13 +53,13 @@ impl Rescue {
         detector: &FailureDetector,
         context: &mut Context,
     ) {
-        let (now, me) = (context.time.now, context.roster.me);
+        let (now, me) = (context.time.now, context.known_peers.me);
 
         if own.replica.group.leader().is_some() {
             self.request = None;
         }
         let rescue = self.request.filter(|(until, _)| *until > now);
-        let others = || detector.up_in(context.roster.cluster);
+        let others = || detector.up_in(context.known_peers.cluster);
         let is_best = |(peer, beat): (Peer, &Beat)| {
             beat.is_rescuing && (beat.log, peer) < (own.position(), me)
         };

@@ -140,7 +140,7 @@ impl Replicas {
         clients: &mut dyn Interest,
     ) -> Option<Box<ClientRequest>> {
         let leader = subjects::leader(
-            context.roster().cluster,
+            context.known_peers().cluster,
             &pull.account,
             pull.pull_of.as_deref()?,
         );
@@ -294,7 +294,7 @@ impl Relay<'_> {
         }
         let mut asked = Box::new(ClientRequest {
             account: self.responder.account.to_string(),
-            origin: self.cluster.roster.me,
+            origin: self.cluster.known_peers.me,
             subject: text.to_owned(),
             reply: Base64Bytes(message.reply.to_vec()),
             headers: Base64Bytes(message.headers.to_vec()),
@@ -312,7 +312,7 @@ impl Relay<'_> {
             .meter
             .count(message.payload.len() * price::JSON_BYTE);
         let cluster = &mut *self.cluster;
-        let leader = subjects::leader(cluster.roster.cluster, &asked.account, call.stream);
+        let leader = subjects::leader(cluster.known_peers.cluster, &asked.account, call.stream);
         if is_for_stream(&call) && clients.has_system_receiver(leader.as_bytes()) {
             asked.hops = 1;
             cluster
@@ -386,8 +386,8 @@ impl StreamReplica {
         call: &Call<'_>,
         body: &[u8],
     ) -> Result<(), ApiError> {
-        let (roster, now, slot) = (
-            Arc::clone(view.context.roster()),
+        let (known_peers, now, slot) = (
+            Arc::clone(view.context.known_peers()),
             view.context.responder.time.now,
             &mut *view.slot,
         );
@@ -401,7 +401,7 @@ impl StreamReplica {
         if let Some(next) = stepdown::successor(
             &replica.group,
             body,
-            &roster,
+            &known_peers,
             &view.context.responder.server,
             now,
         )? {

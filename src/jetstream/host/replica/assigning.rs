@@ -38,8 +38,8 @@ impl Replicas {
         let now = context.responder.time.now;
 
         match order {
-            HostCommand::Roster(roster) => {
-                context.cluster_mut().roster = roster;
+            HostCommand::Peers(known_peers) => {
+                context.cluster_mut().known_peers = known_peers;
                 for (_, key) in streams.by_id(None) {
                     if let Some(member) = &mut self[key].member {
                         member.group.look_around(now);
@@ -159,10 +159,13 @@ impl Replicas {
         stream: Arc<Assignment>,
         member: Option<u64>,
     ) {
-        let roster = Arc::clone(context.roster());
-        let boot = roster.servers.get(&roster.me).map_or(0, |me| me.boot);
+        let known_peers = Arc::clone(context.known_peers());
+        let boot = known_peers
+            .servers
+            .get(&known_peers.me)
+            .map_or(0, |me| me.boot);
         let is_founder =
-            stream.phase == Phase::Creating && stream.founder == Some((roster.me, boot));
+            stream.phase == Phase::Creating && stream.founder == Some((known_peers.me, boot));
         let has_lost_all = stream.group == 0
             && stream.phase == Phase::Ready
             && stream.config.storage == Storage::File;
@@ -220,14 +223,14 @@ impl Replicas {
             new.begin_to_follow(stream.group);
             let member = member.unwrap_or_else(|| context.rng.next_u64() | 1);
             let identity = Identity {
-                cluster: roster.cluster,
+                cluster: known_peers.cluster,
                 group: stream.group,
                 member,
             };
             let raft_log = context.new_raft_log(&stream);
             let group = Group::new(
                 identity,
-                roster.me,
+                known_peers.me,
                 Members::default(),
                 raft_log,
                 context.rng.next_u64(),
@@ -275,8 +278,12 @@ impl Replicas {
     }
 
     fn attach(&mut self, context: &mut HostContext, key: u32, replica: Box<StreamReplica>) {
-        let roster = context.roster();
-        let subject = subjects::replica(roster.cluster, roster.me, replica.assignment.number);
+        let known_peers = context.known_peers();
+        let subject = subjects::replica(
+            known_peers.cluster,
+            known_peers.me,
+            replica.assignment.number,
+        );
         context
             .interests
             .set_in(InterestKind::System, (key, Role::Frames), &[subject]);

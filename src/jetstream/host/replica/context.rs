@@ -10,13 +10,13 @@ use crate::interest::InterestId;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
-use trunkline_consensus::Roster;
+use trunkline_consensus::Peers;
 
 #[derive(Debug)]
 pub(in crate::host) struct ClusterContext {
     pub(in crate::host) account: AccountId,
     /// Empty until the coordinator has met the host.
-    pub(super) roster: Arc<Roster>,
+    pub(super) known_peers: Arc<Peers>,
     /// For the coordinator.
     pub(in crate::host) news: VecDeque<HostEvent>,
     /// Subjects of the system account, and payloads.
@@ -33,7 +33,7 @@ impl ClusterContext {
     pub(in crate::host) fn new(account: AccountId) -> ClusterContext {
         ClusterContext {
             account,
-            roster: Arc::default(),
+            known_peers: Arc::default(),
             news: VecDeque::new(),
             messages: VecDeque::new(),
             defined: BTreeMap::new(),
@@ -53,7 +53,7 @@ impl HostContext {
         self.cluster.as_mut().expect("the host is in a cluster")
     }
 
-    pub(in crate::host) fn roster(&self) -> &Arc<Roster> {
-        &self.cluster().roster
+    pub(in crate::host) fn known_peers(&self) -> &Arc<Peers> {
+        &self.cluster().known_peers
     }
 }

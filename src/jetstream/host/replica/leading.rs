@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::replica::Replica;
-use trunkline_consensus::{Peer, Reshaped, Roster, majority, voters_needed};
+use trunkline_consensus::{Peer, Peers, Reshaped, majority, voters_needed};
 use trunkline_log::{Log, Rollback};
 
 /// How long a leader that hands over waits for its last commit.
@@ -45,8 +45,8 @@ impl StreamReplica {
         view: &mut StreamView<'_>,
         clients: &mut dyn Interest,
     ) -> Rest {
-        let (roster, now) = (
-            Arc::clone(view.context.roster()),
+        let (known_peers, now) = (
+            Arc::clone(view.context.known_peers()),
             view.context.responder.time.now,
         );
         let mut rest = self.run_rollback(view);
@@ -61,9 +61,9 @@ impl StreamReplica {
                 .filter(|_| is_member)
                 .map(|it| it.role())
             {
-                Some(Role::Following) => self.follow(view, &roster),
-                Some(Role::Leading | Role::Leaving) => self.lead(view, &roster, clients),
-                None => self.pass_on_lead(view, &roster),
+                Some(Role::Following) => self.follow(view, &known_peers),
+                Some(Role::Leading | Role::Leaving) => self.lead(view, &known_peers, clients),
+                None => self.pass_on_lead(view, &known_peers),
             },
         );
         let Some(replica) = &mut self.member else {
@@ -74,11 +74,11 @@ impl StreamReplica {
             .recovered_stream()
             .filter(|_| is_member && self.rollback.is_none());
         if let Some(stream) = stream.as_deref_mut() {
-            rest = rest.or(replica.send_copies(stream, &roster, now));
+            rest = rest.or(replica.send_copies(stream, &known_peers, now));
         }
         let log = stream.map(|stream| stream.log_mut());
         let (before, term) = (replica.group.committed(), replica.group.term());
-        replica.finish(log.as_deref(), &roster, &self.assignment.active, now);
+        replica.finish(log.as_deref(), &known_peers, &self.assignment.active, now);
         let is_deposed = log.is_some_and(|log| log.is_leading()) && !replica.group.is_leader();
         match is_deposed || (replica.group.committed(), replica.group.term()) != (before, term) {
             true => Rest::More,
@@ -87,7 +87,7 @@ impl StreamReplica {
     }
 
     /// A member whose files cannot be opened may win an election, and cannot serve.
-    fn pass_on_lead(&mut self, view: &StreamView<'_>, roster: &Roster) -> Rest {
+    fn pass_on_lead(&mut self, view: &StreamView<'_>, known_peers: &Peers) -> Rest {
         let (now, has_failed) = (
             view.context.responder.time.now,
             view.slot.failure().is_some(),
@@ -96,14 +96,14 @@ impl StreamReplica {
             .member
             .as_mut()
             .filter(|it| has_failed && it.group.can_propose())
-            && let Some(next) = group.successor(roster, now, |_| true)
+            && let Some(next) = group.successor(known_peers, now, |_| true)
         {
             group.transfer(next.id, now);
         }
         Rest::Idle
     }
 
-    fn follow(&mut self, view: &mut StreamView<'_>, roster: &Roster) -> Rest {
+    fn follow(&mut self, view: &mut StreamView<'_>, known_peers: &Peers) -> Rest {
         let (time, wanted) = (view.context.responder.time, &self.assignment.wanted);
         let stream = view.slot.recovered_stream().expect("it is open");
         let replica = self.member.as_mut().expect("a member has one");
@@ -121,14 +121,14 @@ impl StreamReplica {
         if !replica.group.can_propose() {
             return rest;
         }
-        let shape = replica.group.reshape(wanted, roster, time.now);
+        let shape = replica.group.reshape(wanted, known_peers, time.now);
         let is_unfit = shape == Reshaped::MustHandOver
-            || !roster.can_lead(roster.me)
+            || !known_peers.can_lead(known_peers.me)
             || replica.has_fault(Some(stream.log()));
         let next = is_unfit.then(|| {
             replica
                 .group
-                .successor(roster, time.now, |it| wanted.contains(&it))
+                .successor(known_peers, time.now, |it| wanted.contains(&it))
         });
         if let Some(next) = next.flatten().filter(|_| self.lead.handover.is_none()) {
             // If that fails, it serves until it tries again.
@@ -150,7 +150,7 @@ impl StreamReplica {
     fn lead(
         &mut self,
         view: &mut StreamView<'_>,
-        roster: &Roster,
+        known_peers: &Peers,
         clients: &mut dyn Interest,
     ) -> Rest {
         let now = view.context.responder.time.now;
@@ -182,7 +182,7 @@ impl StreamReplica {
             }
         } else {
             let wanted = &self.assignment.wanted;
-            let shape = replica.group.reshape(wanted, roster, now);
+            let shape = replica.group.reshape(wanted, known_peers, now);
             let led_for = self
                 .lead
                 .since
@@ -190,17 +190,17 @@ impl StreamReplica {
             let voters = || replica.group.members().voters();
             if shape != Reshaped::Done && voters().count() < voters_needed(wanted.len()) {
                 let is_coming =
-                    |peer: &Peer| roster.is_up(*peer) && voters().all(|it| it.peer != *peer);
+                    |peer: &Peer| known_peers.is_up(*peer) && voters().all(|it| it.peer != *peer);
                 let is_late = self.assignment.phase != Phase::Ready && led_for >= ESTABLISH_WITHIN;
                 if is_late || !wanted.iter().any(is_coming) {
                     let random = view.context.rng.next_u64();
-                    replica.group.add_stand_in(wanted, roster, random, now);
+                    replica.group.add_stand_in(wanted, known_peers, random, now);
                 }
             }
-            if must_hand_over(replica, stream.log(), roster, shape, led_for, now)
+            if must_hand_over(replica, stream.log(), known_peers, shape, led_for, now)
                 && let Some(next) = replica
                     .group
-                    .successor(roster, now, |it| wanted.contains(&it))
+                    .successor(known_peers, now, |it| wanted.contains(&it))
             {
                 self.begin_handover(view, next.id);
                 return Rest::More;
@@ -211,8 +211,8 @@ impl StreamReplica {
     }
 
     pub(super) fn hand_over_to(&mut self, view: &mut StreamView<'_>, to: Peer) {
-        let (roster, now) = (
-            Arc::clone(view.context.roster()),
+        let (known_peers, now) = (
+            Arc::clone(view.context.known_peers()),
             view.context.responder.time.now,
         );
 
@@ -221,7 +221,9 @@ impl StreamReplica {
             .as_ref()
             .map(|it| &it.group)
             .filter(|_| view.slot.is_serving);
-        if let Some(next) = group.and_then(|group| group.successor(&roster, now, |it| it == to)) {
+        if let Some(next) =
+            group.and_then(|group| group.successor(&known_peers, now, |it| it == to))
+        {
             self.begin_handover(view, next.id);
         }
     }
@@ -266,7 +268,7 @@ impl StreamReplica {
         }
         (self.has_caught_up, slot.serves_reads) = (false, false);
         let stream = slot.recovered_stream().expect("it is open");
-        self.recollection = Some(Box::new(stream.take_recollection()));
+        self.unlogged_state = Some(Box::new(stream.take_unlogged_state()));
         let Some(directory) = stream.log().files().directory() else {
             self.rollback = Some(Box::new(Rollback::new(
                 stream.log_mut(),
@@ -381,15 +383,15 @@ impl StreamReplica {
             }
             view.context.scheduler.busy.add(view.key);
         }
-        let (roster, group) = (
-            Arc::clone(view.context.roster()),
+        let (known_peers, group) = (
+            Arc::clone(view.context.known_peers()),
             self.member.as_ref().map(|it| &it.group),
         );
         let voters = || {
             group
                 .into_iter()
                 .flat_map(|it| it.members().voting_replicas())
-                .chain(group.is_none().then_some(roster.me))
+                .chain(group.is_none().then_some(known_peers.me))
         };
         let stream = view.slot.recovered_stream().expect("it is open");
         let refusal = self
@@ -414,7 +416,7 @@ impl StreamReplica {
         let is_awaited = assigned
             .wanted
             .iter()
-            .any(|peer| roster.is_up(*peer) && !voters.contains(peer));
+            .any(|peer| known_peers.is_up(*peer) && !voters.contains(peer));
         let report = LeaderReport {
             number: assigned.number,
             group: group.map_or(0, |group| group.identity().group),
@@ -502,7 +504,11 @@ impl StreamReplica {
         }
         self.has_caught_up = true;
         let (cluster, name) = (
-            &self.describe(view.context.roster(), true, view.context.responder.time.now),
+            &self.describe(
+                view.context.known_peers(),
+                true,
+                view.context.responder.time.now,
+            ),
             self.assignment.name(),
         );
         let news = HostEvent::Leads(self.assignment.account.clone(), name.to_owned());
@@ -541,7 +547,7 @@ impl StreamReplica {
         let config = view.slot.config().unwrap_or(&stream.config);
         let (mut subjects, has_acks) = (config.subjects.clone(), !config.no_ack);
         let mut requests = vec![subjects::leader(
-            view.context.roster().cluster,
+            view.context.known_peers().cluster,
             &stream.account,
             stream.name(),
         )];
@@ -608,7 +614,7 @@ fn is_quiet(stream: &Assignment) -> bool {
 fn must_hand_over(
     replica: &Replica,
     log: &Log,
-    roster: &Roster,
+    known_peers: &Peers,
     shape: Reshaped,
     led_for: Duration,
     now: Now,
@@ -620,5 +626,5 @@ fn must_hand_over(
             .is_some_and(|since| now.since(since) > STALL_MAX)
     };
     let is_unfit = led_for >= LEAD_MIN && (is_stalled() || replica.has_fault(Some(log)));
-    is_unfit || shape == Reshaped::MustHandOver || !roster.can_lead(roster.me)
+    is_unfit || shape == Reshaped::MustHandOver || !known_peers.can_lead(known_peers.me)
 }

@@ -41,7 +41,7 @@ use crate::errors::ApiError;
 use crate::host::slot::{State, StreamSlot};
 use crate::host::view::StreamView;
 use crate::json::Time;
-use crate::stream::{Recollection, Rest, Stream};
+use crate::stream::{Rest, Stream, UnloggedState};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,7 +76,7 @@ pub(super) struct StreamReplica {
     lead: Lead,
     rollback: Option<Box<Rollback>>,
     /// What the stream has known beyond its log, until it is open again.
-    recollection: Option<Box<Recollection>>,
+    unlogged_state: Option<Box<UnloggedState>>,
     /// Since when it knows no leader, and whether an advisory has said so.
     leaderless: Option<(Now, bool)>,
     /// When it may repeat what it tells the catalog.
@@ -135,7 +135,7 @@ impl StreamReplica {
             rebirth: None,
             lead: Lead::default(),
             rollback: None,
-            recollection: None,
+            unlogged_state: None,
             leaderless: None,
             note_at: Now::ZERO,
             has_caught_up: false,
@@ -185,9 +185,9 @@ impl StreamReplica {
         } else if !self.is_abandoned {
             if self.rollback.is_none()
                 && let Some(stream) = view.slot.recovered_stream()
-                && let Some(recollection) = self.recollection.take()
+                && let Some(unlogged_state) = self.unlogged_state.take()
             {
-                stream.recollect(*recollection);
+                stream.restore_unlogged_state(*unlogged_state);
             }
             let mut rest = self.run_stage(view);
             rest = rest.or(self.run_member(view, clients));
@@ -201,7 +201,7 @@ impl StreamReplica {
         if let Some(replica) = self.member.as_mut().filter(|_| !self.is_abandoned) {
             let (cluster, number) = (view.context.cluster_mut(), self.assignment.number);
             for (peer, frame) in replica.group.outbox.drain(..) {
-                let subject = subjects::replica(cluster.roster.cluster, peer, number);
+                let subject = subjects::replica(cluster.known_peers.cluster, peer, number);
                 cluster.messages.push_back((subject, frame));
             }
             wake = wake.min(replica.next_time());

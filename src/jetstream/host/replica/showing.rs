@@ -18,27 +18,27 @@ use crate::host::{JetStreamAccount, StreamTotals};
 use std::ops::Bound;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
-use trunkline_consensus::{Peer, Roster};
+use trunkline_consensus::{Peer, Peers};
 
 impl StreamReplica {
     /// Describes its group and its mirrors to clients. Those in the cluster of `server` come first.
     /// Clients take the state beside a leader's name for that leader's, so a replica that does not
     /// serve names none.
     pub(super) fn describe_for(&self, view: &StreamView<'_>, server: Peer) -> Cluster {
-        let roster = view.context.roster();
+        let known_peers = view.context.known_peers();
         let alternate = |stream: &Arc<Assignment>| Alternate {
             name: stream.name().to_owned(),
             domain: view.context.responder.server.domain.clone(),
-            cluster: roster.cluster_of(&stream.wanted).to_owned(),
+            cluster: known_peers.cluster_of(&stream.wanted).to_owned(),
         };
         let own = Some(&self.assignment).filter(|_| !self.mirrors.is_empty());
         let all = own.into_iter().chain(&self.mirrors);
         let mut alternates: Vec<Alternate> = all.map(alternate).collect();
-        alternates.sort_by_key(|one| one.cluster != roster.cluster_of(&[server]));
+        alternates.sort_by_key(|one| one.cluster != known_peers.cluster_of(&[server]));
         Cluster {
             alternates,
             ..self.describe(
-                roster,
+                known_peers,
                 view.slot.is_serving,
                 view.context.responder.time.now,
             )
@@ -48,18 +48,18 @@ impl StreamReplica {
     /// Describes its group as this member sees it.
     pub(in crate::host) fn describe(
         &self,
-        roster: &Roster,
+        known_peers: &Peers,
         names_leader: bool,
         now: Now,
     ) -> Cluster {
         let stream = &self.assignment;
-        let is_single = stream.active == [roster.me]
+        let is_single = stream.active == [known_peers.me]
             && self.member.as_ref().is_none_or(|it| it.group.is_leader());
         let Some(member) = self.member.as_ref().filter(|_| !is_single) else {
             return Cluster {
-                name: roster.cluster_name.clone(),
-                leader: roster.name(roster.me),
-                desired: self.desired(roster),
+                name: known_peers.cluster_name.clone(),
+                leader: known_peers.name(known_peers.me),
+                desired: self.desired(known_peers),
                 ..Cluster::default()
             };
         };
@@ -74,21 +74,21 @@ impl StreamReplica {
             member.group.leader().filter(|_| names_leader),
             stream.group_name(),
             &servers.collect::<Vec<_>>(),
-            roster,
+            known_peers,
             now,
         );
         let since = self.lead.since.filter(|_| names_leader);
         cluster.leader_since = since.map(|(_, since)| since);
-        cluster.desired = self.desired(roster);
+        cluster.desired = self.desired(known_peers);
         cluster
     }
 
-    fn desired(&self, roster: &Roster) -> Option<Box<Desired>> {
+    fn desired(&self, known_peers: &Peers) -> Option<Box<Desired>> {
         let stream = &self.assignment;
         let (_, before) = stream.origin.as_ref()?;
         let shown = |peer: &Peer| DesiredPeer {
-            name: roster.name(*peer),
-            offline: !roster.is_up(*peer),
+            name: known_peers.name(*peer),
+            offline: !known_peers.is_up(*peer),
             peer: peer.to_string(),
         };
         let replicas: Vec<_> = stream.wanted.iter().map(shown).collect();
@@ -101,7 +101,7 @@ impl StreamReplica {
         };
         Some(Box::new(Desired {
             created: self.reshaped_at.unwrap_or(stream.created),
-            name: roster.cluster_of(&stream.wanted).to_owned(),
+            name: known_peers.cluster_of(&stream.wanted).to_owned(),
             replicas,
             origin: Origin {
                 replicas: before.num_replicas,
@@ -114,12 +114,12 @@ impl StreamReplica {
     /// The stream as lists show it.
     pub(super) fn shown(&self, view: &StreamView<'_>, names_leader: bool) -> Option<StreamInfo> {
         let Responder { server, time, .. } = &view.context.responder;
-        let cluster = self.describe(view.context.roster(), names_leader, time.now);
+        let cluster = self.describe(view.context.known_peers(), names_leader, time.now);
         view.slot.info(Some(cluster), server, *time)
     }
 
     /// Why a replica is not current.
-    pub(super) fn trouble(&self, slot: &StreamSlot, roster: &Roster) -> Option<&'static str> {
+    pub(super) fn trouble(&self, slot: &StreamSlot, known_peers: &Peers) -> Option<&'static str> {
         let log = slot
             .as_open()
             .filter(|_| slot.is_open())
@@ -135,7 +135,7 @@ impl StreamReplica {
                 Some("its disk takes nothing")
             }
             // One that is about to go holds up no upgrade.
-            (_, Some(_), _) if !self.assignment.wanted.contains(&roster.me) => None,
+            (_, Some(_), _) if !self.assignment.wanted.contains(&known_peers.me) => None,
             (_, Some(member), Some(log)) => ReplicaView(member).trouble(log.applied().index),
             (_, None, _) => None,
         }
@@ -172,12 +172,12 @@ impl Replicas {
     pub(in crate::host) fn uncurrent_streams<'a>(
         &'a self,
         streams: &'a StreamTable,
-        roster: &'a Roster,
+        known_peers: &'a Peers,
     ) -> impl Iterator<Item = (&'a str, String)> {
         let known = streams.iter().filter_map(|(key, slot)| {
             let replica = &self[key];
             let why = match slot.config() {
-                Some(_) => replica.trouble(slot, roster),
+                Some(_) => replica.trouble(slot, known_peers),
                 None => replica.rebirth.map(|_| "it waits for a copy from a leader"),
             };
             Some((&*slot.name, why?))
@@ -218,31 +218,31 @@ impl JetStreamAccount {
         let (host, Some(replicas)) = (&self.host, &self.host.replicas) else {
             return Vec::new();
         };
-        let roster = host.context.roster();
-        let reports =
-            host.streams
-                .by_name(Bound::Excluded(after))
-                .map(|(_, key)| {
-                    let (slot, replica) = (&host.streams[key], &replicas[key]);
-                    let applied = slot
-                        .as_open()
-                        .map_or(0, |open| open.stream.log().applied().index);
-                    let (name, since) = (
-                        replica.assignment.group_name(),
-                        replica.lead.since.map(|(_, it)| it),
-                    );
-                    ReplicaReport {
-                        stream: slot.name.clone(),
-                        replicas: replica.assignment.replicas(),
-                        consumers: slot.consumers(),
-                        is_leader: slot.is_serving,
-                        cluster: replica.describe(roster, true, time.now),
-                        group: replica.member.as_ref().map(|it| {
-                            ReplicaView(it).report(name, applied, since, roster, time.now)
-                        }),
-                        trouble: replica.trouble(slot, roster).map(str::to_owned),
-                    }
-                });
+        let known_peers = host.context.known_peers();
+        let reports = host
+            .streams
+            .by_name(Bound::Excluded(after))
+            .map(|(_, key)| {
+                let (slot, replica) = (&host.streams[key], &replicas[key]);
+                let applied = slot
+                    .as_open()
+                    .map_or(0, |open| open.stream.log().applied().index);
+                let (name, since) = (
+                    replica.assignment.group_name(),
+                    replica.lead.since.map(|(_, it)| it),
+                );
+                ReplicaReport {
+                    stream: slot.name.clone(),
+                    replicas: replica.assignment.replicas(),
+                    consumers: slot.consumers(),
+                    is_leader: slot.is_serving,
+                    cluster: replica.describe(known_peers, true, time.now),
+                    group: replica.member.as_ref().map(|it| {
+                        ReplicaView(it).report(name, applied, since, known_peers, time.now)
+                    }),
+                    trouble: replica.trouble(slot, known_peers).map(str::to_owned),
+                }
+            });
         reports.take(max).collect()
     }
 }

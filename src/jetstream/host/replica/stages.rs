@@ -35,9 +35,16 @@ const QUORUM_LOST_AFTER: Duration = Duration::from_secs(3);
 impl StreamReplica {
     /// Takes the next step towards being a member of the group that the catalog names.
     pub(super) fn run_stage(&mut self, view: &mut StreamView<'_>) -> Rest {
-        let (stream, roster) = (Arc::clone(&self.assignment), view.context.roster());
-        let boot = || roster.servers.get(&roster.me).map_or(0, |me| me.boot);
-        let is_founder = stream.founder.is_some_and(|it| it == (roster.me, boot()));
+        let (stream, known_peers) = (Arc::clone(&self.assignment), view.context.known_peers());
+        let boot = || {
+            known_peers
+                .servers
+                .get(&known_peers.me)
+                .map_or(0, |me| me.boot)
+        };
+        let is_founder = stream
+            .founder
+            .is_some_and(|it| it == (known_peers.me, boot()));
         let must_found = is_founder && stream.group > self.founded;
         let slot = &mut *view.slot;
         if matches!(slot.state, State::Unloaded(_)) {
@@ -92,7 +99,10 @@ impl StreamReplica {
 
     /// Decides what a replica is that the start has found.
     fn classify(&mut self, view: &mut StreamView<'_>, saved: Option<Saved>) {
-        let (me, cluster) = (view.context.roster().me, view.context.roster().cluster);
+        let (me, cluster) = (
+            view.context.known_peers().me,
+            view.context.known_peers().cluster,
+        );
         let log = view.slot.recovered_stream().map(|stream| stream.log());
         let mark = log
             .filter(|log| log.is_replicated())
@@ -226,18 +236,18 @@ impl StreamReplica {
     }
 
     fn begin_group(&mut self, view: &mut StreamView<'_>, group: u64) {
-        let (roster, now) = (
-            Arc::clone(view.context.roster()),
+        let (known_peers, now) = (
+            Arc::clone(view.context.known_peers()),
             view.context.responder.time.now,
         );
         let identity = Identity {
-            cluster: roster.cluster,
+            cluster: known_peers.cluster,
             group,
             member: view.context.rng.next_u64() | 1,
         };
         let members = Members(vec![Member {
             id: identity.member,
-            peer: roster.me,
+            peer: known_peers.me,
             is_voter: true,
         }]);
 
@@ -247,7 +257,7 @@ impl StreamReplica {
             .or_else(|| view.context.new_raft_log(&self.assignment));
         let mut group = Group::new(
             identity,
-            roster.me,
+            known_peers.me,
             members,
             raft_log,
             view.context.rng.next_u64(),
@@ -289,15 +299,19 @@ impl StreamReplica {
         let is_member = matches!(self.stage, Stage::Member) && replica.group.is_voter();
         if !is_told && replica.group.ever_had_leader() && since.after(QUORUM_LOST_AFTER) <= now {
             self.leaderless = Some((since, true));
-            let roster = view.context.roster();
+            let known_peers = view.context.known_peers();
             let first = replica
                 .group
                 .members()
                 .voters()
-                .find(|it| roster.is_up(it.peer));
-            if first.is_some_and(|it| it.peer == roster.me) {
+                .find(|it| known_peers.is_up(it.peer));
+            if first.is_some_and(|it| it.peer == known_peers.me) {
                 let (cluster, stream) = (
-                    &self.describe(view.context.roster(), true, view.context.responder.time.now),
+                    &self.describe(
+                        view.context.known_peers(),
+                        true,
+                        view.context.responder.time.now,
+                    ),
                     stream.name(),
                 );
                 let own = view.slot.recovered_stream();
@@ -370,7 +384,7 @@ impl StreamReplica {
 
 /// A member without files, which only asks to join.
 fn joiner(context: &mut HostContext, group: u64) -> Replica {
-    let (me, cluster) = (context.roster().me, context.roster().cluster);
+    let (me, cluster) = (context.known_peers().me, context.known_peers().cluster);
     let identity = Identity {
         cluster,
         group,

@@ -92,7 +92,7 @@ impl StreamReplica {
         let info = names_leader.and_then(|names_leader| self.shown(view, names_leader));
         let info = info.and_then(|info| serde_json::to_value(info).ok());
         let answer = ControlMessage::Surveyed(number, self.usage(view.slot), info);
-        let subject = subjects::coordinator(view.context.roster().cluster, from);
+        let subject = subjects::coordinator(view.context.known_peers().cluster, from);
         view.context
             .cluster_mut()
             .messages

@@ -28,7 +28,7 @@ pub(super) struct Snapshot {
     acks: String,
     start: Time,
     /// What must be durable before a chunk leaves.
-    rests_on: Position,
+    waits_for: Position,
     /// Until when it waits for a subscriber. `None`: it sends.
     waits_until: Option<Now>,
     writer: Writer,
@@ -135,7 +135,7 @@ impl Transfers<'_> {
             to,
             acks,
             start,
-            rests_on: self.core.log.end(),
+            waits_for: self.core.log.end(),
             waits_until: Some(now.after(SUBSCRIBER_WAIT)),
             writer,
             consumers,
@@ -270,7 +270,7 @@ impl Snapshot {
     ) -> Result<Option<Rest>, String> {
         let (now, slice) = (stream.time.now, stream.log.slice());
         if let Some(until) = self.waits_until {
-            if stream.log.durable() < self.rests_on {
+            if stream.log.durable() < self.waits_for {
                 return self.await_disk(now, LOOK_EVERY);
             }
             // The answer leaves first.

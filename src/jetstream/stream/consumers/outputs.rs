@@ -57,8 +57,8 @@ impl Outputs {
         }
         // Nothing overtakes a delivery that waits for its commit.
         self.holds_deliveries |=
-            new.output.rests_on > durable && matches!(new.output.action, Action::Deliver(_));
-        match new.output.rests_on <= durable && !self.holds_deliveries {
+            new.output.waits_for > durable && matches!(new.output.action, Action::Deliver(_));
+        match new.output.waits_for <= durable && !self.holds_deliveries {
             true => self.ready.push_back(new),
             false => self.held.push_back(new),
         }
@@ -89,7 +89,7 @@ impl Outputs {
         while self
             .held
             .front()
-            .is_some_and(|held| held.output.rests_on <= durable)
+            .is_some_and(|held| held.output.waits_for <= durable)
         {
             self.ready.extend(self.held.pop_front());
         }

@@ -138,7 +138,7 @@ impl Consumers {
         if must_note && consumer.awaits_acks() {
             self.said
                 .iter_mut()
-                .for_each(|output| output.rests_on = log.end());
+                .for_each(|output| output.waits_for = log.end());
         } else if must_note {
             // It leaves beside its note. If it waited, a failover or a limit could lose it.
             self.deliveries_noted_at = log.end();

@@ -16,8 +16,8 @@
 use super::Follower;
 use crate::stream::admission::MessageIds;
 use trunkline_base::budget::price;
+use trunkline_base::codec::{Put, Take};
 use trunkline_base::subject::Subject;
-use trunkline_log::codec::{Put, Take};
 use trunkline_log::{Change, Log, NewMessage, Sequence, Storage};
 
 pub(super) const NO_SEQUENCE: Sequence = 0;

@@ -11,8 +11,8 @@ use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
 use trunkline_log::{MARK_STATE, SavedState};
 
-pub use repair::{Mended, States};
-pub use unloaded::Resting;
+pub use repair::{RepairedStates, States};
+pub use unloaded::UnloadedStream;
 
 /// Whether a start could read a state.
 pub fn is_readable(name: &[u8], saved: &SavedState, services: Services) -> bool {

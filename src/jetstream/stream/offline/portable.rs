@@ -9,7 +9,7 @@ use crate::portable::{PortableConsumer, PortableStream, SourcePositions};
 use crate::stream::saved::{Created, STREAM, config_of, read, safe_progress};
 use crate::stream::service::Services;
 use crate::stream::sourcing::{MARK_KEY, POSITIONS};
-use trunkline_log::codec::{Put, Take};
+use trunkline_base::codec::{Put, Take};
 use trunkline_log::{Change, Log};
 
 impl PortableStream {

@@ -17,14 +17,14 @@ use trunkline_log::{Doubt, Log, Report, SavedState};
 pub type States = BTreeMap<Box<[u8]>, SavedState>;
 
 #[derive(Debug)]
-pub struct Mended {
+pub struct RepairedStates {
     pub config: StreamConfig,
     states: States,
     /// What is lost or changed, for the operator.
     pub notes: Vec<String>,
 }
 
-impl Mended {
+impl RepairedStates {
     /// `found` and `report` are of the log. `others` are states from elsewhere that may be older,
     /// the best first. `now` is the time of day in nanoseconds.
     ///
@@ -37,7 +37,7 @@ impl Mended {
         others: &[&States],
         now: u64,
         services: Services,
-    ) -> Result<Mended, String> {
+    ) -> Result<RepairedStates, String> {
         let config_in = |states: &States| read::<Created<StreamConfig>>(states.get(STREAM)?);
         let (mut states, mut notes) = (found.clone(), Vec::new());
         let mut own = match (
@@ -109,7 +109,7 @@ impl Mended {
         );
         own.damage = damage;
         kept.insert(STREAM.into(), whole(json::write(&own)));
-        Ok(Mended {
+        Ok(RepairedStates {
             config: own.config,
             states: kept,
             notes,

@@ -12,7 +12,7 @@ use trunkline_log::{Checkpoint, Fit, LogState, SavedState};
 
 /// A stream of which only the checkpoint is read.
 #[derive(Debug)]
-pub struct Resting {
+pub struct UnloadedStream {
     pub config: StreamConfig,
     pub created: Time,
     pub consumers: usize,
@@ -21,7 +21,7 @@ pub struct Resting {
     pub loads_at_once: Option<Fit>,
 }
 
-impl Resting {
+impl UnloadedStream {
     /// `None` if the stream must be read before clients come, because the checkpoint may not have
     /// its subjects. `is_large`: its segments are longer than [`trunkline_log::SMALL_LOG_BYTES`].
     pub fn at_start(
@@ -29,18 +29,20 @@ impl Resting {
         fit: Fit,
         is_large: bool,
         services: Services,
-    ) -> Option<Resting> {
+    ) -> Option<UnloadedStream> {
         let has_subjects = match fit {
             Fit::Exact => true,
             Fit::Touched => is_large,
             Fit::Behind => is_large && checkpoint.is_large,
         };
         let states = has_subjects.then(|| checkpoint.states())?;
-        if !is_large && let Some(unloaded) = Resting::read(&checkpoint.state, &states, services) {
+        if !is_large
+            && let Some(unloaded) = UnloadedStream::read(&checkpoint.state, &states, services)
+        {
             return Some(unloaded);
         }
-        let (config, created) = Resting::config_in(&states)?;
-        Some(Resting {
+        let (config, created) = UnloadedStream::config_in(&states)?;
+        Some(UnloadedStream {
             config,
             created,
             consumers: listed_consumers(&states),
@@ -55,8 +57,8 @@ impl Resting {
         state: &LogState,
         states: &BTreeMap<Box<[u8]>, SavedState>,
         services: Services,
-    ) -> Option<Resting> {
-        let (config, created) = Resting::config_in(states)?;
+    ) -> Option<UnloadedStream> {
+        let (config, created) = UnloadedStream::config_in(states)?;
         let is_empty = state.messages == 0;
         let have_times = config.max_age.0 > 0 || config.allow_msg_ttl || config.allow_msg_schedules;
         let is_restoring = read::<Created<StreamConfig>>(states.get(STREAM)?)?.is_restoring;
@@ -85,7 +87,7 @@ impl Resting {
                 return None;
             }
         }
-        Some(Resting {
+        Some(UnloadedStream {
             config,
             created,
             consumers,

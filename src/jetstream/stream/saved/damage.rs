@@ -16,7 +16,7 @@ use crate::consumer::ConsumerState;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use trunkline_log::{Doubt, Place, Report, SavedState};
+use trunkline_log::{Doubt, FileOffset, Report, SavedState};
 
 /// What damage has left for a user to decide. It is saved with the stream's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ pub(in crate::stream) struct Damage {
     pub(in crate::stream) is_unconfirmed: bool,
     pub(in crate::stream) offline_consumers: BTreeSet<String>,
     /// The gaps in the log that were known at the last update.
-    confirmed_gaps: BTreeSet<Place>,
+    confirmed_gaps: BTreeSet<FileOffset>,
     /// What is left of the records of offline consumers.
     #[serde(skip)]
     pub(in crate::stream) remains: BTreeMap<Box<[u8]>, SavedState>,

@@ -25,7 +25,7 @@ use crate::stream::{Rest, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::time::Duration;
-use trunkline_log::codec::{Put, Take};
+use trunkline_base::codec::{Put, Take};
 use trunkline_log::{LogState, SavedState, Sequence};
 
 pub(in crate::stream) const POSITIONS: &[u8] = b".sources";

@@ -60,7 +60,7 @@ impl World {
             }
             has_more |= stream.catch_up();
             let (is_amid_change, mut orders) = (stream.is_amid_change(), Vec::new());
-            stream.core.log.hold_back_waves(is_amid_change);
+            stream.core.log.hold_back_commit_batches(is_amid_change);
             if stream.core.log.durable() < stream.core.log.end() {
                 stream.core.log.flush();
             }

@@ -11,7 +11,7 @@ use crate::format::scan::{Scan, salt_at_end};
 use crate::log::Log;
 use crate::log::dropping::Forgotten;
 use crate::messages::segment::{Segment, SegmentFile};
-use crate::report::Place;
+use crate::report::FileOffset;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
@@ -335,7 +335,7 @@ impl Opening {
     }
 
     /// An offset in the present segment.
-    fn place(&self, offset: usize) -> Place {
+    fn place(&self, offset: usize) -> FileOffset {
         let file = self.starts.last().map_or(0, |(file, _)| file.0);
         (file, length(offset))
     }

@@ -4,7 +4,7 @@ use super::{Disks, Found, Mutant, StreamDisk, trace};
 use crate::chance::{chance, range};
 use std::sync::Arc;
 use trunkline::jetstream::restored::Restored;
-use trunkline::jetstream::stream::Resting;
+use trunkline::jetstream::stream::UnloadedStream;
 use trunkline::log::{Checkpoint, FileNumber, Fit, Opened, Opening, Report, Step, Work};
 
 /// How often a stream that its host could load is left to it, in percent.
@@ -70,7 +70,7 @@ impl Disks {
         let may_rest = chance(&mut self.rng, UNREAD);
         let is_large = chance(&mut self.rng, 50);
         let unread = |mut checkpoint: Checkpoint, fit, stream: &StreamDisk| {
-            let resting = Resting::at_start(&checkpoint, fit, is_large, trunkline::SERVICES)
+            let resting = UnloadedStream::at_start(&checkpoint, fit, is_large, trunkline::SERVICES)
                 .filter(|_| may_rest)?;
             checkpoint.files = stream.disk.list();
             Some(Restored::Unread(checkpoint, Box::new(resting)))

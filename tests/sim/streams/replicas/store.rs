@@ -10,7 +10,7 @@ use trunkline::config::RAFT_ACCOUNT;
 use trunkline::jetstream::catalog::Entry;
 use trunkline::jetstream::ids::{LogId, StreamId};
 use trunkline::jetstream::restored::{Outage, Restored, Unopened};
-use trunkline::jetstream::stream::Resting;
+use trunkline::jetstream::stream::UnloadedStream;
 use trunkline::log::testing::Disk;
 use trunkline::log::{
     Change, Checkpoint, Copied, FileNumber, FileOp, Fit, MARK_STATE, Opened, Opening, Report, Step,
@@ -308,7 +308,7 @@ impl Folder {
         };
         if let Some(mut checkpoint) = checkpoint
             && let Some(resting) =
-                Resting::at_start(&checkpoint, fit, chance(rng, 50), trunkline::SERVICES)
+                UnloadedStream::at_start(&checkpoint, fit, chance(rng, 50), trunkline::SERVICES)
         {
             checkpoint.files = files;
             return Some(Restored::Unread(checkpoint, Box::new(resting)));

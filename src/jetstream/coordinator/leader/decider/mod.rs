@@ -145,7 +145,11 @@ impl Decider<'_> {
         let wanted = self.round.placer().place(
             &config,
             &[],
-            &self.round.context.roster.clusters_from(&[asked.origin]),
+            &self
+                .round
+                .context
+                .known_peers
+                .clusters_from(&[asked.origin]),
         )?;
         // Half of all numbers are those of Raft logs.
         let number = (self.round.context.rng.next_u64() >> 1).max(2);
@@ -196,7 +200,7 @@ impl Decider<'_> {
         if !old
             .active
             .iter()
-            .any(|peer| self.round.context.roster.is_up(*peer))
+            .any(|peer| self.round.context.known_peers.is_up(*peer))
         {
             return Err(errors::STREAM_IS_OFFLINE);
         }

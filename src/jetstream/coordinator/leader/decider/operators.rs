@@ -32,7 +32,7 @@ impl Decider<'_> {
                 let next = successor(
                     self.round.group,
                     body,
-                    &self.round.context.roster,
+                    &self.round.context.known_peers,
                     &self.round.context.setup.server,
                     now,
                 )?;
@@ -108,7 +108,7 @@ impl Decider<'_> {
         let peer =
             self.round
                 .context
-                .roster
+                .known_peers
                 .find(if peer_id.is_empty() { &peer } else { &peer_id });
         let record = peer
             .and_then(|peer| self.round.catalog.servers.get(&peer))

@@ -54,7 +54,7 @@ impl Decider<'_> {
             let peer = self
                 .round
                 .context
-                .roster
+                .known_peers
                 .find(&peer)
                 .filter(|it| servers.contains(it));
             let peer = peer.ok_or(errors::CLUSTER_PEER_NOT_MEMBER)?;
@@ -78,7 +78,7 @@ impl Decider<'_> {
         let is_down = !stream
             .active
             .iter()
-            .any(|peer| self.round.context.roster.is_up(*peer));
+            .any(|peer| self.round.context.known_peers.is_up(*peer));
         !self.round.is_led(stream, network) && (has_statuses || is_down || stream.group == 0)
     }
 }

@@ -5,7 +5,7 @@ use crate::monitor::surveyor::ShardCounts;
 use trunkline_base::histogram::Histogram;
 use trunkline_configuration::config::memory::MemoryBudget;
 use trunkline_configuration::config::{Io, Jetstream};
-use trunkline_disk::figures::{Figures, WAVE_STEPS};
+use trunkline_disk::figures::{COMMIT_BATCH_STEPS, Figures};
 use trunkline_jetstream::host::{Limit, StreamTotals};
 use trunkline_os::machine::cores::ThreadId;
 use trunkline_shards::session::close::CloseReason;
@@ -102,8 +102,11 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figu
         "Bytes that were written and flushed together",
         labels(),
         Value::Histogram {
-            sum: figure(figures.wave_bytes),
-            classes: classes(WAVE_STEPS.into_iter().map(figure), &figures.wave_sizes),
+            sum: figure(figures.commit_batch_bytes),
+            classes: classes(
+                COMMIT_BATCH_STEPS.into_iter().map(figure),
+                &figures.commit_batch_sizes,
+            ),
         },
     );
     families.add(

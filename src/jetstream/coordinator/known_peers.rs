@@ -6,7 +6,7 @@ use super::detector::FailureDetector;
 use super::outbox::Outbox;
 use std::collections::BTreeMap;
 use trunkline_base::log::Level;
-use trunkline_consensus::{Presence, Roster};
+use trunkline_consensus::{Peers, Presence};
 
 /// The roster of the JetStream cluster with the id `cluster`, as it is now.
 pub(super) fn derive(
@@ -14,8 +14,8 @@ pub(super) fn derive(
     catalog: Option<&Catalog>,
     detector: &FailureDetector,
     context: &Context,
-) -> Roster {
-    let (me, setup) = (context.roster.me, &context.setup);
+) -> Peers {
+    let (me, setup) = (context.known_peers.me, &context.setup);
 
     let mut servers = BTreeMap::new();
     for (peer, record) in catalog.iter().flat_map(|catalog| &catalog.servers) {
@@ -64,7 +64,7 @@ pub(super) fn derive(
         }
     }
     let (cluster_name, system_account) = (setup.cluster_name.clone(), setup.system_account.clone());
-    Roster {
+    Peers {
         cluster,
         cluster_name,
         system_account,
@@ -74,7 +74,7 @@ pub(super) fn derive(
 }
 
 /// Logs the servers that have come up or gone down. Returns whether any has come up.
-pub(super) fn log_changes(old: &Roster, new: &Roster, outbox: &mut Outbox) -> bool {
+pub(super) fn log_changes(old: &Peers, new: &Peers, outbox: &mut Outbox) -> bool {
     let mut has_any_come_up = false;
     for (peer, server) in new.servers.iter().filter(|(peer, _)| **peer != new.me) {
         let was_up = old.servers.get(peer).is_some_and(|before| before.is_up);

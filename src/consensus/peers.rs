@@ -10,7 +10,7 @@ use trunkline_base::fnv::fnv_1a_64;
 pub struct Peer(pub u64);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Roster {
+pub struct Peers {
     /// The random id that the cluster has got when it was founded.
     pub cluster: u64,
     /// That of this server. In a super-cluster, others have other ones.
@@ -48,7 +48,7 @@ impl fmt::Display for Peer {
     }
 }
 
-impl Roster {
+impl Peers {
     pub fn is_up(&self, peer: Peer) -> bool {
         peer == self.me || self.servers.get(&peer).is_some_and(|server| server.is_up)
     }
