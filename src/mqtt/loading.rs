@@ -118,7 +118,7 @@ impl SessionStore {
             io.log
                 .meter
                 .count(price::STORED + takers.len() * price::LOOK_UP);
-            takers.retain(|key| self.effects(*key, subject, sequence));
+            takers.retain(|key| self.wants(*key, subject, sequence));
             if self.has_unreadable {
                 self.needed
                     .entry(sequence)

@@ -151,7 +151,7 @@ impl SessionStore {
             takers = self.patterns.matching(subject, &io.log.meter);
             takers.retain(|key| self.takes_messages(*key));
             if subject.starts_with(b"$") {
-                takers.retain(|key| self.effects(*key, subject, Sequence::MAX));
+                takers.retain(|key| self.wants(*key, subject, Sequence::MAX));
             }
             if self.has_peers() && !takers.is_empty() {
                 let is_shared = |key: &&Key| self.sessions[**key].id.starts_with(b"\0");
@@ -195,7 +195,7 @@ impl SessionStore {
     }
 
     /// Whether a message belongs into the queue of a session.
-    pub(super) fn effects(&self, key: Key, subject: &[u8], sequence: Sequence) -> bool {
+    pub(super) fn wants(&self, key: Key, subject: &[u8], sequence: Sequence) -> bool {
         let kept = self.sessions[key].kept.as_ref();
         kept.is_some_and(|kept| {
             kept.next <= sequence && kept.wanting(subject, sequence).next().is_some()

@@ -16,7 +16,7 @@ const TERM: Duration = Duration::from_millis(500);
 pub(super) struct Lease {
     /// [`Now::NEVER`] without replicas.
     until: Now,
-    /// How many wants have left, and how many may do so also after the end of the lease.
+    /// How many effects have left, and how many may do so also after the end of the lease.
     sent: usize,
     confirmed: usize,
     question: Option<Question>,
@@ -26,12 +26,12 @@ pub(super) struct Lease {
 struct Question {
     position: Position,
     asked_at: Now,
-    /// All wants before it.
+    /// All effects before it.
     effects: usize,
 }
 
 impl Lease {
-    /// Takes a confirmation, and asks for the next one in time. So many wants are `waiting`.
+    /// Takes a confirmation, and asks for the next one in time. So many effects are `waiting`.
     #[inline]
     pub(super) fn review(&mut self, log: &mut ServiceLog<'_>, now: Now, waiting: usize) {
         if !log.is_replicated() {

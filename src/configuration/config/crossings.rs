@@ -13,7 +13,7 @@
 mod cycles;
 mod patterns;
 
-use super::file::shown;
+use super::shown;
 use super::subjects;
 use crate::model::{Account, Export, ExportKind, Import, ImportKind, ResponseKind};
 use cycles::{Cycle, Cycles, Link};

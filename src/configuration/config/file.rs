@@ -60,7 +60,6 @@ use trunkline_base::go_text::go_quote;
 use values::wrong_type;
 
 pub use store_keys::{StoreCipher, StoreKeys};
-pub use values::shown;
 
 /// A configuration file, and the flags that win over it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -29,6 +29,7 @@ pub mod mqtt;
 mod options;
 pub mod pin;
 pub mod placement;
+mod quoting;
 pub mod reference;
 pub mod reload;
 pub mod size;
@@ -47,7 +48,6 @@ pub use cluster::Cluster;
 pub use command_line::{
     Action, CommandLineError, SignalCommand, SignalRequest, parse_command_line,
 };
-pub use file::shown;
 pub use file::{Configured, FileRequest, StoreCipher, StoreKeys};
 pub use gateway::Gateway;
 pub use host_port::{HostPort, host_port, listening_host};
@@ -59,6 +59,7 @@ pub use leafnodes::Leafnodes;
 pub use log::{LogFormat, RemoteSyslog};
 pub use pin::Pin;
 pub use placement::Placement;
+pub use quoting::shown;
 pub use source::ConfigFile;
 pub use table::Options;
 pub use tls::Tls;

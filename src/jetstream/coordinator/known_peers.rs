@@ -1,4 +1,4 @@
-//! Derives the roster from the beats and from the catalog's records of servers. *Control path.*
+//! Derives the known peers from the beats and from the catalog's records of servers. *Control path.*
 
 use super::catalog::Catalog;
 use super::context::Context;

@@ -13,7 +13,7 @@
 //! | `detector` | the beats of the other servers, and which of these are up |
 //! | `definitions` | what the catalog keeps of consumers |
 //! | `catalog` | the committed states of the catalog |
-//! | `known_peers` | derives the roster from the beats and the catalog |
+//! | `known_peers` | derives the known peers from the beats and the catalog |
 //! | `removals` | removes directories that no host has |
 //! | `catalog_replica` | the catalog with this server's member of its Raft group |
 //! | `left_out` | why the cluster does not run a stream whose files are here |

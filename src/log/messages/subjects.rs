@@ -3,7 +3,8 @@
 //!
 //! A trie of tokens, so that a pattern visits the matching part only. All edges are in one hash
 //! table with (parent, token) as its key, and a node is half a cache line. Siblings are linked,
-//! because `*` and `>` need all children.
+//! because `*` and `>` need all children. Unlike the tries of patterns, this one holds literal
+//! subjects and is searched with a pattern, and a log may have millions of them.
 //!
 //! Invariants
 //! - First and last message of a subject are known at any time, without a search. Limits per

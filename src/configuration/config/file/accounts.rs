@@ -3,12 +3,13 @@
 //!
 //! *Control path.* Pure.
 
-use super::values::{shown, wrong_type};
+use super::values::wrong_type;
 use super::{
     Field, Placed, Reader, exports, imports, jetstream, mappings, permissions, subjects, users,
 };
 use crate::claims::is_public_key;
 use crate::config::language::{List, Map, Position, Value};
+use crate::config::shown;
 use crate::model::{Account, AccountLimits, MessageTrace, User};
 use nkeys::KeyPairType;
 use trunkline_base::ids::AccountId;

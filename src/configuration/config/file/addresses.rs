@@ -2,10 +2,10 @@
 //!
 //! *Control path.* Pure.
 
-use super::values::shown;
 use super::{Field, Reader};
 use crate::config::HostPort;
 use crate::config::language::Value;
+use crate::config::shown;
 
 /// `None` for an empty text.
 pub(super) fn text(field: &Field<'_>) -> Option<String> {

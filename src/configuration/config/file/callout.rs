@@ -3,8 +3,9 @@
 //! *Control path.* Pure. The texts of faults are nats-server's.
 
 use super::gathered::GLOBAL;
-use super::{Field, Placed, Reader, shown};
+use super::{Field, Placed, Reader};
 use crate::claims::is_public_key;
+use crate::config::shown;
 use crate::model::Callout;
 use nkeys::{KeyPairType, XKey};
 use trunkline_base::ids::AccountId;

@@ -3,13 +3,13 @@
 //! *Control path.* Pure. The texts of faults are nats-server's, where it has one.
 
 use super::addresses::{advertise, listen, port, text};
-use super::values::shown;
 use super::{Field, Placed, Reader, permissions, tls};
 use crate::config::cluster::{
     Cluster, Compression, Login, PING_INTERVAL_MAX, POOL_SIZE_MAX, RouteUrl,
 };
 use crate::config::duration::parse_duration;
 use crate::config::language::Value;
+use crate::config::shown;
 use crate::config::tls::Tls;
 use crate::model::{Permissions, Secret};
 use std::ops::RangeInclusive;

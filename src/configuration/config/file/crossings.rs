@@ -3,9 +3,9 @@
 //!
 //! *Control path.* Pure.
 
-use super::values::shown;
 use super::{Reader, exports, imports};
 use crate::config::crossings::{Crossings, Resolved, Wanted, add_imports, what};
+use crate::config::shown;
 use crate::model::{Export, ExportKind};
 use trunkline_base::ids::AccountId;
 

@@ -3,10 +3,11 @@
 //! *Control path.* Pure. The texts of faults are nats-server's.
 
 use super::gathered::GLOBAL;
-use super::values::{shown, wrong_type};
+use super::values::wrong_type;
 use super::{Field, Reader, subjects};
 use crate::claims::is_public_key;
 use crate::config::language::Value;
+use crate::config::shown;
 use nkeys::KeyPairType;
 use trunkline_base::ids::AccountId;
 

@@ -4,10 +4,10 @@
 //! here. `crossings` resolves them.
 
 use super::accounts::percent;
-use super::values::shown;
 use super::{Field, Placed, Reader, subjects};
 use crate::config::duration::parse_duration;
 use crate::config::language::{Map, Position, Value};
+use crate::config::shown;
 use crate::model::{ExportKind, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency};
 use std::time::Duration;
 

@@ -4,9 +4,10 @@
 
 use super::cluster::number;
 use super::values::wrong_type;
-use super::{Field, Reader, shown};
+use super::{Field, Reader};
 use crate::config::flow::{ByName, Rate, RateLimits, SlowPolicy};
 use crate::config::language::{Map, Position, Value};
+use crate::config::shown;
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 

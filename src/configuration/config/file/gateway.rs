@@ -5,10 +5,10 @@
 use super::addresses::{advertise, listen, port};
 use super::cluster::{connect_retries, login, mutual, span, write_timeout};
 use super::unused::why_without_effect;
-use super::values::shown;
 use super::{Field, Placed, Reader, tls};
 use crate::config::cluster::RouteUrl;
 use crate::config::gateway::{GATEWAY_PORT, Gateway, RemoteGateway};
+use crate::config::shown;
 
 /// `gateway`.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {

@@ -7,9 +7,9 @@
 //! - The order of blocks in a file does not matter.
 
 use super::accounts::Defined;
-use super::values::shown;
 use super::{Placed, Reader, callout, leafnodes, operators};
 use crate::config::language::Position;
+use crate::config::shown;
 use crate::model::{Account, Credentials, Permissions, User};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::ids::AccountId;

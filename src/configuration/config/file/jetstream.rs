@@ -2,10 +2,10 @@
 //!
 //! *Control path.* Pure.
 
-use super::values::shown;
 use super::{Field, Reader, StoreCipher};
 use crate::config::jetstream::{BatchLimits, DEFAULT_MAX_CONSUMERS, Jetstream, SyncInterval};
 use crate::config::language::{Map, Value};
+use crate::config::shown;
 use crate::model::JetstreamLimits;
 use std::time::Duration;
 

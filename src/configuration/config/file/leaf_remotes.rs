@@ -3,11 +3,11 @@
 //! *Control path.* Pure. The texts of faults are nats-server's, where it has one.
 
 use super::cluster::{compression, span};
-use super::values::shown;
 use super::{Field, Placed, Reader, subjects, tls};
 use crate::config::cluster::{Compression, Login, RouteUrl};
 use crate::config::language::{Map, Value};
 use crate::config::leafnodes::{HttpProxy, LeafProof, LeafRemote, LeafUrl};
+use crate::config::shown;
 use crate::model::Secret;
 use nkeys::{KeyPair, KeyPairType};
 use std::path::PathBuf;

@@ -2,9 +2,10 @@
 //!
 //! *Control path.* Pure. `subject::transform` knows the valid destinations.
 
-use super::values::{shown, wrong_type};
+use super::values::wrong_type;
 use super::{Field, Reader};
 use crate::config::language::{Map, Position, Value};
+use crate::config::shown;
 use crate::model::{Destination, Mapping};
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{self, Mappings};

@@ -5,9 +5,9 @@
 use super::addresses::{listen, port, text};
 use super::cluster::{number, span};
 use super::unused::why_without_effect;
-use super::values::shown;
 use super::{Field, Reader, tls, websocket};
 use crate::config::mqtt::Mqtt;
+use crate::config::shown;
 use crate::config::subjects;
 use crate::model::Auth;
 

@@ -3,12 +3,12 @@
 //! *Control path.* Pure: files come in through `Surroundings`. `account_loader` makes accounts of
 //! the tokens.
 
-use super::values::shown;
 use super::{Field, Placed, Reader};
 use crate::claims::{Operator, Signed, TOKEN_PREFIX, Token, is_public_key, token_in};
 use crate::config::NATS_SERVER_VERSION;
 use crate::config::duration::parse_duration;
 use crate::config::language::{Position, Value};
+use crate::config::shown;
 use crate::model::{Deletion, Resolver, ResolverTls, Secret, Sentinel, TokenDirectory, Trust};
 use nkeys::KeyPairType;
 use std::collections::{BTreeMap, BTreeSet};

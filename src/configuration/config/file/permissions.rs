@@ -4,10 +4,10 @@
 //! is allowed. Here it is refused, because the operator may have meant the opposite, unless the
 //! rest of the permissions shows what is meant.
 
-use super::values::shown;
 use super::{Field, Placed, Reader, subjects};
 use crate::config::duration::parse_duration;
 use crate::config::language::{Map, Position, Value};
+use crate::config::shown;
 use crate::model::{AllowResponses, Permissions, Places, SubjectRules};
 use std::collections::BTreeMap;
 use std::sync::Arc;

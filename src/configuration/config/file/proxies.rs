@@ -34,7 +34,7 @@ fn key<'a>(reader: &mut Reader<'a>, map: &'a Map) -> Option<String> {
             "key" => {
                 let text = part.text();
                 if nkeys::from_public_key(text).is_err() {
-                    let reason = format!("invalid proxy key {}", super::shown(text));
+                    let reason = format!("invalid proxy key {}", crate::config::shown(text));
                     reader.fault(part.position(), reason);
                 }
                 key = Some(text.to_owned());

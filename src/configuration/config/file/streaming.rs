@@ -2,9 +2,10 @@
 //!
 //! *Control path.* Pure. The top level counts only where streaming is on and the file has no block.
 
-use super::values::{shown, wrong_type};
+use super::values::wrong_type;
 use super::{Field, Reader, path};
 use crate::config::language::{Document, Map, MapEntry, Value};
+use crate::config::shown;
 use crate::config::streaming::draft::WrittenLimits;
 use crate::config::subjects::is_pattern;
 use crate::config::table::{find_key, is_section};

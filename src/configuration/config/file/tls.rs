@@ -2,10 +2,10 @@
 //!
 //! *Control path.* Pure. The block names files, which the supervisor reads later.
 
-use super::values::shown;
 use super::{Field, Placed, Reader};
 use crate::config::duration::parse_duration;
 use crate::config::language::{Map, Value};
+use crate::config::shown;
 use crate::config::tls::{
     Availability, CIPHER_SUITES, CURVES, CertificateFiles, HANDSHAKE_FIRST_AUTO, HANDSHAKE_TIMEOUT,
     HandshakeFirst, Tls, TlsVersion, available,

@@ -165,7 +165,7 @@ fn ways<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<ConnectionType> {
                 let names = ConnectionType::NAMES.map(|(name, _)| name);
                 let reason = format!(
                     "invalid connection types [{}]: there are {}",
-                    super::shown(value),
+                    crate::config::shown(value),
                     names.join(", ")
                 );
                 reader.fault(position, reason);

@@ -7,6 +7,7 @@ use super::{Field, Reader};
 use crate::config::duration::{GoDuration, parse_duration};
 use crate::config::finish::UNIX_PREFIX;
 use crate::config::language::{MapEntry, Value};
+use crate::config::shown;
 use crate::config::size::{advice_for_fraction, parse_size};
 use crate::config::table::{
     Expected, OptionKind, Row, Seconds, ValueError, shown_range, shown_span,
@@ -259,15 +260,3 @@ fn shown_value(value: &Value) -> String {
         other => other.kind().to_owned(),
     }
 }
-
-/// A text from the file in quotes, shortened.
-pub fn shown(text: &str) -> String {
-    let mut letters = text.chars();
-    let mut short: String = letters.by_ref().take(SHOWN_MAX).collect();
-    if letters.next().is_some() {
-        short.push('…');
-    }
-    go_quote(&short)
-}
-
-const SHOWN_MAX: usize = 60;

@@ -3,9 +3,9 @@
 //! *Control path.* Pure. The texts of faults are nats-server's, where it has one.
 
 use super::addresses::{advertise, listen, port, text};
-use super::values::shown;
 use super::{Field, Placed, Reader, tls};
 use crate::config::language::{Map, Value};
+use crate::config::shown;
 use crate::config::websocket::{HttpGateway, Origin, Websocket};
 use crate::model::{Auth, Secret};
 use std::time::Duration;

@@ -75,7 +75,10 @@ pub(super) fn handle_offer(
         && catalog
             .are_free(account, subjects, &[], Comparison::unlimited(&meter))
             .is_ok();
-    if !is_free || stream.wanted != [from] {
+    let is_only_there = [&stream.wanted, &stream.active, &stream.holders]
+        .iter()
+        .all(|servers| **servers == [from]);
+    if !is_free || !is_only_there {
         return None;
     }
     let is_ordered = awaited

@@ -15,7 +15,8 @@
 //! Invariants
 //! - Timers and consumers hear of each message that comes or goes in the same call. So a leader
 //!   adds messages with [`Core::append`], and removes them with [`Core::remove`],
-//!   [`Core::drop_segments`] and [`Core::drop_all`]. A service has a `ServiceLog` for that.
+//!   [`Core::drop_segments`] and [`Core::drop_all`]. A service has a `ServiceLog` for that. Only a
+//!   message that no consumer wants may come and go within one call, unheard.
 //! - The messages that a consumer releases are removed, or have their job, when its call returns.
 
 mod atomic;

@@ -59,6 +59,10 @@ impl Core {
                 break;
             }
             timed.into_iter().for_each(|one| self.timers.removed(one));
+            debug_assert!(
+                self.timers.up_to(segment.last).next().is_none(),
+                "a timer outlives its segment"
+            );
             messages += segment.messages;
         }
         messages
@@ -84,6 +88,10 @@ impl Core {
         self.dropped.push(dropped);
         self.consumers.dropped_all(&all, why, self.time);
         timed.into_iter().for_each(|one| self.timers.removed(one));
+        debug_assert!(
+            self.timers.up_to(all.last).next().is_none(),
+            "a timer outlives its message"
+        );
         all.messages
     }
 

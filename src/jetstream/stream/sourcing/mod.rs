@@ -1,7 +1,7 @@
 //! Mirrors and sources: how a stream copies the messages of others. *Hot path* of such streams.
 //!
 //! Each origin has a [`Feed`]. It makes a push consumer there through the API, so the origin may be
-//! in any account, domain or brand of server. The host does what the feeds [`StreamEffect`].
+//! in any account, domain or brand of server. The host carries out each [`StreamEffect`].
 //!
 //! | file | what it does |
 //! |---|---|
