@@ -50,6 +50,7 @@ use super::language::{
     Document, Fault, List, Map, MapEntry, Position, Surroundings, Unwritten, Value, as_utf8,
     digest, parse,
 };
+use super::shown;
 use super::source::ConfigFile;
 use super::table::{Draft, OptionKind, Options, Row, Shape, Sort, find_key, is_section, rows};
 use super::{subjects, system_names};
