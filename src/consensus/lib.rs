@@ -1,8 +1,9 @@
-//! Agreement among the replicas of one log, on TiKV's `raft` crate. No other module uses that
-//! crate, and this one does not look into entries.
+//! Agreement among the replicas of one log, on TiKV's `raft` crate. No other crate uses that
+//! one. A group does not look into its entries.
 //!
 //! | file | what it does |
 //! |---|---|
+//! | `replica` | joins a log and a group, and keeps the log in step with those on other servers |
 //! | `group` | one member of a group: frames in and out, proposals, writes |
 //! | `timing` | when a member ticks, campaigns and rests |
 //! | `reshaping` | the leader's steps towards other members |

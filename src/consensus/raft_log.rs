@@ -129,7 +129,7 @@ impl RaftLog {
             states,
             report,
         } = opened;
-        // A crash in the first wave of a segment leaves a file in quarantine.
+        // A crash in the first commit batch of a segment leaves a file in quarantine.
         let is_sound = Report {
             quarantined: Vec::new(),
             ..report
@@ -255,7 +255,7 @@ impl RaftLog {
             self.retry_at = Now::NEVER;
             self.log.retry();
         }
-        // The removal of a file may need a further wave.
+        // The removal of a file may need a further commit batch.
         for _ in 0..2 {
             self.log.flush();
             self.log.take_orders(orders);

@@ -1,7 +1,7 @@
 //! When a member ticks, campaigns and rests. *Control path.*
 //!
-//! A group in which all members that are up have all entries *rests*: it has no timer. The roster
-//! tells its members when the server of their leader is gone, and they campaign one after the
+//! A group in which all members that are up have all entries *rests*: it has no timer. The list of
+//! peers tells its members when the server of their leader is gone, and they campaign one after the
 //! other. A leader that is silent although its server is up is replaced after 1.5 to 2 s.
 //!
 //! Invariant: no promise rests on a clock. Timers only decide when a member tries something.

@@ -2,7 +2,7 @@
 //! may wait.*
 #![allow(
     clippy::disallowed_types,
-    reason = "workers hold the lock for some nanoseconds once per wave, and no shard uses it"
+    reason = "workers hold the lock for some nanoseconds once per commit batch, and no shard uses it"
 )]
 
 use std::collections::BTreeMap;

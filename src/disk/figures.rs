@@ -2,7 +2,7 @@
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "workers hold the lock for some nanoseconds once per wave, and no shard uses it"
+    reason = "workers hold the lock for some nanoseconds once per commit batch, and no shard uses it"
 )]
 
 use super::faults::StoreFaults;
@@ -31,8 +31,9 @@ const FAILED_READ_KEPT: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Figures {
     /// How long it took to write and flush the changes of a stream.
-    pub waves: Histogram,
-    /// Waves by their size, in the classes of [`COMMIT_BATCH_STEPS`], and one for larger ones.
+    pub commit_batches: Histogram,
+    /// Commit batches by their size, in the classes of [`COMMIT_BATCH_STEPS`], and one for larger
+    /// ones.
     pub commit_batch_sizes: [u64; COMMIT_BATCH_STEPS.len() + 1],
     pub commit_batch_bytes: u64,
     /// What streams have given to the workers, and what is not durable yet.
@@ -102,7 +103,7 @@ impl StoreFigures {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A wave waits for a thread.
+    /// A commit batch waits for a thread.
     pub(super) fn waits(&self, bytes: u64) {
         self.with(|figures| figures.waiting_bytes += bytes);
     }
@@ -122,7 +123,9 @@ impl StoreFigures {
                 figures.commit_batch_sizes[larger] += 1;
                 figures.commit_batch_bytes += bytes;
                 figures.waiting_bytes -= bytes;
-                figures.waves.record(Now::ZERO, Now::ZERO.after(took));
+                figures
+                    .commit_batches
+                    .record(Now::ZERO, Now::ZERO.after(took));
             }
             Kind::Read => {
                 figures.reads += 1;
@@ -139,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wave_is_in_one_class() {
+    fn a_commit_batch_is_in_one_class() {
         let figures = StoreFigures::default();
         for (bytes, class) in [(1, 0), (1024, 0), (1025, 1), (16 << 20, 7), (17 << 20, 8)] {
             let before = figures.get();
@@ -153,6 +156,6 @@ mod tests {
             );
             assert_eq!(after.waiting_bytes, 0);
         }
-        assert_eq!(figures.get().waves.sum(), Duration::from_millis(5));
+        assert_eq!(figures.get().commit_batches.sum(), Duration::from_millis(5));
     }
 }

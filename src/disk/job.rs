@@ -47,7 +47,7 @@ impl Job {
         self.orders.iter().any(|order| is_it(&order.work))
     }
 
-    /// A wave within the reserved space of its file takes no further space.
+    /// A commit batch within the reserved space of its file takes no further space.
     fn allocates(&self) -> bool {
         self.has(|work| matches!(work, Work::Allocate { .. }))
     }
@@ -94,7 +94,7 @@ impl Job {
         results.into_iter().map(done).collect()
     }
 
-    /// Notes a wave that the journal has made durable, and adds its results.
+    /// Notes a commit batch that the journal has made durable, and adds its results.
     pub(super) fn finish_commit_batch(
         self,
         disk: &Disk,

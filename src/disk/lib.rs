@@ -15,7 +15,7 @@
 //! | `job` | linked orders, and what their results say about the disk |
 //! | [`workers`] | the threads that do them while the server runs |
 //! | `reserve` | the free space of the disk, and the part of it that is kept back |
-//! | `journal` | one flush for the small waves of all streams |
+//! | `journal` | one flush for the small commit batches of all streams |
 //! | `unsynced` | files that are synced later, with `sync_interval` |
 //! | [`figures`] | what the threads have done, for the monitor |
 //! | [`recovery`] | opens the logs of all streams at the start |

@@ -11,8 +11,8 @@
 //! no file. A stream that cannot be opened comes out as offline. A second directory of one stream
 //! is set aside. The log names all else that is in the store.
 //!
-//! A log writes its last wave again and syncs it before it is used. For many streams that would be
-//! many flushes. So the syncs are left out, and one sync of the whole file system follows.
+//! A log writes its last commit batch again and syncs it before it is used. For many streams that
+//! would be many flushes. So the syncs are left out, and one sync of the whole file system follows.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -380,7 +380,7 @@ fn open(
     tell(&opened, log);
     let is_damaged = !found.others.is_empty() || opened.report != Report::default();
     if Entry::read(&opened.states).is_none() {
-        // The home removes a stream that was never finished, so nothing may speak against that.
+        // The host removes a stream that was never finished, so nothing may speak against that.
         let is_unfinished = opened.states.is_empty()
             && opened.log.state().last == 0
             && !is_damaged

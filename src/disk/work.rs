@@ -1,8 +1,8 @@
 //! Does file orders, and waits for each. *On threads that may wait.*
 //!
-//! A new segment gets its name when its first wave is durable. So a crash leaves no empty or torn
-//! one, which a start could not tell from damage. It takes no further flush: the directory is
-//! flushed after the wave instead of before it.
+//! A new segment gets its name when its first commit batch is durable. So a crash leaves no empty
+//! or torn one, which a start could not tell from damage. It takes no further flush: the directory
+//! is flushed after the commit batch instead of before it.
 
 use super::directory::{StoreDirectory, segments_in};
 use super::index_files;
@@ -115,7 +115,7 @@ struct Chain<'a> {
     /// The last file that was used. A write and its sync need the same descriptor: then the sync
     /// fails also if the sync of another chain has met the error first.
     open: Option<(FileNumber, Access, LogFile)>,
-    /// The path of that file, while it is a segment whose first wave is not durable.
+    /// The path of that file, while it is a segment whose first commit batch is not durable.
     unnamed: Option<PathBuf>,
 }
 
@@ -144,7 +144,7 @@ impl Chain<'_> {
         let header = self.store.key().map_or(0, |_| layers::HEADER_BYTES);
         let from = |offset: u32| u64::from(offset)..u64::MAX;
         match order.work {
-            // The journal may still have waves of a removed directory with the same name.
+            // The journal may still have commit batches of a removed directory with the same name.
             Work::Make if order.file.is_segment() => {
                 journal.release(&self.path(order.file), from(0))
             }
@@ -266,7 +266,7 @@ impl Chain<'_> {
         all.try_for_each(|directory| File::open(directory)?.sync_all())
     }
 
-    /// Makes the first wave of a segment durable, and then the segment.
+    /// Makes the first commit batch of a segment durable, and then the segment.
     fn give_name(&mut self, number: FileNumber) -> io::Result<()> {
         self.file(number, Access::Write)?.file().sync_data()?;
         let path = self.path(number);

@@ -6,15 +6,15 @@
 //!   little longer than one: the file system writes their metadata together. So one thread a shard
 //!   would let streams wait for one another. On ext4 on a virtual disk, 1, 4 and 8 threads did 134,
 //!   1173 and 1970 flushes a second.
-//! - Small waves go to one further thread, which flushes them together in the journal.
+//! - Small commit batches go to one further thread, which flushes them together in the journal.
 //! - Copies of what is left in a file can wait. Other work goes first, and at most
 //!   `PATIENT_THREADS` copy.
-//! - The queue needs no limit of its own: a log has one wave in flight, and one read for each
-//!   place that is read.
+//! - The queue needs no limit of its own: a log has one commit batch in flight, and one read for
+//!   each place that is read.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "these threads may wait; a shard that brings orders finds the lock free or held for less than a microsecond, once per wave"
+    reason = "these threads may wait; a shard that brings orders finds the lock free or held for less than a microsecond, once per commit batch"
 )]
 
 use super::directory::StoreDirectory;
@@ -43,7 +43,7 @@ const THREADS: usize = 8;
 /// Threads that do work that can wait.
 const PATIENT_THREADS: usize = 2;
 
-/// Waves that share one flush of the journal.
+/// Commit batches that share one flush of the journal.
 const COMMIT_BATCHES_A_FLUSH_MAX: usize = 256;
 
 /// A handle to the workers. Clones share them. They end when the last handle is dropped and the
@@ -87,7 +87,7 @@ impl Jobs {
 struct Shared {
     disk: Disk,
     queue: WorkQueue<Jobs>,
-    /// The waves that wait for the journal.
+    /// The commit batches that wait for the journal.
     small_commit_batches: WorkQueue<VecDeque<Job>>,
     journal: Arc<Journal>,
     /// With a `sync_interval`: the files that wait. There is no journal then.
@@ -174,7 +174,7 @@ impl StoreWorkers {
         &self.threads.shared.disk.figures
     }
 
-    /// Queues the work of a home. Linked work begins when the last part of it is there.
+    /// Queues the work of a host. Linked work begins when the last part of it is there.
     pub fn submit(&mut self, shard: ShardId, work: FileWork) {
         let FileWork {
             session,
@@ -267,15 +267,16 @@ impl Shared {
         }
     }
 
-    /// Returns the waves that the journal has made durable. The others go to the workers, who deal
-    /// with all errors of segments.
+    /// Returns the commit batches that the journal has made durable. The others go to the workers,
+    /// who deal with all errors of segments.
     fn write_batch(&self, mut jobs: Vec<Job>) -> Vec<Job> {
         let mut added = Vec::with_capacity(jobs.len());
         let result = self.journal.write_batch(|batch| {
             added.extend(jobs.extract_if(.., |job| {
-                let wave = SmallCommitBatch::of(&job.orders).expect("only small waves wait here");
+                let commit =
+                    SmallCommitBatch::of(&job.orders).expect("only small commit batches wait here");
                 let stream = self.disk.store.of(&job.orders[0].directory);
-                batch.add(&self.disk.store, stream, &wave).is_ok()
+                batch.add(&self.disk.store, stream, &commit).is_ok()
             }));
         });
         if let Some(Err(error)) = result {
@@ -455,7 +456,7 @@ mod tests {
         let mut log = Log::in_files(directory(), 1, 1);
         let shared = Arc::clone(&stage.workers.threads.shared);
         let unsynced = shared.unsynced.as_ref().expect("files wait");
-        // The wave that creates the stream is synced at once.
+        // The commit batch that creates the stream is synced at once.
         for waiting in [0, 1] {
             append(&mut log, 10);
             stage.settle(&mut log);
@@ -533,10 +534,10 @@ mod tests {
         let mut stage = Stage::in_cluster(&scratch);
         let journal = Arc::clone(&stage.workers.threads.shared.journal);
         let path = stage.store.of(&directory());
-        let fill = |stage: &mut Stage, seed, waves| {
+        let fill = |stage: &mut Stage, seed, commits| {
             let mut log = Log::in_files(directory(), 1, seed);
             log.put_state(b".", br#"{"config":{"name":"ORDERS"}}"#);
-            for _ in 0..waves {
+            for _ in 0..commits {
                 append(&mut log, seed);
                 stage.settle(&mut log);
             }

@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn the_home_with_more_than_its_part_frees_its_cache_first() {
+    fn the_host_with_more_than_its_part_frees_its_cache_first() {
         let capacity = Capacity::default();
         capacity.cache.set_max(800);
         let [mut large, mut small] =

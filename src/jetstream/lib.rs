@@ -1,4 +1,5 @@
-//! JetStream: streams, their consumers and their store, sans-IO.
+//! JetStream: streams, their consumers, its API and its cluster, sans-IO. The messages of a stream
+//! are in the crate `log`.
 //!
 //! | folder | what is in it |
 //! |---|---|

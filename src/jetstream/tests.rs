@@ -1,4 +1,4 @@
-//! Plays the dialogues that were taken from nats-server, against the home of an account.
+//! Plays the dialogues that were taken from nats-server, against the JetStream of an account.
 
 #[path = "../../tests/jetstream/dialogue.rs"]
 mod dialogue;
@@ -118,7 +118,7 @@ impl Account {
         self.time.wall += u64::try_from(span.as_nanos()).expect("a short time");
     }
 
-    /// Lets the home do all its work, and takes what it says.
+    /// Lets the account's JetStream do all its work, and takes what it says.
     fn collect(&mut self, answers: &mut Vec<String>) {
         loop {
             let mut messages = self.jetstream.poll_outputs(|output| match output {

@@ -133,7 +133,7 @@ impl Session {
 
     /// The subscriptions that want a message from the session's own queue, or from that of the
     /// shared subscription `from`. A clean session gets the messages of other session stores than
-    /// `keeper` from the router, so that it needs no copies.
+    /// `store_id` from the router, so that it needs no copies.
     fn subscribed_to(
         &self,
         from: &Session,

@@ -29,7 +29,7 @@
 //!
 //! Invariants
 //! - Nothing that the session store says leaves before the log is durable up to there.
-//! - A call leaves no change half done, so a wave has all of it or nothing.
+//! - A call leaves no change half done, so a commit batch has all of it or nothing.
 //! - A persistent session changes only by [`Note`]s, at a start as at any other time.
 //! - Each number of a persistent session names a session in memory.
 //! - Only the connection that holds a session acts in it.

@@ -1,6 +1,6 @@
 //! Trunkline: a message broker that speaks the NATS protocol. This crate is the server: threads
-//! and sockets around the other crates of `src`. Only `os`, `disk` and `migration` do I/O.
-//! `docs/internals/architecture.md` says how they work together.
+//! and sockets around the other crates of `src`. Of those, only `os`, `disk` and `migration` do
+//! I/O. `docs/internals/architecture.md` says how they work together.
 //!
 //! The Rust items are the broker's inside, not an interface: any release may change them. The
 //! modules of the other crates are re-exported for the tests.

@@ -19,6 +19,7 @@
 //! | `groups` | the consumer of a subscription or a queue group |
 //! | `delivering` | pulls, deliveries and acks |
 //! | `windows` | which member of a group gets a message |
+//! | `unacked` | the bytes that each client has got and has not acknowledged |
 //! | `calls` | requests to the JetStream API, repeated until they are answered |
 //! | `lease` | keeps a deposed leader from acting |
 //! | `timers`, `report` | what is due; what the monitor shows |

@@ -37,7 +37,7 @@ impl ServiceFactory for StanFactory {
     }
 }
 
-/// The adapter, if it runs in this home.
+/// The adapter, if it runs on this host.
 pub fn adapter_in(jetstream: &JetStreamAccount) -> Option<&Adapter> {
     jetstream
         .service::<StanService>(CLIENTS_STREAM)?

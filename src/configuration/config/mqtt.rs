@@ -11,8 +11,8 @@ use trunkline_base::fnv::fnv_1a_64;
 /// Begins the subjects that MQTT clients cannot subscribe to. They carry all topics.
 pub const RESERVED_PREFIX: &str = "$MQTT.";
 
-/// Begins the subjects between the shards with MQTT clients and their keeper. Clients can neither
-/// publish nor subscribe to them, and no wildcard matches them.
+/// Begins the subjects between the shards with MQTT clients and their session store. Clients can
+/// neither publish nor subscribe to them, and no wildcard matches them.
 pub const PRIVATE_PREFIX: &str = "$MQTT.TL.";
 
 /// Begin the subjects of copies for the sessions of other JetStreams. Clients cannot publish to
@@ -85,7 +85,7 @@ impl Mqtt {
         self.ack_wait.unwrap_or(Duration::from_secs(30))
     }
 
-    /// How long a client waits for the keeper.
+    /// How long a client waits for the session store.
     pub fn session_store_timeout(&self) -> Duration {
         self.api_timeout.unwrap_or(Duration::from_secs(5))
     }
@@ -122,14 +122,14 @@ impl Options {
         (is_joined || self.has_edges()).then(|| site_named(name))
     }
 
-    /// Whether the keeper of an account is not in the server's own JetStream.
+    /// Whether the session store of an account is not in the server's own JetStream.
     pub fn has_mqtt_elsewhere(&self, account: &str) -> bool {
         self.jetstream.is_none()
             || !self.mqtt_domain(account).is_empty()
             || self.default_js_domains.contains_key(account)
     }
 
-    /// Whether the devices of other servers may have the same keeper as those of this one.
+    /// Whether the devices of other servers may have the same session store as those of this one.
     pub fn shares_mqtt_session_store(&self, account: &str) -> bool {
         self.cluster.is_some()
             || self.gateway.is_some()

@@ -3,7 +3,8 @@
 //! Invariants
 //! - Whatever a log has beyond its entries comes from committed ones. So a copy may end at any
 //!   step, and the next one begins at the next sequence.
-//! - The states and the point go into one wave. The group hears of the copy when that is durable.
+//! - The states and the point go into one commit batch. The group hears of the copy when that is
+//!   durable.
 
 use super::sending::{CHANGES, END, ERASURES, SILENCE_MAX};
 use super::{Machine, Replica, apply_some};

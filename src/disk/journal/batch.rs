@@ -1,4 +1,4 @@
-//! Adds waves to the journal. *Hot path, on the journal's thread.*
+//! Adds commit batches to the journal. *Hot path, on the journal's thread.*
 
 use super::extents::{ANCHOR_BYTES, Extents};
 use super::file::{HalfWriter, identity};
@@ -14,13 +14,13 @@ use std::sync::{MutexGuard, RwLock};
 use std::time::Instant;
 use trunkline_log::{FileNumber, FileOp, Work};
 
-/// To write a larger wave twice costs more than a flush of its own.
+/// To write a larger commit batch twice costs more than a flush of its own.
 const COMMIT_BATCH_BYTES_MAX: usize = 32 << 10;
 
 /// A half with less room is retired.
 const ROOM_BYTES_MIN: usize = HALF_BYTES / 8;
 
-/// A wave that the journal can take.
+/// A commit batch that the journal can take.
 #[derive(Debug)]
 pub(crate) struct SmallCommitBatch<'a> {
     file: FileNumber,
@@ -29,7 +29,7 @@ pub(crate) struct SmallCommitBatch<'a> {
     pieces: &'a [Bytes],
 }
 
-/// Waves that become durable together.
+/// Commit batches that become durable together.
 #[derive(Debug)]
 pub(crate) struct Batch<'a> {
     journal: &'a Journal,
@@ -40,7 +40,7 @@ pub(crate) struct Batch<'a> {
 }
 
 impl<'a> SmallCommitBatch<'a> {
-    /// `None` for all other work, and for the first wave of a segment.
+    /// `None` for all other work, and for the first commit batch of a segment.
     pub(crate) fn of(orders: &'a [FileOp]) -> Option<SmallCommitBatch<'a>> {
         let (before, [write, sync]) = orders.split_last_chunk()?;
         let (&Work::Write { offset, ref pieces }, Work::Sync) = (&write.work, &sync.work) else {
@@ -62,8 +62,8 @@ impl<'a> SmallCommitBatch<'a> {
 }
 
 impl Journal {
-    /// Makes the waves durable that `fill` adds. `None` if the journal takes no waves. After an
-    /// error, each needs a flush of its own.
+    /// Makes the commit batches durable that `fill` adds. `None` if the journal takes no commit
+    /// batches. After an error, each needs a flush of its own.
     pub(crate) fn write_batch(&self, fill: impl FnOnce(&mut Batch<'_>)) -> Option<io::Result<()>> {
         let mut state = held(self.state.lock());
         let file = state
@@ -102,19 +102,19 @@ impl Journal {
 }
 
 impl Batch<'_> {
-    /// Writes a wave to its segment in the directory `stream`, and adds it. After an error it needs
-    /// a flush of its own, and may be written again.
+    /// Writes a commit batch to its segment in the directory `stream`, and adds it. After an error
+    /// it needs a flush of its own, and may be written again.
     pub(crate) fn add(
         &mut self,
         store: &StoreDirectory,
         stream: PathBuf,
-        wave: &SmallCommitBatch<'_>,
+        commit: &SmallCommitBatch<'_>,
     ) -> io::Result<()> {
         let mut segment = stream;
-        segment.push(wave.file.name());
+        segment.push(commit.file.name());
         let (path, mut data) = (
             relative(&self.journal.store, &segment),
-            wave.pieces.concat(),
+            commit.pieces.concat(),
         );
         let bytes = BATCH_HEAD_BYTES + ENTRY_HEAD_BYTES + path.len() + data.len();
         if self.entries.len() + bytes > self.writer.room() {
@@ -122,8 +122,8 @@ impl Batch<'_> {
         }
         let log_file = LogFile::open(store, &segment, true)?;
         log_file.check_open(store)?;
-        log_file.encrypt(wave.offset, &mut data);
-        let (file, offset) = (log_file.file(), log_file.place_of(wave.offset));
+        log_file.encrypt(commit.offset, &mut data);
+        let (file, offset) = (log_file.file(), log_file.place_of(commit.offset));
         let mut anchor = None;
         if !held(self.extents.read()).ends_at(path, offset) {
             // A snapshot of the segment's volume must have all that was acknowledged.
@@ -138,7 +138,7 @@ impl Batch<'_> {
                 checksum: crc32c::crc32c(&before),
             });
         }
-        if let Some(bytes) = wave.allocate {
+        if let Some(bytes) = commit.allocate {
             log_file.allocate(bytes)?;
         }
         file.write_all_at(&data, offset.into())?;

@@ -28,12 +28,13 @@ pub(super) struct Head {
     pub(super) identity: u32,
 }
 
-/// Tells the segment that a wave was written to from one that an operator has put in its place.
+/// Tells the segment that a commit batch was written to from one that an operator has put in its
+/// place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Anchor {
     /// Of the segment's file. It is not 0.
     pub(super) identity: u32,
-    /// Of the bytes before the wave.
+    /// Of the bytes before the commit batch.
     pub(super) checksum: u32,
 }
 

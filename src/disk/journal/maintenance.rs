@@ -1,7 +1,7 @@
 //! Makes the journal, retires its halves, and removes it. *On a thread of its own.*
 //!
-//! While a segment cannot be flushed, the journal keeps its extents and takes no more waves. A
-//! journal that cannot be written is removed, and a later one is made.
+//! While a segment cannot be flushed, the journal keeps its extents and takes no more commit
+//! batches. A journal that cannot be written is removed, and a later one is made.
 
 use crate::directory::StoreDirectory;
 use crate::figures::StoreFigures;

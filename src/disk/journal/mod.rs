@@ -1,13 +1,14 @@
-//! The *journal*: small waves of all streams share one flush. *On threads that may wait.*
+//! The *journal*: small commit batches of all streams share one flush. *On threads that may wait.*
 //!
-//! A wave is written to its segment without a flush, and then to the journal with the others of
-//! its batch. So only a power cut needs the journal. It has two halves: one takes batches while the
-//! other is *retired*, which flushes its segments and empties it. A busy server makes the journal,
-//! and a clean stop removes it. A wave that it cannot take is flushed in its segment.
+//! A commit batch is written to its segment without a flush, and then to the journal with the
+//! others of its batch. So only a power cut needs the journal. It has two halves: one takes batches
+//! while the other is *retired*, which flushes its segments and empties it. A busy server makes the
+//! journal, and a clean stop removes it. A commit batch that it cannot take is flushed in its
+//! segment.
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `batch` | adds waves |
+//! | `batch` | adds commit batches |
 //! | `maintenance` | makes, retires and removes the journal |
 //! | `replay` | gives segments what a power cut has taken |
 //! | `extents` | what a half has of each segment |
@@ -48,7 +49,7 @@ use std::time::{Duration, Instant};
 /// The file in the store's directory. No account's directory can have this name.
 pub(super) const NAME: &str = "%journal";
 
-/// The journal is made after so many small waves in so long a time.
+/// The journal is made after so many small commit batches in so long a time.
 const BUSY_COMMIT_BATCHES: u32 = 100;
 const BUSY_WITHIN: Duration = Duration::from_secs(10);
 
@@ -75,7 +76,7 @@ struct State {
     is_failing: bool,
     is_being_removed: bool,
     is_closed: bool,
-    /// Small waves without a journal, and since when they are counted.
+    /// Small commit batches without a journal, and since when they are counted.
     counted: Option<(u32, Instant)>,
 }
 
@@ -138,7 +139,7 @@ impl Journal {
         self.changed.notify_all();
     }
 
-    /// Counts a small wave that is flushed in its segment.
+    /// Counts a small commit batch that is flushed in its segment.
     pub(super) fn count_commit_batch(&self) {
         let mut state = held(self.state.lock());
         if state.file.is_some() {
@@ -155,7 +156,7 @@ impl Journal {
     }
 
     /// Waits until the journal has none of these bytes of a segment, or of the segments in a
-    /// directory. Waves that come meanwhile do not count.
+    /// directory. Commit batches that come meanwhile do not count.
     pub(super) fn release(&self, path: &Path, bytes: Range<u64>) -> io::Result<()> {
         let prefix = relative(&self.store, path);
         let has_some = |half: &Half| held(half.extents.read()).overlap(prefix, &bytes);

@@ -8,7 +8,7 @@
 //! ChaCha20 or AES-256 in counter mode, and an offset is its position.
 //!
 //! Invariant: no offset of a file is covered twice with bytes that someone could know or want. So a
-//! file takes waves only from the process that has made it, and only until it is cut.
+//! file takes commit batches only from the process that has made it, and only until it is cut.
 #![allow(
     clippy::disallowed_types,
     reason = "only threads that may wait take the lock"
@@ -95,7 +95,7 @@ impl StoreKey {
         Ok(self.cipher_of(header).expect("it has the name of this key"))
     }
 
-    /// Whether the file may get further waves.
+    /// Whether the file may get further commit batches.
     pub(super) fn is_open(&self, header: Header) -> bool {
         header.id.starts_with(&self.run) && !self.closed().contains(&header.id)
     }

@@ -50,7 +50,7 @@ pub(super) struct LogFile<S = File> {
     packed: Option<u32>,
 }
 
-/// The error of a wave for a file that takes no more. The log goes on in a new one.
+/// The error of a commit batch for a file that takes no more. The log goes on in a new one.
 pub(super) const CLOSED: ErrorKind = ErrorKind::ResourceBusy;
 
 impl Stored for File {
@@ -155,8 +155,8 @@ impl LogFile {
         )
     }
 
-    /// Creates a file, or empties it. With a key it is encrypted. Only a file that `takes_commit_batches`
-    /// can be the open segment of a log.
+    /// Creates a file, or empties it. With a key it is encrypted. Only a file that
+    /// `takes_commit_batches` can be the open segment of a log.
     pub(super) fn create(
         key: Option<&StoreKey>,
         path: &Path,
@@ -186,8 +186,8 @@ impl LogFile {
         self.packed.is_some()
     }
 
-    /// Fails with [`CLOSED`] unless a wave may be added. A cipher must not cover an offset twice,
-    /// and an earlier process may have written more than the file has now.
+    /// Fails with [`CLOSED`] unless a commit batch may be added. A cipher must not cover an offset
+    /// twice, and an earlier process may have written more than the file has now.
     pub(super) fn check_open(&self, store: &StoreDirectory) -> io::Result<()> {
         let is_open = |key: &StoreKey| {
             self.cipher

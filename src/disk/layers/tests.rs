@@ -81,7 +81,7 @@ fn a_damaged_byte_costs_two_frames_at_most() {
 }
 
 #[test]
-fn no_wave_goes_where_a_cipher_may_have_been() {
+fn no_commit_batch_goes_where_a_cipher_may_have_been() {
     let scratch = Scratch::new("closed");
     let store = open(&scratch, Some(StoreCipher::ChaCha));
     let is_open = |store: &StoreDirectory, path| {

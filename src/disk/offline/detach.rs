@@ -152,7 +152,7 @@ fn open(store: &StoreDirectory, found: Found, logger: &Logger) -> Result<Opened,
 
 /// Does the orders of a log until it has none. Returns whether it had any, or `None` if one fails.
 fn do_orders(store: &StoreDirectory, log: &mut Log, logger: &Logger) -> Option<bool> {
-    // It has no file, so each wave is flushed in its segment.
+    // It has no file, so each commit batch is flushed in its segment.
     let journal = Journal::new(store.path());
     let (mut has_worked, mut has_failed) = (false, false);
     loop {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use trunkline_jetstream::config::{Compression, StreamConfig};
 use trunkline_log::{Change, Log, NewMessage, Pinned, Sequence, StreamDirectory};
 
-/// A segment can end only between waves.
+/// A segment can end only between commit batches.
 const COMMIT_BATCH_BYTES: u64 = 512 << 10;
 
 #[derive(Debug)]

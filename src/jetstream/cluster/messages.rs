@@ -1,7 +1,7 @@
 //! What coordinators and hosts say to each other. *Control path.*
 //!
 //! Between servers it is JSON, whose unknown fields are ignored. Its first byte tells it from a
-//! frame of a group. Within a server it is letters.
+//! frame of a group. Within a server, plain values are passed.
 
 use super::Assignment;
 use crate::api::ApiCounts;
@@ -156,7 +156,7 @@ pub(crate) struct StreamUsage {
 /// Bytes of one replica of some streams: by their number of replicas, in memory and in files.
 pub(crate) type BytesByTier = [[u64; 2]; 6];
 
-/// A letter from a home for the coordinator of its server.
+/// A message from a host for the coordinator of its server.
 #[derive(Debug)]
 pub struct ToCoordinator {
     pub account: AccountId,
@@ -186,7 +186,7 @@ pub(crate) enum HostEvent {
     Leads(String, String),
 }
 
-/// A letter from the coordinator for a home.
+/// A message from the coordinator for a host.
 #[derive(Debug)]
 pub(crate) enum HostCommand {
     Peers(Arc<Peers>),

@@ -1,4 +1,4 @@
-//! The vocabulary of JetStream in a cluster, which the hosts of streams (`home`) and the
+//! The vocabulary of JetStream in a cluster, which the hosts of streams (`host`) and the
 //! `coordinator` of each server share.
 //!
 //! The *catalog* is a replicated log with one state for each stream and server. Each server has a

@@ -32,8 +32,8 @@ pub trait Interest {
     /// Wildcards do not count: who looks at all subjects does not want to take messages away.
     fn has_receiver(&mut self, subject: &[u8], group: &[u8]) -> bool;
 
-    /// The client of the message that a home is taking. `None` if a service import has brought the
-    /// message: then its header describes the client.
+    /// The client of the message that the account's JetStream is taking. `None` if a service import
+    /// has brought the message: then its header describes the client.
     fn requester(&self) -> Option<ClientInfo> {
         None
     }

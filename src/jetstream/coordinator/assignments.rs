@@ -12,8 +12,8 @@ use super::catalog::Catalog;
 use super::context::Context;
 use super::definitions;
 use super::found::FoundStreams;
-use super::homes::Homes;
-use super::outbox::HomeId;
+use super::hosts::Hosts;
+use super::outbox::HostId;
 use super::removals::Removals;
 use super::setup::Network;
 use super::usage::Usage;
@@ -41,7 +41,7 @@ pub(super) struct LocalAssignments {
 
 #[derive(Debug)]
 struct Hosted {
-    home: HomeId,
+    host: HostId,
     /// The host was last given this assignment.
     assignment: Arc<Assignment>,
     is_being_removed: bool,
@@ -51,7 +51,7 @@ struct Hosted {
 pub(super) struct Reconciler<'a> {
     pub(super) local: &'a mut LocalAssignments,
     pub(super) catalog: &'a mut Catalog,
-    pub(super) homes: &'a mut Homes,
+    pub(super) hosts: &'a mut Hosts,
     pub(super) removals: &'a mut Removals,
     pub(super) usage: &'a mut Usage,
     pub(super) context: &'a mut Context,
@@ -96,9 +96,9 @@ impl LocalAssignments {
     }
 
     /// A host has no files of a stream any more.
-    pub(super) fn handle_removal(&mut self, number: u64, homes: &mut Homes) {
+    pub(super) fn handle_removal(&mut self, number: u64, hosts: &mut Hosts) {
         if let Some(hosted) = self.hosted.remove(&number) {
-            homes.remove_stream(hosted.home);
+            hosts.remove_stream(hosted.host);
         }
         self.review(number);
     }
@@ -180,7 +180,7 @@ impl Reconciler<'_> {
             if let Some(hosted) = hosted.filter(|it| !it.is_being_removed) {
                 context
                     .outbox
-                    .send_to_host(hosted.home, HostCommand::Abandon(number));
+                    .send_to_host(hosted.host, HostCommand::Abandon(number));
                 local.found.mark_abandoned(&hosted.assignment);
             }
             if let Some(update) = local.found.offer(number, self.catalog, context) {
@@ -201,7 +201,7 @@ impl Reconciler<'_> {
         if let Some(hosted) = hosted {
             hosted.is_being_removed = true;
             let command = HostCommand::Remove(number, stream.phase == Phase::Deleted);
-            context.outbox.send_to_host(hosted.home, command);
+            context.outbox.send_to_host(hosted.host, command);
         } else if let Some(found) = local.found.claim(number) {
             self.removals.remove_found(found);
         } else {
@@ -212,45 +212,45 @@ impl Reconciler<'_> {
 
     fn assign(&mut self, stream: Arc<Assignment>, network: &mut dyn Network) {
         let number = stream.number;
-        let home = match self.local.hosted.get(&number) {
+        let host = match self.local.hosted.get(&number) {
             Some(hosted) => {
                 assert!(!hosted.is_being_removed, "a removal is never taken back");
-                hosted.home
+                hosted.host
             }
             None => {
                 let Some(account) = network.account(&stream.account) else {
                     self.local.unplaced.insert(number);
                     return;
                 };
-                let home = self.homes.add_stream(account, self.context);
+                let host = self.hosts.add_stream(account, self.context);
                 self.context.learn_account(&stream.account, account);
-                self.usage.watch(home, &stream.account);
-                home
+                self.usage.watch(host, &stream.account);
+                host
             }
         };
         let hosted = Hosted {
-            home,
+            host,
             assignment: Arc::clone(&stream),
             is_being_removed: false,
         };
         self.local.hosted.insert(number, hosted);
-        let capacity = self.homes.capacity(home.0);
+        let capacity = self.hosts.capacity(host.0);
         let found = self.local.found.claim(number).map(Box::new);
-        self.homes.register(home, self.context);
-        self.send_all_definitions(home, number);
+        self.hosts.register(host, self.context);
+        self.send_all_definitions(host, number);
         let mirrors = self.catalog.mirrors_of(&stream);
         self.context
             .outbox
-            .send_to_host(home, HostCommand::Assign(stream, capacity, found, mirrors));
+            .send_to_host(host, HostCommand::Assign(stream, capacity, found, mirrors));
     }
 
     /// Gives a host all definitions of a stream.
-    fn send_all_definitions(&mut self, home: HomeId, number: u64) {
+    fn send_all_definitions(&mut self, host: HostId, number: u64) {
         let all = definitions::of_stream(&self.catalog.log, number);
         let all = all.map(|(name, value)| (name.to_owned(), Base64Bytes(value.to_vec())));
         self.context
             .outbox
-            .send_to_host(home, HostCommand::Definitions(number, all.collect()));
+            .send_to_host(host, HostCommand::Definitions(number, all.collect()));
     }
 
     /// Tells the hosts here some of the definitions that have changed.
@@ -263,7 +263,7 @@ impl Reconciler<'_> {
                 let new = definitions::get(&self.catalog.log, number, &name);
                 let command =
                     HostCommand::Definition(number, name, new.map(|it| Base64Bytes(it.to_vec())));
-                self.context.outbox.send_to_host(hosted.home, command);
+                self.context.outbox.send_to_host(hosted.host, command);
             }
         }
         self.context.has_work = true;

@@ -103,10 +103,10 @@ impl LeadBalancer {
             })
         };
         let chosen = usage.led().filter(|(number, _)| suits(number));
-        for (number, home) in chosen.take(((own - leads) / 2).min(SPREAD_AT_ONCE)) {
+        for (number, host) in chosen.take(((own - leads) / 2).min(SPREAD_AT_ONCE)) {
             context
                 .outbox
-                .send_to_host(home, HostCommand::HandOver(number, to));
+                .send_to_host(host, HostCommand::HandOver(number, to));
         }
     }
 }

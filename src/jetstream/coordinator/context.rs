@@ -40,7 +40,7 @@ pub(super) struct Context {
     names: Secrets,
     /// The accounts whose fronts can be given answers, by name.
     accounts: BTreeMap<String, AccountId>,
-    /// Answers for clients of accounts from which the coordinator has had no letter.
+    /// Answers for clients of accounts from which the coordinator has had no message.
     unanswered: Vec<(Box<ClientRequest>, Vec<u8>, bool)>,
 }
 

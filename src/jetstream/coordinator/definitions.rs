@@ -2,7 +2,7 @@
 //!
 //! A consumer lives in the log of its stream. The catalog has a copy of its definition, so that it
 //! comes back when no replica has that log any more: after the restart of a memory stream, or on a
-//! wiped server. The stream's leader keeps the copy current (`home/duty/defining.rs`).
+//! wiped server. The stream's leader keeps the copy current (`host/replica/defining.rs`).
 //!
 //! Each definition is a state of its own: `c`, the number of the stream in hexadecimal, a dot, and
 //! the name of the consumer. Earlier versions keep such states without reading them.

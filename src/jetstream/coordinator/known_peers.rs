@@ -1,4 +1,5 @@
-//! Derives the known peers from the beats and from the catalog's records of servers. *Control path.*
+//! Derives the known peers from the beats and from the catalog's records of servers. *Control
+//! path.*
 
 use super::catalog::Catalog;
 use super::context::Context;
@@ -8,7 +9,7 @@ use std::collections::BTreeMap;
 use trunkline_base::log::Level;
 use trunkline_consensus::{Peers, Presence};
 
-/// The roster of the JetStream cluster with the id `cluster`, as it is now.
+/// The peers of the JetStream cluster with the id `cluster`, as they are now.
 pub(super) fn derive(
     cluster: u64,
     catalog: Option<&Catalog>,

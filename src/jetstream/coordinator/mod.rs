@@ -1,4 +1,4 @@
-//! The part of one server that keeps it in its cluster. It is pure, as a home is. *Control path.*
+//! The part of one server that keeps it in its cluster. It is pure, as a host is. *Control path.*
 //!
 //! A [`Coordinator`] only routes inputs to its parts, and runs these in turn. Each file uses only
 //! those above it.
@@ -18,7 +18,7 @@
 //! | `catalog_replica` | the catalog with this server's member of its Raft group |
 //! | `left_out` | why the cluster does not run a stream whose files are here |
 //! | `found` | the streams that the start has found; offers them for adoption |
-//! | `homes` | the homes here, and the choice of a shard for a stream |
+//! | `hosts` | the hosts here, and the choice of a shard for a stream |
 //! | `usage` | what the streams of accounts hold |
 //! | `balancer` | spreads the leaders of streams |
 //! | `assignments` | tells the hosts here which replicas to run |
@@ -46,7 +46,7 @@ mod decision_queue;
 mod definitions;
 mod detector;
 mod found;
-mod homes;
+mod hosts;
 mod known_peers;
 mod leader;
 mod left_out;
@@ -78,7 +78,7 @@ use catalog_replica::CatalogReplica;
 use context::Context;
 use detector::FailureDetector;
 use found::FoundStreams;
-use homes::Homes;
+use hosts::Hosts;
 use leader::{ClusterView, Leader};
 use membership::{Founding, Membership};
 use operator_request::OperatorRequest;
@@ -99,7 +99,7 @@ pub struct Coordinator {
     founding: Founding,
     membership: Membership,
     removals: Removals,
-    homes: Homes,
+    hosts: Hosts,
     assignments: LocalAssignments,
     usage: Usage,
     balancer: LeadBalancer,
@@ -155,7 +155,7 @@ impl Coordinator {
             founding,
             membership,
             removals,
-            homes: Homes::default(),
+            hosts: Hosts::default(),
             assignments: LocalAssignments::new(found),
             usage: Usage::default(),
             balancer: LeadBalancer::default(),
@@ -289,15 +289,15 @@ impl Coordinator {
         }
     }
 
-    pub fn handle_letter(&mut self, letter: ToCoordinator, time: Moment) {
+    pub fn handle_host_message(&mut self, message: ToCoordinator, time: Moment) {
         let (context, catalog) = (&mut self.context, self.membership.catalog());
         (context.time, context.has_work) = (time, true);
-        let home = (letter.account, letter.shard);
-        self.homes.register(home, context);
-        match letter.news {
+        let host = (message.account, message.shard);
+        self.hosts.register(host, context);
+        match message.news {
             HostEvent::Request(mut asked) => {
-                // Its answer goes to this home's account.
-                context.learn_account(&asked.account, letter.account);
+                // Its answer goes to this host's account.
+                context.learn_account(&asked.account, message.account);
                 if asked.hops == 0 {
                     asked.origin = context.known_peers.me;
                 }
@@ -309,7 +309,7 @@ impl Coordinator {
                 let has_been_current = self.membership.has_been_current();
                 if self
                     .usage
-                    .handle_own_figures(home, figures, catalog, has_been_current, context)
+                    .handle_own_figures(host, figures, catalog, has_been_current, context)
                 {
                     self.balancer.handle_new_lead(figures.number);
                 }
@@ -318,7 +318,7 @@ impl Coordinator {
                 self.balancer.handle_own_stepdown(number, catalog, context)
             }
             HostEvent::Resigned(number) => self.usage.handle_resignation(number, catalog),
-            HostEvent::Removed(number) => self.assignments.handle_removal(number, &mut self.homes),
+            HostEvent::Removed(number) => self.assignments.handle_removal(number, &mut self.hosts),
             HostEvent::Leads(account, stream) => context.outbox.log(
                 Level::Info,
                 format!("JetStream cluster new stream leader for '{account} > {stream}'"),
@@ -400,7 +400,7 @@ impl Coordinator {
             self.usage.report_all_again();
         }
         context.known_peers = Arc::new(new);
-        self.homes.send_known_peers(context);
+        self.hosts.send_known_peers(context);
         self.requests.retry_soon();
         if let Some(own) = membership.replica_mut() {
             own.replica.group.look_around(context.time.now);
@@ -450,7 +450,7 @@ impl Coordinator {
             let mut reconciler = Reconciler {
                 local: &mut self.assignments,
                 catalog: &mut own.catalog,
-                homes: &mut self.homes,
+                hosts: &mut self.hosts,
                 removals: &mut self.removals,
                 usage: &mut self.usage,
                 context: &mut self.context,

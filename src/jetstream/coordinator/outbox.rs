@@ -13,11 +13,11 @@ use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::log::Level;
 use trunkline_log::FileOp;
 
-/// The home of an account on a shard. `None`: on the shard of its front.
+/// The JetStream of an account on a shard. `None`: on the shard of its front.
 pub type Address = (AccountId, Option<ShardId>);
 
-/// A home on this server.
-pub(super) type HomeId = (AccountId, ShardId);
+/// A host on this server.
+pub(super) type HostId = (AccountId, ShardId);
 
 /// One thing that the shard does for its coordinator.
 #[derive(Debug)]
@@ -60,7 +60,7 @@ impl Outbox {
         self.interests.push_back(change);
     }
 
-    pub(super) fn send_to_host(&mut self, (account, shard): HomeId, command: HostCommand) {
+    pub(super) fn send_to_host(&mut self, (account, shard): HostId, command: HostCommand) {
         let command = FromCoordinator(command);
         self.commands.push_back(((account, Some(shard)), command));
     }

@@ -2,7 +2,6 @@
 //! servers, and the report for the monitor. *Control path.*
 
 use super::Coordinator;
-
 use super::beat::Beat;
 use super::leader::Leader;
 use crate::cluster::report::CatalogReport;

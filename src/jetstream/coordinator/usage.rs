@@ -7,7 +7,7 @@
 
 use super::catalog::Catalog;
 use super::context::Context;
-use super::outbox::{HomeId, Outbox};
+use super::outbox::{HostId, Outbox};
 use crate::cluster::messages::{BytesByTier, HostCommand, StreamUsage};
 use crate::cluster::{BEAT_EVERY, Phase, storage_index};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,13 +20,13 @@ pub(super) struct Usage {
     /// By the number of the stream, with the server that has told them.
     streams: BTreeMap<u64, (StreamUsage, Peer)>,
     /// The streams that hosts here lead, and whether they have further replicas.
-    led: BTreeMap<u64, (HomeId, bool)>,
+    led: BTreeMap<u64, (HostId, bool)>,
     /// Those of them whose figures no beat has had.
     unreported: BTreeSet<u64>,
     /// A server has come up, so the next beats have all of them.
     must_report_all: bool,
     /// The hosts of each account, with what they were told. `None` if a host has changed that.
-    hosts: BTreeMap<String, BTreeMap<HomeId, Option<BytesByTier>>>,
+    hosts: BTreeMap<String, BTreeMap<HostId, Option<BytesByTier>>>,
     /// Accounts whose hosts may have to be told again.
     changed: BTreeSet<String>,
     /// When the hosts are told.
@@ -43,8 +43,8 @@ impl Usage {
     }
 
     /// The streams that hosts here lead.
-    pub(super) fn led(&self) -> impl Iterator<Item = (u64, HomeId)> {
-        self.led.iter().map(|(number, (home, _))| (*number, *home))
+    pub(super) fn led(&self) -> impl Iterator<Item = (u64, HostId)> {
+        self.led.iter().map(|(number, (host, _))| (*number, *host))
     }
 
     pub(super) fn replicated_leads(&self) -> usize {
@@ -55,11 +55,11 @@ impl Usage {
     }
 
     /// From now on, a host is told what the streams of its account hold elsewhere.
-    pub(super) fn watch(&mut self, home: HomeId, account: &str) {
+    pub(super) fn watch(&mut self, host: HostId, account: &str) {
         self.hosts
             .entry(account.to_owned())
             .or_default()
-            .entry(home)
+            .entry(host)
             .or_insert_with(|| Some(BytesByTier::default()));
         self.changed.insert(account.to_owned());
     }
@@ -103,7 +103,7 @@ impl Usage {
     /// Takes the figures of a stream that a host here leads. Returns whether that lead is new.
     pub(super) fn handle_own_figures(
         &mut self,
-        home: HomeId,
+        host: HostId,
         figures: StreamUsage,
         catalog: Option<&Catalog>,
         has_been_current: bool,
@@ -113,12 +113,12 @@ impl Usage {
         let is_replicated = stream.is_some_and(|stream| stream.replicas() > 1);
         let is_new = self
             .led
-            .insert(figures.number, (home, is_replicated))
+            .insert(figures.number, (host, is_replicated))
             .is_none();
         if is_new {
             // The host has taken the stream off its tally of others, by its own figures.
             let hosts = stream.and_then(|stream| self.hosts.get_mut(&stream.account));
-            if let Some(told) = hosts.and_then(|hosts| hosts.get_mut(&home)) {
+            if let Some(told) = hosts.and_then(|hosts| hosts.get_mut(&host)) {
                 *told = None;
             }
             // A scaling keeps the leader, so the catalog's leader must know it.
@@ -192,7 +192,7 @@ impl Usage {
         };
         let (mut all, mut own) = (
             BytesByTier::default(),
-            BTreeMap::<HomeId, BytesByTier>::new(),
+            BTreeMap::<HostId, BytesByTier>::new(),
         );
         for stream in catalog.of_account(account) {
             let bytes = self
@@ -201,18 +201,18 @@ impl Usage {
                 .map_or(0, |(it, _)| it.bytes);
             let (tier, kind) = (stream.replicas(), storage_index(stream.config.storage));
             all[tier][kind] = all[tier][kind].saturating_add(bytes);
-            if let Some((home, _)) = self.led.get(&stream.number) {
-                let sum = &mut own.entry(*home).or_default()[tier][kind];
+            if let Some((host, _)) = self.led.get(&stream.number) {
+                let sum = &mut own.entry(*host).or_default()[tier][kind];
                 *sum = sum.saturating_add(bytes);
             }
         }
 
-        for (home, told) in hosts {
-            let own = own.get(home).copied().unwrap_or_default();
+        for (host, told) in hosts {
+            let own = own.get(host).copied().unwrap_or_default();
             let others =
                 std::array::from_fn(|tier| [0, 1].map(|kind| all[tier][kind] - own[tier][kind]));
             if told.replace(others) != Some(others) {
-                outbox.send_to_host(*home, HostCommand::Elsewhere(Box::new(others)));
+                outbox.send_to_host(*host, HostCommand::Elsewhere(Box::new(others)));
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The part of the server's cache that the streams of one account hold. *Hot path.*
 //!
 //! The streams with something in memory stand in a line. The first one does its lap
-//! (`store/cache.rs`), and goes to the end of the line. This happens for two reasons:
+//! (`log/files/cache.rs`), and goes to the end of the line. This happens for two reasons:
 //! - The host holds too much ([`Share::excess`]). The laps go on until that is over.
 //! - [`ROUND_EVERY`] has passed. In a *round*, each stream does one lap. So what is not used goes
 //!   within some rounds, and then the host has no timer.

@@ -18,7 +18,7 @@ pub(super) struct OpenStream {
     retry_at: Now,
     /// When the replies that the disk holds up are looked at, and what is wrong with it.
     review: Option<(Now, FileError)>,
-    /// Since when changes of many messages keep the log from beginning a wave.
+    /// Since when changes of many messages keep the log from beginning a commit batch.
     held_back_since: Now,
     pub(super) counted: Counted,
     /// The bytes that the host has counted for its cache.
@@ -29,8 +29,8 @@ pub(super) struct OpenStream {
 const FLUSH_AFTER: Duration = Duration::from_millis(100);
 
 const REPLICA_FLUSH_AFTER: Duration = Duration::from_millis(500);
-/// When waves were held back for so long, consumers wait too. Otherwise their acks could begin such
-/// changes without a pause, and no publisher would get an answer.
+/// When commit batches were held back for so long, consumers wait too. Otherwise their acks could
+/// begin such changes without a pause, and no publisher would get an answer.
 const HELD_BACK_MAX: Duration = Duration::from_millis(250);
 
 /// How long a log rests after a fault.
@@ -144,7 +144,7 @@ impl OpenStream {
         }
         log.take_orders(orders);
         if is_due && log.changed() > end {
-            // The removal of a file needs a further wave.
+            // The removal of a file needs a further commit batch.
             log.flush();
             log.take_orders(orders);
         }

@@ -8,7 +8,6 @@ use super::JetStreamAccount;
 use super::moving::Gate;
 use crate::cluster::ToCoordinator;
 use crate::host::messages::{Content, HostMessage};
-
 use crate::interest::InterestChange;
 use crate::stream::{OutboundMessage, Outgoing};
 use trunkline_base::ids::ShardId;

@@ -3,13 +3,12 @@
 
 use super::context::HostContext;
 use super::failed::Failure;
-use crate::host::open_stream::OpenStream;
-
 use super::slot::{Cause, Closed, State, StreamSlot};
 use super::table::StreamTable;
 use super::unloaded::Unloaded;
 use crate::capacity::AccountCapacity;
 use crate::catalog::{Entry, Placement};
+use crate::host::open_stream::OpenStream;
 use crate::ids::StreamId;
 use crate::restored::{Outage, Restored, Unopened};
 use std::cmp::Reverse;

@@ -5,7 +5,6 @@
 
 use super::context::HostContext;
 use super::slot::StreamSlot;
-
 use super::view::StreamView;
 use crate::ids::StreamId;
 use std::collections::BTreeMap;

@@ -639,9 +639,9 @@ fn messages_keep_their_times_over_a_restart() {
     );
 }
 
-/// A crash between the waves leaves all messages of a batch, or none.
+/// A crash between the commit batches leaves all messages of a batch, or none.
 #[test]
-fn a_batch_is_stored_in_one_wave() {
+fn a_batch_is_stored_in_one_commit_batch() {
     let mut world = World::new(AccountLimits::default());
     world.create_stream(r#","allow_atomic":true"#);
     let headers = |number: u32, end: &str| {

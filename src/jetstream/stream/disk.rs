@@ -26,8 +26,8 @@ impl Stream {
         self.core.log.waiting_bytes() + self.admission.backlog.bytes() as u64
     }
 
-    /// Whether a wave is due: something that it wants to say waits until the log is durable, or
-    /// much waits to be written.
+    /// Whether a commit batch is due: something that it wants to say waits until the log is
+    /// durable, or much waits to be written.
     pub fn awaits_log(&self) -> bool {
         self.core.replies.bytes() > 0
             || self.core.consumers.await_log(&self.core.log)

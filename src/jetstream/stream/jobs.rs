@@ -95,9 +95,9 @@ impl Stream {
         }
     }
 
-    /// Whether a change has begun that a crash must not find half done. The log must begin no wave
-    /// meanwhile. A change whose reads fail holds up nothing: a crash then leaves messages that
-    /// should have gone, and loses none.
+    /// Whether a change has begun that a crash must not find half done. The log must begin no
+    /// commit batch meanwhile. A change whose reads fail holds up nothing: a crash then leaves
+    /// messages that should have gone, and loses none.
     pub fn is_amid_change(&self) -> bool {
         self.core.is_amid_change()
     }

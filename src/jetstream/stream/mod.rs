@@ -108,7 +108,7 @@ pub use saved::{has_been_in_cluster, has_open_damage};
 pub use sourcing::Feeds;
 pub use trunkline_log::Rest;
 
-/// One stream, on its home shard.
+/// One stream, on the shard of its host.
 #[derive(Debug)]
 pub struct Stream {
     core: Core,
@@ -250,7 +250,7 @@ impl Stream {
         self.core.tell_consumer(name, time, tell)
     }
 
-    /// The limits that have made it refuse something. The home reports them.
+    /// The limits that have made it refuse something. The host reports them.
     #[inline]
     pub fn shortages(&self) -> &Shortages {
         &self.core.shortages

@@ -143,7 +143,8 @@ impl Stream {
         true
     }
 
-    /// Writes the positions that have changed. To be called before a wave begins or an entry ends.
+    /// Writes the positions that have changed. To be called before a commit batch begins or an
+    /// entry ends.
     #[inline]
     pub fn note_positions(&mut self) {
         if let Some(own) = &mut self.sourcing {

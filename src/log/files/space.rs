@@ -1,12 +1,12 @@
 //! The space that the disk has left for new messages. *Hot path*, but seldom written.
 //!
-//! The threads that work on files say what is free. Homes say what they have taken in and not
+//! The threads that work on files say what is free. Hosts say what they have taken in and not
 //! written yet. A message is refused unless the difference has room for it, so a batch does not
 //! meet a full disk, and no publisher waits for space.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Shared by all homes and the threads that work on files.
+/// Shared by all hosts and the threads that work on files.
 #[derive(Debug)]
 pub struct DiskSpace {
     free: AtomicU64,

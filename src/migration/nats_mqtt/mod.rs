@@ -22,17 +22,17 @@ use trunkline_jetstream::portable::PortableStream;
 use trunkline_mqtt::STREAM;
 use trunkline_os::clock::unix_seconds;
 
-/// The streams of nats-server as that of the keeper.
+/// The streams of nats-server as that of the session store.
 #[derive(Debug)]
 pub(crate) struct Joined<'a> {
     parts: BTreeMap<Part, NatsReader<'a>>,
     stream: PortableStream,
 }
 
-/// The stream of the keeper as one of nats-server's.
+/// The stream of the session store as one of nats-server's.
 #[derive(Debug)]
 pub(crate) struct Split<'a> {
-    keeper: OwnReader<'a>,
+    session_store: OwnReader<'a>,
     export: Export,
 }
 
@@ -60,14 +60,15 @@ pub(crate) fn join(entries: Vec<Entry>) -> Vec<Entry> {
     others
 }
 
-/// Puts five entries in the place of each keeper's.
+/// Replaces the entry of each session store with five entries.
 pub(crate) fn split(entries: Vec<Entry>) -> Vec<Entry> {
-    let (keepers, mut others): (Vec<_>, _) = entries.into_iter().partition(|it| it.name == STREAM);
-    for keeper in keepers {
+    let (session_stores, mut others): (Vec<_>, _) =
+        entries.into_iter().partition(|it| it.name == STREAM);
+    for session_store in session_stores {
         others.extend(Part::ALL.map(|part| Entry {
             name: part.name().to_owned(),
-            origins: vec![keeper.clone()],
-            ..keeper.clone()
+            origins: vec![session_store.clone()],
+            ..session_store.clone()
         }));
     }
     others
@@ -136,11 +137,18 @@ impl Reader for Joined<'_> {
 }
 
 impl<'a> Split<'a> {
-    pub(crate) fn new(transfer: &Transfer, entry: &Entry, keeper: OwnReader<'a>) -> Split<'a> {
+    pub(crate) fn new(
+        transfer: &Transfer,
+        entry: &Entry,
+        session_store: OwnReader<'a>,
+    ) -> Split<'a> {
         let part = Part::named(&entry.name).expect("`split` has named it");
-        let own = (keeper.log(), keeper.stream());
+        let own = (session_store.log(), session_store.stream());
         let export = Export::new(part, own, &transfer.domain, now());
-        Split { keeper, export }
+        Split {
+            session_store,
+            export,
+        }
     }
 }
 
@@ -150,10 +158,13 @@ impl Reader for Split<'_> {
     }
 
     fn read(&mut self, findings: &mut Findings, each: &mut EachMessage<'_>) -> Result<(), Failure> {
-        let Split { keeper, export } = self;
+        let Split {
+            session_store,
+            export,
+        } = self;
         if export.needs_messages() {
-            keeper.read_all(findings, &mut |sequence, message| {
-                export.take(keeper.log(), (sequence, message), each)
+            session_store.read_all(findings, &mut |sequence, message| {
+                export.take(session_store.log(), (sequence, message), each)
             })?;
         }
         export.finish(each)?;

@@ -12,6 +12,7 @@
 //! | [`info`] | the JSON of `INFO` |
 //! | [`headers`] | header blocks |
 //! | [`reply`] | all other lines of the server: `PING`, `PONG`, `+OK` and `-ERR` |
+//! | `route` | what the servers of a cluster say to each other |
 //! | [`mqtt`] | MQTT 3.1.1 and 5 |
 
 pub mod connect;

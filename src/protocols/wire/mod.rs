@@ -12,6 +12,7 @@
 //! | [`proxy`] | the header that a load balancer puts in front of a connection |
 //! | [`tls`] | certificates, TLS handshakes, records |
 //! | [`websocket`] | the request for a WebSocket, frames, compression |
+//! | `s2` | compression of connections between servers |
 
 pub mod handshake;
 pub mod listener;

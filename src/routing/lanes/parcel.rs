@@ -54,8 +54,8 @@ pub struct Parcel {
 pub enum Item<'a> {
     Wants(Wants<'a>),
     Messages(Carried<'a>),
-    /// Who publishes the next item, the response to a measured request. Or that the home of the
-    /// account does not respond to a request.
+    /// Who publishes the next item, the response to a measured request. Or that the JetStream of
+    /// the account does not respond to a request.
     Responder {
         account: AccountId,
         subject: &'a [u8],

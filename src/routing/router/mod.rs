@@ -15,6 +15,7 @@
 //! | `outbox`, `batch` | bytes for each connection; sinks for sessions without a socket |
 //! | `receivers` | whether a message of JetStream would reach anybody |
 //! | `shown` | permissions for deliveries of JetStream |
+//! | `moving` | subscriptions and messages of connections that move to another shard |
 //! | `budget` | what routing may cost |
 //! | `observed`, `watch` | deliveries that the log, clients or traces observe |
 //!

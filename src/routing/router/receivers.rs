@@ -21,7 +21,7 @@ pub const PULL_MARK: u8 = b'_';
 /// The account and the reply subject of each imported pull of any shard, by [`name_of_pull`].
 pub(super) type Pulls = BTreeMap<Box<[u8]>, (AccountId, Box<[u8]>)>;
 
-/// Who gets a request beside the home of its account.
+/// Who gets a request beside the JetStream of its account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OtherResponders {
     None,

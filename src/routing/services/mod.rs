@@ -19,6 +19,7 @@
 //! | `latency` | measurements of services |
 //! | `remote_latency`, `recent` | measurements whose responder is on another server |
 //! | `server_quota` | how much accounts may ask the server's own services |
+//! | `requesters` | who has made a request to JetStream |
 //!
 //! Invariants
 //! - The publisher's shard takes a request through every account of a chain. Other shards only

@@ -1,8 +1,8 @@
 //! "No responders" for requests to JetStream that pass service imports. *Off the hot path.*
 //!
-//! A home subscribes to all requests and acks of its account. If it lacks the stream or the
-//! consumer, it *refuses*: it answers with status 503, as if nothing had subscribed. But through
-//! imports a request may reach the homes of several accounts, and other subscribers.
+//! The JetStream of an account subscribes to all its requests and acks. If it lacks the stream or
+//! the consumer, it *refuses*: it answers with status 503, as if nothing had subscribed. But
+//! through imports a request may reach the JetStream of several accounts, and other subscribers.
 //!
 //! Invariant: the requester gets one 503, with the subject that it has used, and only if all that
 //! got the request have refused it. The requester's shard counts the refusals.
@@ -29,15 +29,15 @@ pub(super) struct Asked {
 /// The refusals of one request.
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
-    /// Numbers of imports. `None` stands for the account's own home.
+    /// Numbers of imports. `None` stands for the account's own JetStream.
     from: Vec<Option<usize>>,
     /// [`Asked::responders`], once a refusal has come through an import.
     responders: Option<usize>,
 }
 
 impl Services {
-    /// Looks at what the home in `slot` is about to say to `reply`. Returns `true` for a refusal of
-    /// a request that others have got too. The home must not publish that.
+    /// Looks at what the JetStream in `slot` is about to say to `reply`. Returns `true` for a
+    /// refusal of a request that others have got too. The caller must not publish that.
     #[inline]
     pub fn takes_refusal(
         &mut self,
@@ -60,7 +60,7 @@ impl Services {
         others != OtherResponders::None
     }
 
-    /// Counts a refusal by the home of the requester's own account.
+    /// Counts a refusal by the JetStream of the requester's own account.
     pub(super) fn count_own_refusal(
         &mut self,
         router: &mut Router,

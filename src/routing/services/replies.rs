@@ -83,7 +83,7 @@ pub(super) struct Awaited {
     pub(super) measured: Option<Box<Measured>>,
     /// The request asks a consumer for messages. All shards know whom it is for.
     pub(super) is_pull: bool,
-    /// For a request to JetStream, which a home may refuse.
+    /// For a request that the JetStream of an account may refuse.
     pub(super) asked: Option<Box<Asked>>,
 }
 

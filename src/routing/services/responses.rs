@@ -37,7 +37,7 @@ impl Services {
         self.spread_responder(router, account, subject, responder);
     }
 
-    /// Notes who publishes a response, or that the home of an account refuses a request.
+    /// Notes who publishes a response, or that the JetStream of an account refuses a request.
     pub fn note_responder(
         &mut self,
         router: &mut Router,

@@ -19,6 +19,7 @@
 //! | `keys`, `replay`, `reader` | the keys of a bucket; a stream as events; the consumer of both |
 //! | `logins`, `session` | from credentials to a session, and what a request does with it |
 //! | `message`, `response` | between HTTP and messages; bodies and errors |
+//! | `refusals` | the refusals of JetStream as statuses of HTTP |
 
 mod api;
 mod buckets;

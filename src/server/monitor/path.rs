@@ -137,7 +137,8 @@ mod tests {
         }
     }
 
-    /// nats-server answers in the same way: `tests/operations/monitor/rude_clients.rs` compares both.
+    /// nats-server answers in the same way: `tests/operations/monitor/rude_clients.rs` compares
+    /// both.
     #[test]
     fn escapes_are_characters_of_names() {
         let redirect = |path: &str| PathMatch::Redirect(path.to_owned());

@@ -25,6 +25,7 @@
 //! | [`account_changes`] | which accounts have more or fewer clients than a moment ago |
 //! | [`password_worker`] | threads that compare passwords with bcrypt hashes |
 //! | [`probe`] | whether this machine can run the broker, and if not, what to do |
+//! | `send_queue` | asks the kernel how far the bytes of a TCP connection have come |
 
 pub mod acceptor;
 pub mod account_changes;

@@ -26,6 +26,7 @@
 //! | `user` | the answer about a user's own permissions |
 //! | `purge` | deletes all streams of an account |
 //! | `storage` | the advisory about a full disk |
+//! | `reload` | asks the supervisor for a reload |
 //! | `cluster`, `peers`, `sums` | the exchange with other servers, and its state |
 //! | `cadence`, `heartbeat` | the times of periodic events |
 

@@ -17,6 +17,7 @@
 //! |---|---|
 //! | `loaded` | the accounts in memory, and which of them a new token changes |
 //! | `account` | makes one account of its token |
+//! | `promised` | the storage that the tokens of all loaded accounts promise together |
 
 mod account;
 mod loaded;

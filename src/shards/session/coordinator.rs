@@ -1,7 +1,8 @@
 //! The coordinator of a server in a JetStream cluster, as a session of the system account. *Control
 //! path.*
 //!
-//! Like a home, it has a port in place of a socket, and is no client. It lives on the first shard.
+//! Like the JetStream of an account, it has a port in place of a socket, and is no client. It lives
+//! on the first shard.
 
 use super::close::CloseReason;
 use super::endpoint::Endpoint;

@@ -86,7 +86,7 @@ pub enum Session {
     Agent(Box<Agent>),
 }
 
-/// A session that can go on on another shard. Homes cannot: their streams count references without
+/// A session that can go on on another shard. Hosts cannot: their streams count references without
 /// atomic operations.
 #[derive(Debug)]
 pub struct MovableSession(Box<Client>);
@@ -194,7 +194,7 @@ impl Session {
         }
     }
 
-    /// The streams of the account, if the session is their home.
+    /// The streams of the account, if the session is their host.
     pub fn streams(&self) -> Option<&JetStreamAccount> {
         match self {
             Session::JetStream(jetstream) => Some(jetstream.streams()),

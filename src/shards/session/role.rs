@@ -74,7 +74,7 @@ pub trait Role: fmt::Debug {
     }
 
     /// The session's account has JetStream with these limits from now on, on a server with those
-    /// settings, or has none any more. Only homes are told.
+    /// settings, or has none any more. Only hosts are told.
     fn serve_account(
         &mut self,
         _terms: Option<(JetstreamLimits, Arc<Server>)>,
@@ -82,11 +82,11 @@ pub trait Role: fmt::Debug {
     ) {
     }
 
-    /// Clients of the session's account have begun or ended subscriptions, on any shard. Only homes
+    /// Clients of the session's account have begun or ended subscriptions, on any shard. Only hosts
     /// are told.
     fn clients_changed(&mut self) {}
 
-    /// The server stops. Only homes are told: they have to write what clients have said.
+    /// The server stops. Only hosts are told: they have to write what clients have said.
     fn stop(&mut self, _context: &mut Context<'_>) {}
 
     /// Work on a file is done that the session has given to [`Requests::files`].
@@ -224,7 +224,7 @@ pub struct Requests {
     pub account_changes: Vec<Change>,
     /// In operator mode: accounts to load for their streams or for links, without a client.
     pub wanted_accounts: Vec<String>,
-    /// Messages for a home or the coordinator on this shard, each with the account of the home.
+    /// Messages for a host or the coordinator on this shard, each with the account of the host.
     pub host_messages: VecDeque<(AccountId, Box<dyn Any + Send>)>,
     /// Work on the files of streams.
     pub files: Vec<FileWork>,

@@ -3,8 +3,8 @@
 //! | chore | what may take long |
 //! |---|---|
 //! | a session that is behind | bytes from a pause, or subscriptions that a `CONNECT` ends |
-//! | messages for a session without a socket | it stores them (`homes`) |
-//! | requests and news of MQTT clients | a keeper may have megabytes for them (`agents`) |
+//! | messages for a session without a socket | it stores them (`jetstream`) |
+//! | requests and news of MQTT clients | a session store may have megabytes for them (`agents`) |
 //! | a session that has ended | its subscriptions: a million of them take a second |
 //! | subscriptions after their last delivery | one message can end all of its subject |
 //! | slow consumers | one message can be too much for thousands of them (`slow`) |

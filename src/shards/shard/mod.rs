@@ -34,11 +34,12 @@
 //! | `lanes`, `sends` | parcels of other shards; bytes for the kernel |
 //! | `moving` | connections that move to another shard |
 //! | `jetstream` | the accounts whose streams live here |
-//! | `agents` | between MQTT clients and their keepers |
+//! | `agents` | between MQTT clients and their session stores |
 //! | `routes` | links to other servers |
 //! | `chores` | long work in slices: `reload`, `lame_duck`, `surplus` |
 //! | `history`, `closed`, `ended`, `slow` | what has become of connections |
 //! | `survey`, `command` | questions of the monitor, orders of the system services |
+//! | `internal_client` | the server's own connections to this shard |
 
 mod agents;
 mod chores;

@@ -92,7 +92,7 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
             "cipher" => settings.keys.cipher = cipher(reader, &part),
             "strict" => settings.strict = part.switch(),
             "limits" => server_limits(reader, part.map(), &mut settings),
-            // Messages and requests wait in the outbox of the account's home.
+            // Messages and requests wait in the outbox of the account's JetStream.
             "max_buffered_size"
             | "max_buffered_msgs"
             | "request_queue_limit"

@@ -15,7 +15,7 @@ use crate::coordinator::usage::Usage;
 use crate::errors::{self, ApiError};
 use trunkline_consensus::Peer;
 
-/// Reads the catalog, the beats and the roster, and changes none of them.
+/// Reads the catalog, the beats and the peers, and changes none of them.
 pub(super) struct Placer<'a> {
     pub(super) catalog: &'a Catalog,
     pub(super) detector: &'a FailureDetector,

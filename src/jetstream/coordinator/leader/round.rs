@@ -2,8 +2,6 @@
 //!
 //! Invariant: all entries of the catalog are applied, so a round sees the committed state.
 
-use crate::coordinator::membership::FoundingQuorum;
-
 use super::placer::Placer;
 use crate::cluster::{Assignment, subjects};
 use crate::coordinator::catalog::{Catalog, Draft};
@@ -11,6 +9,7 @@ use crate::coordinator::context::Context;
 use crate::coordinator::detector::FailureDetector;
 use crate::coordinator::found::FoundStreams;
 use crate::coordinator::membership::Founding;
+use crate::coordinator::membership::FoundingQuorum;
 use crate::coordinator::setup::Network;
 use crate::coordinator::usage::Usage;
 use std::time::Duration;

@@ -6,7 +6,6 @@
 
 use super::{Front, Unconfirmed};
 use crate::host::messages::ToHost;
-
 use crate::ids::StreamId;
 use trunkline_base::ids::ShardId;
 

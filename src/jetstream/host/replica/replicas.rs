@@ -8,7 +8,6 @@ use crate::cluster::Assignment;
 use crate::consumer::Interest;
 use crate::errors::ApiError;
 use crate::host::context::HostContext;
-
 use crate::host::table::StreamTable;
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};

@@ -41,7 +41,7 @@ pub(in crate::stream) struct Batch {
 const OPEN_MAX: u64 = 50;
 const ID_BYTES_MAX: usize = 64;
 
-/// Advisories that wait. The home takes them each time that it runs the stream.
+/// Advisories that wait. The host takes them each time that it runs the stream.
 const ABANDONED_MAX: usize = 1024;
 
 impl AtomicBatches {

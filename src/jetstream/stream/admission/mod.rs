@@ -64,7 +64,7 @@ pub(super) struct Admission {
     pub(super) counters: Counters,
     pub(super) backlog: Backlog,
     pub(super) acks: PublishAcks,
-    /// Messages refused as too busy, of which the home has not heard.
+    /// Messages refused as too busy, of which the host has not heard.
     pub(super) busy_refusals: u64,
 }
 

@@ -131,9 +131,9 @@ impl Core {
         Rest::Idle
     }
 
-    /// Whether a change has begun that a crash must not find half done. The log must begin no wave
-    /// meanwhile. A change whose reads fail holds up nothing: a crash then leaves messages that
-    /// should have gone, and loses none.
+    /// Whether a change has begun that a crash must not find half done. The log must begin no
+    /// commit batch meanwhile. A change whose reads fail holds up nothing: a crash then leaves
+    /// messages that should have gone, and loses none.
     pub(in crate::stream) fn is_amid_change(&self) -> bool {
         let is_stuck = || self.atomic.awaits_read && self.log.files().index_has_failed();
         !self.atomic.is_empty() && !is_stuck()

@@ -89,7 +89,7 @@ pub(super) struct Core {
     pub(super) is_recovering: bool,
     /// Of the present call.
     pub(super) time: Moment,
-    /// The limits that have made it refuse something. The home reports them.
+    /// The limits that have made it refuse something. The host reports them.
     pub(super) shortages: Shortages,
     pub(super) atomic: AtomicJobs,
     /// Messages that are gone, until a job takes them over to free their memory.

@@ -45,8 +45,8 @@ impl Intake<'_> {
         result
     }
 
-    /// Checks all messages, then stores all of them. The log writes them in one wave, so a crash
-    /// does not leave a part.
+    /// Checks all messages, then stores all of them. The log writes them in one commit batch, so a
+    /// crash does not leave a part.
     fn store_batch(
         &mut self,
         batch: &Batch,
@@ -72,7 +72,7 @@ impl Intake<'_> {
         })
     }
 
-    /// Takes a message of a fast batch. `reply` is from [`reply_of`].
+    /// Takes a message of a fast batch. `reply` is from `admission::reply_of`.
     pub(super) fn accept_fast(
         &mut self,
         message: &Publication<'_>,

@@ -66,7 +66,7 @@ pub trait Founder: Debug + Send {
     fn handle_answer(&mut self, answer: &Publication<'_>, now: Now) -> Option<String>;
 }
 
-/// Something that the home of a [`Founder`] must do.
+/// Something that the host of a [`Founder`] must do.
 #[derive(Debug)]
 pub enum FounderEffect {
     Send(OutboundMessage),

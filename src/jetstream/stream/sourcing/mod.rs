@@ -14,8 +14,8 @@
 //! | `positions` | how far each source is, as a state of the log |
 //!
 //! Invariants
-//! - A position is in the wave, and in the entry, of its message. A mirror's position is its last
-//!   sequence. So no restart and no failover leaves a gap or a duplicate.
+//! - A position is in the commit batch, and in the entry, of its message. A mirror's position is
+//!   its last sequence. So no restart and no failover leaves a gap or a duplicate.
 //! - Flow control is answered when the messages before it are durable. That paces the origin, and
 //!   it is the ack for a work queue.
 

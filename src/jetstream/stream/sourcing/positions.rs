@@ -1,4 +1,4 @@
-//! How far each source is, as the state [`POSITIONS`] of the log. *Once in each wave.*
+//! How far each source is, as the state [`POSITIONS`] of the log. *Once in each commit batch.*
 //!
 //! ```text
 //! value and change: for each source: key, position, identity of the origin

@@ -14,6 +14,7 @@
 //! | [`peer`] | what a client's certificate says |
 //! | [`trust`] | which certificates of peers are trusted |
 //! | `resumption` | sessions that clients may resume |
+//! | `rate` | how many handshakes may begin in a second |
 //! | `fault` | why a handshake has failed, in nats-server's words |
 
 pub mod acceptor;

@@ -9,6 +9,7 @@
 //! | `passing` | whether a message may go on a link, and in which form |
 //! | `mqtt_copies` | whether the copy of an MQTT message goes along with it |
 //! | `ways_back` | replies that must find a subscription of which no link has told yet |
+//! | `asking_hub` | requests to JetStream that go to a hub through the system account |
 //!
 //! Invariant: what a link hears and gets follows from the two tables of [`LinkKind`], and from
 //! origins. Nothing goes back to the origin that it has come from, except to a leaf node in another

@@ -1,7 +1,8 @@
 //! Whether the copy of an MQTT message passes the imports and leaf node links that the message
 //! passes. *Hot path* of MQTT across leaf nodes.
 //!
-//! Invariant: a copy is only called missing if no keeper behind the import or the link gets it.
+//! Invariant: a copy is only called missing if no session store behind the import or the link gets
+//! it.
 
 use super::passing::imported;
 use crate::account::Accounts;
@@ -14,7 +15,8 @@ use trunkline_configuration::config::mqtt::is_copy;
 use trunkline_protocols::protocol::message::Run;
 use trunkline_protocols::protocol::mqtt::copies::{Copied, subject_of_copy};
 
-/// The subjects by which the devices on one side of a link can use a keeper on the other side.
+/// The subjects by which the devices on one side of a link can use a session store on the other
+/// side.
 const OF_SESSION_STORES: &[u8] = b"$MQTT.TL.>";
 
 /// Whether `importer` also imports the copy of the message that `exporter` has under `subject`.

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 const FLUSHES: u64 = 1000;
 const FLUSHING_MAX: Duration = Duration::from_secs(3);
 
-/// What a flush of the measurement writes. Small waves of messages have this size.
+/// What a flush of the measurement writes. Small commit batches of messages have this size.
 const BLOCK: [u8; 4096] = [b'x'; 4096];
 
 /// Bytes that are written for the bandwidth, at most, and the longest time for them.

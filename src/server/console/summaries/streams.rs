@@ -47,8 +47,8 @@ pub(crate) async fn streams(context: &MonitorContext) -> Result<Reply, Refusal> 
     let state = &context.server_state;
     let store = state.store.as_ref().map(|store| store.get());
     let store = store.map(|figures| Store {
-        writes: figures.waves.counts().iter().sum(),
-        write_seconds: figures.waves.sum().as_secs_f64(),
+        writes: figures.commit_batches.counts().iter().sum(),
+        write_seconds: figures.commit_batches.sum().as_secs_f64(),
         waiting_bytes: figures.waiting_bytes,
         failures: figures.failures,
         cache_bytes,

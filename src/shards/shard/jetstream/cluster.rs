@@ -96,7 +96,7 @@ impl Sessions {
 
     pub(super) fn give_to_coordinator(&mut self, message: ToCoordinator) {
         self.with_coordinator(|coordinator, context| {
-            coordinator.handle_letter(message, moment(context))
+            coordinator.handle_host_message(message, moment(context))
         });
     }
 

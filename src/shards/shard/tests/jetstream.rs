@@ -140,7 +140,7 @@ fn streams_with_much_metadata_are_listed_a_few_at_a_time() {
 }
 
 #[test]
-fn an_idle_home_has_nothing_to_do() {
+fn an_idle_host_has_nothing_to_do() {
     let shards = shards(2);
     for driven in &shards {
         assert!(!driven.shard.has_chores());

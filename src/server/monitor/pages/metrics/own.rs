@@ -93,8 +93,8 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figu
         "Time to write and flush the changes of a stream",
         labels(),
         Value::Histogram {
-            sum: figures.waves.sum().as_secs_f64(),
-            classes: classes(steps, figures.waves.counts()),
+            sum: figures.commit_batches.sum().as_secs_f64(),
+            classes: classes(steps, figures.commit_batches.counts()),
         },
     );
     families.add(
