@@ -26,52 +26,61 @@ impl Source {
         }
     }
 
-    /// The file's folder in its crate of `src`. `None` for the root of a crate, and for files
-    /// elsewhere. JetStream is one room, and a crate of its own.
-    pub(crate) fn room(&self) -> Option<&str> {
-        let (package, rest) = self.path.strip_prefix("src/")?.split_once('/')?;
-        match package {
-            "jetstream" => Some(package),
-            _ => rest.split_once('/').map(|(room, _)| room),
+    /// The crate of `src` that has the file, and the modules from there to the file. Empty for a
+    /// file elsewhere.
+    pub(crate) fn module(&self) -> Vec<&str> {
+        let Some(path) = self.path.strip_prefix("src/") else {
+            return Vec::new();
+        };
+        let mut names: Vec<&str> = path.trim_end_matches(".rs").split('/').collect();
+        if matches!(names[..], [.., "mod"] | [_, "lib" | "main"]) {
+            names.pop();
         }
+        names
     }
 
-    /// Rooms of its own crate that the file uses, with the line: `crate::X`, `crate::{X, Y}`, and
-    /// `super::X` if it leaves the room. The compiler checks the arrows between crates.
-    pub(crate) fn crate_uses(&self) -> Vec<(usize, String)> {
-        if self.room() == Some("jetstream") {
-            return Vec::new();
-        }
-        let mut uses = names_after(&self.code, "crate");
-        for (number, supers, name) in super_paths(&self.code) {
-            if supers >= self.depth_at(number) {
-                uses.push((number, name));
+    /// The paths that begin with `crate` or `super`, as they read from the root of the crate.
+    pub(crate) fn crate_uses(&self) -> Vec<Used<'_>> {
+        let mut uses = paths_after(&self.code, "crate");
+        for Used { line, names } in paths_after(&self.code, "super") {
+            let mut module: Vec<&str> = self.module().into_iter().skip(1).collect();
+            module.extend(self.inline_module_at(line));
+            let further = names.iter().take_while(|name| **name == "super").count();
+            module.truncate(module.len().saturating_sub(1 + further));
+            module.extend(&names[further..]);
+            if !module.is_empty() {
+                uses.push(Used {
+                    line,
+                    names: module,
+                });
             }
         }
         uses
     }
 
-    /// The number of `super` that lead from a line to the root of the crate.
-    fn depth_at(&self, number: usize) -> usize {
-        let folders = self.path.matches('/').count() - 1;
-        let is_root_of_folder = self.path.ends_with("/mod.rs");
-        let is_in_tests = self.tests_begin().is_some_and(|begin| number > begin);
-        folders - usize::from(is_root_of_folder) + usize::from(is_in_tests)
-    }
-
-    /// The line of the `tests` module at the end of the file.
-    fn tests_begin(&self) -> Option<usize> {
-        let mut lines = self.code.lines().zip(1..);
-        while let Some((line, number)) = lines.next() {
-            if line == "#[cfg(test)]" {
-                let (next, _) = lines.next()?;
-                if next.ends_with("mod tests {") {
-                    return Some(number);
-                }
+    /// The module within the file, such as `tests`, that has this line. rustfmt begins and ends it
+    /// in the first column.
+    fn inline_module_at(&self, number: usize) -> Option<&str> {
+        let mut module = None;
+        for line in self.code.lines().take(number - 1) {
+            if line == "}" {
+                module = None;
+            } else if line.starts_with(['m', 'p'])
+                && let Some((_, name)) = line.split_once("mod ")
+            {
+                module = name.strip_suffix(" {");
             }
         }
-        None
+        module
     }
+}
+
+/// A path in the code.
+pub(crate) struct Used<'a> {
+    /// The line of its last name.
+    pub(crate) line: usize,
+    /// Never empty.
+    pub(crate) names: Vec<&'a str>,
 }
 
 /// Lines that contain `word` as a whole word.
@@ -90,79 +99,52 @@ pub(crate) fn words(text: &str, word: &str) -> Vec<usize> {
         .collect()
 }
 
-/// The names that follow `root::`, also in `root::{a::b, c}`, with their lines.
-pub(crate) fn names_after(code: &str, root: &str) -> Vec<(usize, String)> {
-    let mut names = Vec::new();
+/// The paths that follow `root::`. In `root::{a::b, c}` they are `a::b` and `c`.
+pub(crate) fn paths_after<'a>(code: &'a str, root: &str) -> Vec<Used<'a>> {
+    let mut paths = Vec::new();
     let needle = format!("{root}::");
     for (at, _) in code.match_indices(&needle) {
-        // `my_crate::` and `$crate::` are something else.
-        if code[..at]
-            .chars()
-            .next_back()
-            .is_some_and(|c| is_name(c) || c == ':')
-        {
-            continue;
+        // `my_root::` and `other::root::` are something else.
+        if !code[..at].ends_with(|c| is_name(c) || c == ':') {
+            push_paths(code, at + needle.len(), Vec::new(), &mut paths);
         }
-        push_names(code, at + needle.len(), &mut names);
-    }
-    names
-}
-
-/// Adds the name at `at`, or the names in the braces there.
-fn push_names(code: &str, at: usize, names: &mut Vec<(usize, String)>) {
-    let mut add = |at: usize| {
-        let name: String = code[at..].chars().take_while(|c| is_name(*c)).collect();
-        if !name.is_empty() {
-            names.push((line_number(code, at), name));
-        }
-    };
-    if !code[at..].starts_with('{') {
-        return add(at);
-    }
-    let (mut depth, mut is_expected) = (0, false);
-    for (offset, c) in code[at..].char_indices() {
-        match c {
-            '{' => {
-                depth += 1;
-                is_expected = depth == 1;
-            }
-            '}' if depth == 1 => return,
-            '}' => depth -= 1,
-            ',' => is_expected = depth == 1,
-            c if is_expected && is_name(c) => {
-                add(at + offset);
-                is_expected = false;
-            }
-            _ => {}
-        }
-    }
-}
-
-/// Paths that begin with `super::`: the line, the number of `super`, and the name after them.
-fn super_paths(code: &str) -> Vec<(usize, usize, String)> {
-    let mut paths = Vec::new();
-    for (at, _) in code.match_indices("super::") {
-        if code[..at]
-            .chars()
-            .next_back()
-            .is_some_and(|c| is_name(c) || c == ':')
-        {
-            continue;
-        }
-        let (mut supers, mut end) = (0, at);
-        while code[end..].starts_with("super::") {
-            supers += 1;
-            end += "super::".len();
-        }
-        let mut names = Vec::new();
-        push_names(code, end, &mut names);
-        paths.extend(
-            names
-                .into_iter()
-                .map(|(number, name)| (number, supers, name)),
-        );
     }
     paths
+}
+
+/// Adds the paths of the tree at `at`, each behind `names`. Returns the end of the tree.
+fn push_paths<'a>(
+    code: &'a str,
+    mut at: usize,
+    mut names: Vec<&'a str>,
+    paths: &mut Vec<Used<'a>>,
+) -> usize {
+    at = code.len() - code[at..].trim_start().len();
+    if code[at..].starts_with('{') {
+        while code[at..].starts_with(['{', ',']) {
+            at = push_paths(code, at + 1, names.clone(), paths);
+            // This skips `*` and `as other`.
+            at = code[at..]
+                .find([',', '}'])
+                .map_or(code.len(), |offset| at + offset);
+        }
+        return code.len().min(at + 1);
+    }
+    let end = code[at..]
+        .find(|c| !is_name(c))
+        .map_or(code.len(), |offset| at + offset);
+    if end > at {
+        names.push(&code[at..end]);
+        if code[end..].starts_with("::") {
+            return push_paths(code, end + 2, names, paths);
+        }
+    }
+    // A closing brace after the last comma is no further path.
+    if !names.is_empty() && !code[at..].starts_with('}') {
+        let line = line_number(code, at);
+        paths.push(Used { line, names });
+    }
+    end
 }
 
 fn line_number(text: &str, at: usize) -> usize {

@@ -1,5 +1,6 @@
 //! Tests the rules of `tests/tidy.rs` with snippets that break them.
 
+use super::fences::{FENCE_EXCEPTIONS, HARNESS_EXCEPTIONS};
 use super::*;
 
 fn source(path: &str, text: &str) -> Source {
@@ -14,120 +15,142 @@ fn assert_found(faults: &[String], expected: &[&str]) {
     }
 }
 
+fn arrows_of(path: &str, text: &str) -> Faults {
+    arrows(&[source(path, text)])
+}
+
 #[test]
 fn arrows_that_point_up_are_found() {
-    let upward = "use crate::session::client::Client;\nuse crate::base::ids::ShardId;\n";
+    let upward = "use crate::host::Gate;\nuse crate::config::Storage;\n";
     assert_found(
-        &arrows(&source("src/routing/lanes/mod.rs", upward)),
-        &["mod.rs:1: `lanes` must not use `session`"],
+        &arrows_of("src/jetstream/stream/mod.rs", upward),
+        &["mod.rs:1: `stream` must not use `host`"],
     );
     let grouped =
-        "use crate::{\n    base::ids,\n    runtime::{probe, thread},\n    shard::Shard,\n};\n";
+        "use crate::{\n    net::{self, tls as t},\n    system::{a, b},\n    runtime::*,\n};\n";
     assert_found(
-        &arrows(&source("src/shards/shard/mod.rs", grouped)),
-        &["mod.rs:3: `shard` must not use `runtime`"],
+        &arrows_of("src/server/conversation.rs", grouped),
+        &["rs:3: `conversation` must not use `system`"],
     );
     let in_passing = "fn f() -> crate::supervisor::Broker { todo }\n";
     assert_found(
-        &arrows(&source("src/server/runtime/pump.rs", in_passing)),
+        &arrows_of("src/server/runtime/pump.rs", in_passing),
         &["`supervisor`"],
     );
-    let around = "use super::super::router::Router;\n";
+    let around = "use super::super::router::Router;\nuse super::services;\n";
     assert_found(
-        &arrows(&source("src/routing/interest/trie.rs", around)),
+        &arrows_of("src/routing/interest/trie.rs", around),
         &["`router`"],
     );
+    assert_found(&arrows_of("src/server/parlour/mod.rs", ""), &["new room"]);
+}
+
+#[test]
+fn rooms_of_one_level_do_not_use_each_other() {
     assert_found(
-        &arrows(&source("src/server/parlour/mod.rs", "")),
-        &["new room"],
+        &arrows_of("src/jetstream/host/mod.rs", "use super::coordinator;"),
+        &["`coordinator`"],
     );
 }
 
 #[test]
-fn within_a_line_only_listed_uses_are_allowed() {
-    assert_found(
-        &arrows(&source(
-            "src/routing/router/mod.rs",
-            "use crate::lanes::Lanes;",
-        )),
-        &[],
-    );
-    assert_found(
-        &arrows(&source(
-            "src/routing/lanes/mod.rs",
-            "use crate::router::Router;",
-        )),
-        &["`router`"],
-    );
-    assert_found(
-        &arrows(&source(
-            "src/configuration/subject/mod.rs",
-            "use crate::config::Options;",
-        )),
-        &["`config`"],
-    );
+fn each_crate_has_its_own_order() {
+    let text = "use crate::account::Accounts;\nuse crate::config::Options;\n";
+    assert_found(&arrows_of("src/routing/interest/mod.rs", text), &[]);
+    assert_found(&arrows_of("src/jetstream/interest.rs", text), &["`config`"]);
+    assert_found(&arrows_of("src/stan/interest.rs", text), &[]);
+}
+
+#[test]
+fn an_arrow_through_a_re_export_is_found() {
+    let files = [
+        source(
+            "src/log/lib.rs",
+            "pub use log::Log;\npub struct Sequence;\n",
+        ),
+        source("src/log/files/mod.rs", "use crate::{Log, Sequence};\n"),
+    ];
+    assert_found(&arrows(&files), &["`files` must not use `log`"]);
 }
 
 #[test]
 fn comments_and_strings_are_no_uses() {
-    let quoted = "// use crate::supervisor;\n/* crate::shard */\nconst A: &str = \"crate::shard\";\n\
-                  const B: &str = r#\"crate::\"shard\"#;\nconst C: char = '\"'; // crate::shard\n";
+    let quoted = "// use crate::supervisor;\n/* crate::http */\nconst A: &str = \"crate::http\";\n\
+                  const B: &str = r#\"crate::\"http\"#;\nconst C: char = '\"'; // crate::http\n";
+    assert_found(&arrows_of("src/server/net/mod.rs", quoted), &[]);
+}
+
+#[test]
+fn super_begins_at_the_module_within_the_file() {
+    let text = "mod tests {\n    use super::super::http;\n}\nuse super::super::system;\n";
+    assert_found(&arrows_of("src/server/net/tls.rs", text), &["`system`"]);
+}
+
+#[test]
+fn folders_that_import_each_other_are_found() {
+    let cycle = |path: &str| {
+        folders_in_a_cycle(&[
+            source("src/disk/a/b/one.rs", "use crate::a::{c::Two, d};\n"),
+            source("src/disk/a/c/two.rs", ""),
+            source(path, "\nuse super::super::b::One;\n"),
+        ])
+    };
     assert_found(
-        &arrows(&source("src/configuration/base/mod.rs", quoted)),
-        &[],
+        &cycle("src/disk/a/c/back.rs"),
+        &["one.rs:1 and src/disk/a/c/back.rs:2: `disk/a/b` and `disk/a/c`"],
     );
-    let inside = "#[cfg(test)]\nmod tests {\n    use super::super::ids::ShardId;\n}\n";
-    assert_found(
-        &arrows(&source("src/configuration/base/slab.rs", inside)),
-        &[],
-    );
+    assert_found(&cycle("src/disk/a/c/tests.rs"), &[]);
+    assert_found(&cycle("src/disk/a/e/back.rs"), &[]);
+    assert_found(&cycle("src/os/a/c/back.rs"), &[]);
 }
 
 #[test]
 fn words_beyond_their_fence_are_found() {
-    let text = "use glommio::Task;\nasync fn f() { g().await }\nlet now = Instant::now();\nuse std::fs;\n\
-                let s: TcpStream;\nlet l: TcpListener;\nlet t = SystemTime::now();\nunsafe { x() }\n\
+    let text = "use glommio::Task;\nasync fn f() { g().await }\nlet now = Instant::now();\nuse std::{fs, io};\n\
+                let s: TcpStream;\nlet l: UnixListener;\nlet t = SystemTime::now();\nunsafe { x() }\n\
                 use foldhash::fast::RandomState;\nlet h = DefaultHasher::new();\ntype B = BuildHasherDefault<H>;\n";
-    let faults = fences(&source("src/shards/shard/mod.rs", text));
-    assert_found(
-        &faults,
+    let assert_fenced = |path: &str, expected: &[&str]| {
+        let hashers = ["foldhash", "DefaultHasher", "BuildHasherDefault"];
+        assert_found(&fences(&source(path, text)), &[expected, &hashers].concat());
+    };
+    assert_fenced(
+        "src/shards/shard/mod.rs",
         &[
             "glommio",
             "unsafe",
             "async",
             "await",
             "TcpStream",
-            "TcpListener",
+            "UnixListener",
             "std::fs",
             "Instant::now",
             "SystemTime::now",
-            "foldhash",
-            "DefaultHasher",
-            "BuildHasherDefault",
         ],
     );
-    assert_found(
-        &fences(&source("src/server/runtime/pump.rs", text)),
-        &["foldhash", "DefaultHasher", "BuildHasherDefault"],
-    );
+    assert_fenced("src/disk/work.rs", &["glommio", "unsafe"]);
+    assert_fenced("src/server/commands/top/mod.rs", &["glommio", "unsafe"]);
+    assert_fenced("src/os/machine/memory.rs", &["glommio"]);
+    assert_fenced("src/server/runtime/pump.rs", &["std::fs"]);
     assert_found(&fences(&source("tests/sim.rs", text)), &["unsafe"]);
-    assert_found(&fences(&source("src/lib.rs", "#![deny(unsafe_code)]")), &[]);
+    assert_found(
+        &fences(&source("src/log/lib.rs", "#![deny(unsafe_code)]")),
+        &[],
+    );
 }
 
 #[test]
-fn a_harness_that_borrows_the_router_is_found() {
-    let text = "use trunkline::protocol::op;\nuse trunkline::router::Router;\n";
-    assert_found(
-        &harness_uses(&source("bench-harness/src/lib.rs", text)),
-        &["rs:2"],
-    );
+fn a_harness_that_borrows_a_judge_is_found() {
+    let text = "use trunkline::protocol::op;\nuse trunkline::router::Router;\n\
+                use trunkline::log::testing;\nuse trunkline_log::testing;\nuse trunkline_base::subject;\n";
+    for path in ["bench-harness/src/lib.rs", "bench-harness/src/micro/a.rs"] {
+        assert_found(
+            &harness_uses(&source(path, text)),
+            &["rs:2", "rs:3", "rs:4"],
+        );
+    }
     assert_found(
         &harness_uses(&source("bench-harness/micro/router.rs", text)),
         &[],
-    );
-    assert_found(
-        &harness_uses(&source("bench-harness/src/micro/a.rs", text)),
-        &["rs:2"],
     );
 }
 
@@ -213,9 +236,9 @@ fn an_unlisted_decision_is_found() {
 
 #[test]
 fn an_unexplained_room_is_found() {
-    let lib = "//! | [`base`] | ids |\npub mod base;\npub mod lanes;\n";
+    let lib = "//! | [`auth`], `links` | a |\n//! `lanes`\npub mod auth;\nmod lanes;\nmod links;\nmod tests;\n";
     assert_found(
-        &rooms_are_explained(&source("src/lib.rs", lib)),
+        &rooms_are_explained(&source("src/routing/lib.rs", lib)),
         &["`lanes`"],
     );
 }
@@ -226,4 +249,11 @@ fn unneeded_exceptions_are_found() {
         idle_exceptions(&[]).len(),
         FENCE_EXCEPTIONS.len() + HARNESS_EXCEPTIONS.len()
     );
+}
+
+#[test]
+fn a_room_that_is_gone_is_found() {
+    let mut faults = idle_rooms(&[source("src/shards/session/mod.rs", "")]);
+    faults.retain(|fault| fault.contains("`shards`"));
+    assert_found(&faults, &["`account_loader`", "`shard`"]);
 }
