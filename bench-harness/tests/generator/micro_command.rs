@@ -28,7 +28,7 @@ impl Clone {
         };
         clone.file("bench-harness/micro/main.rs", "");
         clone.file("bench-harness/baselines/.keep", "");
-        clone.file("src/configuration/base/mod.rs", "");
+        clone.file("src/base/lib.rs", "");
         let lock = "[[package]]\nname = \"gungraun\"\nversion = \"0.20.0\"\n";
         clone.file("Cargo.lock", lock);
         clone.program("valgrind", "echo valgrind-3.19.0");
@@ -83,7 +83,7 @@ impl Clone {
     /// Whether all is well, and the output; or the error.
     fn micro(&self, arguments: &Arguments) -> Result<(bool, String), String> {
         let mut out = Vec::new();
-        let (folder, path) = (self.path("src/configuration/base"), self.path("bin"));
+        let (folder, path) = (self.path("src/base"), self.path("bin"));
         // The fake programs need some real ones.
         let path = format!("{}:/usr/bin:/bin", path.display());
         let is_good = run_in(&folder, path.as_ref(), arguments, &mut out)
