@@ -46,6 +46,7 @@ mod effects;
 mod failed;
 mod front;
 mod full;
+mod inheriting;
 mod interests;
 mod loading;
 mod messages;
@@ -56,7 +57,6 @@ mod ready_queue;
 mod replica;
 mod requests;
 mod responder;
-mod restore;
 mod scheduler;
 mod services;
 mod slot;
@@ -79,9 +79,9 @@ use crate::restored::Restored;
 use crate::stream::Publication;
 use crate::stream::StreamSubscription;
 use front::Front;
+use inheriting::Part;
 use interests::Role;
 use messages::Content;
-use restore::Part;
 use services::{Founding, OF_FOUNDER};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -92,11 +92,10 @@ use trunkline_base::rng::Rng;
 use trunkline_log::{FileOp, FileResult, Ticket};
 
 pub use full::Limit;
-
+pub use inheriting::{Inherited, spread, superseded};
 pub use messages::HostMessage;
 pub use moving::Gate;
 pub use outputs::{Messages, Output};
-pub use restore::{Inherited, spread, superseded};
 pub use survey::StreamTotals;
 
 /// How far the deletion of an account's streams is. Of several shards, the greatest one counts.
