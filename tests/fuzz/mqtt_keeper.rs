@@ -1,5 +1,5 @@
-//! The records of the keeper of MQTT sessions: any bytes are read or refused, and a keeper follows
-//! any requests and starts from any states, without a panic and without endless work.
+//! The records of the MQTT session store: any bytes are read or refused, and a session store
+//! follows any requests and starts from any states, without a panic and without endless work.
 
 use arbitrary::{Result, Unstructured};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use trunkline::mqtt::{Io, SessionStore, is_readable};
 
 const RUNS_MAX: usize = 10_000;
 
-/// An agent and its keeper.
+/// An agent and its session store.
 struct Pair {
     log: Log,
     store: SessionStore,
@@ -93,7 +93,7 @@ impl Pair {
         self.take(&self.channel.signal(Kind::Open));
     }
 
-    /// What the keeper says to the agent must be news.
+    /// What the session store says to the agent must be news.
     fn call<T>(&mut self, act: impl FnOnce(&mut SessionStore, &mut Io<'_>) -> T) -> T {
         let channel = &mut self.channel;
         let mut say = |_: &Log, [subject, .., payload]: [&[u8]; 4]| {

@@ -32,7 +32,7 @@ accounts {
 /// Publishes on `from` for two groups on `to`. `wait` lets their subscriptions spread.
 fn check_groups(from: &Node, to: &Node, hello: &Hello, wait: impl Fn()) {
     let plain = member(hello, to, "$share/g/sensors/#", 1);
-    // Its first filter has a queue, so the keeper has its session.
+    // Its first filter has a queue, so the session store has its session.
     let kept = hello.at(to).subscribed("other", 1);
     let mut members = [plain, kept.subscribed("$share/h/sensors/#", 1)];
     wait();

@@ -78,7 +78,7 @@ fn a_message_expires_behind_the_receive_maximum() {
         next.payload == "later" && (900..=998).contains(&left),
         "{next:?}"
     );
-    // The keeper's window is free again.
+    // The session store's window is free again.
     publisher.publish(QOS_1 | RETAIN, "s", "new");
     assert_eq!(device.subscribed("s", 1).take().payload, "new");
 }

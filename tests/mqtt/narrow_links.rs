@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::Duration;
 
-/// Three servers whose routes all pass the links. The keeper has one replica, so it stays in place.
+/// Three servers whose routes all pass the links. The session store has one replica, so it stays in
+/// place.
 fn cluster(brand: Brand) -> ([Node; 3], [NarrowLink; 3]) {
     let mut nodes = ["a", "b", "c"].map(|name| Node::plan(brand, name));
     let links = (nodes.each_ref()).map(|node| NarrowLink::to(node.address(Port::Route)));
@@ -58,7 +59,7 @@ fn check_suback_holds(mut subscriber: Device, publisher: &mut Device) {
     }
 }
 
-/// A device on the server of the keeper, and one on another server.
+/// A device on the server of the session store, and one on another server.
 fn near_and_far(nodes: &[Node; 3]) -> [Device; 2] {
     let _first = join(&Hello::clean(""), &nodes[0]);
     let info = nodes[0].client().api("STREAM.INFO.$MQTT_keeper", "");
@@ -70,7 +71,7 @@ fn near_and_far(nodes: &[Node; 3]) -> [Device; 2] {
 
 fn check_slow_routes(brand: Brand) {
     let (nodes, links) = cluster(brand);
-    // The subscriber is where the keeper is, so its `SUBACK` crosses no route.
+    // The subscriber is where the session store is, so its `SUBACK` crosses no route.
     let [subscriber, mut publisher] = near_and_far(&nodes);
     for link in &links {
         link.set_delay(Duration::from_millis(10));

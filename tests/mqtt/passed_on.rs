@@ -84,7 +84,7 @@ fn a_consumer_delivers_the_message_of_a_device_to_a_persistent_session() {
 }
 
 #[test]
-fn the_mark_of_the_keeper_takes_no_message_beyond_max_payload() {
+fn the_mark_of_the_session_store_takes_no_message_beyond_max_payload() {
     let node = server(OURS[0], "", "max_payload: 1000");
     let _device = Hello::persistent("s").at(&node).subscribed("a", 1);
     let answer = node.client().request("a", &["Nmqtt-Pub: 1"], &[b'x'; 970]);

@@ -26,7 +26,7 @@ fn hub_and_leaf() -> [Node; 2] {
 fn with_leaf(hub: Node, url: &str) -> [Node; 2] {
     let config = with_domain("leaf", "64KB") + &dialling(url, "");
     let leaf = Node::start(OURS[0], "leaf", &config);
-    // The first device starts the keeper of its server.
+    // The first device starts the session store of its server.
     for node in [&hub, &leaf] {
         Hello::clean("").at(node).leave();
     }
@@ -34,8 +34,8 @@ fn with_leaf(hub: Node, url: &str) -> [Node; 2] {
     [hub, leaf]
 }
 
-/// Returns when each keeper has heard what the other one has said, and the answer to that.
-fn settle_keepers(nodes: &[Node; 2]) {
+/// Returns when each session store has heard what the other one has said, and the answer to that.
+fn settle_session_stores(nodes: &[Node; 2]) {
     let hello = Hello::persistent("witness");
     let mut witnesses = (nodes.each_ref()).map(|node| hello.at(node).subscribed("settled", 1));
     for side in [0, 1, 0, 1] {
@@ -62,10 +62,10 @@ fn one_member_on_either_side_gets_each_message() {
     ] {
         let filter = format!("$share/g/{topic}");
         let mut members = [0, 1].map(|side| member(hellos[side], &nodes[side], &filter, 1));
-        settle_keepers(&nodes);
+        settle_session_stores(&nodes);
         for node in &nodes {
             publish(node, QOS_1, topic);
-            settle_keepers(&nodes);
+            settle_session_stores(&nodes);
             assert_each_once(&payloads(&mut members, COUNT));
         }
         members.into_iter().for_each(Device::leave);
@@ -84,7 +84,7 @@ fn a_member_that_was_away_gets_nothing_that_the_other_side_has_handled() {
     for node in &nodes {
         publish(node, QOS_1, "t");
         assert_each_once(&payloads(&mut members, COUNT));
-        settle_keepers(&nodes);
+        settle_session_stores(&nodes);
     }
     nodes[0].kill();
     nodes[0].run_again();
@@ -100,14 +100,14 @@ fn the_member_that_comes_back_first_gets_what_has_waited_on_the_other_side() {
     for node in &nodes {
         member(&hello, node, FILTER, 1).leave();
     }
-    // With what the keepers add, it is longer than a message of the link.
+    // With what the session stores add, it is longer than a message of the link.
     let large = "x".repeat(65_536 - 120);
     Hello::clean("").at(&nodes[0]).publish(QOS_1, "t", &large);
     publish(&nodes[0], QOS_1, "t");
     let mut first = hello.at(&nodes[1]);
     assert!(first.take().payload == large);
     assert_each_once(&payloads(&mut [first], COUNT));
-    settle_keepers(&nodes);
+    settle_session_stores(&nodes);
     let mut second = hello.at(&nodes[0]);
     Hello::clean("").at(&nodes[0]).publish(QOS_1, "t", "new");
     assert_eq!(second.take().payload, "new");
@@ -119,10 +119,10 @@ fn the_other_side_gets_what_the_last_member_of_a_side_has_not_acknowledged() {
     // A clean member has a queue because a persistent one has.
     let other = member(&Hello::persistent("m"), &nodes[1], FILTER, 1);
     let mut dying = member(&Hello::clean("m"), &nodes[0], FILTER, 1);
-    settle_keepers(&nodes);
+    settle_session_stores(&nodes);
     // It keeps that queue when it subscribes again.
     dying = dying.subscribed(FILTER, 1);
-    settle_keepers(&nodes);
+    settle_session_stores(&nodes);
     publish(&nodes[0], QOS_1, "t");
     (0..COUNT).for_each(|_| drop(dying.peek()));
     drop(dying);
@@ -162,7 +162,7 @@ fn an_offer_whose_receipt_is_late_is_stored_once() {
     // From now on the hub knows who takes its messages.
     Hello::clean("").at(&nodes[0]).publish(QOS_1, "t", "first");
     assert_eq!(first.take().payload, "first");
-    settle_keepers(&nodes);
+    settle_session_stores(&nodes);
     link.hold();
     publish(&nodes[0], QOS_1, "t");
     // The leaf node tells of its queue. The hub hears that after its wait, and before the receipt.
@@ -175,10 +175,10 @@ fn an_offer_whose_receipt_is_late_is_stored_once() {
 }
 
 #[test]
-fn a_stream_cannot_speak_for_a_keeper() {
+fn a_stream_cannot_speak_for_a_session_store() {
     let nodes = hub_and_leaf();
     let mut device = member(&Hello::persistent("m"), &nodes[1], FILTER, 1);
-    settle_keepers(&nodes);
+    settle_session_stores(&nodes);
     let messages = packed(&Content {
         subject: b"t",
         headers: b"NATS/1.0\r\nNmqtt-Pub:1\r\n\r\n",
@@ -202,7 +202,7 @@ fn a_stream_cannot_speak_for_a_keeper() {
     client.add_stream("S", &format!(r#""subjects":["in"],{republish}"#));
     assert_eq!(client.store("in", &part)["seq"], 1);
     client.add_consumer("S", "C", r#""deliver_subject":"$MQTT.TL.peers""#);
-    settle_keepers(&nodes);
+    settle_session_stores(&nodes);
     assert_eq!(client.consumer("S", "C")["delivered"]["consumer_seq"], 0);
     Hello::clean("").at(&nodes[0]).publish(QOS_1, "t", "real");
     assert_eq!(device.take().payload, "real");

@@ -1,10 +1,10 @@
 //! The *journal*: small commit batches of all streams share one flush. *On threads that may wait.*
 //!
-//! A commit batch is written to its segment without a flush, and then to the journal with the
-//! others of its batch. So only a power cut needs the journal. It has two halves: one takes batches
-//! while the other is *retired*, which flushes its segments and empties it. A busy server makes the
-//! journal, and a clean stop removes it. A commit batch that it cannot take is flushed in its
-//! segment.
+//! A commit batch is written to its segment without a flush, and then to the journal, where all
+//! that wait share one flush. So only a power cut needs the journal. It has two halves: one takes
+//! batches while the other is *retired*, which flushes its segments and empties it. A busy server
+//! makes the journal, and a clean stop removes it. A commit batch that it cannot take is flushed in
+//! its segment.
 //!
 //! | file | what it does |
 //! |---|---|

@@ -23,7 +23,7 @@ pub(super) struct Usage {
     led: BTreeMap<u64, (HostId, bool)>,
     /// Those of them whose figures no beat has had.
     unreported: BTreeSet<u64>,
-    /// A server has come up, so the next beats have all of them.
+    /// A server has come up, so the next beats have the figures of all streams in `led`.
     must_report_all: bool,
     /// The hosts of each account, with what they were told. `None` if a host has changed that.
     hosts: BTreeMap<String, BTreeMap<HostId, Option<BytesByTier>>>,

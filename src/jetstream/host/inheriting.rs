@@ -27,8 +27,8 @@ pub struct Inherited {
     /// It is the same for all streams of the account.
     pub(super) capacity: Arc<AccountCapacity>,
     pub(super) part: Part,
-    /// Both parts of a stream share it. A purge has taken the files before the account had an
-    /// account.
+    /// Both parts of a stream share it. A purge has taken the files before the account had
+    /// JetStream.
     is_purged: Arc<AtomicBool>,
 }
 

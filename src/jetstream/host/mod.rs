@@ -25,7 +25,7 @@
 //! How to use a [`JetStreamAccount`]
 //! - `inherit` takes in what [`spread`] has given to its shard at a start.
 //! - `take` gets the messages of its subscriptions, in the order in which they come. A
-//!   [`HostMessage`] goes to `handle_host_message` after the messages that have come before it.
+//!   [`HostMessage`] goes to `handle_host_message` after the NATS messages that came before it.
 //! - `run` does one slice of the work that is left, while `poll_timeout` is not after the present.
 //! - After each of these, `poll_outputs` gives what the shard must do.
 //! - At the end of a turn, `poll_file_op` gives the work for files. Results go to `file_done`.

@@ -5,8 +5,9 @@
 //! 3. The new host subscribes for the stream, and keeps what comes in a backlog.
 //! 4. Shard by shard, the stream's traffic switches from the old host to the new one ([`Gate`]).
 //!    The stream works on meanwhile.
-//! 5. When the old host has read all that is for it, the stream itself goes in a message, with its
-//!    consumers, its cache and its unsent answers. The new host confirms the move.
+//! 5. When the old host has read all NATS messages for it, the stream itself goes in a host
+//!    message, with its consumers, its cache and its unsent answers. The new host confirms the
+//!    move.
 //!
 //! Invariants
 //! - The stream gets each message once, and those of one publisher in order.

@@ -110,7 +110,7 @@ impl CommitWriter {
         self.is_held_back = is_held_back;
     }
 
-    /// Whether each of so many changes is durable, or in the batch in flight.
+    /// Whether all `changes` so far are durable, or in the batch in flight.
     pub(crate) fn has_all(&self, changes: u64) -> bool {
         self.submitted == changes && !self.is_held_back
     }

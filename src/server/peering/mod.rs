@@ -1,8 +1,8 @@
 //! The thread that makes the links to other servers. *Control path.*
 //!
 //! It accepts on the ports for routes and gateways, dials routes, gateways and hubs, and speaks
-//! TLS, the login and `INFO`. `cluster` decides. Then the connection goes to its shard, with its
-//! stages and the bytes that have come meanwhile. So a shard never waits for DNS, and sees no
+//! TLS, the login and `INFO`. `routing::links` decides. Then the connection goes to its shard, with
+//! its stages and the bytes that have come meanwhile. So a shard never waits for DNS, and sees no
 //! server that has not logged in, apart from leaf nodes (docs/decisions/0016).
 //!
 //! | file | what |

@@ -6,7 +6,7 @@
 //! the message path has no special case.
 //!
 //! Events about a single client (connect, disconnect, refused login) do not come from here but from
-//! the shard of the client (`session::client::events`).
+//! the shard of the client (`session::connected_user::events`).
 //!
 //! Invariants
 //! - Requests are answered with the data of the monitor's pages. They wait in bounded queues

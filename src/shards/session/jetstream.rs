@@ -57,7 +57,7 @@ pub struct JetStreamSession {
     jetstream: JetStreamAccount,
     port: Port,
     intake: Intake,
-    /// Messages of other shards, each with the mark of the messages that came before it.
+    /// Host messages of other shards, each with the mark of the NATS messages that came before it.
     host_messages: VecDeque<(u64, HostMessage)>,
     /// The deadline that the shard knows.
     wakes_at: Now,
@@ -195,14 +195,15 @@ impl JetStreamSession {
         self.jetstream.inherit(inherited, moment(context))
     }
 
-    /// Takes a message from another shard. It is read after the messages that have come before it.
+    /// Takes a host message from another shard. It is read after the NATS messages that have come
+    /// before it.
     pub fn take_host_message(&mut self, message: HostMessage, context: &Context<'_>) {
         self.host_messages
             .push_back((self.port.mark(context), message));
         self.intake.fall_behind();
     }
 
-    /// Reads the messages that are due, as far as the budget allows.
+    /// Reads the host messages that are due, as far as the budget allows.
     fn read_host_messages(&mut self, context: &mut Context<'_>) {
         while let Some((mark, _)) = self.host_messages.front()
             && self.port.has_read(*mark)

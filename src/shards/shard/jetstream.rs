@@ -1,8 +1,8 @@
 //! The accounts whose streams live on this shard, and the messages for sessions without a socket.
 //!
 //! A hash of an account's name chooses the shard of its front, so all shards know it without
-//! asking. There, the account has a session (`session::session`). On another shard it gets one with
-//! its first stream there.
+//! asking. There, the account has a session (`session::jetstream`). On another shard it gets one
+//! with its first stream there.
 
 mod cluster;
 mod moving;
@@ -35,7 +35,7 @@ use trunkline_log::{Log, StreamDirectory};
 pub use crate::session::places::front_shard_of;
 pub use moving::HostedStream;
 
-/// The sessions on this shard.
+/// The JetStream sessions on this shard.
 #[derive(Debug)]
 pub(super) struct JetStreamAccounts {
     by_account: BTreeMap<AccountId, ConnectionId>,
@@ -84,7 +84,7 @@ impl JetStreamAccounts {
         }
     }
 
-    /// The sessions here, from `account` on.
+    /// The JetStream sessions here, from `account` on.
     pub(super) fn all_from<'a>(
         &'a self,
         account: AccountId,
@@ -204,7 +204,7 @@ impl Shard {
         Purging::More
     }
 
-    /// The server is about to stop: sessions answer the pull requests that wait.
+    /// The server is about to stop: JetStream sessions answer the pull requests that wait.
     pub fn shut_down_streams(&mut self) {
         self.sessions.members.jetstream_accounts.is_closing = true;
         let jetstream_accounts = self.sessions.members.jetstream_accounts.by_account.values();
@@ -215,7 +215,7 @@ impl Shard {
         self.sessions.settle();
     }
 
-    /// The server stops: sessions write what would wait for more to write with it.
+    /// The server stops: JetStream sessions write what would wait for more to write with it.
     pub(super) fn stop_jetstream(&mut self) {
         let all = &self.sessions.members.jetstream_accounts;
         let jetstream_accounts = all.by_account.values().chain(&all.coordinator);
@@ -326,8 +326,8 @@ impl Sessions {
         self.log.add(Level::Warn, text);
     }
 
-    /// Begins the sessions that the settings want here, and lets the others rest. Looks at these
-    /// accounts only, or at all.
+    /// Begins the JetStream sessions that the settings want here, and lets the others rest. Looks
+    /// at these accounts only, or at all.
     pub(super) fn update_jetstream(&mut self, changed: Option<&BTreeSet<AccountId>>) {
         self.update_coordinator();
         let accounts = &self.settings.accounts;
@@ -406,7 +406,7 @@ impl Sessions {
         }
     }
 
-    /// Tells sessions that clients of their accounts have begun or ended subscriptions.
+    /// Tells JetStream sessions that clients of their accounts have begun or ended subscriptions.
     pub(super) fn tell_jetstream_of_clients(&mut self) {
         while let Some(account) = self.router.next_changed_account() {
             let jetstream_accounts = &self.members.jetstream_accounts;

@@ -1,5 +1,5 @@
 //! MQTT: the parser reads what the crate `mqtt-protocol-core` reads, and that crate reads what the
-//! server writes. Topics come back from their subjects. The keeper takes any records.
+//! server writes. Topics come back from their subjects. The session store takes any records.
 //!
 //! The first byte chooses the part and the version. For a packet, its first byte and its body
 //! follow.

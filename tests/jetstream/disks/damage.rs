@@ -61,7 +61,7 @@ fn a_cut_segment_is_reported() {
 }
 
 #[test]
-fn a_cut_between_two_waves_is_reported() {
+fn a_cut_between_two_commit_batches_is_reported() {
     // The head of the record, and the subject.
     is_reported(&["INT"], 90, |bytes| {
         bytes.truncate(place_of(bytes, 90) - 33)
@@ -126,9 +126,9 @@ fn damage_that_a_read_finds_is_reported() {
     );
 }
 
-/// The stop itself writes a last wave, with the progress of the consumer.
+/// The stop itself writes a last commit batch, with the progress of the consumer.
 #[test]
-fn the_end_is_marked_after_the_last_wave_of_a_stop() {
+fn the_end_is_marked_after_the_last_commit_batch_of_a_stop() {
     let mut server = StoringServer::start(Launch::trunkline(2));
     let mut client = server.client();
     client.add_stream("S", r#""subjects":["s"]"#);

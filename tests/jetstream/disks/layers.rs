@@ -82,7 +82,7 @@ fn no_file_of_an_encrypted_store_has_a_message_or_a_subject() {
         let mut last = COUNT;
         for signal in ["KILL", "INT", "KILL"] {
             let mut client = server.client();
-            // So many small waves go through the journal.
+            // So many small commit batches go through the journal.
             for _ in 0..150 {
                 last += 1;
                 assert_eq!(client.store("hidden.b", body(last).as_bytes())["seq"], last);

@@ -324,7 +324,7 @@ fn erased_messages_and_deleted_streams_leave_the_journal() {
 }
 
 #[test]
-fn waves_are_flushed_in_their_segments_when_the_journal_fails() {
+fn commit_batches_are_flushed_in_their_segments_when_the_journal_fails() {
     with_stage(200, |stage| {
         stage.disk.fails_journal.store(true, SeqCst);
         assert!(wait_until(PATIENCE, || {

@@ -1,5 +1,5 @@
-//! MQTT clients (*devices*) on real shards with the real keeper. Connections are lost and taken
-//! over, and the server crashes. One seed is one run.
+//! MQTT clients (*devices*) on real shards with the real session store. Connections are lost and
+//! taken over, and the server crashes. One seed is one run.
 //!
 //! `cargo test --test sim -- devices` runs some seeds, and the mutants. `SIM_SEED`, `SIM_SEEDS` and
 //! `SIM_TRACE` work as for streams.

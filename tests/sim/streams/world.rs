@@ -451,7 +451,7 @@ impl World {
     /// there.
     fn damage(&mut self) -> Checked {
         let before = self.picture.messages.clone();
-        // If the last waves are damaged, they look torn.
+        // If the last commit batches are damaged, they look torn.
         for number in 0..4 {
             let body = self.plan().stream(number + 1_000_000);
             self.ask(0, "STREAM.UPDATE.S", &body, Request::Describe(0));

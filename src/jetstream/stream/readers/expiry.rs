@@ -10,7 +10,7 @@ use crate::stream::timers::Lifetime;
 use std::fmt::Debug;
 use trunkline_log::Stored;
 
-/// The rules of `ageing`, for one message at a time.
+/// The rules of `retention`, for one message at a time.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::stream) struct Expiry {
     /// These two are in nanoseconds.

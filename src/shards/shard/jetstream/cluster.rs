@@ -1,5 +1,5 @@
 //! The coordinator of a server in a JetStream cluster, and the messages between it and the
-//! sessions. *Control path.*
+//! JetStream sessions. *Control path.*
 
 use super::server_of;
 use crate::session::Session;

@@ -13,7 +13,7 @@ pub(super) enum Mutant {
     LyingDisk,
     /// `PUBREC` comes at once, before the message is stored.
     AnswerBeforeDurable,
-    /// `PUBCOMP` comes, and the keeper still has the identifier.
+    /// `PUBCOMP` comes, and the session store still has the identifier.
     CompleteBeforeRelease,
     /// A repeated message of QoS 2 counts as a new one.
     ForgetIdentifiers,
@@ -79,7 +79,7 @@ impl World {
                 return None;
             }
             (Mutant::ForgetIdentifiers, Packet::Publish(it)) if it.is_duplicate && it.qos == 2 => {
-                // The keeper frees the identifier first.
+                // The session store frees the identifier first.
                 let release = Packet::Ack(PUBREL, it.id, 0).bytes(device.plan.is_v5);
                 (self.server.host.sockets[own.socket?].to_server).extend(release);
             }

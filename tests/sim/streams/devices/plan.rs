@@ -35,7 +35,8 @@ pub(super) struct Plan {
     pub(super) diligence: u32,
     /// In how many thousand steps the server ends once.
     pub(super) crashes: u32,
-    /// How often in a round the server stands still, until agents and keeper give each other up.
+    /// How often in a round the server stands still, until agents and the session store give each
+    /// other up.
     pub(super) outages: u32,
     /// One file order in so many fails. 0: none.
     pub(super) failures: u32,
@@ -142,7 +143,7 @@ impl Plan {
                 proxy_required: false,
             }
         };
-        // With an empty domain, the keeper may be on another server, and here it is not.
+        // With an empty domain, the session store may be on another server, and here it is not.
         let domain = self.queues_for_all().then(|| ("$G".into(), String::new()));
         Options {
             default_js_domains: domain.into_iter().collect(),

@@ -234,7 +234,7 @@ impl World {
         let now = self.tick();
         for message in self.messages.iter_mut().filter(|it| it.qos == 0) {
             let is_open = self.connections[message.connection].ended_at.is_none();
-            // A retained message of QoS 0 is dropped if the keeper has trouble.
+            // A retained message of QoS 0 is dropped if the session store has trouble.
             if is_open && !(message.is_retained && self.plan.is_rough()) {
                 message.acked_at.get_or_insert(now);
             }

@@ -135,7 +135,7 @@ impl World {
         if rng.below(1_000) < self.plan.crashes {
             return self.restart();
         } else if rng.below(300) < self.outages_left {
-            // Agents give up after 6 seconds, and the keeper after 10.
+            // Agents give up after 6 seconds, and the session store after 10.
             let seconds = *pick(rng, &[7, 12]);
             self.outages_left -= 1;
             self.meet("outages");

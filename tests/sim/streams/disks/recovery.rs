@@ -50,8 +50,8 @@ impl Disks {
             }
             match self.recover_one(&mut stream, crashes) {
                 Some(restored) => found.push((Arc::clone(&stream.directory), restored)),
-                // The first wave of another stream may be torn. If its creation was answered, the
-                // list of streams shows the loss.
+                // The first commit batch of another stream may be torn. If its creation was
+                // answered, the list of streams shows the loss.
                 None if stream.directory.stream != "S" => {}
                 None => left_out.push(format!("{:?} has lost its configuration", stream.directory)),
             }
