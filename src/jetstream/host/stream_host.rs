@@ -250,6 +250,7 @@ impl StreamHost {
     }
 
     fn run_slot(&mut self, key: u32, clients: &mut dyn Interest) {
+        let loading = self.context.start.loading;
         match self.streams[key].state {
             State::Open(_) | State::Recovering(_) => self.view(key).run(clients),
             State::Loading(..) => self.view(key).run_loading(),
@@ -258,7 +259,10 @@ impl StreamHost {
             State::Failed(_) if self.streams[key].backlog.is_empty() => self.view(key).run_failed(),
             State::Failed(_) | State::Unloaded(_) | State::Arriving(_) | State::Deleted => {}
         }
-        self.answer_surveys();
+        // Surveys wait only for the streams that load for the start.
+        if self.context.start.loading != loading {
+            self.answer_surveys();
+        }
         if let Some(replicas) = &mut self.replicas {
             replicas[key].run(&mut self.streams.view(key, &mut self.context), clients);
         }
