@@ -3,6 +3,27 @@
 //! Pure: time is an argument, and nothing here reads files. One exception: jiff looks up time zones
 //! in the system's database, and remembers them.
 //!
+//! | kinds of tokens | |
+//! |---|---|
+//! | `operator`, `account`, `user` | the claims of an operator, an account and a user |
+//! | `activation` | the token that lets an account import something |
+//! | `authorization` | the request and the response of an auth callout |
+//!
+//! | parts of claims | |
+//! |---|---|
+//! | `exchange` | the exports and imports of an account |
+//! | `keys` | public nkeys |
+//! | `sources`, `times` | the addresses from which a user may connect, and the times of the day |
+//! | `template` | templates in the subjects of a signing key, such as `{{name()}}` |
+//!
+//! | reading and checking | |
+//! |---|---|
+//! | `decorated` | tokens in files, bare or as in `.creds` files |
+//! | `token` | decodes tokens and verifies their signatures |
+//! | `canonical` | brings the JSON of a token into one form |
+//! | `checks`, `issues` | the checks that several types of claims share, and the faults found |
+//! | `report` | the text of `trunkline jwt` |
+//!
 //! Invariants
 //! - The signature of a [`Signed`] value is valid, because only [`Token::decode`] makes one. It
 //!   does not follow that its issuer is trusted: `config` and `auth` decide that.

@@ -5,6 +5,42 @@
 //! - One table ([`table`]) declares the options: flags, keys, types, defaults, help, reload.
 //! - An [`Options`] value is checked when it is made. Its users do not check it again.
 //! - An option of nats-server that Trunkline does not support is refused by name, never ignored.
+//!
+//! | from text to options | |
+//! |---|---|
+//! | `table` | one row for each option |
+//! | `command_line`, `flags` | the command line, whose flags win over the file at each reload |
+//! | `source` | the configuration file that the options come from |
+//! | `language` | turns the text of a file into a tree of values |
+//! | `file` | turns these values into options |
+//! | `finish` | the checks that look at more than one option |
+//! | `options` | facts that follow from the options, such as who may connect, and warnings |
+//! | `reload` | which options a reload changes, and whether it may |
+//!
+//! | groups of options | |
+//! |---|---|
+//! | `cluster`, `gateway`, `leafnodes` | routes, gateways, and leaf nodes with their hubs |
+//! | `jetstream`, `mqtt`, `streaming` | JetStream, MQTT and NATS Streaming |
+//! | `tls`, `websocket` | TLS; WebSocket and HTTP for clients |
+//! | `crossings` | exports and imports between accounts |
+//! | `flow` | rate limits, and the policies for slow consumers |
+//! | `memory` | the memory limit of the server, and its parts |
+//! | `io`, `pin`, `placement` | how shards use sockets and cores, and get their connections |
+//! | `log` | where the log goes, and how its lines look |
+//! | `labels` | the tags and metadata of the server |
+//!
+//! | single values | |
+//! |---|---|
+//! | `duration`, `size` | durations such as `1h30m`, and byte counts with a suffix |
+//! | `host_port` | a host with or without a port |
+//! | `subjects` | whether a text is a subject or a pattern |
+//! | `system_names` | the numbers of the machine's users and groups |
+//!
+//! | texts for people | |
+//! |---|---|
+//! | `help`, `reference` | the help text and the manual's tables of options, made from `table` |
+//! | `identity` | the name that the program was started by, which decides its texts |
+//! | `quoting` | how error messages show the texts of a configuration |
 
 pub mod cluster;
 pub mod command_line;

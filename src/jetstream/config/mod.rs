@@ -5,6 +5,16 @@
 //! (`stream.go`).
 //!
 //! Features that this server does not have yet are refused by name, never accepted and ignored.
+//!
+//! | file | what it has |
+//! |---|---|
+//! | `defaults`, `checks`, `update` | the three steps above |
+//! | `limits` | the limits that an account and the server put on streams |
+//! | `sources` | the origins of a stream: the one that it mirrors, or its sources |
+//! | `transforms` | how a stream changes subjects, to store a message or to publish it again |
+//! | `metadata` | the metadata that the server itself keeps, under `_nats.*` |
+//! | `channel` | the mark of a stream that is a channel of NATS Streaming |
+//! | `memory` | the memory that a configuration takes |
 
 pub mod channel;
 mod checks;

@@ -4,6 +4,45 @@
 //! It is pure. Messages, acks, requests and the time come in as values; what it wants to send goes
 //! out as [`Output`]s. Texts and numbers are those that nats-server shows.
 //!
+//! | deliveries | |
+//! |---|---|
+//! | `deliver` | the work of a consumer, in slices |
+//! | `cursor` | the next message to deliver for the first time, and how many are left |
+//! | `displaced` | messages that newer ones have displaced before their delivery |
+//! | `replay` | replay with the pauses of the original |
+//! | `due` | timers: ack waits, heartbeats, expired requests, and the consumer's end |
+//! | `changes` | messages that the stream adds or removes, and updates of the configuration |
+//! | `output`, `status` | the outputs for the stream; status messages with a code and a text |
+//!
+//! | clients | |
+//! |---|---|
+//! | `clients` | the calls for clients that ask for messages, come and go |
+//! | `pull_request`, `requests` | the body of a pull request; the requests that wait for messages |
+//! | `pin` | the pin of a consumer that serves one client at a time |
+//! | `push` | the subject of a push consumer, and the pace at which it sends |
+//! | `activity` | whether clients still use the consumer |
+//!
+//! | acks | |
+//! |---|---|
+//! | `ack`, `ack_subject` | the body of an ack; the reply subjects of deliveries |
+//! | `acks` | the handling of acks of all kinds |
+//! | `bulk` | acks for many messages at once, for NATS Streaming |
+//! | `pending` | delivered messages that wait for an ack, and when each is delivered again |
+//! | `dead_letters` | messages that were terminated or delivered too often, for another stream |
+//!
+//! | saved progress | |
+//! |---|---|
+//! | `state` | the state that the log has of a consumer, and its records |
+//! | `progress_log` | when the progress is written to the log |
+//! | `restart` | the progress that a consumer takes over after a restart |
+//! | `archived`, `portable` | the progress as nats-server has it, for backups and for migrations |
+//!
+//! | other files | |
+//! |---|---|
+//! | `config` | the configuration of a consumer |
+//! | `stall` | why a consumer with work to do makes no progress, for operators |
+//! | `chain`, `ranges` | linked lists through a slab; a set of sequences |
+//!
 //! How to use a [`Consumer`]
 //! - The stream tells it what happens to messages that [`Consumer::filter`] lets through, with
 //!   [`Consumer::appended`] and [`Consumer::removed`].

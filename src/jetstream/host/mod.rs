@@ -5,14 +5,51 @@
 //! | front, with the catalog | on one shard | takes API requests; decides, forwards, gathers |
 //! | host | on each shard with streams | runs them; takes their messages, pulls and acks directly |
 //!
-//! | file | the part of a host in it |
+//! | the front, and what it shares with hosts | |
+//! |---|---|
+//! | `front` | takes the requests of the API, and has the catalog |
+//! | `messages` | the host messages between the front and the hosts |
+//! | `interests` | the subscriptions of a front or a host in its account |
+//! | `responder` | answers that wait for no disk, and advisories |
+//! | `audit` | reports of API requests, for clients that listen |
+//! | `backlog` | messages that wait in order, for the front or for a stream that loads |
+//! | `outputs` | all that the shard must do for the account, in order |
+//!
+//! | the main parts of a host | |
 //! |---|---|
 //! | `stream_host` | decides which stream gets a message or a turn |
 //! | `table`, `slot` | the streams, and the life cycle of each |
 //! | `context` | the parts that all streams share |
 //! | `view` | the work on one stream |
+//! | `scheduler`, `ready_queue` | the next work of the streams, and the queues in which they wait |
+//!
+//! | the life of a stream | |
+//! |---|---|
+//! | `inheriting` | the streams from before a restart, and the shards that get them |
+//! | `unloaded` | a stream that is known from its checkpoint only |
+//! | `loading` | opens the files of streams, at the start or when a client asks |
+//! | `failed` | streams whose files cannot be opened |
+//! | `open_stream` | when an open stream works, and when its log is written |
+//! | `subscriptions` | the subscriptions that a stream has in each state |
 //! | `moving` | streams that move to another shard |
+//! | `deleting` | deleted streams, until their files and their memory are gone |
 //! | `replica` | the replicas of streams in a cluster |
+//!
+//! | the traffic of a host | |
+//! |---|---|
+//! | `requests` | requests that the front has forwarded, pulls, and direct gets |
+//! | `clients` | acks, and answers to flow control |
+//! | `effects` | the subscriptions and messages of mirrors, sources, backups and services |
+//! | `services` | registers the services of an account, and runs their founder |
+//! | `advisories` | advisories about consumers and batches |
+//! | `traced` | messages that are traced |
+//!
+//! | limits and figures | |
+//! |---|---|
+//! | `usage` | the bytes that the streams hold, and the limits of the account and the server |
+//! | `cache` | the account's part of the server's cache |
+//! | `full` | logs and counts the refusals at a limit |
+//! | `survey` | the figures of streams and consumers, for lists and the monitor |
 //!
 //! In a cluster the catalog is the coordinator's (`coordinator`). The front only passes requests
 //! on, and a host has a replica for each stream.

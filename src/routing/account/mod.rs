@@ -10,6 +10,17 @@
 //! | a stream | a subscription gets a shadow in the exporting account | `interest` |
 //! | a service | a request goes to the exporting account, its response comes back | `services` |
 //!
+//! | file | what it has |
+//! |---|---|
+//! | `compile`, `error` | the making of the next version, and the error for invalid accounts |
+//! | `export` | the exports of an account, and the accounts that may import them |
+//! | `stream`, `service` | stream imports and service imports |
+//! | `links` | the accounts that import from an account |
+//! | `system_services` | the services of the system account that every account imports |
+//! | `jetstream_api` | the import of the JetStream API of other servers |
+//! | `connections` | the count of an account's clients, here and on other servers |
+//! | `pages` | a list that shares its unchanged elements with earlier versions |
+//!
 //! Invariants
 //! - An account can import only what another account exports to it.
 //! - An account has the same [`AccountId`] in all versions, and the versions share the count of its

@@ -1,5 +1,26 @@
 //! Who may connect: compiled users and permissions. *Control path*, once per `CONNECT`.
 //!
+//! | logins | |
+//! |---|---|
+//! | `directory` | all users that may connect, and how a client becomes one of them |
+//! | `identity` | the identity of a client that has logged in |
+//! | `check` | the work that a login needs from other threads |
+//! | `reload_verdict` | the effect of a reload on a client that has logged in |
+//! | `servers` | whether another server may join the cluster |
+//!
+//! | credentials | |
+//! |---|---|
+//! | `password` | passwords and tokens, in plain text or hashed with bcrypt |
+//! | `nonce`, `signature` | the challenge in `INFO`, and its signatures by users and proxies |
+//! | `certificate`, `distinguished_name` | the user that a client certificate names |
+//! | `tokens` | logins with signed tokens, in operator mode |
+//! | `callout` | logins that a service decides, outside of operator mode |
+//!
+//! | permissions | |
+//! |---|---|
+//! | `permissions` | the compiled permissions of a user |
+//! | `explanation` | why a user may or may not publish or subscribe |
+//!
 //! Invariants
 //! - A [`Directory`] never changes. A new configuration is a new directory.
 //! - A credential that cannot be checked is refused.

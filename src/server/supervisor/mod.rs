@@ -1,6 +1,33 @@
 //! Starts the broker, handles signals, reloads, and stops it. *Control path*, on the main thread:
 //! it waits for signals and reports, and sends directives to the shards. No message passes through
 //! here.
+//!
+//! | start | |
+//! |---|---|
+//! | `config_file` | reads configuration files and the environment |
+//! | `process` | sets the descriptor limit, the behaviour on a panic, and randomness |
+//! | `process_files` | writes the pid file and the ports file |
+//! | `threads` | starts the shards' threads, and those that report to the main thread |
+//! | `listening` | has the listeners for clients and leaf nodes |
+//! | `store_limits` | finds the machine's room for streams, and what a reload may change of it |
+//! | `unlisted` | tries again to list the directories of accounts that a start could not list |
+//! | `tuning` | lets tests reach many segments and checkpoints with few messages |
+//!
+//! | while the server runs | |
+//! |---|---|
+//! | `signals` | handles signals, on a thread of its own |
+//! | `reload` | reloads the configuration file |
+//! | `accounts` | drives the account loader, in operator mode |
+//! | `cluster` | has the ports for routes and gateways, and the thread that makes links |
+//! | `introductions` | makes the description of this server for other servers |
+//! | `pinning` | decides whether the shards are pinned to their cores |
+//! | `service_manager` | reports the broker's state to systemd |
+//! | `watchdog` | checks that every shard still runs |
+//!
+//! | stop | |
+//! |---|---|
+//! | `lame_duck` | follows the progress of lame duck mode |
+//! | `stop` | ends the broker in steps, each with a time limit |
 
 pub(crate) mod accounts;
 mod cluster;

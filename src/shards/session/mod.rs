@@ -8,6 +8,7 @@
 //! | roles | |
 //! |---|---|
 //! | `client` | a NATS or MQTT client, and in `mqtt` the agent of MQTT clients |
+//! | `client::leaf` | the login of a leaf node that has dialled, until it becomes a link |
 //! | `internal_client` | the server as a client of its own system account |
 //! | `jetstream` | the streams of an account |
 //! | `coordinator` | the server as a member of a JetStream cluster |
@@ -24,8 +25,23 @@
 //! | `carry` | bytes that cannot be handled yet |
 //! | `intake` | whether bytes are handled at all, or wait |
 //! | `liveness` | pings |
+//! | `throttle` | rate limits: when a client may publish its next message |
 //! | `moving` | why a session cannot move to another shard |
 //! | `client_event` | the JSON of events about clients |
+//!
+//! | between a session and its shard | |
+//! |---|---|
+//! | `role` | the calls that a shard makes to a session of any role |
+//! | `settings` | the options, and all that was compiled from them |
+//! | `status` | the state of the server that no configuration decides, such as lame duck mode |
+//! | `places` | the shards of the coordinator and of each account's front |
+//! | `close` | why a connection is closed |
+//!
+//! | for the monitor, the log and events | |
+//! |---|---|
+//! | `description` | the facts about a client that others may know |
+//! | `record` | connections and subscriptions, as values that leave their shard |
+//! | `slow_consumer` | a client that did not keep up, and what was too much for it |
 //!
 //! Invariant: a session is one owned value. It knows its shard's tables by ids only: its own
 //! [`ConnectionId`], those of its subscriptions, and a memo of the answer cache that may be out of

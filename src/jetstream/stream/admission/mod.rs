@@ -3,6 +3,23 @@
 //!
 //! The checks are in nats-server's order. A client learns of the first mistake only, so the order
 //! is a part of the protocol. They read the stream through a [`Target`], and change nothing.
+//!
+//! | one message | |
+//! |---|---|
+//! | `checks` | the checks that look at its headers and at the stored messages |
+//! | `ids` | the message ids in the window for duplicates |
+//! | `quota` | whether the account and the server have room for it |
+//! | `counters` | message counters, which add to the last value of a subject |
+//! | `rewrites` | the changed subjects under which it is stored and published again |
+//! | `checked` | a message that has passed all checks, as it is stored |
+//! | `acks` | the acknowledgement of a publish, as its client reads it |
+//!
+//! | several messages | |
+//! |---|---|
+//! | `batches` | atomic batches, which are stored together or not at all |
+//! | `view` | the stream as a message of a batch sees it, with the messages before it |
+//! | `fast` | fast batches, whose client does not wait for each answer |
+//! | `backlog` | messages that wait in order for a read from a file |
 
 mod acks;
 mod backlog;

@@ -1,6 +1,13 @@
 //! Backups through the API: a stream sends its archive to a client, or is made from one. *Off the
 //! hot path.*
 //!
+//! | file | what it does |
+//! |---|---|
+//! | `snapshot` | sends the archive of a stream in chunks |
+//! | `restore` | fills a new stream from the chunks of an archive |
+//! | `older` | restores the archives of nats-server 2.10 to 2.14 |
+//! | `patience` | decides how long a transfer waits for its client |
+//!
 //! Invariants
 //! - A snapshot has the messages and the consumers of the moment of its request, and leaves when
 //!   that is durable.

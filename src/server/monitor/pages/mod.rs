@@ -1,6 +1,21 @@
 //! The monitoring pages, one file each. *Control path.*
 //!
 //! A new page is a file here and a row of [`PAGES`].
+//!
+//! | file | what it has |
+//! |---|---|
+//! | `index` | `/`, with links to the other pages |
+//! | `varz`, `healthz` | the state of the server, and whether it is healthy |
+//! | `connz`, `subsz` | connections and subscriptions |
+//! | `accounts` | `/accountz` and `/accstatz` |
+//! | `routez`, `leafz`, `gatewayz` | the links of routes, leaf nodes and gateways |
+//! | `jsz`, `raftz` | streams and consumers; Raft groups |
+//! | `meta` | the catalog of a cluster, as a part of `/jsz`, `/varz` and the statistics |
+//! | `streaming` | the pages of NATS Streaming, under `/streaming` |
+//! | `metrics` | `/metrics`, for Prometheus |
+//! | `lanes` | `/ipqueuesz`, with the lanes between the shards |
+//! | `process` | `/stacksz` and `/debug/vars` |
+//! | `statistics` | the statistics in the system account, which have no HTTP page |
 
 pub(crate) mod accounts;
 pub(crate) mod connz;

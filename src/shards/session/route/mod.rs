@@ -6,6 +6,25 @@
 //!
 //! A link is never paused: one slow subscriber would hold up the messages of all others.
 //!
+//! | all links | |
+//! |---|---|
+//! | `role` | the calls of the shard |
+//! | `opening` | the beginning of a link: its terms, and whether it is allowed |
+//! | `listing` | the list of this server's subscriptions, while it is being sent |
+//! | `remote_interest` | the subscriptions that the other server has announced |
+//! | `messages`, `traces` | messages from their lines to the router, and those that are traced |
+//! | `pings` | finds a server that has gone silent |
+//! | `showing` | the figures of a leaf node or a gateway for the monitor |
+//!
+//! | links of leaf nodes | |
+//! |---|---|
+//! | `leaf` | the user of the link, its permissions, and the detection of loops |
+//! | `sizes` | how large messages may be |
+//! | `system_api` | requests to JetStream on a link of the system account |
+//!
+//! A leaf node logs in through `session::client::leaf`. The server's `peering` dials hubs, and
+//! `routing::links::hubs` decides the pauses between the dials.
+//!
 //! Invariant: a `PONG` follows everything that the link had to announce when the `PING` came.
 
 mod leaf;
