@@ -6,7 +6,8 @@ use super::servers::join;
 use super::shared::{COUNT, assert_each_once, member, payloads, publish};
 use super::shared_over_leaf::with_domain;
 use super::{OURS, config};
-use crate::links::nodes::{Node, Port, cluster, dialling, settle_clients};
+use crate::links::nodes::{self, Node, Port, cluster, dialling, settle_clients};
+use crate::links::peers;
 
 /// Subscribes in each way. Without a `user`, the server has no accounts.
 fn subscribers(node: &Node, user: Option<&str>) -> [Device; 4] {
@@ -120,4 +121,26 @@ fn clusters_without_domains_give_each_other_a_message_once() {
         assert!(settle_clients(leaf.client(), hub.client_of("b")));
     }
     check_each_once(&leafs[0], all.into_iter().flatten());
+}
+
+#[test]
+fn a_note_does_not_take_a_message_beyond_the_limit_of_the_link() {
+    let accounts = r#"accounts { A {
+      users: [{ user: a, password: p }
+              { user: narrow, password: p, permissions { publish: ["sensors.>"] } }]
+      limits { max_payload: 100 }
+    } }"#;
+    let hub = Node::hub(OURS[0], accounts).used_by("a");
+    let mut subscriber = hub.subscriber(&["sensors.a"]);
+    let mut peer = peers::leaf(&hub, "shop", &nodes::user("narrow"));
+    let headers = "NATS/1.0\r\nNmqtt-Pub:1\r\n\r\n";
+    for (size, has_note) in [(100, false), (85, true)] {
+        let (length, payload) = (headers.len(), "x".repeat(size - headers.len()));
+        peer.tell(&format!(
+            "HMSG sensors.a {length} {size}\r\n{headers}{payload}\r\n"
+        ));
+        let message = subscriber.next();
+        assert_eq!(message.payload(), payload.as_bytes());
+        assert_eq!(message.headers().contains("Nmqtt-Copy"), has_note);
+    }
 }

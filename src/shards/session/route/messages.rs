@@ -149,11 +149,14 @@ impl Route {
         context: &mut Context<'_>,
     ) -> usize {
         self.warn_of_missing_copy(account, &run.first, context);
+        let (payload_max, own) = (context.settings.payload_max, self.own_size_limit());
         for one in run.singly() {
             context.router.charge(one.first.tail.len() / price::COPIED);
             let mut tail = Vec::new();
             let noted = copied.note(&one.first, &mut tail);
-            let noted = noted.filter(|noted| noted.size() <= context.settings.payload_max);
+            let noted = noted.filter(|noted| {
+                noted.size() <= payload_max && own.is_none_or(|own| own.admits(noted))
+            });
             let one = Run::of_one(noted.unwrap_or(one.first));
             self.publish_of_leaf(account, &one, None, groups, context);
         }
