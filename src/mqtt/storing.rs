@@ -121,7 +121,7 @@ impl SessionStore {
         if !refusal.is_empty() {
             // A message whose sender cannot be told still reaches those who are there.
             return match reply {
-                b"" => self.say_with_reply(b"", content),
+                b"" => self.say_unstored(content, io),
                 _ => self.say(reply, b"", refusal.as_bytes()),
             };
         }
@@ -136,6 +136,17 @@ impl SessionStore {
         } else if is_unheard {
             self.say(reply, &no_responders_headers(content.subject), b"");
         }
+    }
+
+    /// Publishes a refused message. With the bare headers of QoS 1 or 2, it would count as stored
+    /// by a nats-server, and persistent sessions would wait for its copy.
+    fn say_unstored(&mut self, content: Content<'_>, io: &Io<'_>) {
+        let seems_stored = Envelope::read(content.headers).store_id != 0;
+        let marked = seems_stored
+            .then(|| headers::with(content.headers, envelope::STORED, b"0"))
+            .filter(|block| fits(block, content.payload, io));
+        let headers = marked.as_deref().unwrap_or(content.headers);
+        self.say(content.subject, headers, content.payload);
     }
 
     #[inline]

@@ -1,25 +1,35 @@
 //! Wills that fire while the store has no room.
 
 use super::OURS;
-use super::device::{self, Hello, QOS_1, RETAIN};
+use super::device::{self, Hello, QOS_1, RETAIN, string};
 use crate::links::nodes::Node;
 use std::io::{Read, Write};
+use std::net::TcpStream;
 
-#[test]
-fn a_retained_will_replaces_its_message_in_a_full_store() {
+/// The flag of `CONNECT` that retains the will.
+const WILL_RETAIN: u8 = 0x20;
+
+fn small_server() -> Node {
     let config = "jetstream { @store, max_file_store: 100KB }\nmqtt { @mqtt }";
-    let node = Node::start(OURS[0], "one", config);
-    let mut hello = Hello::clean("d").will("state", &[]).bytes();
-    // This flag of `CONNECT` retains the will.
-    hello[9] |= 0x20;
-    let mut socket = device::dial(&node).stream().try_clone().expect("a socket");
+    Node::start(OURS[0], "one", config)
+}
+
+/// Connects a device whose will has QoS 1. `flags` are further ones of `CONNECT`.
+fn with_will(node: &Node, topic: &str, payload: &str, flags: u8) -> TcpStream {
+    let hello = Hello {
+        will: Some([string(topic), string(payload)].concat()),
+        ..Hello::clean(&topic.replace('/', "-"))
+    };
+    let mut hello = hello.bytes();
+    let name = hello.windows(4).position(|it| it == b"MQTT");
+    hello[name.expect("the name of the protocol") + 5] |= flags;
+    let mut socket = device::dial(node).stream().try_clone().expect("a socket");
     socket.write_all(&hello).expect("the server reads");
     socket.read_exact(&mut [0; 4]).expect("it is let in");
-    Hello::clean("p")
-        .at(&node)
-        .publish(QOS_1 | RETAIN, "state", "online");
-    let mut watcher = Hello::clean("w").at(&node).subscribed("state", 0);
-    assert_eq!(watcher.take().payload, "online");
+    socket
+}
+
+fn fill_store(node: &Node) {
     let (mut client, mut count) = (node.client(), 0);
     for bytes in [10_000, 500, 1] {
         let headers = ["Nmqtt-Pub: 1", "Nmqtt-Retain: 1"];
@@ -32,8 +42,30 @@ fn a_retained_will_replaces_its_message_in_a_full_store() {
             assert!(count < 1000, "the store becomes full");
         }
     }
+}
+
+#[test]
+fn a_retained_will_replaces_its_message_in_a_full_store() {
+    let node = small_server();
+    let socket = with_will(&node, "state", "gone", WILL_RETAIN);
+    Hello::clean("p")
+        .at(&node)
+        .publish(QOS_1 | RETAIN, "state", "online");
+    let mut watcher = Hello::clean("w").at(&node).subscribed("state", 0);
+    assert_eq!(watcher.take().payload, "online");
+    fill_store(&node);
     drop(socket);
     assert_eq!(watcher.take().payload, "gone");
     let mut later = Hello::clean("l").at(&node).subscribed("state", 0);
     assert_eq!(later.take().payload, "gone");
+}
+
+#[test]
+fn a_refused_will_reaches_a_connected_persistent_session() {
+    let (node, will) = (small_server(), "x".repeat(1000));
+    let socket = with_will(&node, "state", &will, 0);
+    let mut watcher = Hello::persistent("w").at(&node).subscribed("state", 1);
+    fill_store(&node);
+    drop(socket);
+    assert_eq!(watcher.take().payload, will);
 }
