@@ -1,9 +1,10 @@
-//! Deleted streams. The client is told when no restart can bring the stream back. The memory of a
-//! large one is freed in slices. *Control path.*
+//! Deleted streams. The client is told when no restart can bring the stream back, or gets an error
+//! if the removal keeps failing. The memory of a large one is freed in slices. *Control path.*
 
 use super::Purging;
 use super::context::HostContext;
 use super::interests::Role;
+use super::responder::Responder;
 use super::slot::{State, StreamSlot};
 use super::table::StreamTable;
 use super::view::StreamView;
@@ -11,11 +12,11 @@ use crate::answers::Answers;
 use crate::consumer::Status;
 use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
-use crate::stream::Consumers;
+use crate::stream::{Consumers, REVIEWS_MAX, error_in_place_of, error_of_unwritten};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::{FileOp, FileResult, Log, Storage, Ticket};
+use trunkline_log::{FileError, FileOp, FileResult, Log, Storage, Ticket};
 
 /// A stream whose files are being removed.
 #[derive(Debug)]
@@ -26,6 +27,8 @@ pub(super) struct Deleting {
     farewell: Farewell,
     /// When the removal is tried again, if it has failed.
     retry_at: Option<Now>,
+    /// How often the removal has failed.
+    failures: u8,
 }
 
 /// The answer for the client that has deleted a stream.
@@ -33,6 +36,8 @@ pub(super) struct Deleting {
 pub(super) struct Farewell {
     pub(super) to: Box<[u8]>,
     pub(super) payload: Vec<u8>,
+    /// It promises nothing, so it needs no error in its place.
+    pub(super) is_refusal: bool,
 }
 
 /// The deleted streams of a host that are not gone yet.
@@ -54,6 +59,33 @@ const PURGED_A_STEP: usize = 64;
 impl Deleting {
     pub(super) fn take_orders(&mut self, orders: &mut Vec<FileOp>) {
         self.log.take_orders(orders);
+    }
+
+    /// Counts a failure of the removal. The requests that have waited long enough get an error, as
+    /// those to a stream whose writes fail, and no second answer later.
+    fn note_failure(&mut self, obstacle: FileError, responder: &mut Responder) {
+        let (error, durable) = (error_of_unwritten(obstacle), self.log.durable());
+        for answers in &mut self.answers {
+            while let Some(answer) = answers.pop(durable) {
+                responder.answer(answer.to, answer.headers, answer.payload);
+            }
+            answers.review(durable, |answer, is_report| match is_report {
+                true => responder.answer(answer.to, answer.headers, answer.payload),
+                false => {
+                    let payload = error_in_place_of(answer.payload, &error);
+                    responder.answer(answer.to, b"", &payload);
+                }
+            });
+        }
+        self.failures = self.failures.saturating_add(1);
+        if self.failures == REVIEWS_MAX {
+            let farewell = std::mem::take(&mut self.farewell);
+            let payload = match farewell.is_refusal {
+                true => farewell.payload,
+                false => error_in_place_of(&farewell.payload, &error),
+            };
+            responder.answer(&farewell.to, b"", &payload);
+        }
     }
 }
 
@@ -93,6 +125,7 @@ impl StreamView<'_> {
                     farewell = Farewell {
                         to: to.into(),
                         payload,
+                        is_refusal: true,
                     }
                 }
                 false => self.context.responder.answer(to, b"", &payload),
@@ -142,6 +175,7 @@ impl StreamView<'_> {
             answers,
             farewell,
             retry_at: None,
+            failures: 0,
         };
         self.context.scheduler.busy.add(self.key);
         if deleting.log.storage() == Storage::Memory {
@@ -166,7 +200,8 @@ impl StreamView<'_> {
                 self.context.deletions.keys.remove(&self.key);
                 self.context.finish_deleting(*deleting);
             }
-        } else if deleting.log.fault().is_some() {
+        } else if let Some(obstacle) = deleting.log.fault() {
+            deleting.note_failure(obstacle, &mut self.context.responder);
             let retry_at = self.context.responder.time.now.after(RETRY_AFTER);
             deleting.retry_at = Some(retry_at);
             self.context
@@ -214,7 +249,7 @@ impl HostContext {
                     .answer(answer.to, answer.headers, answer.payload);
             }
         }
-        let Farewell { to, payload } = deleting.farewell;
+        let Farewell { to, payload, .. } = deleting.farewell;
         self.responder.answer(&to, b"", &payload);
         self.deletions.logs.push(deleting.log);
     }

@@ -172,6 +172,7 @@ impl StreamHost {
             Farewell {
                 to: to.into(),
                 payload: Catalog::deleted(&call_of(&subject)),
+                is_refusal: false,
             }
         });
         let Some(key) = self.streams.key_of(id) else {

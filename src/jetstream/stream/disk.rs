@@ -14,6 +14,18 @@ const COMMIT_BATCH_DUE_BYTES: u64 = 1 << 20;
 const UNWRITTEN: &str =
     "insufficient resources: the disk is full, and the request may still take effect";
 
+/// The error for a request whose change waits for the disk because of `obstacle`.
+pub(crate) fn error_of_unwritten(obstacle: FileError) -> ApiError {
+    match obstacle {
+        FileError::Full => ApiError {
+            description: UNWRITTEN.into(),
+            ..INSUFFICIENT_RESOURCES
+        },
+        FileError::Failed | FileError::Closed => STREAM_STORE_FAILED
+            .with("the files cannot be written, and the request may still take effect"),
+    }
+}
+
 impl Stream {
     /// Whether the stream has files, and these are on a full disk.
     pub fn is_disk_full(&self) -> bool {
@@ -54,14 +66,7 @@ impl Stream {
     /// and are written when that is possible.
     #[cold]
     pub fn review_replies(&mut self, obstacle: FileError) {
-        let error = match obstacle {
-            FileError::Full => ApiError {
-                description: UNWRITTEN.into(),
-                ..INSUFFICIENT_RESOURCES
-            },
-            FileError::Failed | FileError::Closed => STREAM_STORE_FAILED
-                .with("the files cannot be written, and the request may still take effect"),
-        };
+        let error = error_of_unwritten(obstacle);
         self.core.replies.review(self.core.log.durable(), &error);
     }
 

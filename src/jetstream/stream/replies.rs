@@ -31,7 +31,17 @@ const COPIED_BYTES_MAX: usize = 4 << 20;
 const API_START: &[u8] = br#"{"type":"io.nats.jetstream.api."#;
 
 /// An answer of the API waits for so many calls of [`Replies::review`].
-const REVIEWS_MAX: u8 = 3;
+pub(crate) const REVIEWS_MAX: u8 = 3;
+
+/// An answer of the API with the type of `payload`, and with nothing but `error` in it.
+pub(crate) fn error_in_place_of(payload: &[u8], error: &ApiError) -> Vec<u8> {
+    let kind = payload.split(|byte| b",}".contains(byte)).next();
+    let mut bytes = kind.unwrap_or_default().to_vec();
+    bytes.extend_from_slice(br#","error":"#);
+    bytes.extend_from_slice(&json::write(error));
+    bytes.push(b'}');
+    bytes
+}
 
 impl Replies {
     /// Says something to a client that rests on everything so far. A request that finds its change
@@ -66,12 +76,8 @@ impl Replies {
             if is_report {
                 return early.push(Position::default(), answer);
             }
-            let kind = answer.payload.split(|byte| b",}".contains(byte)).next();
             early.write(Position::default(), answer.to, b"", |bytes| {
-                bytes.extend_from_slice(kind.unwrap_or_default());
-                bytes.extend_from_slice(br#","error":"#);
-                bytes.extend_from_slice(&json::write(error));
-                bytes.push(b'}');
+                bytes.extend_from_slice(&error_in_place_of(answer.payload, error));
             });
         });
     }

@@ -63,3 +63,32 @@ fn requests_get_errors_when_not_even_the_reserve_helps() {
 fn requests_get_errors_while_writes_fail() {
     requests_get(10077, libc::EIO);
 }
+
+#[test]
+fn a_deletion_gets_one_error_while_the_files_cannot_be_removed() {
+    let (is_failing, has_renamed) = (AtomicBool::new(false), AtomicBool::new(false));
+    let decide = |call: &Call| {
+        let (is_rename, fails) = (call.kind == Kind::Rename, is_failing.load(SeqCst));
+        has_renamed.fetch_or(is_rename && !fails, SeqCst);
+        (is_rename && fails).then_some(libc::EROFS)
+    };
+    calls::watch(decide, || {
+        let mut server = StoringServer::start(Launch::trunkline(1));
+        let mut client = server.client();
+        client.add_stream("S", r#""subjects":["s"]"#);
+        client.store("s", b"x");
+        client.listen("answer");
+        is_failing.store(true, SeqCst);
+        client.send("$JS.API.STREAM.DELETE.S", "answer", &[], b"");
+        let answer = client.next_within(Duration::from_secs(8));
+        let answer = answer.expect("the request gets an answer").json();
+        assert_eq!(answer["error"]["err_code"], 10077, "{answer}");
+        has_renamed.store(false, SeqCst);
+        is_failing.store(false, SeqCst);
+        assert!(wait_until(PATIENCE, || has_renamed.load(SeqCst)));
+        assert!(client.next_within(Duration::from_millis(500)).is_none());
+        server.restart("TERM");
+        let answer = server.client().api("STREAM.INFO.S", "");
+        assert_eq!(answer["error"]["err_code"], 10059, "{answer}");
+    });
+}
