@@ -140,6 +140,8 @@ pub struct SessionStore {
     last_offer: u64,
     receipts: Receipts,
     mourned: Mourned,
+    /// Bytes of the wills that were retained without room, since there last was some.
+    will_overdraft: usize,
     takeovers: Takeovers,
     /// The notes of the present call, by the numbers of their sessions.
     notes: BTreeMap<u64, Vec<u8>>,
@@ -238,6 +240,7 @@ impl SessionStore {
             last_offer: 0,
             receipts: Receipts::default(),
             mourned: Mourned::default(),
+            will_overdraft: 0,
             takeovers: Takeovers::default(),
             published: Vec::new(),
             notes: BTreeMap::new(),
@@ -264,6 +267,7 @@ impl SessionStore {
         if !self.is_loaded() {
             return self.load_some(io);
         }
+        self.review_will_overdraft(io);
         self.review_agents(io);
         let mut rest = self.follow_requests(io).or(self.run_due(io));
         rest = rest.or(self.finish_late_takeovers(io));

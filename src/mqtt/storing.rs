@@ -32,6 +32,9 @@ const TOO_LARGE: &str = concat!(
 /// A will of up to this size replaces a retained message although there is no room.
 const SMALL_WILL_BYTES_MAX: usize = 4 << 10;
 
+/// All such wills together may have this size, until there is room again.
+const WILL_OVERDRAFT_BYTES_MAX: usize = 256 << 10;
+
 /// A message that queues have, or that awaits an acknowledgement.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Needed {
@@ -214,16 +217,18 @@ impl SessionStore {
     }
 
     /// Nobody sends a will again, so the retained message that it replaces must go also without
-    /// room. A small will takes its place.
+    /// room. A small will takes its place, unless too many have done so.
     pub(super) fn retain_refused_will(&mut self, will: Content<'_>, io: &mut Io<'_>) {
         let envelope = Envelope::read(will.headers);
         if !envelope.is_retained || io.log.subject(&[RETAINED, will.subject].concat()).is_none() {
             return;
         }
         let headers = &*envelope::stored_by(will.headers, self.id, will.subject);
-        let is_small =
-            headers.len() + will.payload.len() <= SMALL_WILL_BYTES_MAX.min(io.payload_max);
-        let content = match is_small {
+        let bytes = headers.len() + will.payload.len();
+        let is_kept = bytes <= SMALL_WILL_BYTES_MAX.min(io.payload_max)
+            && self.will_overdraft + bytes <= WILL_OVERDRAFT_BYTES_MAX;
+        self.will_overdraft += if is_kept { bytes } else { 0 };
+        let content = match is_kept {
             true => Content { headers, ..will },
             false => Content {
                 headers: b"",
@@ -232,6 +237,15 @@ impl SessionStore {
             },
         };
         self.retain(content, envelope.expiry, io);
+    }
+
+    /// Lets wills pass the limit again once the store has room. A few bytes do not count: a full
+    /// store has those left, too.
+    #[inline]
+    pub(super) fn review_will_overdraft(&mut self, io: &Io<'_>) {
+        if io.room > SMALL_WILL_BYTES_MAX as u64 {
+            self.will_overdraft = 0;
+        }
     }
 
     pub(super) fn retain(&mut self, content: Content<'_>, expiry: Option<u32>, io: &mut Io<'_>) {

@@ -5,6 +5,7 @@ use super::device::{self, Hello, QOS_1, RETAIN, string};
 use crate::links::nodes::Node;
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::time::Duration;
 
 /// The flag of `CONNECT` that retains the will.
 const WILL_RETAIN: u8 = 0x20;
@@ -68,4 +69,33 @@ fn a_refused_will_reaches_a_connected_persistent_session() {
     fill_store(&node);
     drop(socket);
     assert_eq!(watcher.take().payload, will);
+}
+
+#[test]
+fn wills_take_a_full_store_only_so_far_beyond_its_limit() {
+    let (node, will) = (small_server(), "x".repeat(3900));
+    let mut watcher = Hello::clean("w").at(&node).subscribed("state/#", 0);
+    let mut publisher = Hello::clean("p").at(&node);
+    let mut sockets = Vec::new();
+    for number in 0..80 {
+        let topic = format!("state/{number}");
+        sockets.push(with_will(&node, &topic, &will, WILL_RETAIN));
+        publisher.publish(QOS_1 | RETAIN, &topic, "online");
+        assert_eq!(watcher.take().payload, "online");
+    }
+    fill_store(&node);
+    for socket in sockets {
+        drop(socket);
+        assert_eq!(watcher.take().payload, will);
+    }
+    let mut later = Hello::clean("l").at(&node).subscribed("state/#", 0);
+    let mut retained = vec![later.take()];
+    let wait = Duration::from_millis(500);
+    retained.extend(std::iter::from_fn(|| later.take_within(wait)));
+    assert!(retained.iter().all(|message| message.payload == will));
+    assert!(
+        retained.len() * will.len() <= 256 << 10,
+        "{}",
+        retained.len()
+    );
 }
