@@ -18,6 +18,7 @@ use trunkline_jetstream::stream::Rest;
 use trunkline_log::{MESSAGE_BYTES_MAX, NewMessage, Sequence, SubjectState};
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::{self, Envelope};
+use trunkline_protocols::protocol::mqtt::properties::Properties;
 use trunkline_protocols::protocol::mqtt::{Reason, sparkplug};
 use trunkline_protocols::protocol::reply::no_responders_headers;
 
@@ -224,7 +225,9 @@ impl SessionStore {
             return;
         }
         let headers = &*envelope::stored_by(will.headers, self.id, will.subject);
-        let bytes = headers.len() + will.payload.len();
+        // With QoS 0, other JetStreams get no copy for their queues. The will reaches them live.
+        let mut for_peers = headers::with(headers, envelope::QOS, b"0");
+        let bytes = for_peers.len() + will.payload.len();
         let is_kept = bytes <= SMALL_WILL_BYTES_MAX.min(io.payload_max)
             && self.will_overdraft + bytes <= WILL_OVERDRAFT_BYTES_MAX;
         self.will_overdraft += if is_kept { bytes } else { 0 };
@@ -237,6 +240,17 @@ impl SessionStore {
             },
         };
         self.retain(content, envelope.expiry, io);
+        if !is_kept {
+            let deletion = Envelope {
+                is_retained: true,
+                store_id: self.id,
+                ..Envelope::default()
+            };
+            for_peers.clear();
+            deletion.write(Properties::default(), &mut for_peers);
+        }
+        let headers = &for_peers[..];
+        self.tell_peers(Content { headers, ..content }, io);
     }
 
     /// Lets wills pass the limit again once the store has room. A few bytes do not count: a full

@@ -30,6 +30,7 @@ const OF_NATS_SERVER: [&[u8]; 2] = [
     b"NATS/1.0\r\nNmqtt-Pub:1\r\n\r\n",
     b"NATS/1.0\r\nNmqtt-Pub:2\r\n\r\n",
 ];
+pub const QOS: &str = "Nmqtt-Pub";
 pub const STORED: &str = "Nmqtt-Stored";
 const FOR: &str = "Nmqtt-For";
 /// The beginnings of the lines that keep a message from a session.
