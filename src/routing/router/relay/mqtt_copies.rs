@@ -71,7 +71,7 @@ impl<W: Watch> Delivering<'_, W> {
         for one in copy.run.singly() {
             let mut tail = Vec::new();
             let noted = copied.note(&one.first, &mut tail);
-            let noted = noted.filter(|noted| limit.is_none_or(|limit| limit.admits(noted)));
+            let noted = noted.filter(|noted| limit.is_none_or(|it| noted.size() <= it.payload_max));
             let copy = Copy {
                 shared: copy.shared.filter(|_| noted.is_none()),
                 run: &Run::of_one(noted.unwrap_or(one.first)),
