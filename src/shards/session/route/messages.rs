@@ -140,6 +140,7 @@ impl Route {
     }
 
     /// Publishes MQTT messages with a note for the sessions of this side, which get no copies.
+    /// Returns how many the budget sufficed for.
     #[inline(never)]
     fn publish_without_copies(
         &mut self,
@@ -150,6 +151,7 @@ impl Route {
     ) -> usize {
         self.warn_of_missing_copy(account, &run.first, context);
         let (payload_max, own) = (context.settings.payload_max, self.own_size_limit());
+        let mut done = 0;
         for one in run.singly() {
             context.router.charge(one.first.tail.len() / price::COPIED);
             let mut tail = Vec::new();
@@ -159,8 +161,12 @@ impl Route {
             });
             let one = Run::of_one(noted.unwrap_or(one.first));
             self.publish_of_leaf(account, &one, None, groups, context);
+            done += 1;
+            if context.router.is_spent() || self.failure.is_some() {
+                break;
+            }
         }
-        run.count
+        done
     }
 
     fn warn_of_missing_copy(
