@@ -8,13 +8,15 @@
 //! Invariant: a note is only replaced by one that is later in [`Copied`]. A copy that has stayed
 //! behind does not come back.
 
-use super::envelope::{Envelope, OF_REQUEST, STORED, site_of};
+use super::envelope::{Envelope, OF_REQUEST, QOS, STORED, site_of};
 use crate::protocol::headers;
 use crate::protocol::message::{Message, Run};
 use crate::protocol::route::delivery::is_ack;
 use trunkline_configuration::config::mqtt::{COPY_PREFIXES, site_named};
 
 const NOTE: &str = "Nmqtt-Copy";
+/// The headers of a device's message of QoS 0 begin like this.
+const START_OF_QOS_0: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:0";
 
 /// The fate of the copy of a message on the way so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,10 +72,14 @@ impl Copied {
     }
 }
 
-/// Whether any of these messages may be one of MQTT.
+/// Whether any of these messages may be one of MQTT with QoS 1 or 2.
 #[inline]
 pub fn may_have_copies(run: &Run<'_>) -> bool {
-    let has_qos = |one: Run<'_>| memchr::memmem::find(one.first.headers(), b"Nmqtt-Pub").is_some();
+    let has_qos = |one: Run<'_>| {
+        let block = one.first.headers();
+        let rest = block.strip_prefix(START_OF_QOS_0).unwrap_or(block);
+        memchr::memmem::find(rest, QOS.as_bytes()).is_some()
+    };
     run.first.header_len.is_some() && run.singly().any(has_qos)
 }
 
