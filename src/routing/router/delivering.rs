@@ -8,7 +8,7 @@
 
 use super::observed::Observed;
 use super::outbox::{Delivered, Incoming, Passage, StreamTicket};
-use super::relay::imports_copy;
+use super::relay::{NotedTail, imports_copy};
 use super::sharing::Shares;
 use super::watch::{Miss, Watch};
 use super::{Counters, Links, Outboxes};
@@ -93,6 +93,8 @@ pub(super) struct Scratch {
     pub(super) unserved: Vec<usize>,
     /// The beginning of a line for a link.
     pub(super) link_head: Vec<u8>,
+    /// The tails of an MQTT message with each note that a link has needed, for the other links.
+    pub(super) noted: Vec<NotedTail>,
     /// A head that the answer does not hold.
     head: Vec<u8>,
     /// A head with another subject than that of the answer.

@@ -343,6 +343,7 @@ impl<W: Watch> Delivering<'_, W> {
         }
         picks.clear();
         self.scratch.link_picks = picks;
+        self.scratch.noted.clear();
         reached
     }
 

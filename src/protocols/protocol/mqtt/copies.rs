@@ -48,14 +48,19 @@ impl Copied {
         notes.max().unwrap_or(Copied::Unsaid)
     }
 
+    /// Whether any subscription needs this note in a message.
+    pub fn is_needed_in(self, message: &Message<'_>) -> bool {
+        let envelope = Envelope::read(message.headers());
+        envelope.has_copy(message.subject)
+            && !is_ack(message.reply())
+            && (self == Copied::Missing || site_of(envelope.store_id) == u64::from(site_named("")))
+            && self > Copied::of(message.headers())
+    }
+
     /// The message with this note, if any subscription needs it. Writes into the empty `tail`.
     pub fn note<'a>(self, message: &Message<'a>, tail: &'a mut Vec<u8>) -> Option<Message<'a>> {
         let (subject, reply, block) = (message.subject, message.reply(), message.headers());
-        let envelope = Envelope::read(block);
-        let is_needed = envelope.has_copy(subject)
-            && !is_ack(reply)
-            && (self == Copied::Missing || site_of(envelope.store_id) == u64::from(site_named("")))
-            && self > Copied::of(block);
+        let is_needed = self.is_needed_in(message);
         let value = match self {
             Copied::Along => b"1",
             Copied::Missing => b"0",

@@ -36,7 +36,7 @@ use trunkline_protocols::protocol::route::marks::Mark;
 use ways_back::WaysBack;
 
 pub use book::LOOP_PREFIX;
-pub(super) use mqtt_copies::imports_copy;
+pub(super) use mqtt_copies::{NotedTail, imports_copy};
 pub use telling::{RelayCursor, Relayed};
 
 #[derive(Debug, Default)]

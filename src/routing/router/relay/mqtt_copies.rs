@@ -9,15 +9,29 @@ use crate::account::Accounts;
 use crate::router::delivering::{Copy, Delivering};
 use crate::router::terms::LinkTerms;
 use crate::router::watch::Watch;
+use bytes::Bytes;
 use trunkline_base::ids::{AccountId, Slot};
+use trunkline_base::limits::SHARED_TAIL_BYTES;
 use trunkline_base::subject::Pattern;
 use trunkline_configuration::config::mqtt::is_copy;
-use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::mqtt::copies::{Copied, subject_of_copy};
 
 /// The subjects by which the devices on one side of a link can use a session store on the other
 /// side.
 const OF_SESSION_STORES: &[u8] = b"$MQTT.TL.>";
+
+/// A note, and the longer numbers in the line of its message, take less than this.
+const NOTE_ROOM_BYTES: usize = 32;
+
+/// The tail of a message with a note, and the lengths that [`Message`] has beside it.
+#[derive(Clone, Debug)]
+pub(in crate::router) struct NotedTail {
+    copied: Copied,
+    tail: Bytes,
+    line_len: u32,
+    header_len: Option<u32>,
+}
 
 /// Whether `importer` also imports the copy of the message that `exporter` has under `subject`.
 pub(in crate::router) fn imports_copy(
@@ -69,16 +83,55 @@ impl<W: Watch> Delivering<'_, W> {
         let limit = link.and_then(|link| Some(link.terms.border.as_ref()?.size_limit));
         let mut is_wanted = false;
         for one in copy.run.singly() {
-            let mut tail = Vec::new();
-            let noted = copied.note(&one.first, &mut tail);
+            let kept = self.noted_tail(&one.first, copied, copy.run.count == 1);
+            let noted = kept.as_ref().map(|kept| Message {
+                tail: &kept.tail[..],
+                line_len: kept.line_len,
+                header_len: kept.header_len,
+                ..one.first
+            });
             let noted = noted.filter(|noted| limit.is_none_or(|it| noted.size() <= it.payload_max));
+            let tail = kept.as_ref().map(|kept| &kept.tail);
             let copy = Copy {
-                shared: copy.shared.filter(|_| noted.is_none()),
+                shared: match noted {
+                    Some(_) => tail.filter(|tail| tail.len() >= SHARED_TAIL_BYTES),
+                    None => copy.shared,
+                },
                 run: &Run::of_one(noted.unwrap_or(one.first)),
                 routing: copy.routing,
             };
             is_wanted |= self.write_to_link(&copy, slot, names.clone(), b"");
         }
         is_wanted
+    }
+
+    /// The tail of a message with a note, if it needs one. For a message that `is_alone` in its
+    /// run, the tail is written once for all links.
+    fn noted_tail(
+        &mut self,
+        message: &Message<'_>,
+        copied: Copied,
+        is_alone: bool,
+    ) -> Option<NotedTail> {
+        if !copied.is_needed_in(message) {
+            return None;
+        }
+        if let Some(known) = self.scratch.noted.iter().find(|it| it.copied == copied) {
+            debug_assert!(is_alone, "the tails of an earlier message are forgotten");
+            return Some(known.clone());
+        }
+        let mut tail = Vec::with_capacity(message.tail.len() + NOTE_ROOM_BYTES);
+        let written = copied.note(message, &mut tail)?;
+        let (line_len, header_len) = (written.line_len, written.header_len);
+        let noted = NotedTail {
+            copied,
+            tail: Bytes::from(tail),
+            line_len,
+            header_len,
+        };
+        if is_alone {
+            self.scratch.noted.push(noted.clone());
+        }
+        Some(noted)
     }
 }
