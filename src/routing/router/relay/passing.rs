@@ -250,8 +250,8 @@ impl<W: Watch> Delivering<'_, W> {
     ) -> bool {
         let (accounts, first) = (self.subscribers.accounts(), &copy.run.first);
         let (exporter, mut is_wanted) = (copy.routing.scope.account(), false);
-        let lacks_copy =
-            may_have_copies(copy.run) && !imports_copy(accounts, importer, exporter, first.subject);
+        let has_qos = may_have_copies(copy.run);
+        let lacks_copy = has_qos && !imports_copy(accounts, importer, exporter, first.subject);
         for subject in imported(accounts, importer, exporter, first.subject) {
             let link = self.links.get(slot);
             let is_plain = copy.routing.hops < HANDED_ON
@@ -265,9 +265,13 @@ impl<W: Watch> Delivering<'_, W> {
             });
             let groups = std::mem::take(&mut names).iter().copied();
             let copy = Copy { run: &run, ..*copy };
-            is_wanted |= match lacks_copy {
-                true => self.write_with_note(&copy, slot, &groups, Copied::Missing),
-                false => self.write_to_link(&copy, slot, groups, b""),
+            let copied = link.filter(|_| has_qos).map(|link| match lacks_copy {
+                true => Copied::Missing,
+                false => link.terms.outgoing_copy(importer, &subject),
+            });
+            is_wanted |= match copied {
+                Some(copied) => self.write_with_note(&copy, slot, &groups, copied),
+                None => self.write_to_link(&copy, slot, groups, b""),
             };
         }
         is_wanted
