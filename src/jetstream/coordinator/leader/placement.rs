@@ -142,8 +142,8 @@ fn choose_among<'a>(
         let replicated = if count > 1 { it.load.replicated } else { 0 };
         (
             !it.presence.is_up,
-            it.is_stalled,
             it.presence.is_leaving,
+            it.is_stalled,
             replicated,
             it.load.streams,
             std::cmp::Reverse(it.free(config)),
@@ -181,8 +181,8 @@ fn choose_among<'a>(
     chosen.sort_by_key(|it| {
         (
             !it.presence.is_up,
-            it.is_stalled,
             it.presence.is_leaving,
+            it.is_stalled,
             it.load.first,
         )
     });
