@@ -13,6 +13,7 @@ struct OutOfStorage<'a> {
     heading: Heading<'a>,
     server: &'a str,
     server_id: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
     stream: &'a str,
     cluster: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
