@@ -8,6 +8,7 @@
 //! - A letter that is sent twice has the same id, so its stream stores it once.
 
 use super::config::dead_letter_subject;
+use super::pending::{Wait, nanos};
 use super::{Action, Consumer, Event, Output, Rest, say};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -25,7 +26,8 @@ const SLOW_BYTES_A_SECOND: usize = 16 << 10;
 const AGAIN_AFTER_MAX: Duration = Duration::from_secs(64);
 /// Why letters are not stored, if no answer says why.
 pub const UNANSWERED_LETTERS: &str = "no stream has acknowledged them";
-/// The wait of its pending message, which matters only after a crash: at first, and later on.
+/// The wait of its pending message, which matters only after a crash or a change of the leader: at
+/// first, and when a whole wait has passed without an acknowledgement.
 const FIRST_HOLD: Duration = Duration::from_secs(5);
 const HOLD: Duration = Duration::from_secs(60);
 /// Letters on their way at a time, and their bytes.
@@ -133,7 +135,10 @@ impl Consumer {
         let Some(entry) = self.pending.get(sequence).filter(|_| has_letters) else {
             return false;
         };
-        let (letters, mut hold) = (self.dead_letters.get_or_insert_default(), HOLD);
+        let is_overdue = self.is_dead(sequence)
+            && matches!(entry.wait, Wait::Until(until) if until <= nanos(now));
+        let hold = if is_overdue { HOLD } else { FIRST_HOLD };
+        let letters = self.dead_letters.get_or_insert_default();
         match (letters.waiting.get_mut(&sequence), cause) {
             (Some(_), Cause::MaxDeliver) => {}
             // Its client has lost patience, and asks again.
@@ -151,7 +156,6 @@ impl Consumer {
                 }
                 letters.waiting.insert(sequence, cause);
                 letters.unsent.push_back(sequence);
-                hold = FIRST_HOLD;
             }
         }
         self.pending.delay(sequence, now.after(hold));

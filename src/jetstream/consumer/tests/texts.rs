@@ -375,3 +375,26 @@ fn unused_consumers_end() {
     // The wait for the ack is over, but the next request would get the message.
     assert_eq!(client.wait(3000), ["delete"]);
 }
+
+#[test]
+fn only_an_overdue_letter_holds_its_message_for_long() {
+    let mut client = Client::new(|config| {
+        config.max_deliver = 1;
+        config.metadata = serde_json::from_str(r#"{"trunkline.dead_letter_subject":"d"}"#)
+            .expect("valid metadata");
+    });
+    // The next leader knows of no letter, and waits until then.
+    let is_held_until = |client: &Client, seconds: i64| {
+        let entry = client.consumer.pending.get(1).expect("it is pending");
+        entry.wait == pending::Wait::Until(seconds * 1_000_000_000)
+    };
+    client.pull("r", "1");
+    assert!(client.ack(1, "-NAK").contains(&"d letter".to_owned()));
+    client.consumer.undelivered(b"r", 1);
+    client.pull("s", "1");
+    assert!(is_held_until(&client, 5));
+    client.ack(1, "+TERM");
+    assert!(is_held_until(&client, 5));
+    client.wait(5000);
+    assert!(is_held_until(&client, 65));
+}
