@@ -7,7 +7,7 @@
 //! slab, because nested ones would be dropped by recursion, as deep as a client likes.
 //!
 //! Patterns with `*` in many places can make every comparison visit every node, and no structure
-//! avoids that. So a [`Comparison`] has a limit, and the configuration that needs more is refused.
+//! avoids that. So a `Comparison` has a limit, and the configuration that needs more is refused.
 
 use super::errors::{ApiError, STREAM_INVALID_CONFIG};
 use hashbrown::HashMap;

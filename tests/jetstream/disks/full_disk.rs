@@ -208,7 +208,7 @@ fn a_program_that_keeps_writing_gets_only_parts_of_the_reserve() {
     let volume = SmallVolume::start(8, NO_LIMIT);
     let mut client = with_queue(&volume);
     let mut log = File::create(volume.server.store().join("log")).expect("a file");
-    // The reserve of this volume has 13 parts. Each round costs one, and a checkpoint may take more.
+    // The reserve of this volume has 13 parts. Each round costs one, and checkpoints take some.
     for round in 0..6 {
         while log.write_all(&[1; 4096]).is_ok() {}
         let text = format!("{round}{}", "x".repeat(4000));
