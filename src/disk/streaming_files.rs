@@ -18,7 +18,7 @@ pub fn is_streaming_store(directory: &Path) -> bool {
     })
 }
 
-/// What to do with the files in `old`, for a server with the `store_dir` `parent`.
+/// The advice for the files in `old`, for a server with the `store_dir` `parent`.
 pub fn refusal(old: &Path, parent: &Path) -> String {
     let store = parent.join("jetstream");
     let way = match paths_in(&store).next() {

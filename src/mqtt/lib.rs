@@ -161,7 +161,7 @@ pub struct SessionStore {
     pub warnings: Vec<String>,
 }
 
-/// What the session store may use during a call.
+/// The log, the time and the limits that the session store has during a call.
 pub struct Io<'a> {
     pub log: ServiceLog<'a>,
     pub time: Moment,

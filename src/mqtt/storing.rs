@@ -217,8 +217,10 @@ impl SessionStore {
         })
     }
 
-    /// Nobody sends a will again, so the retained message that it replaces must go also without
-    /// room. A small will takes its place, unless too many have done so.
+    /// The device cannot send its will again, so the retained message that the will replaces must
+    /// go also without room.
+    ///
+    /// A small will takes its place, unless too many have done so.
     pub(super) fn retain_refused_will(&mut self, will: Content<'_>, io: &mut Io<'_>) {
         let envelope = Envelope::read(will.headers);
         if !envelope.is_retained || io.log.subject(&[RETAINED, will.subject].concat()).is_none() {

@@ -26,7 +26,7 @@ impl From<String> for Failure {
 
 pub type EachMessage<'a> = dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), Failure> + 'a;
 
-/// What a reader has given.
+/// The totals of the messages that a reader has given.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     pub first: Option<Sequence>,
@@ -44,7 +44,7 @@ impl Tally {
         self.count(sequence, message)
     }
 
-    /// The same without the digest.
+    /// Counts a message, and leaves the digest as it is.
     pub fn count(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> u64 {
         self.first.get_or_insert(sequence);
         self.bytes += Storage::File.message_bytes(message);

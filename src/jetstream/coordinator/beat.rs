@@ -9,7 +9,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::Members;
 
-/// What a server tells all others, four times a second.
+/// The status that a server sends to all others, four times a second.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Beat {

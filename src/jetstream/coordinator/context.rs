@@ -71,7 +71,7 @@ impl Context {
         self.setup.is_leaving || self.setup.server.capacity.disk.is_full()
     }
 
-    /// What streams may reserve here. A full disk has nothing.
+    /// The bytes that streams may reserve here, in memory and in files. A full disk has none.
     pub(super) fn free_capacity(&self) -> [u64; 2] {
         let [memory, files] = self.setup.capacity;
         [

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use trunkline_base::ids::AccountId;
 use trunkline_protocols::protocol::info::Routed;
 
-/// What the configuration says.
+/// The coordinator's settings, from the server's configuration.
 #[derive(Clone, Debug)]
 pub struct Setup {
     pub server: Arc<Server>,
@@ -21,7 +21,7 @@ pub struct Setup {
     pub gateways: Vec<(String, usize)>,
     pub unique_tag: String,
     pub max_ha_assets: u64,
-    /// What streams may reserve: in memory, and in files.
+    /// The bytes that streams may reserve: in memory, and in files.
     pub capacity: [u64; 2],
     pub shards: usize,
     /// The server is in lame duck mode.

@@ -23,7 +23,7 @@ pub(crate) struct Emptied {
     spent_at: Option<Sequence>,
     /// How often a segment has lost its last message.
     pub(crate) count: u64,
-    /// Those that the log had given up, and that somebody has put back. They are set aside.
+    /// Files that the log had given up, and that are in its directory again. They are set aside.
     pub(crate) unexpected: BTreeSet<FileNumber>,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Segments without messages are removed, so a hole among the numbers of the files says nothing.
 //! With the manifest, a start can tell a file that is missing from one that was removed, and a file
-//! that somebody has put there from one that is still to be removed.
+//! that was copied into the directory from one that is still to be removed.
 //!
 //! It rides in the first batch of each segment, and in each batch before which it has changed. It
 //! has the form of a change of the state with the empty name, which has no value. So copies drop

@@ -6,7 +6,7 @@ use crate::coordinator::context::Context;
 use crate::coordinator::requests::WaitingRequests;
 use crate::errors::{self, ApiError};
 
-/// What happens about a request when its round is over.
+/// The leader's next step for a request when its round is over.
 #[derive(Debug)]
 pub(super) enum Outcome {
     Answer(Vec<u8>),
