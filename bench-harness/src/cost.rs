@@ -90,7 +90,8 @@ impl Watch {
             memory_peak_bytes: self.peak_bytes,
             voluntary_switches: spent.voluntary_switches,
             involuntary_switches: spent.involuntary_switches,
-            busiest_shard: ended.busiest_shard(begun),
+            busiest_shard: ended.busiest_share(begun, |thread| thread.is_shard),
+            busiest_thread: ended.busiest_share(begun, |_| true),
             system_calls_per_message: calls
                 .map(|calls| calls.system_calls as f64 / messages.max(1) as f64),
             bytes_per_receive: calls.and_then(Calls::bytes_per_receive),
@@ -115,6 +116,8 @@ impl ServerCost {
             memory_peak_bytes: self.memory_peak_bytes + other.memory_peak_bytes,
             voluntary_switches: self.voluntary_switches + other.voluntary_switches,
             involuntary_switches: self.involuntary_switches + other.involuntary_switches,
+            busiest_thread: (self.busiest_thread.zip(other.busiest_thread))
+                .map(|(own, other)| own.max(other)),
             // These are known only for a single server.
             busiest_shard: None,
             system_calls_per_message: None,
@@ -199,17 +202,14 @@ impl Usage {
         }
     }
 
-    /// [`ServerCost::busiest_shard`] since `begun`.
-    fn busiest_shard(&self, begun: &Usage) -> Option<f64> {
+    /// The share of the busiest one among the threads that count, since `begun`.
+    fn busiest_share(&self, begun: &Usage, counts: impl Fn(&Thread) -> bool) -> Option<f64> {
         let spent = |(id, thread): (&u32, &Thread)| {
-            Some(
-                thread
-                    .run_ns?
-                    .saturating_sub(begun.threads.get(id)?.run_ns?),
-            )
+            let before = begun.threads.get(id).map_or(Some(0), |it| it.run_ns)?;
+            Some(thread.run_ns?.saturating_sub(before))
         };
-        let shards = self.threads.iter().filter(|(_, thread)| thread.is_shard);
-        let spent_ns: Vec<u64> = shards.map(spent).collect::<Option<_>>()?;
+        let counted = self.threads.iter().filter(|(_, thread)| counts(thread));
+        let spent_ns: Vec<u64> = counted.map(spent).collect::<Option<_>>()?;
         let (most_ns, sum_ns) = (*spent_ns.iter().max()?, spent_ns.iter().sum::<u64>());
         (spent_ns.len() > 1 && sum_ns > 0).then(|| most_ns as f64 / sum_ns as f64)
     }
@@ -334,9 +334,16 @@ mod tests {
     fn only_shards_count_for_the_busiest_shard() {
         let begun = usage((0, 0), &[(1, 0), (10, 5_000), (11, 0)]);
         let ended = usage((0, 0), &[(1, 9_000), (10, 6_000), (11, 3_000)]);
-        assert_eq!(ended.busiest_shard(&begun), Some(0.75));
+        assert_eq!(ended.busiest_share(&begun, |it| it.is_shard), Some(0.75));
         let alone = usage((0, 0), &[(1, 9_000), (10, 6_000)]);
-        assert_eq!(alone.busiest_shard(&begun), None);
+        assert_eq!(alone.busiest_share(&begun, |it| it.is_shard), None);
+    }
+
+    #[test]
+    fn a_thread_that_starts_during_the_run_can_be_the_busiest() {
+        let begun = usage((0, 0), &[(10, 5_000)]);
+        let ended = usage((0, 0), &[(2, 3_000), (10, 6_000)]);
+        assert_eq!(ended.busiest_share(&begun, |_| true), Some(0.75));
     }
 
     #[test]
@@ -373,6 +380,7 @@ mod tests {
             voluntary_switches: 6 * unit,
             involuntary_switches: 7 * unit,
             busiest_shard: None,
+            busiest_thread: Some(if unit < 100 { 0.2 } else { 0.5 }),
             system_calls_per_message: None,
             bytes_per_receive: None,
             bytes_per_send: None,

@@ -129,6 +129,10 @@ pub struct ServerCost {
     /// server with several shards.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub busiest_shard: Option<f64>,
+    /// The busiest thread's share of its server's processor time, 0 to 1. In a cluster, it is the
+    /// greatest share of any server.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub busiest_thread: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub system_calls_per_message: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -193,6 +193,12 @@ fn server(record: &Record, cost: &ServerCost) -> String {
             share * 100.0
         );
     }
+    if let Some(share) = cost.busiest_thread {
+        text += &format!(
+            "              the busiest thread took {:.0} % of its server's time\n",
+            share * 100.0
+        );
+    }
     if let Some(calls) = cost.system_calls_per_message {
         let moved = |bytes_each: Option<f64>, name: &str| {
             bytes_each.map_or_else(String::new, |each| format!(", {} a {name}", bytes(each)))

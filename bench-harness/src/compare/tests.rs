@@ -102,6 +102,7 @@ fn record(scenario: &Scenario, name: &str, messages_per_s: f64, ns_per_message: 
             voluntary_switches: 0,
             involuntary_switches: 0,
             busiest_shard: None,
+            busiest_thread: None,
             system_calls_per_message: None,
             bytes_per_receive: None,
             bytes_per_send: None,
