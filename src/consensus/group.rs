@@ -6,10 +6,10 @@
 //! Invariant: a vote, or the acknowledgement of an entry, leaves when the Raft log is durable up
 //! to it. Only a leader sends entries while it writes them.
 
+use super::proposal::entries_of;
 use super::timing::Timing;
-use super::window::{LAST_PART, PART, Window, members_in};
-use super::{Body, Frame, Members, Peer, RaftLog, Saved};
-use bytes::Bytes;
+use super::window::{PART, Window, members_in};
+use super::{Body, Frame, Members, Peer, Proposal, RaftLog, Saved};
 use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
 use raft::{Config, ProgressState, RawNode, StateRole};
 use std::collections::VecDeque;
@@ -17,7 +17,7 @@ use std::fmt;
 use std::sync::LazyLock;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::Position;
+use trunkline_log::{EntryParts, Position};
 
 /// Which member of which group a replica is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +69,7 @@ struct Unwritten {
 #[derive(Debug)]
 pub enum Next {
     /// What was proposed, which ends at this index. It is empty for the group's own entries.
-    Entry(u64, Bytes),
+    Entry(u64, Proposal),
     None,
 }
 
@@ -83,8 +83,8 @@ pub struct Progress {
     pub silence: Option<Duration>,
 }
 
-/// Bytes of a part of a proposal, and of the entries in one frame.
-const PART_BYTES: usize = 256 << 10;
+/// Bytes of the entries in one frame.
+const PART_BYTES: usize = EntryParts::PART_BYTES;
 /// Frames with entries that a member has not acknowledged.
 const IN_FLIGHT_MAX: usize = 32;
 /// A follower whose stream does not store them takes no more entries beyond this.
@@ -402,15 +402,13 @@ impl Group {
 
     /// Proposes bytes, and returns the index at which they end. [`Group::can_propose`] must hold.
     pub fn propose(&mut self, bytes: &[u8], now: Now) -> u64 {
-        let count = bytes.len().div_ceil(PART_BYTES);
-        let parts = bytes.chunks(PART_BYTES).enumerate().map(|(place, part)| {
-            let kind = if place + 1 < count { PART } else { LAST_PART };
-            Entry {
-                data: [&[kind], part].concat().into(),
-                ..Entry::default()
-            }
-        });
-        self.append(parts.collect(), now)
+        let parts = bytes.chunks(PART_BYTES).map(|part| [&[0], part].concat());
+        self.append(entries_of(parts), now)
+    }
+
+    /// As [`Group::propose`], without a copy.
+    pub(super) fn propose_parts(&mut self, parts: EntryParts, now: Now) -> u64 {
+        self.append(entries_of(parts.into_parts()), now)
     }
 
     pub(super) fn append(&mut self, mut entries: Vec<Entry>, now: Now) -> u64 {

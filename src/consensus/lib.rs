@@ -8,6 +8,7 @@
 //! | `timing` | when a member ticks, campaigns and rests |
 //! | `reshaping` | the leader's steps towards other members |
 //! | `members` | who is in a group; `peers` knows the servers |
+//! | `proposal` | cuts a proposal into entries, and reads it from them |
 //! | `window` | the entries in memory, which are the library's storage |
 //! | `raft_log` | what a member keeps on its disk |
 //! | `frames` | what members say to each other |
@@ -24,6 +25,7 @@ mod frames;
 mod group;
 mod members;
 mod peers;
+mod proposal;
 mod raft_log;
 pub mod replica;
 mod reshaping;
@@ -34,6 +36,7 @@ pub use frames::{Body, CopyStep, Frame, VERSION};
 pub use group::{Group, Identity, Next, Progress};
 pub use members::{Member, Members};
 pub use peers::{Peer, Peers, Presence};
+pub use proposal::Proposal;
 pub use raft_log::{RaftLog, Saved};
 pub use reshaping::{Reshaped, voters_needed};
 

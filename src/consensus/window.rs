@@ -2,7 +2,7 @@
 //!
 //! The first byte of an entry says what it is. An entry without bytes begins a term.
 
-use super::{Members, Next};
+use super::{Members, Next, Proposal};
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
@@ -101,24 +101,22 @@ impl Window {
     /// What follows `index` among the entries up to `end`.
     pub(super) fn next_after(&self, index: u64, end: u64) -> Next {
         assert!(index >= self.base.0, "entries stay until they are stored");
-        let (mut joined, mut term) = (Vec::new(), None);
+        let mut term = None;
         for entry in self.after(index).take_while(|entry| entry.index <= end) {
             if *term.get_or_insert(entry.term) != entry.term {
-                return Next::Entry(entry.index - 1, Bytes::new());
+                return Next::Entry(entry.index - 1, Proposal::default());
             }
             match entry.data.split_first() {
-                Some((&LAST_PART, _)) if entry.index == index + 1 => {
-                    return Next::Entry(entry.index, entry.data.slice(1..));
-                }
                 Some((&LAST_PART, _)) => {
-                    let parts = self
-                        .after(index)
-                        .take_while(|part| part.index <= entry.index);
-                    parts.for_each(|part| joined.extend_from_slice(&part.data[1..]));
-                    return Next::Entry(entry.index, joined.into());
+                    let parts = self.after(index).take_while(|it| it.index <= entry.index);
+                    let mut parts = parts.map(|part| part.data.slice(1..));
+                    let part = parts.next().unwrap_or_default();
+                    let mut later: Vec<Bytes> = parts.collect();
+                    later.reverse();
+                    return Next::Entry(entry.index, Proposal { part, later });
                 }
                 Some((&PART, _)) => {}
-                _ => return Next::Entry(entry.index, Bytes::new()),
+                _ => return Next::Entry(entry.index, Proposal::default()),
             }
         }
         Next::None

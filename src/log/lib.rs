@@ -13,6 +13,7 @@
 //! | `log` | passes each change to the parts below: [`Log`] |
 //! | `files` | writes, reads, caches, compacts, erases, and takes checkpoints |
 //! | `replication` | knows which changes of a replica are committed: [`Replication`] |
+//! | `entry_parts` | has the changes of a leader's next entry: [`EntryParts`] |
 //! | `messages` | indexes the messages by sequence and subject, and searches: [`Messages`] |
 //! | `states` | keeps the values of the states |
 //! | `report` | describes damage: [`Report`] |
@@ -59,6 +60,7 @@
 #![forbid(unsafe_code)]
 
 pub mod buffers;
+mod entry_parts;
 mod files;
 mod format;
 mod log;
@@ -69,6 +71,7 @@ mod report;
 mod states;
 pub mod testing;
 
+pub use entry_parts::EntryParts;
 pub use files::cache::LogCache;
 pub use files::checkpointing::{Checkpointer, Memo, MemoPlace, MemoSource, SMALL_LOG_BYTES};
 pub use files::indexing::Pinned;

@@ -9,6 +9,7 @@
 //!   that entry is committed. So a leader that is deposed opens its files again, as after a crash.
 //! - Each batch says which entries the files have then: the state [`MARK_STATE`].
 
+use crate::entry_parts::EntryParts;
 use crate::format::changes::Change;
 use crate::format::checkpoint::SavedState;
 use crate::format::file_op::{FileOp, Ticket};
@@ -53,7 +54,7 @@ pub struct Replication {
 /// What a leader has not committed.
 #[derive(Debug)]
 pub(crate) struct Lead {
-    open: Vec<u8>,
+    open: EntryParts,
     has_erased: bool,
     closed: VecDeque<Boundary>,
     closed_bytes: usize,
@@ -197,17 +198,11 @@ impl Replication {
     pub(crate) fn record(&mut self, change: &Change<'_>, undo: Option<Undo>) {
         let lead = self.lead.as_mut().expect("it leads");
         self.position += 1;
-        if lead.open.capacity() == 0 {
+        lead.open.push(change, || {
             // Entries of a busy stream are alike.
-            let before = lead
-                .closed
-                .iter()
-                .chain([&lead.committed])
-                .map(|it| it.bytes);
-            lead.open
-                .reserve(before.max().unwrap_or(0).min(1 << 20) / 4 * 5);
-        }
-        change.write(&mut lead.open);
+            let before = lead.closed.iter().chain([&lead.committed]);
+            before.map(|it| it.bytes).max().unwrap_or(0) / 4 * 5
+        });
         lead.has_erased |= matches!(change, Change::Erase(_));
         lead.undo.extend(undo.map(|undo| (self.position, undo)));
     }
@@ -279,7 +274,7 @@ impl Replicator<'_> {
             bytes: 0,
         };
         own.lead = Some(Box::new(Lead {
-            open: Vec::new(),
+            open: EntryParts::default(),
             has_erased: false,
             closed: VecDeque::new(),
             closed_bytes: 0,
@@ -290,7 +285,7 @@ impl Replicator<'_> {
 
     /// Ends the open entry. `propose` gets its changes, and returns its index. Without changes it
     /// returns the number of a read.
-    pub fn close_entry(&mut self, propose: impl FnOnce(Vec<u8>) -> u64) {
+    pub fn close_entry(&mut self, propose: impl FnOnce(EntryParts) -> u64) {
         let own = &mut *self.own;
         let lead = own.lead.as_mut().expect("it leads");
         let (bytes, mut read) = (lead.open.len(), 0);
@@ -350,7 +345,7 @@ impl Replicator<'_> {
     pub(crate) fn widen_first_entry(&mut self) {
         let lead = self.own.lead.as_mut().expect("it leads");
         assert_eq!(lead.closed.len(), 1, "the group has not begun");
-        lead.open.clear();
+        lead.open = EntryParts::default();
         let first = &mut lead.closed[0];
         first.position = self.own.position;
         (first.next, first.last_time) = (self.messages.next, self.messages.last_time);

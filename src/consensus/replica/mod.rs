@@ -11,7 +11,7 @@
 mod receiving;
 mod sending;
 
-use crate::{Body, CopyStep, Frame, Group, Next, Peer, Peers};
+use crate::{Body, CopyStep, Frame, Group, Next, Peer, Peers, Proposal};
 use bytes::{Buf, Bytes};
 use receiving::Receiving;
 use sending::Sending;
@@ -46,7 +46,7 @@ pub trait Machine {
 pub struct Replica {
     pub group: Group,
     /// An entry that is not applied to its end.
-    applying: Option<(Applied, Bytes)>,
+    applying: Option<(Applied, Proposal)>,
     sendings: Vec<Sending>,
     receiving: Option<Receiving>,
     /// When changes that no client waits for become an entry.
@@ -136,23 +136,32 @@ impl Replica {
         loop {
             let before = machine.log().applied();
             let next = || match self.group.next_after(before.index, end) {
-                Next::Entry(index, bytes) => Some((Applied { index, ..before }, bytes)),
+                Next::Entry(index, proposal) => Some((Applied { index, ..before }, proposal)),
                 Next::None => None,
             };
-            let Some((mut applied, mut bytes)) = self.applying.take().or_else(next) else {
+            let Some((mut applied, mut proposal)) = self.applying.take().or_else(next) else {
                 return Rest::Idle;
             };
-            let rest = apply_some(&mut bytes, machine, |change| {
-                if matches!(change, Change::Erase(_)) {
-                    applied.erased_at = applied.index;
+            let mut count = 0;
+            let rest = loop {
+                let rest = apply_some(&mut proposal.part, &mut count, machine, |change| {
+                    if matches!(change, Change::Erase(_)) {
+                        applied.erased_at = applied.index;
+                    }
+                });
+                match rest {
+                    Some(Rest::Idle) if proposal.advance() => {}
+                    // The change may go on in the next part.
+                    None if proposal.join() => {}
+                    rest => break rest,
                 }
-            });
+            };
             let log = machine.log();
             log.replicator().set_amid_entry(rest != Some(Rest::Idle));
             match rest {
                 Some(Rest::Idle) => log.replicator().set_applied(applied),
                 rest => {
-                    self.applying = Some((applied, bytes));
+                    self.applying = Some((applied, proposal));
                     if rest.is_none() {
                         self.group.set_broken();
                     }
@@ -194,11 +203,11 @@ impl Replica {
                     && log.replication().map_or(0, |own| own.closed_count()) < UNCOMMITTED_MAX
                     || bytes >= ENTRY_BYTES;
                 if is_due && !is_amid_change {
-                    log.meter.count(price::LOOK_UP + 4 * bytes / price::COPIED);
+                    log.meter.count(price::LOOK_UP + 3 * bytes / price::COPIED);
                     log.replicator()
                         .close_entry(|changes| match changes.is_empty() {
                             true => self.group.read(now),
-                            false => self.group.propose(&changes, now),
+                            false => self.group.propose_parts(changes, now),
                         });
                     self.close_at = Now::NEVER;
                     is_news |= self.commit(log, now);
@@ -272,39 +281,42 @@ impl Replica {
     }
 }
 
-/// Applies some changes, and takes them off `bytes`. `adapt` sees each one first. `None` if the
-/// next one makes no sense.
+/// Applies some changes, and takes them off `bytes`. `count` has those of this slice. `adapt` sees
+/// each one first. `None` if the next one makes no sense.
 fn apply_some(
     bytes: &mut Bytes,
+    count: &mut usize,
     machine: &mut impl Machine,
     mut adapt: impl FnMut(&mut Change<'_>),
 ) -> Option<Rest> {
-    let (mut left, mut count) = (&bytes[..], 0);
+    let (mut left, before) = (&bytes[..], *count);
     let rest = loop {
         if left.is_empty() {
-            break Rest::Idle;
+            break Some(Rest::Idle);
         }
-        if count == CHANGES_AT_ONCE {
-            break Rest::More;
+        if *count == CHANGES_AT_ONCE {
+            break Some(Rest::More);
         }
         let mut after = left;
-        let mut change = Change::read(&mut after)?;
+        let Some(mut change) = Change::read(&mut after) else {
+            break None;
+        };
         adapt(&mut change);
-        count += 1;
+        *count += 1;
         match machine.apply(&change) {
             Forgotten::All => left = after,
-            Forgotten::More => break Rest::More,
-            Forgotten::Waiting => break Rest::Reading,
+            Forgotten::More => break Some(Rest::More),
+            Forgotten::Waiting => break Some(Rest::Reading),
         }
     };
     let used = bytes.len() - left.len();
-    let more = usize::from(rest == Rest::More) * price::SLICE;
+    let more = usize::from(rest == Some(Rest::More)) * price::SLICE;
     machine
         .log()
         .meter
-        .count(count * price::STORED / 2 + used / price::COPIED + more);
+        .count((*count - before) * price::STORED / 2 + used / price::COPIED + more);
     bytes.advance(used);
-    Some(rest)
+    rest
 }
 
 #[cfg(test)]

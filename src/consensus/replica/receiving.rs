@@ -108,7 +108,7 @@ impl Replica {
         let mut rest = Rest::Idle;
         if let Some((kind, mut bytes)) = own.slices.pop_front() {
             match kind {
-                CHANGES => rest = apply_some(&mut bytes, machine, |_| {})?,
+                CHANGES => rest = apply_some(&mut bytes, &mut 0, machine, |_| {})?,
                 ERASURES => rest = erase_some(&mut bytes, machine)?,
                 END => own.point = Some(apply_end(&bytes, machine)?),
                 _ => return None,

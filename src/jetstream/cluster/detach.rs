@@ -60,7 +60,8 @@ fn apply_entries(
     saved: &Saved,
     work: &mut impl FnMut(&mut Log) -> Option<bool>,
 ) -> Option<bool> {
-    while let Next::Entry(index, bytes) = saved.next_after(log.applied().index) {
+    while let Next::Entry(index, proposal) = saved.next_after(log.applied().index) {
+        let bytes = proposal.into_bytes();
         let (mut rest, mut changes) = (&bytes[..], Vec::new());
         while !rest.is_empty() {
             let Some(change) = Change::read(&mut rest) else {

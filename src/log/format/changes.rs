@@ -46,6 +46,22 @@ impl<'a> Change<'a> {
         Some(Change::Append(stored.sequence, message))
     }
 
+    /// [`Change::write`] appends no more than this.
+    #[inline]
+    pub(crate) fn bytes_max(&self) -> usize {
+        let strings = match *self {
+            Change::Append(_, message) => {
+                message.subject.as_bytes().len() + message.headers.len() + message.payload.len()
+            }
+            Change::PutState(name, bytes) | Change::ChangeState(name, bytes) => {
+                name.len() + bytes.len()
+            }
+            Change::RemoveState(name) => name.len(),
+            Change::SkipTo(..) | Change::Remove(..) | Change::Erase(_) => 0,
+        };
+        32 + strings
+    }
+
     #[inline]
     pub fn write(&self, out: &mut Vec<u8>) {
         let mut with = |kind: u8, numbers: &[u64], strings: &[&[u8]]| {

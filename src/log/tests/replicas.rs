@@ -87,6 +87,8 @@ impl Leader {
         }
         let mut applied = self.entries[self.entries.len() - 1].applied;
         log.replicator().close_entry(|changes| {
+            let parts = changes.into_parts();
+            let changes: Vec<u8> = parts.flat_map(|part| part.into_iter().skip(1)).collect();
             if changes.is_empty() {
                 self.reads += 1;
                 return self.reads;

@@ -1,0 +1,64 @@
+//! One proposal, as the entries of a group have it: in parts. *Hot path.*
+//!
+//! A leader cuts between two changes where it can, so parts are read where they lie. Only a change
+//! that is longer than a part, or a leader of an earlier version, makes the reader join them.
+
+use super::window::{LAST_PART, PART};
+use bytes::Bytes;
+use raft::eraftpb::Entry;
+use trunkline_log::EntryParts;
+
+#[derive(Debug, Default)]
+pub struct Proposal {
+    /// The bytes that are read next.
+    pub(super) part: Bytes,
+    /// The parts behind them, the last one first.
+    pub(super) later: Vec<Bytes>,
+}
+
+impl Proposal {
+    /// Goes on to the next part, if there is one.
+    pub(super) fn advance(&mut self) -> bool {
+        self.later.pop().map(|next| self.part = next).is_some()
+    }
+
+    /// Makes one part of all that is left. Returns whether there were several.
+    pub(super) fn join(&mut self) -> bool {
+        if self.later.is_empty() {
+            return false;
+        }
+        self.later.push(std::mem::take(&mut self.part));
+        self.later.reverse();
+        self.part = std::mem::take(&mut self.later).concat().into();
+        true
+    }
+
+    pub fn into_bytes(mut self) -> Bytes {
+        self.join();
+        self.part
+    }
+}
+
+/// The entries for some buffers, each of which begins with a spare byte.
+pub(super) fn entries_of(parts: impl Iterator<Item = Vec<u8>>) -> Vec<Entry> {
+    let (mut entries, mut parts) = (Vec::with_capacity(1), parts.peekable());
+    let mut add = |mut data: Vec<u8>, is_last: bool| {
+        data[0] = if is_last { LAST_PART } else { PART };
+        entries.push(Entry {
+            data: data.into(),
+            ..Entry::default()
+        });
+    };
+    while let Some(part) = parts.next() {
+        let is_last = parts.peek().is_none();
+        if part.len() <= 1 + EntryParts::PART_BYTES {
+            add(part, is_last);
+            continue;
+        }
+        let mut pieces = part[1..].chunks(EntryParts::PART_BYTES);
+        while let Some(piece) = pieces.next() {
+            add([&[0], piece].concat(), is_last && pieces.len() == 0);
+        }
+    }
+    entries
+}

@@ -1,0 +1,90 @@
+//! The changes that a leader has recorded for its next entry. *Hot path* of replicated streams.
+//!
+//! They are encoded once, into the buffers that the group then sends and writes.
+//!
+//! Invariant: a part begins with one byte for the group, and has whole changes behind it. Only a
+//! part with one change is longer than [`EntryParts::PART_BYTES`].
+
+use crate::format::changes::Change;
+
+#[derive(Debug, Default)]
+pub struct EntryParts {
+    full: Vec<Vec<u8>>,
+    last: Vec<u8>,
+    /// Of the changes alone.
+    bytes: usize,
+}
+
+impl EntryParts {
+    /// Bytes of changes in a part.
+    pub const PART_BYTES: usize = 256 << 10;
+
+    pub fn len(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.bytes == 0
+    }
+
+    /// Adds a change. `expected` estimates the bytes of the whole entry.
+    #[inline]
+    pub(crate) fn push(&mut self, change: &Change<'_>, expected: impl FnOnce() -> usize) {
+        let needed = change.bytes_max();
+        if self.last.is_empty() || self.last.len() + needed > EntryParts::PART_BYTES {
+            self.begin_part(needed, expected());
+        }
+        let before = self.last.len();
+        change.write(&mut self.last);
+        self.bytes += self.last.len() - before;
+    }
+
+    fn begin_part(&mut self, needed: usize, expected: usize) {
+        let left = expected.saturating_sub(self.bytes);
+        let mut part = Vec::with_capacity(1 + left.min(EntryParts::PART_BYTES).max(needed));
+        part.push(0);
+        let before = std::mem::replace(&mut self.last, part);
+        if !before.is_empty() {
+            self.full.push(before);
+        }
+    }
+
+    /// The parts in their order. None has much more room than bytes, as only those are counted.
+    pub fn into_parts(self) -> impl Iterator<Item = Vec<u8>> {
+        let last = Some(self.last).filter(|part| !part.is_empty());
+        self.full.into_iter().chain(last).map(|mut part| {
+            if part.capacity() > 2 * part.len() + 64 {
+                part.shrink_to_fit();
+            }
+            part
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_have_whole_changes_and_only_a_lone_one_is_too_long() {
+        let value = vec![7; 2 * EntryParts::PART_BYTES];
+        let sizes = [10, 100_000, 100_000, 100_000, value.len(), 0, 5];
+        let (mut parts, mut whole) = (EntryParts::default(), Vec::new());
+        for size in sizes {
+            let change = Change::PutState(b"name", &value[..size]);
+            parts.push(&change, || 1 << 20);
+            change.write(&mut whole);
+        }
+        assert_eq!(parts.len(), whole.len());
+        let (mut joined, mut counts) = (Vec::new(), Vec::new());
+        for part in parts.into_parts() {
+            let mut rest = &part[1..];
+            joined.extend_from_slice(rest);
+            let count = std::iter::from_fn(|| Change::read(&mut rest)).count();
+            assert!(count == 1 || part.len() <= 1 + EntryParts::PART_BYTES);
+            assert!(part.capacity() <= 2 * part.len() + 64);
+            counts.push(count);
+        }
+        assert_eq!((joined, counts), (whole, vec![3, 1, 1, 2]));
+    }
+}
