@@ -39,6 +39,7 @@ pub struct StoreDirectory {
     path: PathBuf,
     accounts: AccountDirectories,
     is_replicated: bool,
+    has_wal: bool,
     has_layers: AtomicBool,
     has_sessions: AtomicBool,
     #[allow(
@@ -148,8 +149,8 @@ impl StoreDirectory {
             }
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
-        let mut file = Locked(file);
-        let text = format::read(&mut file.0).map_err(failed)?;
+        let file = Locked(file);
+        let text = format::read(&file.0).map_err(failed)?;
         if format::is_unfinished(&text) {
             // While the format is unfinished, each start does this again.
             sync_ancestors(&path).map_err(failed)?;
@@ -171,9 +172,8 @@ impl StoreDirectory {
         }
         store.is_replicated = member.is_some();
         *store.has_layers.get_mut() |= keys.key.is_some();
-        if text != store.format().text() {
-            store.format().write(&store.format_file.0).map_err(failed)?;
-        }
+        store.has_wal = true;
+        store.format().write(&store.format_file.0).map_err(failed)?;
         if let Some(key) = &keys.key {
             let unlocked = unlocked
                 .map_or_else(|| Unlocked::create(&path), Ok)
@@ -221,8 +221,16 @@ impl StoreDirectory {
         self.format().write(&self.format_file.0)
     }
 
+    /// Gives the store a format of earlier versions, and returns its number.
+    pub fn end_wal(&mut self) -> io::Result<u8> {
+        self.has_wal = false;
+        self.format().write(&self.format_file.0)?;
+        Ok(self.format().number())
+    }
+
     fn format(&self) -> Format {
         Format {
+            has_wal: self.has_wal,
             is_replicated: self.is_replicated,
             has_layers: self.has_layers(),
             has_sessions: self.has_sessions.load(Ordering::SeqCst),
@@ -268,6 +276,7 @@ impl StoreDirectory {
             path: path.to_owned(),
             accounts: AccountDirectories::new(&entries(fs::read_dir(path)?)?),
             is_replicated: format.is_replicated,
+            has_wal: format.has_wal,
             has_layers: AtomicBool::new(format.has_layers),
             has_sessions: AtomicBool::new(format.has_sessions),
             raising: ().into(),
@@ -327,8 +336,8 @@ impl StoreDirectory {
             }
             Err(TryLockError::Error(error)) => return Err(failed(error)),
         }
-        let mut file = Locked(file);
-        let found = Format::parse(&format::read(&mut file.0).map_err(failed)?, &path)?;
+        let file = Locked(file);
+        let found = Format::parse(&format::read(&file.0).map_err(failed)?, &path)?;
         let key = unlock(&path, found, keys)?.map(|unlocked| unlocked.key(keys));
         let key = key.transpose().map_err(failed)?.map(Arc::new);
         let store = StoreDirectory::locked(&path, Arc::new(file), found).map_err(failed)?;
@@ -597,8 +606,8 @@ pub(super) mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     const EARLIER_FORMAT: &str = "trunkline store 1\n";
-    const FORMAT: &str = "trunkline store 3\n";
-    const REPLICATED_FORMAT: &str = "trunkline store 4\n";
+    const FORMAT: &str = "trunkline store 11         \n+wal\n";
+    const REPLICATED_FORMAT: &str = "trunkline store 11         \n+wal\n+replicated\n";
 
     /// A directory that goes at the end.
     pub(crate) struct Scratch(PathBuf);
@@ -646,7 +655,7 @@ pub(super) mod tests {
         fs::remove_file(stream.join("meta.inf")).unwrap();
         drop(StoreDirectory::open(&scratch.0).expect("it is of no server"));
         let format = scratch.0.join("jetstream").join(format::FILE);
-        for unknown in ["trunkline store 11\n", "something else"] {
+        for unknown in ["trunkline store 12\n", "something else"] {
             fs::write(&format, unknown).unwrap();
             let refused = StoreDirectory::open(&scratch.0).unwrap_err();
             assert!(refused.contains(unknown.trim_end()), "{refused}");

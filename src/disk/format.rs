@@ -1,17 +1,35 @@
 //! The file `trunkline`, which says what format a store has. *At the start.*
 //!
-//! A store has the lowest format that covers its files, so that it stays open to earlier versions.
+//! ```text
+//! trunkline store 11      the number, with spaces up to byte 27
+//! -replicated             a feature that the store has had
+//! +layers                 a feature that it has
+//! +wal
+//! ```
+//!
+//! Formats 1 to 10 have only the first line, and from 3 on their number encodes three features.
+//!
+//! The file is locked, so it changes in its place. A crash at any byte leaves the old format or the
+//! new one: a line counts when it is whole, a feature ends with one byte, and the line `+wal`
+//! decides between the features and the number while the number changes.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 pub(super) const FILE: &str = "trunkline";
 const BEFORE_NUMBER: &str = "trunkline store ";
-const NEWEST: u8 = 10;
+const NEWEST: u8 = 11;
+/// The last format without named features.
+const LAST_NUMBERED: u8 = 10;
+/// Earlier versions read so many bytes, and show them when they refuse the store.
+const HEAD_BYTES: usize = 28;
+const FILE_BYTES_MAX: u32 = 4096;
+/// In the order in which they are written. The last one completes the change from a number.
+const FEATURES: [&str; 4] = ["replicated", "layers", "mqtt-sessions", "wal"];
 
-/// What a store may have. Formats 1 and 2 have none of it, and a start makes them format 3.
+/// What a store may have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Format {
     /// It is the store of a server in a cluster.
@@ -20,31 +38,61 @@ pub(super) struct Format {
     pub(super) has_layers: bool,
     /// A stream may have the states of MQTT sessions, which earlier versions would remove.
     pub(super) has_sessions: bool,
+    /// It may have a write-ahead log. A store without this feature has one of the formats 1 to 10.
+    pub(super) has_wal: bool,
+}
+
+/// A change of the file. Each is durable before the next begins.
+#[derive(Debug)]
+enum Step {
+    Write(usize, String),
+    Cut(usize),
 }
 
 fn text_of(number: u8) -> String {
     format!("{BEFORE_NUMBER}{number}\n")
 }
 
-pub(super) fn read(file: &mut File) -> io::Result<String> {
-    let mut text = String::new();
-    file.take(BEFORE_NUMBER.len() as u64 + 12)
-        .read_to_string(&mut text)?;
-    Ok(text)
+fn padded(text: &str) -> String {
+    format!("{text:<width$}\n", width = HEAD_BYTES - 1)
+}
+
+fn newest_head() -> String {
+    padded(text_of(NEWEST).trim_end())
+}
+
+pub(super) fn read(file: &File) -> io::Result<String> {
+    let bytes = crate::work::read(file, 0, FILE_BYTES_MAX)?;
+    String::from_utf8(bytes.into()).map_err(|_| io::ErrorKind::InvalidData.into())
+}
+
+/// The whole lines after the number, each with its offset.
+fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let mut end = HEAD_BYTES;
+    let rest = text.get(HEAD_BYTES..).unwrap_or_default();
+    rest.split_inclusive('\n').filter_map(move |line| {
+        end += line.len();
+        Some((end - line.len(), line.strip_suffix('\n')?))
+    })
+}
+
+fn has_line(text: &str, feature: &str) -> bool {
+    lines(text).any(|(_, line)| line.strip_prefix('+') == Some(feature))
 }
 
 /// Whether a first start has ended before it had written the whole text.
 pub(super) fn is_unfinished(text: &str) -> bool {
     let written = text.trim_end_matches('\0');
-    (1..=NEWEST)
-        .map(text_of)
-        .any(|whole| whole != text && whole.starts_with(written))
+    let is_begun = |whole: String| whole != text && whole.starts_with(written);
+    (1..=LAST_NUMBERED).map(text_of).any(is_begun)
+        || is_begun(newest_head())
+        || text.starts_with(&newest_head()) && !has_line(text, "wal")
 }
 
 /// Whether the directory has the format file of a store.
 pub fn is_store(directory: &Path) -> bool {
     let path = directory.join(FILE);
-    let text = || read(&mut File::open(&path)?);
+    let text = || read(&File::open(&path)?);
     path.is_file() && text().is_ok_and(|text| text.starts_with(BEFORE_NUMBER))
 }
 
@@ -52,41 +100,139 @@ impl Format {
     /// # Errors
     /// If it is unknown, with a text for the operator.
     pub(super) fn parse(text: &str, store: &Path) -> Result<Format, String> {
-        // A crash may have kept the text from getting its new length.
-        let is_it = |number: &u8| match *number {
-            9 => text.starts_with(&text_of(9)) && text.trim_end() == text_of(9).trim_end(),
-            10 => text.trim_end_matches(['\n', '\0']) == text_of(10).trim_end(),
-            _ => text_of(*number) == text,
-        };
-        match (1..=NEWEST).find(is_it).map(|it| it.saturating_sub(3)) {
-            Some(bits) => Ok(Format {
-                is_replicated: bits & 1 != 0,
-                has_layers: bits & 2 != 0,
-                has_sessions: bits & 4 != 0,
-            }),
+        let (store, head) = (store.display(), text.get(..HEAD_BYTES).unwrap_or(text));
+        let head = head.trim_end_matches(['\n', '\0', ' ']);
+        let number = (1..=NEWEST).find(|number| text_of(*number).trim_end() == head);
+        if number.is_some() && has_line(text, "wal") {
+            let is_known =
+                |line: &str| FEATURES.iter().any(|it| line.strip_prefix('+') == Some(it));
+            let mut present = lines(text).filter(|(_, line)| !line.starts_with('-'));
+            if let Some((_, unknown)) = present.find(|(_, line)| !is_known(line)) {
+                return Err(format!(
+                    "The store directory {store} has the feature {:?}, which this version of \
+                     Trunkline does not know",
+                    unknown.trim_start_matches('+')
+                ));
+            }
+            let [is_replicated, has_layers, has_sessions, has_wal] =
+                FEATURES.map(|feature| has_line(text, feature));
+            return Ok(Format {
+                is_replicated,
+                has_layers,
+                has_sessions,
+                has_wal,
+            });
+        }
+        match number.filter(|number| *number <= LAST_NUMBERED) {
+            Some(number) => {
+                let bits = number.saturating_sub(3);
+                Ok(Format {
+                    is_replicated: bits & 1 != 0,
+                    has_layers: bits & 2 != 0,
+                    has_sessions: bits & 4 != 0,
+                    has_wal: false,
+                })
+            }
             None if is_unfinished(text) => Ok(Format::default()),
             None => Err(format!(
-                "The store directory {} has the format {:?}, and this version of Trunkline knows {:?} and earlier ones only",
-                store.display(),
-                text.trim_end(),
+                "The store directory {store} has the format {head:?}, and this version of \
+                 Trunkline knows {:?} and earlier ones only",
                 text_of(NEWEST).trim_end()
             )),
         }
     }
 
-    pub(super) fn text(self) -> String {
+    pub(super) fn number(self) -> u8 {
         let bits = [self.is_replicated, self.has_layers, self.has_sessions].map(u8::from);
-        text_of(3 + bits[0] + 2 * bits[1] + 4 * bits[2])
+        match self.has_wal {
+            true => NEWEST,
+            false => 3 + bits[0] + 2 * bits[1] + 4 * bits[2],
+        }
     }
 
+    /// Lets the file say this format. A file that says so already is not written.
     pub(super) fn write(self, file: &File) -> io::Result<()> {
-        let text = self.text();
-        file.write_all_at(text.as_bytes(), 0)?;
-        if file.metadata()?.len() > text.len() as u64 {
+        for step in self.steps(&read(file)?) {
+            match step {
+                Step::Write(at, text) => file.write_all_at(text.as_bytes(), at as u64)?,
+                Step::Cut(length) => file.set_len(length as u64)?,
+            }
             file.sync_all()?;
-            file.set_len(text.len() as u64)?;
         }
-        file.sync_all()
+        Ok(())
+    }
+
+    fn features(self) -> impl Iterator<Item = (&'static str, bool)> {
+        let has = [
+            self.is_replicated,
+            self.has_layers,
+            self.has_sessions,
+            self.has_wal,
+        ];
+        FEATURES.into_iter().zip(has)
+    }
+
+    /// The lines of those of its features that `text` lacks.
+    fn lines_beyond(self, text: &str) -> String {
+        let lacking = self.features();
+        let lacking = lacking.filter(|(feature, has)| *has && !has_line(text, feature));
+        lacking.flat_map(|(it, _)| ["+", it, "\n"]).collect()
+    }
+
+    /// The way from a file with `text` to this format.
+    fn steps(self, text: &str) -> Vec<Step> {
+        let is_named = has_line(text, "wal");
+        if !self.has_wal {
+            return self.steps_to_number(text, is_named);
+        }
+        let mut steps = Vec::new();
+        if is_named {
+            let end = lines(text).last().map(|(at, line)| at + line.len() + 1);
+            let end = end.unwrap_or(HEAD_BYTES);
+            steps.extend((end < text.len()).then_some(Step::Cut(end)));
+            let mut added = self.lines_beyond(text);
+            for (at, line) in lines(text) {
+                let (sign, name) = line.split_at_checked(1).unwrap_or_default();
+                match (sign, self.features().find(|(feature, _)| *feature == name)) {
+                    ("+", Some((_, false))) => steps.push(Step::Write(at, "-".to_owned())),
+                    ("-", Some((_, true))) => {
+                        added = added.replace(&format!("+{name}\n"), "");
+                        steps.push(Step::Write(at, "+".to_owned()));
+                    }
+                    _ => {}
+                }
+            }
+            steps.extend((!added.is_empty()).then_some(Step::Write(end, added)));
+        } else if is_unfinished(text) && Format::parse(text, Path::new("")) == Ok(Format::default())
+        {
+            steps.extend((!text.is_empty()).then_some(Step::Cut(0)));
+            steps.push(Step::Write(0, newest_head() + &self.lines_beyond("")));
+            return steps;
+        } else {
+            // Earlier versions would take a number with zeros after it for an unfinished one.
+            let number = text.split(['\n', '\0']).next().unwrap_or_default();
+            let mut rest = padded(&format!("{number}\n")).split_off(number.len());
+            rest += &self.lines_beyond("");
+            steps.extend((text.len() > HEAD_BYTES).then_some(Step::Cut(HEAD_BYTES)));
+            steps.push(Step::Write(number.len(), rest));
+        }
+        if !text.starts_with(&newest_head()) {
+            steps.push(Step::Write(0, newest_head()));
+        }
+        steps
+    }
+
+    fn steps_to_number(self, text: &str, is_named: bool) -> Vec<Step> {
+        let wanted = text_of(self.number());
+        let mut steps = Vec::new();
+        if is_named {
+            // The second digit goes first, so that no higher number is ever there.
+            let at = BEFORE_NUMBER.len() + 1;
+            steps.push(Step::Write(at, wanted[at..].to_owned()));
+        }
+        steps.extend((!text.starts_with(&wanted)).then(|| Step::Write(0, wanted.clone())));
+        steps.extend((text.len() > wanted.len()).then_some(Step::Cut(wanted.len())));
+        steps
     }
 }
 
@@ -94,14 +240,89 @@ impl Format {
 mod tests {
     use super::*;
 
-    #[test]
-    fn each_number_is_read_as_it_is_written_also_after_a_crash() {
-        let number_of = |text: &str| Format::parse(text, Path::new("")).map(Format::text);
-        for number in 3..=NEWEST {
-            assert_eq!(number_of(&text_of(number)), Ok(text_of(number)));
+    fn parse(text: &str) -> Result<Format, String> {
+        Format::parse(text, Path::new(""))
+    }
+
+    fn named(number: u8) -> Format {
+        Format {
+            has_wal: true,
+            ..parse(&text_of(number)).expect("a known number")
         }
-        assert_eq!(number_of("trunkline store 9\n\n"), Ok(text_of(9)));
-        assert_eq!(number_of("trunkline store 10"), Ok(text_of(10)));
+    }
+
+    /// All texts that a crash may leave on the way to a format. The last one is the new text.
+    fn texts_towards(format: Format, from: &str) -> Vec<String> {
+        let (mut text, mut all) = (from.as_bytes().to_vec(), vec![from.to_owned()]);
+        for step in format.steps(from) {
+            match step {
+                Step::Cut(length) => text.truncate(length),
+                Step::Write(start, bytes) => {
+                    for (at, byte) in (start..).zip(bytes.bytes()) {
+                        text.resize(text.len().max(at + 1), 0);
+                        text[at] = byte;
+                        all.push(String::from_utf8_lossy(&text).into_owned());
+                    }
+                }
+            }
+            all.push(String::from_utf8_lossy(&text).into_owned());
+        }
+        all
+    }
+
+    /// Returns the new text, and checks each crash on the way and the next attempt after it.
+    fn change(from: &str, format: Format) -> String {
+        let mut texts = texts_towards(format, from);
+        let whole = texts.last().cloned().expect("a text");
+        assert_eq!(parse(&whole), Ok(format), "{whole:?}");
+        assert!(format.steps(&whole).is_empty(), "{whole:?}");
+        for text in texts.drain(..) {
+            assert!(
+                [parse(from), Ok(format)].contains(&parse(&text)),
+                "{text:?}"
+            );
+            assert_eq!(
+                texts_towards(format, &text).last(),
+                Some(&whole),
+                "{text:?}"
+            );
+        }
+        whole
+    }
+
+    #[test]
+    fn each_number_is_read_also_after_a_crash() {
+        let number_of = |text: &str| parse(text).map(Format::number);
+        for number in 3..=LAST_NUMBERED {
+            assert_eq!(number_of(&text_of(number)), Ok(number));
+        }
+        assert_eq!(number_of("trunkline store 9\n\n"), Ok(9));
+        assert_eq!(number_of("trunkline store 10"), Ok(10));
         assert!(number_of("trunkline store 100\n").is_err());
+    }
+
+    #[test]
+    fn a_crash_at_any_byte_leaves_the_old_format_or_the_new_one() {
+        for number in 3..=LAST_NUMBERED {
+            let (old, new) = (text_of(number), named(number));
+            let text = change(&old, new);
+            assert_eq!(change("", new), text);
+            assert_eq!(change(&text, parse(&old).expect("a known number")), old);
+        }
+        let mut text = change("trunkline store 1\n", named(3));
+        for number in [4, 6, 5, 9, 10] {
+            text = change(&text, named(number));
+        }
+        assert_eq!(
+            text,
+            newest_head() + "+wal\n+replicated\n+layers\n+mqtt-sessions\n"
+        );
+    }
+
+    #[test]
+    fn an_unknown_feature_is_refused_by_its_name() {
+        let refused = parse(&(newest_head() + "+wal\n+tiers\n")).unwrap_err();
+        assert!(refused.contains("the feature \"tiers\""), "{refused}");
+        assert_eq!(parse(&(newest_head() + "+wal\n-tiers\n")), Ok(named(3)));
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! A thread of the test gets a seccomp filter, which the servers that it starts inherit. The kernel
 //! stops each such call until the test has decided. So the real binary runs, without a hook.
+//! The filter hides io_uring, because it could not see the writes that go through a ring.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -149,6 +150,10 @@ fn install_filter() -> OwnedFd {
         steps.push(step(libc::BPF_JMP | libc::BPF_JEQ, 1, number));
         steps.push(step(libc::BPF_RET, 0, libc::SECCOMP_RET_USER_NOTIF));
     }
+    let setup = u32::try_from(libc::SYS_io_uring_setup).expect("a system call");
+    let refusal = libc::SECCOMP_RET_ERRNO | libc::ENOSYS.unsigned_abs();
+    steps.push(step(libc::BPF_JMP | libc::BPF_JEQ, 1, setup));
+    steps.push(step(libc::BPF_RET, 0, refusal));
     steps.push(step(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW));
     let program = libc::sock_fprog {
         len: u16::try_from(steps.len()).expect("few steps"),

@@ -82,7 +82,7 @@ fn no_file_of_an_encrypted_store_has_a_message_or_a_subject() {
         let mut last = COUNT;
         for signal in ["KILL", "INT", "KILL"] {
             let mut client = server.client();
-            // So many small commit batches go through the journal.
+            // So many small commit batches go through the WAL.
             for _ in 0..150 {
                 last += 1;
                 assert_eq!(client.store("hidden.b", body(last).as_bytes())["seq"], last);
@@ -149,13 +149,13 @@ fn closed_segments_of_a_compressed_stream_shrink_and_still_erase() {
         bytes_on_disk(server.store(), "S"),
         client.state("S")["bytes"].take(),
     );
-    assert_eq!(format(server.store()), "trunkline store 3\n");
+    assert!(!format(server.store()).contains("+layers\n"));
     client.must(
         "STREAM.UPDATE.S",
         r#"{"name":"S","subjects":["hidden.*"],"allow_direct":true,"compression":"s2"}"#,
     );
     await_shrinking(server.store(), "S", plain / 2);
-    assert_eq!(format(server.store()), "trunkline store 5\n");
+    assert!(format(server.store()).contains("+layers\n"));
     assert_eq!(client.state("S")["bytes"], counted);
 
     let first = segments(server.store(), "S").remove(0);

@@ -98,6 +98,14 @@ fn store_command(words: &[&str], paths: &[&Path], code: i32) -> String {
     text
 }
 
+fn features_of(store: &Path) -> Vec<String> {
+    let format = format_of(store);
+    let features = format.lines().filter_map(|line| line.strip_prefix('+'));
+    let mut features: Vec<String> = features.map(str::to_owned).collect();
+    features.sort_unstable();
+    features
+}
+
 fn format_of(store: &Path) -> String {
     fs::read_to_string(store.join("jetstream/trunkline")).expect("it is a store")
 }
@@ -122,7 +130,7 @@ fn the_clients_of_nats_server_go_on_after_an_import() {
         assert!(report.contains(BROUGHT), "{report}");
         assert!(!report.contains("left out"), "{report}");
     }
-    assert_eq!(format_of(ours.store()), "trunkline store 7\n");
+    assert_eq!(features_of(ours.store()), ["mqtt-sessions", "wal"]);
     let report = store_command(&["check"], &[ours.store()], 0);
     assert!(report.contains("streams: 1, damaged: 0"), "{report}");
     assert_all(ours.start(), true);
@@ -159,20 +167,23 @@ fn the_clients_of_a_cluster_go_on_after_an_import() {
     }
     ours.cluster.members.iter_mut().for_each(Member::start);
     assert_all(ours.ports[0].address(), true);
-    assert_eq!(format_of(ours.store()), "trunkline store 8\n");
+    assert_eq!(
+        features_of(ours.store()),
+        ["mqtt-sessions", "replicated", "wal"]
+    );
 }
 
 #[test]
 fn clients_go_on_with_nats_server_after_an_export() {
     let mut ours = Brokers::plan(trunkline(), 1);
     let address = ours.start();
-    assert_eq!(format_of(ours.store()), "trunkline store 3\n");
+    assert_eq!(features_of(ours.store()), ["wal"]);
     subscriber(address, "worker", &[("$share/team/jobs", 1)]).leave();
     connect(address, "with.dot").leave();
     connect(address, "").publish(RETAIN | QOS_1, "keep/with space", "x");
     fill(address);
     ours.cluster.stop_all("KILL");
-    assert_eq!(format_of(ours.store()), "trunkline store 7\n");
+    assert_eq!(features_of(ours.store()), ["mqtt-sessions", "wal"]);
 
     let mut theirs = Brokers::plan(nats(LATEST), 1).in_domain("hub");
     let paths = [ours.store(), theirs.store()];
