@@ -1,0 +1,51 @@
+//! The names of the WAL's files.
+
+use std::fmt;
+
+/// The directory in the store that has the files of all WALs. No account can have this name.
+pub const DIRECTORY: &str = "%wal";
+
+/// A WAL has at most so many files.
+pub(crate) const SLOTS: u8 = 64;
+
+/// A file of a WAL. It is shown as `RUN-ID-SLOT-KIB`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct FileName {
+    /// The start of the server that has made it, counted from 1.
+    pub run: u64,
+    /// [`crate::Settings::id`].
+    pub wal: u64,
+    pub slot: u8,
+    /// The length of the file.
+    pub kib: u32,
+}
+
+impl FileName {
+    /// The reverse of `to_string`.
+    pub fn parse(text: &str) -> Option<FileName> {
+        let mut parts = text.split('-');
+        let name = FileName {
+            run: parts.next()?.parse().ok()?,
+            wal: u64::from_str_radix(parts.next()?, 16).ok()?,
+            slot: parts.next()?.parse().ok()?,
+            kib: parts.next()?.parse().ok()?,
+        };
+        (name.slot < SLOTS && name.to_string() == text).then_some(name)
+    }
+
+    pub fn bytes(self) -> u64 {
+        u64::from(self.kib) << 10
+    }
+
+    /// The name that says that this file had nothing that is needed. See [`crate::Replay::spare`].
+    pub fn vacated(self) -> FileName {
+        FileName { kib: 0, ..self }
+    }
+}
+
+impl fmt::Display for FileName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (run, wal, slot, kib) = (self.run, self.wal, self.slot, self.kib);
+        write!(f, "{run}-{wal:016x}-{slot}-{kib}")
+    }
+}

@@ -1,0 +1,71 @@
+//! The settings of a WAL, its cipher, and its figures.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use trunkline_base::ids::ShardId;
+
+/// Encrypts the bodies of batches.
+pub trait Cipher: Debug + Send + Sync {
+    /// Applies a key stream, so a second call undoes the first. The key comes from the store's key
+    /// and `wal`, and the nonce from `batch`. No pair of these is used for two contents.
+    fn apply(&self, wal: u64, batch: u64, body: &mut [u8]);
+}
+
+#[derive(Clone, Debug)]
+pub struct Settings {
+    pub shard: ShardId,
+    /// [`crate::Replay::run`].
+    pub run: u64,
+    /// A secret random number, new for each shard and run. So no message passes for a batch.
+    pub id: u64,
+    /// The files of this WAL stay within so many bytes, unless it has only two, or entries that no
+    /// stream has stored need more.
+    pub bytes_max: u64,
+    /// The length of the first files, in whole blocks.
+    pub file_bytes_min: u64,
+    /// Small commit batches go through the WAL after so many in ten seconds. With `None` they
+    /// never do, which is for `sync_interval`.
+    pub busy_commit_batches: Option<u32>,
+    pub cipher: Option<Arc<dyn Cipher>>,
+}
+
+/// Counts since the start, and present sizes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Figures {
+    /// Batches that are written, and their bytes.
+    pub batches: u64,
+    pub written_bytes: u64,
+    /// Commit batches of streams without replicas that were done when the WAL had them.
+    pub commit_batches: u64,
+    /// Bytes of entries that were written again to free a file.
+    pub rewritten_bytes: u64,
+    /// Writes and chores that have failed.
+    pub failures: u64,
+    pub files: u64,
+    pub file_bytes: u64,
+    pub members: u64,
+    /// Bytes of the entries that it refers to. Their owners mostly have the same memory.
+    pub entry_bytes: u64,
+    /// Bytes of commit batches that wait in memory for their segments.
+    pub behind_bytes: u64,
+}
+
+impl Settings {
+    /// The usual settings, without a cipher.
+    pub fn new(shard: ShardId, run: u64, id: u64) -> Settings {
+        Settings {
+            shard,
+            run,
+            id,
+            bytes_max: 128 << 20,
+            file_bytes_min: 256 << 10,
+            busy_commit_batches: Some(100),
+            cipher: None,
+        }
+    }
+
+    /// A value for `bytes_max`. `room` is the lesser of the volume's size and `max_file_store`.
+    pub fn share_of(room: u64, shards: usize) -> u64 {
+        (room / 16 / shards.max(1) as u64).min(128 << 20)
+    }
+}
