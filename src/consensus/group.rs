@@ -606,7 +606,12 @@ impl Group {
         };
         window.trim(done, bytes);
         if is_resting {
-            self.node.raft.maybe_free_inflight_buffers();
+            let raft = &mut self.node.raft;
+            raft.maybe_free_inflight_buffers();
+            raft.raft_log.unstable.entries.shrink_to_fit();
+            raft.read_only.read_index_queue.shrink_to_fit();
+            raft.read_only.pending_read_index.shrink_to_fit();
+            self.unwritten.shrink_to_fit();
         }
     }
 }

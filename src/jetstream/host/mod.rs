@@ -30,6 +30,7 @@
 //! | `loading` | opens the files of streams, at the start or when a client asks |
 //! | `failed` | streams whose files cannot be opened |
 //! | `open_stream` | when an open stream works, and when its log is written |
+//! | `late_flush` | when the segments of a replica are written |
 //! | `subscriptions` | the subscriptions that a stream has in each state |
 //! | `moving` | streams that move to another shard |
 //! | `deleting` | deleted streams, until their files and their memory are gone |
@@ -85,6 +86,7 @@ mod front;
 mod full;
 mod inheriting;
 mod interests;
+mod late_flush;
 mod loading;
 mod messages;
 mod moving;

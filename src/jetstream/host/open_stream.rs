@@ -2,6 +2,7 @@
 //! path.*
 
 use crate::consumer::{Interest, Moment};
+use crate::host::late_flush::{self, RestFlushes};
 use crate::host::usage::Counted;
 use crate::stream::{Quota, Rest, Role, Stream};
 use std::time::Duration;
@@ -14,6 +15,9 @@ pub(super) struct OpenStream {
     pub(super) stream: Stream,
     /// When changes that no client waits for are written.
     flush_at: Now,
+    /// That time has come, or another reason.
+    is_flush_due: bool,
+    rest_flushes: RestFlushes,
     /// When the log tries again what has failed.
     retry_at: Now,
     /// When the replies that the disk holds up are looked at, and what is wrong with it.
@@ -28,7 +32,6 @@ pub(super) struct OpenStream {
 /// Changes that no client waits for are written after this time: progress of consumers, above all.
 const FLUSH_AFTER: Duration = Duration::from_millis(100);
 
-const REPLICA_FLUSH_AFTER: Duration = Duration::from_millis(500);
 /// When commit batches were held back for so long, consumers wait too. Otherwise their acks could
 /// begin such changes without a pause, and no publisher would get an answer.
 const HELD_BACK_MAX: Duration = Duration::from_millis(250);
@@ -44,6 +47,8 @@ impl OpenStream {
         OpenStream {
             stream,
             flush_at: Now::NEVER,
+            is_flush_due: false,
+            rest_flushes: RestFlushes::NONE,
             retry_at: Now::NEVER,
             review: None,
             held_back_since: Now::NEVER,
@@ -56,6 +61,9 @@ impl OpenStream {
     pub(super) fn run(&mut self, room: &Quota, time: Moment, clients: &mut dyn Interest) -> bool {
         if let Some((_, obstacle)) = self.review.take_if(|(at, _)| *at <= time.now) {
             self.stream.review_replies(obstacle);
+        }
+        if self.flush_at <= time.now {
+            self.flush_soon();
         }
         if self.retry_at <= time.now {
             self.retry_at = Now::NEVER;
@@ -118,6 +126,21 @@ impl OpenStream {
         self.flush_at = Now::NEVER;
     }
 
+    /// The next [`OpenStream::take_orders`] writes all changes.
+    pub(super) fn flush_soon(&mut self) {
+        (self.flush_at, self.is_flush_due) = (Now::NEVER, true);
+    }
+
+    /// The group of this replica rests.
+    pub(super) fn flush_at_rest(&mut self, now: Now) {
+        if self.flush_at < Now::NEVER
+            && !self.stream.log().files().has_batch_out()
+            && self.rest_flushes.take(now)
+        {
+            self.flush_soon();
+        }
+    }
+
     /// Takes out the orders that are due. Returns when the stream must run again for the rest.
     /// `now` is [`Now::NEVER`] when the server stops.
     pub(super) fn take_orders(&mut self, now: Now, orders: &mut Vec<FileOp>) -> Option<Now> {
@@ -131,10 +154,16 @@ impl OpenStream {
         let frees_full_disk = stream.is_disk_full() && stream.log().files().has_empty_files();
         // What a replica says waits for its Raft log, not for these files.
         let (is_awaited, flush_after) = match stream.log().is_replicated() {
-            true => (stream.has_full_commit_batch(), REPLICA_FLUSH_AFTER),
+            true => (
+                stream.has_full_commit_batch() || stream.crowds_memory(),
+                late_flush::age_max(stream),
+            ),
             false => (stream.awaits_log(), FLUSH_AFTER),
         };
-        let is_due = is_awaited || self.flush_at <= now || frees_full_disk;
+        let is_due = std::mem::take(&mut self.is_flush_due)
+            || is_awaited
+            || self.flush_at <= now
+            || frees_full_disk;
         let is_amid_change = stream.is_amid_change();
         let log = self.stream.log_mut();
         log.hold_back_commit_batches(is_amid_change);
@@ -153,7 +182,7 @@ impl OpenStream {
         let mut later = Now::NEVER;
         if is_due || log.written() == log.changed() {
             self.flush_at = Now::NEVER;
-        } else if self.flush_at == Now::NEVER {
+        } else if now.after(flush_after) < self.flush_at {
             self.flush_at = now.after(flush_after);
             later = self.flush_at;
         }

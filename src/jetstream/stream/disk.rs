@@ -11,6 +11,10 @@ use trunkline_log::{FileError, Storage};
 /// So many are written even if no client waits for them.
 const COMMIT_BATCH_DUE_BYTES: u64 = 1 << 20;
 
+/// So many are written when the memory for the unwritten changes of all streams gets short. That
+/// is less than the amount for which publishers are then held.
+const CROWDING_BYTES: u64 = 16 << 10;
+
 const UNWRITTEN: &str =
     "insufficient resources: the disk is full, and the request may still take effect";
 
@@ -73,6 +77,13 @@ impl Stream {
     /// Whether so much waits that it is written even if no client waits for it.
     pub fn has_full_commit_batch(&self) -> bool {
         self.core.log.waiting_bytes() > COMMIT_BATCH_DUE_BYTES
+    }
+
+    /// Whether its unwritten changes take memory that other streams need.
+    #[inline]
+    pub fn crowds_memory(&self) -> bool {
+        let disk = &self.core.server.capacity.disk;
+        disk.waiting() > disk.waiting_max() / 8 && self.core.log.waiting_bytes() > CROWDING_BYTES
     }
 
     /// Tells the log how large it can become.

@@ -205,6 +205,12 @@ impl StreamReplica {
                 cluster.messages.push_back((subject, frame));
             }
             wake = wake.min(replica.next_time());
+            if replica.group.is_resting()
+                && let Some(open) = view.slot.as_open_mut()
+            {
+                replica.group.outbox = Vec::new();
+                open.flush_at_rest(now);
+            }
         }
         wake = wake.min(
             self.spare_log
