@@ -68,6 +68,7 @@ mod cases {
     mod scaling;
     mod servers;
     mod shards;
+    mod slow_members;
     mod stepdown;
     mod streaming;
     mod voters;

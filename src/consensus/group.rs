@@ -385,12 +385,17 @@ impl Group {
         if message.msg_type == MessageType::MsgRequestPreVote && message.term > raft.term {
             self.forget_leader(message.from);
         }
-        if is_taken {
+        let (from, is_pre_vote) = (
+            message.from,
+            message.msg_type == MessageType::MsgRequestPreVote,
+        );
+        if is_taken && (!is_pre_vote || self.admit_pre_vote(&message, now)) {
             // The library refuses responses of strangers.
             let _ = self.node.step(message);
         }
         if is_vote {
             self.timing.put_off_campaign(now);
+            self.note_vote(from);
         }
     }
 

@@ -6,9 +6,12 @@
 //! | `replica` | joins a log and a group, and keeps the log in step with those on other servers |
 //! | `group` | one member of a group: frames in and out, proposals, writes |
 //! | `timing` | when a member ticks, campaigns and rests |
+//! | `patience` | how long members bear with silence, and with a leader's slow disk |
+//! | `elections` | keeps members from spoiling each other's elections |
 //! | `reshaping` | the leader's steps towards other members |
 //! | `members` | who is in a group; `peers` knows the servers |
 //! | `proposal` | cuts a proposal into entries, and reads it from them |
+//! | `signs` | the signs of life of other servers, which all shards share |
 //! | `window` | the entries in memory, which are the library's storage |
 //! | `raft_log` | what a member keeps on its disk |
 //! | `frames` | what members say to each other |
@@ -21,14 +24,17 @@
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
 #![forbid(unsafe_code)]
 
+mod elections;
 mod frames;
 mod group;
 mod members;
+mod patience;
 mod peers;
 mod proposal;
 mod raft_log;
 pub mod replica;
 mod reshaping;
+mod signs;
 mod timing;
 mod window;
 
@@ -39,6 +45,7 @@ pub use peers::{Peer, Peers, Presence};
 pub use proposal::Proposal;
 pub use raft_log::{RaftLog, Saved};
 pub use reshaping::{Reshaped, voters_needed};
+pub use signs::{Signs, SignsOfLife};
 
 /// The smallest number of `count` members that is more than half.
 pub fn majority(count: usize) -> usize {

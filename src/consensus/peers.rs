@@ -1,8 +1,11 @@
 //! The servers of a cluster, as one of them hears them. *Read-only:* each change makes a new value.
 
+use super::Signs;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::time::Duration;
+use trunkline_base::clock::Now;
 use trunkline_base::fnv::fnv_1a_64;
 
 /// Stands for the name of a server. A new machine under an old name is the same peer.
@@ -19,6 +22,8 @@ pub struct Peers {
     pub me: Peer,
     /// This server too.
     pub servers: BTreeMap<Peer, Presence>,
+    /// A server that says nothing for so long is down.
+    pub peer_timeout: Duration,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,7 +38,11 @@ pub struct Presence {
     pub is_up: bool,
     /// It is in lame duck mode, or its disk is full.
     pub is_leaving: bool,
+    pub signs: Signs,
 }
+
+/// A follower must be able to miss some heartbeats, however soon servers count as down.
+const PATIENCE_MIN: Duration = Duration::from_millis(1500);
 
 impl Peer {
     pub fn named(name: &str) -> Peer {
@@ -60,6 +69,23 @@ impl Peers {
                 .servers
                 .get(&peer)
                 .is_some_and(|server| server.is_leaving)
+    }
+
+    /// How long a member on a server that is up may be silent, or a disk may stand still.
+    pub fn patience(&self) -> Duration {
+        self.peer_timeout.max(PATIENCE_MIN)
+    }
+
+    /// [`Signs::is_late`] of another server.
+    pub fn is_late(&self, peer: Peer, now: Now) -> bool {
+        let server = self.servers.get(&peer).filter(|_| peer != self.me);
+        server.is_some_and(|server| server.signs.is_late(now))
+    }
+
+    /// [`Signs::is_slow`] of another server.
+    pub fn is_slow(&self, peer: Peer, now: Now) -> bool {
+        let server = self.servers.get(&peer).filter(|_| peer != self.me);
+        server.is_some_and(|server| server.signs.is_slow(now))
     }
 
     pub fn name(&self, peer: Peer) -> String {

@@ -187,7 +187,13 @@ impl Group {
         let able = others.filter(|voter| known_peers.can_lead(voter.peer) && suits(voter.peer));
         // Among equals the choice changes with the term.
         let order = |voter: &Member| voter.id.wrapping_mul(2 * self.term() + 1).rotate_left(32);
-        able.filter(is_alive)
-            .max_by_key(|voter| (self.progress(voter.id, now).matched, order(voter)))
+        able.filter(is_alive).max_by_key(|voter| {
+            let is_prompt = !known_peers.is_slow(voter.peer, now);
+            (
+                is_prompt,
+                self.progress(voter.id, now).matched,
+                order(voter),
+            )
+        })
     }
 }

@@ -5,6 +5,10 @@
 //! in turn: a server that is slow for a moment changes no list of peers, and wakes no group.
 //!
 //! Invariant: each time only grows, and no promise rests on any of them.
+#![allow(
+    clippy::disallowed_types,
+    reason = "a shard takes the lock once per link, and finds it free or held for some microseconds"
+)]
 
 use super::Peer;
 use std::collections::BTreeMap;
@@ -87,7 +91,9 @@ impl Signs {
     }
 
     pub fn is_watched(&self) -> bool {
-        self.0.as_ref().is_some_and(|it| it.is_watched.load(Relaxed))
+        self.0
+            .as_ref()
+            .is_some_and(|it| it.is_watched.load(Relaxed))
     }
 
     /// When its process was last heard.

@@ -2,11 +2,12 @@
 //!
 //! A group in which all members that are up have all entries *rests*: it has no timer. The list of
 //! peers tells its members when the server of their leader is gone, and they campaign one after the
-//! other. A leader that is silent although its server is up is replaced after 1.5 to 2 s.
+//! other. `patience` deals with members that are silent although their servers are up.
 //!
 //! Invariant: no promise rests on a clock. Timers only decide when a member tries something.
 
-use super::group::ELECTION_TICKS;
+use super::elections::Election;
+use super::patience::{DiskRace, Waited};
 use super::{Body, Group, Peer, Peers, majority};
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -22,9 +23,13 @@ pub(super) struct Timing {
     /// While it knows no leader: its next attempt, and how many it has made.
     attempt: Option<(Now, u32)>,
     pub(super) ever_had_leader: bool,
+    /// A follower waits for its leader, and a leader for a majority.
+    pub(super) waited: Waited,
+    pub(super) disk_race: DiskRace,
+    pub(super) election: Election,
 }
 
-const TICK: Duration = Duration::from_millis(100);
+pub(super) const TICK: Duration = Duration::from_millis(100);
 const QUIET_TICKS: u32 = 3;
 /// Between the campaigns of two members.
 const STAGGER: Duration = Duration::from_millis(40);
@@ -43,6 +48,9 @@ impl Timing {
             quiet_ticks: 0,
             attempt: None,
             ever_had_leader: false,
+            waited: Waited::default(),
+            disk_race: DiskRace::default(),
+            election: Election::default(),
         }
     }
 
@@ -132,18 +140,18 @@ impl Group {
         }
         if self.leader().is_none() {
             self.wake(now);
+            self.timing.waited = Waited::default();
             return self.seek_leader(known_peers, others, is_fit, now);
         }
         (self.timing.attempt, self.timing.ever_had_leader) = (None, true);
+        self.close_election();
         if self.timing.is_resting || self.timing.tick_at > now {
             return;
         }
         self.timing.tick_at = now.after(TICK);
         if !self.is_leader() {
-            // The library would draw its timeout from a generator that no seed controls.
-            let raft = &mut self.node.raft;
-            raft.election_elapsed += 1;
-            if raft.election_elapsed >= ELECTION_TICKS + self.timing.rng.below(5) as usize {
+            self.timing.disk_race = DiskRace::default();
+            if self.tick_follower(known_peers, now) {
                 self.forget_leader(self.node.raft.leader_id);
                 self.seek_leader(known_peers, others, is_fit, now);
             }
@@ -152,18 +160,20 @@ impl Group {
             self.node.ping();
         } else {
             self.timing.quiet_ticks += 1;
-            self.node.tick();
+            self.tick_leader(known_peers, now);
         }
     }
 
     fn seek_leader(&mut self, known_peers: &Peers, others: &[Peer], is_fit: bool, now: Now) {
-        let own = self.identity().member;
+        self.timing.disk_race = DiskRace::default();
+        let awaits_election = self.review_election(known_peers);
+        let own = self.place_of(self.identity().member);
         let up = self
             .members()
             .voters()
             .filter(|voter| known_peers.is_up(voter.peer));
         let has_majority = up.clone().count() >= majority(self.members().voters().count());
-        let rank = up.filter(|voter| voter.id < own).count();
+        let rank = up.filter(|voter| self.place_of(voter.id) < own).count();
         let wait = STAGGER * u32::try_from(rank).unwrap_or(0).min(8);
         let (at, count) = *self
             .timing
@@ -172,15 +182,18 @@ impl Group {
         if at > now {
             return;
         }
-        let wait = (ATTEMPT_WAIT_MIN * (1 << count.min(5))).min(ATTEMPT_WAIT_MAX);
+        let wait = attempt_wait(count);
         let wait = wait + wait / 200 * self.timing.rng.below(100);
         self.timing.attempt = Some((now.after(wait), count.saturating_add(1)));
         // One that is not fit lets the others try first. But it may be the only one that can win.
         let is_ready = self.has_written_all() && self.unwritten_since().is_none();
-        if self.is_voter() && has_majority && is_ready && (is_fit || count >= 3) {
+        if awaits_election {
+            let waited = count.checked_sub(1).map_or(Duration::ZERO, attempt_wait);
+            self.await_election(waited, known_peers, now);
+        } else if self.is_voter() && has_majority && is_ready && (is_fit || count >= 3) {
             let _ = self.node.campaign();
         }
-        if !self.is_voter() || count > 0 {
+        if !awaits_election && (!self.is_voter() || count > 0) {
             let me = self.me;
             for peer in others
                 .iter()
@@ -221,4 +234,9 @@ impl Group {
                 .map_or(Now::NEVER, super::RaftLog::next_time),
         )
     }
+}
+
+/// The least time from the attempt with this number to the next one.
+fn attempt_wait(number: u32) -> Duration {
+    (ATTEMPT_WAIT_MIN * (1 << number.min(5))).min(ATTEMPT_WAIT_MAX)
 }

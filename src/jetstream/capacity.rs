@@ -13,6 +13,8 @@ use super::config::Storage;
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
+pub use trunkline_consensus::Signs;
+use trunkline_consensus::SignsOfLife;
 use trunkline_log::{DiskSpace, Log};
 
 /// What the server may store in memory and in files.
@@ -31,6 +33,8 @@ pub struct Capacity {
     pub atomic_batches: OpenBatches,
     pub fast_batches: OpenBatches,
     pub tuning: OnceLock<Tuning>,
+    /// The links of all shards note here what they hear of the other servers of a cluster.
+    pub signs: SignsOfLife,
 }
 
 /// Makes small logs behave as large ones do. For simulations.
@@ -183,6 +187,7 @@ impl Capacity {
             atomic_batches: OpenBatches::default(),
             fast_batches: OpenBatches::default(),
             tuning: OnceLock::new(),
+            signs: SignsOfLife::default(),
         }
     }
 

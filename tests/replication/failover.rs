@@ -42,7 +42,7 @@ fn all_servers_are_killed_at_once(launch: Launch) {
 
 /// The old leader wakes up with waiting messages, and still takes itself for the leader.
 fn a_paused_leader_is_replaced(launch: Launch) {
-    let mut cluster = Cluster::start(launch, 3);
+    let mut cluster = Cluster::start_impatient(launch, 3);
     let mut ledger = Ledger::begin(&cluster, "S", 10);
     ledger.under_load(&mut cluster, |cluster, load| {
         let old = cluster.leader("S");

@@ -2,10 +2,18 @@
 
 use super::client::{Client, EMPTY, list};
 use super::repeats::Repeats;
+use crate::support::Launch;
 use crate::support::cluster::{Cluster, Member, PATIENCE, eventually, require};
 use serde_json::{Value, json};
 
 impl Member {
+    /// From its next start on, it soon takes a paused server for down.
+    pub(super) fn lower_peer_timeout(&mut self) {
+        if self.launch.is_trunkline() {
+            self.jetstream = Some(r#"peer_timeout: "1500ms""#.to_owned());
+        }
+    }
+
     pub(super) fn login(&self, login: Value) -> Client {
         let mut client =
             Client::connect(self.address(), login, PATIENCE).expect("the server takes clients");
@@ -54,6 +62,11 @@ impl Member {
 }
 
 impl Cluster {
+    /// [`Cluster::start`] for a test that waits until a paused server counts as down.
+    pub(super) fn start_impatient(launch: Launch, size: usize) -> Cluster {
+        Cluster::start_with(launch, size, |_, member| member.lower_peer_timeout())
+    }
+
     pub(super) fn is_trunkline(&self) -> bool {
         self[0].launch.is_trunkline()
     }

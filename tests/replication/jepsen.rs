@@ -180,7 +180,7 @@ fn a_damaged_catalog_deletes_no_stream() {
 /// that never had them. These two must not go on with another history.
 #[test]
 fn a_server_that_lost_its_tail_makes_no_majority() {
-    let mut cluster = Cluster::start(trunkline(), 3);
+    let mut cluster = Cluster::start_impatient(trunkline(), 3);
     let mut ledger = Ledger::begin(&cluster, "S", 10);
     let leader = cluster.leader("S");
     let [behind, crashed] = cluster.others(leader)[..] else {
@@ -220,7 +220,7 @@ fn a_server_that_lost_its_tail_makes_no_majority() {
 /// #7545. The leader is killed or paused just after each change of members has begun.
 #[test]
 fn faults_during_changes_of_members_split_nothing() {
-    let mut cluster = Cluster::start(trunkline(), 5);
+    let mut cluster = Cluster::start_impatient(trunkline(), 5);
     let mut ledger = Ledger::begin(&cluster, "S", 300);
     ledger.under_load(&mut cluster, |cluster, load| {
         let old = cluster.leader("S");

@@ -12,7 +12,7 @@ on_both_brands!(last_active_outlasts_a_leader);
 /// The followers are away while the leader takes a message, so it is deposed with that uncommitted.
 #[test]
 fn ids_of_consumed_messages_outlast_a_rollback() {
-    let mut cluster = Cluster::start(crate::trunkline(), 3);
+    let mut cluster = Cluster::start_impatient(crate::trunkline(), 3);
     let streams = [("F", "file"), ("M", "memory")];
     let mut client = cluster[0].client();
     for (name, storage) in streams {

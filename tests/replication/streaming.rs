@@ -24,6 +24,7 @@ impl Program {
     fn start() -> (Cluster, Program) {
         let cluster = Cluster::start_with(crate::trunkline(), 3, |_, member| {
             member.lines = "streaming { store: file, replicas: 3 }".into();
+            member.lower_peer_timeout();
         });
         cluster.settled(CLIENTS, 3);
         cluster.hand_over(CLIENTS, 0);

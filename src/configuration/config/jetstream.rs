@@ -44,6 +44,10 @@ pub struct Jetstream {
     /// The replicas of a stream differ in the server tag with this prefix. In lower case. Empty:
     /// none.
     pub unique_tag: String,
+    /// Another server of the cluster is down when its process has said nothing for so long.
+    pub peer_timeout: Duration,
+    /// It is down earlier when its machine has acknowledged nothing for so long.
+    pub unreachable_timeout: Duration,
     /// Replicated streams on one server. Zero or less means no limit.
     pub max_ha_assets: i64,
     /// Whether requests with unknown fields are refused.
@@ -298,6 +302,8 @@ impl Default for Jetstream {
             sync_interval: SyncInterval::Always,
             ignores_sync_interval: false,
             unique_tag: String::new(),
+            peer_timeout: Duration::from_secs(4),
+            unreachable_timeout: Duration::from_secs(1),
             max_ha_assets: 0,
             strict: true,
             max_ack_pending: 0,

@@ -65,8 +65,6 @@ const CLOSE_AFTER: Duration = Duration::from_millis(50);
 const CHANGES_AT_ONCE: usize = 8192;
 /// A follower applies nothing while so many bytes wait for its disk.
 const UNWRITTEN_BYTES_MAX: u64 = 32 << 20;
-/// A leader that commits nothing for so long may need the member that waits for its copy.
-const STALL_MAX: Duration = Duration::from_secs(1);
 
 impl Replica {
     pub fn new(group: Group, seed: u64) -> Replica {
@@ -233,11 +231,6 @@ impl Replica {
             (_, false) => self.stalled_since.min(now),
         };
         is_news
-    }
-
-    /// Whether the log must cease to lead, so that a copy can be made of what is committed.
-    pub fn is_deadlocked(&self, now: Now) -> bool {
-        self.holds_copies() && self.stalled_since.after(STALL_MAX) <= now
     }
 
     /// The log has ceased to lead, or is opened again.

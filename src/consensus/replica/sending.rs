@@ -48,6 +48,8 @@ pub(super) struct Sending {
     taken: u64,
     heard_at: Now,
     offer_at: Now,
+    /// How long the leader may commit nothing before this copy counts as the reason.
+    stall_max: Duration,
 }
 
 #[derive(Debug)]
@@ -76,6 +78,9 @@ const SLICES_WAITING_MAX: usize = 8;
 const LEFT_AT_POINT: u64 = 1024;
 const OFFER_EVERY: Duration = Duration::from_millis(100);
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// A leader that commits nothing for so long, and has no majority beside the members that wait for
+/// copies, needs one of these.
+const STALL_MAX: Duration = Duration::from_secs(1);
 
 impl Sending {
     pub(super) fn hear(&mut self, step: CopyStep<'_>, now: Now) {
@@ -230,6 +235,12 @@ impl Replica {
             .any(|one| !one.slices.is_empty() || is_reading(one))
     }
 
+    /// Whether the log must cease to lead, so that a copy can be made of what is committed.
+    pub fn is_deadlocked(&self, now: Now) -> bool {
+        let is_over = |one: &Sending| self.stalled_since.after(one.stall_max) <= now;
+        self.holds_copies() && self.sendings.iter().any(is_over)
+    }
+
     /// Does one slice of the copies for members that are behind.
     pub fn send_copies(
         &mut self,
@@ -256,14 +267,17 @@ impl Replica {
                     taken: 0,
                     heard_at: now,
                     offer_at: now,
+                    stall_max: STALL_MAX,
                 });
             }
         }
-        self.sendings.retain(|one| {
-            let is_up = group
-                .members()
-                .get(one.to)
-                .is_some_and(|it| known_peers.is_up(it.peer));
+        self.sendings.retain_mut(|one| {
+            let server = group.members().get(one.to).map(|it| it.peer);
+            let is_up = server.is_some_and(|it| known_peers.is_up(it));
+            // Its answers are held up like its beats, and a new copy would be no faster.
+            if server.is_some_and(|it| known_peers.is_late(it, now)) {
+                one.heard_at = now;
+            }
             let (goal, is_awaited) = match one.phase {
                 Phase::Offered => (base, true),
                 Phase::Finished(index) => (
@@ -275,6 +289,18 @@ impl Replica {
             let is_silent = is_awaited && one.heard_at.after(SILENCE_MAX) <= now;
             group.is_leader() && is_up && !is_silent && group.progress(one.to, now).matched < goal
         });
+        if !self.sendings.is_empty() {
+            let can_commit = group.is_majority(|voter| {
+                known_peers.is_up(voter.peer) && self.sendings.iter().all(|it| it.to != voter.id)
+            });
+            let stall_max = match can_commit {
+                true => known_peers.patience(),
+                false => STALL_MAX,
+            };
+            for one in &mut self.sendings {
+                one.stall_max = stall_max;
+            }
+        }
         let mut rest = Rest::Idle;
         for one in &mut self.sendings {
             if matches!(one.phase, Phase::Offered) && one.offer_at <= now {

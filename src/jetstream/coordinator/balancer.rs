@@ -89,7 +89,9 @@ impl LeadBalancer {
         let (now, own) = (context.time.now, usage.replicated_leads());
         let fresh = detector.all().filter(|(peer, beat, up_since)| {
             let is_fresh = up_since.is_some_and(|since| SPREAD_WHILE.contains(&now.since(since)));
-            is_fresh && context.known_peers.can_lead(*peer) && beat.leads + 1 < own
+            let is_able =
+                context.known_peers.can_lead(*peer) && !context.known_peers.is_slow(*peer, now);
+            is_fresh && is_able && beat.leads + 1 < own
         });
         let Some((leads, to)) = fresh.map(|(peer, beat, _)| (beat.leads, peer)).min() else {
             return;

@@ -14,7 +14,6 @@ use crate::ids::{LogId, StreamId};
 use crate::json::Time;
 use crate::stream::Rest;
 use std::sync::Arc;
-use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_configuration::config::RAFT_ACCOUNT;
 use trunkline_consensus::replica::Replica;
@@ -32,8 +31,6 @@ pub(super) const CATALOG: u64 = StreamId::CATALOG.0;
 pub(super) const CATALOG_NAME: &str = "catalog";
 /// The name under which the API and the monitor show the catalog's group.
 const GROUP_NAME: &str = "_meta_";
-/// A leader whose disk has not written its entries for so long hands over.
-const STALL_MAX: Duration = Duration::from_secs(1);
 const SEGMENT_BYTES: usize = 4 << 20;
 
 impl CatalogReplica {
@@ -148,12 +145,8 @@ impl CatalogReplica {
         let must_go = !catalog.servers.is_empty()
             && catalog.log.applied().index >= replica.group.committed()
             && replica.group.reshape(&wanted, known_peers, now) == Reshaped::MustHandOver;
-        let is_stalled = replica
-            .group
-            .unwritten_since()
-            .is_some_and(|since| now.since(since) > STALL_MAX);
         let is_unfit = !known_peers.can_lead(known_peers.me)
-            || is_stalled
+            || replica.group.has_slower_disk(known_peers, now)
             || replica.has_fault(Some(&catalog.log));
         if replica.group.can_propose()
             && (must_go || is_unfit)

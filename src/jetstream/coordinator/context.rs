@@ -17,6 +17,8 @@ use crate::json::Time;
 use crate::stream;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
@@ -33,6 +35,8 @@ pub(super) struct Context {
     pub(super) known_peers: Arc<Peers>,
     pub(super) beat_timer: BeatTimer,
     pub(super) disk: DiskWatch,
+    /// When this server, or another one that is up, was last seen to be slow.
+    pub(super) slow_at: Option<Now>,
     pub(super) outbox: Outbox,
     /// The next run has something to do.
     pub(super) has_work: bool,
@@ -43,6 +47,11 @@ pub(super) struct Context {
     /// Answers for clients of accounts from which the coordinator has had no message.
     unanswered: Vec<(Box<ClientRequest>, Vec<u8>, bool)>,
 }
+
+/// A request waits so much longer at most while servers are slow. Clients wait 5 s in all.
+const EXTENSION_MAX: Duration = Duration::from_millis(1500);
+/// A server that has been slow gets this time to catch up.
+const RECOVERY: Duration = Duration::from_millis(500);
 
 impl Context {
     pub(super) fn new(setup: Setup, seed: u64, time: Moment) -> Context {
@@ -59,6 +68,7 @@ impl Context {
             setup,
             beat_timer: BeatTimer::default(),
             disk: DiskWatch::default(),
+            slow_at: None,
             outbox: Outbox::default(),
             has_work: true,
             accounts: BTreeMap::new(),
@@ -82,6 +92,12 @@ impl Context {
                 files
             },
         ]
+    }
+
+    /// Whether a request that waits for other servers `until` then has waited enough.
+    pub(super) fn is_overdue(&self, until: Now) -> bool {
+        let recovered_at = self.slow_at.map_or(until, |at| at.after(RECOVERY));
+        recovered_at.clamp(until, until.after(EXTENSION_MAX)) <= self.time.now
     }
 
     /// The start of a server, as far as it is known.

@@ -1,7 +1,16 @@
 //! The failure detector: the last beat of each other server, and which of them are up. *Control
 //! path.*
 //!
-//! A server is up while its beats come, say that it hears this server too, and its links are open.
+//! A server is up from a beat which says that it hears this server too. Slow is not dead:
+//!
+//! | what is seen | when the server is down |
+//! |---|---|
+//! | its links end | at once |
+//! | its kernel answers nothing | after `unreachable_timeout` |
+//! | its kernel answers, and its process says nothing | after `peer_timeout` |
+//! | bytes come on any link, however slowly | never |
+//!
+//! After a pause of this server, both times begin anew.
 //!
 //! Invariants
 //! - A server that is up is heard.
@@ -9,37 +18,51 @@
 
 use super::beat::Beat;
 use super::context::Context;
-use super::setup::Network;
+use super::setup::{Network, Setup};
 use crate::cluster::{BEAT_EVERY, messages, subjects};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_consensus::Peer;
+use trunkline_consensus::{Peer, Signs};
 
 #[derive(Debug, Default)]
 pub(super) struct FailureDetector {
     heard: BTreeMap<Peer, Heard>,
-    /// No server counts as silent before.
-    patient_until: Now,
+    /// When the last pause of this server has ended.
+    resumed_at: Now,
 }
 
 #[derive(Debug)]
 struct Heard {
     beat: Beat,
     at: Now,
-    /// Its beats come, and its links are open.
+    signs: Signs,
+    /// Another start under its name has sent a beat since, so the signs may be of that one.
+    has_twin: bool,
+    /// It shows signs of life, and its links are open.
     is_heard: bool,
     /// Since when it and this server hear each other.
     up_since: Option<Now>,
 }
 
-const SILENCE_MAX: Duration = Duration::from_millis(1500);
+/// A server without beats makes way for a later one of its name after this time.
+const TWIN_AFTER: Duration = Duration::from_millis(1500);
 const SERVERS_MAX: usize = 2048;
+
+impl Heard {
+    fn is_alive(&self, setup: &Setup, resumed_at: Now, now: Now) -> bool {
+        if self.has_twin {
+            return now.since(self.at.max(resumed_at)) < TWIN_AFTER;
+        }
+        now.since(self.signs.heard_at().max(resumed_at)) < setup.peer_timeout
+            && self.signs.unreachable_for(resumed_at) < setup.unreachable_timeout
+    }
+}
 
 impl FailureDetector {
     /// This server has stood still, so the beats of the others wait in its sockets.
     pub(super) fn handle_pause(&mut self, now: Now) {
-        self.patient_until = now.after(2 * BEAT_EVERY);
+        self.resumed_at = now;
     }
 
     /// Records a beat, and returns it with its server unless it is ignored.
@@ -69,6 +92,9 @@ impl FailureDetector {
                      until it has a server_name of its own"
                 ));
             }
+            if let Some(known) = self.heard.get_mut(&peer) {
+                known.has_twin = true;
+            }
             return None;
         }
         if known.is_none() && self.heard.len() >= SERVERS_MAX {
@@ -83,11 +109,19 @@ impl FailureDetector {
         if is_new {
             context.beat_timer.send_soon();
         }
+        let signs = known.map_or_else(
+            || context.setup.server.capacity.signs.of(&beat.name),
+            |known| known.signs.clone(),
+        );
+        signs.note_beat(beat.is_stalled, now);
+        signs.set_watched(true);
         self.heard.insert(
             peer,
             Heard {
                 beat,
                 at: now,
+                signs,
+                has_twin: false,
                 is_heard: true,
                 up_since,
             },
@@ -96,12 +130,15 @@ impl FailureDetector {
         self.heard.get_mut(&peer).map(|one| (peer, &mut one.beat))
     }
 
-    /// Finds out which servers are up.
+    /// Finds out which servers are up. It runs with each beat of this server at least.
     pub(super) fn review(&mut self, context: &Context, network: &mut dyn Network) {
-        let (now, boot, patient_until) = (context.time.now, context.boot, self.patient_until);
+        let (now, boot) = (context.time.now, context.boot);
         for one in self.heard.values_mut().filter(|one| one.is_heard) {
-            one.is_heard = one.at.after(SILENCE_MAX).max(patient_until) > now
+            one.is_heard = one.is_alive(&context.setup, self.resumed_at, now)
                 && network.has_receiver(&subjects::presence(one.beat.boot));
+            if !one.is_heard {
+                one.signs.set_watched(false);
+            }
             let is_up = one.is_heard && one.beat.hears.contains(&boot);
             one.up_since = is_up.then(|| one.up_since.unwrap_or(now));
         }
@@ -136,12 +173,23 @@ impl FailureDetector {
         self.heard.get(&server).map(|one| &one.beat)
     }
 
+    pub(super) fn signs(&self, server: Peer) -> Signs {
+        let known = self.heard.get(&server);
+        known.map(|one| one.signs.clone()).unwrap_or_default()
+    }
+
+    /// Whether this server has just stood still, or one that is up is slow.
+    pub(super) fn is_any_slow(&self, now: Now) -> bool {
+        let mut up = self.heard.values().filter(|one| one.up_since.is_some());
+        !self.has_waited_for(now, now) || up.any(|one| one.signs.is_slow(now))
+    }
+
     /// How long ago the last beat of a server came.
     pub(super) fn silence(&self, server: Peer, now: Now) -> Option<Duration> {
         self.heard.get(&server).map(|one| now.since(one.at))
     }
 
-    /// The boots of the servers whose beats come.
+    /// The boots of the servers that are heard.
     pub(super) fn heard_boots(&self) -> Vec<u64> {
         let heard = self.heard.values().filter(|one| one.is_heard);
         heard.map(|one| one.beat.boot).collect()
@@ -149,12 +197,6 @@ impl FailureDetector {
 
     /// Whether beats that were due at `deadline` are missing, and do not only wait to be read.
     pub(super) fn has_waited_for(&self, deadline: Now, now: Now) -> bool {
-        deadline.max(self.patient_until) <= now
-    }
-
-    pub(super) fn next_time(&self) -> Now {
-        let heard = self.heard.values().filter(|one| one.is_heard);
-        let silences = heard.map(|one| one.at.after(SILENCE_MAX).max(self.patient_until));
-        silences.fold(Now::NEVER, Now::min)
+        deadline.max(self.resumed_at.after(2 * BEAT_EVERY)) <= now
     }
 }

@@ -7,7 +7,7 @@ use super::detector::FailureDetector;
 use super::outbox::Outbox;
 use std::collections::BTreeMap;
 use trunkline_base::log::Level;
-use trunkline_consensus::{Peers, Presence};
+use trunkline_consensus::{Peers, Presence, Signs};
 
 /// The peers of the JetStream cluster with the id `cluster`, as they are now.
 pub(super) fn derive(
@@ -40,6 +40,7 @@ pub(super) fn derive(
                     boot: beat.boot,
                     is_up: up_since.is_some(),
                     is_leaving: beat.is_leaving,
+                    signs: detector.signs(peer),
                 },
             );
         }
@@ -53,6 +54,7 @@ pub(super) fn derive(
             boot: context.boot,
             is_up: true,
             is_leaving: context.is_leaving(),
+            signs: Signs::default(),
         },
     );
     // Earlier versions name no cluster, and have no gateways.
@@ -71,6 +73,7 @@ pub(super) fn derive(
         system_account,
         me,
         servers,
+        peer_timeout: setup.peer_timeout,
     }
 }
 

@@ -344,6 +344,9 @@ impl Coordinator {
             self.detector.handle_pause(time.now);
         }
         self.update_known_peers(network);
+        if self.detector.is_any_slow(time.now) || self.context.disk.is_stalled(time.now) {
+            self.context.slow_at = Some(time.now);
+        }
         self.run_membership(network);
         self.run_assignments(network);
         self.send_updates();
@@ -378,9 +381,7 @@ impl Coordinator {
         let replica = own.map_or(Now::NEVER, |own| own.replica.next_time());
         // All slower timers are looked at with each beat.
         let beat = self.context.beat_timer.next_time();
-        beat.min(self.detector.next_time())
-            .min(replica)
-            .min(self.requests.next_time())
+        beat.min(replica).min(self.requests.next_time())
     }
 
     /// Finds out which servers are up, and tells the other parts if that has changed.

@@ -147,7 +147,7 @@ impl Forwarder<'_> {
                 .send(leader, &ControlMessage::Request(Box::new(waiting.asked)));
         } else if let Some(queue) = self.queue.as_mut().filter(|_| leader.is_some()) {
             queue.push(waiting.asked, self.context);
-        } else if waiting.until <= self.context.time.now
+        } else if self.context.is_overdue(waiting.until)
             || waiting.is_confirmed && self.is_offline(asked)
         {
             self.give_up(waiting.asked, network);

@@ -2,6 +2,7 @@
 
 use crate::api::Server;
 use std::sync::Arc;
+use std::time::Duration;
 use trunkline_base::ids::AccountId;
 use trunkline_protocols::protocol::info::Routed;
 
@@ -21,6 +22,9 @@ pub struct Setup {
     pub gateways: Vec<(String, usize)>,
     pub unique_tag: String,
     pub max_ha_assets: u64,
+    /// Another server is down after this silence of its process, or of its machine.
+    pub peer_timeout: Duration,
+    pub unreachable_timeout: Duration,
     /// The bytes that streams may reserve: in memory, and in files.
     pub capacity: [u64; 2],
     pub shards: usize,

@@ -1,17 +1,28 @@
 //! Asks the kernel how far the bytes of a TCP connection have come. *Once for each ping of a link,
-//! and while a send waits.*
+//! while a send waits, and while a server of a JetStream cluster is silent.*
 //!
 //! Why `unsafe`: rustix does not have `TCP_INFO`. The kernel only writes into an array of bytes
 //! whose length it is told.
 #![allow(unsafe_code)]
 
 use std::os::fd::{AsRawFd, BorrowedFd};
+use std::time::Duration;
 use trunkline_shards::session::route::SendQueue;
 
 /// Where `tcpi_bytes_acked` and `tcpi_notsent_bytes` are in `struct tcp_info`, since Linux 4.6.
 const ACKED_AT: usize = 120;
 const UNSENT_AT: usize = 144;
-const INFO_BYTES: usize = UNSENT_AT + 4;
+/// `tcpi_retransmits` and `tcpi_probes` count the timeouts and the probes since the last answer.
+const RETRANSMITS_AT: usize = 2;
+const PROBES_AT: usize = 3;
+/// `tcpi_last_data_recv` and `tcpi_last_ack_recv` are in milliseconds.
+const LAST_DATA_AT: usize = 52;
+const LAST_ACK_AT: usize = 56;
+/// `tcpi_snd_wnd` is there since Linux 5.4.
+const WINDOW_AT: usize = 228;
+const INFO_BYTES: usize = WINDOW_AT + 4;
+/// A kernel limits its answers to probes, so it may pass over one.
+const PROBES_MISSED_MIN: u8 = 2;
 
 /// `None` if the kernel does not say it.
 pub(super) fn of(socket: BorrowedFd<'_>) -> Option<SendQueue> {
@@ -30,8 +41,17 @@ pub(super) fn of(socket: BorrowedFd<'_>) -> Option<SendQueue> {
     let written = info
         .get(..usize::try_from(len).ok()?)
         .filter(|_| got == 0)?;
+    read(written)
+}
+
+fn read(info: &[u8]) -> Option<SendQueue> {
+    let number = |at: usize| Some(u32::from_ne_bytes(*info.get(at..)?.first_chunk()?));
+    // A receiver without room drops what is repeated, and answers ever more seldom.
+    let is_repeating = *info.get(RETRANSMITS_AT)? > 0 && number(WINDOW_AT) != Some(0);
     Some(SendQueue {
-        acked: u64::from_ne_bytes(*written.get(ACKED_AT..)?.first_chunk()?),
-        unsent: u32::from_ne_bytes(*written.get(UNSENT_AT..)?.first_chunk()?),
+        acked: u64::from_ne_bytes(*info.get(ACKED_AT..)?.first_chunk()?),
+        unsent: number(UNSENT_AT)?,
+        silence: Duration::from_millis(number(LAST_DATA_AT)?.min(number(LAST_ACK_AT)?).into()),
+        is_unanswered: is_repeating || *info.get(PROBES_AT)? >= PROBES_MISSED_MIN,
     })
 }

@@ -81,6 +81,8 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
             }
             "sync_interval" => settings.sync_interval = sync_interval(reader, &part),
             "unique_tag" => settings.unique_tag = part.text().trim().to_lowercase(),
+            "peer_timeout" => settings.peer_timeout = silence(reader, &part),
+            "unreachable_timeout" => settings.unreachable_timeout = silence(reader, &part),
             "encryption_key" => {
                 settings.keys.key = secret(&part);
                 settings.has_empty_key = settings.keys.key.is_none();
@@ -104,6 +106,18 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
         reader.note_no_effect(position, "extension_hint", NEVER_EXTENDS);
     }
     (settings, is_on)
+}
+
+/// Servers send four beats in a second, and some of them may be late.
+fn silence<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Duration {
+    let time = reader.part_span(field);
+    if time < Duration::from_secs(1) {
+        reader.fault(
+            field.position(),
+            format!("{} must be at least 1s", field.key),
+        );
+    }
+    time
 }
 
 fn secret(field: &Field<'_>) -> Option<String> {

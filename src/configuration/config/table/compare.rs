@@ -129,6 +129,18 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
             lines.push(format!("Reloaded: JetStream {name} = {size}"));
         }
     }
+    for (name, old, new) in [
+        ("peer_timeout", old.peer_timeout, new.peer_timeout),
+        (
+            "unreachable_timeout",
+            old.unreachable_timeout,
+            new.unreachable_timeout,
+        ),
+    ] {
+        if old != new {
+            lines.push(format!("Reloaded: JetStream {name} = {}", GoDuration(new)));
+        }
+    }
     if old.keys.key != new.keys.key || old.keys.cipher != new.keys.cipher {
         return Err("config reload not supported for JetStreamKey and JetStreamCipher".to_owned());
     }

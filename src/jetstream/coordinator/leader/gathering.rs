@@ -131,8 +131,10 @@ impl Gatherings {
     /// Answers the requests that have all their figures, and those that have waited too long.
     pub(super) fn review(&mut self, catalog: &Catalog, usage: &Usage, context: &mut Context) {
         let now = context.time.now;
-        let is_over =
-            |it: &Gathering| it.infos.len() >= it.awaited || it.until.is_some_and(|at| at <= now);
+        let is_over = |it: &Gathering| {
+            let is_late = |at| at <= now && (it.page.is_none() || context.is_overdue(at));
+            it.infos.len() >= it.awaited || it.until.is_some_and(is_late)
+        };
         let (over, open) = std::mem::take(&mut self.open)
             .into_iter()
             .partition(|(_, it)| is_over(it));

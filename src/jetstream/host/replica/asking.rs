@@ -53,7 +53,8 @@ pub(in crate::host) struct Relay<'a> {
 const FRONT: u32 = u32::MAX;
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 const REPLY_WAIT_MAX: Duration = Duration::from_millis(250);
-const REVISION_WAIT_MAX: Duration = Duration::from_secs(2);
+/// It outlasts a short pause of a server, and ends before a client gives up.
+const REVISION_WAIT_MAX: Duration = Duration::from_secs(4);
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
 const PENDING_BYTES_MAX: usize = 8 << 20;
 

@@ -27,11 +27,9 @@ use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Peer, Peers, Reshaped, majority, voters_needed};
 use trunkline_log::{Log, Rollback};
 
-/// How long a leader that hands over waits for its last commit.
+/// How long a member that is elected and unfit tries to pass the lead on.
 const HANDOVER_MAX: Duration = Duration::from_secs(1);
-/// A leader hands over if a write of its Raft log takes so long.
-const STALL_MAX: Duration = Duration::from_secs(1);
-/// But not before it has led for so long: the disks of all replicas may be slow.
+/// A leader whose disk fails hands over when it has led for so long: the others may fail too.
 const LEAD_MIN: Duration = Duration::from_secs(5);
 /// How long a new group waits for all of its servers. Then a majority is enough.
 const ESTABLISH_WITHIN: Duration = Duration::from_secs(1);
@@ -237,7 +235,8 @@ impl StreamReplica {
                 .relay()
                 .keep_pull(view.slot, subject, &reply, body);
         }
-        self.lead.handover = Some((member, view.context.responder.time.now.after(HANDOVER_MAX)));
+        let patience = view.context.known_peers().patience();
+        self.lead.handover = Some((member, view.context.responder.time.now.after(patience)));
         view.touch();
     }
 
@@ -619,12 +618,7 @@ fn must_hand_over(
     led_for: Duration,
     now: Now,
 ) -> bool {
-    let is_stalled = || {
-        replica
-            .group
-            .unwritten_since()
-            .is_some_and(|since| now.since(since) > STALL_MAX)
-    };
-    let is_unfit = led_for >= LEAD_MIN && (is_stalled() || replica.has_fault(Some(log)));
+    let is_unfit = replica.group.has_slower_disk(known_peers, now)
+        || led_for >= LEAD_MIN && replica.has_fault(Some(log));
     is_unfit || shape == Reshaped::MustHandOver || !known_peers.can_lead(known_peers.me)
 }

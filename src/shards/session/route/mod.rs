@@ -14,6 +14,7 @@
 //! | `remote_interest` | the subscriptions that the other server has announced |
 //! | `messages`, `traces` | messages from their lines to the router, and those that are traced |
 //! | `pings` | finds a server that has gone silent |
+//! | `watch` | signs of life for the failure detector of JetStream |
 //! | `showing` | the figures of a leaf node or a gateway for the monitor |
 //!
 //! | links of leaf nodes | |
@@ -38,6 +39,7 @@ mod showing;
 mod sizes;
 mod system_api;
 mod traces;
+mod watch;
 
 use super::carry::{Carry, Ingest};
 use super::close::CloseReason;
@@ -69,6 +71,7 @@ use trunkline_routing::links::{Dismissal, LinkFacts, LinkNews, LinkOrder};
 use trunkline_routing::links::{Family, LinkKind};
 use trunkline_routing::router::FOREIGN_VOTES;
 use trunkline_routing::router::{Router, Traffic};
+use watch::Watch;
 
 /// Bytes of `INFO` that a server may send between two pings. Another thread reads them.
 const INFO_BYTES_MAX: usize = 4 << 20;
@@ -92,6 +95,7 @@ pub struct Route {
     /// When long work goes on.
     works_at: Now,
     pings: Pings,
+    watch: Watch,
     /// They wait for the end of the listing.
     pongs_owed: u64,
     /// The account of the last line, by its name there.
@@ -182,6 +186,7 @@ impl Route {
     /// The kernel reports room in a socket only when a third of its buffer is free. On a narrow
     /// link that takes longer than the write deadline, although bytes leave all the time.
     pub fn note_send_queue(&mut self, queue: SendQueue, context: &mut Context<'_>) {
+        self.watch.note_send_queue(queue, context.now);
         if self.pings.note_send_queue(queue) {
             context.router.outboxes.sent(self.endpoint.id.slot, 0);
         }

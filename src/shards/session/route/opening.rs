@@ -4,6 +4,7 @@ use super::leaf::Leaf;
 use super::listing::Listing;
 use super::pings::Pings;
 use super::remote_interest::RemoteInterest;
+use super::watch::Watch;
 use super::{FIRST_PING_AFTER, Route};
 use crate::session::carry::{self, Carry};
 use crate::session::client::Client;
@@ -68,6 +69,7 @@ impl Route {
             listing: Some(Listing::new(kind)),
             works_at: now,
             pings: Pings::new(has_pinged, now.after(first_ping_after)),
+            watch: Watch::new(&facts, context.settings, now),
             pongs_owed: 0,
             account: None,
             memo: Memo::default(),

@@ -4,6 +4,7 @@
 //! A **flush** takes two round trips. The first `PONG` is handled after a drain, so by then the
 //! link has announced every subscription that any shard had when the flush began.
 
+use std::time::Duration;
 use trunkline_base::clock::Now;
 
 /// What the kernel says of the bytes that it has taken for a link.
@@ -13,6 +14,11 @@ pub struct SendQueue {
     pub acked: u64,
     /// How many wait, because the network or the other server takes no more.
     pub unsent: u32,
+    /// How long no packet of the other machine has come.
+    pub silence: Duration,
+    /// The kernel has repeated a packet, and still waits for the answer. A closed window whose
+    /// probes are answered does not count.
+    pub is_unanswered: bool,
 }
 
 #[derive(Debug)]

@@ -65,12 +65,14 @@ impl Role for Route {
     #[inline]
     fn receive(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Result<usize, CloseReason> {
         self.pings.unheard = 0;
+        self.watch.note_bytes(context.now);
         carry::ingest(self, bytes, context)
     }
 
     fn deadline(&self) -> Now {
         let ends_at = self.leaf.as_ref().map_or(Now::NEVER, |leaf| leaf.ends().0);
-        self.pings.next_at.min(self.works_at).min(ends_at)
+        let looks_at = self.pings.next_at.min(self.watch.look_at);
+        looks_at.min(self.works_at).min(ends_at)
     }
 
     fn tick(&mut self, context: &mut Context<'_>) -> Handled {
@@ -84,6 +86,9 @@ impl Role for Route {
             return Err(reason);
         }
         self.work(context);
+        if self.watch.expire(context.now) {
+            context.requests.measurements.push(self.endpoint.id);
+        }
         match self.pings.next_at <= context.now {
             true => self.ping(context),
             false => Ok(()),

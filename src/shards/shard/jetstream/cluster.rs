@@ -59,6 +59,8 @@ impl Sessions {
             gateways: gateways.collect(),
             unique_tag: jetstream.unique_tag.clone(),
             max_ha_assets: u64::try_from(jetstream.max_ha_assets).unwrap_or(0),
+            peer_timeout: jetstream.peer_timeout,
+            unreachable_timeout: jetstream.unreachable_timeout,
             capacity: [jetstream.memory_store(), jetstream.file_store()],
             shards: self.router.lanes.peers().count() + 1,
             is_leaving: self.status.is_lame_duck,

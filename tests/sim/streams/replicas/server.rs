@@ -65,7 +65,8 @@ impl Server {
         // Routes are laid to any shard, as with `spread`.
         let file = OneFile(format!(
             "server_name: {name}\nping_interval: \"1h\"\nplacement: spread\n\
-             jetstream {{ store_dir: \"/sim\", max_memory_store: 1G, max_file_store: 1G }}\n\
+             jetstream {{ store_dir: \"/sim\", max_memory_store: 1G, max_file_store: 1G\n\
+             peer_timeout: \"1500ms\" }}\n\
              cluster {{ name: sim, port: 6222, routes: [{}] }}\n",
             routes.join(", ")
         ));

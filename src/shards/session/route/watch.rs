@@ -1,0 +1,61 @@
+//! Tells the failure detector of a JetStream cluster what a link sees of the other server.
+//! *Hot path: `Watch::note_bytes`.*
+//!
+//! While that server is heard on any link, the kernel is not asked.
+
+use super::SendQueue;
+use crate::session::settings::Settings;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_jetstream::capacity::Signs;
+use trunkline_routing::links::LinkFacts;
+
+#[derive(Debug)]
+pub(super) struct Watch {
+    signs: Signs,
+    pub(super) look_at: Now,
+}
+
+/// The kernel is asked after this silence, in which two beats are missed.
+const ASK_AFTER: Duration = Duration::from_millis(750);
+const ASK_EVERY: Duration = Duration::from_millis(125);
+
+impl Watch {
+    /// It does nothing for a link that cannot lead to a server of the same JetStream cluster.
+    pub(super) fn new(facts: &LinkFacts, settings: &Settings, now: Now) -> Watch {
+        let replicates = settings.options.jetstream.is_some() && settings.options.cluster.is_some();
+        match replicates && facts.is_trunkline && !facts.kind().is_leaf() {
+            true => Watch {
+                signs: settings.capacity.signs.of(&facts.server_name),
+                look_at: now.after(ASK_AFTER),
+            },
+            false => Watch {
+                signs: Signs::default(),
+                look_at: Now::NEVER,
+            },
+        }
+    }
+
+    #[inline]
+    pub(super) fn note_bytes(&self, now: Now) {
+        self.signs.note_bytes(now);
+    }
+
+    pub(super) fn note_send_queue(&self, queue: SendQueue, now: Now) {
+        self.signs
+            .note_kernel(queue.silence, queue.is_unanswered, now);
+    }
+
+    /// Returns whether the kernel is to be asked now.
+    pub(super) fn expire(&mut self, now: Now) -> bool {
+        if self.look_at > now {
+            return false;
+        }
+        let silent_at = match self.signs.is_watched() {
+            true => self.signs.heard_at().after(ASK_AFTER),
+            false => now.after(ASK_AFTER),
+        };
+        self.look_at = silent_at.max(now.after(ASK_EVERY));
+        silent_at <= now
+    }
+}
