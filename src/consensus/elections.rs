@@ -117,7 +117,7 @@ impl Group {
         {
             let term = raft.term;
             self.node.raft.become_follower(term, raft::INVALID_ID);
-            self.timing.put_off_campaign(now);
+            self.timing.stand_back(term, now);
         }
         true
     }

@@ -27,6 +27,8 @@ pub(super) struct Timing {
     pub(super) waited: Waited,
     pub(super) disk_race: DiskRace,
     pub(super) election: Election,
+    /// The last term in which it has stood back for another member, or 0.
+    stood_back_in: u64,
 }
 
 pub(super) const TICK: Duration = Duration::from_millis(100);
@@ -51,12 +53,26 @@ impl Timing {
             waited: Waited::default(),
             disk_race: DiskRace::default(),
             election: Election::default(),
+            stood_back_in: 0,
         }
     }
 
     pub(super) fn put_off_campaign(&mut self, now: Now) {
+        self.put_off_by(VOTE_WAIT, now);
+    }
+
+    /// Lets another member try first. Only the first wait of a term is long, so that one which asks
+    /// again and again, and cannot win, leaves gaps for the others.
+    pub(super) fn stand_back(&mut self, term: u64, now: Now) {
+        match std::mem::replace(&mut self.stood_back_in, term) == term {
+            true => self.put_off_by(VOTE_WAIT, now),
+            false => self.put_off_by(ATTEMPT_WAIT_MAX, now),
+        }
+    }
+
+    fn put_off_by(&mut self, wait: Duration, now: Now) {
         let (at, count) = self.attempt.unwrap_or((now, 0));
-        self.attempt = Some((at.max(now.after(VOTE_WAIT)), count));
+        self.attempt = Some((at.max(now.after(wait)), count));
     }
 }
 
@@ -80,7 +96,7 @@ impl Group {
     /// A server has come or gone, or the wanted ones are others.
     pub fn look_around(&mut self, now: Now) {
         self.wake(now);
-        self.timing.attempt = None;
+        (self.timing.attempt, self.timing.stood_back_in) = (None, 0);
         self.node.ping();
     }
 
