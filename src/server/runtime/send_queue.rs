@@ -21,8 +21,10 @@ const LAST_ACK_AT: usize = 56;
 /// `tcpi_snd_wnd` is there since Linux 5.4.
 const WINDOW_AT: usize = 228;
 const INFO_BYTES: usize = WINDOW_AT + 4;
-/// A kernel limits its answers to probes, so it may pass over one.
-const PROBES_MISSED_MIN: u8 = 2;
+/// With an open window, the kernel counts the packets that it could not send as probes.
+const PROBES_MIN: u8 = 2;
+/// A kernel limits its answers to probes, so it may pass over one while the next is on its way.
+const PROBES_OF_CLOSED_WINDOW_MIN: u8 = 3;
 
 /// `None` if the kernel does not say it.
 pub(super) fn of(socket: BorrowedFd<'_>) -> Option<SendQueue> {
@@ -46,12 +48,16 @@ pub(super) fn of(socket: BorrowedFd<'_>) -> Option<SendQueue> {
 
 fn read(info: &[u8]) -> Option<SendQueue> {
     let number = |at: usize| Some(u32::from_ne_bytes(*info.get(at..)?.first_chunk()?));
-    // A receiver without room drops what is repeated, and answers ever more seldom.
-    let is_repeating = *info.get(RETRANSMITS_AT)? > 0 && number(WINDOW_AT) != Some(0);
+    let (retransmits, probes) = (*info.get(RETRANSMITS_AT)?, *info.get(PROBES_AT)?);
+    let is_unanswered = match number(WINDOW_AT) {
+        // A receiver without room drops what is repeated, and answers ever more seldom.
+        Some(0) => probes >= PROBES_OF_CLOSED_WINDOW_MIN,
+        _ => retransmits > 0 || probes >= PROBES_MIN,
+    };
     Some(SendQueue {
         acked: u64::from_ne_bytes(*info.get(ACKED_AT..)?.first_chunk()?),
         unsent: number(UNSENT_AT)?,
         silence: Duration::from_millis(number(LAST_DATA_AT)?.min(number(LAST_ACK_AT)?).into()),
-        is_unanswered: is_repeating || *info.get(PROBES_AT)? >= PROBES_MISSED_MIN,
+        is_unanswered,
     })
 }

@@ -203,6 +203,19 @@ fn a_cluster_replicates_and_syncs_each_write() {
 }
 
 #[test]
+fn the_timeouts_for_other_servers_are_at_least_a_second() {
+    let seconds = |text: &str| {
+        let own = options(text).jetstream.expect("JetStream");
+        [own.peer_timeout, own.unreachable_timeout].map(|it| it.as_secs())
+    };
+    assert_eq!(seconds("jetstream: true"), [4, 1]);
+    let block = "jetstream { peer_timeout: '9s', unreachable_timeout: '2s' }";
+    assert_eq!(seconds(block), [9, 2]);
+    let fault = refused("jetstream { peer_timeout: '900ms' }");
+    assert!(fault.contains("must be at least 1s"), "{fault}");
+}
+
+#[test]
 fn a_cluster_needs_names_routes_and_a_system_account() {
     for (text, expected) in [
         (
