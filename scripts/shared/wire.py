@@ -1,0 +1,153 @@
+"""A NATS client that sends each request once, and shows what became of it.
+
+It has no timeout, no reconnection and no retry that could hide a missing answer.
+"""
+
+import asyncio
+import base64
+import itertools
+import json
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, cast
+
+Json = dict[str, Any]
+
+NO_RESPONDERS, NO_MESSAGE = 503, 10037
+
+
+class Refused(Exception):
+    """A request has got a status, or an error of JetStream."""
+
+    def __init__(self, subject: str, reply: "Reply") -> None:
+        super().__init__(f"{subject}: {reply.status or reply.data.decode(errors='replace')}")
+        self.code = reply.error
+
+
+@dataclass
+class Reply:
+    # Such as "409 Leadership Change". It is empty in an ordinary message.
+    status: str
+    data: bytes
+    reply_to: str
+    came_at: float
+
+    @property
+    def json(self) -> Json:
+        return cast(Json, json.loads(self.data))
+
+    @property
+    def error(self) -> int:
+        """The status, or the `err_code` of JetStream, or 0."""
+        if self.status:
+            return int(self.status[:3])
+        if self.data.startswith(b"{") and (error := self.json.get("error")):
+            return int(error.get("err_code") or error["code"])
+        return 0
+
+    @property
+    def stream_sequence(self) -> int:
+        """Of a message that a consumer has delivered."""
+        tokens = self.reply_to.split(".")
+        return int(tokens[5 if len(tokens) == 9 else 7])
+
+
+class Wire(asyncio.Protocol):
+    """Requests that are open when the connection ends stay open."""
+
+    inboxes = itertools.count(time.time_ns())
+
+    def __init__(self) -> None:
+        self.inbox = f"_INBOX.{next(self.inboxes)}"
+        self.numbers = itertools.count(1)
+        self.open: dict[bytes, asyncio.Future[Reply]] = {}
+        self.listeners: dict[bytes, Callable[[Reply], None]] = {}
+        self.unread = bytearray()
+        self.greeted = asyncio.Event()
+
+    @classmethod
+    async def connect(cls, host: str, port: int) -> "Wire":
+        _, wire = await asyncio.get_running_loop().create_connection(cls, host, port)
+        await wire.greeted.wait()
+        return wire
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        options = json.dumps({"verbose": False, "headers": True, "no_responders": True})
+        self.write(f"CONNECT {options}\r\nSUB {self.inbox}.* 0\r\nPING\r\n".encode())
+
+    def write(self, data: bytes) -> None:
+        if not self.transport.is_closing():
+            self.transport.write(data)
+
+    def close(self) -> None:
+        self.transport.abort()
+
+    def data_received(self, data: bytes) -> None:
+        unread, start, now = self.unread, 0, time.monotonic()
+        unread += data
+        while (end := unread.find(b"\r\n", start)) >= 0:
+            words, end = bytes(unread[start:end]).split(), end + 2
+            if words[0] in (b"MSG", b"HMSG"):
+                size = int(words[-1])
+                if len(unread) < end + size + 2:
+                    break
+                self.take(words, bytes(unread[end : end + size]), now)
+                end += size + 2
+            elif words[0] == b"PING":
+                self.write(b"PONG\r\n")
+            elif words[0] == b"PONG":
+                self.greeted.set()
+            start = end
+        del unread[:start]
+
+    def take(self, words: list[bytes], body: bytes, now: float) -> None:
+        has_headers = words[0] == b"HMSG"
+        head = int(words[-2]) if has_headers else 0
+        status = body[:head].partition(b"\r\n")[0].removeprefix(b"NATS/1.0").strip()
+        reply_to = words[3] if len(words) == 5 + has_headers else b""
+        reply = Reply(status.decode(), body[head:], reply_to.decode(), now)
+        if listener := self.listeners.get(words[2]):
+            listener(reply)
+        elif (answer := self.open.pop(words[1], None)) and not answer.done():
+            answer.set_result(reply)
+
+    def send(self, subject: str, payload: bytes = b"") -> asyncio.Future[Reply]:
+        inbox = f"{self.inbox}.{next(self.numbers)}".encode()
+        answer = self.open[inbox] = asyncio.get_running_loop().create_future()
+        self.write(b"PUB %s %s %d\r\n%s\r\n" % (subject.encode(), inbox, len(payload), payload))
+        return answer
+
+    async def api(self, subject: str, body: Json | None = None) -> Json:
+        reply = await self.send(f"$JS.API.{subject}", json.dumps(body).encode() if body else b"")
+        if reply.error:
+            raise Refused(subject, reply)
+        return reply.json
+
+    async def stored(self, stream: str, which: Json) -> tuple[int, bytes]:
+        """The sequence and payload of a message, from the leader. Without a message, 0 and nothing."""
+        try:
+            message = (await self.api(f"STREAM.MSG.GET.{stream}", which))["message"]
+        except Refused as refusal:
+            if refusal.code == NO_MESSAGE:
+                return 0, b""
+            raise
+        return message["seq"], base64.b64decode(message.get("data", ""))
+
+    async def pull(self, stream: str, consumer: str, request: Json) -> list[Reply]:
+        """The messages of one pull, and the status if one ends it."""
+        number = next(self.numbers)
+        inbox = f"{self.inbox}.pull.{number}"
+        replies: asyncio.Queue[Reply] = asyncio.Queue()
+        self.listeners[b"%d" % number] = replies.put_nowait
+        subject, body = f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}", json.dumps(request)
+        self.write(f"SUB {inbox} {number}\r\nPUB {subject} {inbox} {len(body)}\r\n{body}\r\n".encode())
+        try:
+            found = [await replies.get()]
+            while len(found) < request["batch"] and not found[-1].status:
+                found.append(await replies.get())
+            return found
+        finally:
+            del self.listeners[b"%d" % number]
+            self.write(b"UNSUB %d\r\n" % number)
