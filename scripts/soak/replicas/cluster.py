@@ -11,8 +11,11 @@ import os
 import subprocess
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+from scripts.shared.disks import Disk
 
 Json = dict[str, Any]
 
@@ -22,7 +25,8 @@ port: 4222
 http_port: 8222
 lame_duck_grace_period: "1s"
 lame_duck_duration: "30s"
-jetstream { store_dir: "%(store)s", max_file_store: 1GB, max_memory_store: 256MB, sync_interval: always }
+%(memory_limit)s
+jetstream { store_dir: "%(store)s", max_file_store: %(store_mib)dMB, max_memory_store: 64MB, sync_interval: always }
 cluster {
   name: chaos
   port: 6222
@@ -32,7 +36,7 @@ cluster {
 """
 # How long healing may take. Other programs may run beside this one.
 PATIENCE_SECONDS = 90
-CLONE_NEWNS, CLONE_NEWNET = 0x20000, 0x40000000
+CLONE_NEWNET = 0x40000000
 libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -60,14 +64,18 @@ def new_network() -> int:
     return os.open("/proc/thread-self/ns/net", os.O_RDONLY)
 
 
-def hide_mounts() -> None:
-    """From now on, only this process and its children see what it mounts."""
-    call(libc.unshare, CLONE_NEWNS)
-    run("mount --make-rprivate /")
+@dataclass(frozen=True)
+class Machines:
+    """The sizes of the three servers in MiB."""
+
+    # Without disks of their own, the stores are plain folders.
+    disks: tuple[int, ...] = ()
+    max_file_store: tuple[int, ...] = (1024, 1024, 1024)
+    memory_limit: int | None = None
 
 
 class Server:
-    def __init__(self, index: int, program: str, folder: Path, router: int) -> None:
+    def __init__(self, index: int, program: str, folder: Path, router: int, machines: Machines) -> None:
         self.name, self.address = f"s{index}", f"10.0.{index}.2"
         self.program, self.router = program, router
         # What an upgrade starts.
@@ -76,7 +84,14 @@ class Server:
         self.config, self.log = self.store.with_suffix(".conf"), self.store.with_suffix(".log")
         self.process: subprocess.Popen[bytes] | None = None
         self.store.mkdir()
-        self.config.write_text(CONFIG % {"name": self.name, "store": self.store})
+        self.disk = Disk(self.store, machines.disks[index]) if machines.disks else None
+        settings = {
+            "name": self.name,
+            "store": self.store,
+            "store_mib": machines.max_file_store[index],
+            "memory_limit": f"memory_limit: {machines.memory_limit}MB" if machines.memory_limit else "",
+        }
+        self.config.write_text(CONFIG % settings)
         self.network = new_network()
         with self.inside():
             run(
@@ -110,6 +125,17 @@ class Server:
             self.process.wait()
             self.process = None
 
+    def peak_mib(self) -> int:
+        """The most memory that the process has had."""
+        assert self.process
+        status = Path(f"/proc/{self.process.pid}/status").read_text()
+        return int(status.partition("VmHWM:")[2].split()[0]) >> 10
+
+    def cpu_seconds(self) -> float:
+        assert self.process
+        user, system = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+        return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+
     async def page(self, path: str) -> tuple[int, Json]:
         """The status and the body of a monitoring page."""
         try:
@@ -124,11 +150,11 @@ class Server:
 
 
 class Cluster:
-    def __init__(self, program: str, folder: Path) -> None:
+    def __init__(self, program: str, folder: Path, machines: Machines) -> None:
         self.folder = folder
         router = new_network()
         Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
-        self.servers = [Server(index, program, folder, router) for index in range(3)]
+        self.servers = [Server(index, program, folder, router, machines) for index in range(3)]
         self.rules: list[str] = []
 
     def note(self, event: str) -> None:
@@ -145,6 +171,17 @@ class Cluster:
             self.rules.append(f"from {sender.address} to {receiver.address} blackhole")
             run(f"ip rule add {self.rules[-1]}")
             self.note(f"cut from {sender.name} to {receiver.name}")
+
+    def narrow(self, mbit: int) -> None:
+        """Limits each direction between two servers, with a queue of 100 ms. Clients are not limited."""
+        for receiver in self.servers:
+            device = f"dev {receiver.name}"
+            run(f"tc qdisc add {device} root handle 1: htb")
+            for number, sender in enumerate(self.others(receiver), 1):
+                run(f"tc class add {device} parent 1: classid 1:{number} htb rate {mbit}mbit quantum 65536")
+                run(f"tc qdisc add {device} parent 1:{number} bfifo limit {mbit * 12_500}")
+                run(f"tc filter add {device} parent 1: protocol ip u32 match ip src {sender.address} flowid 1:{number}")
+        self.note(f"the routes carry {mbit} Mbit/s")
 
     def heal(self) -> None:
         while self.rules:

@@ -1,23 +1,30 @@
-"""The faults. Each function is one round of a scenario, runs under load, and leaves the cluster whole."""
+"""The table of scenarios, and the faults under the common load.
+
+Each function here is one round of a scenario, and leaves the cluster whole.
+"""
 
 import asyncio
 import contextlib
-import errno
 import os
 import random
 import shutil
 import signal
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
-from cluster import Failure, NotYet, Server
+import full
+import slow
+from cluster import Failure, Machines, NotYet, Server
+from trial import Tally, Trial
 from workload import Workload
 
 # Longer than a server needs to give up a silent link.
 LONG_SECONDS = 22
 DISK_MIB = 128
+# The longest time without an acknowledgement that an upgrade may cost.
+UPGRADE_GAP_SECONDS = 1
 
 
 async def pick(load: Workload, is_leader: bool) -> Server:
@@ -151,19 +158,25 @@ def written_bytes(file: Path) -> int:
     return len(file.read_bytes().rstrip(b"\0"))
 
 
+def raft_folders(store: Path) -> list[Path]:
+    """Where the Raft logs are: in the write-ahead log, or as earlier releases and nats-server keep them."""
+    places = ["%wal", "$RAFT", "$SYS/_js_"]
+    if folders := [folder for place in places if (folder := store / "jetstream" / place).is_dir()]:
+        return folders
+    raise Failure(f"{store} has no Raft logs")
+
+
 def choose_file(store: Path, number: int) -> Path:
-    """In turn: the file with the most messages, and any file but those that only name the store."""
+    """In turn: the latest Raft log, the file with the most messages, and any file in the store's folders."""
     files = [file for file in store.glob("jetstream/*/**/*") if file.is_file() and written_bytes(file)]
-    if number % 2:
+    logs = [file for file in files if any(map(file.is_relative_to, raft_folders(store)))]
+    messages = [file for file in files if file.match("streams/LOG*/*") or file.match("LOG/msgs/*")]
+    if number % 3 == 2:
         return random.choice(files)
-    return max(
-        (
-            file
-            for file in files
-            if file.relative_to(store).match("streams/LOG*/*") or file.match("LOG/msgs/*")
-        ),
-        key=written_bytes,
-    )
+    # Segments follow the write-ahead log late, so a young stream may have none.
+    if number % 3 == 1 and messages:
+        return max(messages, key=written_bytes)
+    return max(logs, key=lambda file: file.stat().st_mtime_ns)
 
 
 async def flip_bytes(load: Workload, number: int) -> None:
@@ -176,7 +189,7 @@ async def flip_bytes(load: Workload, number: int) -> None:
         file.write_bytes(content)
         return f"flipped bits at {offsets} of {length} bytes in {file}"
 
-    await lose_files(load, number // 2, flip)
+    await lose_files(load, number, flip)
 
 
 async def shorten_file(load: Workload, number: int) -> None:
@@ -186,7 +199,7 @@ async def shorten_file(load: Workload, number: int) -> None:
         os.truncate(file, random.randrange(length))
         return f"shortened {file} from {length} to {file.stat().st_size} bytes"
 
-    await lose_files(load, number // 2, shorten)
+    await lose_files(load, number, shorten)
 
 
 async def remove_file(load: Workload, number: int) -> None:
@@ -195,17 +208,19 @@ async def remove_file(load: Workload, number: int) -> None:
         file.unlink()
         return f"removed {file}"
 
-    await lose_files(load, number // 2, remove)
+    await lose_files(load, number, remove)
 
 
-def fill(ballast: Path) -> None:
-    with ballast.open("ab", buffering=0) as file:
-        try:
-            while True:
-                file.write(bytes(1 << 20))
-        except OSError as error:
-            if error.errno != errno.ENOSPC:
-                raise
+async def remove_wal(load: Workload, number: int) -> None:
+    """The server keeps its segments, but has lost all its votes and its latest entries."""
+
+    def remove(store: Path) -> str:
+        folders = raft_folders(store)
+        for folder in folders:
+            shutil.rmtree(folder)
+        return f"removed {', '.join(map(str, folders))}"
+
+    await lose_files(load, number, remove)
 
 
 async def full_disk(load: Workload, number: int) -> None:
@@ -217,7 +232,7 @@ async def full_disk(load: Workload, number: int) -> None:
     cluster.note(f"filling the disk of {victim.name}; {leader.name} leads {load.log.name}")
     # More than the server's reserve and the tails of its files can take.
     for _ in range(32):
-        fill(ballast)
+        full.fill(ballast)
         try:
             await asyncio.wait_for(load.log.publish(client, 256 << 10), 60)
         except TimeoutError as error:
@@ -231,23 +246,52 @@ async def full_disk(load: Workload, number: int) -> None:
     await cluster.await_health()
 
 
-async def upgrade(load: Workload, _: int) -> None:
+async def replace_program(load: Workload, server: Server) -> None:
     """Only the /healthz of the restarted server says when the next one may go."""
-    cluster = load.cluster
-    for server in random.sample(cluster.servers, 3):
-        process, server.process = server.process, None
-        assert process
-        cluster.note(f"lame duck mode on {server.name}")
-        process.send_signal(signal.SIGUSR2)
-        try:
-            code = await asyncio.to_thread(process.wait, 60)
-        finally:
-            process.kill()
-        if code:
-            raise Failure(f"{server.name} has left lame duck mode with {code}")
-        server.program = server.next_program
-        cluster.start(server)
-        await cluster.await_health(server)
+    process, server.process = server.process, None
+    assert process
+    load.cluster.note(f"lame duck mode on {server.name}")
+    process.send_signal(signal.SIGUSR2)
+    try:
+        code = await asyncio.to_thread(process.wait, 60)
+    finally:
+        process.kill()
+    if code:
+        raise Failure(f"{server.name} has left lame duck mode with {code}")
+    server.program = server.next_program
+    load.cluster.start(server)
+    await load.cluster.await_health(server)
+
+
+async def upgrade_one(trial: Trial, server: Server, following: Server) -> None:
+    """Clients of the other servers publish all the time, and never repeat a message."""
+    load, tally = trial.load, Tally()
+    wires = await trial.connect_all(load.cluster.others(server))
+    async with trial.repeating(0.02, lambda: [tally.publish(wire, slow.STREAM, 1024) for wire in wires * 10]):
+        await replace_program(load, server)
+        # The new program leads the old one, and then follows it.
+        for leader in [server, following]:
+            for name in [slow.STREAM, *(stream.name for stream in load.streams)]:
+                await load.make_leader(name, leader)
+            await load.await_progress(*load.cluster.servers)
+    await tally.settle()
+    for wire in wires:
+        wire.close()
+    gap = tally.longest_gap()
+    trial.figure(f"{server.name}: at most {gap:.2f} s without an acknowledgement; {tally}")
+    trial.expect(gap <= UPGRADE_GAP_SECONDS, f"the cluster serves throughout the upgrade of {server.name}")
+    await trial.check_stored(tally)
+
+
+async def upgrade(load: Workload, _: int) -> None:
+    """Each server leads when its turn comes."""
+    trial, order = Trial(load), random.sample(load.cluster.servers, 3)
+    await trial.create(slow.STREAM)
+    await load.make_leader(slow.STREAM, order[0])
+    for number, server in enumerate(order):
+        await upgrade_one(trial, server, order[(number + 1) % 3])
+    await trial.set_up(f"STREAM.DELETE.{slow.STREAM}")
+    load.storable.clear()
 
 
 @dataclass
@@ -262,6 +306,39 @@ class Scenario:
     has_small_disks: bool = False
 
 
+@dataclass
+class Case:
+    """A scenario that runs once, with clients of its own that never repeat a request."""
+
+    play: Callable[[Trial], Awaitable[None]]
+    machines: Machines = field(default_factory=Machines)
+    has_history: bool = True
+
+
+WITH_DISKS = Machines(disks=(512, 512, 512))
+WITH_MEMORY_LIMIT = Machines(disks=(2048, 2048, 256), memory_limit=full.MEMORY_MIB)
+
+CASES = {
+    case.play.__name__: case
+    for case in [
+        Case(slow.pause_leader),
+        Case(slow.frozen_disks, WITH_DISKS),
+        Case(slow.narrow_routes),
+        Case(slow.busy_machine),
+        Case(slow.long_pull),
+        Case(full.unequal_disks, Machines(disks=(128, 64, 64))),
+        Case(full.unequal_limits, Machines(max_file_store=(100, full.SMALL_LIMIT_MIB, full.SMALL_LIMIT_MIB))),
+        Case(full.frozen_follower, WITH_MEMORY_LIMIT),
+        Case(full.full_follower, WITH_MEMORY_LIMIT),
+        Case(full.many_clients, Machines(memory_limit=full.MEMORY_MIB)),
+        Case(slow.starved_start, has_history=False),
+        Case(slow.short_pauses, WITH_DISKS),
+        Case(slow.long_pauses, WITH_DISKS),
+        Case(slow.killed_leader),
+        Case(slow.vanished_leader),
+    ]
+}
+
 SCENARIOS = {
     scenario.round.__name__: scenario
     for scenario in [
@@ -270,7 +347,10 @@ SCENARIOS = {
             Scenario(one, has_memory_stream=True)
             for one in [pause, partition, one_way, one_pair, no_majority, upgrade]
         ),
-        *(Scenario(one, audits_each_round=True) for one in [wipe, flip_bytes, shorten_file, remove_file]),
+        *(
+            Scenario(one, audits_each_round=True)
+            for one in [wipe, flip_bytes, shorten_file, remove_file, remove_wal]
+        ),
         Scenario(full_disk, audits_each_round=True, has_small_disks=True),
     ]
 }

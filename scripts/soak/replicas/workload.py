@@ -5,6 +5,7 @@ import contextlib
 import functools
 import random
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from bucket import KEYS, Bucket
@@ -13,6 +14,7 @@ from cluster import PATIENCE_SECONDS, Cluster, Failure, Json, NotYet, Server
 from stream import Stream
 
 from scripts.shared.ledger import Ledger
+from scripts.shared.wire import Wire
 
 
 class Workload:
@@ -27,6 +29,11 @@ class Workload:
             self.logs.append(Stream("MEMORY", "memory", "limits", self.ledger))
         self.bucket = Bucket(self.findings)
         self.streams: list[Stream | Bucket] = [*self.logs, self.bucket]
+        # The lines that a scenario prints below its verdict.
+        self.figures: list[str] = []
+        # The clients that never repeat a request, and the messages of theirs that each stream may have.
+        self.wires: list[Wire] = []
+        self.storable: Counter[str] = Counter()
 
     async def create(self) -> None:
         for stream in self.streams:
