@@ -8,7 +8,7 @@
 
 use super::proposal::entries_of;
 use super::timing::Timing;
-use super::window::{PART, Window, members_in};
+use super::window::{Window, members_in};
 use super::{Body, Frame, Members, Peer, Proposal, RaftLog, Saved};
 use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
 use raft::{Config, ProgressState, RawNode, StateRole};
@@ -17,7 +17,9 @@ use std::fmt;
 use std::sync::LazyLock;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::{EntryParts, Position};
+use trunkline_base::ids::ShardId;
+use trunkline_log::EntryParts;
+use trunkline_wal::Update;
 
 /// Which member of which group a replica is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,8 +53,6 @@ pub struct Group {
     is_broken: bool,
     /// The highest commit index that a leader has named since the start.
     leaders_commit: Option<u64>,
-    /// The last erasure of which the Raft log has no trace.
-    cleared_at: u64,
     /// Frames to send, each with the server of its receiver.
     pub outbox: Vec<(Peer, Vec<u8>)>,
 }
@@ -60,7 +60,8 @@ pub struct Group {
 /// Messages that wait for the Raft log.
 struct Unwritten {
     number: u64,
-    position: Position,
+    /// The update of the Raft log that they wait for.
+    position: u64,
     since: Now,
     messages: Vec<Message>,
 }
@@ -113,7 +114,7 @@ impl Group {
         window.reset((first, first), members);
         (window.hard.term, window.hard.commit) = (first, first);
         if let Some(raft_log) = &mut raft_log {
-            raft_log.rewrite(identity, &window, first);
+            raft_log.rewrite(identity, &window);
         }
         Group::restored(Saved { identity, window }, me, raft_log, seed)
     }
@@ -148,7 +149,6 @@ impl Group {
             timing: Timing::new(seed),
             is_broken: false,
             leaders_commit: None,
-            cleared_at: 0,
             outbox: Vec::new(),
         }
     }
@@ -530,8 +530,8 @@ impl Group {
             .any(|it| members_in(it).is_some());
         let must_sync = ready.must_sync() || has_members;
         match &mut self.raft_log {
-            Some(log) if is_restored => log.rewrite(self.identity, window, window.base.0),
-            Some(log) if must_sync => log.append(window, from),
+            Some(log) if is_restored => log.rewrite(self.identity, window),
+            Some(log) if must_sync => log.append(from),
             _ => {}
         }
         for state in ready.take_read_states() {
@@ -575,6 +575,15 @@ impl Group {
         }
     }
 
+    /// Gives out what the write-ahead log of `shard` lacks, once at the end of a turn. Its news are
+    /// for [`RaftLog::hear`].
+    #[inline]
+    pub fn take_updates(&mut self, shard: ShardId, give: impl FnMut(Update)) {
+        if let Some(log) = &mut self.raft_log {
+            log.take_updates(self.identity, self.node.store(), shard, give);
+        }
+    }
+
     /// What follows the entry `index`, among those up to `end`.
     pub fn next_after(&self, index: u64, end: u64) -> Next {
         self.node.store().next_after(index, end)
@@ -586,23 +595,7 @@ impl Group {
         let (applied, is_resting) = (self.node.raft.raft_log.applied, self.timing.is_resting);
         let (window, done) = (self.node.mut_store(), stored.min(applied));
         if let Some(log) = &mut self.raft_log {
-            let has_erased = (self.cleared_at + 1..=done).contains(&erased_at);
-            let is_long = is_resting && log.is_too_long_to_rest() && window.bytes() < SPARE_BYTES;
-            let has_new_file = (has_erased || is_long) && log.begin_file();
-            // The stream stores whole proposals only.
-            if (has_new_file || log.wants_rewrite()) && done >= window.base.0 {
-                let is_amid = |at: &u64| {
-                    window
-                        .get(*at)
-                        .is_some_and(|it| it.data.first() == Some(&PART))
-                };
-                let from = (window.base.0..=done).rev().find(|at| !is_amid(at));
-                log.rewrite(self.identity, window, from.unwrap_or(window.base.0));
-                self.cleared_at = if has_new_file { done } else { self.cleared_at };
-            }
-            if is_resting && log.is_idle() {
-                log.free_memory();
-            }
+            log.release(self.identity, window, done, erased_at);
         }
         let bytes = match (is_lacked, is_resting) {
             (true, _) => LACKED_BYTES,

@@ -13,7 +13,8 @@
 //! | `proposal` | cuts a proposal into entries, and reads it from them |
 //! | `signs` | the signs of life of other servers, which all shards share |
 //! | `window` | the entries in memory, which are the library's storage |
-//! | `raft_log` | what a member keeps on its disk |
+//! | `raft_log` | a member's part of the write-ahead log |
+//! | `old_logs` | the Raft logs of earlier stores |
 //! | `frames` | what members say to each other |
 //!
 //! Invariants
@@ -28,6 +29,7 @@ mod elections;
 mod frames;
 mod group;
 mod members;
+pub mod old_logs;
 mod patience;
 mod peers;
 mod proposal;

@@ -1,81 +1,107 @@
-//! What a member keeps on its disk: its id, its vote, and the entries that the files of its stream
-//! may lack. *Hot path.*
+//! A member's part of the write-ahead log (WAL) of its shard: its id, its vote, and the entries
+//! that the files of its stream may lack. *Hot path.*
 //!
-//! It is a [`Log`] without messages, in a directory of its own, with one state.
+//! A [`RaftLog`] has no bytes of entries. It notes what the WAL lacks, and makes one update of that
+//! from the member's window at the end of a turn.
 //!
 //! ```text
-//! value:  cluster, group, member, base index, base term, members, then as a change
-//! change: term, vote, commit, the index before the entries, then each entry: term, bytes
+//! head: cluster, group, the members at the base
 //! ```
 //!
-//! The entries of a change take the place of those with the same or later indexes. When a segment
-//! is full, a new value leaves out the entries that the stream has stored, and the segment goes.
+//! Invariants
+//! - The window has all entries behind the base.
+//! - The first update for the WAL of another shard has everything. So a log that is idle can go to
+//!   any shard.
 
-use super::window::{NUMBER_MAX, Window, read_entries, write_entries};
+use super::window::{LAST_PART, NUMBER_MAX, PART, Window, members_in};
 use super::{Identity, Members, Next};
-use raft::eraftpb::Entry;
-use std::sync::Arc;
-use std::time::Duration;
-use trunkline_base::clock::Now;
+use bytes::Bytes;
+use raft::eraftpb::{Entry, EntryType};
 use trunkline_base::codec::{Put, Take};
-use trunkline_base::ids::RAFT_ACCOUNT;
-use trunkline_log::{
-    FileOp, FileResult, Log, Opened, Position, Report, SavedState, Shortage, StreamDirectory,
-    Ticket,
-};
+use trunkline_base::ids::ShardId;
+use trunkline_wal::{self as wal, Change, News, Receipt, State, Update};
 
 #[derive(Debug)]
 pub struct RaftLog {
-    log: Log,
-    /// Bytes since the last value.
-    changed_bytes: usize,
-    /// For the next change. It keeps its room while the group is busy.
-    buffer: Vec<u8>,
-    /// When failed work is tried again.
-    retry_at: Now,
-    /// Work on its files that is not done.
-    orders_out: usize,
-    /// Its files must go before another member uses its directory.
-    is_damaged: bool,
+    /// The number of its stream.
+    stream: u64,
+    /// The shard of the WAL that has got its last update, and the WAL that has it durably.
+    shard: Option<ShardId>,
+    receipt: Option<Receipt>,
+    /// The updates that it has given out, and those of them that are durable.
+    given: u64,
+    durable: u64,
+    unwritten: Unwritten,
+    /// The index and the term of the entry before the first one that is needed.
+    base: (u64, u64),
+    head: Bytes,
+    /// The WAL has not heard of this base.
+    has_new_base: bool,
+    /// The last erasure that is behind the base, and whether the WAL has not heard of that.
+    erased_at: u64,
+    has_new_erasure: bool,
+    has_fault: bool,
     is_deleted: bool,
 }
 
-/// What the files of a member say.
+/// The next update.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Unwritten {
+    Nothing,
+    /// The vote, and the entries behind this index.
+    After(u64),
+    Everything,
+    End,
+}
+
+/// A member as a start has found it.
 #[derive(Debug)]
 pub struct Saved {
     pub identity: Identity,
     pub(super) window: Window,
 }
 
-const STATE: &[u8] = b"raft";
-
-/// Written records that stay in memory. Nothing reads them.
-const CACHED_BYTES_MAX: u64 = 512 << 10;
-/// A group that rests keeps so many bytes of entries on the disk.
-const RESTING_BYTES_MAX: usize = 256 << 10;
-const RETRY_AFTER: Duration = Duration::from_secs(1);
-
 impl Saved {
-    fn read(state: &SavedState) -> Option<Saved> {
-        let mut rest = &state.value[..];
-        let [cluster, group, member, index, term] = rest.numbers()?;
-        let mut window = Window::default();
-        window.reset((index, term), Members::read(&mut rest)?);
-        for mut rest in std::iter::once(rest).chain(state.changes.iter().map(Vec::as_slice)) {
-            let [term, vote, commit, before] = rest.numbers()?;
-            if !(index..=window.last().0).contains(&before) || before.max(term) > NUMBER_MAX {
-                return None;
-            }
-            window.append(read_entries(rest, (before, 0))?);
-            (window.hard.term, window.hard.vote) = (term, vote);
-            window.hard.commit = commit.clamp(index, window.last().0);
+    /// `None` if the member makes no sense.
+    pub fn of(member: &wal::Member) -> Option<Saved> {
+        let (state, mut rest) = (&member.state, &member.state.head[..]);
+        let [cluster, group] = rest.numbers()?;
+        let (base, mut window) = (state.base, Window::default());
+        window.reset(base, Members::read(&mut rest)?);
+        if state.member == 0 || base.0.max(state.term) > NUMBER_MAX {
+            return None;
         }
+        let mut entries: Vec<Entry> = Vec::with_capacity(member.entries.len());
+        for (index, wal::Entry { term, data }) in (base.0 + 1..).zip(&member.entries) {
+            let before = entries.last().map_or(base.1, |last| last.term);
+            (before.max(1)..NUMBER_MAX).contains(term).then_some(())?;
+            let mut entry = Entry {
+                term: *term,
+                index,
+                data: data.clone(),
+                ..Entry::default()
+            };
+            if !matches!(data.first(), None | Some(&(LAST_PART | PART))) {
+                entry.entry_type = members_in(&entry).map(|_| EntryType::EntryConfChangeV2)?;
+            }
+            entries.push(entry);
+        }
+        window.append(entries);
+        (window.hard.term, window.hard.vote) = (state.term, state.vote);
+        window.hard.commit = state.commit.clamp(base.0, window.last().0);
         let identity = Identity {
             cluster,
             group,
-            member,
+            member: state.member,
         };
-        (member != 0).then_some(Saved { identity, window })
+        Some(Saved { identity, window })
+    }
+
+    /// The reverse of [`Saved::of`].
+    pub(super) fn to_member(&self) -> wal::Member {
+        let mut log = RaftLog::new(0);
+        log.rewrite(self.identity, &self.window);
+        log.member(self.identity, &self.window)
     }
 
     /// The index before its first entry.
@@ -100,187 +126,221 @@ impl Saved {
 }
 
 impl RaftLog {
-    /// The directory for the Raft log of the log in another one.
-    pub fn directory_for(stream: &str, number: u64) -> Arc<StreamDirectory> {
-        Arc::new(StreamDirectory {
-            account: RAFT_ACCOUNT.to_owned(),
-            stream: stream.to_owned(),
-            number: !number,
-        })
-    }
-
-    /// One whose files cannot be opened.
-    pub fn unreadable(directory: Arc<StreamDirectory>) -> RaftLog {
+    /// The log for a member of this stream, of which no WAL knows.
+    pub fn new(stream: u64) -> RaftLog {
         RaftLog {
-            is_damaged: true,
-            ..RaftLog::new(directory, 0)
-        }
-    }
-
-    /// One without files so far.
-    pub fn new(directory: Arc<StreamDirectory>, seed: u64) -> RaftLog {
-        RaftLog::with(Log::in_files(directory, 1, seed))
-    }
-
-    /// The log of a start, and what it says. `None` if it is damaged or says nothing.
-    pub fn opened(opened: Opened) -> (RaftLog, Option<Saved>) {
-        let Opened {
-            log,
-            states,
-            report,
-        } = opened;
-        // A crash in the first commit batch of a segment leaves a file in quarantine.
-        let is_sound = Report {
-            quarantined: Vec::new(),
-            ..report
-        } == Report::default();
-        let saved = states.get(STATE).filter(|_| is_sound).and_then(Saved::read);
-        (
-            RaftLog {
-                is_damaged: !is_sound,
-                ..RaftLog::with(log)
-            },
-            saved,
-        )
-    }
-
-    fn with(mut log: Log) -> RaftLog {
-        log.upkeep().forget_state_values();
-
-        RaftLog {
-            log,
-            changed_bytes: 0,
-            buffer: Vec::new(),
-            retry_at: Now::NEVER,
-            orders_out: 0,
-            is_damaged: false,
+            stream,
+            shard: None,
+            receipt: None,
+            given: 0,
+            durable: 0,
+            unwritten: Unwritten::Nothing,
+            base: (0, 0),
+            head: Bytes::new(),
+            has_new_base: false,
+            erased_at: 0,
+            has_new_erasure: false,
+            has_fault: false,
             is_deleted: false,
         }
     }
 
-    /// Replaces all that it says. The entries up to `from` are left out.
-    pub(super) fn rewrite(&mut self, identity: Identity, window: &Window, from: u64) {
-        let (term, members) = window.at(from);
-        let mut value = Vec::new();
-        value.numbers(&[
-            identity.cluster,
-            identity.group,
-            identity.member,
-            from,
-            term,
-        ]);
-        members.write(&mut value);
-        write_change(window, from, window.after(from), &mut value);
-        self.log.put_state(STATE, &value);
-        self.changed_bytes = 0;
+    /// The log of a member that a start has found, and what it says.
+    pub fn found(stream: u64, member: &wal::Member) -> (RaftLog, Option<Saved>) {
+        let log = RaftLog {
+            shard: Some(Receipt::FOUND.shard()),
+            receipt: Some(Receipt::FOUND),
+            base: member.state.base,
+            head: member.state.head.clone(),
+            // The start has the files with earlier entries removed.
+            erased_at: member.state.base.0,
+            ..RaftLog::new(stream)
+        };
+        (log, Saved::of(member))
     }
 
-    /// Adds the vote, and the entries behind `from`.
-    pub(super) fn append(&mut self, window: &Window, from: u64) {
-        self.buffer.clear();
-        write_change(window, from, window.after(from), &mut self.buffer);
-        self.log.change_state(STATE, &self.buffer);
-        self.changed_bytes += self.buffer.len();
+    /// Replaces all that it says by the window.
+    pub(super) fn rewrite(&mut self, identity: Identity, window: &Window) {
+        assert!(!self.is_deleted, "a deleted log takes no member");
+        self.set_base(identity, window, window.base.0);
+        self.erased_at = self.erased_at.min(window.base.0);
+        self.unwritten = Unwritten::Everything;
     }
 
-    /// Whether a new value would let a file go.
-    pub(super) fn wants_rewrite(&mut self) -> bool {
-        self.log.upkeep().outdated_state().is_some()
+    /// Adds the vote, and the entries behind `after`.
+    pub(super) fn append(&mut self, after: u64) {
+        self.unwritten = match self.unwritten {
+            Unwritten::Nothing => Unwritten::After(after),
+            Unwritten::After(earlier) => Unwritten::After(earlier.min(after)),
+            other @ (Unwritten::Everything | Unwritten::End) => other,
+        };
     }
 
-    pub(super) fn is_too_long_to_rest(&self) -> bool {
-        self.changed_bytes > RESTING_BYTES_MAX
-    }
-
-    /// Lets what follows go to a new file. Returns `false` while some of the last one is unwritten.
-    pub(super) fn begin_file(&mut self) -> bool {
-        self.log.begin_segment()
-    }
-
-    pub(super) fn end(&self) -> Position {
-        self.log.end()
-    }
-
-    pub(super) fn durable(&self) -> Position {
-        self.log.durable()
-    }
-
-    pub fn is_damaged(&self) -> bool {
-        self.is_damaged
-    }
-
-    pub fn has_fault(&self) -> bool {
-        self.log.fault().is_some()
-    }
-
-    pub(super) fn free_memory(&mut self) {
-        self.buffer = Vec::new();
-        self.free_cache();
-    }
-
-    fn free_cache(&mut self) {
-        // One lap closes the tail, one marks it, and one frees it.
-        for _ in 0..3 {
-            self.log.cache().free(Shortage::None);
+    /// The stream's files have the entries up to `stored`, which are durable here, too. The last
+    /// erasure in those files is that of the entry `erased_at`.
+    #[inline]
+    pub(super) fn release(
+        &mut self,
+        identity: Identity,
+        window: &Window,
+        stored: u64,
+        erased_at: u64,
+    ) {
+        if stored > self.base.0 {
+            self.set_base(identity, window, stored);
+        }
+        if self.erased_at < erased_at && erased_at <= self.base.0 {
+            (self.erased_at, self.has_new_erasure) = (erased_at, true);
         }
     }
 
-    pub fn into_log(self) -> Log {
-        self.log
+    fn set_base(&mut self, identity: Identity, window: &Window, index: u64) {
+        let ((term, members), mut head) = (window.at(index), Vec::new());
+        head.numbers(&[identity.cluster, identity.group]);
+        members.write(&mut head);
+        if self.head != head {
+            self.head = head.into_boxed_slice().into();
+        }
+        (self.base, self.has_new_base) = ((index, term), true);
     }
 
-    /// Removes its directory. [`RaftLog::is_idle`] says when that is done.
+    /// The number of the update that has all changes so far.
+    pub(super) fn end(&self) -> u64 {
+        self.given + u64::from(self.unwritten != Unwritten::Nothing)
+    }
+
+    pub(super) fn durable(&self) -> u64 {
+        self.durable
+    }
+
+    /// Whether its updates wait because the WAL cannot write.
+    pub fn has_fault(&self) -> bool {
+        self.has_fault
+    }
+
+    /// Ends the member. [`RaftLog::take_end`] has the update, and [`RaftLog::is_idle`] says when no
+    /// restart brings the member back.
     pub fn delete(&mut self) {
         if !std::mem::replace(&mut self.is_deleted, true) {
-            self.log.delete();
+            self.unwritten = Unwritten::End;
         }
     }
 
-    /// Whether all that it says is durable, and no work is out.
+    /// Whether all that it says is durable.
     pub fn is_idle(&self) -> bool {
-        self.orders_out == 0 && self.log.durable() == self.log.end()
+        self.durable == self.end()
     }
 
-    /// When [`RaftLog::take_orders`] has something to do, if no event comes first.
-    pub fn next_time(&self) -> Now {
-        self.retry_at
+    /// Takes what the WAL says about its member.
+    pub fn hear(&mut self, news: News) {
+        match news {
+            News::Durable { number, receipt } => {
+                assert!(number <= self.given, "a log gets news of its own updates");
+                self.durable = self.durable.max(number);
+                (self.receipt, self.has_fault) = (Some(receipt), false);
+            }
+            News::Fault(_) => self.has_fault = self.durable < self.given,
+            News::Store => {}
+        }
     }
 
-    /// Takes out the orders that are due. `now` is [`Now::NEVER`] when the server stops.
-    pub fn take_orders(&mut self, now: Now, orders: &mut Vec<FileOp>) {
-        let before = orders.len();
-        if now == Now::NEVER {
-            self.log.upkeep().mark_end();
-        } else if self.retry_at <= now {
-            self.retry_at = Now::NEVER;
-            self.log.retry();
-        }
-        // The removal of a file may need a further commit batch.
-        for _ in 0..2 {
-            self.log.flush();
-            self.log.take_orders(orders);
-        }
-        self.orders_out += orders.len() - before;
+    /// The update of a log that is deleted. It comes once.
+    pub fn take_end(&mut self) -> Option<Update> {
+        let earlier = self.receipt;
+        (self.unwritten == Unwritten::End).then(|| self.number(Change::End { earlier }))
     }
 
-    pub fn completed(&mut self, ticket: Ticket, result: FileResult, now: Now) {
-        self.orders_out -= 1;
-        self.log.completed(ticket, result);
-        if self.log.files().cache_bytes() > CACHED_BYTES_MAX {
-            self.free_cache();
+    /// Gives out the updates for the WAL of `shard`.
+    #[inline]
+    pub(super) fn take_updates(
+        &mut self,
+        identity: Identity,
+        window: &Window,
+        shard: ShardId,
+        mut give: impl FnMut(Update),
+    ) {
+        if self.unwritten == Unwritten::Nothing && !self.has_new_base && !self.has_new_erasure {
+            return;
         }
-        if self.log.wants_retry() {
-            self.retry_at = self.retry_at.min(now.after(RETRY_AFTER));
+        if self.shard.replace(shard) != Some(shard) {
+            assert!(self.durable == self.given, "only an idle log moves");
+            self.unwritten = Unwritten::Everything;
+        }
+        let change = match self.unwritten {
+            Unwritten::Nothing => None,
+            Unwritten::After(after) => Some(Change::Append {
+                state: self.state(identity, window),
+                after,
+                entries: entries_after(window, after),
+            }),
+            Unwritten::Everything => Some(Change::Whole {
+                member: self.member(identity, window),
+                earlier: self.receipt,
+            }),
+            Unwritten::End => unreachable!("a deleted log has no group"),
+        };
+        let is_base_told = change.is_some() || !self.has_new_base;
+        if let Some(change) = change {
+            give(self.number(change));
+        }
+        if !is_base_told || self.has_new_erasure {
+            give(Update {
+                stream: self.stream,
+                number: self.given,
+                change: Change::Stored {
+                    base: self.base,
+                    head: self.head.clone(),
+                    erases: self.has_new_erasure,
+                },
+            });
+        }
+        (self.has_new_base, self.has_new_erasure) = (false, false);
+    }
+
+    fn number(&mut self, change: Change) -> Update {
+        (self.given, self.unwritten) = (self.given + 1, Unwritten::Nothing);
+        Update {
+            stream: self.stream,
+            number: self.given,
+            change,
+        }
+    }
+
+    fn state(&self, identity: Identity, window: &Window) -> State {
+        State {
+            member: identity.member,
+            term: window.hard.term,
+            vote: window.hard.vote,
+            commit: window.hard.commit,
+            base: self.base,
+            head: self.head.clone(),
+        }
+    }
+
+    fn member(&self, identity: Identity, window: &Window) -> wal::Member {
+        wal::Member {
+            state: self.state(identity, window),
+            entries: entries_after(window, self.base.0),
         }
     }
 }
 
-fn write_change<'a>(
-    window: &Window,
-    from: u64,
-    entries: impl Iterator<Item = &'a Entry>,
-    out: &mut Vec<u8>,
-) {
-    out.numbers(&[window.hard.term, window.hard.vote, window.hard.commit, from]);
-    write_entries(entries, out);
+/// They share their bytes with the window.
+fn entries_after(window: &Window, index: u64) -> Vec<wal::Entry> {
+    let shared = |entry: &Entry| wal::Entry {
+        term: entry.term,
+        data: entry.data.clone(),
+    };
+    window.after(index).map(shared).collect()
+}
+
+/// A handle has no files, so it has no orders and no timer.
+impl RaftLog {
+    pub fn next_time(&self) -> trunkline_base::clock::Now {
+        trunkline_base::clock::Now::NEVER
+    }
+
+    pub fn take_orders<N, O>(&mut self, _: N, _: O) {}
+
+    pub fn completed<T, R, N>(&mut self, _: T, _: R, _: N) {}
 }

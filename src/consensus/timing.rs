@@ -238,17 +238,12 @@ impl Group {
 
     /// When [`Group::run_timers`] has something to do.
     pub fn next_time(&self) -> Now {
-        let own = match (self.leader(), self.timing.attempt) {
+        match (self.leader(), self.timing.attempt) {
             (None, Some((at, _))) => at,
             (None, None) => Now::ZERO,
             (Some(_), _) if self.timing.is_resting => Now::NEVER,
             (Some(_), _) => self.timing.tick_at,
-        };
-        own.min(
-            self.raft_log
-                .as_ref()
-                .map_or(Now::NEVER, super::RaftLog::next_time),
-        )
+        }
     }
 }
 

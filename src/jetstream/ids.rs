@@ -12,7 +12,7 @@ pub struct StreamId(pub u64);
 pub enum LogId {
     /// The messages and states of the stream.
     Stream(StreamId),
-    /// The Raft log of its replica on this server.
+    /// The Raft log of its replica, in a store from before the write-ahead log.
     Raft(StreamId),
 }
 
@@ -48,12 +48,12 @@ impl LogId {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trunkline_consensus::RaftLog;
+    use trunkline_consensus::old_logs;
 
     #[test]
     fn a_raft_log_is_known_by_its_directory() {
         for stream in [StreamId::CATALOG, StreamId(7)] {
-            let directory = RaftLog::directory_for("S", stream.0);
+            let directory = old_logs::directory_for("S", stream.0);
             assert_eq!(LogId::of_directory(&directory), LogId::Raft(stream));
             assert_eq!(LogId::Raft(stream).directory_number(), directory.number);
         }

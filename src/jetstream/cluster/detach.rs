@@ -6,8 +6,8 @@
 //! Invariant: the log keeps its mark until it has all entries, so no attempt applies one twice.
 
 use crate::stream::save_as_single;
-use trunkline_consensus::{Next, RaftLog, Saved};
-use trunkline_log::{Applied, Change, Forgotten, Log, MARK_STATE, Opened};
+use trunkline_consensus::{Next, Saved};
+use trunkline_log::{Applied, Change, Forgotten, Log, MARK_STATE};
 
 /// What a replica has become.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,16 +20,27 @@ pub enum Detached {
     Unusable,
 }
 
-/// Applies the entries of `raft_log`, and removes all that is for a cluster. `work` does the orders
-/// of the log until there are none, and returns whether there were any. `None` if the files fail.
+/// As [`detach_member`], with a Raft log from before the write-ahead log.
 pub fn detach(
     log: &mut Log,
-    raft_log: Option<Opened>,
+    raft_log: Option<trunkline_log::Opened>,
+    work: impl FnMut(&mut Log) -> Option<bool>,
+) -> Option<Detached> {
+    let member = raft_log
+        .as_ref()
+        .and_then(trunkline_consensus::old_logs::read);
+    detach_member(log, member.as_ref().and_then(Saved::of), work)
+}
+
+/// Applies the entries of its member, and removes all that is for a cluster. `work` does the orders
+/// of the log until there are none, and returns whether there were any. `None` if the files fail.
+pub fn detach_member(
+    log: &mut Log,
+    saved: Option<Saved>,
     mut work: impl FnMut(&mut Log) -> Option<bool>,
 ) -> Option<Detached> {
     let mut result = Detached::Whole;
     if let Some(mark) = Applied::among(log.states()) {
-        let saved = raft_log.and_then(|opened| RaftLog::opened(opened).1);
         let fits = |saved: &Saved| saved.identity.group == mark.group && saved.base() <= mark.index;
         log.replicate(mark, Some(mark));
         let has_all = match saved.filter(fits) {

@@ -218,7 +218,8 @@ pub(crate) enum HostCommand {
 pub(crate) struct FoundFiles {
     pub(crate) directory: Arc<StreamDirectory>,
     pub(crate) restored: Restored,
-    pub(crate) raft_log: Option<(Arc<StreamDirectory>, Restored)>,
+    /// Its member in the write-ahead log, unless that is lost.
+    pub(crate) member: Option<trunkline_wal::Member>,
 }
 
 impl ClientRequest {

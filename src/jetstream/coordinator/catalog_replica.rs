@@ -18,7 +18,7 @@ use trunkline_base::clock::Now;
 use trunkline_configuration::config::RAFT_ACCOUNT;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Group, Identity, Members, Peer, Peers, RaftLog, Reshaped};
-use trunkline_log::{Applied, FileResult, Log, StreamDirectory, Ticket};
+use trunkline_log::{Applied, Log, StreamDirectory};
 
 #[derive(Debug)]
 pub(super) struct CatalogReplica {
@@ -28,7 +28,7 @@ pub(super) struct CatalogReplica {
 
 /// The number of the catalog's directory.
 pub(super) const CATALOG: u64 = StreamId::CATALOG.0;
-pub(super) const CATALOG_NAME: &str = "catalog";
+const CATALOG_NAME: &str = "catalog";
 /// The name under which the API and the monitor show the catalog's group.
 const GROUP_NAME: &str = "_meta_";
 const SEGMENT_BYTES: usize = 4 << 20;
@@ -66,15 +66,11 @@ impl CatalogReplica {
             erased_at: 0,
         };
         log.replicate(applied, None);
-        let raft_log = RaftLog::new(
-            RaftLog::directory_for(CATALOG_NAME, CATALOG),
-            rng.next_u64(),
-        );
         let group = Group::new(
             identity,
             context.known_peers.me,
             founders,
-            Some(raft_log),
+            Some(RaftLog::new(CATALOG)),
             rng.next_u64(),
         );
         CatalogReplica::new(log, group, rng.next_u64())
@@ -82,7 +78,7 @@ impl CatalogReplica {
 
     pub(super) fn remove_files(mut self, removals: &mut Removals) {
         if let Some(raft_log) = self.replica.group.raft_log.take() {
-            removals.remove_log(raft_log.into_log(), LogId::Raft(StreamId::CATALOG), 0);
+            removals.remove_raft_log(CATALOG, raft_log);
         }
         removals.remove_log(self.catalog.log, LogId::Stream(StreamId::CATALOG), 0);
     }
@@ -176,22 +172,6 @@ impl CatalogReplica {
                 subjects::coordinator(context.known_peers.cluster, peer),
                 frame,
             );
-        }
-    }
-
-    pub(super) fn handle_file_result(
-        &mut self,
-        id: LogId,
-        ticket: Ticket,
-        result: FileResult,
-        now: Now,
-    ) {
-        debug_assert_eq!(id.stream(), StreamId::CATALOG);
-        match &mut self.replica.group.raft_log {
-            Some(raft_log) if matches!(id, LogId::Raft(_)) => {
-                raft_log.completed(ticket, result, now)
-            }
-            _ => self.catalog.log.completed(ticket, result),
         }
     }
 

@@ -15,7 +15,6 @@ use crate::catalog::Entry;
 use crate::cluster::messages::{FoundFiles, StatusUpdate};
 use crate::cluster::report::LeftOutReport;
 use crate::cluster::{Assignment, Phase};
-use crate::ids::LogId;
 use crate::patterns::Comparison;
 use crate::restored::Restored;
 use crate::stream::has_been_in_cluster;
@@ -23,8 +22,8 @@ use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
 use trunkline_base::budget::Meter;
 use trunkline_base::log::Level;
-use trunkline_configuration::config::RAFT_ACCOUNT;
 use trunkline_log::StreamDirectory;
+use trunkline_wal::Replay;
 
 #[derive(Debug, Default)]
 pub(super) struct FoundStreams {
@@ -57,20 +56,14 @@ impl Unclaimed {
 }
 
 impl FoundStreams {
-    /// Pairs streams with their Raft logs. It removes unfinished streams and stray Raft logs.
+    /// Pairs streams with their members. It removes unfinished streams and stray members.
     pub(super) fn new(
-        all: Vec<(Arc<StreamDirectory>, Restored)>,
+        streams: Vec<(Arc<StreamDirectory>, Restored)>,
+        mut replay: Replay,
         removals: &mut Removals,
         outbox: &mut Outbox,
     ) -> FoundStreams {
         let mut own = FoundStreams::default();
-        let (raft_logs, streams): (Vec<_>, Vec<_>) = all
-            .into_iter()
-            .partition(|(it, _)| it.account == RAFT_ACCOUNT);
-        let mut raft_logs: BTreeMap<_, _> = raft_logs
-            .into_iter()
-            .map(|it| (LogId::of_directory(&it.0).stream().0, it))
-            .collect();
         for (directory, restored) in streams {
             let number = directory.number;
             let (entry, has_been_in_cluster, is_unfinished) = match &restored {
@@ -88,12 +81,13 @@ impl FoundStreams {
                 }
                 Restored::Offline(_) | Restored::Unlisted => (None, false, false),
             };
-            let raft_log = raft_logs.remove(&number);
-            let has_been_in_cluster = has_been_in_cluster || raft_log.is_some();
+            let member = replay.members.remove(&number);
+            let has_been_in_cluster =
+                has_been_in_cluster || member.is_some() || replay.lost.contains(&number);
             let found = FoundFiles {
                 directory,
                 restored,
-                raft_log,
+                member,
             };
             if is_unfinished {
                 removals.remove_found(found);
@@ -115,9 +109,8 @@ impl FoundStreams {
                 outbox.log(Level::Warn, text);
             }
         }
-        for (directory, _) in raft_logs.into_values() {
-            let stream = LogId::of_directory(&directory).stream().0;
-            removals.remove_directory(directory, stream);
+        for (stream, member) in &replay.members {
+            removals.remove_member(*stream, member);
         }
         own
     }

@@ -14,7 +14,7 @@
 //! | `definitions` | what the catalog keeps of consumers |
 //! | `catalog` | the committed states of the catalog |
 //! | `known_peers` | derives the known peers from the beats and the catalog |
-//! | `removals` | removes directories that no host has |
+//! | `removals` | removes directories and members that no host has |
 //! | `catalog_replica` | the catalog with this server's member of its Raft group |
 //! | `left_out` | why the cluster does not run a stream whose files are here |
 //! | `found` | the streams that the start has found; offers them for adoption |
@@ -74,7 +74,7 @@ use crate::restored::Restored;
 use crate::stream::{self, Publication};
 use assignments::{LocalAssignments, Reconciler};
 use balancer::LeadBalancer;
-use catalog_replica::CatalogReplica;
+use catalog_replica::{CATALOG, CatalogReplica};
 use context::Context;
 use detector::FailureDetector;
 use found::FoundStreams;
@@ -90,6 +90,7 @@ use trunkline_base::log::Level;
 use trunkline_configuration::config::RAFT_ACCOUNT;
 use trunkline_consensus::{Frame, Peer, VERSION};
 use trunkline_log::{FileResult, StreamDirectory, Ticket};
+use trunkline_wal::{News, Replay};
 use usage::Usage;
 
 #[derive(Debug)]
@@ -117,10 +118,12 @@ const RESCUE: InterestId = InterestId(4);
 const FIRST_INBOX: InterestId = InterestId(5);
 
 impl Coordinator {
-    /// `found` is all that is in the store. `seed` is another one after each start.
+    /// `found` has the directories of the store, and `replay` its members. `seed` is another one
+    /// after each start.
     pub fn new(
         setup: Setup,
         found: Vec<(Arc<StreamDirectory>, Restored)>,
+        mut replay: Replay,
         seed: u64,
         time: Moment,
     ) -> Coordinator {
@@ -141,14 +144,14 @@ impl Coordinator {
         ] {
             context.outbox.change_interest(change);
         }
-        let is_own = |(directory, _): &(Arc<StreamDirectory>, Restored)| {
-            directory.account == RAFT_ACCOUNT
-                && LogId::of_directory(directory).stream() == StreamId::CATALOG
-        };
-        let (own, others) = found.into_iter().partition(is_own);
-        let mut removals = Removals::default();
-        let found = FoundStreams::new(others, &mut removals, &mut context.outbox);
-        let membership = Membership::open(own, FIRST_INBOX, &mut removals, &mut context);
+        let (own, streams): (Vec<_>, _) =
+            (found.into_iter()).partition(|(directory, _)| directory.account == RAFT_ACCOUNT);
+        let own = own
+            .into_iter()
+            .find(|(directory, _)| directory.number == CATALOG);
+        let (member, mut removals) = (replay.members.remove(&CATALOG), Removals::default());
+        let found = FoundStreams::new(streams, replay, &mut removals, &mut context.outbox);
+        let membership = Membership::open(own, member, FIRST_INBOX, &mut removals, &mut context);
         Coordinator {
             context,
             detector: FailureDetector::default(),
@@ -327,13 +330,25 @@ impl Coordinator {
     }
 
     /// The work for a file is done.
-    pub fn handle_file_result(&mut self, id: LogId, ticket: Ticket, result: FileResult, now: Now) {
+    pub fn handle_file_result(&mut self, id: LogId, ticket: Ticket, result: FileResult) {
         self.context.has_work = true;
         let own = self.membership.replica_mut();
         if let Some(own) = own.filter(|_| id.stream() == StreamId::CATALOG) {
-            own.handle_file_result(id, ticket, result, now);
+            own.catalog.log.completed(ticket, result);
         } else if let Some(stream) = self.removals.handle_file_result(id, ticket, result) {
             self.assignments.review(stream);
+        }
+    }
+
+    /// Takes what the write-ahead log says about the member of a stream.
+    pub fn handle_wal_news(&mut self, stream: StreamId, news: News) {
+        self.context.has_work = true;
+        let own = self.membership.replica_mut();
+        let raft_log = own.and_then(|own| own.replica.group.raft_log.as_mut());
+        if let Some(raft_log) = raft_log.filter(|_| stream == StreamId::CATALOG) {
+            raft_log.hear(news);
+        } else if self.removals.hear_wal(stream, news) && stream != StreamId::CATALOG {
+            self.assignments.review(stream.0);
         }
     }
 

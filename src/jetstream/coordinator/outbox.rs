@@ -12,6 +12,7 @@ use std::collections::{BTreeSet, VecDeque};
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::log::Level;
 use trunkline_log::FileOp;
+use trunkline_wal::Update;
 
 /// The JetStream of an account on a shard. `None`: on the shard of its front.
 pub type Address = (AccountId, Option<ShardId>);
@@ -29,6 +30,8 @@ pub enum Output {
     /// A subject of the system account, and a payload.
     Publish(String, Vec<u8>),
     File(LogId, FileOp),
+    /// An update for the write-ahead log.
+    Update(Update),
 }
 
 #[derive(Debug, Default)]
@@ -38,6 +41,7 @@ pub(super) struct Outbox {
     commands: VecDeque<(Address, FromCoordinator)>,
     messages: VecDeque<(String, Vec<u8>)>,
     file_ops: VecDeque<(LogId, FileOp)>,
+    updates: VecDeque<Update>,
     /// The texts that [`Outbox::log_once`] has logged.
     logged: BTreeSet<String>,
 }
@@ -80,6 +84,10 @@ impl Outbox {
         self.file_ops.extend(ops.into_iter().map(|op| (log, op)));
     }
 
+    pub(super) fn update_wal(&mut self, update: Update) {
+        self.updates.push_back(update);
+    }
+
     pub(super) fn poll(&mut self) -> Option<Output> {
         if let Some((level, text)) = self.log.pop_front() {
             Some(Output::Log(level, text))
@@ -89,10 +97,10 @@ impl Outbox {
             Some(Output::Command(to, command))
         } else if let Some((subject, payload)) = self.messages.pop_front() {
             Some(Output::Publish(subject, payload))
+        } else if let Some((id, op)) = self.file_ops.pop_front() {
+            Some(Output::File(id, op))
         } else {
-            self.file_ops
-                .pop_front()
-                .map(|(id, op)| Output::File(id, op))
+            self.updates.pop_front().map(Output::Update)
         }
     }
 }

@@ -1,6 +1,7 @@
-//! Directories that the coordinator removes itself, because no host has them. *Control path.*
+//! Directories and members that the coordinator removes itself, because no host has them. *Control
+//! path.*
 //!
-//! Invariant: a directory counts as being removed until its removal is durable.
+//! Invariant: each counts as being removed until its removal is durable.
 
 use super::outbox::Outbox;
 use crate::cluster::BEAT_EVERY;
@@ -9,12 +10,16 @@ use crate::ids::{LogId, StreamId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
+use trunkline_consensus::RaftLog;
 use trunkline_log::{FileResult, Log, StreamDirectory, Ticket};
+use trunkline_wal::{Member, News};
 
 #[derive(Debug, Default)]
 pub(super) struct Removals {
     /// By the number of the directory, each with its log and the number of its stream.
     logs: BTreeMap<u64, (LogId, Log, u64)>,
+    /// By the number of their stream.
+    members: BTreeMap<u64, RaftLog>,
     /// When those that have failed are tried again. A server without a catalog has such, too.
     retry_at: Option<Now>,
 }
@@ -23,12 +28,20 @@ pub(super) struct Removals {
 const REMOVALS_A_SLICE: usize = 128;
 
 impl Removals {
-    /// Whether one of the two directories of a stream is being removed.
+    /// Whether the directory or the member of a stream is being removed.
     pub(super) fn is_removing(&self, number: u64) -> bool {
-        [LogId::Stream, LogId::Raft]
-            .map(|log| log(StreamId(number)).directory_number())
-            .iter()
-            .any(|it| self.logs.contains_key(it))
+        self.logs.contains_key(&number) || self.members.contains_key(&number)
+    }
+
+    /// Ends the member of a stream in the write-ahead log.
+    pub(super) fn remove_raft_log(&mut self, stream: u64, mut log: RaftLog) {
+        log.delete();
+        self.members.insert(stream, log);
+    }
+
+    /// Ends a member that the start has found.
+    pub(super) fn remove_member(&mut self, stream: u64, member: &Member) {
+        self.remove_raft_log(stream, RaftLog::found(stream, member).0);
     }
 
     /// Removes the directory of a log. `stream` is looked at when it is gone.
@@ -46,10 +59,10 @@ impl Removals {
     /// Removes a stream that the start has found, with its Raft log.
     pub(super) fn remove_found(&mut self, found: FoundFiles) {
         let number = found.directory.number;
-        let raft_log = found.raft_log.map(|(directory, _)| directory);
-        for directory in raft_log.into_iter().chain([found.directory]) {
-            self.remove_directory(directory, number);
+        if let Some(member) = &found.member {
+            self.remove_member(number, member);
         }
+        self.remove_directory(found.directory, number);
     }
 
     /// `now` is [`Now::NEVER`] when the server stops.
@@ -64,6 +77,20 @@ impl Removals {
             log.take_orders(&mut ops);
             outbox.submit(*id, ops);
         }
+        for log in self.members.values_mut().take(REMOVALS_A_SLICE) {
+            log.take_end()
+                .into_iter()
+                .for_each(|end| outbox.update_wal(end));
+        }
+    }
+
+    /// Returns whether the member of this stream is gone now.
+    pub(super) fn hear_wal(&mut self, stream: StreamId, news: News) -> bool {
+        let is_gone = self.members.get_mut(&stream.0).is_some_and(|log| {
+            log.hear(news);
+            log.is_idle()
+        });
+        is_gone && self.members.remove(&stream.0).is_some()
     }
 
     /// Returns the number of its stream if the directory is gone now.

@@ -66,7 +66,8 @@
 //!   [`HostMessage`] goes to `handle_host_message` after the NATS messages that came before it.
 //! - `run` does one slice of the work that is left, while `poll_timeout` is not after the present.
 //! - After each of these, `poll_outputs` gives what the shard must do.
-//! - At the end of a turn, `poll_file_op` gives the work for files. Results go to `file_done`.
+//! - At the end of a turn, `take_wal_requests` gives the work for files and the updates of
+//!   replicas. Results go to `file_done` and `hear_wal`.
 //! - `look_for_receivers` tells that clients of the account have subscribed, on any shard.
 //!
 //! Pulls and acks for a consumer that does not exist are answered as if they had no responder.
@@ -112,6 +113,7 @@ use crate::api::Server;
 use crate::catalog::Claimed;
 use crate::config::AccountLimits;
 use crate::consumer::{Interest, Moment};
+use crate::file_work::{WalNews, WalRequest};
 use crate::ids::{LogId, StreamId};
 use crate::interest::InterestId;
 use crate::restored::Restored;
@@ -463,7 +465,30 @@ impl JetStreamAccount {
 
     /// The next work for the files of a stream.
     pub fn poll_file_op(&mut self) -> Option<(LogId, FileOp)> {
-        self.host.next_order()
+        self.host.next_order(self.location.shard)
+    }
+
+    /// Gives out all of that, and what else the write-ahead log must know.
+    #[inline]
+    pub fn take_wal_requests(&mut self, mut give: impl FnMut(WalRequest)) {
+        while let Some((log, order)) = self.poll_file_op() {
+            let may_defer = self.host.may_defer(log);
+            give(WalRequest::File {
+                log,
+                order,
+                may_defer,
+            });
+        }
+        self.host
+            .context
+            .scheduler
+            .wal_requests
+            .drain(..)
+            .for_each(give);
+    }
+
+    pub fn hear_wal(&mut self, stream: StreamId, news: WalNews) {
+        self.host.hear_wal(stream, news);
     }
 
     /// The work for a file is done.

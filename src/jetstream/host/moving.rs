@@ -1,6 +1,7 @@
 //! Moves an open stream to the host on another shard. *Per move, not per message.*
 //!
-//! 1. The old host gives out no more file work for the stream. When none is out, it asks the front.
+//! 1. The old host gives out no more file work for the stream. When none is out, and the shard's
+//!    write-ahead log has nothing of the stream, it asks the front.
 //! 2. The front treats the move as a change: it holds back requests until the move is confirmed.
 //! 3. The new host subscribes for the stream, and keeps what comes in a backlog.
 //! 4. Shard by shard, the stream's traffic switches from the old host to the new one ([`Gate`]).
@@ -25,6 +26,7 @@ use super::table::StreamTable;
 use super::view::StreamView;
 use crate::capacity::AccountCapacity;
 use crate::config::StreamConfig;
+use crate::file_work::WalRequest;
 use crate::host::messages::{ToFront, ToHost};
 use crate::host::open_stream::OpenStream;
 use crate::host::stream_host::StreamHost;
@@ -36,6 +38,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
+use trunkline_log::Storage;
 
 /// Decides which of two hosts gets a message for a moving stream, by the shard that it comes from.
 /// The shard keeps the gate, and says when all shards have switched ([`HostMessage::switched`]).
@@ -88,9 +91,19 @@ pub(super) struct Moves {
 #[derive(Debug)]
 struct Leaving {
     to: ShardId,
-    has_asked: bool,
+    stage: Stage,
     /// When the stream stays after all. Never, once the front has agreed.
     until: Now,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// File work is out.
+    Writing,
+    /// The write-ahead log brings the segments up to date.
+    Settling,
+    /// The front has been asked.
+    Asked,
 }
 
 /// How long the writes of a stream wait for its disk and for the front, before it stays.
@@ -134,30 +147,40 @@ impl Moves {
         }
         let leaving = Leaving {
             to,
-            has_asked: false,
+            stage: Stage::Writing,
             until: context.responder.time.now.after(WAIT_MAX),
         };
         self.leaving.insert(key, leaving);
         let slot = &mut streams[key];
         slot.is_leaving = true;
         slot.as_open_mut().expect("it is open").forget_flush();
-        self.ask_front(streams, context, key);
+        self.ask_wal(streams, context, key);
         true
     }
 
-    /// Asks the front for a move, as soon as no file work of the stream is out.
+    /// Asks the write-ahead log to let a stream go, as soon as no file work of the stream is out.
     #[cold]
-    pub(super) fn ask_front(
-        &mut self,
-        streams: &mut StreamTable,
-        context: &mut HostContext,
-        key: u32,
-    ) {
+    pub(super) fn ask_wal(&mut self, streams: &StreamTable, context: &mut HostContext, key: u32) {
         let slot = &streams[key];
         let leaving = self.leaving.get_mut(&key).expect("it is leaving");
-        if slot.orders_out == 0 && !std::mem::replace(&mut leaving.has_asked, true) {
-            let message = ToFront::WantsMove(slot.id, slot.name.clone(), leaving.to);
-            context.send_to_front(message);
+        if slot.orders_out > 0 || leaving.stage != Stage::Writing {
+            return;
+        }
+        leaving.stage = Stage::Settling;
+        match slot.as_open().map(|open| open.stream.log().storage()) {
+            Some(Storage::Memory) => self.ask_front(streams, context, key),
+            _ => (context.scheduler.wal_requests).push(WalRequest::Leave(slot.id)),
+        }
+    }
+
+    /// The write-ahead log has nothing of a stream. Asks the front, unless the move is given up.
+    #[cold]
+    pub(super) fn ask_front(&mut self, streams: &StreamTable, context: &mut HostContext, key: u32) {
+        let leaving = self.leaving.get_mut(&key);
+        if let Some(leaving) = leaving.filter(|it| it.stage == Stage::Settling) {
+            leaving.stage = Stage::Asked;
+            let slot = &streams[key];
+            context.send_to_front(ToFront::WantsMove(slot.id, slot.name.clone(), leaving.to));
         }
     }
 
@@ -194,12 +217,15 @@ impl Moves {
             return false;
         };
         let is_ready = can_leave(&streams[key], context) && streams[key].orders_out == 0;
-        let leaving = self.leaving.get_mut(&key);
+        let leaving = self
+            .leaving
+            .get_mut(&key)
+            .filter(|it| it.stage == Stage::Asked);
         let Some(leaving) = leaving.filter(|leaving| is_ready && leaving.to == to) else {
             self.stay(streams, context, key);
             return false;
         };
-        (leaving.has_asked, leaving.until) = (true, Now::NEVER);
+        leaving.until = Now::NEVER;
         streams[key].unanswered.get_or_insert_default();
         let open = streams[key].as_open().expect("it is open");
         let config = Box::new(open.stream.config().clone());

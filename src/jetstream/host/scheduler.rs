@@ -1,6 +1,7 @@
 //! What the streams of a host have to do next. *Hot path.*
 
 use super::ready_queue::ReadyQueue;
+use crate::file_work::WalRequest;
 use crate::ids::LogId;
 use std::collections::{BTreeSet, VecDeque};
 use trunkline_base::clock::Now;
@@ -18,6 +19,8 @@ pub(super) struct Scheduler {
     pub(super) changed: ReadyQueue,
     /// Those that were taken out of a stream, and not given out yet.
     pub(super) orders: VecDeque<(LogId, FileOp)>,
+    /// Updates of members and news of moves, for the write-ahead log.
+    pub(super) wal_requests: Vec<WalRequest>,
     /// Streams with push consumers that have no subscriber.
     pub(super) unheard: ReadyQueue,
     /// Streams that have worked since the driver last asked.

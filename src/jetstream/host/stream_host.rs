@@ -8,6 +8,7 @@
 use crate::api::{Call, Server};
 use crate::config::AccountLimits;
 use crate::consumer::{Interest, read_ack};
+use crate::file_work::{WalNews, WalRequest};
 use crate::host::audit;
 use crate::host::backlog::{BACKLOG_BYTES_MAX, QueuedMessage};
 use crate::host::context::HostContext;
@@ -17,13 +18,13 @@ use crate::host::replica::{ClusterContext, Replicas};
 use crate::host::slot::{Queued, State};
 use crate::host::table::StreamTable;
 use crate::host::view::StreamView;
-use crate::ids::LogId;
+use crate::ids::{LogId, StreamId};
 use crate::interest::InterestId;
 use crate::stream::{Outgoing, Publication};
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
-use trunkline_base::ids::AccountId;
+use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_log::{FileOp, FileResult, Ticket};
 
 #[derive(Debug)]
@@ -272,7 +273,9 @@ impl StreamHost {
                 self.run_backlog(key, QUEUED_A_SLICE, clients);
             }
         } else if matches!(slot.state, State::Deleted) {
-            self.remove(key);
+            if (self.replicas.as_ref()).is_none_or(|all| !all[key].is_ending()) {
+                self.remove(key);
+            }
         } else if !slot.is_announced {
             self.view(key).announce_open();
         }
@@ -348,8 +351,8 @@ impl StreamHost {
         }
     }
 
-    /// The next work for the files of a stream.
-    pub(super) fn next_order(&mut self) -> Option<(LogId, FileOp)> {
+    /// The next work for the files of a stream. Updates for the WAL of `shard` are set aside.
+    pub(super) fn next_order(&mut self, shard: ShardId) -> Option<(LogId, FileOp)> {
         let mut orders = Vec::new();
         let now = match self.context.scheduler.is_stopping {
             true => Now::NEVER,
@@ -358,13 +361,9 @@ impl StreamHost {
         while self.context.scheduler.orders.is_empty() {
             let key = self.context.scheduler.changed.take()?;
             let slot = &mut self.streams[key];
-            let mut has_raft_log = false;
             if let Some(replicas) = &mut self.replicas {
-                let replica = &mut replicas[key];
-                replica.take_orders(now, &mut orders);
-                let orders = orders.drain(..).map(|order| (LogId::Raft(slot.id), order));
-                self.context.scheduler.orders.extend(orders);
-                has_raft_log = replica.has_raft_log();
+                let requests = &mut self.context.scheduler.wal_requests;
+                replicas[key].take_updates(shard, |it| requests.push(WalRequest::Update(it)));
             }
             match &mut slot.state {
                 State::Open(_) if slot.is_leaving && !self.context.scheduler.is_stopping => {}
@@ -377,7 +376,7 @@ impl StreamHost {
                         self.context.scheduler.set_wake(key, &mut slot.wake, wake);
                     }
                 }
-                State::Deleting(deleting) if slot.opening_orders == 0 && !has_raft_log => {
+                State::Deleting(deleting) if slot.opening_orders == 0 => {
                     deleting.take_orders(&mut orders);
                 }
                 _ => {}
@@ -390,17 +389,32 @@ impl StreamHost {
         self.context.scheduler.orders.pop_front()
     }
 
+    /// Whether the small commit batches of a log may go through the write-ahead log.
+    #[inline]
+    pub(super) fn may_defer(&self, log: LogId) -> bool {
+        let open = || self.streams[self.streams.key_of(log.stream())?].as_open();
+        self.replicas.is_none() || open().is_some_and(|it| !it.stream.log().is_replicated())
+    }
+
+    pub(super) fn hear_wal(&mut self, stream: StreamId, news: WalNews) {
+        let Some(key) = self.streams.key_of(stream) else {
+            return;
+        };
+        match news {
+            WalNews::Member(news) => {
+                let replicas = self.replicas.as_mut().expect("the host is in a cluster");
+                replicas[key].hear_wal(&mut self.streams.view(key, &mut self.context), news);
+            }
+            WalNews::Left => self.moves.ask_front(&self.streams, &mut self.context, key),
+        }
+    }
+
     /// The work for a file is done.
     pub(super) fn file_done(&mut self, log: LogId, ticket: Ticket, result: FileResult) {
         // A deleted log has not waited for its reads.
         let Some(key) = self.streams.key_of(log.stream()) else {
             return;
         };
-        if let LogId::Raft(_) = log {
-            let replicas = self.replicas.as_mut().expect("the host is in a cluster");
-            let mut view = self.streams.view(key, &mut self.context);
-            return replicas[key].handle_file_result(&mut view, ticket, result);
-        }
         let slot = &mut self.streams[key];
         self.context.scheduler.busy.add(key);
         if slot.opening_orders > 0 {
@@ -413,8 +427,7 @@ impl StreamHost {
             open.stream.log_mut().completed(ticket, result);
             slot.orders_out -= 1;
             if slot.is_leaving {
-                self.moves
-                    .ask_front(&mut self.streams, &mut self.context, key);
+                self.moves.ask_wal(&self.streams, &mut self.context, key);
             }
             self.view(key).count();
         } else {

@@ -346,6 +346,7 @@ impl Pump {
                     s2.set_compression(is_on);
                 }
             }
+            Effect::WalWrite(_) | Effect::WalChore(..) => unreachable!("no WAL is opened"),
             Effect::File(work) => {
                 // Streams exist with JetStream only, and that has a store.
                 if let Some(store) = &mut self.store {

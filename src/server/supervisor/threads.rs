@@ -151,7 +151,7 @@ pub(super) fn spawn(
             shard.set_now(clock.now());
             shard.number_events(events);
             if let Some(found) = found {
-                shard.coordinate(found);
+                shard.coordinate(found, trunkline_wal::Replay::default());
             }
             for inherited in streams {
                 shard.inherit_or_warn(inherited);

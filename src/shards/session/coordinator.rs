@@ -9,7 +9,7 @@ use super::endpoint::Endpoint;
 use super::intake::Intake;
 use super::places::front_shard_of;
 use super::port::{Arrival, Port, Receiver};
-use super::role::{Context, Ending, FileDone, FileWork, Handled, Role};
+use super::role::{Context, Ending, FileDone, Handled, Role, WalRequest};
 use super::settings::Settings;
 use crate::session::jetstream::{NOWHERE, NUMBER, moment};
 use std::time::Duration;
@@ -18,7 +18,9 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_jetstream::coordinator::{Coordinator, Network, Output};
+use trunkline_jetstream::file_work::WalNews;
 use trunkline_jetstream::host::HostMessage;
+use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::InterestId;
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::links::LinkKind;
@@ -165,11 +167,18 @@ impl ClusterCoordinator {
                 Output::Publish(subject, payload) => {
                     self.port.publish_in_system(&subject, &payload, context)
                 }
-                Output::File(log, order) => context.requests.files.push(FileWork {
-                    session: self.endpoint.id,
-                    log,
-                    order,
-                }),
+                Output::File(log, order) => {
+                    let request = WalRequest::File {
+                        log,
+                        order,
+                        may_defer: false,
+                    };
+                    context.requests.wal.push((self.endpoint.id, request));
+                }
+                Output::Update(update) => {
+                    let request = WalRequest::Update(update);
+                    context.requests.wal.push((self.endpoint.id, request));
+                }
             }
         }
     }
@@ -208,10 +217,16 @@ impl Role for ClusterCoordinator {
         self.carry_out(context);
     }
 
-    fn file_done(&mut self, done: FileDone, context: &mut Context<'_>) -> Handled {
+    fn file_done(&mut self, done: FileDone, _context: &mut Context<'_>) -> Handled {
         self.get_mut()
-            .handle_file_result(done.log, done.ticket, done.result, context.now);
+            .handle_file_result(done.log, done.ticket, done.result);
         Ok(())
+    }
+
+    fn hear_wal(&mut self, stream: StreamId, news: WalNews) {
+        if let WalNews::Member(news) = news {
+            self.get_mut().handle_wal_news(stream, news);
+        }
     }
 
     fn deadline(&self) -> Now {

@@ -20,7 +20,7 @@ use crate::session::endpoint::Endpoint;
 use crate::session::intake::Intake;
 use crate::session::places::COORDINATOR_SHARD;
 use crate::session::port::{Arrival, Port, Receiver, is_for_session_stores, is_reserved};
-use crate::session::role::{Context, Ending, FileDone, FileWork, Handled, Role};
+use crate::session::role::{Context, Ending, FileDone, Handled, Role};
 use crate::session::settings::Settings;
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -35,6 +35,7 @@ use trunkline_configuration::model::JetstreamLimits;
 use trunkline_jetstream::api::Server;
 use trunkline_jetstream::catalog::Claimed;
 use trunkline_jetstream::consumer::{Interest, Moment};
+use trunkline_jetstream::file_work::WalNews;
 use trunkline_jetstream::host::{HostMessage, Inherited, JetStreamAccount, Output, Purging};
 use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::InterestId;
@@ -329,13 +330,9 @@ impl JetStreamSession {
     }
 
     fn give_out_files(&mut self, context: &mut Context<'_>) {
-        while let Some((log, order)) = self.jetstream.poll_file_op() {
-            context.requests.files.push(FileWork {
-                session: self.endpoint.id,
-                log,
-                order,
-            });
-        }
+        let (id, requests) = (self.endpoint.id, &mut context.requests.wal);
+        self.jetstream
+            .take_wal_requests(|request| requests.push((id, request)));
     }
 }
 
@@ -426,6 +423,11 @@ impl Role for JetStreamSession {
         self.jetstream.file_done(done.log, done.ticket, done.result);
         self.intake.fall_behind();
         Ok(())
+    }
+
+    fn hear_wal(&mut self, stream: StreamId, news: WalNews) {
+        self.jetstream.hear_wal(stream, news);
+        self.intake.fall_behind();
     }
 
     fn deadline(&self) -> Now {

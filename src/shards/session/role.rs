@@ -23,7 +23,9 @@ use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::log::Log;
 use trunkline_configuration::model::JetstreamLimits;
 use trunkline_jetstream::api::Server;
-pub use trunkline_jetstream::file_work::{FileDone, FileWork};
+use trunkline_jetstream::file_work::WalNews;
+pub use trunkline_jetstream::file_work::{FileDone, FileWork, WalRequest};
+use trunkline_jetstream::ids::StreamId;
 use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::handshake::{ClientFacts, Greeting};
 use trunkline_routing::account::Change;
@@ -89,10 +91,13 @@ pub trait Role: fmt::Debug {
     /// The server stops. Only hosts are told: they have to write what clients have said.
     fn stop(&mut self, _context: &mut Context<'_>) {}
 
-    /// Work on a file is done that the session has given to [`Requests::files`].
+    /// Work on a file is done that the session has given to [`Requests::wal`].
     fn file_done(&mut self, _done: FileDone, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
+
+    /// The shard's write-ahead log has news about a stream of the session.
+    fn hear_wal(&mut self, _stream: StreamId, _news: WalNews) {}
 
     /// When [`Role::tick`] has something to do.
     fn deadline(&self) -> Now {
@@ -226,8 +231,8 @@ pub struct Requests {
     pub wanted_accounts: Vec<String>,
     /// Messages for a host or the coordinator on this shard, each with the account of the host.
     pub host_messages: VecDeque<(AccountId, Box<dyn Any + Send>)>,
-    /// Work on the files of streams.
-    pub files: Vec<FileWork>,
+    /// Work on the files of streams, and all else for the write-ahead log.
+    pub wal: Vec<(ConnectionId, WalRequest)>,
     /// What the membership of the cluster must know of links.
     pub links: Vec<(ClientNumber, LinkNews)>,
     /// Links that begin or cease to compress what they send.

@@ -6,10 +6,11 @@
 
 mod cluster;
 mod moving;
+mod wal;
 
 use crate::session::Session;
 use crate::session::jetstream::JetStreamSession;
-use crate::session::role::{Context, FileDone, FileWork};
+use crate::session::role::{Context, FileDone, WalRequest};
 use crate::session::settings::Settings;
 use crate::shard::Shard;
 use crate::shard::sessions::Sessions;
@@ -17,7 +18,7 @@ use crate::shard::slots::Slots;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use trunkline_base::ids::{AccountId, ConnectionId, Slot};
+use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_base::log::Level;
 use trunkline_base::secrets::Secrets;
 use trunkline_jetstream::api::Server;
@@ -31,6 +32,8 @@ use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_jetstream::json::{Nanos, UnknownFields};
 use trunkline_jetstream::restored::Restored;
 use trunkline_log::{Log, StreamDirectory};
+use trunkline_wal::Note;
+use wal::ShardWal;
 
 pub use crate::session::places::front_shard_of;
 pub use moving::HostedStream;
@@ -47,8 +50,7 @@ pub(super) struct JetStreamAccounts {
     purged: BTreeMap<StreamId, Inherited>,
     /// The accounts for which that has failed, until their purge hears of it.
     failed_purges: BTreeSet<String>,
-    /// Work on files that the driver has got and not reported.
-    pub(super) files_out: usize,
+    pub(super) wal: ShardWal,
     /// The sessions that have got messages since the driver last asked for the work of streams.
     active: BTreeSet<Slot>,
     /// The server is about to stop.
@@ -69,14 +71,14 @@ const NO_SESSION: ConnectionId = ConnectionId {
 const PURGED_MAX: usize = 8;
 
 impl JetStreamAccounts {
-    pub(super) fn new(secrets: Secrets) -> JetStreamAccounts {
+    pub(super) fn new(shard: ShardId, secrets: Secrets) -> JetStreamAccounts {
         JetStreamAccounts {
             by_account: BTreeMap::new(),
             waiting: BTreeMap::new(),
             early_messages: BTreeMap::new(),
             purged: BTreeMap::new(),
             failed_purges: BTreeSet::new(),
-            files_out: 0,
+            wal: ShardWal::unopened(shard),
             active: BTreeSet::new(),
             is_closing: false,
             coordinator: None,
@@ -118,30 +120,6 @@ impl Shard {
     /// As [`Shard::inherit`]. What is wrong becomes a line in the log.
     pub fn inherit_or_warn(&mut self, inherited: Inherited) {
         self.sessions.inherit_or_warn(inherited);
-    }
-
-    /// The work of an [`Effect::File`] is done.
-    ///
-    /// [`Effect::File`]: crate::shard::Effect::File
-    pub fn file_done(&mut self, done: FileDone) {
-        let id = done.session;
-        let jetstream_accounts = &mut self.sessions.members.jetstream_accounts;
-        jetstream_accounts.files_out -= 1;
-        if id == NO_SESSION {
-            let purged = jetstream_accounts.purged.remove(&done.log.stream());
-            if let Some(left) = purged.filter(|_| done.result.is_err()) {
-                jetstream_accounts
-                    .failed_purges
-                    .insert(left.directory.account.clone());
-                // It waits for its account again, or goes to the session that has begun meanwhile.
-                self.sessions.inherit_or_warn(left);
-            }
-            return;
-        }
-        self.sessions
-            .step(id, |session, context| session.file_done(done, context));
-        self.sessions.enqueue(id);
-        self.sessions.settle();
     }
 
     /// Does the next step of deleting all streams of an account. It need not have JetStream, nor
@@ -195,12 +173,13 @@ impl Shard {
         debug_assert_eq!(orders.len(), 1, "one order removes a stream");
         jetstream_accounts.purged.insert(stream, next.purge());
 
-        let works = orders.into_iter().map(|order| FileWork {
-            session: NO_SESSION,
+        let works = orders.into_iter().map(|order| WalRequest::File {
             log: LogId::Stream(stream),
             order,
+            may_defer: false,
         });
-        self.sessions.context().requests.files.extend(works);
+        let requests = &mut self.sessions.requests.wal;
+        requests.extend(works.map(|request| (NO_SESSION, request)));
         Purging::More
     }
 
@@ -227,14 +206,21 @@ impl Shard {
             self.sessions.enqueue(jetstream);
         }
     }
-
-    /// Whether the driver has work on files that it has not reported.
-    pub fn has_files_out(&self) -> bool {
-        self.sessions.members.jetstream_accounts.files_out > 0
-    }
 }
 
 impl Sessions {
+    /// The removal of a stream without a session has ended.
+    fn handle_purged(&mut self, done: &FileDone) {
+        let jetstream_accounts = &mut self.members.jetstream_accounts;
+        let purged = jetstream_accounts.purged.remove(&done.log.stream());
+        if let Some(left) = purged.filter(|_| done.result.is_err()) {
+            let account = left.directory.account.clone();
+            jetstream_accounts.failed_purges.insert(account);
+            // It waits for its account again, or goes to the session that has begun meanwhile.
+            self.inherit_or_warn(left);
+        }
+    }
+
     fn inherit(&mut self, inherited: Inherited) -> Result<Claimed, &'static str> {
         let name = &inherited.directory.account;
         let account = self.settings.accounts.named(name.as_bytes());
@@ -278,6 +264,9 @@ impl Sessions {
     /// Takes a message that the account's session on another shard has sent.
     #[cold]
     pub(super) fn take_host_message(&mut self, account: AccountId, message: Box<dyn Any + Send>) {
+        if let Some(note) = message.downcast_ref::<Note>() {
+            return self.hear_wal_note(*note);
+        }
         match message.downcast() {
             Ok(message) => self.give_host_message(account, *message),
             Err(other) => match other.downcast() {

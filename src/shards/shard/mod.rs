@@ -33,7 +33,7 @@
 //! | `timers`, `waiting` | sessions that have something to do later |
 //! | `lanes`, `sends` | parcels of other shards; bytes for the kernel |
 //! | `moving` | connections that move to another shard |
-//! | `jetstream` | the accounts whose streams live here |
+//! | `jetstream` | the accounts whose streams live here, and the write-ahead log |
 //! | `agents` | between MQTT clients and their session stores |
 //! | `routes` | links to other servers |
 //! | `chores` | long work in slices: `reload`, `lame_duck`, `surplus` |
@@ -130,6 +130,10 @@ pub enum Effect {
     /// Do this work on a file, and say [`Shard::file_done`]. Linked orders are done in this
     /// order.
     File(FileWork),
+    /// Write this batch of the write-ahead log durably, and say [`Shard::wal_written`].
+    WalWrite(trunkline_wal::Write),
+    /// Have a worker do this for the write-ahead log, and say [`Shard::wal_chore_done`].
+    WalChore(trunkline_wal::ChoreId, trunkline_wal::Chore),
     /// Tell the membership of the cluster about the link with this number.
     Link(ClientNumber, LinkNews),
     /// Whether the S2 stage of this link compresses from now on.
@@ -197,7 +201,7 @@ impl Shard {
         }
         let services = Services::new(secrets.child());
         let rng = Rng::from_seed(secrets.next_u64());
-        let jetstream_accounts = JetStreamAccounts::new(secrets);
+        let jetstream_accounts = JetStreamAccounts::new(router.lanes.shard(), secrets);
         let mut sessions = Sessions::new(settings, router, services, jetstream_accounts);
         sessions.update_jetstream(None);
         Shard {
@@ -438,6 +442,7 @@ impl Shard {
 
     /// Goes on with long work, as far as the budget allows. Each chore makes a small step at least.
     pub fn run_chores(&mut self) {
+        self.sessions.wal().has_woken = false;
         while self.has_chores() && !self.is_congested() {
             self.chores.go_on(&mut self.sessions);
             if self.sessions.router.is_spent() {
@@ -469,6 +474,7 @@ impl Shard {
             router.links.way_back_ends_at(),
             router.give_back_at(),
             log.deadline(),
+            self.sessions.members.jetstream_accounts.wal.deadline(),
         ]
         .into_iter()
         .flatten()
@@ -612,6 +618,7 @@ impl Shard {
         // Without a limit, a stream would send all that its consumers want.
         self.grant(CHORE_STEPS);
         self.run_chores();
+        self.sessions.stop_wal();
         self.sessions.log.tell_repeats(Now::NEVER);
         self.sessions.settle();
     }

@@ -502,6 +502,7 @@ impl Sessions {
 
     /// What the driver has to do, oldest first.
     pub(super) fn take_effects(&mut self, into: &mut Vec<Effect>) {
+        self.take_wal_effects();
         for (id, check) in self.requests.checks.drain(..) {
             self.effects.push(Effect::PauseReading(id));
             self.effects.push(Effect::Check(id, check));
@@ -510,9 +511,6 @@ impl Sessions {
         self.effects.extend(changes.map(Effect::AccountChanged));
         let wanted = self.requests.wanted_accounts.drain(..);
         self.effects.extend(wanted.map(Effect::AccountWanted));
-        self.members.jetstream_accounts.files_out += self.requests.files.len();
-        let files = self.requests.files.drain(..);
-        self.effects.extend(files.map(Effect::File));
         let news = self.requests.links.drain(..);
         self.effects
             .extend(news.map(|(number, news)| Effect::Link(number, news)));
@@ -534,14 +532,13 @@ impl Sessions {
             checks,
             account_changes,
             wanted_accounts,
-            files,
             links,
             compressions,
             framings,
             measurements,
             ..
         } = &self.requests;
-        let has_requests = !checks.is_empty() || !account_changes.is_empty() || !files.is_empty();
+        let has_requests = !checks.is_empty() || !account_changes.is_empty() || self.has_wal_work();
         let has_requests = has_requests || !wanted_accounts.is_empty() || !framings.is_empty();
         let has_requests = has_requests || !measurements.is_empty();
         has_requests || !links.is_empty() || !compressions.is_empty() || !self.effects.is_empty()

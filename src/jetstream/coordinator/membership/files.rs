@@ -1,4 +1,4 @@
-//! Opens the catalog's two directories at a start, and says when its log writes. *Control path.*
+//! Opens the catalog and its member at a start, and says when its log writes. *Control path.*
 //!
 //! Invariant: a replica is opened only if its log is sound and fits its Raft log. Otherwise both
 //! are removed, and the server fetches the catalog again.
@@ -11,9 +11,11 @@ use crate::restored::Restored;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::ids::ShardId;
 use trunkline_base::log::Level;
 use trunkline_consensus::{Group, Identity, RaftLog};
 use trunkline_log::{Applied, Log, Report, Shortage, StreamDirectory};
+use trunkline_wal::Member;
 
 /// The catalog as the start has found it.
 #[derive(Debug, Default)]
@@ -32,33 +34,32 @@ pub(super) struct WriteTimers {
     retry_at: Now,
 }
 
+/// The coordinator lives on the first shard.
+const SHARD: ShardId = ShardId(0);
+
 const FLUSH_AFTER: Duration = Duration::from_millis(500);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Takes in the catalog's two directories, as far as the start has found them.
+/// Takes in the catalog's directory and its member, as far as the start has found them.
 pub(super) fn open(
-    found: Vec<(Arc<StreamDirectory>, Restored)>,
+    found: Option<(Arc<StreamDirectory>, Restored)>,
+    member: Option<Member>,
     removals: &mut Removals,
     context: &mut Context,
 ) -> OpenedCatalog {
-    let directories: Vec<_> = found
-        .iter()
-        .map(|(directory, _)| Arc::clone(directory))
-        .collect();
-    let (mut log, mut raft, mut is_sound) = (None, None, true);
-    for (directory, restored) in found {
-        match restored {
-            Restored::Read(opened) if directory.number == CATALOG => {
-                is_sound &= Report {
-                    quarantined: Vec::new(),
-                    ..opened.report.clone()
-                } == Report::default();
-                log = Some((Applied::among(&opened.states), opened.log));
-            }
-            Restored::Read(opened) => raft = Some(RaftLog::opened(*opened)),
-            _ => is_sound = false,
+    let (directory, restored) = found.unzip();
+    let (log, is_sound) = match restored {
+        Some(Restored::Read(opened)) => {
+            let report = Report {
+                quarantined: Vec::new(),
+                ..opened.report
+            };
+            let log = (Applied::among(&opened.states), opened.log);
+            (Some(log), report == Report::default())
         }
-    }
+        other => (None, other.is_none()),
+    };
+    let raft = member.as_ref().map(|it| RaftLog::found(CATALOG, it));
     let seed = context.rng.next_u64();
     let (mark, mut log) =
         log.unwrap_or_else(|| (None, Log::in_files(CatalogReplica::directory(), 1, seed)));
@@ -93,7 +94,10 @@ pub(super) fn open(
         let text = "The catalog of the JetStream cluster is damaged here, and is fetched again";
         context.outbox.log(Level::Error, text.to_owned());
     }
-    for directory in directories {
+    if let Some(member) = member {
+        removals.remove_member(CATALOG, &member);
+    }
+    if let Some(directory) = directory {
         removals.remove_directory(directory, 0);
     }
     OpenedCatalog {
@@ -136,12 +140,10 @@ impl WriteTimers {
         if log.wants_retry() {
             self.retry_at = self.retry_at.min(context.time.now.after(RETRY_AFTER));
         }
-        context
-            .outbox
-            .submit(LogId::Stream(StreamId::CATALOG), ops.drain(..));
-        if let Some(raft_log) = &mut replica.group.raft_log {
-            raft_log.take_orders(now, &mut ops);
-        }
-        context.outbox.submit(LogId::Raft(StreamId::CATALOG), ops);
+        let outbox = &mut context.outbox;
+        outbox.submit(LogId::Stream(StreamId::CATALOG), ops);
+        replica
+            .group
+            .take_updates(SHARD, |it| outbox.update_wal(it));
     }
 }

@@ -85,15 +85,19 @@ pub(super) struct CatalogChanges {
 const FOUNDING_MAX: Duration = Duration::from_secs(3);
 
 impl Membership {
-    /// `found` has the catalog's directories. Each cluster that the server is in gets a further
+    /// `found` is the catalog's directory. Each cluster that the server is in gets a further
     /// subscription, whose ids follow `inbox`.
     pub(super) fn open(
-        found: Vec<(Arc<StreamDirectory>, Restored)>,
+        found: Option<(Arc<StreamDirectory>, Restored)>,
+        member: Option<trunkline_wal::Member>,
         inbox: InterestId,
         removals: &mut Removals,
         context: &mut Context,
     ) -> Membership {
-        let (opened, now) = (files::open(found, removals, context), context.time.now);
+        let (opened, now) = (
+            files::open(found, member, removals, context),
+            context.time.now,
+        );
         let mut rescue = Rescue::default();
         rescue.set_next_group(opened.rescued_group);
         Membership {

@@ -21,8 +21,10 @@ use crate::restored::Restored;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::ids::ShardId;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Group, Identity, Members, RaftLog};
+use trunkline_wal::{News, Update};
 
 /// How often a replica that could not be created is tried again.
 const CREATE_EVERY: Duration = Duration::from_secs(1);
@@ -123,7 +125,7 @@ impl Replicas {
         let Some(FoundFiles {
             directory,
             mut restored,
-            raft_log,
+            member,
         }) = found.map(|found| *found)
         else {
             return self.create(streams, context, stream, None);
@@ -131,12 +133,7 @@ impl Replicas {
         if let Restored::Offline(unopened) = &mut restored {
             unopened.entry = Some(stream.entry());
         }
-        let (spare_log, saved) = match raft_log {
-            Some((_, Restored::Read(opened))) => Some(RaftLog::opened(*opened)),
-            Some((directory, _)) => Some((RaftLog::unreadable(directory), None)),
-            None => None,
-        }
-        .unzip();
+        let (spare_log, saved) = member.map(|it| RaftLog::found(stream.number, &it)).unzip();
         match streams.restore(context, directory, restored) {
             Ok(()) => {
                 let key = streams
@@ -227,7 +224,7 @@ impl Replicas {
                 group: stream.group,
                 member,
             };
-            let raft_log = context.new_raft_log(&stream);
+            let raft_log = new_raft_log(&stream);
             let group = Group::new(
                 identity,
                 known_peers.me,
@@ -346,6 +343,33 @@ impl Replicas {
 }
 
 impl StreamReplica {
+    /// Whether a restart could still find the member of this deleted replica.
+    pub(in crate::host) fn is_ending(&self) -> bool {
+        self.spare_log.is_some()
+    }
+
+    /// Gives out the updates for the write-ahead log of `shard`.
+    #[inline]
+    pub(in crate::host) fn take_updates(&mut self, shard: ShardId, mut give: impl FnMut(Update)) {
+        if let Some(member) = &mut self.member {
+            member.group.take_updates(shard, &mut give);
+        }
+        if let Some(end) = self.spare_log.as_mut().and_then(RaftLog::take_end) {
+            give(end);
+        }
+    }
+
+    /// Takes what the write-ahead log says about its member.
+    pub(in crate::host) fn hear_wal(&mut self, view: &mut StreamView<'_>, news: News) {
+        if let Some(raft_log) = self.raft_log() {
+            raft_log.hear(news);
+        }
+        if let (News::Store, Some(open)) = (news, view.slot.as_open_mut()) {
+            open.flush_soon();
+        }
+        view.context.scheduler.busy.add(view.key);
+    }
+
     /// Takes a new assignment. Returns whether the replica was abandoned until now.
     fn reassign(&mut self, view: &mut StreamView<'_>, stream: Arc<Assignment>) -> bool {
         if let Some(member) = self
@@ -381,13 +405,9 @@ impl StreamReplica {
     }
 }
 
-impl HostContext {
-    /// `None` for a stream in memory.
-    pub(super) fn new_raft_log(&mut self, stream: &Assignment) -> Option<RaftLog> {
-        let directory = RaftLog::directory_for(stream.name(), stream.number);
-        (stream.config.storage == Storage::File)
-            .then(|| RaftLog::new(directory, self.rng.next_u64()))
-    }
+/// `None` for a stream in memory.
+pub(super) fn new_raft_log(stream: &Assignment) -> Option<RaftLog> {
+    (stream.config.storage == Storage::File).then(|| RaftLog::new(stream.number))
 }
 
 impl ClusterContext {

@@ -10,6 +10,7 @@
 //! - The files of a stale replica go only when a leader has admitted its new id.
 //! - A group's Raft log is written when the stream has stored the group's first mark.
 
+use super::assigning::new_raft_log;
 use super::{NOTE_EVERY, Stage, StreamReplica};
 use crate::advisory::ClusterEvent;
 use crate::cluster::Phase;
@@ -67,13 +68,6 @@ impl StreamReplica {
                 match slot.recovered_stream() {
                     _ if group != stream.group => self.go_stale(view, None),
                     Some(own) if own.log().stored().group == group => {
-                        if let Some(raft_log) = self.spare_log.as_mut().filter(|it| it.is_damaged())
-                        {
-                            raft_log.delete();
-                            if self.spare_log.take_if(|it| it.is_idle()).is_none() {
-                                return Rest::Reading;
-                            }
-                        }
                         self.begin_group(view, group);
                     }
                     Some(own) if own.log().is_leading() => {
@@ -254,7 +248,7 @@ impl StreamReplica {
         let raft_log = self
             .spare_log
             .take()
-            .or_else(|| view.context.new_raft_log(&self.assignment));
+            .or_else(|| new_raft_log(&self.assignment));
         let mut group = Group::new(
             identity,
             known_peers.me,

@@ -12,14 +12,17 @@ use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_jetstream::coordinator::{Coordinator, Setup};
 use trunkline_jetstream::restored::Restored;
 use trunkline_log::StreamDirectory;
+use trunkline_wal::Replay;
 
 impl crate::shard::Shard {
     /// On the first shard of a server in a cluster: begins the coordinator, with all that the start
     /// has found in the store. It takes the place of [`place`] and [`Shard::inherit`].
+    /// Of `replay` it takes the members, which must be those of the WAL's inheritance, and the lost
+    /// ones.
     ///
     /// [`place`]: super::place
     /// [`Shard::inherit`]: crate::shard::Shard::inherit
-    pub fn coordinate(&mut self, found: Vec<(Arc<StreamDirectory>, Restored)>) {
+    pub fn coordinate(&mut self, found: Vec<(Arc<StreamDirectory>, Restored)>, replay: Replay) {
         let sessions = &mut self.sessions;
         assert_eq!(sessions.router.lanes.shard(), COORDINATOR_SHARD);
         let setup = sessions
@@ -31,7 +34,7 @@ impl crate::shard::Shard {
             .expect("such a server has a system account");
         let seed = sessions.members.jetstream_accounts.secrets.next_u64();
         let id = sessions.add(|id, context| {
-            let coordinator = Coordinator::new(setup, found, seed, moment(context));
+            let coordinator = Coordinator::new(setup, found, replay, seed, moment(context));
             Session::coordinator(id, system, coordinator, context)
         });
         sessions.members.jetstream_accounts.coordinator = Some(id);

@@ -1,0 +1,271 @@
+//! The write-ahead log (WAL) of this shard, between its sessions and its driver. *Hot path.*
+//!
+//! All work on files and all updates of Raft members pass it. Sessions leave them in their
+//! requests, and the WAL gets them at the end of the turn, so that they share one write.
+//!
+//! Invariant: when the driver reports a result, the sessions that wait for it hear of it in the
+//! same call. So they go on in the chores of that turn.
+
+use super::NO_SESSION;
+use crate::session::role::{FileDone, FileWork, WalRequest};
+use crate::shard::sessions::Sessions;
+use crate::shard::{Effect, Shard};
+use bytes::Bytes;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
+use trunkline_jetstream::file_work::WalNews;
+use trunkline_jetstream::ids::{LogId, StreamId};
+use trunkline_log::FileError;
+use trunkline_wal::{ChoreId, Figures, Inheritance, Note, Output, Settings, Wal, Write};
+
+#[derive(Debug)]
+pub(in crate::shard) struct ShardWal {
+    wal: Wal<Owner>,
+    outputs: Vec<Output<Owner>>,
+    /// The batch that the driver gets next.
+    write: Option<Write>,
+    /// Work on files that the driver has got or is about to get, and has not reported.
+    orders_out: usize,
+    /// A session has got a result since the last chores.
+    pub(in crate::shard) has_woken: bool,
+    is_stopping: bool,
+}
+
+/// A log, and the session that has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Owner {
+    slot: Slot,
+    reuse: u32,
+    log: LogId,
+}
+
+impl Owner {
+    fn new(ConnectionId { slot, reuse }: ConnectionId, log: LogId) -> Owner {
+        Owner { slot, reuse, log }
+    }
+
+    fn session(self) -> ConnectionId {
+        let Owner { slot, reuse, .. } = self;
+        ConnectionId { slot, reuse }
+    }
+}
+
+impl ShardWal {
+    /// The WAL of a shard without a store. It lets all work on files pass.
+    pub(in crate::shard) fn unopened(shard: ShardId) -> ShardWal {
+        let settings = Settings {
+            busy_commit_batches: None,
+            ..Settings::new(shard, 1, 0)
+        };
+        ShardWal {
+            wal: Wal::new(settings, Inheritance::default()),
+            outputs: Vec::new(),
+            write: None,
+            orders_out: 0,
+            has_woken: false,
+            is_stopping: false,
+        }
+    }
+
+    /// When it has something to do by itself.
+    #[inline]
+    pub(in crate::shard) fn deadline(&self) -> Option<Now> {
+        Some(self.wal.next_time()).filter(|at| *at < Now::NEVER)
+    }
+}
+
+impl Shard {
+    /// Gives the shard its WAL, before its first turn. Only the first shard has an inheritance.
+    pub fn open_wal(&mut self, settings: Settings, inheritance: Inheritance) {
+        assert_eq!(settings.shard, self.id());
+        let own = self.sessions.wal();
+        assert_eq!(own.orders_out, 0, "the shard has had no turn");
+        own.wal = Wal::new(settings, inheritance);
+    }
+
+    /// The batch with the updates of this turn, if one is due. A driver asks before it sends, so
+    /// that the disk begins early. Otherwise the batch comes as an [`Effect::WalWrite`].
+    #[inline]
+    pub fn take_wal_write(&mut self) -> Option<Write> {
+        self.sessions.run_wal();
+        self.sessions.wal().write.take()
+    }
+
+    /// A batch is durable, or its write has failed.
+    pub fn wal_written(&mut self, write: Write, result: Result<(), FileError>) {
+        let (now, own) = (self.sessions.now, self.sessions.wal());
+        own.orders_out -= 1;
+        own.wal.written(write, result, now);
+        self.sessions.run_wal();
+    }
+
+    /// The work of an [`Effect::WalChore`] is done.
+    pub fn wal_chore_done(&mut self, id: ChoreId, result: Result<(), FileError>) {
+        let (now, own) = (self.sessions.now, self.sessions.wal());
+        own.orders_out -= 1;
+        own.wal.chore_done(id, result, now);
+        self.sessions.run_wal();
+    }
+
+    /// The work of an [`Effect::File`] is done.
+    pub fn file_done(&mut self, done: FileDone) {
+        let (now, own) = (self.sessions.now, self.sessions.wal());
+        own.orders_out -= 1;
+        let owner = Owner::new(done.session, done.log);
+        own.wal.file_done(owner, done.ticket, &done.result, now);
+        self.sessions.give_file_result(done);
+        self.sessions.settle();
+    }
+
+    pub fn wal_figures(&self) -> Figures {
+        let own = &self.sessions.members.jetstream_accounts.wal;
+        own.wal.figures()
+    }
+
+    /// Why the WAL cannot write at present.
+    pub fn wal_fault(&self) -> Option<FileError> {
+        let own = &self.sessions.members.jetstream_accounts.wal;
+        own.wal.fault()
+    }
+
+    /// Whether the driver has work on files that it has not reported. When the server stops, also
+    /// whether more of it will follow.
+    pub fn has_files_out(&self) -> bool {
+        let own = &self.sessions.members.jetstream_accounts.wal;
+        own.orders_out > 0 || own.is_stopping && (own.has_woken || !own.wal.is_stopped())
+    }
+}
+
+impl Sessions {
+    #[inline]
+    pub(in crate::shard) fn wal(&mut self) -> &mut ShardWal {
+        &mut self.members.jetstream_accounts.wal
+    }
+
+    /// Whether [`Sessions::take_wal_effects`] has something to do.
+    #[inline]
+    pub(in crate::shard) fn has_wal_work(&self) -> bool {
+        let own = &self.members.jetstream_accounts.wal;
+        !self.requests.wal.is_empty() || own.write.is_some() || own.wal.next_time() <= self.now
+    }
+
+    /// Adds the work for the disk to the effects.
+    #[inline]
+    pub(in crate::shard) fn take_wal_effects(&mut self) {
+        self.run_wal();
+        if let Some(write) = self.wal().write.take() {
+            self.effects.push(Effect::WalWrite(write));
+        }
+    }
+
+    /// The server stops, and the sessions have given their last orders.
+    pub(in crate::shard) fn stop_wal(&mut self) {
+        self.feed_wal();
+        let (now, own) = (self.now, self.wal());
+        own.is_stopping = true;
+        own.wal.stop(now);
+    }
+
+    pub(super) fn hear_wal_note(&mut self, note: Note) {
+        let now = self.now;
+        self.wal().wal.hear(note, now);
+    }
+
+    #[inline]
+    fn run_wal(&mut self) {
+        if self.has_wal_work() {
+            self.feed_wal();
+            self.follow_wal();
+        }
+    }
+
+    /// Gives the WAL what the sessions have asked for.
+    fn feed_wal(&mut self) {
+        let (now, own) = (self.now, &mut self.members.jetstream_accounts.wal);
+        for (session, request) in self.requests.wal.drain(..) {
+            self.router.charge(price::LOOK_UP);
+            let owner = |stream| Owner::new(session, LogId::Stream(StreamId(stream)));
+            match request {
+                WalRequest::File {
+                    log,
+                    order,
+                    may_defer,
+                } => (own.wal).submit(Owner::new(session, log), order, may_defer, now),
+                WalRequest::Update(update) => own.wal.update(owner(update.stream), update, now),
+                WalRequest::Leave(StreamId(stream)) => {
+                    if own.wal.leave(owner(stream), stream, now) {
+                        own.outputs.push(Output::Left(owner(stream), stream));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Carries out what the WAL gives out.
+    fn follow_wal(&mut self) {
+        let (now, own) = (self.now, self.wal());
+        let mut outputs = std::mem::take(&mut own.outputs);
+        own.wal.take_outputs(now, &mut outputs);
+        for output in outputs.drain(..) {
+            match output {
+                Output::File(owner, order) => {
+                    let (session, log) = (owner.session(), owner.log);
+                    self.wal().orders_out += 1;
+                    self.effects.push(Effect::File(FileWork {
+                        session,
+                        log,
+                        order,
+                    }));
+                }
+                Output::FileDone(owner, ticket, result) => self.give_file_result(FileDone {
+                    session: owner.session(),
+                    log: owner.log,
+                    ticket,
+                    result: result.map(|()| Bytes::new()),
+                }),
+                Output::Write(write) => {
+                    let own = self.wal();
+                    own.orders_out += 1;
+                    let before = own.write.replace(write);
+                    assert!(before.is_none(), "one batch is out at a time");
+                }
+                Output::Chore(id, chore) => {
+                    self.wal().orders_out += 1;
+                    self.effects.push(Effect::WalChore(id, chore));
+                }
+                Output::News(owner, stream, news) => {
+                    self.give_wal_news(owner, stream, WalNews::Member(news));
+                }
+                Output::Left(owner, stream) => self.give_wal_news(owner, stream, WalNews::Left),
+                Output::Note(to, note) => {
+                    let lanes = &mut self.router.lanes;
+                    lanes.send_host_message(to, AccountId::default(), Box::new(note));
+                }
+            }
+        }
+        self.wal().outputs = outputs;
+    }
+
+    fn give_file_result(&mut self, done: FileDone) {
+        let id = done.session;
+        if id == NO_SESSION {
+            return self.handle_purged(&done);
+        }
+        self.step(id, |session, context| session.file_done(done, context));
+        self.wake_owner(id);
+    }
+
+    fn give_wal_news(&mut self, owner: Owner, stream: u64, news: WalNews) {
+        self.step(owner.session(), |session, _| {
+            session.hear_wal(StreamId(stream), news);
+            Ok(())
+        });
+        self.wake_owner(owner.session());
+    }
+
+    fn wake_owner(&mut self, id: ConnectionId) {
+        self.enqueue(id);
+        self.wal().has_woken = true;
+    }
+}
