@@ -32,6 +32,7 @@ mod cases {
     mod ack_subjects;
     mod adoption;
     mod advisories;
+    mod answers;
     mod buckets;
     #[allow(dead_code, reason = "the tests of a single server's disk use the rest")]
     #[path = "../jetstream/disks/calls.rs"]

@@ -42,6 +42,38 @@ impl Answer<'_> {
     }
 }
 
+/// The kind of an answer, which decides what takes its place if it cannot leave.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Topic {
+    /// It answers a publish or a request, in JSON or with a status.
+    Reply,
+    /// It is a stored message for a direct get.
+    Copy,
+    /// It confirms the ack of a consumer's client.
+    Confirmation,
+    Republished,
+    Service,
+}
+
+/// An answer that is taken out whatever it waits for.
+#[derive(Clone, Copy, Debug)]
+pub struct Held<'a> {
+    pub answer: Answer<'a>,
+    reply: &'a [u8],
+    waiting: Waiting,
+}
+
+impl Held<'_> {
+    pub fn topic(&self) -> Topic {
+        self.waiting.topic
+    }
+
+    /// Whether it is an answer of the API that promises nothing.
+    pub fn is_report(&self) -> bool {
+        self.waiting.is_report
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Waiting {
     waits_for: Position,
@@ -49,7 +81,7 @@ struct Waiting {
     headers: usize,
     payload: usize,
     reply: u32,
-    is_of_service: bool,
+    topic: Topic,
     /// For an answer of the API, the reviews that it may still wait for. Otherwise 0.
     reviews_left: u8,
     /// It promises nothing, so it needs no error in its place.
@@ -68,8 +100,34 @@ impl Answers {
     pub fn mark_as_of_service(&mut self, reply: &[u8]) {
         let last = self.waiting.back_mut().expect("it has just been pushed");
         last.reply = u32::try_from(reply.len()).expect("it has come in a message");
-        (last.is_of_service, last.reviews_left) = (true, 0);
+        (last.topic, last.reviews_left) = (Topic::Service, 0);
         self.bytes.extend_from_slice(reply);
+    }
+
+    /// Says what the last answer is, unless it is a [`Topic::Reply`].
+    #[inline]
+    pub fn mark(&mut self, topic: Topic) {
+        let last = self.waiting.back_mut().expect("it has just been pushed");
+        last.topic = topic;
+    }
+
+    /// Removes the answers that are not durable, and for which `is_over` holds.
+    #[cold]
+    pub fn take_out(&mut self, durable: Position, mut is_over: impl FnMut(&Held<'_>) -> bool) {
+        let mut all = std::mem::take(self);
+        while let Some(held) = all.pop_held() {
+            if held.waiting.waits_for <= durable || !is_over(&held) {
+                let Answer {
+                    to,
+                    headers,
+                    payload,
+                } = held.answer;
+                for part in [to, headers, payload, held.reply] {
+                    self.bytes.extend_from_slice(part);
+                }
+                self.waiting.push_back(held.waiting);
+            }
+        }
     }
 
     /// Lets the last answer wait for so many calls of [`Answers::review`] at most.
@@ -136,7 +194,7 @@ impl Answers {
             headers: headers.len(),
             payload: self.bytes.len() - before,
             reply: 0,
-            is_of_service: false,
+            topic: Topic::Reply,
             reviews_left: 0,
             is_report: false,
         });
@@ -169,6 +227,13 @@ impl Answers {
         if !self.is_ready(durable) {
             return None;
         }
+        let held = self.pop_held()?;
+        Some((held.answer, held.reply, held.topic() == Topic::Service))
+    }
+
+    /// Takes the next answer, whether it may leave or not.
+    #[inline]
+    pub fn pop_held(&mut self) -> Option<Held<'_>> {
         let next = self.waiting.pop_front()?;
         let start = self.left;
         self.left += next.to + next.headers + next.payload + next.reply as usize;
@@ -180,7 +245,11 @@ impl Answers {
             headers,
             payload,
         };
-        Some((answer, reply, next.is_of_service))
+        Some(Held {
+            answer,
+            reply,
+            waiting: next,
+        })
     }
 
     /// Bytes that wait.

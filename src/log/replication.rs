@@ -183,6 +183,15 @@ impl Replication {
         (last.position < self.position).then_some(lead.open.len())
     }
 
+    /// The entries that are closed and not committed, each with its end and its index.
+    pub fn uncommitted_entries(&self) -> Vec<(Position, u64)> {
+        let closed = self.lead.iter().flat_map(|lead| &lead.closed);
+        let entries = closed.filter(|it| it.read == 0);
+        entries
+            .map(|it| (Position(it.position), it.applied.index))
+            .collect()
+    }
+
     /// Entries and reads that are closed, and not committed.
     pub fn closed_count(&self) -> usize {
         self.lead.as_ref().map_or(0, |lead| lead.closed.len())

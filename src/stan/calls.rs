@@ -19,8 +19,9 @@ pub(super) const STREAM_NOT_FOUND: u16 = errors::STREAM_NOT_FOUND.err_code;
 pub(super) const CONSUMER_NOT_FOUND: u16 = errors::CONSUMER_NOT_FOUND.err_code;
 pub(super) const NAME_IN_USE: u16 = errors::STREAM_NAME_IN_USE.err_code;
 
-/// Errors that pass: no leader, offline, too many requests. 0 is a status without an error.
-const PASSING: [u16; 7] = [0, 10008, 10118, 10119, 10167, 10194, 10195];
+/// Errors that pass: no leader, an unknown outcome, offline, too many requests. 0 is a status
+/// without an error.
+const PASSING: [u16; 8] = [0, 10008, 10051, 10118, 10119, 10167, 10194, 10195];
 
 const REPEAT_FIRST: Duration = Duration::from_millis(500);
 const REPEAT_AFTER_REFUSAL: Duration = Duration::from_millis(100);

@@ -18,6 +18,8 @@ pub(super) const EMPTY: Value = Value::Null;
 pub(super) const ATTEMPT: Duration = Duration::from_secs(3);
 /// "JetStream system temporarily unavailable": a group has no leader.
 const UNAVAILABLE: u64 = 10008;
+/// The text of error 10051 when a leader cannot tell whether a change is committed.
+const UNKNOWN: &str = "outcome unknown";
 const INBOX_SID: &str = "inbox";
 
 #[derive(Debug)]
@@ -167,10 +169,12 @@ impl Client {
         self.try_json(&format!("$JS.API.{request}"), &[], &body, within)
     }
 
-    /// The answer to a request. It may be an error, but not "temporarily unavailable".
+    /// The answer to a request. It may be an error, but not one of an election.
     #[track_caller]
     pub(super) fn api(&mut self, request: &str, body: Value) -> Value {
-        self.until(request, body, |answer| code(answer) != UNAVAILABLE)
+        self.until(request, body, |answer| {
+            code(answer) != UNAVAILABLE && !is_unknown(answer)
+        })
     }
 
     /// [`Self::api`] that panics on an error.
@@ -269,6 +273,11 @@ impl Client {
             match self.answer(&reply, self.patience()) {
                 None => Err(self.failed(subject, "no answer")),
                 Some(it) if it.status() == Some(503) => Err(self.failed(subject, it.headers())),
+                Some(it)
+                    if serde_json::from_slice(it.payload()).is_ok_and(|it| is_unknown(&it)) =>
+                {
+                    Err(self.failed(subject, payload(&it)))
+                }
                 Some(answer) => Ok(answer),
             }
         })
@@ -386,7 +395,12 @@ pub(super) fn code(answer: &Value) -> u64 {
 
 /// Whether an answer is an error that an election or an absent server causes.
 fn is_passing(answer: &Value) -> bool {
-    code(answer) == UNAVAILABLE || text(&answer["error"]["description"]).contains("peer offline")
+    let is_offline = text(&answer["error"]["description"]).contains("peer offline");
+    code(answer) == UNAVAILABLE || is_offline || is_unknown(answer)
+}
+
+fn is_unknown(answer: &Value) -> bool {
+    text(&answer["error"]["description"]).starts_with(UNKNOWN)
 }
 
 pub(super) fn text(value: &Value) -> String {

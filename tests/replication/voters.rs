@@ -2,7 +2,7 @@
 
 use super::client::{ATTEMPT, EMPTY, code, sequences, stream_config};
 use super::repeats::Repeats;
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::ledger::Ledger;
 use crate::trunkline;
 use serde_json::json;
@@ -48,10 +48,9 @@ fn five_replicas_acknowledge_on_three_although_two_have_missed_the_creation() {
     let mut client = cluster[leader].client();
     cluster[(leader + 1) % 3].stop("KILL");
     let reply = client.begin("S.doubtful", &[], "");
-    if let Some(answer) = client.answer(&reply, ATTEMPT / 2) {
-        let is_refused = answer.status().is_some() || code(&answer.json()) != 0;
-        assert!(is_refused, "two of five replicas have acknowledged");
-    }
+    let answer = client.answer(&reply, PATIENCE).expect("an answer");
+    let is_refused = answer.status().is_some() || code(&answer.json()) != 0;
+    assert!(is_refused, "two of five replicas have acknowledged");
 
     // One of the absent servers makes a majority again.
     cluster[3].start();

@@ -5,12 +5,13 @@
 //! in a token, so `foo*` is literal. White space cannot occur, because the parser splits control
 //! lines at it.
 //!
-//! `transform` rewrites subjects, and `mappings` chooses the transform. Nothing here knows accounts
-//! or permissions.
+//! `transform` rewrites subjects, and `mappings` chooses the transform. `strays` names some
+//! subjects of the system account. Nothing here knows permissions.
 
 mod mappings;
 mod pattern_set;
 mod relation;
+pub mod strays;
 mod transform;
 
 use crate::limits::SUBJECT_BYTES_MAX;

@@ -78,6 +78,12 @@ pub(crate) enum ToReplica {
         from: Peer,
         with_info: bool,
     },
+    /// The reply subjects of the pulls that wait at the leader of `term`, each with a blank behind
+    /// it. Earlier versions ignore this.
+    Pulls {
+        term: u64,
+        replies: String,
+    },
 }
 
 /// What a server tells the catalog. It is repeated until the catalog shows it.

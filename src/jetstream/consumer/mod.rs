@@ -463,6 +463,13 @@ impl Consumer {
         }
     }
 
+    /// Gives `visit` the reply subject of each pull request that waits.
+    pub fn visit_pulls(&self, visit: impl FnMut(&[u8])) {
+        if let Side::Pull(requests) = &self.side {
+            requests.replies().for_each(visit);
+        }
+    }
+
     /// Takes out the pull requests that another leader can go on with: reply subjects and bodies.
     pub fn hand_over_pulls(&mut self, now: Now) -> Vec<(ReplySubject, String)> {
         match &mut self.side {

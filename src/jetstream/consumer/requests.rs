@@ -395,6 +395,11 @@ impl Requests {
         &self.entries[key].reply
     }
 
+    pub(super) fn replies(&self) -> impl Iterator<Item = &[u8]> {
+        let keys = self.lines.iter().flat_map(|line| line.iter(&self.entries));
+        keys.map(|key| &*self.entries[key].reply)
+    }
+
     /// Notes that a request got a message.
     pub(super) fn serve(&mut self, key: u32, size: i64, now: Now, ended: &mut Vec<Ended>) {
         let request = &mut self.entries[key];

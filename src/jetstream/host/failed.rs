@@ -16,10 +16,8 @@ use crate::errors::{ApiError, STREAM_OFFLINE};
 use crate::host::messages::{Status, ToFront};
 use crate::host::stream_host::StreamHost;
 use crate::ids::StreamId;
-use crate::json::{self};
 use crate::restored::Outage;
-use crate::stream::Publication;
-use serde::Serialize;
+use crate::stream::{Publication, publish_refusal};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
@@ -31,14 +29,6 @@ pub(super) struct Failure {
     failed_at: Now,
     /// The time of the next one.
     retry_at: Now,
-}
-
-/// The acknowledgement of a message that has not reached its stream.
-#[derive(Serialize)]
-struct Refusal<'a> {
-    error: ApiError,
-    stream: &'a str,
-    seq: u64,
 }
 
 /// The answer to a pull or a direct get.
@@ -194,11 +184,7 @@ pub(super) fn refuse_message(
     error: ApiError,
 ) {
     if !config.no_ack {
-        let payload = json::write(&Refusal {
-            error,
-            stream: &config.name,
-            seq: 0,
-        });
+        let payload = publish_refusal(&config.name, &error);
         responder.answer(message.reply, b"", &payload);
     }
 }

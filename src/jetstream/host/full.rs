@@ -4,6 +4,7 @@ use super::context::HostContext;
 use super::failed::refuse_message;
 use super::interests::Role;
 use super::view::StreamView;
+use crate::api::Call;
 use crate::capacity::Shortage;
 use crate::config::Storage;
 use crate::errors::STREAM_TOO_MANY_REQUESTS;
@@ -118,14 +119,20 @@ impl StreamHost {
     /// Refuses a message for which there is no room.
     #[cold]
     pub(super) fn refuse_busy(&mut self, id: InterestId, message: &Publication<'_>) {
-        // Frames are sent again. The clients of requests wait in vain.
-        let Some((key, role)) = self
-            .context
-            .interests
-            .get(id)
-            .filter(|(_, role)| !role.is_of_cluster())
-        else {
-            return;
+        let (key, role) = match self.context.interests.get(id) {
+            None => return self.take_late(id, message),
+            Some((key, Role::Strays)) => return self.context.take_stray(key, message),
+            Some((_, Role::Front)) => {
+                let responder = &mut self.context.responder;
+                if let Some(call) = Call::of(&responder.without_domain(message.subject.as_bytes()))
+                {
+                    responder.refuse(&call, message.reply, STREAM_TOO_MANY_REQUESTS);
+                }
+                return;
+            }
+            // Frames are sent again, and a sink refuses no request for a leader.
+            Some((_, role)) if role.is_of_cluster() => return,
+            Some(known) => known,
         };
         if matches!(
             role,

@@ -51,6 +51,8 @@ pub(super) enum Role {
     Requests,
     /// In a cluster: the requests of the account's clients. It belongs to no stream.
     Front,
+    /// In a cluster: what has come too late for a former leader. Its key is that of no stream.
+    Strays,
 }
 
 impl Role {
@@ -140,9 +142,14 @@ impl<T: Copy + Ord> Interests<T> {
 impl Interests<(u32, Role)> {
     /// All subscriptions of one stream.
     pub(super) fn of_stream(&self, key: u32) -> Vec<InterestId> {
+        self.described(key).map(|(id, ..)| id).collect()
+    }
+
+    /// Those subscriptions with their roles and patterns.
+    pub(super) fn described(&self, key: u32) -> impl Iterator<Item = (InterestId, Role, &str)> {
         let from = self.ids.range(((key, Role::Messages), Box::default())..);
-        let own = from.take_while(|(((other, _), _), _)| *other == key);
-        own.map(|(_, id)| *id).collect()
+        let own = from.take_while(move |(((other, _), _), _)| *other == key);
+        own.map(|(((_, role), pattern), id)| (*id, *role, &**pattern))
     }
 }
 

@@ -326,8 +326,9 @@ impl JetStreamAccount {
     /// Whether a subscription is for the messages of a stream or of its origins, or for answers,
     /// and not for requests or acks.
     pub fn is_for_messages(&self, id: InterestId) -> bool {
-        let role = self.host.context.interests.get(id).map(|(_, role)| role);
-        match role.or_else(|| self.host.context.retired_role(id)) {
+        let context = &self.host.context;
+        let known = context.interests.get(id).or_else(|| context.retired(id));
+        match known.map(|(_, role)| role) {
             Some(
                 Role::Messages
                 | Role::Requested(StreamSubscription::Feed(_) | StreamSubscription::DeadLetters),

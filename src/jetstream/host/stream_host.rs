@@ -138,9 +138,9 @@ impl StreamHost {
     /// A message was on its way when its subscription ended. Others may want a published message,
     /// but none answers a pull, a direct get or an ack.
     #[cold]
-    fn take_late(&mut self, id: InterestId, message: &Publication<'_>) {
-        if let Some(role) = self.context.retired_role(id) {
-            return self.context.relay().take_retired(role, message);
+    pub(super) fn take_late(&mut self, id: InterestId, message: &Publication<'_>) {
+        if let Some(retired) = self.context.retired(id) {
+            return self.context.take_retired(retired, message);
         }
         let subject = self
             .context
@@ -169,13 +169,19 @@ impl StreamHost {
             Role::DirectGets
                 if (self.replicas.as_mut())
                     .is_some_and(|all| all[key].put_off_read(&mut view, message)) => {}
-            Role::Pulls | Role::DirectGets | Role::GetsOfOrigin => {
-                view.request(message, None, clients)
+            Role::Pulls => {
+                if let Some(replicas) = &mut self.replicas {
+                    replicas[key].note_pull(message, view.context.responder.time.now);
+                }
+                view.request(message, None, clients);
             }
+            Role::DirectGets | Role::GetsOfOrigin => view.request(message, None, clients),
             Role::Acks | Role::NewerAcks => view.ack(message, role == Role::NewerAcks, clients),
             Role::FlowControl => view.flow_control_answered(message, false),
             Role::NewerFlowControl => view.flow_control_answered(message, true),
-            Role::Frames | Role::Requests | Role::Front => unreachable!("these wait in no backlog"),
+            Role::Frames | Role::Requests | Role::Front | Role::Strays => {
+                unreachable!("these wait in no backlog")
+            }
         }
     }
 

@@ -6,6 +6,7 @@ use super::core::{Core, Purge};
 use super::intake::Intake;
 use super::readers::{DirectGet, Get, Reader, Show};
 use super::recovery::Recovery;
+use super::request::NO_RESPONDERS;
 use super::retention::{Delete, TrimSubjects};
 use super::scan::Slice;
 use super::{Rest, Stream};
@@ -70,6 +71,22 @@ impl Jobs {
     fn has_change(&self, core: &Core) -> bool {
         let is_change = |job: &Job| matches!(job, Job::Trim | Job::TrimSubjects(_));
         core.atomic.has_release() || self.others.iter().any(is_change)
+    }
+
+    /// Tells the clients of all jobs that the stream has ceased to lead.
+    pub(super) fn give_up(&self, core: &mut Core) {
+        self.listings.iter().for_each(|show| show.give_up(core));
+        for job in &self.others {
+            match job {
+                Job::Purge(job) => job.give_up(core),
+                Job::Delete(job) => job.give_up(core),
+                Job::Get(job) => core.give_up(&job.to, job.answer, false),
+                Job::DirectGet(job) => core.inform(&job.to, NO_RESPONDERS, b""),
+                Job::Show(job) => job.give_up(core),
+                Job::Consumer(job) => job.give_up(core),
+                Job::Trim | Job::TrimSubjects(_) | Job::Free(_) | Job::Recover(_) => {}
+            }
+        }
     }
 
     pub(super) fn shrink(&mut self) {

@@ -27,7 +27,7 @@
 //! | [`service`], `offline` | the interface for other crates; a stream that does not run |
 //!
 //! [`Stream`] owns the parts, and does the work that spans them in `api`, `jobs`, `update`,
-//! `outgoing`, `disk`, `replica`, `restart` and `transfers`.
+//! `outgoing`, `disk`, `replica`, `unanswered`, `restart` and `transfers`.
 //!
 //! Invariants
 //! - Nothing is said to a client before the log is durable up to what it states. Only while the
@@ -63,6 +63,7 @@ pub mod service;
 mod sourcing;
 mod timers;
 mod transfers;
+mod unanswered;
 mod update;
 
 use self::core::Core;
@@ -92,6 +93,7 @@ use trunkline_log::Log;
 pub use self::core::Role;
 #[doc(hidden)]
 pub use crate::portable::{PortableConsumer, PortableStream, SourcePositions};
+pub(crate) use admission::publish_refusal;
 pub use admission::{BATCHES_BYTES_MAX, Quota};
 pub use backup::Transfers;
 pub use consumer_api::Definitions;
@@ -103,12 +105,13 @@ pub use intake::Intake;
 pub use messages::{Outgoing, Publication};
 pub use offline::{RepairedStates, States, UnloadedStream, is_readable};
 pub use replica::UnloggedState;
-pub(crate) use replies::{REVIEWS_MAX, error_in_place_of};
+pub(crate) use replies::{REVIEWS_MAX, error_in_place_of, outcome_unknown};
 pub use request::{Request, refusal};
 pub(crate) use saved::save_as_single;
 pub use saved::{has_been_in_cluster, has_open_damage};
 pub use sourcing::Feeds;
 pub use trunkline_log::Rest;
+pub use unanswered::Unanswered;
 
 /// One stream, on the shard of its host.
 #[derive(Debug)]

@@ -209,9 +209,9 @@ impl Stream {
         self.core.replies.bytes() > 0 || !self.core.consumers.outputs.is_empty()
     }
 
-    /// Ceases to lead. Answers that have not left are dropped: their outcome is unknown. Returns
-    /// its consumers, and the reply subjects of the pull requests that wait. If the log has
-    /// uncommitted changes, the stream is of no further use.
+    /// Ceases to lead. [`Stream::take_unanswered`] has taken its answers. Returns its consumers,
+    /// and the reply subjects of the pull requests that wait. If the log has uncommitted changes,
+    /// the stream is of no further use.
     pub fn resign(&mut self) -> (Consumers, Vec<ReplySubject>) {
         self.activity.keep(&self.core);
         let waiting = self.core.consumers.end();

@@ -5,8 +5,8 @@
 //! error takes the place of an answer of the API after some seconds. Acks never get one: clients
 //! take any answer for a confirmation.
 
-use crate::answers::{Answer, Answers};
-use crate::errors::ApiError;
+use crate::answers::{Answer, Answers, Held, Topic};
+use crate::errors::{ApiError, STREAM_GENERAL};
 use crate::json;
 use trunkline_log::{Log, Position, Sequence};
 
@@ -28,10 +28,19 @@ pub(super) struct Replies {
 const COPIED_BYTES_MAX: usize = 4 << 20;
 
 /// Each answer of the API begins with its type.
-const API_START: &[u8] = br#"{"type":"io.nats.jetstream.api."#;
+pub(super) const API_START: &[u8] = br#"{"type":"io.nats.jetstream.api."#;
 
 /// An answer of the API waits for so many calls of [`Replies::review`].
 pub(crate) const REVIEWS_MAX: u8 = 3;
+
+/// The error for a change that is not committed, and may yet be. Its code is not 503, for which
+/// clients repeat a request without asking.
+pub(crate) fn outcome_unknown() -> ApiError {
+    STREAM_GENERAL.with(
+        "outcome unknown: the stream has lost its leader or its majority, and the request may \
+         still take effect",
+    )
+}
 
 /// An answer of the API with the type of `payload`, and with nothing but `error` in it.
 pub(crate) fn error_in_place_of(payload: &[u8], error: &ApiError) -> Vec<u8> {
@@ -61,7 +70,7 @@ impl Replies {
     fn hold_back(&mut self, log: &Log, answer: Answer<'_>, is_report: bool) {
         log.meter.count(answer.price());
         if !answer.to.is_empty() {
-            self.push(log, answer);
+            self.ordered.push(log.end(), answer);
             if answer.payload.starts_with(API_START) {
                 self.ordered.limit_wait(REVIEWS_MAX, is_report);
             }
@@ -97,9 +106,21 @@ impl Replies {
         self.early.push(Position::default(), answer);
     }
 
-    /// Holds back a message until all changes so far are durable.
+    /// Holds back a republished message until all changes so far are durable.
     pub(super) fn push(&mut self, log: &Log, answer: Answer<'_>) {
         self.ordered.push(log.end(), answer);
+        self.ordered.mark(Topic::Republished);
+    }
+
+    /// The last reply that leaves in order is a stored message.
+    #[inline]
+    pub(super) fn mark_as_copy(&mut self) {
+        self.ordered.mark(Topic::Copy);
+    }
+
+    /// See [`Answers::take_out`].
+    pub(super) fn take_out(&mut self, durable: Position, is_over: impl FnMut(&Held<'_>) -> bool) {
+        self.ordered.take_out(durable, is_over);
     }
 
     /// Holds back a message of the service. It may have a reply subject.

@@ -138,6 +138,9 @@ impl Router {
             self.hand_to_other_servers(copy, &gone, &watch);
         } else if !routed.is_response {
             self.counters.dropped_interest_gone += (routed.count - reached) as u64;
+            if reached == 0 && plain {
+                self.report_strays(&copy, routed.count, &watch);
+            }
         }
         routed
     }

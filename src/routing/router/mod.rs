@@ -14,6 +14,7 @@
 //! | `relay` | from link to link, with leaf nodes and gateways |
 //! | `outbox`, `batch` | bytes for each connection; sinks for sessions without a socket |
 //! | `receivers` | whether a message of JetStream would reach anybody |
+//! | `strays` | requests that have come for a stream which no longer leads here |
 //! | `shown` | permissions for deliveries of JetStream |
 //! | `moving` | subscriptions and messages of connections that move to another shard |
 //! | `budget` | what routing may cost |
@@ -45,6 +46,7 @@ mod receiving;
 mod relay;
 mod sharing;
 mod shown;
+mod strays;
 mod terms;
 mod watch;
 

@@ -89,9 +89,13 @@ impl Router {
                 delivering.counters.dropped_interest_gone += (count - reached) as u64;
             }
             self.finish_shown(&copy, is_filtered, no_echo, &mut watch);
+            if reached == 0 && carried.plain && !is_response {
+                self.report_strays(&copy, count, &watch);
+            }
             watch.conclude(&self.interest, subject);
             return Some(Received { count, is_response });
         }
+        let mut are_strays = false;
         if carried.plain {
             let reached;
             (reached, count) = delivering.route_here(&copy, answer, budget);
@@ -99,6 +103,7 @@ impl Router {
             let is_dropped = reached < count && !is_response && !is_filtered;
             if is_dropped && !is_for_moving(answer, delivering.outboxes) {
                 delivering.counters.dropped_interest_gone += (count - reached) as u64;
+                are_strays = reached == 0;
             }
         }
         let mut gone = Vec::new();
@@ -118,6 +123,9 @@ impl Router {
             }
         }
         self.finish_shown(&copy, is_filtered, no_echo, &mut watch);
+        if are_strays {
+            self.report_strays(&copy, count, &watch);
+        }
         if !gone.is_empty() {
             let run = &carried.run.beginning(count);
             self.miss_groups(Copy { run, ..copy }, &gone, &watch);

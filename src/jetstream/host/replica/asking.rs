@@ -25,7 +25,6 @@ use crate::host::slot::StreamSlot;
 use crate::host::table::StreamTable;
 use crate::host::view::StreamView;
 use crate::ids::StreamId;
-use crate::interest::InterestId;
 use crate::stream::{Publication, refusal};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -74,13 +73,6 @@ impl HostContext {
             .set_in(InterestKind::Shared, (FRONT, Role::Front), &patterns);
     }
 
-    pub(in crate::host) fn retired_role(&self, id: InterestId) -> Option<Role> {
-        let mut retired = self.cluster.as_ref()?.retired.iter().rev();
-        retired
-            .find(|(other, _)| *other == id)
-            .map(|(_, role)| *role)
-    }
-
     pub(in crate::host) fn relay(&mut self) -> Relay<'_> {
         Relay {
             responder: &mut self.responder,
@@ -105,6 +97,9 @@ impl Replicas {
             let limits = context.limits;
             return context.relay().forward(limits, message, clients);
         }
+        if role == Role::Strays {
+            return context.take_stray(key, message);
+        }
         if !messages::is_control(bytes) {
             if let Some(member) = self[key].handle_frame(&mut streams.view(key, context), bytes) {
                 self.end(streams, context, key, Some(member));
@@ -127,6 +122,7 @@ impl Replicas {
                 from,
                 with_info,
             }) => self[key].take_survey(&mut streams.view(key, context), number, from, with_info),
+            Some(ToReplica::Pulls { term, replies }) => self[key].inherit_pulls(term, replies),
             _ => {}
         }
     }
@@ -196,6 +192,11 @@ impl Replicas {
     ) -> Option<Box<ClientRequest>> {
         let waited = context.responder.time.now.since(since);
         if asked.pull_of.is_some() {
+            if let Some((key, pull)) = streams.key_of(id).zip(asked.message())
+                && streams[key].is_serving
+            {
+                self[key].note_pull(&pull, context.responder.time.now);
+            }
             return Replicas::pass_pull(streams, context, id, asked, waited, clients);
         }
         let (call, message) = (Call::of(asked.subject.as_bytes())?, asked.message()?);
@@ -259,21 +260,6 @@ impl Replicas {
 }
 
 impl Relay<'_> {
-    /// A message was on its way when its stream ceased to serve.
-    pub(in crate::host) fn take_retired(&mut self, role: Role, message: &Publication<'_>) {
-        match role {
-            // No stream has looked at it, so its client can repeat it at once.
-            Role::Messages => self.responder.no_responders(message),
-            _ => match messages::read(message.payload) {
-                Some(ToReplica::Request(asked)) if asked.pull_of.is_some() => self.end_pull(&asked),
-                Some(ToReplica::Request(asked)) => {
-                    self.cluster.news.push_back(HostEvent::Request(asked))
-                }
-                _ => {}
-            },
-        }
-    }
-
     /// Sends a client's request on: to the leader of its stream, or to the coordinator.
     fn forward(
         &mut self,

@@ -301,13 +301,16 @@ impl Replicas {
         let replica = &mut self[key];
         replica.rebirth = rebirth;
         if !matches!(streams[key].state, State::Deleting(_) | State::Deleted) {
-            replica.set_serving(&mut streams.view(key, context), false);
-            streams[key].serves_reads = false;
-            context.interests.set((key, Role::Frames), &[]);
             let of_member = replica
                 .member
                 .take()
                 .and_then(|mut it| it.group.raft_log.take());
+            replica.set_serving(&mut streams.view(key, context), false);
+            for pull in replica.keep_answers(&mut streams.view(key, context)) {
+                context.end_pull(&pull);
+            }
+            streams[key].serves_reads = false;
+            context.interests.set((key, Role::Frames), &[]);
             replica.spare_log = of_member.or_else(|| replica.spare_log.take());
             replica.spare_log.iter_mut().for_each(RaftLog::delete);
             (replica.stage, replica.rollback, replica.lead) = (Stage::Alone, None, Lead::default());

@@ -3,10 +3,10 @@
 use super::accounting::Accounts;
 use super::asking::Pending;
 use super::defining::Defined;
+use super::doubts::Doubts;
+use super::retiring::Retirements;
 use crate::cluster::messages::HostEvent;
 use crate::host::context::HostContext;
-use crate::host::interests::Role;
-use crate::interest::InterestId;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
@@ -24,8 +24,8 @@ pub(in crate::host) struct ClusterContext {
     /// What the catalog has of the consumers of each stream here.
     pub(super) defined: BTreeMap<u64, Defined>,
     pub(super) pending: Pending,
-    /// Subscriptions that have ended lately. Messages may be on their way to them.
-    pub(super) retired: VecDeque<(InterestId, Role)>,
+    pub(super) retirements: Retirements,
+    pub(super) doubts: Doubts,
     pub(super) accounts: Accounts,
 }
 
@@ -38,7 +38,8 @@ impl ClusterContext {
             messages: VecDeque::new(),
             defined: BTreeMap::new(),
             pending: Pending::default(),
-            retired: VecDeque::new(),
+            retirements: Retirements::default(),
+            doubts: Doubts::default(),
             accounts: Accounts::default(),
         }
     }

@@ -2,15 +2,15 @@
 //!
 //! Invariants
 //! - A stream leads only in the term in which it has taken over.
-//! - A stream that ceases to lead drops the answers that have not left. If it has uncommitted
-//!   changes, it is opened again, and so loses them. It keeps what it has known beyond its log.
+//! - A stream that ceases to lead leaves its answers to `doubts`. If it has uncommitted changes, it
+//!   is opened again, and so loses them. It keeps what it has known beyond its log.
 
 use super::{Lead, NOTE_EVERY, Replicas, Stage, StreamReplica};
 use crate::advisory::ClusterEvent;
 use crate::cluster::messages::{HostEvent, LeaderReport, StatusUpdate};
 use crate::cluster::replica_report::ReplicaView;
 use crate::cluster::{Assignment, Phase, subjects};
-use crate::consumer::{Interest, Status};
+use crate::consumer::Interest;
 use crate::errors::ApiError;
 use crate::host::context::HostContext;
 use crate::host::interests::{InterestKind, Role as Purpose};
@@ -33,8 +33,6 @@ const HANDOVER_MAX: Duration = Duration::from_secs(1);
 const LEAD_MIN: Duration = Duration::from_secs(5);
 /// How long a new group waits for all of its servers. Then a majority is enough.
 const ESTABLISH_WITHIN: Duration = Duration::from_secs(1);
-/// Ended subscriptions that a host remembers.
-const RETIRED_MAX: usize = 4096;
 
 impl StreamReplica {
     /// Does one slice of a member's work.
@@ -50,6 +48,8 @@ impl StreamReplica {
         let mut rest = self.run_rollback(view);
         if let Some(replica) = &mut self.member {
             replica.group.advance(now);
+            let doubts = &mut view.context.cluster_mut().doubts;
+            doubts.learn(self.assignment.number, &replica.group);
         }
         let is_member = matches!(self.stage, Stage::Member) && self.rollback.is_none();
         rest = rest.or(
@@ -152,6 +152,7 @@ impl StreamReplica {
         clients: &mut dyn Interest,
     ) -> Rest {
         let now = view.context.responder.time.now;
+        let is_drained = self.lead.handover.is_some() && self.drained_at(view.context) <= now;
         let stream = view.slot.recovered_stream().expect("it is open");
         let replica = self.member.as_mut().expect("a member has one");
         let is_deposed = !replica.group.is_leader() || replica.group.term() != self.lead.term;
@@ -170,7 +171,8 @@ impl StreamReplica {
         let is_news = replica.lead(stream.log_mut(), is_awaited, is_amid_change, now);
         if let Some((next, until)) = self.lead.handover {
             let log = stream.log();
-            if log.durable() == log.end() && !is_news && !stream.has_answers() || until <= now {
+            let is_done = log.durable() == log.end() && !is_news && !stream.has_answers();
+            if is_done && is_drained || until <= now {
                 view.tell_of_consumers(clients);
                 self.resign(view);
                 self.member
@@ -243,6 +245,7 @@ impl StreamReplica {
     /// Ceases to lead, if the stream does. One without a group only ceases to serve.
     pub(super) fn resign(&mut self, view: &mut StreamView<'_>) {
         self.set_serving(view, false);
+        let mut pulls = self.keep_answers(view);
         self.lead = Lead::default();
         let slot = &mut *view.slot;
         let Some(stream) = slot.recovered_stream().filter(|it| it.log().is_leading()) else {
@@ -251,12 +254,8 @@ impl StreamReplica {
         self.member.iter_mut().for_each(Replica::forget_log);
         let (consumers, waiting) = stream.resign();
         view.context.deletions.add_consumers(consumers);
-        let status = Status::LeadershipChange.to_string();
-        for client in waiting {
-            view.context
-                .responder
-                .answer(&client, status.as_bytes(), b"");
-        }
+        pulls.extend(waiting);
+        self.make_way(view.context, pulls);
         if !stream
             .log()
             .replication()
@@ -540,11 +539,15 @@ impl StreamReplica {
         }
         match is_serving {
             true => view.context.scheduler.busy.add(view.key),
-            false => view.end_background(false),
+            false => {
+                view.end_background(false);
+                self.retire(view);
+                self.withdraw_pulls(view);
+            }
         }
         let stream = &self.assignment;
         let config = view.slot.config().unwrap_or(&stream.config);
-        let (mut subjects, has_acks) = (config.subjects.clone(), !config.no_ack);
+        let mut subjects = config.subjects.clone();
         let mut requests = vec![subjects::leader(
             view.context.known_peers().cluster,
             &stream.account,
@@ -552,19 +555,6 @@ impl StreamReplica {
         )];
         if !is_serving {
             (subjects, requests) = (Vec::new(), Vec::new());
-            let ended = view
-                .context
-                .interests
-                .of_stream(view.key)
-                .into_iter()
-                .filter_map(|id| Some((id, view.context.interests.get(id)?.1)));
-            let ended = ended.filter(|(_, role)| {
-                *role == Purpose::Requests || *role == Purpose::Messages && has_acks
-            });
-            let ended: Vec<_> = ended.collect();
-            let retired = &mut view.context.cluster_mut().retired;
-            retired.extend(ended);
-            retired.drain(..retired.len().saturating_sub(RETIRED_MAX));
         }
         view.context
             .interests

@@ -10,6 +10,9 @@
 //! | `assigning` | takes the coordinator's orders: creates, restores and removes replicas |
 //! | `stages` | makes a replica a member of its group, or replaces it |
 //! | `leading` | takes over, serves, hands over and rolls back |
+//! | `doubts` | answers that wait for a commit which may never come |
+//! | `retiring` | answers what reaches a stream after it has ceased to serve |
+//! | `pulls` | lets the next leader end the pulls of one that is gone |
 //! | `asking` | requests: from the front to the leader, and at the leader |
 //! | `surveys` | answers for lists, which name a leader only when a majority has confirmed it |
 //! | `defining` | keeps the definitions of consumers in the catalog, and restores them |
@@ -26,9 +29,12 @@ mod asking;
 mod assigning;
 mod context;
 mod defining;
+mod doubts;
 mod leading;
+mod pulls;
 mod reading;
 mod replicas;
+mod retiring;
 mod scrubbing;
 mod showing;
 mod stages;
@@ -86,6 +92,10 @@ pub(super) struct StreamReplica {
     reads: reading::Reads,
     /// Lists that wait until a majority has confirmed its lead, oldest first.
     surveys: VecDeque<surveys::Survey>,
+    /// Its key among the streams that have ceased to serve, if it ever has.
+    retirement: Option<u32>,
+    /// `None` before the first pull.
+    pulls: Option<Box<pulls::Pulls>>,
 }
 
 #[derive(Debug)]
@@ -114,6 +124,7 @@ struct Lead {
     refusal: Option<(u64, ApiError)>,
     /// The member that it hands over to, and until when it waits for its last commit.
     handover: Option<(u64, Now)>,
+    stall: Option<doubts::Stall>,
     /// Stands for its last report.
     reported: (u64, usize, bool, bool),
 }
@@ -141,6 +152,8 @@ impl StreamReplica {
             has_caught_up: false,
             reads: reading::Reads::default(),
             surveys: VecDeque::new(),
+            retirement: None,
+            pulls: None,
         })
     }
 
@@ -194,6 +207,8 @@ impl StreamReplica {
             wake = self.tell_catalog(view, clients);
             self.update_subscriptions(view, clients);
             wake = wake.min(self.compare_definitions(view));
+            wake = wake.min(self.watch_stall(view));
+            wake = wake.min(self.run_pulls(view, clients));
             if rest == Rest::More {
                 view.context.scheduler.busy.add(view.key);
             }
@@ -217,7 +232,14 @@ impl StreamReplica {
                 .as_ref()
                 .map_or(Now::NEVER, RaftLog::next_time),
         );
-        wake = wake.min(self.lead.handover.map_or(Now::NEVER, |(_, until)| until));
+        if let Some((_, until)) = self.lead.handover {
+            let drained_at = self.drained_at(view.context);
+            wake = wake.min(if drained_at > now {
+                drained_at.min(until)
+            } else {
+                until
+            });
+        }
 
         wake = wake.min(self.run_surveys(view));
         self.run_reads(view, clients);

@@ -69,6 +69,8 @@ impl Replicas {
         let own = self.create_at.min(self.scrub.next_time());
         own.min(cluster.pending.next_time())
             .min(cluster.accounts.next_time())
+            .min(cluster.doubts.next_time())
+            .min(cluster.retirements.next_time())
     }
 
     /// Does the work that belongs to no single stream.
@@ -80,6 +82,10 @@ impl Replicas {
     ) {
         let now = context.responder.time.now;
         if self.next_time(context.cluster()) <= now {
+            if let Some(cluster) = &mut context.cluster {
+                cluster.doubts.run(&mut context.responder);
+            }
+            context.run_retirements(clients);
             self.create_missing(streams, context);
             self.run_pending(streams, context, clients);
             self.tell_figures(streams, context);

@@ -98,10 +98,15 @@ impl PublishAcks {
 
     /// The payload that refuses a message.
     pub(in crate::stream) fn refusal(&self, error: &ApiError) -> Vec<u8> {
-        json::write(&Refusal {
-            error,
-            stream: &self.stream,
-            seq: 0,
-        })
+        publish_refusal(&self.stream, error)
     }
+}
+
+/// The payload with which a stream of this name refuses a message.
+pub(crate) fn publish_refusal(stream: &str, error: &ApiError) -> Vec<u8> {
+    json::write(&Refusal {
+        error,
+        stream,
+        seq: 0,
+    })
 }

@@ -58,6 +58,7 @@ use trunkline_log::{Log, MESSAGE_BYTES_MAX, NewMessage, Sequence, Storage};
 use view::View;
 
 pub(super) use acks::Accepted;
+pub(crate) use acks::publish_refusal;
 pub(super) use backlog::Backlog;
 pub(super) use batches::{Batch, BatchPosition, End};
 pub(super) use checked::Checked;

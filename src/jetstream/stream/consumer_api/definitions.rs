@@ -12,6 +12,7 @@ use crate::consumer::config::ConsumerConfig;
 use crate::consumer::{Consumer, Event, Moment};
 use crate::json::Time;
 use crate::stream::core::Core;
+use crate::stream::replies::{error_in_place_of, outcome_unknown};
 use crate::stream::saved::{Created, STREAM, config_of, consumer_of, read, safe_progress};
 use crate::stream::{Rest, Role};
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +37,15 @@ pub(in crate::stream) struct Confirmation {
 }
 
 impl Confirmation {
+    /// Tells its client that the stream has ceased to lead.
+    pub(super) fn give_up(&self, core: &mut Core) {
+        core.answer(
+            &self.to,
+            b"",
+            &error_in_place_of(&self.payload, &outcome_unknown()),
+        );
+    }
+
     pub(super) fn new(consumer: &str, to: &[u8], payload: Vec<u8>) -> Confirmation {
         Confirmation {
             consumer: consumer.to_owned(),

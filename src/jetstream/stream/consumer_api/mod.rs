@@ -32,6 +32,16 @@ pub(super) enum ConsumerJob {
 }
 
 impl ConsumerJob {
+    /// Tells its client that the stream has ceased to lead.
+    pub(super) fn give_up(&self, core: &mut Core) {
+        match self {
+            ConsumerJob::Show(job) => job.give_up(core),
+            ConsumerJob::List(job) => job.give_up(core),
+            ConsumerJob::Reset(job) => job.give_up(core),
+            ConsumerJob::Confirm(job) => job.give_up(core),
+        }
+    }
+
     pub(super) fn run(&mut self, core: &mut Core, watch: Option<&Watch>) -> Rest {
         match self {
             ConsumerJob::Show(job) => job.run(core, watch),

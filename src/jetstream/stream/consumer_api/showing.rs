@@ -37,6 +37,11 @@ pub(super) enum Change {
 }
 
 impl ShowConsumer {
+    /// Tells its client that the stream has ceased to lead.
+    pub(super) fn give_up(&self, core: &mut Core) {
+        core.give_up(&self.to, self.answer, self.change != Change::Nothing);
+    }
+
     pub(super) fn new(name: String, change: Change, request: &Request<'_>) -> ShowConsumer {
         ShowConsumer {
             name,
@@ -98,6 +103,11 @@ pub(in crate::stream) struct ResetConsumer {
 }
 
 impl ResetConsumer {
+    /// Tells its client that the stream has ceased to lead.
+    pub(super) fn give_up(&self, core: &mut Core) {
+        self.show.give_up(core);
+    }
+
     pub(super) fn new(from: Option<Sequence>, request: &Request<'_>) -> ResetConsumer {
         let name = request.call.consumer.to_owned();
         let show = ShowConsumer::new(name, Change::Nothing, request);
@@ -152,6 +162,11 @@ pub(in crate::stream) struct ListConsumers {
 }
 
 impl ListConsumers {
+    /// Tells its client that the stream has ceased to lead.
+    pub(super) fn give_up(&self, core: &mut Core) {
+        core.give_up(&self.to, self.answer, false);
+    }
+
     pub(super) fn new(list: ConsumerList<String>, request: &Request<'_>) -> ListConsumers {
         ListConsumers {
             page: list.page,

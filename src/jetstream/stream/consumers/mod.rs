@@ -13,6 +13,7 @@ mod outputs;
 mod release;
 mod removals;
 mod turns;
+mod unanswered;
 
 use super::Rest;
 use crate::consumer::{Action, Consumer, Event, Output, ReplySubject, Status};

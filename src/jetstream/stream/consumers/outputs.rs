@@ -64,7 +64,39 @@ impl Outputs {
         }
     }
 
-    pub(super) fn await_log(&self) -> bool {
+    /// Takes out all that has not left, in order.
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = FromConsumer> + use<> {
+        let Outputs {
+            mut ready,
+            held,
+            left,
+            ..
+        } = std::mem::take(self);
+        let has_left = ready
+            .front()
+            .is_some_and(|first| match &first.output.action {
+                Action::Deliver(delivery) => delivery.numbers_at(left).is_none(),
+                _ => left > 0,
+            });
+        ready.into_iter().skip(usize::from(has_left)).chain(held)
+    }
+
+    /// Removes the confirmations of acks that are not durable, and gives `take` their subjects.
+    pub(in crate::stream) fn take_out_confirmations(
+        &mut self,
+        durable: Position,
+        mut take: impl FnMut(&[u8]),
+    ) {
+        self.held.retain(|held| match &held.output.action {
+            Action::AnswerAck { to } if held.output.waits_for > durable => {
+                take(to);
+                false
+            }
+            _ => true,
+        });
+    }
+
+    pub(in crate::stream) fn await_log(&self) -> bool {
         !self.held.is_empty()
     }
 

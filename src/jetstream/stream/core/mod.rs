@@ -28,10 +28,10 @@ mod removals;
 mod saving;
 
 use super::consumers::Consumers;
-use super::replies::Replies;
+use super::replies::{Replies, outcome_unknown};
 use super::saved::Damage;
 use super::timers::{Lifetime, Timers};
-use crate::api::{Cluster, Server};
+use crate::api::{self, Cluster, Server};
 use crate::capacity::{Shortage, Shortages};
 use crate::config::{AccountLimits, StreamConfig, memory_of};
 use crate::consumer::Moment;
@@ -187,6 +187,16 @@ impl Core {
     /// See [`Replies::inform`].
     pub(super) fn inform(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
         self.replies.inform(&self.log, to, headers, payload);
+    }
+
+    /// Ends a request whose work is not done when the stream ceases to lead. `kind` is the type of
+    /// its answer.
+    pub(super) fn give_up(&mut self, to: &[u8], kind: &'static str, is_change: bool) {
+        let error = |error| api::answer(kind, Err::<api::Success, _>(error));
+        match is_change {
+            true => self.answer(to, b"", &error(outcome_unknown())),
+            false => self.inform(to, b"", &error(errors::CLUSTER_NOT_AVAILABLE)),
+        }
     }
 
     /// Refuses a request with the payload that `write` makes.

@@ -25,6 +25,13 @@ pub(in crate::stream) struct Purge {
 }
 
 impl Purge {
+    /// Tells its client that the stream has ceased to lead.
+    pub(in crate::stream) fn give_up(&self, core: &mut Core) {
+        if let Some((to, answer)) = &self.to {
+            core.give_up(to, answer, true);
+        }
+    }
+
     /// A purge by request. `sequence` and `keep` are zero if they are not given.
     pub(in crate::stream) fn new(
         log: &mut Log,

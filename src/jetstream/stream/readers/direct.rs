@@ -14,7 +14,7 @@ use trunkline_log::{Count, Filter, Found, Log, Lookup, Sequence, Stored, Subject
 
 #[derive(Debug)]
 pub(in crate::stream) struct DirectGet {
-    to: Box<[u8]>,
+    pub(in crate::stream) to: Box<[u8]>,
     no_headers: bool,
     wanted: Wanted,
 }
@@ -212,7 +212,10 @@ impl Reader<'_> {
         let write = |bytes: &mut Vec<u8>| bytes.extend_from_slice(stored.payload());
         match is_alone {
             true => self.replies.write_early(to, &headers, write),
-            false => self.replies.write(end, to, &headers, write),
+            false => {
+                self.replies.write(end, to, &headers, write);
+                self.replies.mark_as_copy();
+            }
         }
         if !is_alone && batch.is_none() {
             self.replies.note_copy(size);

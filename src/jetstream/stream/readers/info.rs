@@ -48,6 +48,11 @@ const DELETED_MAX: usize = 1 << 20;
 const STEPS: usize = 1024;
 
 impl Show {
+    /// Tells its client that the stream has ceased to lead.
+    pub(in crate::stream) fn give_up(&self, core: &mut Core) {
+        core.give_up(&self.to, self.answer, false);
+    }
+
     pub(in crate::stream) fn new(
         to: &[u8],
         kind: Kind,

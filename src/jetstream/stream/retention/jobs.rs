@@ -56,6 +56,11 @@ pub(in crate::stream) struct Delete {
 }
 
 impl Delete {
+    /// Tells its client that the stream has ceased to lead.
+    pub(in crate::stream) fn give_up(&self, core: &mut Core) {
+        core.give_up(&self.to, self.answer, true);
+    }
+
     /// Checks a request in nats-server's order.
     pub(in crate::stream) fn new(stream: &Core, request: &Request<'_>) -> Result<Delete, ApiError> {
         let unwanted: DeletionRequest = request.needed(&stream.server)?;

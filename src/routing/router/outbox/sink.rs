@@ -23,6 +23,7 @@ use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::{BATCH_BYTES, OUTBOX_SHARE_BYTES};
+use trunkline_base::subject::strays;
 use trunkline_protocols::protocol::dialect::Dialect;
 
 pub use feeders::Feeders;
@@ -123,7 +124,8 @@ impl Outboxes {
             sink.batches.push_back(spare.pop().unwrap_or_default());
         }
         let batch = sink.batches.back_mut().expect("there is an open batch");
-        let bytes = batch.push(message, before > BYTES_MAX);
+        let is_refused = before > BYTES_MAX && !has_reply_in_payload(message.subject);
+        let bytes = batch.push(message, is_refused);
         sink.pending += bytes;
         sink.arrived += 1;
         sink.credit += 2 * (price::STORED + bytes / price::COPIED);
@@ -187,6 +189,12 @@ impl Outboxes {
             self.sinks.spare.push(batch);
         }
     }
+}
+
+/// Whether a message is a client's request inside one of a server, which no error could reach.
+#[cold]
+fn has_reply_in_payload(subject: &[u8]) -> bool {
+    strays::is_for_leader(strays::original(subject).unwrap_or(subject))
 }
 
 #[cfg(test)]

@@ -1,0 +1,44 @@
+//! The subjects of the system account on which a former leader of a stream hears of *strays*:
+//! requests that were on their way to it when its subscriptions ended.
+
+use crate::fnv::fnv_1a_64;
+
+/// Nothing is sent here. Strays are looked for only while this has a subscriber.
+pub const LISTENING: &str = "$NRG.TL.late";
+
+/// The tokens in front of the subject of a stray. `None` stands for the system account.
+pub fn prefix(account: Option<&str>) -> String {
+    match account {
+        Some(name) => format!("{LISTENING}.{:x}.", fnv_1a_64(name.as_bytes())),
+        None => format!("{LISTENING}.sys."),
+    }
+}
+
+/// The subject that a stray was sent to.
+pub fn original(subject: &[u8]) -> Option<&[u8]> {
+    let rest = subject.strip_prefix(LISTENING.as_bytes())?;
+    rest.splitn(3, |byte| *byte == b'.').nth(2)
+}
+
+/// Whether a subject of the system account is for the leader of a stream. The client's reply
+/// subject is in the payload of such a request.
+pub fn is_for_leader(subject: &[u8]) -> bool {
+    let rest = subject.strip_prefix(b"$NRG.TL.");
+    rest.and_then(|rest| rest.split(|byte| *byte == b'.').nth(1)) == Some(b"leader")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stray_keeps_its_subject_and_is_for_no_leader() {
+        let request = "$NRG.TL.1f.leader.2e.S";
+        assert!(is_for_leader(request.as_bytes()));
+        for account in [None, Some("A")] {
+            let stray = prefix(account) + request;
+            assert_eq!(original(stray.as_bytes()), Some(request.as_bytes()));
+            assert!(!is_for_leader(stray.as_bytes()));
+        }
+    }
+}

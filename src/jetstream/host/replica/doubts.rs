@@ -1,0 +1,170 @@
+//! Answers whose changes are not known to be committed. *Control path.*
+//!
+//! A former leader keeps the answers that it has held, and learns the fate of its entries from its
+//! successor. A leader whose majority commits nothing gives up its answers after some seconds.
+//!
+//! Invariants
+//! - A held answer leaves unchanged only if an entry that ends behind it is committed with the
+//!   index and the term that it was proposed with. Then nothing has come between its request and
+//!   that entry.
+//! - Each held answer leaves, or has an error in its place, within [`FATE_WAIT`].
+
+use super::StreamReplica;
+use super::retiring::SUCCESSOR_FIRST;
+use crate::consumer::ReplySubject;
+use crate::host::responder::Responder;
+use crate::host::view::StreamView;
+use crate::stream::Unanswered;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_consensus::{Group, Identity};
+use trunkline_log::Position;
+
+/// The answers that the former leaders of a host hold, by the numbers of their streams.
+#[derive(Debug, Default)]
+pub(super) struct Doubts {
+    of_streams: BTreeMap<u64, Vec<Doubt>>,
+    look_at: Option<Now>,
+}
+
+#[derive(Debug)]
+struct Doubt {
+    answers: Unanswered,
+    /// The member that has proposed the entries, and its term then.
+    proposer: Option<(Identity, u64)>,
+    since: Now,
+}
+
+/// The time for which a leader has held answers without any commit.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Stall {
+    committed: Position,
+    /// It is counted in ticks, so that a pause of this server counts as one.
+    ticks: u8,
+    tick_at: Now,
+}
+
+/// How long a former leader waits to hear from its successor.
+const FATE_WAIT: Duration = Duration::from_secs(2);
+const ANSWERS_A_SLICE: usize = 256;
+
+const STALL_TICK: Duration = Duration::from_secs(1);
+/// Clients wait five seconds for an answer of the API.
+const TICKS_OF_REQUESTS: u8 = 4;
+/// A late acknowledgement serves a publisher better than an early error.
+const TICKS_OF_PUBLISHES: u8 = 8;
+
+impl Doubt {
+    fn gives_up_at(&self) -> Now {
+        self.since.after(match self.answers.open_entry() {
+            Some(_) => FATE_WAIT,
+            None => SUCCESSOR_FIRST,
+        })
+    }
+}
+
+impl Doubts {
+    pub(super) fn next_time(&self) -> Now {
+        self.look_at.unwrap_or(Now::NEVER)
+    }
+
+    /// Compares the entries of a stream's former leader with those that its group has committed.
+    #[inline]
+    pub(super) fn learn(&mut self, stream: u64, group: &Group) {
+        for doubt in self.of_streams.get_mut(&stream).into_iter().flatten() {
+            let Some((_, term)) = doubt.proposer.filter(|(it, _)| *it == group.identity()) else {
+                continue;
+            };
+            while let Some(index) = doubt.answers.open_entry() {
+                // The entries of a term end where a later term begins.
+                let known = index.min(group.committed()).max(group.window().0);
+                match group.at(known).map(|(term, _)| term) {
+                    Some(found) if found > term => doubt.answers.settle_entry(false),
+                    Some(found) if known >= index => doubt.answers.settle_entry(found == term),
+                    _ => break,
+                }
+                self.look_at = Some(Now::ZERO);
+            }
+        }
+    }
+
+    /// Does one slice of answering.
+    pub(super) fn run(&mut self, responder: &mut Responder) {
+        let now = responder.time.now;
+        if self.next_time() > now {
+            return;
+        }
+        let mut next = Now::NEVER;
+        self.of_streams.retain(|_, all| {
+            all.retain_mut(|doubt| {
+                if next > now {
+                    let at = doubt.gives_up_at();
+                    let has_more = doubt.answers.release(at <= now, ANSWERS_A_SLICE, |it| {
+                        responder.meter.count(price::OPERATION);
+                        responder.answer(it.to, it.headers, it.payload);
+                    });
+                    if !doubt.answers.is_empty() {
+                        next = next.min(if has_more { now } else { at });
+                    }
+                }
+                !doubt.answers.is_empty()
+            });
+            !all.is_empty()
+        });
+        self.look_at = Some(next);
+    }
+}
+
+impl StreamReplica {
+    /// Takes over the answers of a stream that is about to lose its lead, if it has that. Returns
+    /// the reply subjects of pulls whose last message or status has not left.
+    pub(super) fn keep_answers(&self, view: &mut StreamView<'_>) -> Vec<ReplySubject> {
+        let stream = view.slot.recovered_stream();
+        let Some(stream) = stream.filter(|it| it.log().is_leading()) else {
+            return Vec::new();
+        };
+        let (answers, pulls) = stream.take_unanswered();
+        if !answers.is_empty() {
+            let member = self.member.as_ref();
+            let doubt = Doubt {
+                answers,
+                proposer: member.map(|it| (it.group.identity(), self.lead.term)),
+                since: view.context.responder.time.now,
+            };
+            let doubts = &mut view.context.cluster_mut().doubts;
+            let own = doubts.of_streams.entry(self.assignment.number);
+            own.or_default().push(doubt);
+            doubts.look_at = Some(Now::ZERO);
+        }
+        pulls
+    }
+
+    /// Gives up the answers of a leader that commits nothing. Returns when it looks again.
+    #[inline]
+    pub(super) fn watch_stall(&mut self, view: &mut StreamView<'_>) -> Now {
+        let stream = view.slot.recovered_stream();
+        let Some(stream) = stream.filter(|it| it.holds_answers() && it.log().is_leading()) else {
+            self.lead.stall = None;
+            return Now::NEVER;
+        };
+        let (committed, responder) = (stream.log().durable(), &mut view.context.responder);
+        let now = responder.time.now;
+        self.lead.stall.take_if(|it| it.committed != committed);
+        let stall = self.lead.stall.get_or_insert_with(|| Stall {
+            committed,
+            ticks: 0,
+            tick_at: now.after(STALL_TICK),
+        });
+        if stall.tick_at <= now {
+            (stall.ticks, stall.tick_at) = (stall.ticks.saturating_add(1), now.after(STALL_TICK));
+            if stall.ticks >= TICKS_OF_REQUESTS {
+                stream.give_up_answers(stall.ticks >= TICKS_OF_PUBLISHES, |it| {
+                    responder.answer(it.to, it.headers, it.payload);
+                });
+            }
+        }
+        stall.tick_at
+    }
+}

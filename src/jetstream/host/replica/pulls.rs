@@ -1,0 +1,205 @@
+//! Lets the next leader end the pulls that have waited at a leader which is gone. *Once per pull.*
+//!
+//! A leader sends its followers the reply subjects of its pulls, outside the log and a moment after
+//! they have come. So pulls that are served at once cost no message. A new leader sends `409
+//! Leadership Change` to those subjects when it serves, and their clients pull again.
+//!
+//! A client with heartbeats keeps its reply subject, and always has a pull on the way. It stays on
+//! the list between its pulls, because it would wait for two missed heartbeats after a lost one.
+//!
+//! Invariant: each list replaces the one before, so a lost or stale one costs no more than a wait
+//! or a status that no client needs.
+
+use super::StreamReplica;
+use crate::cluster::messages::{self, ToReplica};
+use crate::cluster::subjects;
+use crate::consumer::Interest;
+use crate::host::view::StreamView;
+use crate::stream::Publication;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::fnv::fnv_1a_64;
+
+/// The pulls of a stream, as far as they concern its other replicas.
+#[derive(Debug, Default)]
+pub(super) struct Pulls {
+    /// The reply subjects of pulls with heartbeats, and when each was last used.
+    steady: BTreeMap<Box<[u8]>, Now>,
+    /// Stands for the last list and its receivers. It is 0 while the followers have no pulls.
+    sent: u64,
+    look_at: Option<Now>,
+    /// No look comes before, so that looks take a small part of the time.
+    rest_until: Now,
+    /// The reply subjects of another leader, each with a blank behind it.
+    inherited: String,
+    /// While a new leader looks for their clients: when it does so next, and how often still.
+    search: Option<(Now, u8)>,
+}
+
+/// How long after a pull the leader looks whether it still waits.
+const NEW_AFTER: Duration = Duration::from_millis(20);
+/// How long after other work it looks whether pulls have ended.
+const ENDED_AFTER: Duration = Duration::from_millis(250);
+/// The pause after a list, and for each consumer and pull that it has looked at.
+const LIST_REST: Duration = Duration::from_millis(100);
+const ITEM_REST: Duration = Duration::from_micros(50);
+const LIST_BYTES_MAX: usize = 256 << 10;
+const STEADY_MAX: usize = 1024;
+const STEADY_BYTES_MAX: usize = 256;
+const STEADY_FOR: Duration = Duration::from_secs(5);
+/// The leaf nodes of a dead server need some seconds to connect to another one.
+const SEARCH_EVERY: Duration = Duration::from_millis(250);
+const SEARCHES: u8 = 40;
+
+impl Pulls {
+    fn look_by(&mut self, at: Now) {
+        let at = at.max(self.rest_until);
+        self.look_at = Some(self.look_at.map_or(at, |known| known.min(at)));
+    }
+
+    /// Ends the inherited pulls whose clients can be reached.
+    fn search(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
+        let now = view.context.responder.time.now;
+        let (at, left) = self.search.unwrap_or((now, SEARCHES));
+        if at > now {
+            return;
+        }
+        let mut unheard = String::new();
+        for reply in self.inherited.split_terminator(' ') {
+            match clients.exists(reply.as_bytes()) {
+                true => view.context.end_pull(reply.as_bytes()),
+                false if left > 0 => unheard.extend([reply, " "]),
+                false => {}
+            }
+        }
+        self.search = (!unheard.is_empty()).then(|| (now.after(SEARCH_EVERY), left - 1));
+        self.inherited = unheard;
+        // The other followers still have the list.
+        self.sent = self.sent.max(1);
+        self.look_by(now);
+    }
+}
+
+impl StreamReplica {
+    /// A pull has come to the leader.
+    pub(in crate::host) fn note_pull(&mut self, pull: &Publication<'_>, now: Now) {
+        if self.member.is_none() {
+            return;
+        }
+        let pulls = self.pulls.get_or_insert_default();
+        pulls.look_by(now.after(NEW_AFTER));
+        if let Some(used) = pulls.steady.get_mut(pull.reply) {
+            *used = now;
+        } else if pulls.steady.len() < STEADY_MAX
+            && pull.reply.len() <= STEADY_BYTES_MAX
+            && has_heartbeats(pull.payload)
+        {
+            pulls.steady.insert(pull.reply.into(), now);
+        }
+    }
+
+    /// Takes the list of the leader of `term`.
+    pub(super) fn inherit_pulls(&mut self, term: u64, replies: String) {
+        let is_current = (self.member.as_ref()).is_some_and(|it| it.group.term() <= term);
+        if is_current && replies.len() <= LIST_BYTES_MAX {
+            let pulls = self.pulls.get_or_insert_default();
+            (pulls.inherited, pulls.search) = (replies, None);
+        }
+    }
+
+    /// The stream ceases to serve, and sees to its pulls itself. A deposed leader's followers keep
+    /// their list, because it may not reach the clients.
+    pub(super) fn withdraw_pulls(&mut self, view: &mut StreamView<'_>) {
+        let leads = self.member.as_ref().is_some_and(|it| it.group.is_leader());
+        if self.pulls.take().is_some_and(|it| it.sent != 0) && leads {
+            self.send_pulls(view, String::new());
+        }
+    }
+
+    /// Does what is due at a leader. Returns when there is more.
+    #[inline]
+    pub(super) fn run_pulls(
+        &mut self,
+        view: &mut StreamView<'_>,
+        clients: &mut dyn Interest,
+    ) -> Now {
+        let now = view.context.responder.time.now;
+        let Some(mut pulls) = self.pulls.take_if(|_| view.slot.is_serving) else {
+            return Now::NEVER;
+        };
+        if !pulls.inherited.is_empty() {
+            pulls.search(view, clients);
+        }
+        if pulls.look_at.take_if(|at| *at <= now).is_some() {
+            self.list_pulls(&mut pulls, view, clients);
+        } else if pulls.sent != 0 {
+            pulls.look_by(now.after(ENDED_AFTER));
+        }
+        let next = pulls.search.map_or(Now::NEVER, |(at, _)| at);
+        let next = next.min(pulls.look_at.unwrap_or(Now::NEVER));
+        self.pulls = Some(pulls);
+        next
+    }
+
+    /// Sends the followers the pulls that wait, unless they have that list.
+    fn list_pulls(&self, pulls: &mut Pulls, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
+        let now = view.context.responder.time.now;
+        let (Some(open), Some(member)) = (view.slot.as_open(), &self.member) else {
+            return;
+        };
+        pulls
+            .steady
+            .retain(|reply, used| now.since(*used) < STEADY_FOR && clients.exists(reply));
+        let mut all: BTreeSet<Box<[u8]>> = pulls.steady.keys().cloned().collect();
+        let consumers = open.stream.consumers();
+        consumers.visit_pulls(|reply| {
+            all.insert(reply.into());
+        });
+        let mut list = String::new();
+        for reply in all.iter().filter_map(|it| std::str::from_utf8(it).ok()) {
+            if !reply.is_empty() && list.len() + reply.len() < LIST_BYTES_MAX {
+                list.extend([reply, " "]);
+            }
+        }
+        let (items, group) = (consumers.len() + all.len(), &member.group);
+        view.context.responder.meter.count(items * price::LOOK_UP);
+        pulls.rest_until = now.after(ITEM_REST * u32::try_from(items).unwrap_or(u32::MAX));
+        // A follower that has started again needs the list again.
+        let servers = &view.context.known_peers().servers;
+        let current = group.members().voters();
+        let current = current.filter(|it| group.progress(it.id, now).is_replicating);
+        let boots = current.filter_map(|it| Some(servers.get(&it.peer)?.boot));
+        let stamp = match list.is_empty() {
+            true => 0,
+            false => boots.fold(fnv_1a_64(list.as_bytes()), u64::wrapping_add) | 2,
+        };
+        if std::mem::replace(&mut pulls.sent, stamp) != stamp {
+            pulls.rest_until = pulls.rest_until.max(now.after(LIST_REST));
+            self.send_pulls(view, list);
+        }
+    }
+
+    fn send_pulls(&self, view: &mut StreamView<'_>, replies: String) {
+        let Some(member) = &self.member else {
+            return;
+        };
+        let (term, cluster) = (member.group.term(), view.context.cluster_mut());
+        let message = messages::write(&ToReplica::Pulls { term, replies });
+        let (known, number) = (&cluster.known_peers, self.assignment.number);
+        for peer in member.group.members().voting_replicas() {
+            if peer != known.me && known.is_up(peer) {
+                let subject = subjects::replica(known.cluster, peer, number);
+                cluster.messages.push_back((subject, message.clone()));
+            }
+        }
+    }
+}
+
+/// Whether the body of a pull asks for heartbeats. It is not read as JSON a second time.
+fn has_heartbeats(body: &[u8]) -> bool {
+    const FIELD: &[u8] = br#""idle_heartbeat":"#;
+    let value = memchr::memmem::find(body, FIELD).map(|at| &body[at + FIELD.len()..]);
+    value.is_some_and(|it| matches!(it.trim_ascii_start().first(), Some(b'1'..=b'9')))
+}

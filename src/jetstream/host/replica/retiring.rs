@@ -1,0 +1,326 @@
+//! Answers the messages that reach a stream after it has ceased to serve. *Control path.*
+//!
+//! They wait in the sink under the ids of its ended subscriptions, or in sockets and lanes. The
+//! router reports the latter as *strays*, to which the host listens for a while.
+//!
+//! A leader that hands over has no successor before it resigns, so no other server has got such a
+//! message: a publish has no responders, and a request goes to the next leader. A deposed leader
+//! has been subscribed beside its successor, which may have carried out the same message.
+//!
+//! Invariant: a change that another server may have got is neither passed on nor said to have
+//! failed. Its error waits a moment, so that the successor's answer comes first.
+
+use super::StreamReplica;
+use crate::api::{Call, Kind};
+use crate::cluster::messages::{self, ClientRequest, HostEvent, ToReplica};
+use crate::cluster::subjects;
+use crate::consumer::{Interest, ReplySubject, Status, read_ack};
+use crate::host::context::HostContext;
+use crate::host::interests::{InterestKind, Role};
+use crate::host::view::StreamView;
+use crate::interest::InterestId;
+use crate::stream::{Publication, outcome_unknown, publish_refusal, refusal};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::subject::{Subject, strays};
+
+/// The streams of a host that have lately ceased to serve.
+#[derive(Debug, Default)]
+pub(super) struct Retirements {
+    /// By the key of their subscriptions for strays, which no stream has.
+    all: BTreeMap<u32, Retirement>,
+    count: u32,
+    /// Their ended subscriptions, with those keys.
+    ended: BTreeMap<InterestId, (u32, Role)>,
+    /// Errors that wait, oldest first: when each leaves, its subject and its payload.
+    errors: VecDeque<(Now, Box<[u8]>, Vec<u8>)>,
+    /// Bytes of the errors, and of the reply subjects of the pulls that wait.
+    bytes: usize,
+    look_at: Option<Now>,
+}
+
+#[derive(Debug, Default)]
+struct Retirement {
+    /// The subject that the next leader subscribes to.
+    leader: String,
+    /// The error for a publish.
+    unknown: Vec<u8>,
+    ended: Vec<InterestId>,
+    /// Until then, no other server can serve the stream.
+    alone_until: Now,
+    /// When it has ceased to serve, or the last message has come.
+    heard_at: Now,
+    /// When it next counts a quiet period, and how many of those have passed in a row.
+    quiet: (Now, u8),
+    /// Pulls that are ended when the next leader serves, and when that is done at the latest.
+    pulls: Vec<ReplySubject>,
+    pulls_until: Now,
+}
+
+/// How long an error waits for the answer that another leader may give.
+pub(super) const SUCCESSOR_FIRST: Duration = Duration::from_millis(500);
+/// A leader that hands over resigns when no message has come for so long.
+const DRAINED_AFTER: Duration = Duration::from_millis(10);
+/// Nor is it sure to be alone for longer than this: it may have been paused.
+const ALONE_MAX: Duration = Duration::from_secs(1);
+/// A stream is forgotten after two such periods without a message. A pause counts as one.
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
+/// A client that pulls again while there is no leader has no responders, and then waits long.
+const PULLS_WAIT_MAX: Duration = Duration::from_secs(2);
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// Beyond this, errors and pulls do not wait.
+const WAITING_BYTES_MAX: usize = 8 << 20;
+/// The memory of each beside its bytes.
+const WAITING_BYTES: usize = 64;
+const ERRORS_A_SLICE: usize = 256;
+
+impl Retirements {
+    pub(super) fn next_time(&self) -> Now {
+        self.look_at.unwrap_or(Now::NEVER)
+    }
+
+    fn look_by(&mut self, at: Now) {
+        self.look_at = Some(self.next_time().min(at));
+    }
+}
+
+impl StreamReplica {
+    /// When the messages that were on their way to a leader have probably all come. A server that
+    /// stops does not wait for them.
+    pub(super) fn drained_at(&self, context: &HostContext) -> Now {
+        let key = self.retirement.filter(|_| !context.scheduler.is_closing);
+        let own = key.and_then(|key| context.cluster().retirements.all.get(&key));
+        own.map_or(Now::ZERO, |it| it.heard_at.after(DRAINED_AFTER))
+    }
+
+    /// Begins to listen for strays. The subscriptions of the stream are about to end.
+    pub(super) fn retire(&mut self, view: &mut StreamView<'_>) {
+        let (context, stream) = (&mut *view.context, &self.assignment);
+        let has_acks = !view.slot.config().unwrap_or(&stream.config).no_ack;
+        let now = context.responder.time.now;
+        let leader = subjects::leader(
+            context.known_peers().cluster,
+            &stream.account,
+            stream.name(),
+        );
+        let (mut ended, mut patterns) = (Vec::new(), vec![strays::LISTENING.to_owned()]);
+        for (id, role, pattern) in context.interests.described(view.key) {
+            let account = match role {
+                Role::Messages if has_acks => Some(&*context.responder.account),
+                Role::Pulls | Role::Acks | Role::NewerAcks => Some(&*context.responder.account),
+                Role::Requests => None,
+                _ => continue,
+            };
+            ended.push((id, role));
+            patterns.push(strays::prefix(account) + pattern);
+        }
+        let all = &mut context.cluster_mut().retirements;
+        let known = self.retirement.filter(|key| all.all.contains_key(key));
+        let key = known.unwrap_or_else(|| {
+            all.count = (all.count + 1) % (1 << 30);
+            u32::MAX - 1 - all.count
+        });
+        self.retirement = Some(key);
+        let group = self.member.as_ref().map(|it| &it.group);
+        let is_alone = group.is_none_or(|it| it.is_leader() && it.term() == self.lead.term);
+        let own = all.all.entry(key).or_default();
+        own.unknown = publish_refusal(stream.name(), &outcome_unknown());
+        own.alone_until = if is_alone { now.after(ALONE_MAX) } else { now };
+        (own.leader, own.heard_at, own.quiet) = (leader, now, (now.after(QUIET_PERIOD), 0));
+        for id in std::mem::replace(&mut own.ended, ended.iter().map(|it| it.0).collect()) {
+            all.ended.remove(&id);
+        }
+        all.ended
+            .extend(ended.into_iter().map(|(id, role)| (id, (key, role))));
+        all.look_by(now.after(QUIET_PERIOD));
+        // A stream without a group has no successor, and its clients would learn nothing.
+        let patterns = group.map_or(&[][..], |_| &patterns);
+        context
+            .interests
+            .set_in(InterestKind::System, (key, Role::Strays), patterns);
+    }
+
+    /// The stream has resigned, so another server may serve it. Then `pulls` are ended.
+    pub(super) fn make_way(&self, context: &mut HostContext, mut pulls: Vec<ReplySubject>) {
+        let all = &mut context.cluster_mut().retirements.all;
+        if let Some(own) = self.retirement.and_then(|key| all.get_mut(&key)) {
+            own.alone_until = Now::ZERO;
+        }
+        pulls.sort_unstable();
+        pulls.dedup();
+        for pull in pulls {
+            context.end_pull_later(self.retirement, pull);
+        }
+    }
+}
+
+impl HostContext {
+    /// The key of its retirement and its role, if a subscription has lately ended with one.
+    pub(in crate::host) fn retired(&self, id: InterestId) -> Option<(u32, Role)> {
+        self.cluster.as_ref()?.retirements.ended.get(&id).copied()
+    }
+
+    pub(in crate::host) fn take_stray(&mut self, key: u32, stray: &Publication<'_>) {
+        let Some(subject) = strays::original(stray.subject.as_bytes()).and_then(Subject::new)
+        else {
+            return;
+        };
+        let usual = self.responder.without_domain(subject.as_bytes());
+        let role = match Call::of(&usual) {
+            // Strays of the account come with a reply subject.
+            _ if stray.reply.is_empty() => Role::Requests,
+            Some(_) => Role::Pulls,
+            None if read_ack(&usual).is_some() => Role::Acks,
+            None => Role::Messages,
+        };
+        self.take_retired((key, role), &Publication { subject, ..*stray });
+    }
+
+    /// Answers a message that was on its way when its stream ceased to serve.
+    pub(in crate::host) fn take_retired(
+        &mut self,
+        (key, role): (u32, Role),
+        message: &Publication<'_>,
+    ) {
+        let now = self.responder.time.now;
+        let Some(own) = self.cluster_mut().retirements.all.get_mut(&key) else {
+            return;
+        };
+        (own.heard_at, own.quiet.1) = (now, 0);
+        let is_alone = now < own.alone_until;
+        match role {
+            Role::Requests => match messages::read(message.payload) {
+                Some(ToReplica::Request(asked)) => self.take_late_request(key, asked, is_alone),
+                _ => self.responder.meter.count(price::OPERATION),
+            },
+            _ if message.reply.is_empty() => {}
+            Role::Pulls => self.end_pull_later(Some(key), message.reply.into()),
+            Role::Messages if !is_alone => {
+                let error = own.unknown.clone();
+                self.refuse_later(message.reply.into(), error);
+            }
+            _ => self.responder.no_responders(message),
+        }
+    }
+
+    fn take_late_request(&mut self, key: u32, asked: Box<ClientRequest>, is_alone: bool) {
+        if asked.pull_of.is_some() {
+            return self.end_pull_later(Some(key), asked.reply.0.into());
+        }
+        let (Some(call), Some(message)) = (Call::of(asked.subject.as_bytes()), asked.message())
+        else {
+            return;
+        };
+        let only_reads = matches!(
+            call.kind,
+            Kind::StreamInfo
+                | Kind::MessageGet
+                | Kind::ConsumerInfo
+                | Kind::ConsumerNames
+                | Kind::ConsumerList
+        );
+        // With a revision, the catalog has made the change, and the stream only shows it.
+        if is_alone || only_reads || asked.revision > 0 {
+            return self.cluster_mut().news.push_back(HostEvent::Request(asked));
+        }
+        self.responder.count_refusals(&call, 1);
+        let to = self.responder.reply_to(&message, asked.audited.as_deref());
+        self.refuse_later(to.into(), refusal(&call, outcome_unknown()));
+    }
+
+    fn refuse_later(&mut self, to: Box<[u8]>, payload: Vec<u8>) {
+        let at = self.responder.time.now.after(SUCCESSOR_FIRST);
+        let all = &mut self.cluster_mut().retirements;
+        all.bytes += WAITING_BYTES + to.len() + payload.len();
+        all.errors.push_back((at, to, payload));
+        all.look_by(at);
+        if all.bytes > WAITING_BYTES_MAX {
+            self.send_oldest_error();
+        }
+    }
+
+    fn send_oldest_error(&mut self) {
+        let all = &mut self.cluster_mut().retirements;
+        if let Some((_, to, payload)) = all.errors.pop_front() {
+            all.bytes -= WAITING_BYTES + to.len() + payload.len();
+            self.responder.answer(&to, b"", &payload);
+        }
+    }
+
+    fn end_pull_later(&mut self, key: Option<u32>, reply: ReplySubject) {
+        let now = self.responder.time.now;
+        let all = &mut self.cluster_mut().retirements;
+        let own = key.and_then(|key| all.all.get_mut(&key));
+        let Some(own) = own.filter(|_| all.bytes < WAITING_BYTES_MAX) else {
+            return self.end_pull(&reply);
+        };
+        if own.pulls.is_empty() {
+            own.pulls_until = now.after(PULLS_WAIT_MAX);
+        }
+        all.bytes += WAITING_BYTES + reply.len();
+        own.pulls.push(reply);
+        all.look_by(now.after(LOOK_EVERY));
+    }
+
+    /// Tells the client of a pull that it must ask again.
+    pub(super) fn end_pull(&mut self, reply: &[u8]) {
+        let status = Status::LeadershipChange.to_string();
+        self.responder.answer(reply, status.as_bytes(), b"");
+    }
+
+    /// Sends the errors that are due, ends pulls, and forgets streams that get no more messages.
+    pub(super) fn run_retirements(&mut self, clients: &mut dyn Interest) {
+        let now = self.responder.time.now;
+        if self.cluster().retirements.next_time() > now {
+            return;
+        }
+        for _ in 0..ERRORS_A_SLICE {
+            let oldest = self.cluster().retirements.errors.front();
+            if oldest.is_none_or(|(at, ..)| *at > now) {
+                break;
+            }
+            self.send_oldest_error();
+        }
+        let all = &mut self.cluster_mut().retirements;
+        let mut next = all.errors.front().map_or(Now::NEVER, |(at, ..)| *at);
+        if next <= now {
+            return;
+        }
+        // Errors that are due one after the other share a look at the streams.
+        next = next.max(now.after(LOOK_EVERY));
+        let (mut pulls, mut over) = (Vec::new(), Vec::new());
+        for (key, own) in &mut all.all {
+            if !own.pulls.is_empty() {
+                match own.pulls_until <= now || clients.has_system_receiver(own.leader.as_bytes()) {
+                    true => pulls.append(&mut own.pulls),
+                    false => next = next.min(now.after(LOOK_EVERY)),
+                }
+            }
+            if own.quiet.0 <= now {
+                own.quiet = (now.after(QUIET_PERIOD), own.quiet.1.saturating_add(1));
+            }
+            match own.quiet.1 > 2 && own.pulls.is_empty() {
+                true => over.push(*key),
+                false => next = next.min(own.quiet.0.max(now.after(LOOK_EVERY))),
+            }
+        }
+        all.look_at = Some(next);
+        all.bytes -= (pulls.iter().map(|it| WAITING_BYTES + it.len())).sum::<usize>();
+        if all.errors.is_empty() {
+            all.errors = VecDeque::new();
+        }
+        for own in over.iter().filter_map(|key| all.all.remove(key)) {
+            for id in own.ended {
+                all.ended.remove(&id);
+            }
+        }
+        for key in over {
+            self.interests.set((key, Role::Strays), &[]);
+        }
+        for reply in pulls {
+            self.end_pull(&reply);
+        }
+    }
+}

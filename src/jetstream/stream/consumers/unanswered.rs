@@ -1,0 +1,52 @@
+//! The clients that wait for the consumers of a leader, for the time when it leads no more.
+//! *Control path.*
+
+use super::Consumers;
+use crate::answers::{Answers, Topic};
+use crate::consumer::{Action, ReplySubject, Status};
+use trunkline_log::Log;
+
+impl Consumers {
+    /// Gives `visit` the reply subject of each pull that waits.
+    pub fn visit_pulls(&self, mut visit: impl FnMut(&[u8])) {
+        for consumer in self.iter() {
+            consumer.visit_pulls(&mut visit);
+        }
+    }
+
+    /// Takes out all that has not left. Returns the confirmations of acks, and the reply subjects
+    /// of the pulls that would have got a message or their last status.
+    pub(in crate::stream) fn take_unanswered(&mut self, log: &Log) -> (Answers, Vec<ReplySubject>) {
+        let (mut confirmations, mut pulls) = (Answers::default(), Vec::new());
+        let mut confirm = |waits_for, to: &[u8]| {
+            confirmations.write(waits_for, to, b"", |_| ());
+            confirmations.mark(Topic::Confirmation);
+        };
+        for said in self.outputs.take_all() {
+            let is_push = self
+                .get(&said.consumer)
+                .is_some_and(|it| it.config().is_push());
+            match said.output.action {
+                Action::AnswerAck { to } => confirm(said.output.waits_for, &to),
+                Action::Status {
+                    status: Status::IdleHeartbeat { .. },
+                    ..
+                } => {}
+                Action::Status { to, .. } if !is_push => pulls.push(to),
+                Action::Deliver(delivery) if !is_push => pulls.push(delivery.to),
+                _ => {}
+            }
+        }
+        let mut unnoted = Vec::new();
+        for key in self.names.values() {
+            let consumer = &mut self.entries[*key].consumer;
+            consumer.answer_acks(log.end(), &mut unnoted);
+        }
+        for output in unnoted {
+            if let Action::AnswerAck { to } = output.action {
+                confirm(output.waits_for, &to);
+            }
+        }
+        (confirmations, pulls)
+    }
+}
