@@ -27,6 +27,7 @@ use trunkline_configuration::config::{RAFT_ACCOUNT, StoreKeys};
 use trunkline_log::{FileNumber, StreamDirectory};
 use trunkline_os::ownership;
 use trunkline_os::progress;
+use trunkline_wal::Cipher;
 
 pub use super::format::is_store;
 
@@ -222,7 +223,7 @@ impl StoreDirectory {
     }
 
     /// Gives the store a format of earlier versions, and returns its number.
-    pub fn end_wal(&mut self) -> io::Result<u8> {
+    pub(super) fn end_wal(&mut self) -> io::Result<u8> {
         self.has_wal = false;
         self.format().write(&self.format_file.0)?;
         Ok(self.format().number())
@@ -269,6 +270,11 @@ impl StoreDirectory {
     /// `None` unless the store is encrypted.
     pub(super) fn key(&self) -> Option<&StoreKey> {
         self.key.as_deref()
+    }
+
+    /// The cipher of the WALs. `None` unless the store is encrypted.
+    pub fn wal_cipher(&self) -> Option<Arc<dyn Cipher>> {
+        self.key.clone().map(|key| key as Arc<dyn Cipher>)
     }
 
     fn locked(path: &Path, format_file: Arc<Locked>, format: Format) -> io::Result<StoreDirectory> {
@@ -348,6 +354,13 @@ impl StoreDirectory {
         &self.path
     }
 
+    /// The size of its volume, or [`u64::MAX`] if the file system does not tell it.
+    pub fn volume_bytes(&self) -> u64 {
+        let disk = rustix::fs::statvfs(&self.path).ok();
+        let disk = disk.filter(|disk| disk.f_blocks > 0);
+        disk.map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize))
+    }
+
     /// Whether it is the store of a server in a cluster.
     pub fn is_replicated(&self) -> bool {
         self.is_replicated
@@ -398,7 +411,8 @@ impl StoreDirectory {
     pub fn list(&self) -> io::Result<Listed> {
         let mut all = Listed::default();
         for (name, path) in entries(fs::read_dir(&self.path)?)? {
-            if [format::FILE, super::journal::NAME].contains(&&*name)
+            if [format::FILE, super::replay::journal::NAME].contains(&&*name)
+                || super::wal::directory::is_entry(&name)
                 || server_name::is_file(&name)
                 || keys::is_file(&name)
             {

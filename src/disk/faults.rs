@@ -2,7 +2,7 @@
 //! may wait.*
 #![allow(
     clippy::disallowed_types,
-    reason = "workers hold the lock for some nanoseconds once per commit batch, and no shard uses it"
+    reason = "the lock is held for some nanoseconds once per commit batch"
 )]
 
 use std::collections::BTreeMap;

@@ -2,7 +2,7 @@
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "workers hold the lock for some nanoseconds once per commit batch, and no shard uses it"
+    reason = "the lock is held for some nanoseconds, a few times per commit batch"
 )]
 
 use super::faults::StoreFaults;
@@ -45,6 +45,12 @@ pub struct Figures {
     pub copied_bytes: u64,
     /// Pieces of work that the file system has refused.
     pub failures: u64,
+    /// The present length of the files of all WALs.
+    pub wal_file_bytes: u64,
+    /// Bytes of entries that WALs have written again to free a file.
+    pub wal_rewritten_bytes: u64,
+    /// Commit batches that were done when a WAL had them.
+    pub wal_commit_batches: u64,
 }
 
 /// The upper ends of the classes of sizes.
@@ -106,6 +112,15 @@ impl StoreFigures {
     /// A commit batch waits for a thread.
     pub(super) fn waits(&self, bytes: u64) {
         self.with(|figures| figures.waiting_bytes += bytes);
+    }
+
+    /// The figures of one WAL have changed.
+    pub(super) fn recount_wal(&self, old: &trunkline_wal::Figures, new: &trunkline_wal::Figures) {
+        self.with(|figures| {
+            figures.wal_file_bytes = figures.wal_file_bytes + new.file_bytes - old.file_bytes;
+            figures.wal_rewritten_bytes += new.rewritten_bytes - old.rewritten_bytes;
+            figures.wal_commit_batches += new.commit_batches - old.commit_batches;
+        });
     }
 
     pub(super) fn count_failure(&self) {

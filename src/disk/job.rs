@@ -1,16 +1,21 @@
 //! Linked orders of a stream: what they are for, and what their results say about the disk. *On
 //! threads that may wait.*
-#![allow(clippy::disallowed_methods, reason = "these threads time their work")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "these threads may wait, and time their work"
+)]
 
 use super::directory::StoreDirectory;
 use super::figures::{Kind, StoreFigures};
 use super::raft_logs;
-use super::reserve::Reserve;
+use super::reserve::{Reserve, is_lack_of_space};
 use super::work::{self, Syncs};
 use bytes::Bytes;
+use std::io;
 use std::path::Path;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
 use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_base::log::{Level, Record};
 use trunkline_jetstream::file_work::FileDone;
@@ -27,6 +32,33 @@ pub(super) struct Disk {
     pub(super) space: Arc<DiskSpace>,
     pub(super) figures: Arc<StoreFigures>,
     pub(super) logger: Logger,
+    /// This process has made sure of the directory of the WALs.
+    pub(super) has_wal_directory: Mutex<bool>,
+}
+
+impl Disk {
+    /// Does work on a file, again and again with more of the reserve while it finds no space. Each
+    /// attempt must write all that it flushes. [`Reserve::note_change`] must follow.
+    pub(super) fn attempt(
+        &self,
+        path: &Path,
+        mut work: impl FnMut() -> io::Result<()>,
+    ) -> io::Result<()> {
+        let (mut result, mut parts) = (work(), 1);
+        while result.as_ref().is_err_and(is_lack_of_space) && self.reserve.release(parts) {
+            (result, parts) = (work(), parts.saturating_mul(2));
+        }
+        result.inspect_err(|error| {
+            self.figures.count_failure();
+            self.report(path, error);
+        })
+    }
+
+    fn report(&self, path: &Path, error: &io::Error) {
+        let advice = ownership::advice(path, error);
+        let text = format!("Store: {}: {error}{advice}", path.display());
+        self.logger.log(Record::new(Level::Error, text));
+    }
 }
 
 /// Linked orders. There is one at least.
@@ -59,11 +91,7 @@ impl Job {
         let is_write =
             kind == Kind::CommitBatch || self.has(|work| matches!(work, Work::RemoveStream));
         let is_large = kind != Kind::CommitBatch || self.allocates();
-        let report = |path: &Path, error| {
-            let advice = ownership::advice(path, &error);
-            let text = format!("Store: {}: {error}{advice}", path.display());
-            disk.logger.log(Record::new(Level::Error, text));
-        };
+        let report = |path: &Path, error| disk.report(path, &error);
         let (figures, reserve) = (&disk.figures, Some(&disk.reserve));
         let results = work::perform_with_reserve(&disk.store, syncs, reserve, self.orders, report);
         figures.count_done(kind, bytes, begun.elapsed());
@@ -92,27 +120,6 @@ impl Job {
             result,
         };
         results.into_iter().map(done).collect()
-    }
-
-    /// Notes a commit batch that the journal has made durable, and adds its results.
-    pub(super) fn finish_commit_batch(
-        self,
-        disk: &Disk,
-        took: Duration,
-        results: &mut Vec<FileDone>,
-    ) {
-        let directory = &self.orders[0].directory;
-        disk.figures
-            .count_done(Kind::CommitBatch, self.size().1, took);
-        disk.space.end_commit_batch();
-        disk.figures.faults.note(directory, None);
-        disk.reserve.note_work(directory, self.allocates());
-        results.extend(self.orders.iter().map(|order| FileDone {
-            session: self.session,
-            log: self.log,
-            ticket: order.ticket,
-            result: Ok(Bytes::new()),
-        }));
     }
 
     /// What it is for, and the bytes that it reads or writes.

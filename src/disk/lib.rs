@@ -4,7 +4,7 @@
 //! | file | what is in it |
 //! |---|---|
 //! | [`directory`] | the store's directory: lock, format, and which streams are there |
-//! | `format` | the number of its format |
+//! | `format` | the number and the features of its format |
 //! | `layers` | encryption and compression of files |
 //! | `names` | names of accounts and streams as names of directories |
 //! | `accounts` | which directory each account has |
@@ -15,14 +15,15 @@
 //! | `job` | linked orders, and what their results say about the disk |
 //! | [`workers`] | the threads that do them while the server runs |
 //! | `reserve` | the free space of the disk, and the part of it that is kept back |
-//! | `journal` | one flush for the small commit batches of all streams |
+//! | [`wal`] | the files of the write-ahead logs |
+//! | [`replay`] | what those of earlier runs say, and the journal of earlier formats |
 //! | `unsynced` | files that are synced later, with `sync_interval` |
 //! | [`figures`] | what the threads have done, for the monitor |
 //! | [`recovery`] | opens the logs of all streams at the start |
-//! | `raft_logs` | the catalog and the Raft logs of a server in a cluster |
+//! | `raft_logs` | the catalog of a server in a cluster, and the Raft logs of earlier formats |
 //! | `server_name` | the server to which such a store belongs |
 //! | [`streaming_files`] | recognises the directory of nats-streaming-server |
-//! | [`offline`] | checks, repairs and detaches the store of a stopped server |
+//! | [`offline`] | checks, repairs, detaches and downgrades the store of a stopped server |
 //!
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
 #![forbid(unsafe_code)]
@@ -34,17 +35,18 @@ pub mod figures;
 mod format;
 mod index_files;
 mod job;
-pub mod journal;
 mod layers;
 pub mod names;
 pub mod offline;
 mod raft_logs;
 pub mod recovery;
 mod removal;
+pub mod replay;
 mod reserve;
 mod server_name;
 pub mod streaming_files;
 mod unsynced;
+pub mod wal;
 mod work;
 pub mod workers;
 

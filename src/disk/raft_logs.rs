@@ -1,70 +1,104 @@
-//! The directories of `$RAFT` in the store of a cluster: the catalog, and the Raft logs. *At the
-//! start.*
+//! The directories of `$RAFT` in the store of a cluster: the catalog, and the Raft logs of stores
+//! from before the WAL. *At the start, and on threads that may wait.*
 //!
 //! Each is a log of states without a stream's configuration, and is always read in full. [`LogId`]
 //! says which log a directory has.
 
-use super::directory::{Found, StoreDirectory};
+use super::directory::{Found, StoreDirectory, find_files};
 use super::names;
+use super::offline::check::{Files, check_log};
 use super::recovery::{self, Recovered};
-use std::collections::BTreeSet;
+use super::replay::{Failure, Replay};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
 use std::sync::Arc;
+use trunkline_base::ids::RAFT_ACCOUNT;
 use trunkline_base::log::{Level, Record};
-use trunkline_jetstream::ids::{LogId, StreamId};
+use trunkline_consensus::old_logs;
+use trunkline_jetstream::ids::LogId;
 use trunkline_jetstream::restored::{Outage, Restored, Unopened};
 use trunkline_log::{Opening, StreamDirectory};
 use trunkline_os::logger::Logger;
+use trunkline_os::progress;
+use trunkline_wal::Member;
 
-/// Removes the Raft logs whose streams have no directory, and returns the other logs.
-///
-/// # Errors
-/// If one stays: a new replica of its stream would write into it.
-pub(super) fn without_orphans(
+fn parent(store: &StoreDirectory) -> PathBuf {
+    store.of_account(RAFT_ACCOUNT).join("streams")
+}
+
+/// Whether a directory has a Raft log of an earlier format.
+pub(super) fn is_old(store: &StoreDirectory, directory: &StreamDirectory) -> bool {
+    store.is_internal(directory) && matches!(LogId::of_directory(directory), LogId::Raft(_))
+}
+
+/// The directories of the Raft logs.
+pub(super) fn list(store: &StoreDirectory) -> io::Result<Vec<StreamDirectory>> {
+    let entries = match fs::read_dir(parent(store)) {
+        _ if !store.is_replicated() => return Ok(Vec::new()),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut all = Vec::new();
+    for entry in entries {
+        let directory = names::stream(RAFT_ACCOUNT, &entry?.file_name().to_string_lossy());
+        all.extend(directory.filter(|it| is_old(store, it)));
+    }
+    Ok(all)
+}
+
+/// The members in the Raft logs, by their streams. A damaged log has `None`. It changes nothing.
+pub(super) fn read_all(
     store: &StoreDirectory,
-    logs: Vec<Found>,
-    streams: &[Recovered],
-) -> Result<Vec<Found>, String> {
-    let ids = streams.iter().map(|one| StreamId(one.directory.number));
-    let needed: BTreeSet<StreamId> = ids.chain([StreamId::CATALOG]).collect();
-    let is_needed = |log: &Found| needed.contains(&LogId::of_directory(&log.directory).stream());
-    let (kept, orphans): (Vec<_>, Vec<_>) = logs.into_iter().partition(is_needed);
-    for orphan in orphans {
-        let path = store.of(&orphan.directory);
-        let removed = store.remove(&path);
-        removed.map_err(|error| format!("Could not remove {}: {error}", path.display()))?;
+    replay: &Replay,
+) -> Result<BTreeMap<u64, Option<Member>>, Failure> {
+    let mut members = BTreeMap::new();
+    for directory in list(store).map_err(|error| (parent(store), error))? {
+        let path = &store.of(&directory);
+        if path.join(super::removal::DELETED_FILE).exists() {
+            continue;
+        }
+        let files = Files {
+            store,
+            path,
+            replay,
+        };
+        let open = |_| check_log(find_files(store, directory.clone(), path).ok()?, files).opened;
+        let opened = (0..recovery::ATTEMPTS).find_map(open);
+        let stream = LogId::of_directory(&directory).stream();
+        members.insert(stream.0, opened.as_ref().and_then(old_logs::read));
+        progress::advance();
     }
-    Ok(kept)
+    Ok(members)
 }
 
-/// The names under which a fault of this directory is reported. A Raft log has the account of its
-/// stream. The catalog has no names, and neither has a log whose stream has no directory yet.
+/// Removes the Raft logs. A WAL supersedes them, so a crash may leave any part.
+pub(super) fn remove_all(store: &StoreDirectory) -> io::Result<()> {
+    let all = list(store)?;
+    for directory in &all {
+        fs::remove_dir_all(store.of(directory))?;
+        progress::advance();
+    }
+    match all.is_empty() {
+        true => Ok(()),
+        false => File::open(parent(store))?.sync_all(),
+    }
+}
+
+/// The names under which a fault of this directory is reported. The catalog has none.
 pub(super) fn as_shown(store: &StoreDirectory, directory: &StreamDirectory) -> StreamDirectory {
-    if !store.is_internal(directory) {
-        return directory.clone();
-    }
-    let name = names::of_stream(&StreamDirectory {
-        number: LogId::of_directory(directory).stream().0,
-        ..directory.clone()
-    });
-    let accounts = std::fs::read_dir(store.path())
-        .into_iter()
-        .flatten()
-        .flatten();
-    let paths = accounts.map(|account| account.path().join("streams").join(&name));
-    let mut owners = paths
-        .filter(|path| path.exists())
-        .filter_map(|path| store.owner_of(&path)?.1);
-    let owner = owners.find(|owner| !store.is_internal(owner));
-    let names = owner.map(|owner| (owner.account, directory.stream.clone()));
-    let (account, stream) = names.unwrap_or_default();
-    StreamDirectory {
-        account,
-        stream,
-        number: directory.number,
+    match store.is_internal(directory) {
+        true => StreamDirectory {
+            account: String::new(),
+            stream: String::new(),
+            number: directory.number,
+        },
+        false => directory.clone(),
     }
 }
 
-/// Reads one log.
+/// Reads the catalog.
 pub(super) fn open(store: &StoreDirectory, found: Found, seed: u64, logger: &Logger) -> Recovered {
     let directory = Arc::new(found.directory);
     let path = store.of(&directory);
@@ -85,7 +119,7 @@ pub(super) fn open(store: &StoreDirectory, found: Found, seed: u64, logger: &Log
     }
 }
 
-/// A log that cannot be read.
+/// A catalog that cannot be read.
 pub(super) fn offline(directory: Arc<StreamDirectory>, bytes: u64) -> Recovered {
     let unopened = Unopened {
         entry: None,

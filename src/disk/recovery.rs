@@ -24,6 +24,7 @@ use super::layers::{LogFile, sweep};
 use super::raft_logs;
 use super::removal::{SET_ASIDE, remove_remains, set_aside};
 use super::work::{self, Syncs};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -33,6 +34,7 @@ use trunkline_base::log::{Level, Record};
 use trunkline_base::rng::Rng;
 use trunkline_jetstream::catalog::Entry;
 use trunkline_jetstream::host::superseded;
+use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::restored::{Outage, Restored, Unopened};
 use trunkline_jetstream::stream::UnloadedStream;
 use trunkline_log::{
@@ -40,6 +42,7 @@ use trunkline_log::{
 };
 use trunkline_os::logger::Logger;
 use trunkline_os::{ownership, progress};
+use trunkline_wal::Replay;
 
 /// A stream of the store. If its log could not be opened, its files stay as they are.
 #[derive(Debug)]
@@ -52,13 +55,14 @@ pub struct Recovered {
 const THREADS: usize = 8;
 
 /// Attempts to open a stream. Without its files, its subjects may be unknown.
-const ATTEMPTS: usize = 3;
+pub(super) const ATTEMPTS: usize = 3;
 
 /// Attempts to list the store. Then the server starts without the accounts that are missing.
 const LIST_ATTEMPTS: usize = 20;
 const LIST_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
-/// Opens all streams. Tells the log what an operator should know. `seed` is a secret.
+/// Opens all streams, and finds their Raft members. Tells the log what an operator should know.
+/// `seed` is a secret.
 ///
 /// # Errors
 /// When the store cannot be read, or not be made durable.
@@ -66,16 +70,32 @@ pub fn recover(
     store: &StoreDirectory,
     seed: u64,
     logger: &Logger,
-) -> Result<Vec<Recovered>, String> {
+) -> Result<(Vec<Recovered>, Replay), String> {
     let shown = store.path().display();
     let failed = |error: io::Error| format!("Could not read the store directory {shown}: {error}");
-    super::journal::replay(store.path(), logger)?;
+    let mut replay = super::replay::replay(store, logger)?;
     sweep::run(store, logger)?;
     let listed = list(store).map_err(failed)?;
     if store.is_replicated() {
         check_accounts_listed(store, &listed)?;
     }
-    recover_listed(store, listed, seed, logger)
+    let recovered = recover_listed(store, listed, seed, logger)?;
+    if !store.is_replicated() {
+        // No file of an earlier run is left.
+        let run = replay.run;
+        return Ok((
+            recovered,
+            Replay {
+                run,
+                ..Replay::default()
+            },
+        ));
+    }
+    let streams = recovered.iter().map(|one| one.directory.number);
+    let streams: BTreeSet<u64> = streams.chain([StreamId::CATALOG.0]).collect();
+    replay.members.retain(|stream, _| streams.contains(stream));
+    replay.lost.retain(|stream| streams.contains(stream));
+    Ok((recovered, replay))
 }
 
 /// A server of a cluster must know all its replicas: it would take a missing one for lost.
@@ -111,7 +131,7 @@ pub fn recover_listed(
         tell_foreign(&path, logger);
     }
     let is_internal = |found: &Found| store.is_internal(&found.directory);
-    let (logs, streams): (Vec<_>, Vec<_>) = listed.streams.into_iter().partition(is_internal);
+    let (mut logs, streams): (Vec<_>, Vec<_>) = listed.streams.into_iter().partition(is_internal);
     let mut rng = Rng::from_seed(seed);
     let mut recovered = open_all(streams, rng.next_u64(), |found, seed| {
         let (fit, checkpoint) = compare_with_checkpoint(store, &found);
@@ -130,7 +150,7 @@ pub fn recover_listed(
     let is_internal = |one: &Recovered| store.is_internal(&one.directory);
     let (mut internal, streams): (Vec<_>, Vec<_>) = recovered.into_iter().partition(is_internal);
     let mut recovered = without_superseded(store, streams, logger);
-    let logs = raft_logs::without_orphans(store, logs, &recovered)?;
+    logs.retain(|log| !raft_logs::is_old(store, &log.directory));
     internal.extend(open_all(logs, rng.next_u64(), |found, seed| {
         Some(raft_logs::open(store, found, seed, logger))
     }));
@@ -243,6 +263,7 @@ fn without_superseded(
 /// The stream or the account whose directory could not be listed.
 fn unreadable(store: &StoreDirectory, path: &Path) -> Option<Recovered> {
     Some(match store.owner_of(path)? {
+        (_, Some(directory)) if raft_logs::is_old(store, &directory) => return None,
         (_, Some(directory)) if store.is_internal(&directory) => {
             raft_logs::offline(Arc::new(directory), 0)
         }

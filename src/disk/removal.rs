@@ -63,17 +63,23 @@ pub(super) fn remove_remains(directory: &Path) -> io::Result<()> {
 /// Gives the directory of a stream a name that no start takes for a stream's, and returns it. It
 /// replaces nothing.
 pub(super) fn set_aside(stream: &Path) -> io::Result<PathBuf> {
+    let free = name_aside(stream)?;
+    fs::rename(stream, &free)?;
+    Ok(free)
+}
+
+/// A free name for a file or directory that is set aside.
+pub(super) fn name_aside(stream: &Path) -> io::Result<PathBuf> {
     let mut free = with_ending(stream, SET_ASIDE);
     let mut count = 1;
     while free.try_exists()? {
         count += 1;
         free = with_ending(stream, &format!("{SET_ASIDE}-{count}"));
     }
-    fs::rename(stream, &free)?;
     Ok(free)
 }
 
-fn with_ending(path: &Path, ending: &str) -> PathBuf {
+pub(super) fn with_ending(path: &Path, ending: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(ending);
     name.into()

@@ -18,6 +18,7 @@ use rustix::process::{Resource, getrlimit};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use trunkline_base::log::{Level, Record};
@@ -51,7 +52,7 @@ struct State {
 
 /// With more than this free, a message is not refused for lack of space: it is more than waits for
 /// the disk in a stream, and the largest message.
-const LOW_BYTES: u64 = 128 << 20;
+pub(super) const LOW_BYTES: u64 = 128 << 20;
 
 /// The reserve is released in parts of this size.
 const PART_BYTES: u64 = 64 << 10;
@@ -69,6 +70,11 @@ fn reserve_bytes(disk: u64) -> u64 {
 /// more than a message of the default `max_payload`.
 fn spare_bytes(disk: u64) -> u64 {
     (disk / 256).clamp((disk / 16).min(1088 << 10), 48 << 20)
+}
+
+/// Whether the disk of a store has little space.
+pub(super) fn is_low(store: &Path) -> bool {
+    statvfs(store).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < LOW_BYTES)
 }
 
 /// Whether the disk or a quota has no space left.
@@ -133,6 +139,13 @@ impl Reserve {
             state.writer = Some(stream.clone());
             self.show_fault(&mut state);
         }
+    }
+
+    /// The free space may have changed by work that belongs to no stream.
+    pub(super) fn note_change(&self) {
+        let mut state = self.lock();
+        self.measure(&mut state);
+        self.show_fault(&mut state);
     }
 
     fn show_fault(&self, state: &mut State) {

@@ -6,7 +6,6 @@
 
 use super::directory::{StoreDirectory, segments_in};
 use super::index_files;
-use super::journal::Journal;
 use super::layers::{self, LogFile, rewriting, spare_headers};
 use super::reserve::{Reserve, is_lack_of_space};
 use super::unsynced::Unsynced;
@@ -15,15 +14,17 @@ use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 use trunkline_log::{FileError, FileNumber, FileOp, FileResult, Ticket, Work};
 
 /// When written data goes to stable storage.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Syncs<'a> {
-    /// Before the order is done.
-    AtOnce(&'a Journal),
+    /// Before the order is done. If a commit batch is on the device `of_wal`, its result lets the
+    /// next ones of the segment go through a WAL.
+    AtOnce { of_wal: Option<u64> },
     /// The data is noted for a later sync. Names are synced at once: there are few.
     Later(&'a Unsynced),
     /// The caller syncs the whole file system afterwards.
@@ -66,23 +67,20 @@ pub(super) fn perform_with_reserve(
         if let Some(error) = failed {
             return Err(error);
         }
-        chain
-            .release(&order)
-            .and_then(|()| chain.perform(&order))
-            .map_err(|error| {
-                let what = meaning(&error);
-                failed = Some(what);
-                if let Some(report) = report.take().filter(|_| what != FileError::Closed) {
-                    match order.work {
-                        Work::SyncDirectory | Work::RemoveStream => report(&chain.stream, error),
-                        Work::WriteIndex { .. } | Work::ReadIndex { .. } => {
-                            report(&chain.index_path(order.file), error);
-                        }
-                        _ => report(&chain.path(order.file), error),
+        chain.perform(&order).map_err(|error| {
+            let what = meaning(&error);
+            failed = Some(what);
+            if let Some(report) = report.take().filter(|_| what != FileError::Closed) {
+                match order.work {
+                    Work::SyncDirectory | Work::RemoveStream => report(&chain.stream, error),
+                    Work::WriteIndex { .. } | Work::ReadIndex { .. } => {
+                        report(&chain.index_path(order.file), error);
                     }
+                    _ => report(&chain.path(order.file), error),
                 }
-                what
-            })
+            }
+            what
+        })
     };
     let results = orders
         .into_iter()
@@ -95,7 +93,7 @@ pub(super) fn perform_with_reserve(
     results
 }
 
-fn meaning(error: &io::Error) -> FileError {
+pub(super) fn meaning(error: &io::Error) -> FileError {
     match error.kind() {
         layers::CLOSED if error.raw_os_error().is_none() => FileError::Closed,
         // The last one: a limit of the process on the size of its files.
@@ -133,37 +131,6 @@ impl Chain<'_> {
 
     fn index_path(&self, segment: FileNumber) -> PathBuf {
         self.stream.join(segment.index_name())
-    }
-
-    /// Waits until the journal has none of the bytes that the order changes.
-    fn release(&self, order: &FileOp) -> io::Result<()> {
-        let Syncs::AtOnce(journal) = self.syncs else {
-            return Ok(());
-        };
-        // The journal has the places of the stored bytes.
-        let header = self.store.key().map_or(0, |_| layers::HEADER_BYTES);
-        let from = |offset: u32| u64::from(offset)..u64::MAX;
-        match order.work {
-            // The journal may still have commit batches of a removed directory with the same name.
-            Work::Make if order.file.is_segment() => {
-                journal.release(&self.path(order.file), from(0))
-            }
-            _ if order.is_append => Ok(()),
-            // A start trusts a checkpoint only if no segment was written after it.
-            Work::Make => journal.release(&self.stream, from(0)),
-            Work::Replace { .. } | Work::Pack => journal.release(&self.path(order.file), from(0)),
-            Work::Truncate { bytes } => {
-                journal.release(&self.path(order.file), from(bytes + header))
-            }
-            Work::Write { offset, ref pieces } => {
-                let bytes: usize = pieces.iter().map(Bytes::len).sum();
-                let start = u64::from(offset + header);
-                journal.release(&self.path(order.file), start..start + bytes as u64)
-            }
-            // A stream whose segments cannot be flushed can be deleted all the same.
-            Work::RemoveStream => journal.release(&self.stream, from(0)).or(Ok(())),
-            _ => Ok(()),
-        }
     }
 
     fn perform(&mut self, order: &FileOp) -> io::Result<Bytes> {
@@ -208,12 +175,15 @@ impl Chain<'_> {
             Work::SyncDirectory => self.sync_directories()?,
             Work::Allocate { bytes } => self.writable(order)?.allocate(bytes)?,
             Work::Write { offset, ref pieces } => self.writable(order)?.write(offset, pieces)?,
-            Work::Sync if self.unnamed.is_some() => self.give_name(number)?,
-            Work::Sync => match self.syncs {
-                Syncs::AtOnce(_) => self.file(number, Access::Write)?.file().sync_data()?,
-                Syncs::Later(unsynced) => unsynced.add(self.path(number))?,
-                Syncs::ByCaller => {}
-            },
+            Work::Sync => {
+                match self.syncs {
+                    _ if self.unnamed.is_some() => self.give_name(number)?,
+                    Syncs::AtOnce { .. } => self.file(number, Access::Write)?.file().sync_data()?,
+                    Syncs::Later(unsynced) => unsynced.add(self.path(number))?,
+                    Syncs::ByCaller => {}
+                }
+                return Ok(self.receipt(order).unwrap_or_default());
+            }
             Work::Truncate { bytes } => self.writable(order)?.truncate(store, bytes)?,
             Work::Read { offset, bytes } => {
                 return self.file(number, Access::Read)?.read(offset, bytes);
@@ -252,11 +222,23 @@ impl Chain<'_> {
         Ok(Bytes::new())
     }
 
+    /// Lets further commit batches of a segment go through a WAL. A snapshot of the segment's
+    /// volume must have all that was acknowledged, so the two must be on one device.
+    fn receipt(&self, order: &FileOp) -> Option<Bytes> {
+        let Syncs::AtOnce { of_wal } = self.syncs else {
+            return None;
+        };
+        let device = of_wal.filter(|_| order.is_append)?;
+        let (.., file) = self.open.as_ref().filter(|open| open.0 == order.file)?;
+        let metadata = file.file().metadata().ok()?;
+        (metadata.dev() == device).then(|| trunkline_wal::eligible(identity(&metadata)))
+    }
+
     /// Before a file goes, the others must be on stable storage: they may say the same.
     fn sync_others(&self) -> io::Result<()> {
         match self.syncs {
             Syncs::Later(unsynced) => unsynced.sync_stream(&self.stream),
-            Syncs::AtOnce(_) | Syncs::ByCaller => Ok(()),
+            Syncs::AtOnce { .. } | Syncs::ByCaller => Ok(()),
         }
     }
 
@@ -280,7 +262,7 @@ impl Chain<'_> {
         self.store.clear_remains(&self.stream)?;
         let number = order.file;
         let is_named_later = match self.syncs {
-            Syncs::AtOnce(_) => order.is_append,
+            Syncs::AtOnce { .. } => order.is_append,
             // Only the creation of a stream is worth a wait for the disk.
             Syncs::Later(_) => order.is_append && number == FileNumber::FIRST,
             Syncs::ByCaller => false,
@@ -342,6 +324,15 @@ impl Chain<'_> {
             result => result,
         }
     }
+}
+
+/// Tells a file from its copies, by its inode and the time of its birth. It is never 0.
+pub(super) fn identity(metadata: &fs::Metadata) -> u32 {
+    let birth = metadata.created().ok();
+    let birth = birth.and_then(|birth| birth.duration_since(UNIX_EPOCH).ok());
+    let birth = birth.unwrap_or_default().as_nanos().to_le_bytes();
+    let of_inode = crc32c::crc32c(&metadata.ino().to_le_bytes());
+    crc32c::crc32c_append(of_inode, &birth).max(1)
 }
 
 pub(super) fn allocate(file: &File, bytes: u32) -> io::Result<()> {

@@ -6,7 +6,7 @@
 //!   little longer than one: the file system writes their metadata together. So one thread a shard
 //!   would let streams wait for one another. On ext4 on a virtual disk, 1, 4 and 8 threads did 134,
 //!   1173 and 1970 flushes a second.
-//! - Small commit batches go to one further thread, which flushes them together in the journal.
+//! - The chores of the WALs go first.
 //! - Copies of what is left in a file can wait. Other work goes first, and at most
 //!   `PATIENT_THREADS` copy.
 //! - The queue needs no limit of its own: a log has one commit batch in flight, and one read for
@@ -20,31 +20,31 @@
 use super::directory::StoreDirectory;
 use super::figures::{Kind, StoreFigures};
 use super::job::{Disk, Job};
-use super::journal::{Journal, Maintenance, SmallCommitBatch};
-use super::reserve::Reserve;
+use super::reserve::{LOW_BYTES, Reserve};
 use super::unsynced::Unsynced;
+use super::wal::chores::{ChoreDone, ChoreJob};
+use super::wal::directory::WalDirectory;
+use super::wal::writer::{Handover, WalWriter, write_batches};
 use super::work::Syncs;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
-use std::time::Instant;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::jetstream::SyncInterval;
 use trunkline_jetstream::file_work::{FileDone, FileWork};
-use trunkline_log::{DiskSpace, FileOp};
+use trunkline_log::{DiskSpace, FileError, FileOp};
 use trunkline_os::logger::Logger;
 use trunkline_os::work_queue::WorkQueue;
+use trunkline_wal::Write;
 
 /// Flushes that are done at once.
 const THREADS: usize = 8;
 
 /// Threads that do work that can wait.
 const PATIENT_THREADS: usize = 2;
-
-/// Commit batches that share one flush of the journal.
-const COMMIT_BATCHES_A_FLUSH_MAX: usize = 256;
 
 /// A handle to the workers. Clones share them. They end when the last handle is dropped and the
 /// queue is empty.
@@ -55,42 +55,63 @@ pub struct StoreWorkers {
     linked: Vec<FileOp>,
 }
 
+/// A result for a shard.
+#[derive(Debug)]
+pub enum Done {
+    Files(Vec<FileDone>),
+    /// A batch of its WAL, for [`WalWriter::end`].
+    Written(Write, Result<(), FileError>),
+    Chore(ChoreDone),
+}
+
+#[derive(Debug)]
+pub(super) enum Task {
+    Orders(Job),
+    Chore(ChoreJob),
+    /// Start the thread that writes the batches of this shard's WAL. A thread that the shard starts
+    /// would be pinned to its core.
+    StartWriter(ShardId, Arc<Handover>),
+}
+
 /// Work that waits.
 #[derive(Debug, Default)]
 struct Jobs {
-    urgent: VecDeque<Job>,
-    patient: VecDeque<Job>,
+    of_wals: VecDeque<Task>,
+    urgent: VecDeque<Task>,
+    patient: VecDeque<Task>,
     /// Threads that do patient work just now.
     patient_threads: usize,
 }
 
 impl Jobs {
-    fn add(&mut self, job: Job) {
-        match job.can_wait() {
-            true => self.patient.push_back(job),
-            false => self.urgent.push_back(job),
+    fn add(&mut self, task: Task) {
+        match &task {
+            Task::Orders(job) if job.can_wait() => self.patient.push_back(task),
+            Task::Orders(_) => self.urgent.push_back(task),
+            // All streams of a shard may wait for these.
+            Task::Chore(_) | Task::StartWriter(..) => self.of_wals.push_back(task),
         }
     }
 
-    fn take(&mut self) -> Option<Job> {
-        if self.urgent.is_empty() && self.patient_threads < PATIENT_THREADS {
-            let job = self.patient.pop_front()?;
+    fn take(&mut self) -> Option<Task> {
+        let urgent = self.of_wals.pop_front().or_else(|| self.urgent.pop_front());
+        if urgent.is_none() && self.patient_threads < PATIENT_THREADS {
+            let task = self.patient.pop_front()?;
             self.patient_threads += 1;
-            return Some(job);
+            return Some(task);
         }
-        self.urgent.pop_front()
+        urgent
     }
 }
 
 /// What the threads share.
 #[derive(Debug)]
-struct Shared {
-    disk: Disk,
+pub(super) struct Shared {
+    pub(super) disk: Disk,
     queue: WorkQueue<Jobs>,
-    /// The commit batches that wait for the journal.
-    small_commit_batches: WorkQueue<VecDeque<Job>>,
-    journal: Arc<Journal>,
-    /// With a `sync_interval`: the files that wait. There is no journal then.
+    /// The device of the store's directory, and so of the WALs.
+    device: u64,
+    /// With a `sync_interval`: the files that wait.
     unsynced: Option<Unsynced>,
 }
 
@@ -98,23 +119,32 @@ struct Shared {
 #[derive(Debug)]
 struct StopOnDrop {
     shared: Arc<Shared>,
-    /// The thread that flushes segments later: for the journal, or for the `sync_interval`.
+    /// With a `sync_interval`: the thread that flushes segments later.
     flusher: Option<JoinHandle<()>>,
 }
 
 impl Drop for StopOnDrop {
     fn drop(&mut self) {
-        let shared = &self.shared;
-        shared.small_commit_batches.close();
+        let (shared, disk) = (&self.shared, &self.shared.disk);
         shared.queue.close();
-        shared.disk.reserve.close();
+        disk.reserve.close();
         // The server is about to end, and should leave all data durable in the segments.
-        shared.journal.close();
         if let Some(unsynced) = &shared.unsynced {
             unsynced.close();
         }
         if let Some(flusher) = self.flusher.take() {
             let _ = flusher.join();
+        }
+        let Ok(left) = WalDirectory::list(disk.store.path()) else {
+            return;
+        };
+        if left.files.is_empty() {
+            let _ = left.remove();
+        } else if !disk.store.is_replicated() {
+            let path = left.path.display();
+            let text =
+                format!("Store: the write-ahead log {path} stays, and the next start needs it");
+            disk.logger.log(Record::new(Level::Error, text));
         }
     }
 }
@@ -130,7 +160,7 @@ impl StoreWorkers {
         sync_interval: SyncInterval,
         space: Arc<DiskSpace>,
         logger: &Logger,
-        done: impl Fn(ShardId, Vec<FileDone>) + Clone + Send + 'static,
+        done: impl Fn(ShardId, Done) + Clone + Send + 'static,
     ) -> io::Result<StoreWorkers> {
         // Otherwise a write beyond the process's limit for the size of files ends the server. With
         // any handler, the write fails.
@@ -148,22 +178,24 @@ impl StoreWorkers {
                 space,
                 figures,
                 logger: logger.clone(),
+                has_wal_directory: false.into(),
             },
             queue: WorkQueue::default(),
-            small_commit_batches: WorkQueue::default(),
-            journal: Arc::new(Journal::new(store.path())),
+            device: store.path().metadata()?.dev(),
             unsynced: (sync_interval != SyncInterval::Always).then(Unsynced::default),
         });
         shared.spawn("store-space", |shared| shared.disk.reserve.watch())?;
-        let flusher = shared.spawn("store-sync", move |shared| {
-            shared.flush_later(sync_interval);
-        })?;
+        let flusher = match sync_interval {
+            SyncInterval::Always => None,
+            SyncInterval::Every(interval) => Some(shared.spawn("store-sync", move |shared| {
+                let unsynced = shared.unsynced.as_ref().expect("files wait");
+                unsynced.sync_every(interval, &shared.disk.logger);
+            })?),
+        };
         for index in 0..THREADS {
             let done = done.clone();
             shared.spawn(&format!("store-{index}"), |shared| shared.work(done))?;
         }
-        shared.spawn("store-journal", |shared| shared.write_batches(done))?;
-        let flusher = Some(flusher);
         Ok(StoreWorkers {
             threads: Arc::new(StopOnDrop { shared, flusher }),
             linked: Vec::new(),
@@ -172,6 +204,11 @@ impl StoreWorkers {
 
     pub fn figures(&self) -> &Arc<StoreFigures> {
         &self.threads.shared.disk.figures
+    }
+
+    /// The disk for the WAL of a shard.
+    pub fn wal_writer(&self, shard: ShardId) -> WalWriter {
+        WalWriter::new(shard, Arc::clone(&self.threads.shared))
     }
 
     /// Queues the work of a host. Linked work begins when the last part of it is there.
@@ -198,7 +235,7 @@ impl Shared {
     fn spawn(
         self: &Arc<Shared>,
         name: &str,
-        run: impl FnOnce(&Shared) + Send + 'static,
+        run: impl FnOnce(&Arc<Shared>) + Send + 'static,
     ) -> io::Result<JoinHandle<()>> {
         let shared = Arc::clone(self);
         let thread = thread::Builder::new().name(name.to_owned());
@@ -210,98 +247,48 @@ impl Shared {
             self.disk.figures.waits(bytes);
             self.disk.space.begin_commit_batch();
         }
-        if !self.journal.takes_commit_batches() || SmallCommitBatch::of(&job.orders).is_none() {
-            return self.give_to_worker(job);
-        }
-        let mut waiting = self.small_commit_batches.lock();
-        let is_first = waiting.work.is_empty();
-        waiting.work.push_back(job);
-        drop(waiting);
-        if is_first {
-            self.small_commit_batches.wake_one();
-        }
+        self.give_to_worker(Task::Orders(job));
     }
 
-    fn give_to_worker(&self, job: Job) {
-        self.queue.lock().work.add(job);
+    pub(super) fn give_to_worker(&self, task: Task) {
+        self.queue.lock().work.add(task);
         self.queue.wake_one();
     }
 
+    fn syncs(&self) -> Syncs<'_> {
+        // On a disk with little space, a start might find no room for what only the WAL has.
+        let of_wal = (self.disk.space.room() >= LOW_BYTES).then_some(self.device);
+        (self.unsynced.as_ref()).map_or(Syncs::AtOnce { of_wal }, Syncs::Later)
+    }
+
     /// The life of a worker.
-    fn work(&self, done: impl Fn(ShardId, Vec<FileDone>)) {
-        let syncs = match &self.unsynced {
-            None => Syncs::AtOnce(&self.journal),
-            Some(unsynced) => Syncs::Later(unsynced),
-        };
-        while let Some(job) = self.queue.next(Jobs::take) {
-            let (shard, can_wait) = (job.shard, job.can_wait());
-            if self.unsynced.is_none() && SmallCommitBatch::of(&job.orders).is_some() {
-                self.journal.count_commit_batch();
-            }
-            done(shard, job.perform(&self.disk, syncs));
-            if can_wait {
-                // This thread looks for more work itself, so it needs to wake no other.
-                self.queue.lock().work.patient_threads -= 1;
-            }
-        }
-    }
-
-    /// The life of the journal's thread.
-    fn write_batches(&self, done: impl Fn(ShardId, Vec<FileDone>)) {
-        let take = |jobs: &mut VecDeque<Job>| {
-            let count = jobs.len().min(COMMIT_BATCHES_A_FLUSH_MAX);
-            (count > 0).then(|| jobs.drain(..count).collect::<Vec<Job>>())
-        };
-        while let Some(jobs) = self.small_commit_batches.next(take) {
-            let begun = Instant::now();
-            let durable = self.write_batch(jobs);
-            let took = begun.elapsed();
-            let mut results: BTreeMap<ShardId, Vec<FileDone>> = BTreeMap::new();
-            for job in durable {
-                let results = results.entry(job.shard).or_default();
-                job.finish_commit_batch(&self.disk, took, results);
-            }
-            for (shard, results) in results {
-                done(shard, results);
+    fn work(self: &Arc<Shared>, done: impl Fn(ShardId, Done) + Clone + Send + 'static) {
+        while let Some(task) = self.queue.next(Jobs::take) {
+            match task {
+                Task::Orders(job) => {
+                    let (shard, can_wait) = (job.shard, job.can_wait());
+                    done(shard, Done::Files(job.perform(&self.disk, self.syncs())));
+                    if can_wait {
+                        // This thread looks for more work itself, so it needs to wake no other.
+                        self.queue.lock().work.patient_threads -= 1;
+                    }
+                }
+                Task::Chore(job) => done(job.shard, Done::Chore(job.perform(&self.disk))),
+                Task::StartWriter(shard, handover) => {
+                    let done = done.clone();
+                    let write = move |shared: &Arc<Shared>| {
+                        write_batches(&shared.disk, &handover, |result| done(shard, result));
+                    };
+                    // Without a further thread, this one takes its place.
+                    if self
+                        .spawn(&format!("store-wal-{shard}"), write.clone())
+                        .is_err()
+                    {
+                        write(self);
+                    }
+                }
             }
         }
-    }
-
-    /// Returns the commit batches that the journal has made durable. The others go to the workers,
-    /// who deal with all errors of segments.
-    fn write_batch(&self, mut jobs: Vec<Job>) -> Vec<Job> {
-        let mut added = Vec::with_capacity(jobs.len());
-        let result = self.journal.write_batch(|batch| {
-            added.extend(jobs.extract_if(.., |job| {
-                let commit =
-                    SmallCommitBatch::of(&job.orders).expect("only small commit batches wait here");
-                let stream = self.disk.store.of(&job.orders[0].directory);
-                batch.add(&self.disk.store, stream, &commit).is_ok()
-            }));
-        });
-        if let Some(Err(error)) = result {
-            let text = format!("Store: the journal could not be written: {error}");
-            self.disk.logger.log(Record::new(Level::Warn, text));
-            self.disk.figures.count_failure();
-            jobs.append(&mut added);
-        }
-        jobs.into_iter().for_each(|job| self.give_to_worker(job));
-        added
-    }
-
-    /// The life of the thread that flushes segments later.
-    fn flush_later(&self, sync_interval: SyncInterval) {
-        let disk = &self.disk;
-        if let (Some(unsynced), SyncInterval::Every(interval)) = (&self.unsynced, sync_interval) {
-            return unsynced.sync_every(interval, &disk.logger);
-        }
-        let maintenance = Maintenance {
-            journal: Arc::clone(&self.journal),
-            store: Arc::clone(&disk.store),
-            figures: Arc::clone(&disk.figures),
-            logger: disk.logger.clone(),
-        };
-        maintenance.run();
     }
 }
 
@@ -349,7 +336,9 @@ mod tests {
             let (sender, done) = channel();
             let report = move |shard, results| {
                 assert_eq!(shard, ShardId(1));
-                let _ = sender.send(results);
+                if let Done::Files(results) = results {
+                    let _ = sender.send(results);
+                }
             };
             let workers =
                 StoreWorkers::start(&store, sync_interval, Arc::default(), &logger, report);
@@ -429,7 +418,7 @@ mod tests {
             append(&mut log, 100);
             stage.settle(&mut log);
         }
-        let mut logs = recover(&stage.store, 1, &stage.logger).expect("it can be read");
+        let (mut logs, _) = recover(&stage.store, 1, &stage.logger).expect("it can be read");
         let again = logs.pop().expect("a stream");
         assert_eq!(again.directory, directory());
         let Restored::Read(mut opened) = again.restored else {
@@ -444,7 +433,7 @@ mod tests {
         assert!(matches!(log.get(250), Lookup::Ready(stored) if stored.payload().len() == 1000));
         log.delete();
         stage.settle(log);
-        let logs = recover(&stage.store, 1, &stage.logger).expect("it can be read");
+        let (logs, _) = recover(&stage.store, 1, &stage.logger).expect("it can be read");
         assert!(logs.is_empty() && !stage.store.of(&directory()).exists());
     }
 
@@ -487,38 +476,24 @@ mod tests {
     }
 
     #[test]
-    fn a_start_reads_the_raft_logs_of_the_streams_that_are_there() {
+    fn a_start_finds_the_old_raft_logs_of_the_streams_that_are_there() {
         let scratch = Scratch::new("raft");
         let mut stage = Stage::in_cluster(&scratch);
         let mut log = Log::in_files(directory(), 1, 1);
         log.put_state(b".", br#"{"config":{"name":"ORDERS"}}"#);
         stage.settle(&mut log);
-        let internal = |number| StreamDirectory {
-            account: "$RAFT".to_owned(),
-            stream: "ORDERS".to_owned(),
-            number,
-        };
-        for number in [1, !1, !7, !8] {
-            let mut log = Log::in_files(Arc::new(internal(number)), 1, 1);
-            log.put_state(b"raft", &number.to_le_bytes());
+        // This is member 7 of a group of its own, with no entries.
+        let member = [1, 2, 7, 4, 1, 1, 7, 1, 1, 2, 7, 4, 4];
+        for (number, state) in [(1, &b"no member"[..]), (7, &member), (8, &member)] {
+            let directory = trunkline_consensus::old_logs::directory_for("ORDERS", number);
+            let mut log = Log::in_files(directory, 1, 1);
+            log.put_state(b"raft", state);
             stage.settle(&mut log);
         }
-        // The second start would find checkpoints, if the first had written any.
-        for _ in 0..2 {
-            let mut numbers = Vec::new();
-            for one in recover(&stage.store, 1, &stage.logger).expect("it can be read") {
-                if let (true, Restored::Read(opened)) =
-                    (stage.store.is_internal(&one.directory), one.restored)
-                {
-                    let number = one.directory.number;
-                    assert_eq!(opened.states[&b"raft"[..]].value, number.to_le_bytes());
-                    numbers.push(number);
-                }
-            }
-            numbers.sort_unstable();
-            assert_eq!(numbers, [1, !7, !1]);
-            assert!(!stage.store.of(&internal(!8)).exists());
-        }
+        let (streams, replay) = recover(&stage.store, 1, &stage.logger).expect("it can be read");
+        assert_eq!(streams.len(), 1);
+        assert_eq!(Vec::from_iter(replay.members.into_keys()), [7]);
+        assert_eq!(Vec::from_iter(replay.lost), [1]);
         let unmounted = stage.store.path().join("A");
         std::os::unix::fs::symlink("missing", &unmounted).expect("a link");
         let refused = recover(&stage.store, 1, &stage.logger).unwrap_err();
@@ -532,7 +507,6 @@ mod tests {
     fn a_directory_that_is_made_again_has_no_old_bytes() {
         let scratch = Scratch::new("again");
         let mut stage = Stage::in_cluster(&scratch);
-        let journal = Arc::clone(&stage.workers.threads.shared.journal);
         let path = stage.store.of(&directory());
         let fill = |stage: &mut Stage, seed, commits| {
             let mut log = Log::in_files(directory(), 1, seed);
@@ -543,25 +517,17 @@ mod tests {
             }
             log
         };
-        let mut log = fill(&mut stage, 1, 110);
-        // A disk that is nearly full, or remote, gets no journal.
-        let begun = Instant::now();
-        while !journal.takes_commit_batches() && begun.elapsed() < Duration::from_secs(10) {
-            thread::sleep(Duration::from_millis(5));
-        }
-        append(&mut log, 1);
-        stage.settle(&mut log);
+        let mut log = fill(&mut stage, 1, 5);
         // The remains of an earlier removal are in the way of this one.
         std::fs::create_dir_all(path.with_added_extension("deleted").join("old")).expect("a path");
         log.delete();
         stage.settle(&mut log);
         fill(&mut stage, 2, 5);
-        // A removal that could neither wait for the journal nor remove the files.
+        // A removal that could not remove the files.
         std::fs::write(path.join("deleted"), "").expect("a mark");
         std::fs::copy(path.join("00000001.seg"), path.join("00000002.seg")).expect("a copy");
         let log = fill(&mut stage, 3, 5);
-        // The journal is still there, as after `kill -9`.
-        let mut logs = recover(&stage.store, 1, &stage.logger).expect("it can be read");
+        let (mut logs, _) = recover(&stage.store, 1, &stage.logger).expect("it can be read");
         let Some(Restored::Read(opened)) = logs.pop().map(|one| one.restored) else {
             panic!("it has no checkpoint, so it is read");
         };
@@ -569,6 +535,5 @@ mod tests {
             (opened.log.state(), opened.report),
             (log.state(), Default::default())
         );
-        assert!(!stage.store.path().join("%journal.set-aside").exists());
     }
 }

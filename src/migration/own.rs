@@ -4,10 +4,10 @@
 use super::{EachMessage, Entry, Failure, Findings, Reader, Writer, failure, random};
 use std::path::{Path, PathBuf};
 use trunkline_disk::directory::{StoreDirectory, find_files};
-use trunkline_disk::journal::Replay;
 use trunkline_disk::offline::check::{Checked, Files, check_log};
 use trunkline_disk::offline::copying::read_messages;
 use trunkline_disk::offline::writer::StreamWriter;
+use trunkline_disk::replay::Replay;
 use trunkline_jetstream::portable::PortableStream;
 use trunkline_log::{Log, NewMessage, Sequence, StreamDirectory};
 use trunkline_os::clock::unix_seconds;
@@ -33,7 +33,7 @@ impl OwnStore {
                 directory.path().display()
             ));
         }
-        let replay = Replay::read(directory.path())?;
+        let replay = Replay::read(&directory)?;
         Ok(OwnStore { directory, replay })
     }
 
@@ -74,7 +74,7 @@ impl OwnStore {
         let Some(log) = opened.map(|opened| opened.log) else {
             return Err(faults.join("; ").into());
         };
-        for fault in replay.faults.iter().chain(&faults) {
+        for fault in replay.faults().chain(&faults) {
             findings.lose(fault)?;
         }
         Ok(

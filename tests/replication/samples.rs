@@ -2,7 +2,7 @@
 //! after `trunkline store detach`.
 //!
 //! `tests/store/4.tar.gz` has the stores `s0` to `s2`, and `6.tar.gz` the same with a key.
-//! `WRITE_STORE=DIR` writes such stores with this version.
+//! `11-cluster.tar.gz` has the last entries in the WALs only. `WRITE_STORE=DIR` writes that archive.
 
 use super::calls::{self, Call, Kind};
 use super::client::{Client, EMPTY, payload, sequences};
@@ -17,10 +17,18 @@ use std::process::Command;
 
 #[test]
 fn stores_of_format_4_are_read() {
+    assert_is_read(sample());
+}
+
+#[test]
+fn stores_of_format_11_are_read() {
     if let Some(folder) = std::env::var_os("WRITE_STORE") {
-        return write(Path::new(&folder), "");
+        return write(&Path::new(&folder).join("11-cluster.tar.gz"));
     }
-    let mut cluster = sample();
+    assert_is_read(sample_of("11-cluster"));
+}
+
+fn assert_is_read(mut cluster: Cluster) {
     for member in &cluster.members {
         let (code, report) = store_command("check", member.store());
         assert_eq!(code, Some(0), "{report}");
@@ -33,10 +41,7 @@ fn stores_of_format_4_are_read() {
 #[test]
 fn stores_of_format_6_are_read() {
     const KEY: &str = "key: sesame";
-    if let Some(folder) = std::env::var_os("WRITE_STORE") {
-        return write(Path::new(&folder), KEY);
-    }
-    let mut cluster = sample_of(6);
+    let mut cluster = sample_of("6");
     for member in &mut cluster.members {
         let refused = member.try_start().expect_err("it is encrypted");
         assert!(refused.contains("no key is configured"), "{refused}");
@@ -50,7 +55,15 @@ fn stores_of_format_6_are_read() {
 
 #[test]
 fn a_detached_store_has_the_entries_of_its_raft_logs() {
-    let mut cluster = sample();
+    assert_detaches(sample());
+}
+
+#[test]
+fn a_detached_store_has_the_entries_of_its_wal() {
+    assert_detaches(sample_of("11-cluster"));
+}
+
+fn assert_detaches(mut cluster: Cluster) {
     for index in 0..2 {
         let member = &mut cluster[index];
         member.routes.clear();
@@ -61,6 +74,7 @@ fn a_detached_store_has_the_entries_of_its_raft_logs() {
             assert_eq!(code, Some(0), "{report}");
         }
         assert!(!member.store().join("jetstream/$RAFT").exists());
+        assert!(!member.store().join("jetstream/%wal").exists());
         member.start();
         let mut client = member.client();
         assert_eq!(client.info("ORDERS")["config"]["num_replicas"], 1);
@@ -116,10 +130,10 @@ fn a_detach_that_ends_at_any_step_can_be_repeated() {
 
 /// Three servers on the sample's stores. They do not run yet.
 fn sample() -> Cluster {
-    sample_of(4)
+    sample_of("4")
 }
 
-fn sample_of(format: u8) -> Cluster {
+fn sample_of(format: &str) -> Cluster {
     let (cluster, folder) = (
         Cluster::plan(trunkline(), 3),
         Folder::create().expect("a folder"),
@@ -136,7 +150,7 @@ fn sample_of(format: u8) -> Cluster {
 }
 
 /// The exit code and the output of a command of `trunkline store`.
-fn store_command(command: &str, store: &Path) -> (Option<i32>, String) {
+pub(super) fn store_command(command: &str, store: &Path) -> (Option<i32>, String) {
     let mut program = Command::new(trunkline().command().get_program());
     let output = program.args(["store", command]).arg(store).output();
     let output = output.expect("the program runs");
@@ -158,10 +172,8 @@ fn verify(client: &mut Client) {
 }
 
 /// Writes the sample. `s2` has missed the last changes, and the others are killed right after them.
-fn write(folder: &Path, lines: &str) {
-    let mut cluster = Cluster::start_with(trunkline(), 3, |_, member| {
-        member.jetstream = Some(lines.to_owned())
-    });
+fn write(archive: &Path) {
+    let mut cluster = Cluster::start(trunkline(), 3);
     let mut client = cluster[0].client();
     client.add_stream("ORDERS", json!({}));
     client.add_stream("KV", json!({"max_msgs_per_subject": 1}));
@@ -194,9 +206,18 @@ fn write(folder: &Path, lines: &str) {
     client.ack(&deliveries[..1]);
     client.store("ORDERS.a", &[], "fourth");
     cluster.stop_all("KILL");
+    let folder = Folder::create().expect("a folder");
     for member in &cluster.members {
-        let copy = folder.join(&member.name);
+        let copy = folder.path().join(&member.name);
         std::fs::create_dir_all(&copy).expect("a folder");
         files::copy(member.store(), &copy);
     }
+    let mut tar = Command::new("tar");
+    tar.arg("-czf").arg(archive).arg("-C").arg(folder.path());
+    assert!(
+        tar.args(["s0", "s1", "s2"])
+            .status()
+            .expect("tar runs")
+            .success()
+    );
 }

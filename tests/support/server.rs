@@ -72,7 +72,7 @@ impl Launch {
         env::var_os("NATS_STREAMING_SERVER").map(|program| Self::of(program.into()))
     }
 
-    fn of(program: PathBuf) -> Self {
+    pub(crate) fn of(program: PathBuf) -> Self {
         Self {
             program,
             flags: Vec::new(),

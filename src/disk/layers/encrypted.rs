@@ -161,6 +161,18 @@ impl FileCipher {
     }
 }
 
+/// The batches of a WAL always have ChaCha20, so that a change of `cipher` does not concern them.
+/// The input of the HMAC has another length than the id of a file.
+impl trunkline_wal::Cipher for StoreKey {
+    fn apply(&self, wal: u64, batch: u64, body: &mut [u8]) {
+        let key = hmac::sign(&self.key, &wal.to_le_bytes());
+        let key: [u8; 32] = key.as_ref().try_into().expect("32 bytes");
+        let mut nonce = [0; 12];
+        nonce[..8].copy_from_slice(&batch.to_le_bytes());
+        ChaCha20::new(&key.into(), &nonce.into()).apply_keystream(body);
+    }
+}
+
 impl fmt::Debug for StoreKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StoreKey").finish_non_exhaustive()

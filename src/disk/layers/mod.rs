@@ -25,14 +25,14 @@ pub(super) mod sweep;
 use super::directory::StoreDirectory;
 use super::work;
 use bytes::Bytes;
-use encrypted::{FileCipher, Header};
+use encrypted::{FileCipher, HEADER_BYTES, Header};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use trunkline_log::refill_erased;
 
-pub(super) use encrypted::{HEADER_BYTES, StoreKey};
+pub(super) use encrypted::StoreKey;
 
 /// The bytes of a file as they are stored.
 pub(super) trait Stored {
@@ -127,6 +127,17 @@ impl<S: Stored> LogFile<S> {
             .saturating_sub(self.place_of(0).into()))
     }
 
+    pub(super) fn is_packed(&self) -> bool {
+        self.packed.is_some()
+    }
+
+    /// Turns bytes for an offset into what is stored at [`LogFile::place_of`].
+    pub(super) fn encrypt(&self, offset: u32, bytes: &mut [u8]) {
+        self.cipher
+            .iter()
+            .for_each(|cipher| cipher.apply(offset, bytes));
+    }
+
     /// Where an offset below compression is in the stored bytes.
     pub(super) fn place_of(&self, offset: u32) -> u32 {
         offset.saturating_add(HEADER_BYTES * u32::from(self.cipher.is_some()))
@@ -182,10 +193,6 @@ impl LogFile {
         &self.stored
     }
 
-    pub(super) fn is_packed(&self) -> bool {
-        self.packed.is_some()
-    }
-
     /// Fails with [`CLOSED`] unless a commit batch may be added. A cipher must not cover an offset
     /// twice, and an earlier process may have written more than the file has now.
     pub(super) fn check_open(&self, store: &StoreDirectory) -> io::Result<()> {
@@ -206,13 +213,6 @@ impl LogFile {
             Some(_) => Ok(()),
             None => work::allocate(&self.stored, bytes),
         }
-    }
-
-    /// Turns bytes for an offset into what is stored at [`LogFile::place_of`].
-    pub(super) fn encrypt(&self, offset: u32, bytes: &mut [u8]) {
-        self.cipher
-            .iter()
-            .for_each(|cipher| cipher.apply(offset, bytes));
     }
 
     /// Writes the pieces one after the other.

@@ -5,8 +5,8 @@
 //! would remove, cut off or rename a file, it says so.
 
 use crate::directory::{CHECKPOINT, Found, Listed, StoreDirectory};
-use crate::journal::Replay;
 use crate::layers::sweep;
+use crate::replay::Replay;
 use bytes::Bytes;
 use std::io;
 use std::ops::RangeInclusive;
@@ -24,9 +24,9 @@ use trunkline_log::{
 pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
     let store = StoreDirectory::inspect(parent, keys)?;
     let shown = store.path().display();
-    let replay = Replay::read(store.path())?;
-    for fault in &replay.faults {
-        say(&format!("{shown}: {fault}. A start sets it aside"));
+    let replay = Replay::read(&store)?;
+    for fault in replay.faults() {
+        say(&format!("{shown}: {fault}"));
     }
     let listed = store.list();
     let Listed {
@@ -71,6 +71,7 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
             }
         };
         let path = store.of(&found.directory);
+        let is_lost = replay.wal.lost.contains(&found.directory.number);
         let Checked {
             opened,
             faults,
@@ -109,13 +110,16 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
         for line in faults.iter().chain(&notes) {
             say(&format!("    {line}"));
         }
+        if is_lost {
+            say("    its Raft log is damaged. A start fetches it from the other servers");
+        }
         if has_plain {
             are_all_encrypted = false;
             say("    some of its files are not encrypted. The next start encrypts them");
         }
     }
     say(&format!("{shown}: streams: {count}, damaged: {damaged}"));
-    Ok(damaged == 0 && are_all_encrypted && replay.faults.is_empty())
+    Ok(damaged == 0 && are_all_encrypted && replay.faults().next().is_none())
 }
 
 /// What is known of a stream's files.
@@ -129,7 +133,7 @@ pub struct Checked {
     notes: Vec<String>,
 }
 
-/// The files of one log, as they are after a replay of the journal.
+/// The files of one log, as they are after a replay of the WALs.
 #[derive(Clone, Copy, Debug)]
 pub struct Files<'a> {
     pub store: &'a StoreDirectory,

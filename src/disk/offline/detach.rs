@@ -2,25 +2,24 @@
 //! a process of its own.*
 //!
 //! The store loses its server's name first, so that no server starts on it. Then each replica
-//! becomes a stream, `$RAFT` goes, and the format changes.
+//! becomes a stream, the WALs and `$RAFT` go, and the format changes.
 //!
 //! Invariant: after a kill at any step, the command can be run again.
 
 use crate::directory::{CHECKPOINT, Found, StoreDirectory};
-use crate::journal::{self, Journal};
 use crate::removal::set_aside;
+use crate::wal::directory::WalDirectory;
 use crate::work::{self, Syncs};
-use crate::{recovery, server_name};
+use crate::{recovery, replay, server_name};
 use rustix::rand::{GetRandomFlags, getrandom};
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
+use trunkline_consensus::Saved;
 use trunkline_jetstream::cluster::detach::{self, Detached};
-use trunkline_jetstream::ids::{LogId, StreamId};
 use trunkline_log::{FileNumber, Log, Opened, Opening};
 use trunkline_os::logger::Logger;
 use trunkline_os::ownership;
@@ -55,7 +54,7 @@ fn detach_all(
     say: &mut dyn FnMut(&str),
 ) -> Result<bool, String> {
     let root = store.path();
-    journal::replay(root, logger)?;
+    let members = replay::replay(store, logger)?.members;
     let listed = store.list().map_err(failure(root))?;
     if let Some((path, error)) = listed.unreadable.into_iter().next() {
         return Err(failure(&path)(error));
@@ -64,20 +63,18 @@ fn detach_all(
     let is_internal = |found: &Found| store.is_internal(&found.directory);
     let (logs, mut streams): (Vec<_>, Vec<_>) = listed.streams.into_iter().partition(is_internal);
     let paths: Vec<_> = logs.iter().map(|log| store.of(&log.directory)).collect();
-    let logs = logs
-        .into_iter()
-        .map(|log| (LogId::of_directory(&log.directory), log));
-    let mut logs: BTreeMap<LogId, Found> = logs.collect();
     streams.sort_by_cached_key(|found| store.of(&found.directory));
     let mut is_whole = true;
     for found in streams {
         let (account, stream) = (&found.directory.account, &found.directory.stream);
         let name = format!("Stream {stream:?} of account {account:?}");
-        let raft_log = logs.remove(&LogId::Raft(StreamId(found.directory.number)));
-        let (is_good, outcome) = detach_stream(store, found, raft_log, logger)?;
+        let saved = members.get(&found.directory.number).and_then(Saved::of);
+        let (is_good, outcome) = detach_stream(store, found, saved, logger)?;
         is_whole &= is_good;
         say(&format!("{name}: {outcome}"));
     }
+    let removed = WalDirectory::list(root).and_then(|directory| directory.remove());
+    removed.map_err(failure(root))?;
     for path in paths {
         store.remove(&path).map_err(failure(&path))?;
     }
@@ -92,7 +89,7 @@ fn detach_all(
 fn detach_stream(
     store: &StoreDirectory,
     mut found: Found,
-    raft_log: Option<Found>,
+    saved: Option<Saved>,
     logger: &Logger,
 ) -> Result<(bool, String), String> {
     let path = store.of(&found.directory);
@@ -103,11 +100,10 @@ fn detach_stream(
             .files
             .retain(|(file, _)| *file != FileNumber::CHECKPOINT),
     }
-    let raft_log = raft_log.map(|log| open(store, log, logger)).transpose()?;
     let mut log = open(store, found, logger)?.log;
     sync(&path)?;
     let is_damaged = log.files().has_lasting_damage();
-    let detached = detach::detach(&mut log, raft_log, |log| do_orders(store, log, logger));
+    let detached = detach::detach(&mut log, saved, |log| do_orders(store, log, logger));
     let state = log.state();
     let content = format!(
         "sequences {} to {}, messages: {}",
@@ -151,9 +147,8 @@ fn open(store: &StoreDirectory, found: Found, logger: &Logger) -> Result<Opened,
 }
 
 /// Does the orders of a log until it has none. Returns whether it had any, or `None` if one fails.
-fn do_orders(store: &StoreDirectory, log: &mut Log, logger: &Logger) -> Option<bool> {
-    // It has no file, so each commit batch is flushed in its segment.
-    let journal = Journal::new(store.path());
+pub(super) fn do_orders(store: &StoreDirectory, log: &mut Log, logger: &Logger) -> Option<bool> {
+    let syncs = Syncs::AtOnce { of_wal: None };
     let (mut has_worked, mut has_failed) = (false, false);
     loop {
         let (mut orders, mut linked) = (Vec::new(), Vec::new());
@@ -170,8 +165,7 @@ fn do_orders(store: &StoreDirectory, log: &mut Log, logger: &Logger) -> Option<b
                     logger.log(Record::new(Level::Error, failure(path)(error)));
                 };
                 let chain = std::mem::take(&mut linked);
-                for (ticket, result) in work::perform(store, Syncs::AtOnce(&journal), chain, report)
-                {
+                for (ticket, result) in work::perform(store, syncs, chain, report) {
                     log.completed(ticket, result);
                 }
             }
@@ -181,7 +175,7 @@ fn do_orders(store: &StoreDirectory, log: &mut Log, logger: &Logger) -> Option<b
 }
 
 /// Flushes the whole file system of a path.
-fn sync(path: &Path) -> Result<(), String> {
+pub(super) fn sync(path: &Path) -> Result<(), String> {
     let synced = File::open(path).and_then(|file| Ok(rustix::fs::syncfs(file)?));
     synced.map_err(failure(path))
 }
@@ -193,7 +187,7 @@ fn failure(path: &Path) -> impl Fn(io::Error) -> String {
     }
 }
 
-fn stuck(path: &Path) -> String {
+pub(super) fn stuck(path: &Path) -> String {
     format!(
         "Could not read or write {}. Remove the cause, or move this directory out of the store, and \
          run the command again",

@@ -11,11 +11,11 @@
 use super::copying::{Failure, Tally, failure, read_messages};
 use super::writer::StreamWriter;
 use crate::directory::{Found, StoreDirectory};
-use crate::journal::{self, Replay};
 use crate::offline::check::{Checked, Files, check_log};
 use crate::offline::staging::{self, Staging};
 use crate::recovery::read_checkpoint;
 use crate::removal::SET_ASIDE;
+use crate::replay::{self, Replay};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::{Options, StoreKeys};
@@ -43,7 +43,7 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
     let store = StoreDirectory::take_over(parent, keys)?;
     let root = store.path();
     let logger = Logger::start(&Options::default()).map_err(|error| error.to_string())?;
-    let replayed = journal::replay(root, &logger);
+    let replayed = replay::replay(&store, &logger);
     logger.flush_and_stop();
     replayed?;
     let mut listed = store.list().map_err(failure(root))?;

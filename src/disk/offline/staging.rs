@@ -244,7 +244,7 @@ pub fn create_directories(path: &Path) -> io::Result<()> {
 }
 
 /// A directory changes hands after its content, so its new owner cannot put links into the way.
-fn hand_over(path: &Path, user: u32, group: u32) -> io::Result<()> {
+pub(super) fn hand_over(path: &Path, user: u32, group: u32) -> io::Result<()> {
     if fs::symlink_metadata(path)?.is_dir() {
         for entry in fs::read_dir(path)? {
             hand_over(&entry?.path(), user, group)?;

@@ -20,21 +20,9 @@ pub enum Detached {
     Unusable,
 }
 
-/// As [`detach_member`], with a Raft log from before the write-ahead log.
-pub fn detach(
-    log: &mut Log,
-    raft_log: Option<trunkline_log::Opened>,
-    work: impl FnMut(&mut Log) -> Option<bool>,
-) -> Option<Detached> {
-    let member = raft_log
-        .as_ref()
-        .and_then(trunkline_consensus::old_logs::read);
-    detach_member(log, member.as_ref().and_then(Saved::of), work)
-}
-
 /// Applies the entries of its member, and removes all that is for a cluster. `work` does the orders
 /// of the log until there are none, and returns whether there were any. `None` if the files fail.
-pub fn detach_member(
+pub fn detach(
     log: &mut Log,
     saved: Option<Saved>,
     mut work: impl FnMut(&mut Log) -> Option<bool>,

@@ -4,7 +4,7 @@ use std::path::Path;
 use trunkline_configuration::config::language::Surroundings;
 use trunkline_configuration::config::{Options, StoreKeys};
 use trunkline_disk::offline::repair;
-use trunkline_disk::offline::{check, detach};
+use trunkline_disk::offline::{check, detach, downgrade};
 use trunkline_disk::streaming_files::is_streaming_store;
 use trunkline_migration::Transfer;
 
@@ -89,14 +89,15 @@ fn run_words(
         ["check", directory] => check::run(Path::new(directory), keys, say),
         ["repair", directory] => repair::run(Path::new(directory), keys, say),
         ["detach", directory] => detach::run(Path::new(directory), keys, say),
+        ["downgrade", directory] => downgrade::run(Path::new(directory), keys, say),
         _ => Err(usage(program)),
     }
 }
 
 fn usage(program: &str) -> String {
     format!(
-        "Usage: {program} store check|repair|detach DIR [-c FILE]\n       {program} store \
-         import|export FROM TO [-c FILE] [--dry-run] [--skip STREAM] [--accept-loss]\n\
+        "Usage: {program} store check|repair|detach|downgrade DIR [-c FILE]\n       {program} \
+         store import|export FROM TO [-c FILE] [--dry-run] [--skip STREAM] [--accept-loss]\n\
          --domain NAME is the JetStream domain of the nats-server that gets MQTT sessions\n\
          -c names the configuration with the key of an encrypted store\n\
          For the files of nats-streaming-server, add its flags, and perhaps --crc-poly NUMBER or \

@@ -12,7 +12,7 @@ use std::sync::{Arc, mpsc};
 use tokio::sync::oneshot;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_base::peer_address::PeerAddress;
-use trunkline_jetstream::file_work::FileDone;
+use trunkline_disk::workers::Done;
 use trunkline_jetstream::host::{Inherited, Purging};
 use trunkline_os::machine::cores::ThreadId;
 use trunkline_protocols::wire::handshake::Relayed;
@@ -35,8 +35,8 @@ pub enum Directive {
     Place(Accepted),
     /// The check of this connection has ended.
     Checked(ConnectionId, CheckResult),
-    /// Workers have done some work on files.
-    FilesDone(Vec<FileDone>),
+    /// A thread of the store has done some work.
+    Stored(Done),
     /// Change to another configuration. Send [`Report::Reloaded`] when the other shards know what
     /// they must know of it.
     Reload(Box<Reload>),

@@ -11,6 +11,7 @@
 //! | `uncounted` | the server's own connection, and links to other servers |
 //! | `receiving`, `unarmed` | from the kernel's receive buffers to the sessions |
 //! | `sending` | from the outboxes to the sockets |
+//! | `storing` | work on the files of streams, and the writes of the WAL |
 //! | `closing` | connections whose sessions are over |
 //! | `moving` | connections that move to another shard, and those that come |
 //! | `directives` | what the supervisor and the acceptor want, and reports to the supervisor |
@@ -24,6 +25,7 @@ pub(super) mod moving;
 mod receiving;
 mod sending;
 mod shard_io;
+mod storing;
 mod unarmed;
 mod uncounted;
 
@@ -44,12 +46,12 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
+use storing::Store;
 use tokio::sync::mpsc::UnboundedSender;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{ClientNumber, ConnectionId};
 use trunkline_base::limits::{CHORE_STEPS, DRAIN_STEPS};
 use trunkline_base::log::{Level, Record};
-use trunkline_disk::workers::StoreWorkers;
 use trunkline_os::logger::Logger;
 use trunkline_os::machine::cores::ThreadId;
 use trunkline_protocols::wire::listener::ListenerId;
@@ -80,7 +82,7 @@ pub(super) struct Pump {
     passwords: PasswordWorkers,
     callouts: tokio::sync::mpsc::Sender<CalloutJob>,
     link_news: UnboundedSender<(ClientNumber, LinkNews)>,
-    store: Option<StoreWorkers>,
+    store: Option<Store>,
     account_changes: AccountChanges,
     moving: Moving,
     idle: Idle,
@@ -117,6 +119,7 @@ impl Pump {
         } = environment;
         Pump {
             logger: logger.of_shard(shard.id()),
+            store: store.map(|workers| Store::new(workers, shard.id())),
             io: ShardIo::new(shard, driver, bells, clock, listener_policies, loads),
             events: Vec::new(),
             effects: Vec::new(),
@@ -127,7 +130,6 @@ impl Pump {
             passwords,
             callouts,
             link_news,
-            store,
             account_changes,
             moving: Moving::default(),
             idle: Idle::new(idle_policy),
@@ -198,7 +200,10 @@ impl Pump {
         busy |= self.io.run_handshakes();
         self.retry_accept();
 
-        // Flush: push parcels, then send.
+        // Flush: begin the write of the WAL, push parcels, then send.
+        if let Some(write) = self.io.shard.take_wal_write() {
+            self.begin_write(write);
+        }
         if self.moving.has_leaving() {
             self.hand_over_leaving();
         }
@@ -254,6 +259,7 @@ impl Pump {
                 Event::ReceiveEnded { id, error } => self.io.received_nothing(id, error),
                 Event::Sent { id, result } => self.io.sent(id, result),
                 Event::Writable { id } => self.io.send_rest(id),
+                Event::Written { result } => self.ring_has_written(result),
                 Event::Rung { is_last: true } => self.io.listen_to_bell(),
                 Event::Rung { is_last: false } => {}
                 Event::Accepted {
@@ -346,14 +352,9 @@ impl Pump {
                     s2.set_compression(is_on);
                 }
             }
-            Effect::WalWrite(_) | Effect::WalChore(..) => unreachable!("no WAL is opened"),
-            Effect::File(work) => {
-                // Streams exist with JetStream only, and that has a store.
-                if let Some(store) = &mut self.store {
-                    store.submit(self.io.id(), work);
-                    self.idle.await_disk();
-                }
-            }
+            Effect::File(work) => self.begin_file_work(work),
+            Effect::WalWrite(write) => self.begin_write(write),
+            Effect::WalChore(id, chore) => self.begin_chore(id, chore),
         }
     }
 

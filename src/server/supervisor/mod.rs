@@ -10,6 +10,7 @@
 //! | `threads` | starts the shards' threads, and those that report to the main thread |
 //! | `listening` | has the listeners for clients and leaf nodes |
 //! | `store_limits` | finds the machine's room for streams, and what a reload may change of it |
+//! | `wals` | gives each shard the settings of its write-ahead log |
 //! | `unlisted` | tries again to list the directories of accounts that a start could not list |
 //! | `tuning` | lets tests reach many segments and checkpoints with few messages |
 //!
@@ -46,6 +47,7 @@ mod store_limits;
 mod threads;
 mod tuning;
 mod unlisted;
+mod wals;
 mod watchdog;
 
 use crate::console;

@@ -3,7 +3,7 @@
 
 use super::service_manager::ServiceManager;
 use super::watchdog::Ticker;
-use super::{Message, process};
+use super::{Message, process, wals};
 use crate::lookup::CALLOUTS_QUEUED_MAX;
 use crate::runtime::acceptor::ListeningSockets;
 use crate::runtime::account_changes::AccountChanges;
@@ -40,6 +40,7 @@ use trunkline_routing::lanes;
 use trunkline_routing::links::LinkNews;
 use trunkline_shards::session::settings::Settings;
 use trunkline_shards::shard::{Shard, place};
+use trunkline_wal::Replay;
 
 /// The running shards, and the channels to and from them.
 pub(super) struct Spawned {
@@ -92,15 +93,22 @@ pub(super) fn spawn(
     let workers = cores::usable_at_once() / 2;
     let passwords =
         PasswordWorkers::start(workers, &bells).map_err(failed("Could not start a thread"))?;
-    let (store, streams) = store
+    let of_shards = |it: &OpenStore| wals::of_shards(count, &it.directory, &it.options, &it.replay);
+    let mut wals = store
+        .as_ref()
+        .map(of_shards)
+        .transpose()?
+        .into_iter()
+        .flatten();
+    let (store, found) = store
         .map(|store| store.start(&bells, settings, logger))
         .transpose()?
         .unzip();
-    let streams: Vec<Recovered> = streams.unwrap_or_default();
+    let (streams, replay) = found.unwrap_or_default();
     let streams = streams.into_iter().map(|one| (one.directory, one.restored));
     // In a cluster, the catalog decides which of them run.
     let (mut for_coordinator, streams) = match options.is_replicated() {
-        true => (Some(streams.collect()), Vec::new()),
+        true => (Some((streams.collect(), replay)), Vec::new()),
         false => (None, streams.collect()),
     };
     let mut streams = place(streams, usize::from(count));
@@ -145,13 +153,17 @@ pub(super) fn spawn(
         let (settings, secrets) = (Arc::clone(settings), process::secrets()?);
         let (id, events) = (lanes.shard(), events.clone());
         let (streams, found) = (std::mem::take(&mut streams[index]), for_coordinator.take());
+        let wal = wals.next();
         let begin = move || {
             let mut shard = Shard::new(settings, lanes, secrets);
             shard.set_wall_clock(clock.wall());
             shard.set_now(clock.now());
             shard.number_events(events);
-            if let Some(found) = found {
-                shard.coordinate(found, trunkline_wal::Replay::default());
+            if let Some((settings, inheritance)) = wal {
+                shard.open_wal(settings, inheritance);
+            }
+            if let Some((found, replay)) = found {
+                shard.coordinate(found, replay);
             }
             for inherited in streams {
                 shard.inherit_or_warn(inherited);
@@ -187,6 +199,7 @@ pub(super) fn spawn(
 pub(super) struct OpenStore {
     directory: StoreDirectory,
     streams: Vec<Recovered>,
+    replay: Replay,
     options: Jetstream,
 }
 
@@ -202,10 +215,11 @@ impl OpenStore {
             return Ok(None);
         };
         let directory = StoreDirectory::open_for(options.directory(), member, &options.keys)?;
-        let streams = recover(&directory, process::secrets()?.next_u64(), logger)?;
+        let (streams, replay) = recover(&directory, process::secrets()?.next_u64(), logger)?;
         Ok(Some(OpenStore {
             directory,
             streams,
+            replay,
             options,
         }))
     }
@@ -222,7 +236,7 @@ impl OpenStore {
         bells: &Doorbells,
         settings: &Settings,
         logger: &Logger,
-    ) -> Result<(StoreWorkers, Vec<Recovered>), String> {
+    ) -> Result<(StoreWorkers, (Vec<Recovered>, Replay)), String> {
         let (directory, streams) = (Arc::new(self.directory), self.streams.iter());
         let unlisted = streams.filter(|one| matches!(one.restored, Restored::Unlisted));
         let unlisted = unlisted.map(|one| one.directory.account.clone()).collect();
@@ -230,7 +244,7 @@ impl OpenStore {
         list_later(unlisted, &directory, seed, bells, logger)
             .map_err(|error| format!("Could not start a thread: {error}"))?;
         let bells = bells.clone();
-        let done = move |shard, works| bells.tell_patiently(shard, Directive::FilesDone(works));
+        let done = move |shard, done| bells.tell_patiently(shard, Directive::Stored(done));
         let workers = StoreWorkers::start(
             &directory,
             self.options.sync_interval,
@@ -239,7 +253,7 @@ impl OpenStore {
             done,
         );
         let workers = workers.map_err(|error| format!("Could not start a thread: {error}"))?;
-        Ok((workers, self.streams))
+        Ok((workers, (self.streams, self.replay)))
     }
 }
 

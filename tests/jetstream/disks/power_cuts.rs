@@ -1,5 +1,5 @@
-//! What was acknowledged through the journal survives a power cut. The tests copy each segment when
-//! it is flushed, kill the server, and put the copies back.
+//! What was acknowledged through the write-ahead log survives a power cut. The tests copy each
+//! segment when it is flushed, kill the server, and put the copies back.
 
 use super::calls::{self, Call, Kind};
 use super::tools::{KEY, PATIENCE, await_health, files, health, segments, store_check};
@@ -12,9 +12,10 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
 use trunkline::base::rng::Rng;
 
-const JOURNAL: &str = "%journal";
+const WAL: &str = "%wal";
 const STREAMS: usize = 6;
 const PAGE: usize = 4096;
 
@@ -25,7 +26,7 @@ struct Disk {
     flushed: Mutex<BTreeMap<u64, Flushed>>,
     copies: AtomicU64,
     segment_flushes: AtomicU64,
-    fails_journal: AtomicBool,
+    fails_wal: AtomicBool,
     fails_flushes: AtomicBool,
 }
 
@@ -38,11 +39,14 @@ struct Flushed {
 
 impl Disk {
     fn decide(&self, call: &Call) -> Option<i32> {
-        match (call.kind, call.path.ends_with(JOURNAL)) {
-            (Kind::Open, true) if call.opens_to_write() => {
-                assert_ne!(call.detail & libc::O_DSYNC as u64, 0, "writes are durable");
+        let is_in_wal = call.path.parent().is_some_and(|it| it.ends_with(WAL));
+        match (call.kind, is_in_wal) {
+            (Kind::Open, true) if call.detail & libc::O_DIRECT as u64 != 0 => {
+                let is_durable = call.detail & libc::O_DSYNC as u64 != 0;
+                let is_being_made = call.path.extension().is_some();
+                assert!(is_durable || is_being_made, "{call:?}");
             }
-            (Kind::Write, true) if self.fails_journal.load(SeqCst) => return Some(libc::EIO),
+            (Kind::Write, true) if self.fails_wal.load(SeqCst) => return Some(libc::EIO),
             (Kind::Flush, _) if call.is_on_segment() => {
                 if self.fails_flushes.load(SeqCst) {
                     return Some(libc::EIO);
@@ -128,15 +132,15 @@ fn with_stage_of(lines: &str, bytes_max: u32, test: impl FnOnce(&mut Stage<'_>) 
             erased: BTreeSet::new(),
             bytes_max,
         };
-        stage.await_journal();
+        stage.await_wal();
         test(&mut stage);
     };
     calls::watch(|call| disk.decide(call), run);
 }
 
 impl Stage<'_> {
-    fn journal(&self) -> PathBuf {
-        self.server.store().join("jetstream").join(JOURNAL)
+    fn wal(&self) -> PathBuf {
+        self.server.store().join("jetstream").join(WAL)
     }
 
     fn body(&self, stream: usize, sequence: u64) -> Vec<u8> {
@@ -166,7 +170,7 @@ impl Stage<'_> {
     }
 
     /// Publishes until a whole round was acknowledged without a flush of a segment.
-    fn await_journal(&mut self) {
+    fn await_wal(&mut self) {
         let flushes = &self.disk.segment_flushes;
         let is_used = wait_until(PATIENCE, || {
             (0..3).for_each(|_| self.round());
@@ -175,7 +179,7 @@ impl Stage<'_> {
             flushes.load(SeqCst) == before
         });
         assert!(is_used, "{}", self.server.server().log());
-        assert!(self.journal().exists());
+        assert!(self.wal().exists());
     }
 
     fn erase(&mut self, stream: usize, sequence: u64) {
@@ -185,10 +189,10 @@ impl Stage<'_> {
         self.erased.insert((stream, sequence));
     }
 
-    /// Cuts the power at a moment when only the journal has the last messages.
+    /// Cuts the power at a moment when only the WAL has the last messages.
     fn cut_power(&mut self) {
         loop {
-            self.await_journal();
+            self.await_wal();
             let before = self.disk.segment_flushes.load(SeqCst);
             (0..2).for_each(|_| self.round());
             self.server.stop("KILL");
@@ -246,7 +250,7 @@ impl Stage<'_> {
 }
 
 #[test]
-fn the_journal_gives_back_what_a_power_cut_takes_from_segments() {
+fn the_wal_gives_back_what_a_power_cut_takes_from_segments() {
     with_stage(200, |stage| {
         stage.cut_power();
         let whole = format!(
@@ -256,11 +260,11 @@ fn the_journal_gives_back_what_a_power_cut_takes_from_segments() {
         let (code, report) = store_check(stage.server.store());
         assert!(code == Some(0) && report.contains(&whole), "{report}");
         let away = stage.server.store().join("away");
-        fs::rename(stage.journal(), &away).expect("a journal");
+        fs::rename(stage.wal(), &away).expect("a WAL");
         assert!(!store_check(stage.server.store()).1.contains(&whole));
-        fs::rename(&away, stage.journal()).expect("a journal");
+        fs::rename(&away, stage.wal()).expect("a WAL");
         stage.start_and_check();
-        assert!(!stage.journal().exists());
+        assert!(!stage.wal().exists());
     });
 }
 
@@ -272,12 +276,12 @@ fn power_cuts_among_retirements_erasures_and_removals_lose_nothing() {
         .step_by(3)
         .flat_map(|seed| [(seed, ""), (seed, KEY)])
     {
-        // One message in ten is too large for the journal.
+        // One message in ten is too large for the WAL.
         with_stage_of(lines, 36_000, |stage| {
             let mut rng = Rng::from_seed(seed);
             for cut in 0..3 {
-                stage.await_journal();
-                // The first time, a half is filled.
+                stage.await_wal();
+                // The first time, files are filled and used again.
                 let rounds = if cut == 0 { 110 } else { rng.below(30) };
                 for _ in 0..rounds {
                     stage.round();
@@ -299,14 +303,14 @@ fn power_cuts_among_retirements_erasures_and_removals_lose_nothing() {
 fn a_clean_stop_leaves_all_in_the_segments() {
     with_stage(200, |stage| {
         stage.server.stop("INT");
-        assert!(!stage.journal().exists());
+        assert!(!stage.wal().exists());
         stage.disk.cut_power(|| false);
         stage.start_and_check();
     });
 }
 
 #[test]
-fn erased_messages_and_deleted_streams_leave_the_journal() {
+fn erased_messages_and_deleted_streams_leave_the_wal() {
     with_stage(200, |stage| {
         let sequence = stage.last[0];
         assert!(stage.has_bytes_of(0, sequence));
@@ -315,52 +319,55 @@ fn erased_messages_and_deleted_streams_leave_the_journal() {
         stage.cut_power();
         stage.start_and_check();
         assert!(!stage.has_bytes_of(0, sequence));
-        stage.await_journal();
+        stage.await_wal();
         stage.client.must("STREAM.DELETE.S1", "");
-        assert!(!stage.has_bytes_of(1, stage.last[1]));
+        let last = stage.last[1];
+        assert!(wait_until(PATIENCE, || !stage.has_bytes_of(1, last)));
         stage.server.restart("KILL");
-        assert!(!stage.server.server().log().contains("journal"));
+        assert!(!stage.server.server().log().contains("write-ahead"));
     });
 }
 
 #[test]
-fn commit_batches_are_flushed_in_their_segments_when_the_journal_fails() {
+fn no_acknowledgement_is_false_while_the_wal_cannot_be_written() {
     with_stage(200, |stage| {
-        stage.disk.fails_journal.store(true, SeqCst);
-        assert!(wait_until(PATIENCE, || {
-            stage.round();
-            !stage.journal().exists()
-        }));
-        stage.round();
-        assert_eq!(health(stage.server.server())["status"], "ok");
+        let errors = |server: &Server| server.log().matches("Input/output error").count();
+        stage.disk.fails_wal.store(true, SeqCst);
+        stage.send_round();
+        assert!(wait_until(PATIENCE, || errors(stage.server.server()) > 0));
+        let answers = std::iter::from_fn(|| stage.client.next_within(Duration::from_millis(300)));
+        for ack in answers.map(|answer| answer.json()) {
+            if let (Some(name), true) = (ack["stream"].as_str(), ack["error"].is_null()) {
+                stage.last[name[1..].parse::<usize>().expect("a number")] += 1;
+            }
+        }
         stage.server.stop("KILL");
+        stage.disk.fails_wal.store(false, SeqCst);
         stage.disk.cut_power(|| false);
         stage.start_and_check();
     });
 }
 
 #[test]
-fn the_journal_keeps_its_messages_while_segments_cannot_be_flushed() {
+fn the_wal_keeps_its_messages_while_segments_cannot_be_flushed() {
     with_stage(200, |stage| {
         stage.client.add_stream("X", r#""subjects":["x"]"#);
         let fail = |stage: &mut Stage<'_>| {
-            let waits = |server: &Server| server.log().matches("waits for").count();
-            let before = waits(stage.server.server());
-            stage.await_journal();
-            let erasure = format!(r#"{{"seq":{}}}"#, stage.client.store("x", b"x")["seq"]);
+            stage.await_wal();
+            // The first of them makes the next ones go through the WAL.
+            let last = (0..3).map(|_| stage.client.store("x", b"x")["seq"].take());
+            let erasure = format!(r#"{{"seq":{}}}"#, Vec::from_iter(last)[2]);
             stage.disk.fails_flushes.store(true, SeqCst);
-            // The erasure has the half retired at once.
+            // The erasure has the segments written at once.
             let subject = "$JS.API.STREAM.MSG.DELETE.X";
             let mut other = stage.server.client();
             other.send(subject, "unread", &[], erasure.as_bytes());
             let server = stage.server.server();
-            assert!(wait_until(PATIENCE, || waits(server) > before));
             assert!(wait_until(PATIENCE, || health(server)["status"] != "ok"));
         };
         fail(stage);
         stage.disk.fails_flushes.store(false, SeqCst);
         await_health(stage.server.server());
-        stage.await_journal();
         fail(stage);
         let log = stage.server.stop("INT");
         assert!(log.contains("the next start needs it"), "{log}");
@@ -391,13 +398,13 @@ fn a_stream_that_was_restored_after_a_crash_stays_as_in_the_backup() {
         assert_eq!(stage.last[0], last);
         let log = stage.server.server().log();
         assert!(log.contains("which was replaced or moved"), "{log}");
-        assert!(stage.journal().with_extension("set-aside").exists());
+        assert!(stage.wal().with_extension("set-aside").exists());
     });
 }
 
-/// The journal may have the very purge that the operator wants to undo.
+/// The WAL may have the very purge that the operator wants to undo.
 #[test]
-fn so_does_one_whose_backup_ends_where_the_journal_begins() {
+fn so_does_one_whose_backup_ends_where_the_wal_begins() {
     with_stage(200, |stage| {
         stage.cut_power();
         for segment in segments(stage.server.store(), "S0") {
@@ -415,23 +422,26 @@ fn so_does_one_whose_backup_ends_where_the_journal_begins() {
 }
 
 #[test]
-fn damage_in_the_journal_is_reported_and_the_rest_is_used() {
+fn damage_in_the_wal_is_reported_and_the_rest_is_used() {
     with_stage(200, |stage| {
         stage.cut_power();
         // This message has batches before it and behind it.
         let mark = format!("<0:{}>", stage.last[0] - 1);
-        let mut bytes = fs::read(stage.journal()).expect("a journal");
-        let place = memchr::memmem::find(&bytes, mark.as_bytes());
-        bytes[place.expect("the message")] ^= 1;
-        fs::write(stage.journal(), bytes).expect("a journal");
+        for path in files(&stage.wal()) {
+            let mut bytes = fs::read(&path).expect("a file");
+            if let Some(place) = memchr::memmem::find(&bytes, mark.as_bytes()) {
+                bytes[place] ^= 1;
+                fs::write(path, bytes).expect("a file");
+            }
+        }
         let (code, report) = store_check(stage.server.store());
         assert!(
-            code == Some(1) && report.contains("journal is damaged"),
+            code == Some(1) && report.contains("write-ahead log"),
             "{report}"
         );
         stage.start();
         let log = stage.server.server().log();
-        assert!(log.contains("journal is damaged"), "{log}");
+        assert!(log.contains("write-ahead log"), "{log}");
         let state = stage.client.state("S0");
         assert_eq!(state["last_seq"], stage.last[0], "{state}");
         assert_eq!(state["lost"]["msgs"][0], stage.last[0] - 1, "{state}");

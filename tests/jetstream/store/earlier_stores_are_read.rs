@@ -1,7 +1,8 @@
 //! This version reads a store that an earlier one has written, and `store check` finds it good.
 //!
-//! `tests/store` has one for each format. `WRITE_STORE=DIR` writes such a store with this version.
-//! That of format 3 is an archive: it has 4 MB of repeated bytes, and the times of its files count.
+//! `tests/store` has one for each format. `WRITE_STORE=DIR` writes that of the present format.
+//! From format 3 on they are archives: they have 4 MB of repeated bytes, and the times of their
+//! files count.
 
 use crate::support::actors::TEST_TIMEOUT;
 use crate::support::{Folder, Launch, RawClient, Server};
@@ -38,16 +39,56 @@ fn a_store_of_format_2_is_read() {
 /// It has index files, a checkpoint with a body, and messages that only the journal has.
 #[test]
 fn a_store_of_format_3_is_read() {
+    check_large(&unpack(3));
+}
+
+/// The last message is in the WAL only.
+#[test]
+fn a_store_of_format_11_is_read() {
     if let Some(folder) = std::env::var_os("WRITE_STORE") {
-        write(Path::new(&folder));
-        add_large_stream(Path::new(&folder));
+        let store = Folder::create().expect("a folder");
+        write(store.path());
+        add_large_stream(store.path());
+        let mut tar = Command::new("tar");
+        tar.arg("-czf").arg(Path::new(&folder).join("11.tar.gz"));
+        tar.arg("-C").arg(store.path()).arg("jetstream");
+        return assert!(tar.status().expect("tar runs").success());
     }
+    check_large(&unpack(11));
+}
+
+#[test]
+fn a_downgrade_puts_what_the_wal_has_into_a_store_of_format_3() {
+    let store = unpack(11);
+    let path = store.path().to_str().expect("a text");
+    let downgrade = Launch::trunkline(1).flags(["store", "downgrade", path]);
+    let output = downgrade.command().output().expect("the program runs");
+    assert!(output.status.success(), "{output:?}");
+    let format = fs::read_to_string(store.path().join("jetstream/trunkline"));
+    assert_eq!(format.expect("a store"), "trunkline store 3\n");
+    assert!(!store.path().join("jetstream/%wal").exists());
+    check_large(&store);
+}
+
+fn unpack(format: u32) -> Folder {
     let store = Folder::create().expect("a folder");
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/store/3.tar.gz");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut tar = Command::new("tar");
-    tar.arg("-xzf").arg(archive).arg("-C").arg(store.path());
-    assert!(tar.status().expect("tar runs").success());
-    let server = check_and_start(&store);
+    tar.arg("-xzf")
+        .arg(root.join(format!("tests/store/{format}.tar.gz")));
+    assert!(
+        tar.arg("-C")
+            .arg(store.path())
+            .status()
+            .expect("tar runs")
+            .success()
+    );
+    store
+}
+
+/// Checks all that [`write`] and [`add_large_stream`] have stored.
+fn check_large(store: &Folder) {
+    let server = check_and_start(store);
     let mut client = server.join(OPTIONS);
     let info = ask(&mut client, "STREAM.INFO.LARGE", "");
     assert_eq!(info["state"]["messages"], LARGE_MESSAGES, "{info}");
@@ -152,7 +193,7 @@ fn add_large_stream(folder: &Path) {
     ask(&mut client, "STREAM.CREATE.LARGE", config);
     let config = r#"{"name":"BUSY","subjects":["busy"],"max_msgs":1}"#;
     ask(&mut client, "STREAM.CREATE.BUSY", config);
-    for (subject, body) in (1..LARGE_MESSAGES).map(large_message) {
+    for (subject, body) in (1..LARGE_MESSAGES - 1).map(large_message) {
         request(&mut client, &subject, &body);
     }
     let stopped = server.stop("TERM", TEST_TIMEOUT);
@@ -163,6 +204,9 @@ fn add_large_stream(folder: &Path) {
     for _ in 0..500 {
         request(&mut client, "busy", "");
     }
+    // The first write of a process to a segment never goes through the WAL.
+    let (subject, body) = large_message(LARGE_MESSAGES - 1);
+    request(&mut client, &subject, &body);
     let files = |path: &Path| {
         let entries = fs::read_dir(path).expect("a folder").flatten();
         entries.map(|entry| entry.path())

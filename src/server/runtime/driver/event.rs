@@ -32,6 +32,10 @@ pub(in crate::runtime) enum Event {
     Writable {
         id: ConnectionId,
     },
+    /// The ring has written a batch of the WAL, or has failed to.
+    Written {
+        result: Result<usize, Errno>,
+    },
     /// The doorbell has rung. With `is_last`, it has to be watched again.
     Rung {
         is_last: bool,

@@ -1,4 +1,4 @@
-//! The io_uring of a shard: multishot accepts and receives, and sends. *Hot path.*
+//! The io_uring of a shard: multishot accepts and receives, sends, and writes of the WAL. *Hot path.*
 //!
 //! It is set up for one thread (`SINGLE_ISSUER | DEFER_TASKRUN | COOP_TASKRUN`): the kernel
 //! completes work only when this thread asks. An idle thread sleeps in the ring, which also watches
@@ -20,16 +20,18 @@ mod completions;
 use super::Event;
 use super::buffers::Buffers;
 use completions::{RingOperation, event, user_data};
-use io_uring::squeue::Entry;
+use io_uring::squeue::{Entry, Flags};
 use io_uring::types::{CancelBuilder, Fd, SubmitArgs, Timespec};
 use io_uring::{EnterFlags, IoUring, opcode};
 use rustix::io::Errno;
 use std::collections::VecDeque;
 use std::io;
+use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 use trunkline_base::ids::{ConnectionId, Slot};
 use trunkline_protocols::wire::listener::ListenerId;
+use trunkline_wal::Write;
 
 const SUBMISSIONS: u32 = 1024;
 const COMPLETIONS: u32 = 16 * 1024;
@@ -60,6 +62,10 @@ pub(in crate::runtime) struct Ring {
     parting: Vec<OwnedFd>,
     /// Sends whose completions have not been reaped.
     sending: usize,
+    /// The batch that the kernel is writing. It may read that after the end of the ring, too.
+    writing: Option<ManuallyDrop<Write>>,
+    /// That batch, from its completion until the pump takes it.
+    written: Option<Write>,
 }
 
 impl Ring {
@@ -85,6 +91,8 @@ impl Ring {
             failure: None,
             parting: Vec::new(),
             sending: 0,
+            writing: None,
+            written: None,
         };
         // A filter may refuse this call alone.
         ring.enter(0)?;
@@ -219,6 +227,9 @@ impl Ring {
         for entry in completions.take(REAPED_MAX) {
             let event = event(buffers, &entry);
             self.sending -= usize::from(matches!(event, Some(Event::Sent { .. })));
+            if matches!(event, Some(Event::Written { .. })) {
+                self.written = self.writing.take().map(ManuallyDrop::into_inner);
+            }
             events.extend(event);
         }
         self.is_flag_stale = is_empty && deferred && self.uring.submission().taskrun();
@@ -309,6 +320,26 @@ impl Ring {
         self.queue(entry.user_data(user_data(RingOperation::Send, id)));
     }
 
+    /// Queues the write of a batch. The caller keeps the file open until [`Event::Written`].
+    pub(in crate::runtime) fn write(&mut self, file: BorrowedFd<'_>, write: Write) {
+        assert!(self.writing.is_none(), "one batch is out at a time");
+        let bytes = write.bytes();
+        let len = u32::try_from(bytes.len()).expect("a batch is far smaller than 4 GiB");
+        let entry = opcode::Write::new(Fd(file.as_raw_fd()), bytes.as_ptr(), len)
+            .offset(write.offset)
+            .build()
+            // A thread of the kernel does it. This one would wait for a file system that is frozen,
+            // or whose own journal is full.
+            .flags(Flags::ASYNC);
+        self.writing = Some(ManuallyDrop::new(write));
+        self.queue(entry.user_data(user_data(RingOperation::Write, NO_CONNECTION)));
+    }
+
+    /// Gives the batch back after its [`Event::Written`].
+    pub(in crate::runtime) fn take_write(&mut self) -> Option<Write> {
+        self.written.take()
+    }
+
     fn cancel(&mut self, what: u64) {
         let entry = opcode::AsyncCancel2::new(CancelBuilder::user_data(what)).build();
         self.queue(entry.user_data(user_data(RingOperation::Cancel, NO_CONNECTION)));
@@ -325,7 +356,7 @@ impl Ring {
     #[inline]
     fn push(&mut self, entry: &Entry) -> bool {
         // SAFETY: the descriptor stays open until the kernel has taken the submission
-        // ([`Ring::close`]). The caller of `send` keeps the memory alive.
+        // ([`Ring::close`]). The caller of `send` keeps the memory alive, and so does `writing`.
         unsafe { self.uring.submission().push(entry) }.is_ok()
     }
 

@@ -77,11 +77,7 @@ impl Pump {
                 }
             }
             Directive::Checked(id, result) => shard.checked(id, result),
-            Directive::FilesDone(works) => {
-                for done in works {
-                    shard.file_done(done);
-                }
-            }
+            Directive::Stored(done) => self.take_stored(done),
             Directive::Reload(reload) => self.reload(*reload),
             Directive::KeepAtMost(most) => shard.keep_at_most(most),
             Directive::Accept => {

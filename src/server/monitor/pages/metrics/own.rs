@@ -115,7 +115,23 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figu
         labels(),
         Value::Gauge(figure(figures.waiting_bytes)),
     );
+    families.add(
+        "trunkline_store_wal_bytes",
+        "Bytes that the files of the write-ahead logs take now",
+        labels(),
+        Value::Gauge(figure(figures.wal_file_bytes)),
+    );
     for (name, help, count) in [
+        (
+            "wal_rewritten_bytes",
+            "Bytes that write-ahead logs have written again to free a file",
+            figures.wal_rewritten_bytes,
+        ),
+        (
+            "wal_shared_writes",
+            "Writes of streams without replicas that have shared a flush in a write-ahead log",
+            figures.wal_commit_batches,
+        ),
         (
             "reads",
             "Reads of messages that were not in memory",

@@ -17,6 +17,7 @@ pub(super) enum RingOperation {
     Writable = 4,
     Cancel = 5,
     Bell = 6,
+    Write = 7,
 }
 
 /// What a submission is for. The completion has it, too.
@@ -55,6 +56,7 @@ pub(super) fn event(buffers: &Buffers, entry: &cqueue::Entry) -> Option<Event> {
         }
         kind if kind == RingOperation::Send as u64 => Event::Sent { id, result },
         kind if kind == RingOperation::Writable as u64 => Event::Writable { id },
+        kind if kind == RingOperation::Write as u64 => Event::Written { result },
         kind if kind == RingOperation::Bell as u64 => Event::Rung { is_last },
         kind if kind == RingOperation::Accept as u64 => {
             let listener = ListenerId(u8::try_from(slot.0).ok()?);

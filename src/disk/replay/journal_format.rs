@@ -12,11 +12,10 @@
 
 use crc32c::{crc32c, crc32c_append};
 
-/// Direct I/O takes whole blocks, from memory that is aligned alike.
-pub(super) const BLOCK: usize = 4096;
+const BLOCK: usize = 4096;
 pub(super) const HALF_BYTES: usize = 8 << 20;
-pub(super) const BATCH_HEAD_BYTES: usize = 16;
-pub(super) const ENTRY_HEAD_BYTES: usize = 20;
+const BATCH_HEAD_BYTES: usize = 16;
+const ENTRY_HEAD_BYTES: usize = 20;
 const MAGIC: [u8; 8] = *b"TRKLJNL\x01";
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -49,7 +48,7 @@ pub(super) struct Entry<'a> {
     pub(super) data: &'a [u8],
 }
 
-pub(super) fn narrow(number: usize) -> u32 {
+fn narrow(number: usize) -> u32 {
     u32::try_from(number).expect("a half is far smaller than 4 GiB")
 }
 
@@ -62,7 +61,7 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
 }
 
 impl Head {
-    pub(super) fn to_bytes(self) -> Vec<u8> {
+    fn to_bytes(self) -> Vec<u8> {
         let mut bytes = [MAGIC, self.epoch.to_le_bytes(), self.salt.to_le_bytes()].concat();
         bytes.extend(self.identity.to_le_bytes());
         bytes.extend(crc32c(&bytes).to_le_bytes());
@@ -79,7 +78,7 @@ impl Head {
     }
 
     /// What stands before the entries of a batch at this offset of the half.
-    pub(super) fn of_batch(self, at: usize, entries: &[u8]) -> Vec<u8> {
+    fn of_batch(self, at: usize, entries: &[u8]) -> Vec<u8> {
         let mut bytes = self.salt.to_le_bytes().to_vec();
         bytes.extend(narrow(entries.len()).to_le_bytes());
         bytes.extend(crc32c_append(narrow(at), entries).to_le_bytes());
@@ -115,19 +114,6 @@ impl Head {
 }
 
 impl<'a> Entry<'a> {
-    pub(super) fn write(&self, batch: &mut Vec<u8>) {
-        let numbers = [
-            narrow(self.path.len()),
-            narrow(self.data.len()),
-            self.offset,
-            self.anchor.map_or(0, |anchor| anchor.identity),
-            self.anchor.map_or(0, |anchor| anchor.checksum),
-        ];
-        batch.extend(numbers.into_iter().flat_map(u32::to_le_bytes));
-        batch.extend_from_slice(self.path);
-        batch.extend_from_slice(self.data);
-    }
-
     fn first(bytes: &'a [u8]) -> Option<(Entry<'a>, &'a [u8])> {
         let rest = bytes.get(ENTRY_HEAD_BYTES..)?;
         let (path, rest) = rest.split_at_checked(u32_at(bytes, 0)? as usize)?;
@@ -156,6 +142,21 @@ mod tests {
         salt: 0x1234_5678_9abc_def0,
         identity: 1,
     };
+
+    impl Entry<'_> {
+        fn write(&self, batch: &mut Vec<u8>) {
+            let numbers = [
+                narrow(self.path.len()),
+                narrow(self.data.len()),
+                self.offset,
+                self.anchor.map_or(0, |anchor| anchor.identity),
+                self.anchor.map_or(0, |anchor| anchor.checksum),
+            ];
+            batch.extend(numbers.into_iter().flat_map(u32::to_le_bytes));
+            batch.extend_from_slice(self.path);
+            batch.extend_from_slice(self.data);
+        }
+    }
 
     /// A half with one batch for each piece of data, and where the batches end.
     fn half(data: &[&[u8]]) -> (Vec<u8>, Vec<usize>) {

@@ -1,11 +1,10 @@
-//! What a journal holds for each segment, and how it gets there. *On threads that may wait.*
+//! The bytes that each segment may lack, and how they get there. *At the start.*
 
-use super::format::{Anchor, Entry};
+use super::journal_format::{Anchor, Entry};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
-use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -28,6 +27,7 @@ pub(super) struct Extents(pub(super) BTreeMap<Vec<u8>, Vec<Extent>>);
 #[derive(Debug)]
 pub(super) struct Extent {
     pub(super) offset: u32,
+    /// Only those of a journal have one.
     pub(super) anchor: Option<Anchor>,
     pub(super) data: Vec<u8>,
 }
@@ -39,11 +39,6 @@ impl Extent {
 }
 
 impl Extents {
-    pub(super) fn ends_at(&self, path: &[u8], offset: u32) -> bool {
-        let last = self.0.get(path).and_then(|extents| extents.last());
-        last.is_some_and(|last| last.end() == u64::from(offset))
-    }
-
     pub(super) fn add(&mut self, entry: Entry<'_>) {
         let extents = match self.0.get_mut(entry.path) {
             Some(extents) => extents,
@@ -57,14 +52,6 @@ impl Extents {
                 data: entry.data.to_vec(),
             }),
         }
-    }
-
-    /// Whether a file whose path begins with `prefix` has an extent with some of these bytes.
-    pub(super) fn overlap(&self, prefix: &[u8], bytes: &Range<u64>) -> bool {
-        let files = self.0.range(prefix.to_vec()..);
-        let files = files.take_while(|(path, _)| path.starts_with(prefix));
-        let mut extents = files.flat_map(|(_, extents)| extents);
-        extents.any(|extent| extent.end() > bytes.start && u64::from(extent.offset) < bytes.end)
     }
 
     /// Writes all extents to their segments, and flushes these. An error comes with its file.
@@ -93,7 +80,7 @@ impl Extents {
     }
 }
 
-/// The file that has this name in the journal.
+/// The file that has this name among the extents.
 pub(super) fn path_in(store: &Path, name: &[u8]) -> PathBuf {
     store.join(OsStr::from_bytes(name))
 }
@@ -112,7 +99,7 @@ fn apply(path: &Path, extents: &[Extent]) -> io::Result<()> {
 }
 
 /// A power cut must not bring a removed file back without its extents.
-fn sync_removal(path: &Path) -> io::Result<()> {
+pub(super) fn sync_removal(path: &Path) -> io::Result<()> {
     for directory in path.ancestors().skip(1) {
         match File::open(directory) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}

@@ -1,0 +1,107 @@
+//! `trunkline store downgrade DIR`: gives a store a format of the versions without a WAL. *In a
+//! process of its own.*
+//!
+//! Commit batches go to their segments, and each member gets a Raft log of its own. Then the WALs go
+//! in one step, and the format changes.
+//!
+//! Invariant: a Raft log is replaced only while a WAL has its member. So after a kill at any step,
+//! a server of this version starts, and the command can be run again.
+
+use super::copying::{failure, random};
+use super::detach::{do_orders, stuck, sync};
+use super::staging;
+use crate::directory::StoreDirectory;
+use crate::raft_logs;
+use crate::replay::Replay;
+use crate::wal::directory::WalDirectory;
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
+use trunkline_consensus::old_logs;
+use trunkline_jetstream::ids::{LogId, StreamId};
+use trunkline_log::Log;
+use trunkline_os::logger::Logger;
+use trunkline_wal::Member;
+
+/// Downgrades the store in `parent`. `say` gets the lines of the report. Returns whether the store
+/// has all that the server has had.
+///
+/// # Errors
+/// When it cannot go on, with a text for the operator.
+pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
+    let mut store = StoreDirectory::take_over(parent, keys)?;
+    let root = store.path().to_owned();
+    let logger = Logger::start(&Options::default()).map_err(|error| error.to_string())?;
+    let result = empty_wals(&store, &logger);
+    logger.flush_and_stop();
+    let is_whole = result?;
+    let number = store.end_wal().map_err(failure(&root))?;
+    say(&format!("{} has the format {number}", root.display()));
+    Ok(is_whole)
+}
+
+/// Returns whether they were whole.
+fn empty_wals(store: &StoreDirectory, logger: &Logger) -> Result<bool, String> {
+    let root = store.path();
+    let mut replay = Replay::read(store)?;
+    replay.perform(store, logger)?;
+    let mut is_whole = replay.faults().next().is_none();
+    if store.is_replicated() {
+        is_whole &= write_raft_logs(store, &replay.wal.members, logger)?;
+        let (owner, logs) = (root.metadata(), store.of_account(RAFT_ACCOUNT));
+        let owner = owner.map_err(failure(root))?;
+        if rustix::process::geteuid().is_root() && owner.uid() != 0 && logs.exists() {
+            staging::hand_over(&logs, owner.uid(), owner.gid()).map_err(failure(&logs))?;
+        }
+    }
+    sync(root)?;
+    let removed = WalDirectory::list(root).and_then(|directory| directory.remove());
+    removed.map(|()| is_whole).map_err(failure(root))
+}
+
+/// Leaves a Raft log for each member, and no other. Returns whether all members made sense.
+fn write_raft_logs(
+    store: &StoreDirectory,
+    members: &BTreeMap<u64, Member>,
+    logger: &Logger,
+) -> Result<bool, String> {
+    let root = store.path();
+    let listed = store.list().map_err(failure(root))?;
+    if let Some((path, error)) = listed.unreadable.into_iter().next() {
+        return Err(failure(&path)(error));
+    }
+    let old = raft_logs::read_all(store, &Replay::default());
+    let old = old.map_err(|(path, error)| failure(&path)(error))?;
+    let is_current = |stream: u64| {
+        let member = old.get(&stream).and_then(Option::as_ref);
+        member.is_some() && member == members.get(&stream)
+    };
+    for directory in raft_logs::list(store).map_err(failure(root))? {
+        let path = store.of(&directory);
+        if !is_current(LogId::of_directory(&directory).stream().0) {
+            store.remove(&path).map_err(failure(&path))?;
+        }
+    }
+    let streams = listed.streams.iter().map(|found| &found.directory);
+    let streams = streams.filter(|directory| !store.is_internal(directory));
+    let names = streams.map(|directory| (directory.number, directory.stream.as_str()));
+    let names: BTreeMap<u64, &str> = names.chain([(StreamId::CATALOG.0, "catalog")]).collect();
+    let mut is_whole = true;
+    for (stream, name) in names {
+        let Some(member) = members.get(&stream).filter(|_| !is_current(stream)) else {
+            continue;
+        };
+        let directory = old_logs::directory_for(name, stream);
+        let path = store.of(&directory);
+        let seed = random().map_err(|_| "Could not get random bytes".to_owned())?;
+        let mut log = Log::in_files(directory, 1, u64::from_le_bytes(seed));
+        is_whole &= old_logs::write(member, &mut log);
+        log.flush();
+        let worked = do_orders(store, &mut log, logger);
+        if worked.is_none() || log.durable() != log.end() {
+            return Err(stuck(&path));
+        }
+    }
+    Ok(is_whole)
+}

@@ -1,0 +1,101 @@
+//! Reads `%journal`, in which the formats 3 to 10 have the last small commit batches of all
+//! streams. *At the start, and in the store's commands.*
+
+use super::extents::{ANCHOR_BYTES, Extent, Extents, path_in};
+use super::journal_format::{Anchor, HALF_BYTES, Head};
+use super::{Failure, has_stream};
+use crate::work::{self, identity};
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::path::{Component, Path};
+
+/// The file in the store's directory. No account's directory can have this name.
+pub(crate) const NAME: &str = "%journal";
+
+/// Returns the extents that segments may lack. `faults` gets why others cannot be used.
+pub(super) fn read(store: &Path, faults: &mut Vec<String>) -> Result<Extents, Failure> {
+    let (path, mut bytes) = (store.join(NAME), Vec::new());
+    let read = File::open(&path).and_then(|file| {
+        let identity = identity(&file.metadata()?);
+        file.take(2 * HALF_BYTES as u64).read_to_end(&mut bytes)?;
+        Ok(identity)
+    });
+    let identity = match read {
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err((path, error)),
+        read => read.ok(),
+    };
+    let mut heads = bytes.chunks(HALF_BYTES).filter_map(Head::from_bytes);
+    let is_original = heads.any(|head| Some(head.identity) == identity);
+    let (mut extents, is_damaged) = parse(&bytes);
+    if is_damaged {
+        // An anchor may be among what is missing. The logs find and report their gaps.
+        faults.push("the journal is damaged: the last messages may be lost".to_owned());
+        return Ok(extents);
+    }
+    for (segment, extents) in &mut extents.0 {
+        let segment = path_in(store, segment);
+        let fitting = count_fitting(&segment, extents, is_original);
+        let fitting = fitting.map_err(|error| (segment.clone(), error))?;
+        if fitting < extents.len() {
+            extents.truncate(fitting);
+            let segment = segment.display();
+            faults.push(format!(
+                "the journal has writes for {segment}, which was replaced or moved"
+            ));
+        }
+    }
+    extents.0.retain(|_, extents| !extents.is_empty());
+    Ok(extents)
+}
+
+/// The extents of both halves, and whether some are missing.
+fn parse(bytes: &[u8]) -> (Extents, bool) {
+    let (mut halves, mut is_damaged) = (Vec::new(), false);
+    for half in bytes.chunks(HALF_BYTES) {
+        match Head::from_bytes(half) {
+            Some(head) => halves.push((head, half)),
+            None => is_damaged |= half.iter().any(|byte| *byte != 0),
+        }
+    }
+    halves.sort_by_key(|(head, _)| head.epoch);
+    let mut all = Extents::default();
+    for (head, half) in halves {
+        is_damaged |= head.read(half, |entry| {
+            let path = path_in(Path::new(""), entry.path);
+            let mut parts = path.components();
+            let is_inside = parts.all(|part| matches!(part, Component::Normal(_)));
+            if is_inside && entry.path.ends_with(b".seg") {
+                all.add(entry);
+            }
+        });
+    }
+    (all, is_damaged)
+}
+
+/// How many of the extents continue the file. An operator may have restored it from a backup.
+/// Only the bytes can tell that in a copy of the whole store, where no file `is_original`.
+fn count_fitting(segment: &Path, extents: &[Extent], is_original: bool) -> io::Result<usize> {
+    let file = match File::open(segment) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            return Ok(if has_stream(segment)? {
+                extents.len()
+            } else {
+                0
+            });
+        }
+        file => file?,
+    };
+    let identity = identity(&file.metadata()?);
+    for (count, extent) in extents.iter().enumerate() {
+        let before = extent.offset.saturating_sub(ANCHOR_BYTES);
+        let before = work::read(&file, before, ANCHOR_BYTES)?;
+        let fits = |anchor: Anchor| {
+            anchor.checksum == crc32c::crc32c(&before)
+                && (anchor.identity == identity || !is_original)
+        };
+        if !extent.anchor.is_some_and(fits) {
+            return Ok(count);
+        }
+    }
+    Ok(extents.len())
+}

@@ -1,0 +1,234 @@
+//! Gives segments what a crash has kept from them, and finds the Raft members of a server. *At the
+//! start, and in the store's commands.*
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `wal` | reads the WALs, and the Raft logs of earlier formats |
+//! | `journal`, `journal_format` | read the journal of earlier formats |
+//! | `extents` | what these have of each segment, and how it gets there |
+//!
+//! Invariant: the bytes of a commit batch are written again only until the marker of the WALs has
+//! moved on. No stream is opened before that, so a replay undoes no later change.
+
+mod extents;
+pub(crate) mod journal;
+mod journal_format;
+mod wal;
+
+use crate::directory::StoreDirectory;
+use crate::layers::{LogFile, Stored};
+use crate::wal::directory::WalDirectory;
+use crate::{removal, reserve};
+use extents::{Extent, Extents, sync_removal};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use trunkline_base::log::{Level, Record};
+use trunkline_log::FileNumber;
+use trunkline_os::logger::Logger;
+use trunkline_os::ownership;
+use trunkline_wal::DIRECTORY;
+
+/// An error, and the file that has caused it.
+pub(crate) type Failure = (PathBuf, io::Error);
+
+/// What the files that all streams share add to the segments.
+#[derive(Debug, Default)]
+pub struct Replay {
+    store: PathBuf,
+    /// The bytes as the segments store them.
+    extents: Extents,
+    /// Segments that have gone while the WAL had bytes of them.
+    removed: Vec<PathBuf>,
+    directory: WalDirectory,
+    /// Its extents are among the above.
+    pub(crate) wal: trunkline_wal::Replay,
+    /// The WAL has bytes that fit no segment.
+    has_unused_extents: bool,
+    journal_faults: Vec<String>,
+    wal_faults: Vec<String>,
+}
+
+/// Writes to the segments what they may lack, and returns the members. After an error no stream may
+/// be opened: it could lack messages that were acknowledged.
+pub(crate) fn replay(
+    store: &StoreDirectory,
+    logger: &Logger,
+) -> Result<trunkline_wal::Replay, String> {
+    let mut replay = Replay::read(store)?;
+    replay.perform(store, logger)?;
+    Ok(replay.wal)
+}
+
+fn explain((path, error): Failure) -> String {
+    let advice = ownership::advice(&path, &error);
+    let way_out = match path.extension().is_some_and(|ending| ending == "seg") {
+        true => ". To start without this stream, move its directory out of the store",
+        false => "",
+    };
+    let path = path.display();
+    format!("Could not replay the write-ahead log of the store: {path}: {error}{advice}{way_out}")
+}
+
+/// The name of a segment among the extents.
+fn relative<'a>(store: &Path, path: &'a Path) -> &'a [u8] {
+    let relative = path.strip_prefix(store).expect("a path in the store");
+    relative.as_os_str().as_bytes()
+}
+
+/// A log removes segments that have extents, but its directory goes only when there are none.
+fn has_stream(segment: &Path) -> io::Result<bool> {
+    segment.parent().map_or(Ok(false), Path::try_exists)
+}
+
+impl Replay {
+    /// Reads the WALs and the files of earlier formats, and changes nothing.
+    pub fn read(store: &StoreDirectory) -> Result<Replay, String> {
+        let (root, mut journal_faults) = (store.path(), Vec::new());
+        let directory = WalDirectory::list(root);
+        let mut replay = Replay {
+            store: root.to_owned(),
+            extents: journal::read(root, &mut journal_faults).map_err(explain)?,
+            directory: directory.map_err(|error| explain((root.join(DIRECTORY), error)))?,
+            journal_faults,
+            ..Replay::default()
+        };
+        replay.read_wal(store).map_err(explain)?;
+        Ok(replay)
+    }
+
+    /// Why not all of it can be used.
+    pub fn faults(&self) -> impl Iterator<Item = &String> {
+        self.journal_faults.iter().chain(&self.wal_faults)
+    }
+
+    /// Writes to the segments what they may lack.
+    pub(crate) fn perform(
+        &mut self,
+        store: &StoreDirectory,
+        logger: &Logger,
+    ) -> Result<(), String> {
+        self.apply(store, logger).map_err(explain)
+    }
+
+    fn apply(&mut self, store: &StoreDirectory, logger: &Logger) -> Result<(), Failure> {
+        let root = store.path();
+        self.directory.clear_remains();
+        if !self.wal.spare.is_empty() && reserve::is_low(root) {
+            // The next steps fail if they needed this room.
+            let _ = self.directory.vacate(&self.wal.spare);
+            let listed = WalDirectory::list(root);
+            self.directory = listed.map_err(|error| (root.join(DIRECTORY), error))?;
+        }
+        self.extents.make_durable(root)?;
+        for path in &self.removed {
+            sync_removal(path).map_err(|error| (path.clone(), error))?;
+        }
+        let retired = self.retire_journal(logger);
+        retired.map_err(|error| (root.join(journal::NAME), error))?;
+        let retired = self.retire_extents(store, logger);
+        retired.map_err(|error| (root.join(DIRECTORY), error))
+    }
+
+    fn retire_journal(&self, logger: &Logger) -> io::Result<()> {
+        let path = self.store.join(journal::NAME);
+        if !self.journal_faults.is_empty() {
+            let kept = removal::set_aside(&path)?;
+            tell(&self.journal_faults, Some(&kept), logger);
+        }
+        match fs::remove_file(path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            // Also if there is none: a power cut must not undo a removal by the last process.
+            _ => File::open(&self.store)?.sync_all(),
+        }
+    }
+
+    /// Keeps later starts from writing the extents again. Only members need the files after that.
+    fn retire_extents(&mut self, store: &StoreDirectory, logger: &Logger) -> io::Result<()> {
+        let is_wanted = match store.is_replicated() {
+            // The other servers have what is lost of a member.
+            true => self.has_unused_extents,
+            false => !self.wal_faults.is_empty(),
+        };
+        let kept = is_wanted.then(|| self.directory.keep_aside().ok());
+        tell(&self.wal_faults, kept.flatten().as_deref(), logger);
+        match store.is_replicated() {
+            true => self.directory.mark(self.wal.run),
+            false => self.directory.remove(),
+        }
+    }
+
+    fn of(&self, segment: &Path) -> &[Extent] {
+        let extents = self.extents.0.get(relative(&self.store, segment));
+        extents.map_or(&[], Vec::as_slice)
+    }
+
+    /// A file as it is after the replay.
+    pub(crate) fn open(
+        &self,
+        store: &StoreDirectory,
+        path: &Path,
+    ) -> io::Result<LogFile<Replayed<'_>>> {
+        LogFile::of(store, path, Replayed(File::open(path)?, self.of(path)))
+    }
+
+    /// Gives the files in the directory `stream` the lengths that they have after the replay.
+    pub(crate) fn lengthen(
+        &self,
+        store: &StoreDirectory,
+        stream: &Path,
+        files: &mut [(FileNumber, u64)],
+    ) {
+        for (file, length) in files {
+            let path = stream.join(file.name());
+            if !self.of(&path).is_empty() {
+                // What cannot be opened is reported by its first read.
+                *length = self
+                    .open(store, &path)
+                    .and_then(|file| file.length())
+                    .unwrap_or(*length);
+            }
+        }
+    }
+}
+
+/// A file, and what a replay adds to it.
+#[derive(Debug)]
+pub(crate) struct Replayed<'a>(File, &'a [Extent]);
+
+impl Stored for Replayed<'_> {
+    fn length(&self) -> io::Result<u64> {
+        Ok(self
+            .1
+            .iter()
+            .map(Extent::end)
+            .fold(self.0.length()?, u64::max))
+    }
+
+    fn read_range(&self, offset: u32, bytes: u32) -> io::Result<Vec<u8>> {
+        let mut content = self.0.read_range(offset, bytes)?;
+        let (offset, bytes) = (offset as usize, bytes as usize);
+        for extent in self.1 {
+            let start = extent.offset as usize;
+            let end = (start + extent.data.len()).min(offset + bytes);
+            if end > offset {
+                content.resize(content.len().max(end - offset), 0);
+                let from = start.max(offset);
+                if from < end {
+                    let data = &extent.data[from - start..end - start];
+                    content[from - offset..end - offset].copy_from_slice(data);
+                }
+            }
+        }
+        Ok(content)
+    }
+}
+
+fn tell(faults: &[String], kept: Option<&Path>, logger: &Logger) {
+    let kept = kept.map(|kept| format!(". It is set aside as {}", kept.display()));
+    for fault in faults {
+        let text = format!("Store: {fault}{}", kept.as_deref().unwrap_or_default());
+        logger.log(Record::new(Level::Error, text));
+    }
+}

@@ -1,0 +1,86 @@
+//! Reads the WALs of earlier runs, and the Raft logs of earlier formats. *At the start, and in the
+//! store's commands.*
+
+use super::extents::Extent;
+use super::{Failure, Replay, has_stream, relative};
+use crate::directory::StoreDirectory;
+use crate::raft_logs;
+use crate::work::identity;
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
+use trunkline_wal::{ANCHOR_BYTES, Reader};
+
+impl Replay {
+    /// Adds what the WALs say.
+    pub(super) fn read_wal(&mut self, store: &StoreDirectory) -> Result<(), Failure> {
+        let mut reader = Reader::new(self.directory.run(), store.wal_cipher());
+        for name in &self.directory.files {
+            let failed = |error| (self.directory.path.join(name.to_string()), error);
+            let bytes = self.directory.read(*name).map_err(failed)?;
+            let added = reader.add_file(*name, &bytes);
+            added.map_err(|_| failed(io::Error::other("it is encrypted with another key")))?;
+        }
+        for (stream, member) in raft_logs::read_all(store, self)? {
+            reader.add_old(stream, member);
+        }
+        self.wal = reader.finish();
+        let damage = self.wal.damage.iter();
+        self.wal_faults.extend(damage.map(ToString::to_string));
+        let mut replaced = BTreeSet::new();
+        for extent in std::mem::take(&mut self.wal.extents) {
+            let segment = store.of(&extent.directory).join(extent.file.name());
+            if replaced.contains(&segment) {
+                continue;
+            }
+            match self.add_extent(store, extent) {
+                Ok(true) => {}
+                Ok(false) => drop(replaced.insert(segment)),
+                Err(error) => return Err((segment, error)),
+            }
+        }
+        self.has_unused_extents = !replaced.is_empty();
+        self.wal_faults.extend(replaced.iter().map(|segment| {
+            let segment = segment.display();
+            format!("the write-ahead log has writes for {segment}, which was replaced or moved")
+        }));
+        Ok(())
+    }
+
+    /// Returns whether the extent continues its segment. An operator may have restored that from a
+    /// backup. In a copy of the whole store, only the bytes can tell.
+    fn add_extent(
+        &mut self,
+        store: &StoreDirectory,
+        mut extent: trunkline_wal::Extent,
+    ) -> io::Result<bool> {
+        let segment = store.of(&extent.directory).join(extent.file.name());
+        let file = match self.open(store, &segment) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                self.removed.push(segment.clone());
+                return has_stream(&segment);
+            }
+            file => file?,
+        };
+        let is_same = identity(&segment.metadata()?) == extent.anchor.identity;
+        // The bytes before it may be among what is missing. The log finds and reports its gaps.
+        let may_have_gap = self.wal.damage.iter().any(|damage| {
+            let streams = damage.streams.as_ref();
+            streams.is_none_or(|streams| streams.contains(&extent.directory.number))
+        });
+        let before = file.read(extent.offset.saturating_sub(ANCHOR_BYTES), ANCHOR_BYTES)?;
+        let fits = (is_same || !self.directory.is_original())
+            && (may_have_gap || extent.anchor.follows(&before))
+            && !file.is_packed();
+        if fits {
+            file.encrypt(extent.offset, &mut extent.data);
+            let stored = Extent {
+                offset: file.place_of(extent.offset),
+                anchor: None,
+                data: extent.data,
+            };
+            let name = relative(store.path(), &segment).to_vec();
+            self.extents.0.entry(name).or_default().push(stored);
+        }
+        Ok(fits)
+    }
+}

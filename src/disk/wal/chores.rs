@@ -1,0 +1,112 @@
+//! The work that a WAL gives to the workers. *On threads that may wait.*
+
+use super::WalFile;
+use super::directory::{WalDirectory, path_of, remove_file};
+use crate::job::Disk;
+use crate::layers::LogFile;
+use crate::raft_logs;
+use crate::work::meaning;
+use bytes::Bytes;
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::{Arc, PoisonError};
+use trunkline_base::ids::ShardId;
+use trunkline_log::FileError;
+use trunkline_os::progress;
+use trunkline_wal::{Chore, ChoreId, DIRECTORY, FileName};
+
+/// A chore on its way to a worker.
+#[derive(Debug)]
+pub(crate) struct ChoreJob {
+    pub(crate) shard: ShardId,
+    pub(super) id: ChoreId,
+    pub(super) chore: Chore,
+    /// The file that it zeroes or removes. A shard does not close one, because that may wait.
+    pub(super) file: Option<Arc<WalFile>>,
+}
+
+/// The result of a chore, for [`super::WalWriter::chore_done`].
+#[derive(Debug)]
+pub struct ChoreDone {
+    pub(super) id: ChoreId,
+    /// With the file that was made.
+    pub(super) result: Result<Option<(FileName, WalFile)>, FileError>,
+}
+
+impl ChoreJob {
+    pub(crate) fn perform(self, disk: &Disk) -> ChoreDone {
+        let (store, root) = (&disk.store, disk.store.path());
+        let mut made = None;
+        let result = match &self.chore {
+            Chore::Make(name) => {
+                let path = path_of(root, *name);
+                disk.attempt(&path, || {
+                    create_directory(disk)?;
+                    made = Some((*name, WalFile::make(&path, name.bytes())?));
+                    Ok(())
+                })
+            }
+            Chore::Zero { file, bytes } => {
+                let open = self.file.expect("a WAL zeroes only the files that it has");
+                disk.attempt(&path_of(root, *file), || open.zero(*bytes))
+            }
+            Chore::Remove(name) => {
+                let path = path_of(root, *name);
+                drop(self.file);
+                disk.attempt(&path, || {
+                    remove_file(&path)?;
+                    sync_if_there(&root.join(DIRECTORY))
+                })
+            }
+            Chore::RemoveEarlier { run } => disk.attempt(&root.join(DIRECTORY), || {
+                raft_logs::remove_all(store)?;
+                let directory = WalDirectory::list(root)?;
+                let mut earlier = directory.files.iter().filter(|name| name.run < *run);
+                earlier.try_for_each(|name| remove_file(&path_of(root, *name)))?;
+                directory.sync()
+            }),
+            Chore::Append {
+                directory,
+                file,
+                offset,
+                pieces,
+            } => {
+                let path = store.of(directory).join(file.name());
+                let whole = [Bytes::from(pieces.concat())];
+                let result = disk.attempt(&path, || {
+                    let segment = LogFile::open(store, &path, true)?;
+                    segment.write(*offset, &whole)?;
+                    segment.file().sync_data()
+                });
+                let error = result.as_ref().err().map(meaning);
+                disk.figures.faults.note(directory, error);
+                result
+            }
+        };
+        disk.reserve.note_change();
+        progress::advance();
+        ChoreDone {
+            id: self.id,
+            result: result.map(|()| made).map_err(|error| meaning(&error)),
+        }
+    }
+}
+
+/// Makes the directory of the WALs before the first file of this process.
+fn create_directory(disk: &Disk) -> io::Result<()> {
+    let is_there = disk.has_wal_directory.lock();
+    let mut is_there = is_there.unwrap_or_else(PoisonError::into_inner);
+    if !*is_there {
+        WalDirectory::create(disk.store.path())?;
+        *is_there = true;
+    }
+    Ok(())
+}
+
+fn sync_if_there(directory: &Path) -> io::Result<()> {
+    match File::open(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        directory => directory?.sync_all(),
+    }
+}

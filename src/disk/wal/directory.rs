@@ -1,0 +1,201 @@
+//! The directory `%wal`. *At the start, and on threads that may wait.*
+//!
+//! Beside the files of the WALs it has the *marker*, an empty file `run-RUN-IDENTITY`. Segments have
+//! all commit batches of the runs before `RUN`. `IDENTITY` is that of the directory in which the
+//! marker was made, so it tells a store from its copies. The marker changes by a rename, which
+//! needs no space.
+
+use crate::removal::{self, DELETED};
+use crate::work::{self, identity};
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use trunkline_os::progress;
+use trunkline_wal::{BLOCK, DIRECTORY, FileName};
+
+/// The end of the name of a file that is not whole yet.
+pub(super) const UNFINISHED: &str = "unfinished";
+
+const READ_BYTES: u32 = 1 << 20;
+/// A block counts as lost when so many reads of it have failed.
+const READ_ATTEMPTS: usize = 8;
+
+/// The content of the directory at one moment.
+#[derive(Debug, Default)]
+pub(crate) struct WalDirectory {
+    pub(crate) path: PathBuf,
+    pub(crate) files: Vec<FileName>,
+    /// The run and the identity in the name of the marker.
+    marker: Option<(u64, u32)>,
+    /// `None` if there is no directory.
+    identity: Option<u32>,
+    unfinished: Vec<PathBuf>,
+}
+
+fn marker_name((run, identity): (u64, u32)) -> String {
+    format!("run-{run}-{identity:08x}")
+}
+
+fn parse_marker(name: &str) -> Option<(u64, u32)> {
+    let (run, identity) = name.strip_prefix("run-")?.split_once('-')?;
+    let marker = (run.parse().ok()?, u32::from_str_radix(identity, 16).ok()?);
+    (marker_name(marker) == name).then_some(marker)
+}
+
+pub(crate) fn path_of(store: &Path, file: FileName) -> PathBuf {
+    store.join(DIRECTORY).join(file.to_string())
+}
+
+/// Whether an entry of the store is the directory, or what a removal has left of it.
+pub(crate) fn is_entry(name: &str) -> bool {
+    name.strip_suffix(DELETED).unwrap_or(name) == DIRECTORY
+}
+
+pub(super) fn remove_file(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+impl WalDirectory {
+    pub(crate) fn list(store: &Path) -> io::Result<WalDirectory> {
+        let mut own = WalDirectory {
+            path: store.join(DIRECTORY),
+            ..WalDirectory::default()
+        };
+        let entries = match fs::read_dir(&own.path) {
+            Err(error) if error.kind() == ErrorKind::NotFound && !own.path.is_symlink() => {
+                return Ok(own);
+            }
+            entries => entries?,
+        };
+        own.identity = Some(identity(&fs::metadata(&own.path)?));
+        for entry in entries {
+            let path = entry?.path();
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            own.files.extend(FileName::parse(&name));
+            own.marker = own.marker.max(parse_marker(&name));
+            if name.ends_with(UNFINISHED) {
+                own.unfinished.push(path);
+            }
+        }
+        own.files.sort_unstable();
+        Ok(own)
+    }
+
+    /// Makes the directory and its marker, unless they are there.
+    pub(super) fn create(store: &Path) -> io::Result<()> {
+        let mut builder = DirBuilder::new();
+        builder.recursive(true).mode(0o700);
+        builder.create(store.join(DIRECTORY))?;
+        let mut own = WalDirectory::list(store)?;
+        own.mark(own.run())?;
+        File::open(store)?.sync_all()
+    }
+
+    /// The run in the marker, or 0.
+    pub(crate) fn run(&self) -> u64 {
+        self.marker.map_or(0, |(run, _)| run)
+    }
+
+    /// Whether the store is the one that has written the files, and no copy of it.
+    pub(crate) fn is_original(&self) -> bool {
+        let marked = self.marker.map(|(_, identity)| identity);
+        marked.is_some() && marked == self.identity
+    }
+
+    /// Lets the marker name this run, durably.
+    pub(crate) fn mark(&mut self, run: u64) -> io::Result<()> {
+        let Some(identity) = self.identity else {
+            return Ok(());
+        };
+        let new = self.path.join(marker_name((run, identity)));
+        if let Some(old) = self.marker {
+            fs::rename(self.path.join(marker_name(old)), new)?;
+        } else {
+            let mut options = OpenOptions::new();
+            options.write(true).create(true).truncate(false);
+            options.mode(0o600).open(new)?;
+        }
+        self.marker = Some((run, identity));
+        self.sync()
+    }
+
+    /// The content of a file, with zeros in the place of blocks that the disk has lost.
+    pub(crate) fn read(&self, name: FileName) -> io::Result<Vec<u8>> {
+        let file = File::open(self.path.join(name.to_string()))?;
+        let length = file.metadata()?.len().min(name.bytes());
+        let length = u32::try_from(length).map_err(io::Error::other)?;
+        let block = u32::try_from(BLOCK).expect("a block is small");
+        let mut content = Vec::with_capacity(length as usize);
+        for start in (0..length).step_by(READ_BYTES as usize) {
+            let bytes = READ_BYTES.min(length - start);
+            if let Ok(slice) = work::read(&file, start, bytes) {
+                content.extend_from_slice(&slice);
+                continue;
+            }
+            for at in (start..start + bytes).step_by(BLOCK) {
+                let read = || work::read(&file, at, block);
+                match (1..READ_ATTEMPTS).fold(read(), |last, _| last.or_else(|_| read())) {
+                    Ok(slice) => content.extend_from_slice(&slice),
+                    Err(error) if error.raw_os_error() == Some(libc::EIO) => {
+                        content.resize(content.len() + BLOCK, 0);
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        progress::advance();
+        Ok(content)
+    }
+
+    /// Frees the space of files that have nothing that is needed.
+    pub(crate) fn vacate(&self, spare: &[FileName]) -> io::Result<()> {
+        let path = |name: FileName| self.path.join(name.to_string());
+        for name in spare {
+            fs::rename(path(*name), path(name.vacated()))?;
+        }
+        self.sync()?;
+        // An earlier start may have ended between the two steps.
+        let earlier = self.files.iter().filter(|name| name.bytes() == 0);
+        spare.iter().chain(earlier).try_for_each(|name| {
+            let file = OpenOptions::new().write(true).open(path(name.vacated()));
+            file?.set_len(0)
+        })
+    }
+
+    /// Removes what a crash has left of files that were being made or removed.
+    pub(crate) fn clear_remains(&self) {
+        for path in &self.unfinished {
+            let _ = fs::remove_file(path);
+        }
+        let _ = removal::remove_remains(&removal::with_ending(&self.path, DELETED));
+    }
+
+    /// Keeps the files under another name for the operator, and returns that.
+    pub(crate) fn keep_aside(&self) -> io::Result<PathBuf> {
+        let kept = removal::name_aside(&self.path)?;
+        DirBuilder::new().mode(0o700).create(&kept)?;
+        for name in self.files.iter().map(FileName::to_string) {
+            fs::hard_link(self.path.join(&name), kept.join(&name))?;
+        }
+        Ok(kept)
+    }
+
+    /// Removes all files in one step: a part of them would look damaged.
+    pub(crate) fn remove(&self) -> io::Result<()> {
+        match self.identity {
+            Some(_) => removal::remove(&self.path),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn sync(&self) -> io::Result<()> {
+        match self.identity {
+            Some(_) => File::open(&self.path)?.sync_all(),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! A file of a WAL. It is written once in advance, so a later write changes no metadata, and is
+//! durable after one request to the disk. *On threads that may wait.*
+
+use super::directory::{UNFINISHED, remove_file};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use trunkline_os::progress;
+use trunkline_wal::BLOCK;
+
+/// Zeros that are written at once. Batches may wait in the disk behind each piece.
+const ZEROS_BYTES: usize = 256 << 10;
+
+/// The types of NFS, SMB, CIFS, Ceph, 9P, Lustre and FUSE. Not all of them flush a direct write.
+const REMOTE_FILE_SYSTEMS: [u32; 7] = [
+    0x6969,
+    0xfe53_4d42,
+    0xff53_4d42,
+    0x00c3_6400,
+    0x0102_1997,
+    0x0bd0_0bd0,
+    0x6573_5546,
+];
+
+/// An open file of a WAL.
+#[derive(Debug)]
+pub struct WalFile {
+    file: File,
+    /// It is open with `O_DIRECT` and `O_DSYNC`. Otherwise a write needs a flush.
+    is_direct: bool,
+}
+
+impl WalFile {
+    /// Makes a file of zeros, durably. After a failure there is none.
+    pub(super) fn make(path: &Path, bytes: u64) -> io::Result<WalFile> {
+        let directory = File::open(path.parent().expect("the file is in the store"))?;
+        let kind = u32::try_from(rustix::fs::fstatfs(&directory)?.f_type);
+        let is_local = !kind.is_ok_and(|kind| REMOTE_FILE_SYSTEMS.contains(&kind));
+        let unfinished = path.with_extension(UNFINISHED);
+        let make = |is_direct| -> io::Result<WalFile> {
+            let mut options = OpenOptions::new();
+            options.write(true).create(true).truncate(true).mode(0o600);
+            let flags = if is_direct { libc::O_DIRECT } else { 0 };
+            let filled = options.custom_flags(flags).open(&unfinished)?;
+            write_zeros(&filled, bytes)?;
+            filled.sync_all()?;
+            fs::rename(&unfinished, path)?;
+            directory.sync_all()?;
+            let flags = if is_direct { flags | libc::O_DSYNC } else { 0 };
+            let mut options = OpenOptions::new();
+            let file = options.write(true).custom_flags(flags).open(path)?;
+            Ok(WalFile { file, is_direct })
+        };
+        let made = match make(is_local) {
+            Err(error) if is_local && error.kind() == ErrorKind::InvalidInput => make(false),
+            made => made,
+        };
+        made.inspect_err(|_| {
+            let _ = remove_file(&unfinished);
+            let _ = remove_file(path);
+        })
+    }
+
+    /// Its descriptor, if a single write to it is durable.
+    pub fn direct(&self) -> Option<BorrowedFd<'_>> {
+        self.is_direct.then(|| self.file.as_fd())
+    }
+
+    /// Writes aligned blocks durably.
+    pub(super) fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.file.write_all_at(bytes, offset)?;
+        self.flush()
+    }
+
+    /// Overwrites its first bytes durably.
+    pub(super) fn zero(&self, bytes: u64) -> io::Result<()> {
+        write_zeros(&self.file, bytes)?;
+        self.flush()
+    }
+
+    fn flush(&self) -> io::Result<()> {
+        match self.is_direct {
+            true => Ok(()),
+            false => self.file.sync_data(),
+        }
+    }
+}
+
+fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
+    let buffer = vec![0; ZEROS_BYTES + BLOCK];
+    let address = buffer.as_ptr().addr();
+    let zeros = &buffer[address.next_multiple_of(BLOCK) - address..][..ZEROS_BYTES];
+    for at in (0..bytes).step_by(ZEROS_BYTES) {
+        let length = usize::try_from(bytes - at).map_or(ZEROS_BYTES, |it| it.min(ZEROS_BYTES));
+        file.write_all_at(&zeros[..length], at)?;
+        progress::advance();
+    }
+    Ok(())
+}

@@ -1,0 +1,17 @@
+//! The files of the write-ahead logs (WALs). The crate `wal` decides what is in them.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `directory` | lists, reads and removes the files, and keeps the marker of the run |
+//! | `file` | makes a file, and writes to it durably |
+//! | `chores` | does the work that a WAL gives to the workers |
+//! | `writer` | has the open files of one shard's WAL, and the thread that may write its batches |
+
+pub(crate) mod chores;
+pub(crate) mod directory;
+mod file;
+pub(crate) mod writer;
+
+pub use chores::ChoreDone;
+pub use file::WalFile;
+pub use writer::WalWriter;

@@ -1,0 +1,156 @@
+//! The disk as the WAL of one shard sees it. *Hot path, on the shard. Nothing here waits.*
+//!
+//! A shard writes a batch on its ring if it can. Otherwise a thread does, which each shard gets
+//! when it first needs one. That thread also repeats a write that has failed on the ring, so it
+//! alone deals with errors and with the reserve.
+
+use super::WalFile;
+use super::chores::{ChoreDone, ChoreJob};
+use super::directory::path_of;
+use crate::figures::Kind;
+use crate::job::Disk;
+use crate::work::meaning;
+use crate::workers::{Done, Shared, Task};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::ShardId;
+use trunkline_log::{FileError, StreamDirectory};
+use trunkline_os::work_queue::WorkQueue;
+use trunkline_wal::{Chore, ChoreId, FileName, Write};
+
+/// The batch that waits for the thread of a shard.
+pub(crate) type Handover = WorkQueue<Option<(Arc<WalFile>, Write)>>;
+
+/// The files of one WAL, and the accounts of its writes.
+#[derive(Debug)]
+pub struct WalWriter {
+    shard: ShardId,
+    shared: Arc<Shared>,
+    files: BTreeMap<FileName, Arc<WalFile>>,
+    /// `None` until the thread is needed.
+    thread: Option<Arc<Handover>>,
+    /// When the write that is out has begun.
+    begun: Now,
+    /// The monitor shows these.
+    figures: trunkline_wal::Figures,
+    fault: Option<FileError>,
+}
+
+impl WalWriter {
+    pub(crate) fn new(shard: ShardId, shared: Arc<Shared>) -> WalWriter {
+        WalWriter {
+            shard,
+            shared,
+            files: BTreeMap::new(),
+            thread: None,
+            begun: Now::ZERO,
+            figures: trunkline_wal::Figures::default(),
+            fault: None,
+        }
+    }
+
+    /// Counts a batch as waiting for the disk until [`WalWriter::end`].
+    pub fn begin(&mut self, write: &Write, now: Now) {
+        let disk = &self.shared.disk;
+        disk.figures.waits(write.bytes().len() as u64);
+        disk.space.begin_commit_batch();
+        self.begun = now;
+    }
+
+    pub fn end(&mut self, write: &Write, now: Now) {
+        let (disk, bytes) = (&self.shared.disk, write.bytes().len() as u64);
+        let took = now.since(self.begun);
+        disk.figures.count_done(Kind::CommitBatch, bytes, took);
+        disk.space.end_commit_batch();
+    }
+
+    /// The file of a batch. It stays open while the batch is out.
+    pub fn file_of(&self, write: &Write) -> &Arc<WalFile> {
+        let file = self.files.get(&write.file);
+        file.expect("a WAL writes only to the files that it has")
+    }
+
+    /// Has the thread write a batch. The result is a [`Done::Written`].
+    pub fn write_on_thread(&mut self, write: Write) {
+        let file = Arc::clone(self.file_of(&write));
+        let thread = self.thread.get_or_insert_with(|| {
+            let handover = Arc::<Handover>::default();
+            let task = Task::StartWriter(self.shard, Arc::clone(&handover));
+            self.shared.give_to_worker(task);
+            handover
+        });
+        let earlier = thread.lock().work.replace((file, write));
+        assert!(earlier.is_none(), "one batch is out at a time");
+        thread.wake_one();
+    }
+
+    /// Has a worker do a chore. The result is a [`Done::Chore`].
+    pub fn begin_chore(&mut self, id: ChoreId, chore: Chore) {
+        let file = match &chore {
+            Chore::Zero { file, .. } => self.files.get(file).cloned(),
+            Chore::Remove(file) => self.files.remove(file),
+            Chore::Make(_) | Chore::RemoveEarlier { .. } | Chore::Append { .. } => None,
+        };
+        // Batches may wait for it, so a disk that does not finish it stands still.
+        self.shared.disk.space.begin_commit_batch();
+        self.shared.give_to_worker(Task::Chore(ChoreJob {
+            shard: self.shard,
+            id,
+            chore,
+            file,
+        }));
+    }
+
+    /// Returns the arguments for the WAL.
+    pub fn chore_done(&mut self, done: ChoreDone) -> (ChoreId, Result<(), FileError>) {
+        self.shared.disk.space.end_commit_batch();
+        let result = done.result.map(|made| {
+            let made = made.map(|(name, file)| (name, Arc::new(file)));
+            self.files.extend(made);
+        });
+        (done.id, result)
+    }
+
+    /// Lets the monitor show the present state of the WAL.
+    pub fn show(&mut self, figures: trunkline_wal::Figures, fault: Option<FileError>) {
+        let shown = &self.shared.disk.figures;
+        if figures != self.figures {
+            shown.recount_wal(&self.figures, &figures);
+            self.figures = figures;
+        }
+        if std::mem::replace(&mut self.fault, fault) != fault {
+            // The fault is that of no stream, and no stream has such a number.
+            let nameless = Arc::new(StreamDirectory {
+                account: String::new(),
+                stream: String::new(),
+                number: u64::MAX - u64::from(self.shard.0),
+            });
+            // A fault counts when it is repeated.
+            (0..2).for_each(|_| shown.faults.note(&nameless, fault));
+        }
+    }
+}
+
+impl Drop for WalWriter {
+    fn drop(&mut self) {
+        if let Some(thread) = &self.thread {
+            thread.close();
+        }
+    }
+}
+
+/// The life of the thread that writes the batches of a shard.
+pub(crate) fn write_batches(disk: &Disk, handover: &Handover, done: impl Fn(Done)) {
+    while let Some((file, write)) = handover.next(Option::take) {
+        let attempt = || file.write(write.bytes(), write.offset);
+        let result = attempt().or_else(|_| {
+            let result = disk.attempt(&path_of(disk.store.path(), write.file), attempt);
+            disk.reserve.note_change();
+            result
+        });
+        // The worker that removes the file must be the one that closes it.
+        drop(file);
+        done(Done::Written(write, result.map_err(|it| meaning(&it))));
+    }
+}

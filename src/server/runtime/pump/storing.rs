@@ -1,0 +1,95 @@
+//! The work of a shard on the disk: the files of streams, and the batches of its WAL. *Hot path.*
+
+use super::Pump;
+use rustix::io::Errno;
+use trunkline_base::ids::ShardId;
+use trunkline_disk::wal::WalWriter;
+use trunkline_disk::workers::{Done, StoreWorkers};
+use trunkline_jetstream::file_work::FileWork;
+use trunkline_log::FileError;
+use trunkline_wal::{Chore, ChoreId, Write};
+
+/// Whether a shard with a ring writes its batches there. Otherwise a thread does, as under epoll.
+const WRITES_ON_RING: bool = true;
+
+/// The store as one shard uses it.
+#[derive(Debug)]
+pub(super) struct Store {
+    wal: WalWriter,
+    workers: StoreWorkers,
+}
+
+impl Store {
+    pub(super) fn new(workers: StoreWorkers, shard: ShardId) -> Store {
+        let wal = workers.wal_writer(shard);
+        Store { wal, workers }
+    }
+}
+
+fn existing(store: &mut Option<Store>) -> &mut Store {
+    let store = store.as_mut();
+    store.expect("streams exist with JetStream only, and that has a store")
+}
+
+impl Pump {
+    pub(super) fn begin_file_work(&mut self, work: FileWork) {
+        if let Some(store) = &mut self.store {
+            store.workers.submit(self.io.id(), work);
+            self.idle.await_disk();
+        }
+    }
+
+    pub(super) fn begin_chore(&mut self, id: ChoreId, chore: Chore) {
+        existing(&mut self.store).wal.begin_chore(id, chore);
+        self.show_wal();
+    }
+
+    pub(super) fn begin_write(&mut self, write: Write) {
+        let wal = &mut existing(&mut self.store).wal;
+        wal.begin(&write, self.io.now);
+        let ring = self.io.driver.ring().filter(|_| WRITES_ON_RING);
+        match ring.zip(wal.file_of(&write).direct()) {
+            Some((ring, file)) => ring.write(file, write),
+            None => wal.write_on_thread(write),
+        }
+        self.idle.await_disk();
+    }
+
+    /// A write on the ring has completed.
+    pub(super) fn ring_has_written(&mut self, result: Result<usize, Errno>) {
+        let write = self.io.driver.ring().and_then(|ring| ring.take_write());
+        let write = write.expect("the ring keeps a batch until its write has completed");
+        match result == Ok(write.bytes().len()) {
+            true => self.end_write(write, Ok(())),
+            false => existing(&mut self.store).wal.write_on_thread(write),
+        }
+    }
+
+    /// Takes a result from a thread of the store.
+    pub(super) fn take_stored(&mut self, done: Done) {
+        match done {
+            Done::Files(works) => {
+                for done in works {
+                    self.io.shard.file_done(done);
+                }
+            }
+            Done::Written(write, result) => self.end_write(write, result),
+            Done::Chore(done) => {
+                let (id, result) = existing(&mut self.store).wal.chore_done(done);
+                self.io.shard.wal_chore_done(id, result);
+                self.show_wal();
+            }
+        }
+    }
+
+    fn end_write(&mut self, write: Write, result: Result<(), FileError>) {
+        existing(&mut self.store).wal.end(&write, self.io.now);
+        self.io.shard.wal_written(write, result);
+        self.show_wal();
+    }
+
+    fn show_wal(&mut self) {
+        let (figures, fault) = (self.io.shard.wal_figures(), self.io.shard.wal_fault());
+        existing(&mut self.store).wal.show(figures, fault);
+    }
+}

@@ -1,0 +1,31 @@
+//! The write-ahead logs (WALs) with which the shards begin. *At the start.*
+
+use super::process;
+use trunkline_base::ids::ShardId;
+use trunkline_configuration::config::Jetstream;
+use trunkline_configuration::config::jetstream::SyncInterval;
+use trunkline_disk::directory::StoreDirectory;
+use trunkline_wal::{Inheritance, Replay, Settings};
+
+/// The arguments for the WAL of each shard. The first one inherits all members.
+pub(super) fn of_shards(
+    count: u8,
+    store: &StoreDirectory,
+    options: &Jetstream,
+    replay: &Replay,
+) -> Result<Vec<(Settings, Inheritance)>, String> {
+    let room = options.file_store().min(store.volume_bytes());
+    let mut inheritance = store.is_replicated().then(|| replay.inheritance());
+    let of_shard = |shard| {
+        let usual = Settings::new(ShardId(shard), replay.run, process::secrets()?.next_u64());
+        let flushes_at_once = options.sync_interval == SyncInterval::Always;
+        let settings = Settings {
+            bytes_max: Settings::share_of(room, count.into()),
+            busy_commit_batches: usual.busy_commit_batches.filter(|_| flushes_at_once),
+            cipher: store.wal_cipher(),
+            ..usual
+        };
+        Ok((settings, inheritance.take().unwrap_or_default()))
+    };
+    (0..count).map(of_shard).collect()
+}
