@@ -350,7 +350,7 @@ impl Gateways {
             LinkNews::Info(info) if info.gateway_cmd == 0 && info.gateway == *name => {
                 self.renew_urls(info);
             }
-            LinkNews::Info(_) | LinkNews::Synced => {}
+            LinkNews::Info(_) | LinkNews::Synced | LinkNews::ReplicaLinkWanted(..) => {}
             LinkNews::Refused { why, wait } => cluster.retries.mark_refused(why, *wait, now),
             LinkNews::Ended { was_silent } => {
                 cluster.retries.mark_ended(*was_silent, now);

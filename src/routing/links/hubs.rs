@@ -223,7 +223,7 @@ impl Hubs {
         };
         match news {
             LinkNews::Info(info) => remote.discover(info, &mut self.rng),
-            LinkNews::Synced => {}
+            LinkNews::Synced | LinkNews::ReplicaLinkWanted(..) => {}
             LinkNews::Refused { why, wait } => remote.retries.mark_refused(why, *wait, now),
             LinkNews::Ended { was_silent } => {
                 remote.retries.mark_ended(*was_silent, now);

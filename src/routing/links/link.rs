@@ -149,6 +149,9 @@ pub enum LinkNews {
     /// The link is closed. `was_silent`: because the remote did not answer or read any more, so it
     /// may not know.
     Ended { was_silent: bool },
+    /// About no link: the first shard, which is this one, wants a replica link to the second one,
+    /// on the server whose name has this hash.
+    ReplicaLinkWanted(u64, [ShardId; 2]),
 }
 
 /// What a shard is to do with a link.

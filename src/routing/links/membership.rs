@@ -9,6 +9,7 @@
 //! - Nothing here is called for a server that has not logged in.
 
 mod logins;
+pub(super) mod replicas;
 mod routed;
 pub(super) mod slots;
 
@@ -17,6 +18,7 @@ use super::gateways::Neighbours;
 use super::link::{Dismissal, EdgeFacts, Link, LinkFacts, LinkNews, LinkOrder, RouteSlot, Share};
 use super::retries::DialStatus;
 use crate::auth::ServerCredentials;
+use replicas::ReplicaLinks;
 use slots::Pins;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -114,6 +116,7 @@ pub struct Membership {
     /// By server id.
     remotes: BTreeMap<String, Remote>,
     dials: Dials,
+    replica_links: ReplicaLinks,
     links_made: u64,
     effects: Vec<Effect>,
 }
@@ -129,6 +132,8 @@ struct Remote {
     links: BTreeMap<RouteSlot, Established>,
     /// One of its links has ended in silence.
     was_silent: bool,
+    /// The last dial of a replica link to it has failed, and the log has said so.
+    has_failed_replica_dial: bool,
 }
 
 #[derive(Debug)]
@@ -137,6 +142,8 @@ struct Established {
     since: Now,
     /// `None` if the remote has dialled.
     dial: Option<DialId>,
+    address: SocketAddr,
+    compression: Compression,
     is_synced: bool,
     credentials: ServerCredentials,
 }
@@ -153,6 +160,7 @@ impl Membership {
             setup,
             remotes: BTreeMap::new(),
             dials,
+            replica_links: ReplicaLinks::default(),
             links_made: 0,
             effects: Vec::new(),
         }
@@ -248,6 +256,7 @@ impl Membership {
     }
 
     pub fn take_effects(&mut self) -> Vec<Effect> {
+        self.close_orphaned_replica_links();
         std::mem::take(&mut self.effects)
     }
 
@@ -403,6 +412,13 @@ impl Membership {
 
     /// Takes in what a shard reports of a link.
     pub fn hear(&mut self, number: ClientNumber, news: LinkNews, now: Now) {
+        match news {
+            LinkNews::ReplicaLinkWanted(name, shards) => {
+                return self.want_replica_link(name, shards);
+            }
+            LinkNews::Ended { .. } => self.replica_links.forget(number),
+            _ => {}
+        }
         let found = self.remotes.iter_mut().find_map(|(server, remote)| {
             let mut links = remote.links.iter();
             let (slot, one) = links.find(|(_, one)| one.link.number == number)?;
@@ -412,7 +428,7 @@ impl Membership {
             return;
         };
         match news {
-            LinkNews::Refused { .. } => {}
+            LinkNews::Refused { .. } | LinkNews::ReplicaLinkWanted(..) => {}
             LinkNews::Ended { was_silent } => {
                 remote.links.remove(&slot);
                 remote.was_silent |= was_silent;
@@ -439,6 +455,9 @@ impl Membership {
                 remote.info.ldm |= info.ldm;
                 remote.info.leafnode_urls = info.leafnode_urls;
                 remote.info.gateway_url = info.gateway_url;
+                if let Some(asked) = info.trunkline_replica_link {
+                    self.hear_replica_request(server, asked, now);
+                }
             }
             LinkNews::Info(info) => {
                 if !self.remotes.contains_key(&info.server_id) {
@@ -556,6 +575,7 @@ impl Membership {
             pinned: Arc::clone(&self.pins.all),
             links: BTreeMap::new(),
             was_silent: false,
+            has_failed_replica_dial: false,
         });
         let is_pooled = |slot: &RouteSlot| matches!(slot, RouteSlot::Pooled(_));
         let is_news = !is_pooled(&slot) || !remote.links.keys().any(is_pooled);
@@ -565,6 +585,8 @@ impl Membership {
                 link,
                 since: now,
                 dial,
+                address: met.address,
+                compression: met.compression,
                 is_synced: false,
                 credentials: met.credentials,
             },

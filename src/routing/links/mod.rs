@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `kind` | routes, leaf nodes and gateways: what each is told, and what it gets |
 //! | `link` | what a shard knows of a link, and what it reports |
-//! | `membership` | remotes and their links: names, duplicates, gossip, slots |
+//! | `membership` | remotes and their links: names, duplicates, gossip, slots, replica links |
 //! | `dials` | which address to dial next, and when |
 //! | `gateways` | the other clusters: dials, gossip and admission |
 //! | `hubs` | the remotes that this server dials as a leaf node |
@@ -38,5 +38,6 @@ pub use link::{
     Dismissal, EDGE_SHARD, EdgeFacts, Link, LinkFacts, LinkNews, LinkOrder, RouteSlot, Share,
     SizeLimit,
 };
+pub use membership::replicas::{ReplicaDial, ReplicaLinkFacts};
 pub use membership::{Effect, Introduction, Membership, MeshStatus, Refusal, Setup};
 pub use retries::DialStatus;

@@ -288,3 +288,62 @@ fn other_servers_pin_a_limited_number_of_accounts() {
         }
     }
 }
+
+/// Servers `a` and `b` with so many shards, and the route that `a` has dialled, as each sees it.
+fn with_replicas(shards: [u8; 2]) -> [(Membership, Link); 2] {
+    let [(mut a, of_a), (mut b, of_b)] = [("a", 0), ("b", 1)].map(|(id, place)| {
+        let mut server = server(id, &["b"][..1 - place]);
+        let mut setup = server.setup().clone();
+        setup.own.trunkline_shards = shards[place];
+        server.reload(setup, Now::ZERO);
+        let own = server.own_info();
+        (server, own)
+    });
+    let dial = ask(&mut a, &of_b);
+    let at_a = a.dialled(dial, met(of_b), Now::ZERO).unwrap().link;
+    let at_b = b.accepted(met(of_a), Now::ZERO).unwrap().link;
+    [(a, at_a), (b, at_b)]
+}
+
+fn want(server: &mut Membership, other: &str, shards: [u8; 2]) {
+    let name = trunkline_base::fnv::fnv_1a_64(other.as_bytes());
+    let news = LinkNews::ReplicaLinkWanted(name, shards.map(trunkline_base::ids::ShardId));
+    server.hear(trunkline_base::ids::ClientNumber(0), news, Now::ZERO);
+}
+
+#[test]
+fn the_dialler_of_the_route_dials_a_replica_link_which_ends_with_the_route() {
+    let [(mut a, route), (mut b, _)] = with_replicas([2, 4]);
+    want(&mut b, "a", [3, 3]);
+    assert_eq!(b.next_replica_dial(), None);
+    let [Effect::Order(_, LinkOrder::Send(line))] = &b.take_effects()[..] else {
+        panic!("it asks the other server");
+    };
+    let request: Box<RouteInfo> = serde_json::from_slice(&line[5..]).unwrap();
+    a.hear(route.number, LinkNews::Info(request), Now::ZERO);
+    want(&mut a, "b", [1, 3]);
+    let dial = a.next_replica_dial().unwrap();
+    assert_eq!((dial.shards, a.next_replica_dial()), ([1, 3], None));
+    let mut make = |shards| a.replica_link_made(met(b.own_info()), shards, Now::ZERO);
+    assert!(make([2, 0]).is_err() && make([0, 4]).is_err());
+    let made = make(dial.shards).unwrap().link;
+    a.replica_dial_ended(&dial, None);
+    want(&mut a, "b", [1, 3]);
+    assert!(a.next_replica_dial().is_none() && a.take_effects().is_empty());
+    assert_eq!(a.status().links, 1);
+    a.hear(
+        route.number,
+        LinkNews::Ended { was_silent: false },
+        Now::ZERO,
+    );
+    assert!(matches!(a.take_effects()[..], [Effect::Order(it, LinkOrder::Close(_))] if it == made));
+}
+
+#[test]
+fn a_server_without_replica_links_is_neither_dialled_nor_asked() {
+    for (shards, place, other) in [([2, 0], 0, "b"), ([0, 2], 1, "a")] {
+        let (server, _) = &mut with_replicas(shards)[place];
+        want(server, other, [0, 0]);
+        assert!(server.next_replica_dial().is_none() && server.take_effects().is_empty());
+    }
+}

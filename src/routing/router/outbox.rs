@@ -13,6 +13,7 @@
 mod backlog;
 mod borrowing;
 mod moving;
+mod paced;
 mod pausing;
 mod pressure;
 mod queue;

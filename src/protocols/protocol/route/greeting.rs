@@ -111,6 +111,13 @@ pub struct RouteInfo {
     /// A Trunkline says on its routes that it has no JetStream. Earlier versions do not.
     #[serde(skip_serializing_if = "is_default")]
     pub trunkline_plain: bool,
+    /// A Trunkline that takes replica links says on its routes how many shards it has.
+    #[serde(skip_serializing_if = "is_default")]
+    pub trunkline_shards: u8,
+    /// Asks for a replica link between a shard of the sender and one of the receiver. On a new
+    /// connection, that becomes the link. On a route, the receiver is to dial it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub trunkline_replica_link: Option<[u8; 2]>,
     #[serde(skip_serializing_if = "is_default")]
     pub domain: String,
     /// Where leaf nodes are accepted, as `host:port`.

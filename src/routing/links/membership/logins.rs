@@ -14,9 +14,11 @@ impl Membership {
     /// What the remotes have shown for their links, without repetitions.
     pub fn credentials(&self) -> Vec<ServerCredentials> {
         let mut all = Vec::new();
-        for one in self.remotes.values().flat_map(|one| one.links.values()) {
-            if !all.contains(&one.credentials) {
-                all.push(one.credentials.clone());
+        let routes = self.remotes.values().flat_map(|one| one.links.values());
+        let of_routes = routes.map(|one| &one.credentials);
+        for shown in of_routes.chain(self.replica_links.credentials()) {
+            if !all.contains(shown) {
+                all.push(shown.clone());
             }
         }
         all
@@ -25,6 +27,7 @@ impl Membership {
     /// Closes the links that were made with these credentials. A remote that is known only because
     /// it has logged in is not dialled any more, and also loses the links that were dialled to it.
     pub fn lock_out(&mut self, credentials: &ServerCredentials, why: Dismissal, now: Now) {
+        self.lock_out_replica_links(credentials, why);
         let mut closed = Vec::new();
         for (server, remote) in &self.remotes {
             let links = remote.links.values();

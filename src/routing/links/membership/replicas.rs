@@ -1,0 +1,231 @@
+//! The replica links of this server: who dials them, and when they end. *Control path.*
+//!
+//! A shard asks for a link to a shard of a remote. Only the server that has dialled the route is
+//! sure of an address that works, so that one dials. The other one asks it to, in an `INFO`.
+//!
+//! Invariants
+//! - A remote that has not named its shards is neither dialled nor asked.
+//! - Two shards have one link, and one dial at a time. A link ends with the remote's last route.
+//! - Nothing is repeated here: a shard asks again while it lacks a link.
+
+use super::{Introduction, Membership, REPLACEABLE_AFTER, Refusal, Remote};
+use crate::auth::ServerCredentials;
+use crate::links::link::{Dismissal, Link, LinkOrder};
+use std::net::SocketAddr;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::fnv::fnv_1a_64;
+use trunkline_base::ids::{ClientNumber, ShardId};
+use trunkline_base::log::Level;
+use trunkline_configuration::config::cluster::{Compression, RouteUrl};
+use trunkline_protocols::protocol::route::greeting::RouteInfo;
+
+/// The result of the handshake of a replica link.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaLinkFacts {
+    pub link: Link,
+    pub address: SocketAddr,
+    pub server_name: String,
+    /// The shard at the other end, and how many that server has.
+    pub their_shard: ShardId,
+    pub their_shards: u8,
+    pub round_trip: Duration,
+}
+
+/// A replica link to open.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaDial {
+    pub server_id: String,
+    /// The shard here, and the one there.
+    pub shards: [u8; 2],
+    /// As the route has them.
+    pub url: RouteUrl,
+    pub address: SocketAddr,
+    pub compression: Compression,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ReplicaLinks {
+    open: Vec<Open>,
+    due: Vec<ReplicaDial>,
+    /// The server ids and the shards of the dials that are due or under way.
+    dialling: Vec<(String, [u8; 2])>,
+}
+
+#[derive(Debug)]
+struct Open {
+    server_id: String,
+    shards: [u8; 2],
+    link: Link,
+    since: Now,
+    credentials: ServerCredentials,
+}
+
+/// Dials under way. The other server takes a limited number of handshakes at once.
+const DIALS_MAX: usize = 64;
+
+impl ReplicaLinks {
+    pub(super) fn credentials(&self) -> impl Iterator<Item = &ServerCredentials> {
+        self.open.iter().map(|one| &one.credentials)
+    }
+
+    pub(super) fn forget(&mut self, number: ClientNumber) {
+        self.open.retain(|one| one.link.number != number);
+    }
+
+    fn between(&self, server_id: &str, shards: [u8; 2]) -> Option<&Open> {
+        let mut all = self.open.iter();
+        all.find(|one| one.server_id == server_id && one.shards == shards)
+    }
+}
+
+impl Membership {
+    /// A replica link to open now. [`Membership::replica_dial_ended`] follows.
+    pub fn next_replica_dial(&mut self) -> Option<ReplicaDial> {
+        self.replica_links.due.pop()
+    }
+
+    /// `failure` is why the dial has made no link.
+    pub fn replica_dial_ended(&mut self, dial: &ReplicaDial, failure: Option<&str>) {
+        let dialling = &mut self.replica_links.dialling;
+        dialling.retain(|(server, shards)| (server, shards) != (&dial.server_id, &dial.shards));
+        let Some(remote) = self.remotes.get_mut(&dial.server_id) else {
+            return;
+        };
+        let had_failed = std::mem::replace(&mut remote.has_failed_replica_dial, failure.is_some());
+        if let Some(why) = failure {
+            let (name, url) = (&remote.info.server_name, &dial.url);
+            let text = format!(
+                "No replica link to {name:?} at {url}, so its streams are replicated over the \
+                 route: {why}"
+            );
+            let is_known = had_failed || remote.info.ldm;
+            self.log(if is_known { Level::Debug } else { Level::Warn }, text);
+        }
+    }
+
+    /// The handshake of a replica link is over. `shards` are the one here and the one there.
+    ///
+    /// # Errors
+    /// If the other server has no route, or one of the two has no such shard.
+    pub fn replica_link_made(
+        &mut self,
+        met: Introduction,
+        shards: [u8; 2],
+        now: Now,
+    ) -> Result<ReplicaLinkFacts, Refusal> {
+        let server_id = met.info.server_id;
+        let remote = self.remotes.get(&server_id).ok_or(Refusal::Duplicate)?;
+        if !self.has_shards(remote, shards) {
+            let text = "Replica link for a shard that does not exist";
+            return Err(Refusal::Violation(text.to_owned()));
+        }
+        self.links_made += 1;
+        let facts = ReplicaLinkFacts {
+            link: Link {
+                number: ClientNumber(self.links_made),
+                shard: ShardId(shards[0]),
+            },
+            address: met.address,
+            server_name: remote.info.server_name.clone(),
+            their_shard: ShardId(shards[1]),
+            their_shards: remote.info.trunkline_shards,
+            round_trip: met.round_trip,
+        };
+        let is_old = |one: &Open| one.server_id == server_id && one.shards == shards;
+        self.close_replica_links(Dismissal::Replaced, |_, one| is_old(one));
+        self.replica_links.open.push(Open {
+            server_id,
+            shards,
+            link: facts.link,
+            since: now,
+            credentials: met.credentials,
+        });
+        Ok(facts)
+    }
+
+    /// A shard wants a link to a shard of the server whose name has this hash.
+    pub(super) fn want_replica_link(&mut self, name_hash: u64, [own, theirs]: [ShardId; 2]) {
+        let is_it = |remote: &&Remote| {
+            let info = &remote.info;
+            info.trunkline_shards > 0 && fnv_1a_64(info.server_name.as_bytes()) == name_hash
+        };
+        // The route of a server's earlier start may not have ended yet.
+        let newest = |remote: &&Remote| remote.links.values().map(|one| one.since).max();
+        let Some(remote) = self.remotes.values().filter(is_it).max_by_key(newest) else {
+            return;
+        };
+        let server_id = remote.info.server_id.clone();
+        let shards = [own.0, theirs.0 % remote.info.trunkline_shards];
+        let is_missing = self.replica_links.between(&server_id, shards).is_none();
+        // Both servers see the same first link, so only one of them dials.
+        match remote.links.values().next().filter(|_| is_missing) {
+            Some(first) if first.dial.is_none() => {
+                let request = RouteInfo {
+                    trunkline_replica_link: Some(shards),
+                    ..self.own_info()
+                };
+                self.order(first.link, LinkOrder::Send(request.line()));
+            }
+            Some(_) => self.dial_replica_link(server_id, shards),
+            None => {}
+        }
+    }
+
+    /// A remote asks this server to dial. If their link is not new, the remote has lost it.
+    pub(super) fn hear_replica_request(&mut self, server_id: String, asked: [u8; 2], now: Now) {
+        let shards = [asked[1], asked[0]];
+        let known = self.replica_links.between(&server_id, shards);
+        if known.is_none_or(|one| now.since(one.since) >= REPLACEABLE_AFTER) {
+            self.dial_replica_link(server_id, shards);
+        }
+    }
+
+    fn dial_replica_link(&mut self, server_id: String, shards: [u8; 2]) {
+        let remote = self.remotes.get(&server_id);
+        let remote = remote.filter(|remote| self.has_shards(remote, shards));
+        let mut routes = remote.into_iter().flat_map(|remote| remote.links.values());
+        let Some(route) = routes.find(|one| one.dial.is_some()) else {
+            return;
+        };
+        // A reload of the login replaces the target.
+        let targets = || self.dials.targets.iter();
+        let target = targets().find(|target| Some(target.id) == route.dial);
+        let target = target.or_else(|| targets().find(|target| target.is_for(&server_id)));
+        let (key, links) = ((server_id, shards), &mut self.replica_links);
+        let may_dial = links.dialling.len() < DIALS_MAX && !links.dialling.contains(&key);
+        if let Some(target) = target.filter(|_| may_dial) {
+            links.due.push(ReplicaDial {
+                server_id: key.0.clone(),
+                shards,
+                url: target.url.clone(),
+                address: route.address,
+                compression: route.compression,
+            });
+            links.dialling.push(key);
+        }
+    }
+
+    fn has_shards(&self, remote: &Remote, [own, theirs]: [u8; 2]) -> bool {
+        own < self.setup.own.trunkline_shards && theirs < remote.info.trunkline_shards
+    }
+
+    /// Closes the replica links of servers that have no route any more.
+    pub(super) fn close_orphaned_replica_links(&mut self) {
+        self.close_replica_links(Dismissal::Removed, |has_route, _| !has_route);
+    }
+
+    pub(super) fn lock_out_replica_links(&mut self, shown: &ServerCredentials, why: Dismissal) {
+        self.close_replica_links(why, |_, one| one.credentials == *shown);
+    }
+
+    /// `is_over` gets whether the server of a link has a route.
+    fn close_replica_links(&mut self, why: Dismissal, is_over: impl Fn(bool, &Open) -> bool) {
+        let remotes = &self.remotes;
+        let is_over = |one: &mut Open| is_over(remotes.contains_key(&one.server_id), one);
+        let over = self.replica_links.open.extract_if(.., is_over);
+        for one in over.collect::<Vec<_>>() {
+            self.order(one.link, LinkOrder::Close(why));
+        }
+    }
+}
