@@ -67,10 +67,7 @@ impl Outputs {
     /// Takes out all that has not left, in order.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = FromConsumer> + use<> {
         let Outputs {
-            mut ready,
-            held,
-            left,
-            ..
+            ready, held, left, ..
         } = std::mem::take(self);
         let has_left = ready
             .front()
