@@ -74,6 +74,7 @@ mod cases {
     mod streaming;
     mod voters;
     mod way_back;
+    mod write_ahead_log;
 }
 
 use support::Launch;

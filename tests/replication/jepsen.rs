@@ -21,7 +21,7 @@ use std::time::Duration;
 fn no_acknowledgement_comes_before_a_majority_has_flushed() {
     let stalled: Mutex<Vec<PathBuf>> = Mutex::default();
     let must_wait = |call: &Call| {
-        // A write to the journal is a flush too.
+        // A write to the WAL is a flush too.
         let flushes =
             call.kind == Kind::Flush || (call.kind == Kind::Write && !call.is_on_segment());
         let stores = stalled.lock().expect("no panic");
@@ -74,7 +74,7 @@ impl Disks {
         }
     }
 
-    /// Takes back what the killed servers have not flushed. Their journals are always flushed.
+    /// Takes back what the killed servers have not flushed. Their WALs are always flushed.
     fn cut_power(&self) {
         let flushed = std::mem::take(&mut *self.0.lock().expect("no panic"));
         assert!(!flushed.is_empty(), "nothing was flushed");

@@ -2,7 +2,8 @@
 //! after `trunkline store detach`.
 //!
 //! `tests/store/4.tar.gz` has the stores `s0` to `s2`, and `6.tar.gz` the same with a key.
-//! `11-cluster.tar.gz` has the last entries in the WALs only. `WRITE_STORE=DIR` writes that archive.
+//! `11-cluster.tar.gz` has the last entries in the WALs only. `WRITE_STORE=DIR` writes that archive,
+//! and with a `$TRUNKLINE` of format 4 also `4-journal.tar.gz`.
 
 use super::calls::{self, Call, Kind};
 use super::client::{Client, EMPTY, payload, sequences};
@@ -23,9 +24,18 @@ fn stores_of_format_4_are_read() {
 #[test]
 fn stores_of_format_11_are_read() {
     if let Some(folder) = std::env::var_os("WRITE_STORE") {
-        return write(&Path::new(&folder).join("11-cluster.tar.gz"));
+        return write(&Path::new(&folder).join("11-cluster.tar.gz"), false);
     }
     assert_is_read(sample_of("11-cluster"));
+}
+
+/// A power cut has left the last entry of a Raft log in the journal only.
+#[test]
+fn stores_of_format_4_with_a_journal_are_read() {
+    if let Some(folder) = std::env::var_os("WRITE_STORE") {
+        return write(&Path::new(&folder).join("4-journal.tar.gz"), true);
+    }
+    assert_is_read(sample_of("4-journal"));
 }
 
 fn assert_is_read(mut cluster: Cluster) {
@@ -172,7 +182,7 @@ fn verify(client: &mut Client) {
 }
 
 /// Writes the sample. `s2` has missed the last changes, and the others are killed right after them.
-fn write(archive: &Path) {
+fn write(archive: &Path, with_journal: bool) {
     let mut cluster = Cluster::start(trunkline(), 3);
     let mut client = cluster[0].client();
     client.add_stream("ORDERS", json!({}));
@@ -204,8 +214,24 @@ fn write(archive: &Path) {
     let deliveries = client.fetch("ORDERS", "reader", 2);
     assert_eq!(sequences(&deliveries), [2, 3]);
     client.ack(&deliveries[..1]);
+    let mut flushed = Vec::new();
+    if with_journal {
+        for _ in 0..500 {
+            client.store("KV.busy", &[], "");
+        }
+        for index in 0..2 {
+            assert!(cluster[index].store().join("jetstream/%journal").exists());
+            let mut logs = files::files(&cluster[index].store().join("jetstream/$RAFT"));
+            logs.retain(|it| files::is_segment(it) && it.to_string_lossy().contains("/ORDERS."));
+            let read = |path| (std::fs::read(&path).expect("a file"), path);
+            flushed.extend(logs.into_iter().map(read));
+        }
+    }
     client.store("ORDERS.a", &[], "fourth");
     cluster.stop_all("KILL");
+    for (content, path) in flushed {
+        std::fs::write(path, content).expect("a file");
+    }
     let folder = Folder::create().expect("a folder");
     for member in &cluster.members {
         let copy = folder.path().join(&member.name);

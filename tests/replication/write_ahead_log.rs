@@ -41,7 +41,11 @@ fn only_the_stream_whose_entry_is_damaged_gets_a_copy() {
         client.add_stream(stream, json!({}));
         cluster.settled(stream, 3);
     }
-    for (stream, body, count) in [("SPARED", "one", 1), ("HIT", "a mark", 1), ("SPARED", "two", 2)] {
+    for (stream, body, count) in [
+        ("SPARED", "one", 1),
+        ("HIT", "a mark", 1),
+        ("SPARED", "two", 2),
+    ] {
         client.store(&format!("{stream}.a"), &[], body);
         cluster[2].await_replica(stream, count);
     }
@@ -52,7 +56,10 @@ fn only_the_stream_whose_entry_is_damaged_gets_a_copy() {
     cluster.stop_all("KILL");
     assert!(damage(&cluster[2], "a mark"));
     let (code, report) = store_command("check", cluster[2].store());
-    assert!(code == Some(1) && report.contains("write-ahead log"), "{report}");
+    assert!(
+        code == Some(1) && report.contains("write-ahead log"),
+        "{report}"
+    );
 
     let before = cluster[2].log().len();
     cluster.start_all();

@@ -34,7 +34,7 @@ pub struct WalFile {
 
 impl WalFile {
     /// Makes a file of zeros, durably. After a failure there is none.
-    pub(super) fn make(path: &Path, bytes: u64) -> io::Result<WalFile> {
+    pub fn make(path: &Path, bytes: u64) -> io::Result<WalFile> {
         let directory = File::open(path.parent().expect("the file is in the store"))?;
         let kind = u32::try_from(rustix::fs::fstatfs(&directory)?.f_type);
         let is_local = !kind.is_ok_and(|kind| REMOTE_FILE_SYSTEMS.contains(&kind));
@@ -69,7 +69,7 @@ impl WalFile {
     }
 
     /// Writes aligned blocks durably.
-    pub(super) fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+    pub fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.file.write_all_at(bytes, offset)?;
         self.flush()
     }

@@ -186,24 +186,6 @@ fn a_store_of_format_5_is_read() {
             .status();
         assert!(status.expect("tar runs").success());
     };
-    if let Some(folder) = std::env::var_os("WRITE_STORE") {
-        let mut client = server.client();
-        fill(&mut client, r#","compression":"s2""#);
-        // Encrypted bytes do not pack, and the sample should be small.
-        client.must("STREAM.PURGE.S", r#"{"seq":3001}"#);
-        server.restart("INT");
-        server
-            .client()
-            .store("hidden.a", body(COUNT + 1).as_bytes());
-        await_shrinking(server.store(), "S", 250_000);
-        server.stop("INT");
-        return tar(
-            "-czf",
-            &Path::new(&folder).join("5.tar.gz"),
-            server.store(),
-            &["jetstream"],
-        );
-    }
     server.stop("INT");
     let (sample, folder) = (
         Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/store/5.tar.gz"),

@@ -15,7 +15,6 @@ use scene::{
 use serde_json::Value;
 use std::fs;
 use std::net::SocketAddr;
-use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
@@ -218,7 +217,8 @@ fn tar(flag: &str, archive: &Path, folder: &Path, words: &[&str]) {
     assert!(tar.status().expect("tar runs").success());
 }
 
-/// Servers on the sample of a format. They do not run yet.
+/// Servers on the sample of a format. They do not run yet. The archive of a cluster has the stores
+/// `s0` to `s2`.
 fn sample(format: u8) -> Brokers {
     let ours = brokers_of(format);
     let archive =
@@ -239,26 +239,8 @@ fn sample(format: u8) -> Brokers {
     ours
 }
 
-/// The archive of a cluster has the stores `s0` to `s2`.
-fn write_sample(format: u8, folder: &Path) {
-    let (mut ours, all) = (brokers_of(format), Folder::create().expect("a folder"));
-    fill(ours.start());
-    ours.cluster.stop_all("INT");
-    let archive = folder.join(format!("{format}.tar.gz"));
-    if ours.ports.len() == 1 {
-        return tar("-czf", &archive, ours.store(), &["jetstream"]);
-    }
-    for member in &ours.cluster.members {
-        symlink(member.store(), all.path().join(&member.name)).expect("a link");
-    }
-    tar("-czhf", &archive, all.path(), &["s0", "s1", "s2"]);
-}
-
 /// The sample passes `store check`, and has all that [`fill`] has left.
 fn assert_sample_is_read(format: u8) {
-    if let Some(folder) = std::env::var_os("WRITE_STORE") {
-        return write_sample(format, Path::new(&folder));
-    }
     let mut ours = sample(format);
     for member in &ours.cluster.members {
         let (folder, store) = (Folder::create().expect("a folder"), member.store());

@@ -12,9 +12,11 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use trunkline_disk::wal::WalFile;
 
 /// Flushes that are measured, and the longest time for them.
 const FLUSHES: u64 = 1000;
+const WAL_WRITES: u64 = 256;
 const FLUSHING_MAX: Duration = Duration::from_secs(3);
 
 /// What a flush of the measurement writes. Small commit batches of messages have this size.
@@ -57,6 +59,7 @@ pub(super) fn examine(directory: &str) -> Vec<Finding> {
                 found: format!("{bandwidth:.0} MB/s written and flushed"),
                 remedy: None,
             });
+            findings.extend(examine_wal(directory).ok());
         }
         Err(error) => findings.push(Finding {
             what: "flush",
@@ -65,6 +68,35 @@ pub(super) fn examine(directory: &str) -> Vec<Finding> {
         }),
     }
     findings
+}
+
+/// Writes single blocks as a write-ahead log does.
+fn examine_wal(directory: &Path) -> io::Result<Finding> {
+    let path = directory.join(format!("trunkline-doctor-wal-{}", std::process::id()));
+    let file = WalFile::make(&path, WAL_WRITES * BLOCK.len() as u64)?;
+    fs::remove_file(path)?;
+    let buffer = BLOCK.repeat(2);
+    let address = buffer.as_ptr().addr();
+    let block = &buffer[address.next_multiple_of(BLOCK.len()) - address..][..BLOCK.len()];
+    let (begun, mut writes) = (Instant::now(), Vec::new());
+    for number in 0..WAL_WRITES {
+        let one = Instant::now();
+        file.write(block, number * BLOCK.len() as u64)?;
+        writes.push(one.elapsed());
+        if begun.elapsed() > FLUSHING_MAX {
+            break;
+        }
+    }
+    writes.sort_unstable();
+    let median = writes[writes.len() / 2].as_secs_f64() * 1000.0;
+    let how = file
+        .direct()
+        .map_or("written and flushed", |_| "written directly");
+    Ok(Finding {
+        what: "wal",
+        found: format!("median {median:.3} ms for a block of the write-ahead log, {how}"),
+        remedy: None,
+    })
 }
 
 /// A file for the measurement. It goes at the end.
