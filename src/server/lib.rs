@@ -45,6 +45,7 @@ pub use trunkline_os as os;
 pub use trunkline_protocols::{events, wire};
 pub use trunkline_routing::{account, auth, interest, lanes, links, router, services, tracing};
 pub use trunkline_shards::{SERVICES, account_loader, session, shard};
+pub use trunkline_wal as wal;
 pub use {trunkline_mqtt as mqtt, trunkline_stan as stan};
 
 // Other paths to the same modules, for code outside this repository.

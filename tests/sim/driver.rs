@@ -462,7 +462,9 @@ impl World {
                 | Effect::AccountWanted(_)
                 | Effect::Deserted
                 | Effect::AccountChanged(_)
-                | Effect::File(_) => {}
+                | Effect::File(_)
+                | Effect::WalWrite(_)
+                | Effect::WalChore(..) => {}
             }
         }
         self.cores[index].effects = effects;

@@ -9,6 +9,7 @@ use trunkline::base::ids::{ClientNumber, ConnectionId, ShardId};
 use trunkline::base::secrets::Secrets;
 use trunkline::lanes;
 use trunkline::links::{Link, LinkFacts};
+use trunkline::log::FileError;
 use trunkline::model::ConnectionType;
 use trunkline::router::Batch;
 use trunkline::session::close::CloseReason;
@@ -16,6 +17,7 @@ use trunkline::session::role::{FileDone, FileWork};
 use trunkline::session::settings::Settings;
 use trunkline::shard::moving::{MovedSession, Rest};
 use trunkline::shard::{Effect, Shard};
+use trunkline::wal::{Chore, ChoreId, Write};
 use trunkline::wire::handshake::{ClientFacts, Greeting};
 
 /// In the place of a socket's shard.
@@ -33,6 +35,7 @@ pub(crate) struct Host {
     mailboxes: Vec<VecDeque<Mail>>,
     /// What the shards want of their disks.
     pub(crate) files: Vec<(usize, FileWork)>,
+    pub(crate) wal_work: Vec<(usize, WalWork)>,
     /// Connections so far.
     connections: u64,
     /// Connections that have moved.
@@ -40,6 +43,13 @@ pub(crate) struct Host {
     /// What the shards have logged, if that is kept.
     pub(crate) log: Option<Vec<String>>,
     is_stopping: bool,
+}
+
+/// Work for the write-ahead log of a shard.
+#[derive(Debug)]
+pub(crate) enum WalWork {
+    Write(Write),
+    Chore(ChoreId, Chore),
 }
 
 /// The connection of a client, or of another server.
@@ -101,6 +111,7 @@ enum Moving {
 #[derive(Debug)]
 enum Mail {
     Files(FileDone),
+    Wal(WalWork, Result<(), FileError>),
     Connection(usize, Box<MovedSession>),
     Rest(Box<Rest>),
 }
@@ -117,6 +128,7 @@ impl Host {
     /// Begins with new shards. What the kernel has of the sockets stays.
     pub(crate) fn begin(&mut self, settings: &Settings, shards: u8, now: Now, rngs: &mut Rngs) {
         self.is_stopping = false;
+        self.wal_work.clear();
         let parcels = range(&mut rngs.faults, 1, 6) as usize;
         self.mailboxes = (0..shards).map(|_| VecDeque::new()).collect();
         let shard = |lanes| {
@@ -236,6 +248,10 @@ impl Host {
         self.mailboxes[shard].push_back(Mail::Files(done));
     }
 
+    pub(crate) fn wal_done(&mut self, shard: usize, work: WalWork, result: Result<(), FileError>) {
+        self.mailboxes[shard].push_back(Mail::Wal(work, result));
+    }
+
     /// Whether a further turn would do something, although no time passes and no socket is read.
     pub(crate) fn has_work(&self) -> bool {
         let has_bytes = |socket: &Socket| socket.is_reading && !socket.to_server.is_empty();
@@ -319,6 +335,8 @@ impl Host {
             let shard = &mut self.shards[index];
             match mail {
                 Mail::Files(done) => shard.file_done(done),
+                Mail::Wal(WalWork::Write(write), result) => shard.wal_written(write, result),
+                Mail::Wal(WalWork::Chore(id, _), result) => shard.wal_chore_done(id, result),
                 Mail::Rest(_) | Mail::Connection(..) if self.is_stopping => {}
                 Mail::Rest(rest) => shard.complete_move(rest),
                 Mail::Connection(client, session) => {
@@ -456,6 +474,8 @@ impl Host {
                     self.mailboxes[to.index()].push_back(Mail::Rest(rest));
                 }
                 Effect::File(work) => self.files.push((index, work)),
+                Effect::WalWrite(write) => self.wal_work.push((index, WalWork::Write(write))),
+                Effect::WalChore(id, it) => self.wal_work.push((index, WalWork::Chore(id, it))),
                 Effect::Drain(_)
                 | Effect::Check(..)
                 | Effect::Link(..)

@@ -265,6 +265,19 @@ impl Disk {
         Some(&file.content)
     }
 
+    /// Writes to a file at once, and syncs it if `syncs`. Returns whether the file is there.
+    pub fn write_at(&mut self, file: FileNumber, offset: u32, bytes: &[u8], syncs: bool) -> bool {
+        let syncs = syncs && !self.is_one_in(self.lies);
+        let Some(file) = self.files.get_mut(&file).filter(|file| file.is_there) else {
+            return false;
+        };
+        file.write(offset as usize, bytes);
+        if syncs {
+            file.sync();
+        }
+        true
+    }
+
     /// Gives a file this content for good, or removes it.
     #[allow(dead_code, reason = "for the simulator of the server")]
     pub fn put(&mut self, file: FileNumber, content: Option<Vec<u8>>) {

@@ -1,12 +1,16 @@
-//! The disks of the server: each stream has one of its own. They outlive the server.
+//! The disks of the server: each stream has one of its own, and so have the write-ahead logs. They
+//! outlive the server.
 
 #[path = "disks/recovery.rs"]
 mod recovery;
 #[path = "disks/spoiling.rs"]
 mod spoiling;
+#[path = "disks/wal.rs"]
+pub(super) mod wal;
 
 use super::mutant::Mutant;
 use crate::chance::chance;
+use crate::host::{Host, WalWork};
 use spoiling::Versions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,10 +21,13 @@ use trunkline::jetstream::restored::Restored;
 use trunkline::log::testing::Disk;
 use trunkline::log::{FileNumber, FileOp, Report, StreamDirectory, Work};
 use trunkline::session::role::{FileDone, FileWork};
+use trunkline::wal::Chore;
+use wal::{BatchSyncs, Segments, WalDisk};
 
 #[derive(Debug)]
 pub(super) struct Disks {
     by_stream: BTreeMap<u64, StreamDisk>,
+    pub(super) wal: WalDisk,
     rng: Rng,
     /// One order in so many fails. 0: none.
     pub(super) failures: u32,
@@ -45,6 +52,7 @@ struct StreamDisk {
     session: (usize, ConnectionId),
     /// Linked orders of which the last one is still to come.
     linked: Vec<FileOp>,
+    batch_syncs: BatchSyncs,
     /// Chains of orders that wait for the end of a [`Stall`].
     stalled: Vec<Vec<FileOp>>,
     /// The present server has added to its segments.
@@ -63,6 +71,12 @@ struct StreamDisk {
 const KIND_AT: usize = 8;
 const ERASED: u8 = 7;
 
+impl Segments for BTreeMap<u64, StreamDisk> {
+    fn disk(&mut self, stream: u64) -> Option<&mut Disk> {
+        Some(&mut self.get_mut(&stream)?.disk)
+    }
+}
+
 impl StreamDisk {
     fn lose_power(&mut self) {
         self.maybe_torn.append(&mut self.erased);
@@ -80,6 +94,8 @@ pub(super) struct Counts {
     pub(super) short_starts: u64,
     /// Servers in which several shards have written to streams.
     pub(super) spread: u64,
+    /// Starts at which a write-ahead log had commit batches.
+    pub(super) replays: u64,
 }
 
 /// Orders that do not begin for the time being.
@@ -112,12 +128,22 @@ impl Stall {
             Stall::All => true,
         }
     }
+
+    fn holds_wal(self, work: &WalWork) -> bool {
+        match (self, work) {
+            (Stall::Stream(name), WalWork::Chore(_, Chore::Append { directory, .. })) => {
+                directory.stream == name
+            }
+            _ => self == Stall::All,
+        }
+    }
 }
 
 impl Disks {
     pub(super) fn new(seed: u64, mutant: Mutant) -> Disks {
         Disks {
             by_stream: BTreeMap::new(),
+            wal: WalDisk::new(seed),
             rng: Rng::from_seed(seed),
             failures: 0,
             lies: 0,
@@ -148,6 +174,7 @@ impl Disks {
                 disk: Disk::new(seed),
                 session: (shard, session),
                 linked: Vec::new(),
+                batch_syncs: BatchSyncs::default(),
                 stalled: Vec::new(),
                 has_grown: false,
                 is_touched: false,
@@ -156,6 +183,7 @@ impl Disks {
                 maybe_torn: BTreeSet::new(),
             });
         stream.session = (shard, session);
+        stream.batch_syncs.note(&order);
         stream.has_grown |= order.is_append;
         if let Work::Write { pieces, .. } = &order.work
             && order.file.is_segment()
@@ -193,8 +221,24 @@ impl Disks {
         }
     }
 
-    /// Does one order of a random stream. Returns the shard that waits for it.
-    pub(super) fn work(&mut self) -> Option<(usize, FileDone)> {
+    /// Does one order of a random stream or write-ahead log, and tells its shard.
+    pub(super) fn work(&mut self, host: &mut Host) {
+        let busy = self.by_stream.values().filter(|one| one.disk.is_busy());
+        let stall = self.stall;
+        let may_begin = |work: &WalWork| !stall.is_some_and(|stall| stall.holds_wal(work));
+        if let Some((shard, work)) = self.wal.choose(busy.count(), may_begin) {
+            if self.is_traced {
+                println!("disk: WAL {shard} {:.300}", format!("{work:?}"));
+            }
+            let faults = (self.failures, self.lies);
+            let result = self.wal.perform(&work, faults, &mut self.by_stream);
+            host.wal_done(shard, work, result);
+        } else if let Some((shard, done)) = self.work_for_stream() {
+            host.file_done(shard, done);
+        }
+    }
+
+    fn work_for_stream(&mut self) -> Option<(usize, FileDone)> {
         let busy = self.by_stream.iter().filter(|(_, one)| one.disk.is_busy());
         let busy: Vec<u64> = busy.map(|(number, _)| *number).collect();
         let count = u32::try_from(busy.len()).expect("few streams");
@@ -208,23 +252,26 @@ impl Disks {
             session,
             log: LogId::Stream(StreamId(number)),
             ticket,
-            result,
+            result: stream.batch_syncs.complete(ticket, result),
         };
         Some((shard, done))
     }
 
     pub(super) fn are_busy(&self) -> bool {
         let mut streams = self.by_stream.values();
-        streams.any(|stream| stream.disk.is_busy() || !stream.stalled.is_empty())
+        self.wal.is_busy()
+            || streams.any(|stream| stream.disk.is_busy() || !stream.stalled.is_empty())
     }
 
     pub(super) fn crash(&mut self, how: End) {
         self.stall(None);
+        self.wal.end(how != End::PowerCut, &mut self.by_stream);
         let grown = self.by_stream.values().filter(|stream| stream.has_grown);
         let shards: BTreeSet<usize> = grown.map(|stream| stream.session.0).collect();
         self.counts.spread += u64::from(shards.len() > 1);
         for stream in self.by_stream.values_mut() {
             stream.linked.clear();
+            stream.batch_syncs = BatchSyncs::default();
             match how {
                 End::Stopped | End::Killed => stream.disk.kill(),
                 End::PowerCut => stream.lose_power(),
@@ -254,6 +301,8 @@ impl Disks {
         let Some((name, bits)) = self.flips.take() else {
             return;
         };
+        // Damage at an anchor costs the batches behind it, which the log cannot report.
+        self.wal.replay(&mut self.by_stream);
         let mut streams = self.by_stream.values_mut();
         let stream = streams.find(|stream| stream.directory.stream == name);
         let Some(stream) = stream else {

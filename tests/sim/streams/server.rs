@@ -92,6 +92,7 @@ impl Server {
         crashes: u32,
         rngs: &mut Rngs,
     ) -> Vec<String> {
+        let replay = self.disks.replay(crashes);
         let (mut found, mut refused) = self.disks.recover(crashes);
         self.set_aside(&mut found);
         let count = *pick(&mut rngs.faults, &[1, 2, 2, 3, 4]);
@@ -103,6 +104,7 @@ impl Server {
         }
         self.host.begin(&self.settings, count, now, rngs);
         self.host.set_wall_clock(wall);
+        self.disks.wal.open(&mut self.host, &replay);
         refused.extend(self.restore(found));
         // The server accepts clients when every shard has announced the subjects of its streams.
         let mut starting: Vec<usize> = (0..self.host.shards.len()).collect();
@@ -179,13 +181,12 @@ impl Server {
         for (shard, work) in self.host.files.drain(..) {
             self.disks.submit(shard, work);
         }
+        self.disks.wal.submit(&mut self.host);
     }
 
     /// A disk does one order.
     pub(super) fn work_on_disk(&mut self) {
-        if let Some((shard, done)) = self.disks.work() {
-            self.host.file_done(shard, done);
-        }
+        self.disks.work(&mut self.host);
     }
 
     pub(super) fn has_chores(&self) -> bool {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use trunkline::jetstream::restored::Restored;
 use trunkline::jetstream::stream::UnloadedStream;
 use trunkline::log::{Checkpoint, FileNumber, Fit, Opened, Opening, Report, Step, Work};
+use trunkline::wal::Replay;
 
 /// How often a stream that its host could load is left to it, in percent.
 const UNREAD: u32 = 60;
@@ -32,6 +33,18 @@ impl Disks {
         let (name, files) = (&stream.directory.stream, stream.disk.list());
         let named = stream.checkpoint().map(|checkpoint| checkpoint.files);
         Some(format!("{name} has {files:?}, its checkpoint {named:?}"))
+    }
+
+    /// Brings the segments up to date. The power may go before that is complete.
+    pub(crate) fn replay(&mut self, crashes: u32) -> Replay {
+        self.counts.replays += u64::from(!self.wal.read().extents.is_empty());
+        while chance(&mut self.rng, crashes) {
+            let before = self.wal.stored.clone();
+            self.wal.replay(&mut self.by_stream);
+            self.wal.stored = before;
+            self.by_stream.values_mut().for_each(StreamDisk::lose_power);
+        }
+        self.wal.replay(&mut self.by_stream)
     }
 
     /// Opens all streams. The power may go meanwhile, again and again. Also returns those that

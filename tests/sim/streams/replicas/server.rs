@@ -119,7 +119,9 @@ impl Server {
         self.host
             .begin(&settings, *pick(&mut rngs.faults, &[1, 2, 2, 3]), now, rngs);
         self.set_clock(0, now);
-        self.host.shards[0].coordinate(self.store.recover());
+        let (found, replay) = self.store.recover();
+        self.store.wal.open(&mut self.host, &replay);
+        self.host.shards[0].coordinate(found, replay);
     }
 
     /// Lets its wall clock be ahead of the true time.
@@ -168,12 +170,11 @@ impl Server {
         for (shard, work) in self.host.files.drain(..) {
             self.store.submit(shard, work);
         }
+        self.store.wal.submit(&mut self.host);
     }
 
     fn work_on_disk(&mut self) {
-        if let Some((shard, done)) = self.store.work() {
-            self.host.file_done(shard, done);
-        }
+        self.store.work(&mut self.host);
     }
 
     /// Some shards take a turn, and the disk does some orders. Returns whether there was work.

@@ -1,7 +1,10 @@
-//! The files of one server. Each directory has a disk of its own, which outlives the server.
+//! The files of one server. Each directory has a disk of its own, and so have the write-ahead logs.
+//! They outlive the server.
 
+use super::super::disks::wal::{BatchSyncs, Segments, WalDisk, WalFiles};
 use super::plan::Mutant;
 use crate::chance::{chance, pick};
+use crate::host::Host;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline::base::ids::ConnectionId;
@@ -17,10 +20,15 @@ use trunkline::log::{
     StreamDirectory, Work,
 };
 use trunkline::session::role::{FileDone, FileWork};
+use trunkline::wal::{Member, Replay};
 
 #[derive(Debug)]
 pub(super) struct Store {
     folders: BTreeMap<u64, Folder>,
+    pub(super) wal: WalDisk,
+    /// For a mutant: the members as they were when the disk began to lie about their updates, and
+    /// whether the power has gone since.
+    last_honest: Option<(BTreeMap<u64, Member>, bool)>,
     rng: Rng,
     /// One order in so many fails. 0: none.
     pub(super) failures: u32,
@@ -39,10 +47,23 @@ struct Folder {
     owner: Option<(usize, ConnectionId, LogId)>,
     /// Linked orders of which the last one is still to come.
     linked: Vec<FileOp>,
+    batch_syncs: BatchSyncs,
+}
+
+impl Segments for BTreeMap<u64, Folder> {
+    fn disk(&mut self, stream: u64) -> Option<&mut Disk> {
+        Some(&mut self.get_mut(&stream)?.disk)
+    }
 }
 
 /// All files of a store at one time.
-pub(super) type Backup = Vec<(Arc<StreamDirectory>, Vec<(FileNumber, Vec<u8>)>)>;
+pub(super) type Backup = Vec<Directory>;
+
+#[derive(Debug)]
+pub(super) enum Directory {
+    Log(Arc<StreamDirectory>, Vec<(FileNumber, Vec<u8>)>),
+    Wal(WalFiles),
+}
 
 /// What the files of a replica say.
 #[derive(Debug)]
@@ -59,6 +80,8 @@ impl Store {
     pub(super) fn new(seed: u64) -> Store {
         Store {
             folders: BTreeMap::new(),
+            wal: WalDisk::new(seed),
+            last_honest: None,
             rng: Rng::from_seed(seed),
             failures: 0,
             mutant: Mutant::None,
@@ -75,6 +98,7 @@ impl Store {
                 disk: Disk::new(self.rng.next_u64()),
                 owner: None,
                 linked: Vec::new(),
+                batch_syncs: BatchSyncs::default(),
             })
     }
 
@@ -92,6 +116,7 @@ impl Store {
         }
         let (folder, is_last) = (self.folder(&order.directory), !order.is_linked);
         folder.owner = Some((shard, session, log));
+        folder.batch_syncs.note(&order);
         folder.linked.push(order);
         if is_last {
             folder.disk.submit(std::mem::take(&mut folder.linked));
@@ -99,11 +124,32 @@ impl Store {
     }
 
     pub(super) fn is_busy(&self) -> bool {
-        self.folders.values().any(|folder| folder.disk.is_busy())
+        self.wal.is_busy() || self.folders.values().any(|folder| folder.disk.is_busy())
     }
 
-    /// Does one order of a random directory. Returns the shard that waits for it.
-    pub(super) fn work(&mut self) -> Option<(usize, FileDone)> {
+    /// Whether the mutant loses the updates of this stream's member at a power cut.
+    fn lies_about_member(&self, stream: u64) -> bool {
+        self.mutant == Mutant::UnwrittenVote
+            || self.mutant == Mutant::AckAtWritten && stream != StreamId::CATALOG.0
+    }
+
+    /// Does one order of a random directory or write-ahead log, and tells its shard.
+    pub(super) fn work(&mut self, host: &mut Host) {
+        if self.mutant != Mutant::None && self.last_honest.is_none() {
+            self.last_honest = Some((self.wal.read().members, false));
+        }
+        let busy = self.folders.values().filter(|it| it.disk.is_busy());
+        if let Some((shard, work)) = self.wal.choose(busy.count(), |_| true) {
+            let result = self
+                .wal
+                .perform(&work, (self.failures, 0), &mut self.folders);
+            host.wal_done(shard, work, result);
+        } else if let Some((shard, done)) = self.work_in_folder() {
+            host.file_done(shard, done);
+        }
+    }
+
+    fn work_in_folder(&mut self) -> Option<(usize, FileDone)> {
         let mut busy: Vec<_> = self
             .folders
             .values_mut()
@@ -111,13 +157,8 @@ impl Store {
             .collect();
         let count = u32::try_from(busy.len()).expect("few");
         let folder = busy.get_mut(self.rng.below(count.max(1)) as usize)?;
-        let is_raft = folder.directory.account == RAFT_ACCOUNT;
-        let lies = match self.mutant {
-            Mutant::AckAtWritten => folder.directory.stream != "catalog",
-            Mutant::UnwrittenVote => is_raft,
-            Mutant::EarlyCompaction => !is_raft,
-            _ => false,
-        };
+        let lies = matches!(self.mutant, Mutant::AckAtWritten | Mutant::EarlyCompaction)
+            && folder.directory.account != RAFT_ACCOUNT;
         (folder.disk.failures, folder.disk.lies) = (self.failures, lies.into());
         let ((ticket, result), (shard, session, log)) = (folder.disk.work()?, folder.owner?);
         Some((
@@ -126,15 +167,20 @@ impl Store {
                 session,
                 log,
                 ticket,
-                result,
+                result: folder.batch_syncs.complete(ticket, result),
             },
         ))
     }
 
     /// The server has ended. Without power, what was not synced may be lost.
     pub(super) fn end(&mut self, has_power: bool) {
+        self.wal.end(has_power, &mut self.folders);
+        if let Some((_, has_lost_power)) = &mut self.last_honest {
+            *has_lost_power |= !has_power;
+        }
         for folder in self.folders.values_mut() {
             folder.linked.clear();
+            folder.batch_syncs = BatchSyncs::default();
             match has_power {
                 true => folder.disk.kill(),
                 false if self.mutant == Mutant::None => folder.disk.crash(),
@@ -145,7 +191,14 @@ impl Store {
     }
 
     /// What a start finds, as `disk::recovery` does it with files.
-    pub(super) fn recover(&mut self) -> Vec<(Arc<StreamDirectory>, Restored)> {
+    pub(super) fn recover(&mut self) -> (Vec<(Arc<StreamDirectory>, Restored)>, Replay) {
+        let mut replay = self.wal.replay(&mut self.folders);
+        if let Some((earlier, has_lost_power)) = self.last_honest.take() {
+            let lost = earlier.into_iter();
+            let lost = lost.filter(|(it, _)| has_lost_power && self.lies_about_member(*it));
+            replay.members.extend(lost);
+            self.last_honest = Some((replay.members.clone(), false));
+        }
         self.folders
             .retain(|_, folder| !folder.disk.list().is_empty());
         let mut found = Vec::new();
@@ -154,17 +207,10 @@ impl Store {
             found.extend(restored.map(|restored| (Arc::clone(&folder.directory), restored)));
             folder.disk.sync_all();
         }
-        let numbers: Vec<u64> = found
-            .iter()
-            .map(|(directory, _)| directory.number)
-            .collect();
-        found.retain(|(directory, _)| {
-            let stream = LogId::of_directory(directory).stream();
-            stream == StreamId::CATALOG || numbers.contains(&stream.0)
-        });
-        self.folders
-            .retain(|number, _| found.iter().any(|(it, _)| it.number == *number));
-        found
+        let is_found = |number: u64| found.iter().any(|(it, _)| it.number == number);
+        self.folders.retain(|number, _| is_found(*number));
+        (replay.members).retain(|stream, _| *stream == StreamId::CATALOG.0 || is_found(*stream));
+        (found, replay)
     }
 
     pub(super) fn backup(&self) -> Backup {
@@ -175,24 +221,34 @@ impl Store {
         };
         self.folders
             .values()
-            .map(|it| (Arc::clone(&it.directory), files(&it.disk)))
+            .map(|it| Directory::Log(Arc::clone(&it.directory), files(&it.disk)))
+            .chain([Directory::Wal(self.wal.stored.clone())])
             .collect()
     }
 
     /// An empty backup wipes the store.
     pub(super) fn put_back(&mut self, backup: &Backup) {
         self.folders.clear();
-        for (directory, files) in backup {
-            for (file, content) in files {
-                self.folder(directory)
-                    .disk
-                    .put(*file, Some(content.clone()));
+        self.wal.stored = WalFiles::default();
+        for directory in backup {
+            match directory {
+                Directory::Wal(files) => self.wal.stored = files.clone(),
+                Directory::Log(directory, files) => {
+                    for (file, content) in files {
+                        self.folder(directory)
+                            .disk
+                            .put(*file, Some(content.clone()));
+                    }
+                }
             }
         }
     }
 
     /// Changes a bit, or shortens or removes a file or a directory. Says which.
     pub(super) fn damage(&mut self) -> Option<String> {
+        if chance(&mut self.rng, 40) {
+            return self.wal.damage();
+        }
         let numbers: Vec<u64> = self.folders.keys().copied().collect();
         let number = numbers.first().map(|_| *pick(&mut self.rng, &numbers))?;
         let folder = self.folders.get_mut(&number)?;
