@@ -333,14 +333,3 @@ fn entries_after(window: &Window, index: u64) -> Vec<wal::Entry> {
     };
     window.after(index).map(shared).collect()
 }
-
-/// A handle has no files, so it has no orders and no timer.
-impl RaftLog {
-    pub fn next_time(&self) -> trunkline_base::clock::Now {
-        trunkline_base::clock::Now::NEVER
-    }
-
-    pub fn take_orders<N, O>(&mut self, _: N, _: O) {}
-
-    pub fn completed<T, R, N>(&mut self, _: T, _: R, _: N) {}
-}

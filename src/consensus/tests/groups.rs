@@ -1,5 +1,5 @@
-//! Three members, with frames that are lost, repeated, late or changed, and with Raft logs on disks
-//! that lose what is not synced.
+//! Three members, with frames that are lost, repeated, late or changed, and with Raft logs whose
+//! newest updates a crash takes back.
 
 use super::super::*;
 use super::{founder, members};
@@ -7,15 +7,21 @@ use raft::eraftpb::{Entry, MessageType};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::ids::ShardId;
 use trunkline_base::rng::Rng;
-use trunkline_log::testing::{Run, directory, seeds};
+use trunkline_log::testing::seeds;
+use trunkline_wal::{self as wal, Change, News, Receipt, Update};
 
 const PEERS: [Peer; 3] = [Peer(1), Peer(2), Peer(3)];
 
 struct Node {
     group: Group,
-    /// For its disk.
-    run: Run,
+    /// The shard that it runs on, and the one that has its member.
+    shard: ShardId,
+    holder: ShardId,
+    /// Its durable member, and the updates that are not durable.
+    written: wal::Member,
+    updates: VecDeque<Update>,
     known_peers: Peers,
     promised: Promised,
 }
@@ -46,16 +52,39 @@ struct Net {
 }
 
 impl Node {
-    fn work(&mut self, now: Now) -> bool {
-        let Some(log) = &mut self.group.raft_log else {
+    /// Makes one update durable, and checks that a write-ahead log could take it.
+    fn work(&mut self) -> bool {
+        (self.group).take_updates(self.shard, |update| self.updates.push_back(update));
+        let Some(Update { number, change, .. }) = self.updates.pop_front() else {
             return false;
         };
-        let mut orders = Vec::new();
-        log.take_orders(now, &mut orders);
-        self.run.disk.submit(orders);
-        let done = self.run.disk.work();
-        done.map(|(ticket, result)| log.completed(ticket, result, now))
-            .is_some()
+        let wal::Member { state, entries } = &mut self.written;
+        let base = state.base.0;
+        let place = |index: u64| usize::try_from(index - base).expect("few");
+        match change {
+            Change::Whole { member, .. } => (self.written, self.holder) = (member, self.shard),
+            Change::Append {
+                state: new,
+                after,
+                entries: added,
+            } => {
+                assert!(place(after) <= entries.len() && new.base.0 <= after);
+                entries.truncate(place(after));
+                entries.extend(added);
+                entries.drain(..place(new.base.0));
+                *state = new;
+            }
+            Change::Stored { base, head, .. } => {
+                entries.drain(..place(base.0));
+                (state.base, state.head) = (base, head);
+            }
+            Change::End { .. } => unreachable!("no member is deleted"),
+        }
+        assert_eq!(self.holder, self.shard);
+        let receipt = Receipt::FOUND;
+        let log = self.group.raft_log.as_mut().expect("it has made an update");
+        log.hear(News::Durable { number, receipt });
+        true
     }
 }
 
@@ -63,18 +92,20 @@ impl Net {
     fn new(seed: u64, mutates: bool) -> Net {
         let node = |me: Peer| {
             let seed = 3 * seed + me.0;
-            let raft_log = (!mutates).then(|| RaftLog::new(directory(), seed));
+            let raft_log = (!mutates).then(|| RaftLog::new(seed));
             let mut node = Node {
                 group: founder(me.0, raft_log, seed),
-                run: Run::new(seed),
+                shard: ShardId(0),
+                holder: ShardId(0),
+                written: wal::Member::default(),
+                updates: VecDeque::new(),
                 known_peers: Peers {
                     me,
                     ..Peers::default()
                 },
                 promised: Promised::default(),
             };
-            while node.work(Now::ZERO) {}
-            node.run.disk.failures = [0, 0, 0, 50][(seed % 4) as usize];
+            while node.work() {}
             node
         };
         let mut net = Net {
@@ -116,7 +147,7 @@ impl Net {
         } = &mut self.nodes[place];
         match kind {
             0..400 => return self.deliver(),
-            400..750 => (0..=other).for_each(|_| _ = self.nodes[place].work(now)),
+            400..750 => (0..=other).for_each(|_| _ = self.nodes[place].work()),
             750..900 => {
                 self.now = now.after(Duration::from_millis(15));
                 group.run_timers(known_peers, &PEERS, true, false, self.now);
@@ -293,9 +324,11 @@ impl Net {
 
     /// A member crashes. Its files must have all that its frames have promised.
     fn restart(&mut self, place: usize) {
+        let shard = ShardId(u8::from(self.below(2) == 0));
         let node = &mut self.nodes[place];
-        node.run.interrupt();
-        let (raft_log, saved) = RaftLog::opened(node.run.open());
+        (node.shard, node.holder) = (shard, Receipt::FOUND.shard());
+        node.updates.clear();
+        let (raft_log, saved) = RaftLog::found(0, &node.written);
         let saved = saved.expect("a crash does no damage");
         let (promised, window) = (&node.promised, &saved.window);
         assert_eq!(saved.identity, node.group.identity());

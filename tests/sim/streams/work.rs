@@ -75,6 +75,7 @@ impl Work {
         self.disks.spoiled_checkpoints += other.disks.spoiled_checkpoints;
         self.disks.short_starts += other.disks.short_starts;
         self.disks.spread += other.disks.spread;
+        self.disks.replays += other.disks.replays;
     }
 
     /// Panics if one of the rare cases has not occurred. The rarest have focused runs.
@@ -100,6 +101,7 @@ impl Work {
             self.disks.spoiled_checkpoints,
             self.disks.short_starts,
             self.disks.spread,
+            self.disks.replays,
         ];
         assert!(rare.iter().all(|count| *count > 0), "{self:#?}");
     }

@@ -21,10 +21,8 @@ use crate::restored::Restored;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_base::ids::ShardId;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Group, Identity, Members, RaftLog};
-use trunkline_wal::{News, Update};
 
 /// How often a replica that could not be created is tried again.
 const CREATE_EVERY: Duration = Duration::from_secs(1);
@@ -141,7 +139,7 @@ impl Replicas {
                     .expect("it is restored");
                 let mut replica =
                     StreamReplica::new(stream, Stage::Opening(saved.flatten().map(Box::new)));
-                replica.spare_log = spare_log;
+                replica.spare_log = spare_log.map(Box::new);
                 self.attach(context, key, replica);
             }
             Err(why) => self.miss(context, stream, STREAM_OFFLINE.with(why)),
@@ -311,8 +309,8 @@ impl Replicas {
             }
             streams[key].serves_reads = false;
             context.interests.set((key, Role::Frames), &[]);
-            replica.spare_log = of_member.or_else(|| replica.spare_log.take());
-            replica.spare_log.iter_mut().for_each(RaftLog::delete);
+            replica.spare_log = of_member.map(Box::new).or_else(|| replica.spare_log.take());
+            replica.spare_log.iter_mut().for_each(|log| log.delete());
             (replica.stage, replica.rollback, replica.lead) = (Stage::Alone, None, Lead::default());
             streams.delete(context, key, Farewell::default());
         }
@@ -346,33 +344,6 @@ impl Replicas {
 }
 
 impl StreamReplica {
-    /// Whether a restart could still find the member of this deleted replica.
-    pub(in crate::host) fn is_ending(&self) -> bool {
-        self.spare_log.is_some()
-    }
-
-    /// Gives out the updates for the write-ahead log of `shard`.
-    #[inline]
-    pub(in crate::host) fn take_updates(&mut self, shard: ShardId, mut give: impl FnMut(Update)) {
-        if let Some(member) = &mut self.member {
-            member.group.take_updates(shard, &mut give);
-        }
-        if let Some(end) = self.spare_log.as_mut().and_then(RaftLog::take_end) {
-            give(end);
-        }
-    }
-
-    /// Takes what the write-ahead log says about its member.
-    pub(in crate::host) fn hear_wal(&mut self, view: &mut StreamView<'_>, news: News) {
-        if let Some(raft_log) = self.raft_log() {
-            raft_log.hear(news);
-        }
-        if let (News::Store, Some(open)) = (news, view.slot.as_open_mut()) {
-            open.flush_soon();
-        }
-        view.context.scheduler.busy.add(view.key);
-    }
-
     /// Takes a new assignment. Returns whether the replica was abandoned until now.
     fn reassign(&mut self, view: &mut StreamView<'_>, stream: Arc<Assignment>) -> bool {
         if let Some(member) = self

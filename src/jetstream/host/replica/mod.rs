@@ -52,9 +52,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::ids::ShardId;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Frame, RaftLog, Saved};
-use trunkline_log::{FileOp, FileResult, Position, Rollback, Ticket};
+use trunkline_log::{Position, Rollback};
+use trunkline_wal::{News, Update};
 
 pub(super) use accounting::CountedUsage;
 pub(super) use context::ClusterContext;
@@ -74,7 +76,7 @@ pub(super) struct StreamReplica {
     /// Its member of the Raft group.
     member: Option<Replica>,
     /// The Raft log while no member uses it.
-    spare_log: Option<RaftLog>,
+    spare_log: Option<Box<RaftLog>>,
     /// The last group that it has founded.
     founded: u64,
     /// The member that it becomes when its files are gone.
@@ -162,18 +164,22 @@ impl StreamReplica {
             .member
             .as_mut()
             .and_then(|it| it.group.raft_log.as_mut());
-        of_member.or(self.spare_log.as_mut())
+        of_member.or(self.spare_log.as_deref_mut())
     }
 
-    /// Whether it has a Raft log. That goes before the files of its stream.
-    pub(super) fn has_raft_log(&mut self) -> bool {
-        self.raft_log().is_some()
+    /// Whether a restart could still find the member of this deleted replica.
+    pub(super) fn is_ending(&self) -> bool {
+        self.spare_log.is_some()
     }
 
-    /// Takes out the orders of its Raft log. `now` is [`Now::NEVER`] when the server stops.
-    pub(super) fn take_orders(&mut self, now: Now, orders: &mut Vec<FileOp>) {
-        if let Some(raft_log) = self.raft_log() {
-            raft_log.take_orders(now, orders);
+    /// Gives out the updates for the write-ahead log of `shard`.
+    #[inline]
+    pub(super) fn take_updates(&mut self, shard: ShardId, mut give: impl FnMut(Update)) {
+        if let Some(member) = &mut self.member {
+            member.group.take_updates(shard, &mut give);
+        }
+        if let Some(end) = self.spare_log.as_mut().and_then(|it| it.take_end()) {
+            give(end);
         }
     }
 }
@@ -227,11 +233,6 @@ impl StreamReplica {
                 open.flush_at_rest(now);
             }
         }
-        wake = wake.min(
-            self.spare_log
-                .as_ref()
-                .map_or(Now::NEVER, RaftLog::next_time),
-        );
         if let Some((_, until)) = self.lead.handover {
             let drained_at = self.drained_at(view.context);
             wake = wake.min(if drained_at > now {
@@ -274,16 +275,14 @@ impl StreamReplica {
         (replica.take(frame, log, now) && is_stale).then_some(member)
     }
 
-    /// Work on the files of its Raft log is done.
-    pub(super) fn handle_file_result(
-        &mut self,
-        view: &mut StreamView<'_>,
-        ticket: Ticket,
-        result: FileResult,
-    ) {
+    /// Takes what the write-ahead log says about its member.
+    pub(super) fn hear_wal(&mut self, view: &mut StreamView<'_>, news: News) {
         if let Some(raft_log) = self.raft_log() {
-            raft_log.completed(ticket, result, view.context.responder.time.now);
-            view.context.scheduler.busy.add(view.key);
+            raft_log.hear(news);
         }
+        if let (News::Store, Some(open)) = (news, view.slot.as_open_mut()) {
+            open.flush_soon();
+        }
+        view.context.scheduler.busy.add(view.key);
     }
 }

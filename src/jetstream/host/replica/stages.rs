@@ -115,7 +115,7 @@ impl StreamReplica {
                 let group = Group::restored(
                     saved,
                     me,
-                    self.spare_log.take(),
+                    self.spare_log.take().map(|log| *log),
                     view.context.rng.next_u64(),
                 );
                 (self.stage, self.member) = (
@@ -175,7 +175,7 @@ impl StreamReplica {
         }
         let mut old = self.member.take();
         if let Some(raft_log) = old.as_mut().and_then(|old| old.group.raft_log.take()) {
-            self.spare_log = Some(raft_log);
+            self.spare_log = Some(Box::new(raft_log));
         }
         let known = old.as_ref().map(|old| &old.group);
         let mut standing = known.map(standing_of).unwrap_or_default();
@@ -248,6 +248,7 @@ impl StreamReplica {
         let raft_log = self
             .spare_log
             .take()
+            .map(|log| *log)
             .or_else(|| new_raft_log(&self.assignment));
         let mut group = Group::new(
             identity,
