@@ -29,7 +29,7 @@ const FILE_BYTES_MAX: u32 = 4096;
 /// In the order in which they are written. The last one completes the change from a number.
 const FEATURES: [&str; 4] = ["replicated", "layers", "mqtt-sessions", "wal"];
 
-/// What a store may have.
+/// The features of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Format {
     /// It is the store of a server in a cluster.

@@ -2,8 +2,8 @@
 //! after `trunkline store detach`.
 //!
 //! `tests/store/4.tar.gz` has the stores `s0` to `s2`, and `6.tar.gz` the same with a key.
-//! `11-cluster.tar.gz` has the last entries in the WALs only. `WRITE_STORE=DIR` writes that archive,
-//! and with a `$TRUNKLINE` of format 4 also `4-journal.tar.gz`.
+//! `11-cluster.tar.gz` has the last entries in the WALs only. `WRITE_STORE=DIR` writes that
+//! archive, and with a `$TRUNKLINE` of format 4 also `4-journal.tar.gz`.
 
 use super::calls::{self, Call, Kind};
 use super::client::{Client, EMPTY, payload, sequences};

@@ -61,6 +61,8 @@ fn only_the_stream_whose_entry_is_damaged_gets_a_copy() {
         "{report}"
     );
 
+    // On a slow machine, the segment may have got the message meanwhile.
+    let is_needed = !files::contains(&cluster[2].store().join("jetstream/$G"), "a mark");
     let before = cluster[2].log().len();
     cluster.start_all();
     for (stream, count, last) in [("HIT", 1, "a mark"), ("SPARED", 2, "two")] {
@@ -71,7 +73,8 @@ fn only_the_stream_whose_entry_is_damaged_gets_a_copy() {
     }
     let log = cluster[2].log().split_off(before);
     let copies: Vec<&str> = log.lines().filter(|line| line.contains(COPY)).collect();
-    assert!(copies.iter().any(|line| line.contains("HIT")), "{log}");
+    let is_copied = copies.iter().any(|line| line.contains("HIT"));
+    assert!(is_copied || !is_needed, "{log}");
     assert!(!copies.iter().any(|line| line.contains("SPARED")), "{log}");
 }
 

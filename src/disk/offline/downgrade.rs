@@ -1,8 +1,8 @@
 //! `trunkline store downgrade DIR`: gives a store a format of the versions without a WAL. *In a
 //! process of its own.*
 //!
-//! Commit batches go to their segments, and each member gets a Raft log of its own. Then the WALs go
-//! in one step, and the format changes.
+//! Commit batches go to their segments, and each member gets a Raft log of its own. Then the WALs
+//! go in one step, and the format changes.
 //!
 //! Invariant: a Raft log is replaced only while a WAL has its member. So after a kill at any step,
 //! a server of this version starts, and the command can be run again.

@@ -33,7 +33,7 @@ use trunkline_wal::DIRECTORY;
 /// An error, and the file that has caused it.
 pub(crate) type Failure = (PathBuf, io::Error);
 
-/// What the files that all streams share add to the segments.
+/// The content of the files that streams share.
 #[derive(Debug, Default)]
 pub struct Replay {
     store: PathBuf,
@@ -183,7 +183,7 @@ impl Replay {
         for (file, length) in files {
             let path = stream.join(file.name());
             if !self.of(&path).is_empty() {
-                // What cannot be opened is reported by its first read.
+                // A file that cannot be opened is reported by its first read.
                 *length = self
                     .open(store, &path)
                     .and_then(|file| file.length())

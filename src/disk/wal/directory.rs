@@ -1,9 +1,9 @@
 //! The directory `%wal`. *At the start, and on threads that may wait.*
 //!
-//! Beside the files of the WALs it has the *marker*, an empty file `run-RUN-IDENTITY`. Segments have
-//! all commit batches of the runs before `RUN`. `IDENTITY` is that of the directory in which the
-//! marker was made, so it tells a store from its copies. The marker changes by a rename, which
-//! needs no space.
+//! Beside the files of the WALs it has the *marker*, an empty file `run-RUN-IDENTITY`. Segments
+//! have all commit batches of the runs before `RUN`. `IDENTITY` is that of the directory in which
+//! the marker got its name, so it tells a store from its copies. The marker changes by a rename,
+//! which needs no space.
 
 use crate::removal::{self, DELETED};
 use crate::work::{self, identity};

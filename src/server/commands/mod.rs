@@ -7,7 +7,7 @@
 //! | [`health`] | `trunkline health`: asks a running server |
 //! | [`signal`] | `--signal`: finds running servers and sends them a signal |
 //! | [`doctor`] | `trunkline doctor`: whether this machine can run the broker |
-//! | [`store`] | `trunkline store`: checks, repairs, detaches, downgrades, imports and exports a store |
+//! | [`store`] | `trunkline store`: checks, repairs and converts the store of a stopped server |
 //! | [`migrate`] | `trunkline migrate`: converts the store of another server in its place |
 //! | [`explain`] | `trunkline explain`: why a user may publish or subscribe, or may not |
 //! | [`jwt`] | `trunkline jwt`: shows and verifies tokens |
