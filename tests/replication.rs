@@ -57,6 +57,7 @@ mod cases {
     mod left_out;
     mod limits;
     mod links;
+    mod memory;
     mod mistakes;
     mod no_quorum;
     mod operators;
@@ -65,6 +66,7 @@ mod cases {
     mod repeats;
     mod requests;
     mod rollback;
+    mod room;
     mod samples;
     mod scaling;
     mod servers;

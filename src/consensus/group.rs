@@ -6,6 +6,7 @@
 //! Invariant: a vote, or the acknowledgement of an entry, leaves when the Raft log is durable up
 //! to it. Only a leader sends entries while it writes them.
 
+use super::budget::Share;
 use super::proposal::entries_of;
 use super::timing::Timing;
 use super::window::{Window, members_in};
@@ -49,6 +50,7 @@ pub struct Group {
     /// Members that ask to join, for the leader.
     pub(super) joining: Vec<(Peer, u64)>,
     pub(super) timing: Timing,
+    pub(super) share: Share,
     /// It has lost entries that it had acknowledged, or has got some that make no sense.
     is_broken: bool,
     /// The highest commit index that a leader has named since the start.
@@ -88,11 +90,6 @@ pub struct Progress {
 const PART_BYTES: usize = EntryParts::PART_BYTES;
 /// Frames with entries that a member has not acknowledged.
 const IN_FLIGHT_MAX: usize = 32;
-/// A follower whose stream does not store them takes no more entries beyond this.
-const WINDOW_BYTES_MAX: usize = 192 << 20;
-/// Stored entries that stay in memory: for a member that lacks them, and for a next leader.
-const LACKED_BYTES: usize = 32 << 20;
-const SPARE_BYTES: usize = 1 << 20;
 /// Senders that are remembered beside the members.
 const STRANGERS_MAX: usize = 8;
 pub(super) const ELECTION_TICKS: usize = 15;
@@ -147,6 +144,7 @@ impl Group {
             reads: (0, 0),
             joining: Vec::new(),
             timing: Timing::new(seed),
+            share: Share::default(),
             is_broken: false,
             leaders_commit: None,
             outbox: Vec::new(),
@@ -351,13 +349,11 @@ impl Group {
     }
 
     /// Gives a message to the library, unless that would panic on it.
-    fn step(&mut self, message: Message, now: Now) {
+    fn step(&mut self, mut message: Message, now: Now) {
+        self.admit(&mut message);
         let raft = &self.node.raft;
         let (last, is_current) = (raft.raft_log.last_index(), message.term >= raft.term);
         let is_taken = match message.msg_type {
-            MessageType::MsgAppend => {
-                message.entries.is_empty() || self.node.store().bytes() < WINDOW_BYTES_MAX
-            }
             // A leader names no index beyond what this member has acknowledged.
             MessageType::MsgHeartbeat if is_current && message.commit > last => {
                 self.is_broken = true;
@@ -597,12 +593,7 @@ impl Group {
         if let Some(log) = &mut self.raft_log {
             log.release(self.identity, window, done, erased_at);
         }
-        let bytes = match (is_lacked, is_resting) {
-            (true, _) => LACKED_BYTES,
-            (false, false) => SPARE_BYTES,
-            (false, true) => 0,
-        };
-        window.trim(done, bytes);
+        window.trim(done, self.share.window_max(is_lacked, is_resting));
         if is_resting {
             let raft = &mut self.node.raft;
             raft.maybe_free_inflight_buffers();

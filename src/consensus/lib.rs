@@ -9,6 +9,7 @@
 //! | `patience` | how long members bear with silence, and with a leader's slow disk |
 //! | `elections` | keeps members from spoiling each other's elections |
 //! | `reshaping` | the leader's steps towards other members |
+//! | `budget` | the memory of all groups of a server, and when a follower takes no entries |
 //! | `members` | who is in a group; `peers` knows the servers |
 //! | `proposal` | cuts a proposal into entries, and reads it from them |
 //! | `signs` | the signs of life of other servers, which all shards share |
@@ -25,6 +26,7 @@
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
 #![forbid(unsafe_code)]
 
+mod budget;
 mod elections;
 mod frames;
 mod group;
@@ -40,6 +42,7 @@ mod signs;
 mod timing;
 mod window;
 
+pub use budget::Budget;
 pub use frames::{Body, CopyStep, Frame, VERSION};
 pub use group::{Group, Identity, Next, Progress};
 pub use members::{Member, Members};

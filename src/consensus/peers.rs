@@ -36,7 +36,7 @@ pub struct Presence {
     pub boot: u64,
     /// It and this server hear each other.
     pub is_up: bool,
-    /// It is in lame duck mode, or its disk is full.
+    /// It is in lame duck mode, its disk is full, or its store is far fuller than most.
     pub is_leaving: bool,
     pub signs: Signs,
 }

@@ -30,6 +30,8 @@ pub(super) struct Window {
     pub(super) members: Members,
     entries: VecDeque<Entry>,
     bytes: usize,
+    /// For each entry, the bytes of all that have come before it. The sum wraps around.
+    starts: VecDeque<usize>,
     /// The members that need entries from before the base.
     pub(super) behind: RefCell<BTreeSet<u64>>,
 }
@@ -87,6 +89,13 @@ impl Window {
         self.bytes
     }
 
+    /// The bytes of the entries behind `index`.
+    pub(super) fn bytes_after(&self, index: u64) -> usize {
+        let place = usize::try_from(index.saturating_sub(self.base.0)).unwrap_or(usize::MAX);
+        let before = self.starts.get(place).zip(self.starts.front());
+        before.map_or(0, |(start, first)| self.bytes - start.wrapping_sub(*first))
+    }
+
     pub(super) fn get(&self, index: u64) -> Option<&Entry> {
         let place = index.checked_sub(self.base.0 + 1)?;
         self.entries.get(usize::try_from(place).ok()?)
@@ -141,8 +150,11 @@ impl Window {
             while self.last().0 >= entry.index {
                 let gone = self.entries.pop_back().expect("it is behind the base");
                 self.bytes -= ENTRY_BYTES + gone.data.len();
+                self.starts.pop_back();
             }
             assert_eq!(entry.index, self.last().0 + 1, "entries leave no gap");
+            let first = self.starts.front().copied().unwrap_or(0);
+            self.starts.push_back(first.wrapping_add(self.bytes));
             self.bytes += ENTRY_BYTES + entry.data.len();
             self.entries.push_back(entry);
         }
@@ -157,20 +169,21 @@ impl Window {
         {
             is_amid = entry.data.first() == Some(&PART);
             self.base = (entry.index, entry.term);
+            self.starts.pop_front();
             self.bytes -= ENTRY_BYTES + entry.data.len();
             if let Some(members) = members_in(&entry) {
                 self.members = members;
             }
         }
         if self.entries.is_empty() {
-            self.entries = VecDeque::new();
+            (self.entries, self.starts) = Default::default();
         }
     }
 
     /// Begins anew behind an entry.
     pub(super) fn reset(&mut self, base: (u64, u64), members: Members) {
         (self.base, self.members) = (base, members);
-        (self.entries, self.bytes) = (VecDeque::new(), 0);
+        (self.entries, self.starts, self.bytes) = Default::default();
     }
 }
 

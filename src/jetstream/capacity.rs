@@ -10,11 +10,12 @@
 //! learns whether that is too much. Then it frees its cache, or refuses what would take more.
 
 use super::config::Storage;
+use super::room::{Rooms, signed};
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 pub use trunkline_consensus::Signs;
-use trunkline_consensus::SignsOfLife;
+use trunkline_consensus::{Budget, SignsOfLife};
 use trunkline_log::{DiskSpace, Log};
 
 /// What the server may store in memory and in files.
@@ -24,6 +25,10 @@ pub struct Capacity {
     pub storage: Pool,
     /// What the disk has left, whatever the limits allow.
     pub disk: Arc<DiskSpace>,
+    /// The memory for the entries and copies of replicas, and for all that waits for the disk.
+    pub replication: Arc<Budget>,
+    /// What the other servers of a cluster have left.
+    pub rooms: Arc<Rooms>,
     /// The memory for records of files.
     pub cache: Arc<FairPool>,
     /// The memory for what streams know about their messages.
@@ -177,10 +182,13 @@ const RESERVE_PART: u64 = 8;
 
 impl Capacity {
     pub fn new(memory: u64, storage: u64) -> Capacity {
+        let disk = Arc::<DiskSpace>::default();
         Capacity {
             memory: Pool::new(memory),
             storage: Pool::new(storage),
-            disk: Arc::default(),
+            replication: Arc::new(Budget::new(Arc::clone(&disk))),
+            rooms: Arc::default(),
+            disk,
             cache: FairPool::unlimited(),
             index: FairPool::unlimited(),
             assets: FairPool::unlimited(),
@@ -245,6 +253,15 @@ impl Pool {
     pub fn free(&self) -> u64 {
         let taken = self.taken.load(Relaxed);
         self.max.load(Relaxed).saturating_sub(taken)
+    }
+
+    pub(crate) fn max(&self) -> u64 {
+        self.max.load(Relaxed)
+    }
+
+    /// As [`Pool::free`], but negative beyond the limit.
+    pub(crate) fn left(&self) -> i64 {
+        signed(self.max()) - signed(self.taken.load(Relaxed))
     }
 
     /// Changes what a host has taken from `before` to `now`, whatever the limit.

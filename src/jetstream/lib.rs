@@ -14,6 +14,7 @@
 //! | `account_directory` | the name of an account's directory |
 //! | `patterns` | which subjects of streams, or filters of consumers, match or overlap |
 //! | `capacity` | what all accounts together may store |
+//! | `room` | the room that the other servers of a cluster have for the streams of this one |
 //! | `answers` | what waits until the log is durable |
 //! | `schedule` | when scheduled messages are due |
 //! | `advisory` | what the server tells of streams and consumers |
@@ -49,6 +50,7 @@ pub mod json;
 pub mod patterns;
 pub mod portable;
 pub mod restored;
+pub mod room;
 pub mod schedule;
 pub mod stream;
 

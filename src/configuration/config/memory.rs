@@ -33,6 +33,8 @@ pub enum Part {
     Cache,
     /// Messages of file streams that wait for the disk.
     Unwritten,
+    /// The entries and copies of replicas. They share one budget with [`Part::Unwritten`].
+    Entries,
     /// Bytes that wait for connections.
     Backlogs,
     /// The cached look-ups of all shards.
@@ -73,6 +75,7 @@ impl MemoryBudget {
         let divisor = match part {
             Part::MemoryStreams | Part::Index => 4,
             Part::Assets | Part::Unwritten | Part::Backlogs => 8,
+            Part::Entries => 16,
             Part::Cache | Part::LookUps => 32,
         };
         self.without_reserve() / divisor
@@ -146,7 +149,7 @@ mod tests {
 
     #[test]
     fn the_parts_fit_into_any_limit() {
-        use Part::{Assets, Backlogs, Cache, Index, LookUps, MemoryStreams, Unwritten};
+        use Part::{Assets, Backlogs, Cache, Entries, Index, LookUps, MemoryStreams, Unwritten};
         for bytes in [0, 1, 32 << 20, 256 << 20, 1 << 40, u64::MAX] {
             let budget = MemoryBudget::new(bytes, MemorySource::Cgroup);
             let parts = [
@@ -155,6 +158,7 @@ mod tests {
                 Assets,
                 Cache,
                 Unwritten,
+                Entries,
                 Backlogs,
                 LookUps,
             ];

@@ -11,6 +11,7 @@
 mod receiving;
 mod sending;
 
+use crate::budget::Beside;
 use crate::{Body, CopyStep, Frame, Group, Next, Peer, Peers, Proposal};
 use bytes::{Buf, Bytes};
 use receiving::Receiving;
@@ -63,8 +64,6 @@ const UNCOMMITTED_MAX: usize = 2;
 const CLOSE_AFTER: Duration = Duration::from_millis(50);
 /// Changes of one entry that are applied at once. Direct gets may see a longer entry half done.
 const CHANGES_AT_ONCE: usize = 8192;
-/// A follower applies nothing while so many bytes wait for its disk.
-const UNWRITTEN_BYTES_MAX: u64 = 32 << 20;
 
 impl Replica {
     pub fn new(group: Group, seed: u64) -> Replica {
@@ -119,7 +118,9 @@ impl Replica {
     /// Does one slice of a follower's work.
     pub fn follow(&mut self, machine: &mut impl Machine, now: Now) -> Rest {
         let log = machine.log();
-        if log.fault().is_some() || log.waiting_bytes() > UNWRITTEN_BYTES_MAX {
+        // No batch begins amid an entry, so that one is applied to its end.
+        let has_memory = self.applying.is_some() || self.group.share.may_apply(log.waiting_bytes());
+        if log.fault().is_some() || !has_memory {
             return Rest::Reading;
         }
         match self.run_receiving(machine, now) {
@@ -252,10 +253,21 @@ impl Replica {
             let mut up =
                 members.filter(|it| it.peer != known_peers.me && known_peers.is_up(it.peer));
             let is_lacked = self.group.is_leader()
-                && up.any(|member| self.group.progress(member.id, now).matched < stored.index);
+                && up.any(|member| {
+                    self.group.progress(member.id, now).matched < stored.index
+                        && self.group.share.keeps_for(member.peer)
+                });
             self.group
                 .release(stored.index, stored.erased_at, is_lacked);
         }
+        let open = log.and_then(|log| log.replication()?.open_bytes());
+        let beside = Beside {
+            open: open.unwrap_or(0) as u64,
+            sent: self.sendings.iter().map(Sending::bytes).sum(),
+            received: self.receiving.as_ref().map_or(0, Receiving::bytes),
+        };
+        let stored = log.map_or(0, |log| log.stored().index);
+        self.group.count(stored, beside, has_fault || log.is_none());
     }
 
     /// Whether one of its two logs can write nothing at the moment.

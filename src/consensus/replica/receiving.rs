@@ -40,6 +40,14 @@ const PIECES_UNTAKEN_MAX: u64 = 64;
 /// Messages that one slice erases.
 const ERASED_AT_ONCE: usize = 256;
 
+impl Receiving {
+    /// The memory of the slices that are not applied.
+    pub(super) fn bytes(&self) -> u64 {
+        let slices = self.slices.iter().map(|(_, slice)| slice.len());
+        (self.partial.len() + slices.sum::<usize>()) as u64
+    }
+}
+
 impl Replica {
     pub(super) fn accept_copy(&mut self, leader: (u64, u64), number: u64, log: &Log, now: Now) {
         let is_known = |own: &Receiving| (own.leader, own.number) == (leader, number);
@@ -47,7 +55,8 @@ impl Replica {
             .receiving
             .as_ref()
             .is_some_and(|own| is_known(own) && own.pieces > 0);
-        if has_begun || self.applying.is_some() || self.group.is_leader() || log.is_leading() {
+        let leads = self.group.is_leader() || log.is_leading();
+        if has_begun || self.applying.is_some() || leads || !self.group.takes_copy() {
             return;
         }
         self.receiving = Some(Receiving {
@@ -102,7 +111,10 @@ impl Replica {
         let is_silent = own.slices.is_empty()
             && own.point.is_none()
             && own.heard_at.after(2 * SILENCE_MAX) <= now;
-        if own.leader.1 < self.group.term() || is_silent {
+        if own.leader.1 < self.group.term()
+            || is_silent
+            || self.group.is_full() && own.point.is_none()
+        {
             return None;
         }
         let mut rest = Rest::Idle;

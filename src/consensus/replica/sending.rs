@@ -1,6 +1,7 @@
 //! The leader's side of a copy. *Control path.*
 //!
-//! 1. The member names its next sequence. The leader sends the messages from there on.
+//! 1. The member names its next sequence. The leader sends the first holes before it, which may
+//!    free the room that the member needs, and then the messages from there on.
 //! 2. Near the end of its log, the leader chooses a *point* between two entries, and notes its
 //!    states. It sends the rest of the messages before the point, and the holes among them.
 //! 3. The last slice has the states. The member then takes the entries behind the point.
@@ -46,6 +47,8 @@ pub(super) struct Sending {
     /// Pieces that have left, and that the member has applied.
     sent: u64,
     taken: u64,
+    /// At least the bytes of the pieces in between.
+    in_flight: u64,
     heard_at: Now,
     offer_at: Now,
     /// How long the leader may commit nothing before this copy counts as the reason.
@@ -55,6 +58,7 @@ pub(super) struct Sending {
 #[derive(Debug)]
 enum Phase {
     Offered,
+    FirstHoles,
     Messages(Option<Point>),
     Holes(Point),
     Knowledge(Point),
@@ -86,12 +90,22 @@ impl Sending {
     pub(super) fn hear(&mut self, step: CopyStep<'_>, now: Now) {
         match (step, &self.phase) {
             (CopyStep::Accept { next, applied }, Phase::Offered) => {
-                (self.from, self.applied, self.phase) = (next, applied, Phase::Messages(None));
+                (self.from, self.applied, self.phase) = (next, applied, Phase::FirstHoles);
             }
-            (CopyStep::Taken(pieces), _) => self.taken = pieces.clamp(self.taken, self.sent),
+            (CopyStep::Taken(pieces), _) => {
+                self.taken = pieces.clamp(self.taken, self.sent);
+                self.in_flight =
+                    (self.in_flight).min((self.sent - self.taken) * PIECE_BYTES as u64);
+            }
             _ => return,
         }
         self.heard_at = now;
+    }
+
+    /// The memory of its slices, here and on their way.
+    pub(super) fn bytes(&self) -> u64 {
+        let waiting = self.slices.iter().map(|(.., slice)| slice.len() as u64);
+        self.in_flight + waiting.sum::<u64>()
     }
 
     /// Makes one slice, if that is possible.
@@ -111,6 +125,18 @@ impl Sending {
         let (mut rest, mut index) = (Rest::More, 0);
         self.phase = match std::mem::replace(&mut self.phase, Phase::Offered) {
             phase if knows_more => phase,
+            // An open change may be an erasure.
+            Phase::FirstHoles if log.replication().is_some_and(|own| own.has_open_changes()) => {
+                rest = Rest::Reading;
+                Phase::FirstHoles
+            }
+            Phase::FirstHoles => {
+                if log.applied().erased_at > self.applied && self.applied > 0 {
+                    slice[0] = ERASURES;
+                }
+                log.copy_holes(&mut 1, self.from.min(log.next_sequence()), &mut slice);
+                Phase::Messages(None)
+            }
             Phase::Messages(mut point) => {
                 if point.is_none() && is_near_end {
                     point = Point::now(log, group, self.to);
@@ -177,6 +203,7 @@ impl Sending {
             }
             let bytes = slice.split_to(slice.len().min(PIECE_BYTES));
             self.sent += 1;
+            self.in_flight += bytes.len() as u64;
             let (number, is_last) = (self.sent, slice.is_empty());
             group.send(
                 self.to,
@@ -265,6 +292,7 @@ impl Replica {
                     slices: VecDeque::new(),
                     sent: 0,
                     taken: 0,
+                    in_flight: 0,
                     heard_at: now,
                     offer_at: now,
                     stall_max: STALL_MAX,
@@ -311,7 +339,7 @@ impl Replica {
                 );
             }
             one.send(machine.log(), group, now);
-            if one.slices.len() < SLICES_WAITING_MAX {
+            if one.slices.len() < SLICES_WAITING_MAX && group.share.may_copy(one.bytes()) {
                 rest = rest.or(one.read(machine, group));
                 one.send(machine.log(), group, now);
             }

@@ -182,6 +182,8 @@ pub(crate) enum HostEvent {
     Redefined(DefinitionChanges),
     /// Of a stream that the host leads.
     Figures(StreamUsage),
+    /// The streams of the server have grown or shrunk so much that the others should hear of it.
+    Resized,
     /// An operator has chosen another leader for this stream.
     StepsDown(u64),
     /// The host does not lead this stream any more.

@@ -104,6 +104,8 @@ impl ReplicaView<'_> {
         let group = &self.0.group;
         Some(if group.leader().is_none() {
             "its group has no leader"
+        } else if group.is_full() {
+            "its server has no room for it"
         } else if !group.is_voter() || self.0.is_receiving() {
             "it gets a copy from its leader"
         } else if !group.has_caught_up()

@@ -2,6 +2,7 @@
 //!
 //! Beats are JSON, and servers of other versions read them: the names of their fields stay.
 
+use super::rooms::RoomReport;
 use crate::cluster::BEAT_EVERY;
 use crate::cluster::messages::StreamUsage;
 use serde::{Deserialize, Serialize};
@@ -53,6 +54,8 @@ pub(super) struct Beat {
     /// It can read the definitions of consumers that other coordinators send. Earlier versions
     /// cannot.
     pub(super) takes_definitions: bool,
+    /// Earlier versions report none.
+    pub(super) room: Option<RoomReport>,
 }
 
 /// A declined stream, as beats tell of it.

@@ -6,6 +6,7 @@
 use super::beat::{BeatTimer, DiskWatch};
 use super::operator_request;
 use super::outbox::Outbox;
+use super::rooms::{REPORT_WITHIN, RoomReport, RoomReports};
 use super::setup::{Network, Setup};
 use crate::advisory::{ClusterEvent, Origin};
 use crate::api::Call;
@@ -35,6 +36,7 @@ pub(super) struct Context {
     pub(super) known_peers: Arc<Peers>,
     pub(super) beat_timer: BeatTimer,
     pub(super) disk: DiskWatch,
+    pub(super) rooms: RoomReports,
     /// When this server, or another one that is up, was last seen to be slow.
     pub(super) slow_at: Option<Now>,
     pub(super) outbox: Outbox,
@@ -68,6 +70,7 @@ impl Context {
             setup,
             beat_timer: BeatTimer::default(),
             disk: DiskWatch::default(),
+            rooms: RoomReports::default(),
             slow_at: None,
             outbox: Outbox::default(),
             has_work: true,
@@ -76,9 +79,31 @@ impl Context {
         }
     }
 
-    /// Whether other servers should lead: this one is about to stop, or its disk is full.
+    /// Whether other servers should lead: this one is about to stop, or is short of room.
     pub(super) fn is_leaving(&self) -> bool {
-        self.setup.is_leaving || self.setup.server.capacity.disk.is_full()
+        self.setup.is_leaving
+            || self.setup.server.capacity.disk.is_full()
+            || self.rooms.is_cramped()
+    }
+
+    /// Takes the room that a beat of another server reports.
+    pub(super) fn handle_room(&mut self, peer: Peer, report: Option<RoomReport>) {
+        let (capacity, now) = (&self.setup.server.capacity, self.time.now);
+        if (self.rooms).handle_report((peer, report), capacity, &self.known_peers, now) {
+            self.report_room_soon();
+        }
+    }
+
+    /// Works out the room of the servers that are up now.
+    pub(super) fn review_rooms(&mut self) {
+        let (capacity, now) = (&self.setup.server.capacity, self.time.now);
+        if self.rooms.review(capacity, &self.known_peers, now) {
+            self.report_room_soon();
+        }
+    }
+
+    pub(super) fn report_room_soon(&mut self) {
+        self.beat_timer.send_within(self.time.now, REPORT_WITHIN);
     }
 
     /// The bytes that streams may reserve here, in memory and in files. A full disk has none.

@@ -8,6 +8,7 @@
 //! | `setup` | the configuration, and the questions for the shard |
 //! | `outbox` | everything that the shard is to do |
 //! | `operator_request` | reads the requests of the system account |
+//! | `rooms` | reports the room of this server, and works out that of the others |
 //! | `beat` | what a server tells all others, and when |
 //! | `context` | this server as every part sees it; sends messages and answers |
 //! | `detector` | the beats of the other servers, and which of these are up |
@@ -56,6 +57,7 @@ mod operator_request;
 mod outbox;
 mod removals;
 mod requests;
+mod rooms;
 mod setup;
 mod status;
 mod usage;
@@ -257,6 +259,7 @@ impl Coordinator {
             return;
         };
         if beat.cluster == self.context.known_peers.cluster {
+            self.context.handle_room(peer, beat.room.take());
             let (catalog, figures) = (self.membership.catalog(), std::mem::take(&mut beat.figures));
             self.usage
                 .handle_figures(peer, figures, catalog, self.membership.has_been_current());
@@ -317,6 +320,7 @@ impl Coordinator {
                     self.balancer.handle_new_lead(figures.number);
                 }
             }
+            HostEvent::Resized => context.report_room_soon(),
             HostEvent::StepsDown(number) => {
                 self.balancer.handle_own_stepdown(number, catalog, context)
             }
@@ -416,6 +420,7 @@ impl Coordinator {
             self.usage.report_all_again();
         }
         context.known_peers = Arc::new(new);
+        context.review_rooms();
         self.hosts.send_known_peers(context);
         self.requests.retry_soon();
         if let Some(own) = membership.replica_mut() {

@@ -17,6 +17,8 @@ impl Coordinator {
         context
             .disk
             .observe(context.setup.server.capacity.disk.progress(), now);
+        let capacity = &context.setup.server.capacity;
+        let room = context.rooms.report(capacity, &context.known_peers, now);
         let found = &self.assignments.found;
         let mut beat = Beat {
             name: context.setup.server.name.clone(),
@@ -37,6 +39,7 @@ impl Coordinator {
             figures: self.usage.take_unreported(),
             stepdowns: self.balancer.take_untold_stepdowns(),
             takes_definitions: true,
+            room: Some(room),
             ..Beat::default()
         };
         if let Some(own) = self.membership.replica() {

@@ -87,6 +87,10 @@ impl HostContext {
         if let Some(cluster) = &self.cluster {
             room.account = cluster.room(&self.limits, open.stream.config());
         }
+        if let Some(claim) = &open.claim {
+            let majority = claim.majority_room(open.stream.log().bytes());
+            (room.server, room.disks) = (room.server.min(majority.store), majority.disk);
+        }
         room
     }
 

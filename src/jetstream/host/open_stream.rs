@@ -4,6 +4,7 @@
 use crate::consumer::{Interest, Moment};
 use crate::host::late_flush::{self, RestFlushes};
 use crate::host::usage::Counted;
+use crate::room::Claim;
 use crate::stream::{Quota, Rest, Role, Stream};
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -25,6 +26,8 @@ pub(super) struct OpenStream {
     /// Since when changes of many messages keep the log from beginning a commit batch.
     held_back_since: Now,
     pub(super) counted: Counted,
+    /// In a cluster: its part in the room of servers.
+    pub(super) claim: Option<Box<Claim>>,
     /// The bytes that the host has counted for its cache.
     pub(super) cached: u64,
 }
@@ -53,6 +56,7 @@ impl OpenStream {
             review: None,
             held_back_since: Now::NEVER,
             counted: Counted::default(),
+            claim: None,
             cached: 0,
         }
     }

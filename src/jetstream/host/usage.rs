@@ -203,6 +203,7 @@ impl Usage {
         Quota {
             account: of_account,
             server: of_server,
+            disks: u64::MAX,
             has_index: self.index.allowance() > 0,
             batches: usize::try_from(batches_max.saturating_sub(of_others)).unwrap_or(usize::MAX),
             is_paced: false,

@@ -503,6 +503,11 @@ impl<W: Watch> Delivering<'_, W> {
         }
         let of_account = self.links.traffic_mut(copy.routing.scope.account(), family);
         of_account.sent.count_run(count, size);
+        if !self.links.holds.is_empty() {
+            let to = (copy.routing.scope.account(), message.subject);
+            let from = (copy.routing.publisher, count * each);
+            self.links.holds.note(to, from, self.outboxes);
+        }
         if delivered == Delivered::OverShare {
             self.outboxes.over_share(slot, copy.routing.publisher);
         }

@@ -9,6 +9,7 @@
 //! - A line of interest is written only if it changes what the other server knows. While a link
 //!   gets the list of all subscriptions, a line may come twice.
 
+use super::far_holds::FarHolds;
 use super::relay::{Edge, Relay};
 use super::{LinkTerms, Outboxes, Router, Traffic};
 use crate::account::Accounts;
@@ -45,6 +46,7 @@ pub struct Links {
     /// Leaf nodes and gateways, by slot. There may be very many.
     edges: Vec<Option<Box<OpenLink>>>,
     pub(super) relay: Option<Box<Relay>>,
+    pub(super) holds: FarHolds,
     /// Changes of this shard's subscriptions that the links have not been told, and whether none of
     /// these subscriptions is left.
     noted: Vec<(Change, bool)>,

@@ -10,6 +10,7 @@
 //! | `delivering` | the way to each kind of recipient |
 //! | `sharing` | runs of messages for a queue group |
 //! | `links`, `forwarding` | interest and messages between this server and others |
+//! | `far_holds` | holds publishers for the streams of other servers |
 //! | `terms` | which subjects may pass a link |
 //! | `relay` | from link to link, with leaf nodes and gateways |
 //! | `outbox`, `batch` | bytes for each connection; sinks for sessions without a socket |
@@ -35,6 +36,7 @@
 mod batch;
 mod budget;
 mod delivering;
+mod far_holds;
 mod forwarding;
 mod links;
 mod moving;
@@ -74,6 +76,7 @@ use trunkline_base::subject::PatternSet;
 pub use crate::lanes::{Origin, Sender};
 pub use batch::Batch;
 pub use delivering::{Copy, SINK_SEES_SHOWN};
+pub use far_holds::HoldNotice;
 pub use forwarding::Routed;
 pub use links::{FOREIGN_VOTES, LinkTraffic, Links, OpenLink, Oversized};
 pub use observed::{Asked, Delivery};

@@ -8,7 +8,7 @@ use super::close::CloseReason;
 use super::endpoint::Endpoint;
 use super::intake::Intake;
 use super::places::front_shard_of;
-use super::port::{Arrival, Port, Receiver};
+use super::port::{Arrival, HOLDS, Port, Receiver, take_hold};
 use super::role::{Context, Ending, FileDone, Handled, Role, WalRequest};
 use super::settings::Settings;
 use crate::session::jetstream::{NOWHERE, NUMBER, moment};
@@ -41,7 +41,11 @@ pub struct ClusterCoordinator {
 impl Receiver for Coordinator {
     fn take(&mut self, arrival: &Arrival<'_>, context: &mut Context<'_>) {
         let is_traced_only = arrival.trace.is_some_and(|ticket| ticket.is_only());
-        if !arrival.is_refused && !is_traced_only {
+        if arrival.id == HOLDS {
+            if arrival.sender.origin() == Origin::Link && !is_traced_only {
+                take_hold(arrival.message.payload, context);
+            }
+        } else if !arrival.is_refused && !is_traced_only {
             let is_from_client = arrival.sender.origin() == Origin::Client;
             self.handle_message(
                 arrival.id,
@@ -110,11 +114,13 @@ impl ClusterCoordinator {
     ) -> ClusterCoordinator {
         let mut intake = Intake::default();
         intake.fall_behind();
+        let mut port = Port::open(id, account, context);
+        port.listen_for_holds(context);
         ClusterCoordinator {
             endpoint: Endpoint::new(id, NUMBER, PeerAddress::Network(NOWHERE), context.now),
             account,
             coordinator,
-            port: Port::open(id, account, context),
+            port,
             intake,
             wakes_at: Now::NEVER,
         }

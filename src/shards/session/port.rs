@@ -12,12 +12,13 @@
 //! - Only the MQTT session store itself publishes to the subjects of session stores and their
 //!   agents.
 
+mod far_holds;
 mod holds;
 
 use super::role::Context;
 use super::subscriptions::{Subscribe, Subscriptions};
 use crate::session::client::mqtt::agent::is_for_api_answers;
-use holds::{Burst, Holds};
+use holds::{Burst, Holds, is_far};
 use std::collections::BTreeSet;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -33,6 +34,8 @@ use trunkline_routing::router::{
     Origin, Published, Publisher, SINK_SEES_SHOWN, Sender, SinkBatch, SinkMessage, StreamTicket,
 };
 use trunkline_routing::services::is_for_jetstream;
+
+pub(super) use far_holds::{HOLDS, take_hold};
 
 /// The end of a session without a socket in its account.
 #[derive(Debug)]
@@ -136,7 +139,8 @@ impl Port {
                 }
                 let bytes = 0;
                 burst.get_or_insert(Burst { id, sender, bytes }).bytes += weight_of(&message);
-                let is_paced = sender.origin() == Origin::Client && !self.holds.is_stuck(id);
+                let can_be_held = sender.origin() == Origin::Client || is_far(sender, context);
+                let is_paced = can_be_held && !self.holds.is_stuck(id);
                 give(&message, is_paced, receiver, context);
                 index += 1;
                 self.read += 1;
@@ -166,7 +170,11 @@ impl Port {
     /// Lets publishers go on whose streams have caught up. It is called whenever the streams have
     /// worked. Returns when it must be called at the latest.
     pub(super) fn pace(&mut self, receiver: &impl Receiver, context: &mut Context<'_>) -> Now {
-        self.holds.review(receiver, context)
+        let next = self.holds.review(receiver, context);
+        while let Some(due) = self.holds.next_notice() {
+            self.send_hold(due, context);
+        }
+        next
     }
 
     /// Publishes what a stream says. Returns whether a subscription has got it.

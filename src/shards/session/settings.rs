@@ -345,6 +345,8 @@ impl Settings {
             capacity
                 .disk
                 .set_waiting_max(options.memory.part(Part::Unwritten));
+            let parts = [Part::Unwritten, Part::Entries].map(|part| options.memory.part(part));
+            capacity.replication.set_limit(parts.iter().sum());
         }
         let limited = |value: usize| (value > 0).then_some(value);
         let accounts = match options.no_system_account {

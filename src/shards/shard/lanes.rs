@@ -20,6 +20,7 @@ use trunkline_base::histogram::Histogram;
 use trunkline_base::ids::{ShardId, ShardSet};
 use trunkline_routing::interest::Lookahead;
 use trunkline_routing::lanes::{Carried, Fed, Item, Left, Parcel};
+use trunkline_routing::router::HoldNotice;
 use trunkline_routing::services::Requester;
 
 /// A parcel that is being taken in.
@@ -195,7 +196,10 @@ impl Shard {
                     let sessions = &mut self.sessions;
                     match parcel.take_host_message(place).downcast::<Requester>() {
                         Ok(requester) => sessions.services.note_requester(account, *requester),
-                        Err(message) => sessions.take_host_message(account, message),
+                        Err(message) => match message.downcast::<HoldNotice>() {
+                            Ok(notice) => sessions.router.hold_for_far_stream(*notice),
+                            Err(message) => sessions.take_host_message(account, message),
+                        },
                     }
                     items = parcel.items_left(left);
                 }

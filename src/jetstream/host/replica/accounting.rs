@@ -92,6 +92,12 @@ impl ClusterContext {
     /// Counts what a stream holds, after it has worked.
     #[inline]
     pub(in crate::host) fn recount(&mut self, slot: &mut StreamSlot, now: Now) {
+        if let Some(open) = slot.as_open_mut()
+            && let Some(claim) = &mut open.claim
+            && claim.resize(open.stream.log().bytes(), false)
+        {
+            self.news.push_back(HostEvent::Resized);
+        }
         let counted = slot
             .as_open()
             .filter(|_| slot.is_serving)

@@ -113,6 +113,7 @@ impl StreamReplica {
             group.ever_had_leader() && group.leader().is_none() && applied >= group.committed();
         self.has_caught_up = applied > 0
             && !replica.is_receiving()
+            && !group.is_full()
             && (self.has_caught_up
                 || is_left_alone
                 || ReplicaView(replica).trouble(applied).is_none());

@@ -18,6 +18,7 @@
 //! | `defining` | keeps the definitions of consumers in the catalog, and restores them |
 //! | `reading` | direct gets at a follower |
 //! | `accounting` | what the account's streams hold, and what is left of its limits |
+//! | `room` | keeps a replica within the memory budget and the store of its server |
 //! | `scrubbing` | looks for damage in the background |
 //! | `showing` | what requests and the monitor show of replicas |
 //!
@@ -35,6 +36,7 @@ mod pulls;
 mod reading;
 mod replicas;
 mod retiring;
+mod room;
 mod scrubbing;
 mod showing;
 mod stages;
@@ -210,6 +212,7 @@ impl StreamReplica {
             }
             let mut rest = self.run_stage(view);
             rest = rest.or(self.run_member(view, clients));
+            self.keep_to_room(view);
             wake = self.tell_catalog(view, clients);
             self.update_subscriptions(view, clients);
             wake = wake.min(self.compare_definitions(view));

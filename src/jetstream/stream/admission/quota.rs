@@ -22,7 +22,10 @@ pub const BATCHES_BYTES_MAX: usize = 64 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quota {
     pub account: u64,
+    /// In a cluster, it is at most what a majority of the replicas has left.
     pub server: u64,
+    /// What the disks of the followers in that majority have left.
+    pub disks: u64,
     /// Whether the index may grow. Displaced messages give no room there: their ids stay.
     pub has_index: bool,
     /// For the messages of this stream's open batches.
@@ -35,6 +38,7 @@ impl Quota {
     pub const UNLIMITED: Quota = Quota {
         account: u64::MAX,
         server: u64::MAX,
+        disks: u64::MAX,
         has_index: true,
         batches: BATCHES_BYTES_MAX,
         is_paced: false,
@@ -46,6 +50,7 @@ impl Quota {
         Quota {
             account: self.account.saturating_sub(grown),
             server: self.server.saturating_sub(grown),
+            disks: self.disks.saturating_sub(grown),
             ..*self
         }
     }
@@ -106,7 +111,7 @@ impl Target<'_> {
                 Err(errors::STREAM_STORE_FAILED.with("the files cannot be written"))
             }
             Some(FileError::Full) => Err(errors::INSUFFICIENT_RESOURCES),
-            None if !has_disk() => Err(errors::INSUFFICIENT_RESOURCES),
+            None if !has_disk() || bytes > self.quota.disks => Err(errors::INSUFFICIENT_RESOURCES),
             None if !self.quota.has_index => {
                 self.shortages.note(Shortage::Server);
                 Err(errors::INSUFFICIENT_RESOURCES)

@@ -15,6 +15,10 @@ const PACED_WAITING_BYTES_MAX: u64 = 256 << 20;
 /// So many may wait whatever waits in other streams: a flood does not stop a quiet stream.
 const WAITING_BYTES_MIN: u64 = 64 << 10;
 
+/// The paced publishers of replicated streams may fill the memory for waiting messages so many
+/// times. The crowds of all servers meet here, and those of other servers are held a moment later.
+const REPLICATED_EXCESS: u64 = 3;
+
 impl Core {
     /// Whether the stream has files, and these are on a full disk.
     pub(in crate::stream) fn is_disk_full(&self) -> bool {
@@ -29,7 +33,12 @@ impl Core {
             false => WAITING_BYTES_MAX,
         };
         let waiting = self.log.waiting_bytes();
-        waiting > WAITING_BYTES_MIN && (waiting > max || self.server.capacity.disk.is_behind())
+        let disk = &self.server.capacity.disk;
+        let are_all_behind = || match is_paced && self.log.is_replicated() {
+            true => disk.waiting() / REPLICATED_EXCESS > disk.waiting_max(),
+            false => disk.is_behind(),
+        };
+        waiting > WAITING_BYTES_MIN && (waiting > max || are_all_behind())
     }
 
     /// Refuses a new consumer that could not be written. Its client would wait without an answer.

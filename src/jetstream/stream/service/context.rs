@@ -39,7 +39,7 @@ impl ServiceContext<'_> {
         let has_room = quota.has_index && log.fault().is_none() && !self.is_disk_full;
         match log.storage() {
             _ if !has_room || self.is_sealed => 0,
-            Storage::File => quota.account.min(quota.server).min(disk),
+            Storage::File => quota.account.min(quota.server).min(disk).min(quota.disks),
             Storage::Memory => quota.account.min(quota.server),
         }
     }

@@ -5,21 +5,24 @@
 //! mark at which clients are held and the limit at which a stream refuses, there is room for what
 //! is on its way, and for publishers that cannot be held: other streams, and the server itself.
 //!
+//! The clients of other servers in a cluster are held there (`far_holds`).
+//!
 //! Invariants
 //! - A hold ends by itself unless it is renewed, so no client is forgotten.
 //! - A stream holds clients only while it drains. After [`STUCK_AFTER`] without progress they go
 //!   on, and get errors when the stream is at its limit.
 
 use super::Receiver;
+use super::far_holds::Due;
 use crate::session::role::Context;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_jetstream::capacity::Capacity;
 use trunkline_jetstream::interest::InterestId;
-use trunkline_log::DiskSpace;
 use trunkline_routing::lanes::Pause;
-use trunkline_routing::router::{Feeders, Sender};
+use trunkline_routing::router::{Feeders, Origin, Sender};
 
 /// Bytes that wait in one stream before its publishers are held, where memory is plentiful.
 const MARK_BYTES: u64 = 16 << 20;
@@ -36,6 +39,12 @@ const RENEW_EVERY: Duration = Duration::from_millis(250);
 /// group come within this time.
 const RELEASE_EVERY: Duration = Duration::from_millis(1);
 
+/// The same for the clients of other servers, whose messages take longer.
+const FAR_RELEASE_EVERY: Duration = Duration::from_millis(10);
+
+/// Their hold ends when the stream has kept up for so long.
+const FAR_LIFT_AFTER: Duration = Duration::from_millis(100);
+
 /// Consecutive messages of one publisher for one subscription.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Burst {
@@ -48,6 +57,8 @@ pub(super) struct Burst {
 #[derive(Debug, Default)]
 pub(super) struct Holds {
     behind: BTreeMap<InterestId, Behind>,
+    /// For other servers.
+    notices: Vec<Due>,
 }
 
 #[derive(Debug)]
@@ -59,6 +70,20 @@ struct Behind {
     is_stuck: bool,
     renew_at: Now,
     release_at: Now,
+    /// While other servers hold their clients for it.
+    far: Option<Far>,
+}
+
+#[derive(Debug, Default)]
+struct Far {
+    told_at: Option<Now>,
+    caught_up_at: Option<Now>,
+}
+
+/// Whether a message has come from another server that can hold its publisher.
+#[inline]
+pub(super) fn is_far(sender: Sender, context: &Context<'_>) -> bool {
+    sender.origin() == Origin::Link && context.settings.options.cluster.is_some()
 }
 
 impl Holds {
@@ -77,8 +102,7 @@ impl Holds {
         context: &mut Context<'_>,
     ) {
         let waiting = receiver.waiting_bytes(burst.id);
-        let disk = &context.settings.capacity.disk;
-        if waiting > 0 && waiting > mark_of(disk) {
+        if waiting > 0 && waiting > mark_of(&context.settings.capacity) {
             self.hold(burst, waiting, context);
         }
     }
@@ -93,9 +117,13 @@ impl Holds {
             is_stuck: false,
             renew_at: now.after(RENEW_EVERY),
             release_at: now,
+            far: None,
         });
         behind.observe(waiting, now);
         context.router.charge(price::LOOK_UP);
+        if !behind.is_stuck && is_far(burst.sender, context) {
+            behind.far.get_or_insert_default();
+        }
         if !behind.is_stuck && behind.feeders.add(burst.sender, burst.bytes) {
             context.router.outboxes.pause(burst.sender, Pause::Held);
         }
@@ -106,7 +134,7 @@ impl Holds {
         if self.behind.is_empty() {
             return Now::NEVER;
         }
-        let (now, mark) = (context.now, mark_of(&context.settings.capacity.disk));
+        let (now, mark) = (context.now, mark_of(&context.settings.capacity));
         context.router.charge(self.behind.len() * price::NODE);
         let outboxes = &mut context.router.outboxes;
         let mut next = Now::NEVER;
@@ -121,8 +149,12 @@ impl Holds {
                 behind.feeders.release(room.max(1), lift);
                 behind.release_at = now.after(RELEASE_EVERY);
             }
+            let room = has_caught_up.then(|| mark - behind.waiting);
+            next = next.min(behind.review_far(room, now, |credit| {
+                self.notices.push((*id, credit));
+            }));
             if behind.feeders.is_empty() {
-                return !has_caught_up;
+                return !has_caught_up || behind.far.is_some();
             }
             if behind.renew_at <= now {
                 let held = behind.feeders.paused();
@@ -137,9 +169,39 @@ impl Holds {
         });
         next
     }
+
+    /// The next notice that [`Holds::review`] has made for other servers.
+    #[inline]
+    pub(super) fn next_notice(&mut self) -> Option<Due> {
+        self.notices.pop()
+    }
 }
 
 impl Behind {
+    /// Tells other servers what is due. The stream has `room` if it has caught up. Returns when
+    /// that is due again.
+    fn review_far(&mut self, room: Option<u64>, now: Now, tell: impl FnOnce(Option<u64>)) -> Now {
+        let Some(far) = &mut self.far else {
+            return Now::NEVER;
+        };
+        far.caught_up_at = room.map(|_| far.caught_up_at.unwrap_or(now));
+        if self.is_stuck
+            || far
+                .caught_up_at
+                .is_some_and(|at| now.since(at) >= FAR_LIFT_AFTER)
+        {
+            self.far = None;
+            tell(None);
+            return Now::NEVER;
+        }
+        let every = room.map_or(RENEW_EVERY, |_| FAR_RELEASE_EVERY);
+        if far.told_at.is_none_or(|at| at.after(every) <= now) {
+            far.told_at = Some(now);
+            tell(Some(room.map_or(0, |room| room.max(1))));
+        }
+        far.told_at.unwrap_or(now).after(every)
+    }
+
     fn observe(&mut self, waiting: u64, now: Now) {
         if waiting < std::mem::replace(&mut self.waiting, waiting) {
             self.drained_at = now;
@@ -150,10 +212,11 @@ impl Behind {
 
 /// Bytes that may wait in a stream before it holds its publishers.
 #[inline]
-fn mark_of(disk: &DiskSpace) -> u64 {
+fn mark_of(capacity: &Capacity) -> u64 {
+    let disk = &capacity.disk;
     let of_all = disk.waiting_max();
     let mark = MARK_BYTES.min(of_all / 4);
-    match disk.waiting() > of_all / 2 {
+    match disk.waiting() > of_all / 2 || capacity.replication.is_crowded() {
         true => mark.min(CROWDED_MARK_BYTES),
         false => mark,
     }

@@ -1,0 +1,54 @@
+//! Keeps a replica within the memory budget of its server, and within its store. *Hot path.*
+
+use super::StreamReplica;
+use crate::cluster::messages::HostEvent;
+use crate::cluster::storage_index;
+use crate::config::Storage;
+use crate::host::slot::State;
+use crate::host::view::StreamView;
+use crate::room::Claim;
+use trunkline_consensus::Members;
+
+impl StreamReplica {
+    /// Counts the stream for the room of servers, and tells its member what it may take.
+    pub(super) fn keep_to_room(&mut self, view: &mut StreamView<'_>) {
+        let me = view.context.known_peers().me;
+        let capacity = &view.context.responder.server.capacity;
+        let mut group = self.member.as_mut().map(|it| &mut it.group);
+        if let Some(group) = &mut group {
+            group.join_budget(&capacity.replication);
+        }
+        let State::Open(open) = &mut view.slot.state else {
+            return;
+        };
+        let storage = open.stream.config().storage;
+        let (log, number) = (open.stream.log_mut(), self.assignment.number);
+        let claim = open.claim.get_or_insert_with(|| {
+            let kind = storage_index(storage);
+            Box::new(Claim::new(&capacity.rooms, number, kind, log.bytes()))
+        });
+        let is_resting = group.as_ref().is_some_and(|it| it.is_resting());
+        let is_news = claim.resize(log.bytes(), is_resting || claim.is_short());
+        if let Some(group) = group {
+            claim.set_group(me, group.leader(), group.members());
+            group.set_full_peers(claim.full_peers());
+            let room = claim.must_keep_to_limit().then(|| match storage {
+                Storage::Memory => capacity.memory.free(),
+                Storage::File => capacity.storage.free().min(capacity.disk.room()),
+            });
+            group.set_room(room, log.applied().index);
+            let has_files = storage == Storage::File && log.is_replicated();
+            if has_files && log.fault().is_none() && group.wants_flush(log.waiting_bytes()) {
+                log.store_applied();
+            }
+        } else {
+            claim.set_group(me, None, &Members::default());
+        }
+        if is_news {
+            view.context
+                .cluster_mut()
+                .news
+                .push_back(HostEvent::Resized);
+        }
+    }
+}

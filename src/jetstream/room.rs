@@ -1,0 +1,331 @@
+//! The room that the servers of a cluster have for the streams of this one. *Hot path.*
+//!
+//! Hosts count here what their streams hold: a leader for each server with a member of its group,
+//! and a follower for the server of its leader. The coordinator exchanges these sums with the other
+//! servers (`coordinator/rooms.rs`). The difference between a leader's sum and its follower's is
+//! what the follower has yet to store, so a report is right however late it comes.
+//!
+//! Invariants
+//! - The sums have exactly the bytes that the living [`Claim`]s have told.
+//! - A server that has reported nothing has room.
+
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use trunkline_consensus::{Members, Peer, majority};
+
+/// More bytes than any server has. Sums of a few such numbers do not overflow.
+pub(crate) const UNLIMITED: i64 = 1 << 58;
+
+/// The place of file storage in arrays by the kind of storage. Memory comes first.
+pub(crate) const FILES: usize = 1;
+
+/// Further servers count as having room.
+const PEERS_MAX: usize = 256;
+
+/// A stream tells of its growth in such steps: while room is short, and while it is ample.
+const STEP: u64 = 16 << 10;
+const AMPLE_STEP: u64 = 256 << 10;
+
+/// One server has more room than another if the difference is larger than this.
+const MARGIN: i64 = 256 << 10;
+
+/// Shared by all hosts and the coordinator. Arrays are by the kind of storage.
+#[derive(Debug, Default)]
+pub struct Rooms {
+    /// They are taken from the front, and never given back.
+    peers: OnceLock<Box<[PeerRoom]>>,
+    /// Some server is so near its limit that leaders must look at each message.
+    pub(crate) is_short: [AtomicBool; 2],
+    /// The growth of all streams here since the last report, and the one that is worth another.
+    pub(crate) unreported: [AtomicI64; 2],
+    pub(crate) report_step: [AtomicU64; 2],
+    /// The room of this server when its followers have caught up. It may be negative.
+    pub(crate) slack: [AtomicI64; 2],
+    /// How far a follower goes beyond the limit while its group has no majority without it.
+    pub(crate) reserve: [AtomicI64; 2],
+}
+
+/// Another server.
+#[derive(Debug, Default)]
+pub(crate) struct PeerRoom {
+    peer: AtomicU64,
+    /// The streams that lead here and have a member there, and the reverse.
+    pub(crate) led: [Tally; 2],
+    pub(crate) followed: [Tally; 2],
+    pub(crate) has_reported: AtomicBool,
+    pub(crate) is_down: AtomicBool,
+    /// Its limits are reached when [`Tally::grown`] of `led` reaches these.
+    pub(crate) ceiling: [AtomicI64; 2],
+    pub(crate) disk_ceiling: AtomicI64,
+    /// The room on its disk. Removals add to it only when their files are gone.
+    pub(crate) disk: AtomicI64,
+    /// Its own [`Rooms::slack`].
+    pub(crate) slack: [AtomicI64; 2],
+}
+
+/// The bytes of some streams.
+#[derive(Debug, Default)]
+pub(crate) struct Tally {
+    /// The bytes with which streams have come, less those with which streams have gone.
+    pub(crate) brought: AtomicI64,
+    /// By how much they have grown in between.
+    pub(crate) grown: AtomicI64,
+    /// Stands for the set of these streams.
+    pub(crate) digest: AtomicU64,
+}
+
+/// The room that a majority of a group has for new messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct MajorityRoom {
+    /// Within `max_file_store` or `max_memory_store`.
+    pub(crate) store: u64,
+    pub(crate) disk: u64,
+}
+
+/// The part of one open stream in the sums.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    rooms: Arc<Rooms>,
+    kind: usize,
+    digest: u64,
+    /// The bytes that the sums have.
+    bytes: u64,
+    /// Stands for the leader and the members that `others` is made of.
+    shape: u64,
+    leader: Leader,
+    /// The places of the other servers with members, and whether these vote.
+    others: Vec<(Option<usize>, bool)>,
+    majority: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Leader {
+    Unknown,
+    Here,
+    At(usize),
+}
+
+pub(crate) fn signed(bytes: u64) -> i64 {
+    i64::try_from(bytes).map_or(UNLIMITED, |bytes| bytes.min(UNLIMITED))
+}
+
+fn mix(number: u64) -> u64 {
+    let spread = (number ^ number >> 31).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    (spread ^ spread >> 29).wrapping_mul(0xBF58_476D_1CE4_E5B9)
+}
+
+impl Rooms {
+    fn table(&self) -> &[PeerRoom] {
+        let new = || (0..PEERS_MAX).map(|_| PeerRoom::default()).collect();
+        self.peers.get_or_init(new)
+    }
+
+    fn place_of(&self, peer: Peer) -> Option<usize> {
+        self.table().iter().position(|one| {
+            let taken = one.peer.compare_exchange(0, peer.0, Relaxed, Relaxed);
+            taken.is_ok() || taken == Err(peer.0)
+        })
+    }
+
+    pub(crate) fn of(&self, peer: Peer) -> Option<&PeerRoom> {
+        Some(&self.table()[self.place_of(peer)?])
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = (Peer, &PeerRoom)> {
+        let all = self.table().iter().map(|one| (one.peer(), one));
+        all.take_while(|(peer, _)| peer.0 != 0)
+    }
+}
+
+impl PeerRoom {
+    fn peer(&self) -> Peer {
+        Peer(self.peer.load(Relaxed))
+    }
+
+    fn slack(&self, kind: usize) -> i64 {
+        match self.has_reported.load(Relaxed) {
+            true => self.slack[kind].load(Relaxed),
+            false => UNLIMITED,
+        }
+    }
+
+    /// Its room when it has all that the leaders here have, and `untold` bytes more.
+    fn room(&self, kind: usize, untold: i64) -> MajorityRoom {
+        if !self.has_reported.load(Relaxed) {
+            return MajorityRoom::UNLIMITED;
+        }
+        let grown = self.led[kind].grown.load(Relaxed) + untold;
+        let disk = match kind {
+            FILES => (self.disk_ceiling.load(Relaxed) - grown).min(self.disk.load(Relaxed)),
+            _ => UNLIMITED,
+        };
+        let store = self.ceiling[kind].load(Relaxed) - grown;
+        MajorityRoom {
+            store: store.max(0).unsigned_abs(),
+            disk: disk.max(0).unsigned_abs(),
+        }
+    }
+}
+
+impl Tally {
+    pub(crate) fn bytes(&self) -> i64 {
+        self.brought.load(Relaxed) + self.grown.load(Relaxed)
+    }
+}
+
+impl MajorityRoom {
+    pub(crate) const UNLIMITED: MajorityRoom = MajorityRoom {
+        store: u64::MAX,
+        disk: u64::MAX,
+    };
+}
+
+impl Claim {
+    /// That of a stream with this number, kind of storage and size, which has no group so far.
+    pub(crate) fn new(rooms: &Arc<Rooms>, number: u64, kind: usize, bytes: u64) -> Claim {
+        Claim {
+            rooms: Arc::clone(rooms),
+            kind,
+            digest: mix(number),
+            bytes,
+            shape: 0,
+            leader: Leader::Unknown,
+            others: Vec::new(),
+            majority: 1,
+        }
+    }
+
+    /// Whether some server is near its limit for this kind of storage.
+    #[inline]
+    pub(crate) fn is_short(&self) -> bool {
+        self.rooms.is_short[self.kind].load(Relaxed)
+    }
+
+    /// Follows the leader and the members of its group.
+    pub(crate) fn set_group(&mut self, me: Peer, leader: Option<Peer>, members: &Members) {
+        let ids = members.0.iter().map(|it| it.id ^ u64::from(it.is_voter));
+        let shape = ids.fold(leader.map_or(0, |it| it.0), |shape, id| mix(shape) ^ id);
+        if std::mem::replace(&mut self.shape, shape) == shape {
+            return;
+        }
+        self.enter(-1);
+        self.leader = match leader {
+            Some(peer) if peer == me => Leader::Here,
+            Some(peer) => (self.rooms.place_of(peer)).map_or(Leader::Unknown, Leader::At),
+            None => Leader::Unknown,
+        };
+        self.others.clear();
+        for member in members.0.iter().filter(|it| it.peer != me) {
+            let place = self.rooms.place_of(member.peer);
+            let votes = member.is_voter && !member.is_stand_in();
+            // A member that is being replaced shares its server with its successor.
+            match (self.others.iter_mut()).find(|it| place.is_some() && it.0 == place) {
+                Some(known) => known.1 |= votes,
+                None => self.others.push((place, votes)),
+            }
+        }
+        self.majority = majority(members.voters().count());
+        self.enter(1);
+    }
+
+    /// Visits the sums in which the stream counts.
+    fn for_tallies(&self, visit: impl Fn(&Tally)) {
+        match self.leader {
+            Leader::Unknown => {}
+            Leader::At(place) => visit(&self.rooms.table()[place].followed[self.kind]),
+            Leader::Here => (self.others.iter().filter_map(|(place, _)| *place))
+                .for_each(|place| visit(&self.rooms.table()[place].led[self.kind])),
+        }
+    }
+
+    /// Adds the stream to its sums, or with a `sign` of -1 takes it out.
+    fn enter(&self, sign: i64) {
+        let digest = self.digest.wrapping_mul(sign.cast_unsigned());
+        self.for_tallies(|tally| {
+            tally.brought.fetch_add(sign * signed(self.bytes), Relaxed);
+            tally.digest.fetch_add(digest, Relaxed);
+        });
+    }
+
+    /// The stream has so many bytes now. Unless `is_exact`, a small change is told later. Returns
+    /// whether the other servers should hear of it before the next beat.
+    #[inline]
+    pub(crate) fn resize(&mut self, bytes: u64, is_exact: bool) -> bool {
+        let change = bytes.abs_diff(self.bytes);
+        let is_due = change >= AMPLE_STEP || change >= STEP && self.is_short();
+        (is_due || is_exact && change > 0) && self.tell(bytes)
+    }
+
+    fn tell(&mut self, bytes: u64) -> bool {
+        let growth = signed(bytes) - signed(std::mem::replace(&mut self.bytes, bytes));
+        self.for_tallies(|tally| {
+            tally.grown.fetch_add(growth, Relaxed);
+        });
+        let step = self.rooms.report_step[self.kind].load(Relaxed);
+        let before = self.rooms.unreported[self.kind].fetch_add(growth, Relaxed);
+        before.unsigned_abs() < step && (before + growth).unsigned_abs() >= step
+    }
+
+    /// The servers of the other voters. `None` stands for one without a place.
+    fn voters(&self) -> impl Iterator<Item = Option<&PeerRoom>> + Clone {
+        let voters = self.others.iter().filter(|(_, votes)| *votes);
+        voters.map(|(place, _)| place.map(|place| &self.rooms.table()[place]))
+    }
+
+    /// For a leader with so many bytes: the room of the followers that complete its majority.
+    #[inline]
+    pub(crate) fn majority_room(&self, bytes: u64) -> MajorityRoom {
+        match self.leader == Leader::Here && self.majority > 1 && self.is_short() {
+            true => self.find_majority_room(signed(bytes) - signed(self.bytes)),
+            false => MajorityRoom::UNLIMITED,
+        }
+    }
+
+    fn find_majority_room(&self, untold: i64) -> MajorityRoom {
+        let up = (self.voters()).filter(|it| it.is_none_or(|it| !it.is_down.load(Relaxed)));
+        let rooms =
+            up.map(|it| it.map_or(MajorityRoom::UNLIMITED, |it| it.room(self.kind, untold)));
+        let order = |room: &MajorityRoom| (room.store.min(room.disk), room.disk);
+        let has_majority = |room: &MajorityRoom| {
+            let as_good = rooms.clone().filter(|other| order(other) >= order(room));
+            1 + as_good.count() >= self.majority
+        };
+        // If too few servers are up, it is not room that the group lacks.
+        let best = rooms.clone().filter(has_majority).max_by_key(order);
+        best.unwrap_or(MajorityRoom::UNLIMITED)
+    }
+
+    /// For a leader: the servers of its members that cannot store all that they should.
+    pub(crate) fn full_peers(&self) -> impl Iterator<Item = Peer> {
+        let is_asked = self.leader == Leader::Here && self.is_short();
+        let places = self.others.iter().filter(move |_| is_asked);
+        let others = places.filter_map(|(place, _)| Some(&self.rooms.table()[(*place)?]));
+        others
+            .filter(|it| it.slack(self.kind) < -MARGIN)
+            .map(PeerRoom::peer)
+    }
+
+    /// For a follower: whether it stops at the limit of this server. It does if not all fits that
+    /// the leaders have, and a majority has more room. So those that a group needs go on, and take
+    /// the acks and the purge that lie behind the last messages.
+    pub(crate) fn must_keep_to_limit(&self) -> bool {
+        let slack = self.rooms.slack[self.kind].load(Relaxed);
+        // A leader that reports nothing would not tell of a purge either.
+        let reports = |place: usize| self.rooms.table()[place].has_reported.load(Relaxed);
+        if slack >= 0 || !matches!(self.leader, Leader::At(place) if reports(place)) {
+            return false;
+        }
+        let can_stand_in = -slack <= self.rooms.reserve[self.kind].load(Relaxed);
+        let has_more = |other: &PeerRoom| {
+            other.slack(self.kind) > slack + MARGIN
+                && !(can_stand_in && other.is_down.load(Relaxed))
+        };
+        self.voters().filter(|it| it.is_none_or(has_more)).count() >= self.majority
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.enter(-1);
+    }
+}

@@ -1,0 +1,165 @@
+//! Holds the clients of this server that publish to a stream on another one that is behind. *Off
+//! the hot path:* a link looks here only while some stream has asked for it.
+//!
+//! The stream's server cannot stop reading its route, which has the messages of many clients. It
+//! names the stream's subjects in a [`HoldNotice`] instead, and the publishers wait at home.
+//!
+//! Invariant: a hold ends by itself unless a further notice renews it.
+
+use super::{Feeders, Outboxes, Router, Sender};
+use crate::lanes::Pause;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
+use trunkline_base::subject::{matches, tokens};
+
+/// The word of a stream about the publishers to one of its subjects.
+#[derive(Clone, Debug)]
+pub struct HoldNotice {
+    pub account: AccountId,
+    pub pattern: Box<[u8]>,
+    /// The bytes that they may send before they are held again. `None` ends the hold.
+    pub credit: Option<usize>,
+}
+
+/// The subjects whose streams on other servers are behind.
+#[derive(Debug, Default)]
+pub(super) struct FarHolds {
+    /// In the order of their keys.
+    all: Vec<FarHold>,
+    /// When the last one ends.
+    until: Now,
+}
+
+#[derive(Debug)]
+struct FarHold {
+    account: AccountId,
+    pattern: Box<[u8]>,
+    /// The bytes of the pattern before its first wildcard.
+    literal: usize,
+    credit: usize,
+    until: Now,
+    feeders: Feeders,
+}
+
+/// Further subjects are not held, so their streams refuse messages at their limits.
+const HOLDS_MAX: usize = 4096;
+/// Holds that are passed in one step of a budget.
+const HOLDS_A_STEP: usize = 4;
+
+impl FarHold {
+    fn new(account: AccountId, pattern: Box<[u8]>) -> FarHold {
+        let literal = tokens(&pattern).take_while(|token| !matches!(*token, b"*" | b">"));
+        let literal: usize = literal.map(|token| token.len() + 1).sum();
+        FarHold {
+            account,
+            literal: literal.min(pattern.len()),
+            pattern,
+            credit: 0,
+            until: Now::ZERO,
+            feeders: Feeders::default(),
+        }
+    }
+
+    fn key(&self) -> (AccountId, &[u8]) {
+        (self.account, &self.pattern[..self.literal])
+    }
+}
+
+impl Router {
+    /// Begins, renews or ends a hold.
+    pub fn hold_for_far_stream(&mut self, notice: HoldNotice) {
+        self.charge(price::LOOK_UP + self.links.holds.all.len() / HOLDS_A_STEP);
+        let (holds, outboxes) = (&mut self.links.holds, &mut self.outboxes);
+        let (now, duration) = (outboxes.now(), Pause::Held.duration());
+        holds.all.retain(|it| it.until > now);
+        let is_it = |it: &FarHold| it.account == notice.account && it.pattern == notice.pattern;
+        let mut hold = match holds.all.iter().position(is_it) {
+            Some(place) => holds.all.remove(place),
+            None => FarHold::new(notice.account, notice.pattern),
+        };
+        let lift = |sender| outboxes.pause(sender, Pause::Lifted);
+        let Some(credit) = notice.credit.filter(|_| holds.all.len() < HOLDS_MAX) else {
+            return hold.feeders.release_all(lift);
+        };
+        if credit > 0 {
+            hold.feeders.release(credit, lift);
+        }
+        // Notices with credit come far more often than a pause needs to be renewed.
+        if credit == 0 || hold.until < now.after(duration / 4 * 3) {
+            let held = hold.feeders.paused();
+            held.for_each(|sender| outboxes.pause(sender, Pause::Held));
+            (hold.until, holds.until) = (now.after(duration), now.after(duration));
+        }
+        hold.credit = credit;
+        let place = holds.all.partition_point(|it| it.key() < hold.key());
+        holds.all.insert(place, hold);
+    }
+}
+
+impl FarHolds {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// A link has taken so many bytes of a publisher. Holds that if a stream has asked for it.
+    #[cold]
+    #[inline(never)]
+    pub(super) fn note(
+        &mut self,
+        (account, subject): (AccountId, &[u8]),
+        (publisher, bytes): (Sender, usize),
+        outboxes: &mut Outboxes,
+    ) {
+        if self.until <= outboxes.now() {
+            self.all = Vec::new();
+        }
+        let Some(place) = self.find(account, subject, outboxes.now()) else {
+            return;
+        };
+        let hold = &mut self.all[place];
+        let has_credit = bytes <= hold.credit;
+        hold.credit = hold.credit.saturating_sub(bytes);
+        if !has_credit && hold.feeders.add(publisher, bytes) {
+            outboxes.pause(publisher, Pause::Held);
+        }
+    }
+
+    fn find(&self, account: AccountId, subject: &[u8], now: Now) -> Option<usize> {
+        let ends = tokens(subject).scan(0, |end, token| {
+            *end += token.len() + 1;
+            Some(subject.len().min(*end))
+        });
+        std::iter::once(0).chain(ends).find_map(|end| {
+            let key = (account, &subject[..end]);
+            let first = self.all.partition_point(|it| it.key() < key);
+            let mut alike = self.all[first..].iter().take_while(|it| it.key() == key);
+            let place = alike.position(|it| it.until > now && matches(&it.pattern, subject))?;
+            Some(first + place)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_subject_finds_the_hold_whose_pattern_matches() {
+        let patterns = ["*.z", "a.*.c", "a.*.d", "a.b", "ab.>"];
+        let new = |pattern: &str| FarHold {
+            until: Now::NEVER,
+            ..FarHold::new(AccountId::GLOBAL, pattern.as_bytes().into())
+        };
+        let holds = FarHolds {
+            all: patterns.map(new).into(),
+            until: Now::NEVER,
+        };
+        assert!(holds.all.is_sorted_by(|one, next| one.key() <= next.key()));
+        let find = |subject: &str| holds.find(AccountId::GLOBAL, subject.as_bytes(), Now::ZERO);
+        let found = ["a.z", "a.b.c", "a.b.d", "a.b", "ab.c.d"].map(find);
+        assert_eq!(found, [0, 1, 2, 3, 4].map(Some));
+        assert_eq!(["a", "a.bc", "a.b.e", "ab"].map(find), [None; 4]);
+    }
+}

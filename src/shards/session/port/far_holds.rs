@@ -1,0 +1,68 @@
+//! The notices by which a stream holds the publishers of other servers. *Control path.*
+//!
+//! ```text
+//! account | pattern | 0 to end the hold, or 1 + the bytes that the publishers may send
+//! ```
+//!
+//! They go through the system account to each coordinator. Earlier versions do not subscribe.
+
+use super::Port;
+use crate::session::role::Context;
+use trunkline_base::codec::{Put, Take};
+use trunkline_base::subject::Pattern;
+use trunkline_jetstream::interest::{InterestChange, InterestId};
+use trunkline_routing::router::HoldNotice;
+
+const SUBJECT: &str = "$NRG.TL.hold";
+
+/// The subscription of a coordinator to the notices. Its own numbers begin behind it.
+pub(in crate::session) const HOLDS: InterestId = InterestId(0);
+
+/// The subscription of a stream, and the credit of [`HoldNotice`].
+pub(super) type Due = (InterestId, Option<u64>);
+
+impl Port {
+    pub(in crate::session) fn listen_for_holds(&mut self, context: &mut Context<'_>) {
+        let (id, pattern) = (HOLDS, SUBJECT.into());
+        self.change_interest(&InterestChange::AddInSystem { id, pattern }, context);
+    }
+
+    /// Sends a notice. The hold of a subscription that has ended runs out by itself.
+    #[cold]
+    pub(super) fn send_hold(&mut self, (id, credit): Due, context: &mut Context<'_>) {
+        let sid = id.0.to_string();
+        let Some(own) = self.subscriptions.find(sid.as_bytes(), context.router) else {
+            return;
+        };
+        let mut notice = Vec::new();
+        notice.string(context.settings.accounts.name(self.account).as_bytes());
+        notice.string(context.router.interest().wish_of(own).1);
+        notice.number(credit.map_or(0, |bytes| bytes + 1));
+        self.publish_in_system(SUBJECT, &notice, context);
+    }
+}
+
+/// Gives the notice of another server to the shards that have links.
+pub(in crate::session) fn take_hold(notice: &[u8], context: &mut Context<'_>) {
+    let Some(notice) = read(notice, context) else {
+        return;
+    };
+    if context.settings.options.spreads_routes() {
+        let lanes = &mut context.router.lanes;
+        for shard in lanes.peers().collect::<Vec<_>>() {
+            lanes.send_host_message(shard, notice.account, Box::new(notice.clone()));
+        }
+    }
+    context.router.hold_for_far_stream(notice);
+}
+
+fn read(mut rest: &[u8], context: &Context<'_>) -> Option<HoldNotice> {
+    let account = context.settings.accounts.named(rest.string()?)?;
+    let pattern = Pattern::new(rest.string()?)?.as_bytes().into();
+    let credit = rest.number()?.checked_sub(1);
+    Some(HoldNotice {
+        account,
+        pattern,
+        credit: credit.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX)),
+    })
+}
