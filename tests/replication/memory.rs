@@ -1,0 +1,125 @@
+//! All groups of a server stay within `memory_limit`, and publishers wait instead of failing.
+
+use super::calls::{self, Call, Kind};
+use super::client::{Client, code};
+use crate::support::cluster::Cluster;
+use crate::trunkline;
+use serde_json::json;
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::thread;
+use std::time::Duration;
+
+const LIMIT_MB: u64 = 128;
+
+/// The stores whose disks stand still.
+#[derive(Default)]
+struct Frozen(Mutex<Vec<PathBuf>>);
+
+impl Frozen {
+    fn with(test: impl FnOnce(&Frozen) + Send) {
+        let frozen = Frozen::default();
+        let must_wait = |call: &Call| {
+            let stores = frozen.0.lock().expect("no test has failed");
+            matches!(call.kind, Kind::Write | Kind::Flush)
+                && stores.iter().any(|store| call.path.starts_with(store))
+        };
+        calls::stall(must_wait, || test(&frozen));
+    }
+
+    fn set(&self, stores: Vec<PathBuf>) {
+        *self.0.lock().expect("no test has failed") = stores;
+    }
+}
+
+fn start(streams: usize) -> Cluster {
+    let cluster = Cluster::start_with(trunkline(), 3, |_, member| {
+        member.lines = format!("memory_limit: {LIMIT_MB}MB");
+    });
+    let mut client = cluster.client();
+    for number in 0..streams {
+        client.add_stream(&format!("S{number}"), json!({"max_bytes": 1 << 20}));
+    }
+    cluster
+}
+
+fn begin(client: &mut Client, stream: usize, count: usize) {
+    let (subject, body) = (format!("S{stream}.a"), "x".repeat(32 << 10));
+    for _ in 0..count {
+        client.begin(&subject, &[], &body);
+    }
+}
+
+fn await_acks(client: &mut Client, count: usize) {
+    for _ in 0..count {
+        let answer = client.any_answer(client.patience());
+        let ack = answer.expect("each message gets an answer").json();
+        assert_eq!(code(&ack), 0, "{ack}");
+    }
+}
+
+fn assert_within_limit(cluster: &Cluster) {
+    for member in &cluster.members {
+        let peak = member.server().memory_kib("VmHWM").expect("it runs");
+        assert!(peak >> 10 <= LIMIT_MB, "{}: {peak} KiB", member.name);
+    }
+}
+
+#[test]
+fn a_follower_with_a_frozen_disk_costs_no_memory() {
+    Frozen::with(|frozen| {
+        let cluster = start(8);
+        for name in (0..8).map(|number| format!("S{number}")) {
+            cluster.settled(&name, 3);
+            if cluster.leader(&name) != 0 {
+                cluster.hand_over(&name, 0);
+            }
+        }
+        let mut client = cluster[0].client();
+        frozen.set(vec![cluster[2].store().to_owned()]);
+        for round in 0..96 {
+            begin(&mut client, round % 8, 32);
+            await_acks(&mut client, 32);
+        }
+        frozen.set(Vec::new());
+        cluster.await_health();
+        assert_within_limit(&cluster);
+    });
+}
+
+#[test]
+fn a_publisher_on_another_server_waits_for_the_disks() {
+    Frozen::with(|frozen| {
+        let cluster = start(1);
+        cluster.settled("S0", 3);
+        let mut client = cluster[cluster.others(cluster.leader("S0"))[0]].client();
+        let stores = cluster.members.iter().map(|it| it.store().to_owned());
+        frozen.set(stores.collect());
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                thread::sleep(Duration::from_secs(2));
+                frozen.set(Vec::new());
+            });
+            begin(&mut client, 0, 1500);
+        });
+        await_acks(&mut client, 1500);
+        assert_within_limit(&cluster);
+    });
+}
+
+#[test]
+fn a_crowd_on_many_streams_gets_no_error() {
+    let cluster = start(40);
+    let mut clients: Vec<Client> = (0..90).map(|it| cluster[it % 3].client()).collect();
+    thread::scope(|scope| {
+        for (number, client) in clients.iter_mut().enumerate() {
+            scope.spawn(move || {
+                for _ in 0..5 {
+                    begin(client, number % 40, 4);
+                    await_acks(client, 4);
+                }
+            });
+        }
+    });
+    assert_within_limit(&cluster);
+}
