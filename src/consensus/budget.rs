@@ -339,7 +339,7 @@ impl Group {
                 term: raft.term,
                 ..Message::default()
             };
-            self.send(message.to, Body::Raft(Box::new(message)));
+            self.send(message.to, Body::Raft(message));
         }
     }
 }

@@ -5,7 +5,8 @@
 //! ```
 
 use super::Peer;
-use super::window::{NUMBER_MAX, read_entries, write_entries};
+use super::window::{NUMBER_MAX, read_entries_with};
+use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use trunkline_base::codec::{Put, Take};
 
@@ -13,30 +14,30 @@ use trunkline_base::codec::{Put, Take};
 pub const VERSION: u8 = 1;
 
 #[derive(Debug)]
-pub struct Frame<'a> {
+pub struct Frame {
     pub group: u64,
     pub peer: Peer,
     pub from: u64,
     /// 0: whichever member is on the server.
     pub to: u64,
-    pub body: Body<'a>,
+    pub body: Body,
 }
 
 #[derive(Debug)]
-pub enum Body<'a> {
-    Raft(Box<Message>),
+pub enum Body {
+    Raft(Message),
     /// A heartbeat after which no further ones come.
-    Rest(Box<Message>),
+    Rest(Message),
     /// The sender knows no leader, and may be no member.
     Join,
     /// The sender has just begun to lead, and lacks members.
     Invite,
     /// A step of the copy with this number.
-    Copy(u64, CopyStep<'a>),
+    Copy(u64, CopyStep),
 }
 
-#[derive(Clone, Copy, Debug)]
-pub enum CopyStep<'a> {
+#[derive(Clone, Debug)]
+pub enum CopyStep {
     /// The leader of this term has a copy for the member.
     Offer { term: u64 },
     /// The member wants the messages from this one on. It has the entries up to `applied`.
@@ -45,7 +46,7 @@ pub enum CopyStep<'a> {
     Piece {
         number: u64,
         is_last: bool,
-        bytes: &'a [u8],
+        bytes: Bytes,
     },
     /// The member has applied so many pieces.
     Taken(u64),
@@ -74,67 +75,95 @@ const TAKEN: u8 = 22;
 /// Bytes of the context of a message: the number of a read, or the library's word for a transfer.
 const CONTEXT_BYTES_MAX: usize = 32;
 
-impl<'a> Frame<'a> {
+/// No frame is longer than this without its entries or the bytes of its piece.
+const HEAD_BYTES_MAX: usize = 2 + 11 * 10 + 1 + CONTEXT_BYTES_MAX;
+
+impl Frame {
     /// `None` for a message of the library that stays on its server.
     pub fn write(&self) -> Option<Vec<u8>> {
-        let begin = |kind: u8, numbers: &[u64], bytes: usize| {
-            let mut out = Vec::with_capacity(96 + bytes);
-            out.extend([VERSION, kind]);
-            out.numbers(&[self.group, self.peer.0, self.from, self.to]);
-            out.numbers(numbers);
-            out
-        };
-        let with_message = |kind: u8, it: &Message| {
-            let numbers = [
-                it.term,
-                it.log_term,
-                it.index,
-                it.commit,
-                it.commit_term,
-                it.reject.into(),
-                it.reject_hint,
-            ];
-            let bytes = it.entries.iter().map(|entry| entry.data.len() + 16).sum();
-            let mut out = begin(kind, &numbers, bytes);
-            out.string(&it.context);
-            write_entries(it.entries.iter(), &mut out);
-            out
-        };
-        Some(match self.body {
-            Body::Raft(ref message) => {
-                let kind = MESSAGES.iter().position(|kind| *kind == message.msg_type)?;
-                with_message(u8::try_from(kind).ok()?, message)
+        let mut out = Vec::with_capacity(self.size_max());
+        self.write_around(&mut out, |out, payload| out.extend_from_slice(payload))?;
+        Some(out)
+    }
+
+    /// Appends the frame, or nothing if it stays on its server. `put` sees to the bytes of each
+    /// entry, or to those of a piece.
+    pub(super) fn write_around(
+        &self,
+        out: &mut Vec<u8>,
+        mut put: impl FnMut(&mut Vec<u8>, &Bytes),
+    ) -> Option<()> {
+        let kind = match &self.body {
+            Body::Raft(it) => {
+                u8::try_from(MESSAGES.iter().position(|kind| *kind == it.msg_type)?).ok()?
             }
-            Body::Rest(ref message) => with_message(REST, message),
-            Body::Join => begin(JOIN, &[], 0),
-            Body::Invite => begin(INVITE, &[], 0),
-            Body::Copy(copy, CopyStep::Offer { term }) => begin(OFFER, &[copy, term], 0),
+            Body::Rest(_) => REST,
+            Body::Join => JOIN,
+            Body::Invite => INVITE,
+            Body::Copy(_, CopyStep::Offer { .. }) => OFFER,
+            Body::Copy(_, CopyStep::Accept { .. }) => ACCEPT,
+            Body::Copy(_, CopyStep::Piece { .. }) => PIECE,
+            Body::Copy(_, CopyStep::Taken(_)) => TAKEN,
+        };
+        out.extend([VERSION, kind]);
+        out.numbers(&[self.group, self.peer.0, self.from, self.to]);
+        match self.body {
+            Body::Raft(ref it) | Body::Rest(ref it) => {
+                out.numbers(&[it.term, it.log_term, it.index, it.commit, it.commit_term]);
+                out.numbers(&[it.reject.into(), it.reject_hint]);
+                out.string(&it.context);
+                for entry in it.entries.iter() {
+                    out.numbers(&[entry.term, entry.data.len() as u64]);
+                    put(out, &entry.data);
+                }
+            }
+            Body::Join | Body::Invite => {}
+            Body::Copy(copy, CopyStep::Offer { term }) => out.numbers(&[copy, term]),
             Body::Copy(copy, CopyStep::Accept { next, applied }) => {
-                begin(ACCEPT, &[copy, next, applied], 0)
+                out.numbers(&[copy, next, applied]);
             }
             Body::Copy(
                 copy,
                 CopyStep::Piece {
                     number,
                     is_last,
-                    bytes,
+                    ref bytes,
                 },
             ) => {
-                let mut out = begin(PIECE, &[copy, number, is_last.into()], bytes.len());
-                out.extend_from_slice(bytes);
-                out
+                out.numbers(&[copy, number, is_last.into()]);
+                put(out, bytes);
             }
-            Body::Copy(copy, CopyStep::Taken(pieces)) => begin(TAKEN, &[copy, pieces], 0),
-        })
+            Body::Copy(copy, CopyStep::Taken(pieces)) => out.numbers(&[copy, pieces]),
+        }
+        Some(())
+    }
+
+    /// The written frame has no more bytes than this.
+    pub fn size_max(&self) -> usize {
+        let payload = match &self.body {
+            Body::Raft(it) => it.entries.iter().map(|entry| entry.data.len() + 20).sum(),
+            Body::Copy(_, CopyStep::Piece { bytes, .. }) => bytes.len(),
+            _ => 0,
+        };
+        HEAD_BYTES_MAX + payload
     }
 
     /// `None` if the bytes are no frame of this version.
-    pub fn read(mut rest: &'a [u8]) -> Option<Frame<'a>> {
+    pub fn read(bytes: &[u8]) -> Option<Frame> {
+        Frame::read_with(bytes, Bytes::copy_from_slice)
+    }
+
+    /// As [`Frame::read`], but the entries are not copied.
+    pub fn read_shared(bytes: &Bytes) -> Option<Frame> {
+        Frame::read_with(bytes, |part| bytes.slice_ref(part))
+    }
+
+    fn read_with(mut rest: &[u8], keep: impl Fn(&[u8]) -> Bytes) -> Option<Frame> {
         rest.byte().filter(|version| *version == VERSION)?;
         let kind = rest.byte()?;
         let [group, peer, from, to] = rest.numbers()?;
         let body = match kind {
-            REST => Body::Rest(message(MessageType::MsgHeartbeat, [from, to], rest)?),
+            REST => Body::Rest(message(MessageType::MsgHeartbeat, [from, to], rest, keep)?),
             JOIN => Body::Join,
             INVITE => Body::Invite,
             OFFER => {
@@ -153,7 +182,7 @@ impl<'a> Frame<'a> {
                     CopyStep::Piece {
                         number,
                         is_last: is_last != 0,
-                        bytes: rest,
+                        bytes: keep(rest),
                     },
                 )
             }
@@ -165,6 +194,7 @@ impl<'a> Frame<'a> {
                 *MESSAGES.get(usize::from(kind))?,
                 [from, to],
                 rest,
+                keep,
             )?),
         };
         (from != 0 && from != to).then_some(Frame {
@@ -177,7 +207,12 @@ impl<'a> Frame<'a> {
     }
 }
 
-fn message(msg_type: MessageType, [from, to]: [u64; 2], mut rest: &[u8]) -> Option<Box<Message>> {
+fn message(
+    msg_type: MessageType,
+    [from, to]: [u64; 2],
+    mut rest: &[u8],
+    keep: impl Fn(&[u8]) -> Bytes,
+) -> Option<Message> {
     let numbers @ [
         term,
         log_term,
@@ -193,7 +228,7 @@ fn message(msg_type: MessageType, [from, to]: [u64; 2], mut rest: &[u8]) -> Opti
     if term == 0 || numbers.iter().any(|number| *number >= NUMBER_MAX) {
         return None;
     }
-    let entries = read_entries(rest, (index, log_term))?;
+    let entries = read_entries_with(rest, (index, log_term), keep)?;
     let is_valid = match msg_type {
         // The library takes the term 0 for that of each entry that it does not have.
         MessageType::MsgAppend => {
@@ -201,21 +236,19 @@ fn message(msg_type: MessageType, [from, to]: [u64; 2], mut rest: &[u8]) -> Opti
         }
         _ => entries.is_empty(),
     };
-    is_valid.then(|| {
-        Box::new(Message {
-            msg_type,
-            to,
-            from,
-            term,
-            log_term,
-            index,
-            commit,
-            commit_term,
-            reject_hint,
-            reject: reject != 0,
-            context: context.to_vec().into(),
-            entries: entries.into(),
-            ..Message::default()
-        })
+    is_valid.then(|| Message {
+        msg_type,
+        to,
+        from,
+        term,
+        log_term,
+        index,
+        commit,
+        commit_term,
+        reject_hint,
+        reject: reject != 0,
+        context: Bytes::copy_from_slice(context),
+        entries: entries.into(),
+        ..Message::default()
     })
 }

@@ -7,6 +7,7 @@
 //! to it. Only a leader sends entries while it writes them.
 
 use super::budget::Share;
+use super::commit_notice::CommitNotice;
 use super::proposal::entries_of;
 use super::timing::Timing;
 use super::window::{Window, members_in};
@@ -56,7 +57,8 @@ pub struct Group {
     /// The highest commit index that a leader has named since the start.
     leaders_commit: Option<u64>,
     /// Frames to send, each with the server of its receiver.
-    pub outbox: Vec<(Peer, Vec<u8>)>,
+    pub outbox: Vec<(Peer, Frame)>,
+    pub(super) commit_notice: CommitNotice,
 }
 
 /// Messages that wait for the Raft log.
@@ -148,6 +150,7 @@ impl Group {
             is_broken: false,
             leaders_commit: None,
             outbox: Vec::new(),
+            commit_notice: CommitNotice::default(),
         }
     }
 
@@ -274,13 +277,13 @@ impl Group {
     }
 
     /// Sends a frame to a member.
-    pub fn send(&mut self, to: u64, body: Body<'_>) {
+    pub fn send(&mut self, to: u64, body: Body) {
         if let Some(peer) = self.peer_of(to) {
             self.send_to(peer, to, body);
         }
     }
 
-    pub(super) fn send_to(&mut self, server: Peer, to: u64, body: Body<'_>) {
+    pub(super) fn send_to(&mut self, server: Peer, to: u64, body: Body) {
         let Identity {
             group,
             member: from,
@@ -293,13 +296,12 @@ impl Group {
             to,
             body,
         };
-        self.outbox
-            .extend(frame.write().map(|bytes| (server, bytes)));
+        self.outbox.push((server, frame));
     }
 
     fn send_all(&mut self, messages: Vec<Message>) {
         for message in messages {
-            let (to, message) = (message.to, Box::new(message));
+            let to = message.to;
             match self.timing.is_resting && message.msg_type == MessageType::MsgHeartbeat {
                 true => self.send(to, Body::Rest(message)),
                 false => self.send(to, Body::Raft(message)),
@@ -308,7 +310,7 @@ impl Group {
     }
 
     /// Takes a frame. Returns it if it is a step of a copy, which is for the owner.
-    pub fn take<'a>(&mut self, frame: Frame<'a>, now: Now) -> Option<Frame<'a>> {
+    pub fn take(&mut self, frame: Frame, now: Now) -> Option<Frame> {
         let own = self.identity;
         let is_for_any = frame.to == 0 && matches!(frame.body, Body::Join | Body::Invite);
         let is_meant = frame.group == own.group && (frame.to == own.member || is_for_any);
@@ -321,11 +323,11 @@ impl Group {
                 if message.msg_type != MessageType::MsgHeartbeatResponse {
                     self.wake(now);
                 }
-                self.step(*message, now);
+                self.step(message, now);
             }
             Body::Rest(message) => {
                 self.leaders_commit = self.leaders_commit.max(Some(message.commit));
-                self.step(*message, now);
+                self.step(message, now);
                 self.rest_with_leader(frame.from, now);
             }
             Body::Join => self.hear_join(frame.peer, frame.from, now),

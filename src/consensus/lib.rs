@@ -8,6 +8,7 @@
 //! | `timing` | when a member ticks, campaigns and rests |
 //! | `patience` | how long members bear with silence, and with a leader's slow disk |
 //! | `elections` | keeps members from spoiling each other's elections |
+//! | `commit_notice` | when a leader tells its followers of a commit |
 //! | `reshaping` | the leader's steps towards other members |
 //! | `budget` | the memory of all groups of a server, and when a follower takes no entries |
 //! | `members` | who is in a group; `peers` knows the servers |
@@ -17,6 +18,7 @@
 //! | `raft_log` | a member's part of the write-ahead log |
 //! | `old_logs` | the Raft logs of earlier stores |
 //! | `frames` | what members say to each other |
+//! | `link` | carries the frames of many groups on one connection |
 //!
 //! Invariants
 //! - A member that may have lost a vote or an entry never uses its id again.
@@ -27,9 +29,11 @@
 #![forbid(unsafe_code)]
 
 mod budget;
+mod commit_notice;
 mod elections;
 mod frames;
 mod group;
+pub mod link;
 mod members;
 pub mod old_logs;
 mod patience;

@@ -32,7 +32,7 @@ fn founder(member: u64, raft_log: Option<RaftLog>, seed: u64) -> Group {
 }
 
 /// From member 1 to member 2.
-fn frame(body: Body<'_>) -> Frame<'_> {
+fn frame(body: Body) -> Frame {
     Frame {
         group: GROUP,
         peer: Peer(1),
@@ -42,8 +42,8 @@ fn frame(body: Body<'_>) -> Frame<'_> {
     }
 }
 
-fn message(msg_type: MessageType, term: u64) -> Box<Message> {
-    Box::new(Message {
+fn message(msg_type: MessageType, term: u64) -> Message {
+    Message {
         msg_type,
         from: 1,
         to: 2,
@@ -51,11 +51,11 @@ fn message(msg_type: MessageType, term: u64) -> Box<Message> {
         log_term: 1,
         index: 1,
         ..Message::default()
-    })
+    }
 }
 
 /// With entry 2.
-fn append(term: u64) -> Box<Message> {
+fn append(term: u64) -> Message {
     let mut message = message(MessageType::MsgAppend, term);
     message.entries.push(Entry {
         term,
@@ -66,7 +66,7 @@ fn append(term: u64) -> Box<Message> {
     message
 }
 
-fn bytes_of(frame: &Frame<'_>) -> Vec<u8> {
+fn bytes_of(frame: &Frame) -> Vec<u8> {
     frame.write().expect("it may cross the network")
 }
 
@@ -119,17 +119,15 @@ fn one_member_changes_at_a_time() {
 #[test]
 fn a_frame_is_read_as_it_was_written() {
     use MessageType::*;
-    let full = |msg_type| {
-        Box::new(Message {
-            log_term: 299,
-            index: 1 << 40,
-            commit: 5,
-            commit_term: 6,
-            reject: true,
-            reject_hint: 8,
-            context: b"context".to_vec().into(),
-            ..*message(msg_type, 300)
-        })
+    let full = |msg_type| Message {
+        log_term: 299,
+        index: 1 << 40,
+        commit: 5,
+        commit_term: 6,
+        reject: true,
+        reject_hint: 8,
+        context: b"context".to_vec().into(),
+        ..message(msg_type, 300)
     };
     let kinds = [
         MsgAppend,
@@ -146,7 +144,7 @@ fn a_frame_is_read_as_it_was_written() {
     let piece = |is_last| CopyStep::Piece {
         number: 2,
         is_last,
-        bytes: b"bytes",
+        bytes: b"bytes"[..].into(),
     };
     let others = [
         Body::Raft(append(2)),

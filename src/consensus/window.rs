@@ -50,9 +50,15 @@ pub(super) fn write_entries<'a>(entries: impl Iterator<Item = &'a Entry>, out: &
 }
 
 /// The reverse. The entries follow the one with this index and term.
-pub(super) fn read_entries(
+pub(super) fn read_entries(rest: &[u8], before: (u64, u64)) -> Option<Vec<Entry>> {
+    read_entries_with(rest, before, Bytes::copy_from_slice)
+}
+
+/// As [`read_entries`]. `keep` copies or shares the bytes of an entry.
+pub(super) fn read_entries_with(
     mut rest: &[u8],
     (mut index, mut term): (u64, u64),
+    keep: impl Fn(&[u8]) -> Bytes,
 ) -> Option<Vec<Entry>> {
     let mut entries = Vec::new();
     while !rest.is_empty() {
@@ -60,7 +66,7 @@ pub(super) fn read_entries(
             .number()
             .filter(|next| (term.max(1)..NUMBER_MAX).contains(next))?;
         index += 1;
-        let data = Bytes::copy_from_slice(rest.string()?);
+        let data = keep(rest.string()?);
         let mut entry = Entry {
             term,
             index,

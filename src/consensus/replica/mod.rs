@@ -80,7 +80,7 @@ impl Replica {
 
     /// Takes a frame. `log` is `None` while the files are not open. Returns whether the frame was
     /// the offer of a copy that the replica could not take for that reason.
-    pub fn take(&mut self, frame: Frame<'_>, log: Option<&Log>, now: Now) -> bool {
+    pub fn take(&mut self, frame: Frame, log: Option<&Log>, now: Now) -> bool {
         let Some(Frame {
             from,
             body: Body::Copy(number, step),
@@ -103,12 +103,12 @@ impl Replica {
                 },
                 _,
             ) => {
-                self.take_piece((from, number), piece, is_last, bytes, now);
+                self.take_piece((from, number), piece, is_last, &bytes, now);
             }
             (step, _) => {
                 let is_it = |one: &&mut Sending| (one.to, one.number) == (from, number);
                 if let Some(sending) = self.sendings.iter_mut().find(is_it) {
-                    sending.hear(step, now);
+                    sending.hear(&step, now);
                 }
             }
         }

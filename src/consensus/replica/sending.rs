@@ -87,12 +87,12 @@ pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
 const STALL_MAX: Duration = Duration::from_secs(1);
 
 impl Sending {
-    pub(super) fn hear(&mut self, step: CopyStep<'_>, now: Now) {
+    pub(super) fn hear(&mut self, step: &CopyStep, now: Now) {
         match (step, &self.phase) {
-            (CopyStep::Accept { next, applied }, Phase::Offered) => {
+            (&CopyStep::Accept { next, applied }, Phase::Offered) => {
                 (self.from, self.applied, self.phase) = (next, applied, Phase::FirstHoles);
             }
-            (CopyStep::Taken(pieces), _) => {
+            (&CopyStep::Taken(pieces), _) => {
                 self.taken = pieces.clamp(self.taken, self.sent);
                 self.in_flight =
                     (self.in_flight).min((self.sent - self.taken) * PIECE_BYTES as u64);
@@ -212,7 +212,7 @@ impl Sending {
                     CopyStep::Piece {
                         number,
                         is_last,
-                        bytes: &bytes,
+                        bytes,
                     },
                 ),
             );

@@ -253,7 +253,8 @@ impl Net {
         if !self.mutates {
             self.note_entries(place);
         }
-        for (peer, bytes) in std::mem::take(&mut self.nodes[place].group.outbox) {
+        for (peer, frame) in std::mem::take(&mut self.nodes[place].group.outbox) {
+            let Some(bytes) = frame.write() else { continue };
             if !self.mutates {
                 self.note_promise(place, &bytes);
             }

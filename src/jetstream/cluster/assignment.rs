@@ -50,6 +50,10 @@ pub(crate) struct Assignment {
     pub(crate) adopted_at: Option<u64>,
     /// An operator has given up a replica while the stream had no leader.
     pub(crate) is_forced: bool,
+    /// If it was created with replicas: the lowest number that no other stream had then. All
+    /// servers derive its shard from it. Earlier versions neither set nor keep it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) ordinal: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -222,7 +222,7 @@ impl Reconciler<'_> {
                     self.local.unplaced.insert(number);
                     return;
                 };
-                let host = self.hosts.add_stream(account, self.context);
+                let host = self.hosts.add_stream(account, &stream, self.context);
                 self.context.learn_account(&stream.account, account);
                 self.usage.watch(host, &stream.account);
                 host

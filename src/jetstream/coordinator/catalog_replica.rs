@@ -168,6 +168,7 @@ impl CatalogReplica {
             && !replica.is_receiving()
             && !replica.has_fault(Some(&catalog.log));
         for (peer, frame) in replica.group.outbox.drain(..) {
+            let Some(frame) = frame.write() else { continue };
             context.outbox.publish(
                 subjects::coordinator(context.known_peers.cluster, peer),
                 frame,

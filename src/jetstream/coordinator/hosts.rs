@@ -5,10 +5,12 @@
 //! - A host gets the list of peers before its first stream, and again after each change.
 //! - Each stream counts once for its host and once for its shard, and no count is 0.
 
+use super::catalog::Catalog;
 use super::context::Context;
 use super::outbox::HostId;
 use crate::capacity::AccountCapacity;
 use crate::cluster::messages::HostCommand;
+use crate::cluster::{Assignment, Phase};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline_base::ids::{AccountId, ShardId};
@@ -21,6 +23,21 @@ pub(super) struct Hosts {
     counts: BTreeMap<HostId, usize>,
     totals: BTreeMap<ShardId, usize>,
     capacities: BTreeMap<AccountId, Arc<AccountCapacity>>,
+}
+
+/// The lowest [`Assignment::ordinal`] that no stream has. Such numbers spread evenly over any
+/// number of shards.
+pub(super) fn free_ordinal(catalog: &Catalog) -> u32 {
+    let mut is_taken = vec![false; catalog.streams.len() + 1];
+    let streams = catalog.streams.values();
+    let streams = streams.filter(|it| it.phase != Phase::Deleted);
+    for ordinal in streams.filter_map(|it| it.ordinal) {
+        if let Some(place) = is_taken.get_mut(ordinal as usize) {
+            *place = true;
+        }
+    }
+    let free = (0..).zip(is_taken).find(|(_, is_taken)| !is_taken);
+    free.map_or(0, |(ordinal, _)| ordinal)
 }
 
 impl Hosts {
@@ -41,8 +58,15 @@ impl Hosts {
         }
     }
 
-    /// Chooses the host with the fewest streams for a further one of this account, and counts it.
-    pub(super) fn add_stream(&mut self, account: AccountId, context: &Context) -> HostId {
+    /// Chooses the host for a further stream of this account, and counts it. A replicated stream
+    /// gets the shard with the same number on all servers, so that few replica links are needed.
+    /// Any other goes to the host with the fewest streams.
+    pub(super) fn add_stream(
+        &mut self,
+        account: AccountId,
+        stream: &Assignment,
+        context: &Context,
+    ) -> HostId {
         // Servers that share a machine begin with different shards.
         let count = context.setup.shards;
         let place = context
@@ -58,7 +82,10 @@ impl Hosts {
                 self.totals.get(shard).copied(),
             )
         };
-        let host = (account, shards.min_by_key(load).unwrap_or(ShardId(0)));
+        let common = (stream.group > 0).then(|| stream.ordinal.map_or(stream.number, u64::from));
+        let common = common.and_then(|it| u8::try_from(it % count.max(1) as u64).ok());
+        let shard = common.map(ShardId).or_else(|| shards.min_by_key(load));
+        let host = (account, shard.unwrap_or(ShardId(0)));
         *self.counts.entry(host).or_default() += 1;
         *self.totals.entry(host.1).or_default() += 1;
         host

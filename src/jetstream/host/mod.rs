@@ -66,6 +66,7 @@
 //!   [`HostMessage`] goes to `handle_host_message` after the NATS messages that came before it.
 //! - `run` does one slice of the work that is left, while `poll_timeout` is not after the present.
 //! - After each of these, `poll_outputs` gives what the shard must do.
+//! - In a cluster, `poll_placed` and `poll_frame` follow it. Frames come in through `take_frame`.
 //! - At the end of a turn, `take_wal_requests` gives the work for files and the updates of
 //!   replicas. Results go to `file_done` and `hear_wal`.
 //! - `look_for_receivers` tells that clients of the account have subscribed, on any shard.
@@ -137,6 +138,7 @@ pub use inheriting::{Inherited, spread, superseded};
 pub use messages::HostMessage;
 pub use moving::Gate;
 pub use outputs::{Messages, Output};
+pub use replica::frame_subject;
 pub use survey::StreamTotals;
 
 /// How far the deletion of an account's streams is. Of several shards, the greatest one counts.

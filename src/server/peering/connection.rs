@@ -23,7 +23,6 @@ use trunkline_protocols::wire::websocket::codec::Codec;
 use trunkline_protocols::wire::websocket::{
     dial::head_len, framing::Framing, upgrade::REQUEST_BYTES_MAX,
 };
-use trunkline_routing::links::LinkFacts;
 
 const READ_BYTES: usize = 4096;
 /// Opened bytes that may wait: the largest block of S2, and the lines before it.
@@ -252,7 +251,7 @@ impl Connection {
     }
 
     /// The connection for its shard.
-    pub(super) fn into_link(self, facts: LinkFacts) -> io::Result<NewLink> {
+    pub(super) fn into_link<Facts>(self, facts: Facts) -> io::Result<NewLink<Facts>> {
         let socket = self.socket.into_std()?;
         // As the sockets that the ring accepts.
         socket.set_nonblocking(false)?;

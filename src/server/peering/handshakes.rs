@@ -11,15 +11,15 @@
 //!   RS+ …, PONG ═════════════════►
 //! ```
 
-use super::Shared;
 use super::connection::{Broken, Connection};
+use super::{Shared, replica_link};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use trunkline_base::log::Level;
-use trunkline_configuration::config::cluster::{Compression, Login};
+use trunkline_configuration::config::cluster::{Compression, Login, RouteUrl};
 use trunkline_configuration::model::Secret;
 use trunkline_protocols::protocol::reply;
 use trunkline_protocols::protocol::route::greeting::{PortKind, RouteConnect, RouteInfo};
@@ -34,6 +34,12 @@ pub(super) const CONNECT_WITHIN: Duration = Duration::from_secs(2);
 pub(super) const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 pub(super) const NOT_AUTHORIZED: &str = "Authorization Violation";
 
+/// The kind of link that an accepted connection becomes.
+enum Welcomed {
+    Route(Box<LinkFacts>),
+    Replicas(Box<replica_link::Agreed>),
+}
+
 /// Why an accepted connection becomes no link.
 enum Failure {
     Broken(Broken),
@@ -47,7 +53,16 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
     let mut connection = Connection::new(socket, address);
     let address = connection.address;
     let (text, is_told) = match welcome(&shared, &mut connection).await {
-        Ok(facts) => return shared.hand_over(connection, facts),
+        Ok(Welcomed::Route(facts)) => return shared.hand_over(connection, *facts),
+        Ok(Welcomed::Replicas(agreed)) => {
+            if let Err(broken) = replica_link::hand_over(&shared, connection, *agreed) {
+                shared.log(
+                    Level::Debug,
+                    format!("{address} - Replica link refused: {broken}"),
+                );
+            }
+            return;
+        }
         Err(Failure::Broken(Broken::Closed) | Failure::Refused(Refusal::Duplicate)) => {
             let text = format!("{address} - Router connection closed before it was needed");
             return shared.log(Level::Debug, text);
@@ -63,7 +78,7 @@ pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: Socke
     }
 }
 
-async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFacts, Failure> {
+async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<Welcomed, Failure> {
     let rules_number = shared.rules_number.get();
     let certificate = secure(shared, connection, None).await?;
     let within = shared.membership().borrow().setup().options.auth_timeout();
@@ -81,6 +96,17 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFac
         shared.change(|membership, now| membership.agree_on_name(name, is_dynamic, now))?;
         let mut info = connection.expect_info().await?;
         shared.membership().borrow().check_name(&info)?;
+        if let Some(asked) = info.trunkline_replica_link {
+            let met = Introduction {
+                info,
+                address: connection.address,
+                compression: Compression::Off,
+                round_trip,
+                credentials,
+            };
+            let agreed = replica_link::welcome(shared, connection, met, asked, rules_number);
+            return Ok(Welcomed::Replicas(Box::new(agreed.await?)));
+        }
         let compression = agreed_compression(shared, &info, round_trip)?;
         if let Some(s2) = stage_for(compression) {
             connection.compress(s2)?;
@@ -97,7 +123,8 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFac
             credentials,
         };
         shared.check_rules(rules_number)?;
-        Ok(shared.change(|membership, now| membership.accepted(met, now))?)
+        let facts = shared.change(|membership, now| membership.accepted(met, now))?;
+        Ok(Welcomed::Route(Box::new(facts)))
     };
     timeout(HANDSHAKE_WITHIN, rest).await.map_err(late)?
 }
@@ -212,7 +239,7 @@ async fn join(
     greeted?;
     let compression = agreed_compression(shared, &info, round_trip)?;
     let own = own_info(shared, compression);
-    connection.send(&login(&own, dial).line()).await?;
+    connection.send(&login(&own, &dial.url).line()).await?;
     if let Some(s2) = stage_for(compression) {
         connection.send(&own.line()).await?;
         // A server that refuses the login says so without S2.
@@ -246,7 +273,7 @@ async fn show_conflict(
     connection: &mut Connection,
 ) -> Result<(), Broken> {
     let own = shared.membership().borrow().own_info();
-    let mut lines = login(&own, dial).line();
+    let mut lines = login(&own, &dial.url).line();
     if theirs.server_name == own.server_name {
         lines.extend_from_slice(&own.line());
     } else if theirs.cluster == own.cluster || theirs.cluster_dynamic {
@@ -256,8 +283,8 @@ async fn show_conflict(
     connection.expect_consent().await
 }
 
-fn login(own: &RouteInfo, dial: &Dial) -> RouteConnect {
-    let login = dial.url.login.clone().unwrap_or_default();
+pub(super) fn login(own: &RouteInfo, url: &RouteUrl) -> RouteConnect {
+    let login = url.login.clone().unwrap_or_default();
     RouteConnect {
         echo: true,
         user: login.user,
@@ -274,7 +301,7 @@ fn login(own: &RouteInfo, dial: &Dial) -> RouteConnect {
 
 /// Speaks TLS if the cluster has it: as a client with the host that was dialled, or as a server.
 /// Returns the certificate of the other server.
-async fn secure(
+pub(super) async fn secure(
     shared: &Shared,
     connection: &mut Connection,
     dialled: Option<&str>,

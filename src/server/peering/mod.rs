@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `handshakes` | what is said on a new route, in both roles |
 //! | `gateway` | the same between clusters |
+//! | `replica_link` | what is said on a new link for the frames of streams |
 //! | `leaf` | what a leaf node says when it dials |
 //! | `tunnel` | its way through an HTTP proxy |
 //! | `admission` | which servers are let in, also after a reload |
@@ -29,6 +30,7 @@ mod gateway;
 mod handshakes;
 mod leaf;
 mod names;
+mod replica_link;
 mod tunnel;
 
 use crate::net::tasks;
@@ -423,6 +425,9 @@ impl Shared {
         if let Some(mut membership) = self.membership.as_ref().map(RefCell::borrow_mut) {
             while let Some(dial) = membership.next_dial(now) {
                 spawn_local(handshakes::dial(Rc::clone(self), dial));
+            }
+            while let Some(dial) = membership.next_replica_dial() {
+                spawn_local(replica_link::dial(Rc::clone(self), dial));
             }
             deadlines[1] = membership.deadline();
         }

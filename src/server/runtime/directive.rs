@@ -19,7 +19,7 @@ use trunkline_protocols::wire::handshake::Relayed;
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies};
 use trunkline_protocols::wire::stages::Stages;
 use trunkline_routing::auth::{CalloutRequest, CheckResult};
-use trunkline_routing::links::{LinkFacts, LinkOrder};
+use trunkline_routing::links::{LinkFacts, LinkOrder, ReplicaLinkFacts};
 use trunkline_shards::session::moving::Immovable;
 use trunkline_shards::session::settings::Settings;
 use trunkline_shards::shard::command::{Command, Outcome};
@@ -54,6 +54,7 @@ pub enum Directive {
     Host(OwnedFd, AccountId),
     /// Take in a link to another server.
     Link(Box<NewLink>),
+    ReplicaLink(Box<NewLink<ReplicaLinkFacts>>),
     /// Do this with the link of that number.
     Order(ClientNumber, LinkOrder),
     Run(CommandRequest),
@@ -101,13 +102,13 @@ pub struct Arrival {
 
 /// A connection to another server whose handshake is over.
 #[derive(Debug)]
-pub struct NewLink {
+pub struct NewLink<Facts = LinkFacts> {
     pub socket: OwnedFd,
     /// `None` without TLS and compression.
     pub stages: Option<Box<Stages>>,
     /// Bytes that have come after the handshake, and have passed the stages.
     pub opened: Vec<u8>,
-    pub facts: LinkFacts,
+    pub facts: Facts,
 }
 
 /// A command for a shard, and what to call with its outcome.

@@ -37,6 +37,10 @@ pub(super) fn setup(settings: &Settings, ports: &Ports, shards: usize, tls: Cert
         links::Setup {
             own: RouteInfo {
                 gateway_url: gateway_url.unwrap_or_default(),
+                trunkline_shards: match options.is_replicated() {
+                    true => u8::try_from(shards).unwrap_or(1),
+                    false => 0,
+                },
                 ..route_info(settings, cluster, address, ports)
             },
             pinned: system.into_iter().chain(cluster.accounts.clone()).collect(),

@@ -13,6 +13,7 @@
 //! Invariant: subscriptions begin before messages leave. So an answer to a request never overtakes
 //! what the request has caused.
 
+mod frames;
 mod switch;
 
 use crate::session::close::CloseReason;
@@ -327,6 +328,7 @@ impl JetStreamSession {
                 messages.undelivered();
             }
         }
+        self.send_frames(context);
     }
 
     fn give_out_files(&mut self, context: &mut Context<'_>) {

@@ -13,6 +13,7 @@
 //! | `jetstream` | the streams of an account |
 //! | `coordinator` | the server as a member of a JetStream cluster |
 //! | `route` | a link to another server: a route, a leaf node or a gateway |
+//! | `replica_link` | a link to a shard of another server, for the frames of streams |
 //!
 //! | parts that roles are made of | |
 //! |---|---|
@@ -66,6 +67,7 @@ pub(crate) mod places;
 mod port;
 mod profile;
 pub mod record;
+pub mod replica_link;
 pub mod role;
 pub mod route;
 pub mod settings;
@@ -80,6 +82,7 @@ use close::CloseReason;
 use coordinator::ClusterCoordinator;
 use internal_client::InternalClient;
 use jetstream::JetStreamSession;
+use replica_link::ReplicaLink;
 use role::{Context, Role};
 use route::Route;
 use std::ops::{Deref, DerefMut};
@@ -89,7 +92,7 @@ use trunkline_configuration::model::ConnectionType;
 use trunkline_jetstream::coordinator::Coordinator;
 use trunkline_jetstream::host::JetStreamAccount;
 use trunkline_protocols::wire::handshake::Greeting;
-use trunkline_routing::links::LinkFacts;
+use trunkline_routing::links::{LinkFacts, ReplicaLinkFacts};
 
 /// The protocol state of one peer.
 #[derive(Debug)]
@@ -100,6 +103,7 @@ pub enum Session {
     Coordinator(Box<ClusterCoordinator>),
     Route(Box<Route>),
     Agent(Box<Agent>),
+    ReplicaLink(Box<ReplicaLink>),
 }
 
 /// A session that can go on on another shard. Hosts cannot: their streams count references without
@@ -175,6 +179,15 @@ impl Session {
         Session::Route(Box::new(Route::new(id, facts, None, context)))
     }
 
+    /// A link to a shard of another server, for the frames of streams.
+    pub fn replica_link(
+        id: ConnectionId,
+        facts: ReplicaLinkFacts,
+        context: &mut Context<'_>,
+    ) -> Session {
+        Session::ReplicaLink(Box::new(ReplicaLink::new(id, facts, context)))
+    }
+
     /// Whether it is a leaf node that has logged in, and is to become a link.
     pub fn is_admitted_leaf(&self) -> bool {
         matches!(self, Session::Client(client) if client.is_admitted_leaf())
@@ -195,6 +208,7 @@ impl Session {
             | Session::Internal(_)
             | Session::Coordinator(_)
             | Session::Agent(_)
+            | Session::ReplicaLink(_)
             | Session::JetStream(_) => None,
         }
     }
@@ -206,6 +220,7 @@ impl Session {
             | Session::Internal(_)
             | Session::Coordinator(_)
             | Session::Agent(_)
+            | Session::ReplicaLink(_)
             | Session::JetStream(_) => None,
         }
     }
@@ -218,6 +233,7 @@ impl Session {
             | Session::Internal(_)
             | Session::Coordinator(_)
             | Session::Agent(_)
+            | Session::ReplicaLink(_)
             | Session::Route(_) => None,
         }
     }
@@ -229,6 +245,7 @@ impl Session {
             Session::Internal(_)
             | Session::Coordinator(_)
             | Session::Agent(_)
+            | Session::ReplicaLink(_)
             | Session::JetStream(_)
             | Session::Route(_) => None,
         }
@@ -252,6 +269,7 @@ impl Session {
             Session::Coordinator(session) => session.receive(bytes, context),
             Session::Route(route) => route.receive(bytes, context),
             Session::Agent(agent) => agent.receive(bytes, context),
+            Session::ReplicaLink(link) => link.receive(bytes, context),
         }
     }
 }
@@ -267,6 +285,7 @@ impl Deref for Session {
             Session::Coordinator(session) => &**session,
             Session::Route(route) => &**route,
             Session::Agent(agent) => &**agent,
+            Session::ReplicaLink(link) => &**link,
         }
     }
 }
@@ -280,6 +299,7 @@ impl DerefMut for Session {
             Session::Coordinator(session) => &mut **session,
             Session::Route(route) => &mut **route,
             Session::Agent(agent) => &mut **agent,
+            Session::ReplicaLink(link) => &mut **link,
         }
     }
 }

@@ -9,6 +9,7 @@ use super::description::Description;
 use super::endpoint::Endpoint;
 use super::intake::Intake;
 use super::moving::Immovable;
+use super::replica_link::ReplicaLinks;
 use super::settings::Settings;
 use super::slow_consumer::SlowConsumer;
 use super::status::ServerStatus;
@@ -235,6 +236,8 @@ pub struct Requests {
     pub wal: Vec<(ConnectionId, WalRequest)>,
     /// What the membership of the cluster must know of links.
     pub links: Vec<(ClientNumber, LinkNews)>,
+    /// The replica links of the shard, with the frames that have come on them.
+    pub replica_links: ReplicaLinks,
     /// Links that begin or cease to compress what they send.
     pub compressions: Vec<(ConnectionId, bool)>,
     /// Leaf nodes that begin the frames of S2, and whether what is sent is compressed.

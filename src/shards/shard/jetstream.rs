@@ -5,11 +5,13 @@
 //! with its first stream there.
 
 mod cluster;
+mod frames;
 mod moving;
 mod wal;
 
 use crate::session::Session;
 use crate::session::jetstream::JetStreamSession;
+use crate::session::replica_link::ShardNews;
 use crate::session::role::{Context, FileDone, WalRequest};
 use crate::session::settings::Settings;
 use crate::shard::Shard;
@@ -267,6 +269,10 @@ impl Sessions {
         if let Some(note) = message.downcast_ref::<Note>() {
             return self.hear_wal_note(*note);
         }
+        let message = match message.downcast::<ShardNews>() {
+            Ok(news) => return self.requests.replica_links.hear(account, *news),
+            Err(other) => other,
+        };
         match message.downcast() {
             Ok(message) => self.give_host_message(account, *message),
             Err(other) => match other.downcast() {

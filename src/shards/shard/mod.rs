@@ -67,6 +67,7 @@ mod waiting;
 use crate::session::Session;
 use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
+use crate::session::replica_link::ReplicaLinkCounts;
 use crate::session::role::FileWork;
 use crate::session::settings::Settings;
 use crate::session::slow_consumer::SlowConsumer;
@@ -180,6 +181,7 @@ pub struct Snapshot {
     pub traces_cut_short: u64,
     pub routed: Counters,
     pub services: ServiceCounters,
+    pub replica_links: ReplicaLinkCounts,
     pub tally: Tally,
 }
 
@@ -511,7 +513,8 @@ impl Shard {
     pub fn messages(&self) -> u64 {
         let counters = &self.sessions.router.counters;
         let of_links = counters.from_links.messages + counters.to_links.messages;
-        counters.published.messages + counters.delivered.messages + of_links
+        let frames = self.sessions.requests.replica_links.frames();
+        counters.published.messages + counters.delivered.messages + of_links + frames
     }
 
     pub fn snapshot(&self) -> Snapshot {
@@ -535,6 +538,7 @@ impl Shard {
             traces_cut_short: traces.cut_short(),
             routed: self.sessions.counters_of_clients(),
             services: services.counters,
+            replica_links: self.sessions.requests.replica_links.counts(),
             tally: self.sessions.history.tally,
         }
     }

@@ -3,6 +3,7 @@
 use super::Shard;
 use super::sessions::Sessions;
 use crate::session::Session;
+use crate::session::close::CloseReason;
 use crate::session::description::Description;
 use crate::session::role::{Context, Handled};
 use crate::session::route::{RemoteSubscription, Route, RouteRecord, SendQueue};
@@ -56,8 +57,12 @@ impl Shard {
         if let Some(id) = self.sessions.numbered_link(number) {
             self.sessions
                 .step_route(id, |route, context| route.follow(order, context));
-            self.sessions.settle();
+        } else if let LinkOrder::Close(_) = order
+            && let Some(id) = self.sessions.requests.replica_links.numbered(number)
+        {
+            self.sessions.close(id, CloseReason::RouteRemoved);
         }
+        self.sessions.settle();
     }
 }
 

@@ -232,6 +232,7 @@ impl Sessions {
             || self.router.has_spent()
             || !self.requests.changed.is_empty()
             || !self.requests.host_messages.is_empty()
+            || !self.requests.replica_links.arrived.is_empty()
             || self.router.links.oversized.is_some()
             || outboxes.has_overflowed()
             || outboxes.has_pauses()
@@ -254,6 +255,7 @@ impl Sessions {
         while let Some((account, message)) = self.requests.host_messages.pop_front() {
             self.take_host_message(account, message);
         }
+        self.hand_over_frames();
         while let Some(id) = self.requests.changed.pop() {
             self.follow_change(id);
             while let Some((id, reason)) = self.requests.dismissed.pop() {

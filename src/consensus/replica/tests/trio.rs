@@ -118,7 +118,7 @@ impl<O: Owner> Trio<O> {
             for (peer, frame) in node.replica.group.outbox.drain(..) {
                 let place = PEERS.iter().position(|it| *it == peer);
                 let place = place.filter(|_| node.known_peers.is_up(peer));
-                self.frames.extend(place.map(|place| (place, frame)));
+                self.frames.extend(place.zip(frame.write()));
             }
         }
     }

@@ -31,6 +31,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_consensus::Frame;
 
 /// Requests that wait at their leader: for a reply subject, or for a revision of the catalog.
 #[derive(Debug, Default)]
@@ -101,8 +102,8 @@ impl Replicas {
             return context.take_stray(key, message);
         }
         if !messages::is_control(bytes) {
-            if let Some(member) = self[key].handle_frame(&mut streams.view(key, context), bytes) {
-                self.end(streams, context, key, Some(member));
+            if let Some(frame) = Frame::read(bytes) {
+                self.take_frame(streams, context, key, frame);
             }
             return;
         }

@@ -282,6 +282,8 @@ impl Replicas {
         context
             .interests
             .set_in(InterestKind::System, (key, Role::Frames), &[subject]);
+        let placed = (replica.assignment.number, true);
+        context.cluster_mut().placed.push_back(placed);
         self.insert(key, replica);
         context.scheduler.busy.add(key);
         let now = context.responder.time.now;
@@ -387,6 +389,7 @@ pub(super) fn new_raft_log(stream: &Assignment) -> Option<RaftLog> {
 impl ClusterContext {
     fn report_removal(&mut self, number: u64) {
         self.defined.remove(&number);
+        self.placed.push_back((number, false));
         self.news.push_back(HostEvent::Removed(number));
     }
 }

@@ -10,7 +10,8 @@ use crate::host::context::HostContext;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
-use trunkline_consensus::Peers;
+use trunkline_consensus::link::Address;
+use trunkline_consensus::{Frame, Peer, Peers};
 
 #[derive(Debug)]
 pub(in crate::host) struct ClusterContext {
@@ -21,6 +22,10 @@ pub(in crate::host) struct ClusterContext {
     pub(in crate::host) news: VecDeque<HostEvent>,
     /// Subjects of the system account, and payloads.
     pub(in crate::host) messages: VecDeque<(String, Vec<u8>)>,
+    /// Frames to send, each with the server of its receiver.
+    pub(super) frames: VecDeque<(Peer, Address, Frame)>,
+    /// The streams whose replicas have come here (`true`) or have gone.
+    pub(super) placed: VecDeque<(u64, bool)>,
     /// What the catalog has of the consumers of each stream here.
     pub(super) defined: BTreeMap<u64, Defined>,
     pub(super) pending: Pending,
@@ -36,6 +41,8 @@ impl ClusterContext {
             known_peers: Arc::default(),
             news: VecDeque::new(),
             messages: VecDeque::new(),
+            frames: VecDeque::new(),
+            placed: VecDeque::new(),
             defined: BTreeMap::new(),
             pending: Pending::default(),
             retirements: Retirements::default(),

@@ -9,6 +9,7 @@
 //! | `context` | what they share: the servers, the account's usage, and what leaves |
 //! | `assigning` | takes the coordinator's orders: creates, restores and removes replicas |
 //! | `stages` | makes a replica a member of its group, or replaces it |
+//! | `frames` | the frames of their groups, as they enter and leave the host |
 //! | `leading` | takes over, serves, hands over and rolls back |
 //! | `doubts` | answers that wait for a commit which may never come |
 //! | `retiring` | answers what reaches a stream after it has ceased to serve |
@@ -31,6 +32,7 @@ mod assigning;
 mod context;
 mod defining;
 mod doubts;
+mod frames;
 mod leading;
 mod pulls;
 mod reading;
@@ -42,8 +44,8 @@ mod showing;
 mod stages;
 mod surveys;
 
+use crate::cluster::Assignment;
 use crate::cluster::messages::ReplicaStatus;
-use crate::cluster::{Assignment, subjects};
 use crate::consumer::Interest;
 use crate::errors::ApiError;
 use crate::host::slot::{State, StreamSlot};
@@ -55,6 +57,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
+use trunkline_consensus::link::Address;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Frame, RaftLog, Saved};
 use trunkline_log::{Position, Rollback};
@@ -62,6 +65,7 @@ use trunkline_wal::{News, Update};
 
 pub(super) use accounting::CountedUsage;
 pub(super) use context::ClusterContext;
+pub use frames::frame_subject;
 pub(super) use replicas::Replicas;
 
 /// One stream's part in its cluster.
@@ -224,9 +228,13 @@ impl StreamReplica {
         }
         if let Some(replica) = self.member.as_mut().filter(|_| !self.is_abandoned) {
             let (cluster, number) = (view.context.cluster_mut(), self.assignment.number);
+            wake = wake.min(replica.group.announce_commit(now));
             for (peer, frame) in replica.group.outbox.drain(..) {
-                let subject = subjects::replica(cluster.known_peers.cluster, peer, number);
-                cluster.messages.push_back((subject, frame));
+                let to = Address {
+                    cluster: cluster.known_peers.cluster,
+                    stream: number,
+                };
+                cluster.frames.push_back((peer, to, frame));
             }
             wake = wake.min(replica.next_time());
             if replica.group.is_resting()
@@ -263,9 +271,8 @@ impl StreamReplica {
     }
 
     /// Takes a frame of a stream's group. Returns the member that is to replace this replica.
-    fn handle_frame(&mut self, view: &mut StreamView<'_>, bytes: &[u8]) -> Option<u64> {
+    fn handle_frame(&mut self, view: &mut StreamView<'_>, frame: Frame) -> Option<u64> {
         let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
-        let frame = Frame::read(bytes)?;
         let is_stale = matches!(self.stage, Stage::Stale(..));
         let replica = self.member.as_mut().filter(|_| !self.is_abandoned)?;
         let log = match &slot.state {

@@ -16,6 +16,7 @@ mod exporter;
 mod family;
 mod jetstream;
 mod own;
+mod replica_links;
 mod replicas;
 mod streaming;
 mod troubles;
@@ -78,6 +79,12 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     own::add_threads(&mut families, &context.server_state.threads);
     if context.server_state.route_address.is_some() {
         cluster::add(&mut families, &context.server_state, &links);
+    }
+    if context.server_state.options.is_replicated() {
+        for shard in &shards {
+            let labels = vec![("shard", shard.shard.to_string())];
+            replica_links::add(&mut families, &labels, &shard.counts.snapshot.replica_links);
+        }
     }
     own::add_log(
         &mut families,

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
 use trunkline_base::ids::ShardId;
 use trunkline_base::limits::BUDGET_UNLIMITED;
+use trunkline_shards::shard::Shard;
 
 /// Directives that one turn follows.
 const DIRECTIVES_MAX: usize = 16;
@@ -92,7 +93,10 @@ impl Pump {
                 }
             }
             Directive::Host(socket, account) => uncounted::host(&mut self.io, socket, account),
-            Directive::Link(link) => uncounted::link(&mut self.io, *link),
+            Directive::Link(link) => uncounted::link(&mut self.io, *link, Shard::adopt_link),
+            Directive::ReplicaLink(link) => {
+                uncounted::link(&mut self.io, *link, Shard::adopt_replica_link)
+            }
             Directive::Order(number, order) => shard.follow_link_order(number, &order),
             Directive::Run(request) => (request.reply)(shard.run(&request.command)),
             Directive::Move(request) => self.moving.begin(&mut self.io, request),

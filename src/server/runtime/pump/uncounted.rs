@@ -8,6 +8,7 @@ use std::os::fd::OwnedFd;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_protocols::wire::s2::S2;
+use trunkline_shards::shard::Shard;
 
 /// Takes in the server's own connection.
 pub(super) fn host(io: &mut ShardIo, socket: OwnedFd, account: AccountId) {
@@ -18,11 +19,15 @@ pub(super) fn host(io: &mut ShardIo, socket: OwnedFd, account: AccountId) {
 }
 
 /// Takes in a link to another server.
-pub(super) fn link(io: &mut ShardIo, link: NewLink) {
+pub(super) fn link<Facts>(
+    io: &mut ShardIo,
+    link: NewLink<Facts>,
+    adopt: fn(&mut Shard, Facts) -> ConnectionId,
+) {
     if io.is_stopping {
         return;
     }
-    let id = io.shard.adopt_link(link.facts);
+    let id = adopt(&mut io.shard, link.facts);
     let mut transport = Transport::new(link.socket);
     transport.stages = link.stages;
     transport.is_link = true;

@@ -52,7 +52,7 @@ pub(super) fn whole(bytes: &[u8]) -> Option<usize> {
 }
 
 /// The tokens of a frame's subject behind the prefix, and its bytes.
-fn frame_in(sent: &[u8]) -> Option<(Vec<&str>, &[u8], Frame<'_>)> {
+fn frame_in(sent: &[u8]) -> Option<(Vec<&str>, &[u8], Frame)> {
     let end = sent
         .strip_prefix(b"RMSG ")?
         .iter()
@@ -66,9 +66,8 @@ fn frame_in(sent: &[u8]) -> Option<(Vec<&str>, &[u8], Frame<'_>)> {
 
 /// Changes the last message in a piece of a copy.
 pub(super) fn falsify_copy(sent: &mut [u8]) {
-    let is_piece = |(_, _, frame): (_, _, Frame<'_>)| {
-        matches!(frame.body, Body::Copy(_, CopyStep::Piece { .. }))
-    };
+    let is_piece =
+        |(_, _, frame): (_, _, Frame)| matches!(frame.body, Body::Copy(_, CopyStep::Piece { .. }));
     if frame_in(sent).is_some_and(is_piece)
         && let Some(at) = sent.windows(6).rposition(|it| it == b"value ")
     {
@@ -187,7 +186,7 @@ impl Wiretap {
     }
 }
 
-fn describe(frame: &Frame<'_>) -> String {
+fn describe(frame: &Frame) -> String {
     let body = match &frame.body {
         Body::Raft(it) | Body::Rest(it) => format!(
             "{:?} term {} index {} +{} commit {} reject {}",

@@ -26,6 +26,7 @@ use crate::cluster::messages::ClientRequest;
 use crate::cluster::{Assignment, Phase, is_for_stream};
 use crate::config::{self, AccountLimits, StreamConfig};
 use crate::coordinator::catalog::Draft;
+use crate::coordinator::hosts::free_ordinal;
 use crate::coordinator::setup::Network;
 use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
@@ -159,6 +160,7 @@ impl Decider<'_> {
             created: Time::since_epoch(self.round.context.time.wall),
             revision: 1,
             group: u64::from(wanted.len() > 1),
+            ordinal: (wanted.len() > 1).then(|| free_ordinal(self.round.catalog)),
             founder: Some((wanted[0], self.round.context.boot_of(wanted[0]))),
             restore_for: is_restore.then(|| asked.reply.clone()),
             active: wanted.clone(),

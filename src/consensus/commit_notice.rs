@@ -1,0 +1,65 @@
+//! When a leader tells its followers of a commit. *Hot path.*
+//!
+//! Each append names the commit index. Under load the next append follows soon, so an append
+//! without entries, and its response, would only double the frames. A leader whose last proposal
+//! has closely followed a commit therefore waits a moment for the next one.
+//!
+//! Invariant: a commit index leaves at most [`DELAY`] after the leader knows it.
+
+use super::{Body, Group};
+use raft::eraftpb::MessageType;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+
+#[derive(Debug, Default)]
+pub(super) struct CommitNotice {
+    /// The last entry and the commit index at the last look.
+    last: u64,
+    committed: u64,
+    committed_at: Option<Now>,
+    /// The commit index that has left for all followers.
+    told: u64,
+    is_busy: bool,
+    due_at: Option<Now>,
+}
+
+/// A direct get at a follower waits for the commit index, so this is short.
+const DELAY: Duration = Duration::from_millis(1);
+
+impl Group {
+    /// Tells the followers of the commit index, unless an entry will soon do so. Returns when to
+    /// call it again. An owner that uses it calls it each time before it empties the outbox.
+    pub fn announce_commit(&mut self, now: Now) -> Now {
+        self.node.skip_bcast_commit(true);
+        if !self.is_leader() {
+            self.commit_notice = CommitNotice::default();
+            return Now::NEVER;
+        }
+        let (last, committed) = (self.node.raft.raft_log.last_index(), self.committed());
+        let notice = &mut self.commit_notice;
+        if std::mem::replace(&mut notice.committed, committed) < committed {
+            notice.committed_at = Some(now);
+        }
+        if std::mem::replace(&mut notice.last, last) < last {
+            notice.is_busy = notice.committed_at.is_some_and(|at| now.since(at) < DELAY);
+            let named = self.outbox.iter().filter_map(|(_, it)| match &it.body {
+                Body::Raft(it) if it.msg_type == MessageType::MsgAppend => Some(it.commit),
+                _ => None,
+            });
+            if let Some(named) = named.min().filter(|named| *named > notice.told) {
+                (notice.told, notice.due_at) = (named, None);
+            }
+        }
+        if notice.told >= committed {
+            return Now::NEVER;
+        }
+        let due_at = *notice.due_at.get_or_insert_with(|| now.after(DELAY));
+        if notice.is_busy && now < due_at {
+            return due_at;
+        }
+        (notice.told, notice.due_at) = (committed, None);
+        self.node.raft.bcast_append();
+        self.advance(now);
+        Now::NEVER
+    }
+}

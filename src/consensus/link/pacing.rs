@@ -1,0 +1,129 @@
+//! How many bytes a replica link may have in flight. *Hot path.*
+//!
+//! The limit is what the link has lately carried in one *period*: one and a half round trips, and
+//! [`DELAY`]. A link that could carry more therefore gets a higher limit in each period, and on a
+//! full one the bytes ahead of a vote take little more than that delay.
+//!
+//! The round trip is measured only while frames are queued, and after the bytes in flight have
+//! arrived. Otherwise the link would take its own backlog for distance.
+
+use super::{ACK_BYTES, Malformed};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+
+#[derive(Debug)]
+pub(super) struct Pacing {
+    /// Bytes since the link began.
+    pub(super) sent: u64,
+    acked: u64,
+    limit: u64,
+    period: Duration,
+    /// When the present period began, and the bytes that were acknowledged in it.
+    began_at: Now,
+    carried: u64,
+    /// A frame has waited for the limit in it.
+    was_reached: bool,
+    /// The last measurements. The shortest counts, as others may have filled the network.
+    round_trips: [Duration; 6],
+    probe: Probe,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Probe {
+    DueAt(Now),
+    /// Queued frames wait until the bytes up to here have arrived.
+    Draining(u64),
+    SentAt(Now),
+}
+
+const DELAY: Duration = Duration::from_millis(50);
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(300);
+const LIMIT_MIN: u64 = 4 * ACK_BYTES;
+const LIMIT_MAX: u64 = 64 << 20;
+/// A measurement leaves the link idle for one round trip, so there is one in so many.
+const ROUND_TRIPS_A_PROBE: u32 = 32;
+const PROBE_PAUSE_MIN: Duration = Duration::from_secs(1);
+
+impl Pacing {
+    pub(super) fn new(round_trip: Duration, now: Now) -> Pacing {
+        let round_trip = round_trip.min(ROUND_TRIP_MAX);
+        Pacing {
+            sent: 0,
+            acked: 0,
+            limit: LIMIT_MIN,
+            period: period_for(round_trip),
+            began_at: now,
+            carried: 0,
+            was_reached: false,
+            round_trips: [round_trip; 6],
+            probe: Probe::DueAt(now),
+        }
+    }
+
+    /// Whether more entries may leave.
+    #[inline]
+    pub(super) fn has_room(&mut self, now: Now) -> bool {
+        let in_flight = self.sent - self.acked;
+        if in_flight >= LIMIT_MIN {
+            self.end_period(now);
+            self.was_reached |= in_flight >= self.limit;
+        }
+        in_flight < self.limit && !matches!(self.probe, Probe::Draining(_))
+    }
+
+    pub(super) fn note_ack(&mut self, total: u64, now: Now) -> Result<(), Malformed> {
+        if !(self.acked..=self.sent).contains(&total) {
+            return Err(Malformed);
+        }
+        self.carried += total - std::mem::replace(&mut self.acked, total);
+        self.end_period(now);
+        self.limit = self.limit.max(self.carried).min(LIMIT_MAX);
+        Ok(())
+    }
+
+    fn end_period(&mut self, now: Now) {
+        let (elapsed, period) = (now.since(self.began_at), self.period);
+        if elapsed < period {
+            return;
+        }
+        let (elapsed, period) = (elapsed.as_nanos(), period.as_nanos());
+        let carried = u64::try_from(u128::from(self.carried) * period / elapsed);
+        // A limit that was not used says little about the link, so it fades more slowly.
+        let part = if self.was_reached { 2 } else { 8 };
+        let kept = (0..(elapsed / period).min(64)).fold(self.limit, |it, _| it - it / part);
+        self.limit = (carried.unwrap_or(LIMIT_MAX).max(kept)).clamp(LIMIT_MIN, LIMIT_MAX);
+        (self.began_at, self.carried, self.was_reached) = (now, 0, false);
+    }
+
+    /// Returns whether a timed probe is to be sent now.
+    pub(super) fn begin_probe(&mut self, now: Now) -> bool {
+        let end = match self.probe {
+            Probe::DueAt(at) if at <= now => self.sent,
+            Probe::Draining(end) => end,
+            Probe::DueAt(_) | Probe::SentAt(_) => return false,
+        };
+        // The other end does not acknowledge the last few bytes.
+        let is_drained = end < self.acked + ACK_BYTES;
+        self.probe = match is_drained {
+            true => Probe::SentAt(now),
+            false => Probe::Draining(end),
+        };
+        is_drained
+    }
+
+    pub(super) fn note_echo(&mut self, now: Now) {
+        let Probe::SentAt(at) = self.probe else {
+            return;
+        };
+        self.round_trips.rotate_right(1);
+        self.round_trips[0] = now.since(at);
+        let round_trip = self.round_trips.into_iter().fold(ROUND_TRIP_MAX, Ord::min);
+        self.period = period_for(round_trip);
+        let pause = PROBE_PAUSE_MIN.max(round_trip * ROUND_TRIPS_A_PROBE);
+        self.probe = Probe::DueAt(now.after(pause));
+    }
+}
+
+fn period_for(round_trip: Duration) -> Duration {
+    round_trip * 3 / 2 + DELAY
+}

@@ -1,0 +1,256 @@
+//! The bytes of a replica link. *Hot path.*
+//!
+//! A record is its kind, the length of its body in three bytes, and that body. Numbers have their
+//! lowest byte first. A record of an unknown kind is passed over.
+//!
+//! | kind | body |
+//! |---|---|
+//! | `FRAME` | cluster (8), stream (8), a whole frame |
+//! | `BEGIN` + queue | cluster (8), stream (8), the length of a large frame (8) |
+//! | `PART` + queue | the next bytes of that frame |
+//! | `ACK` | how many bytes have come since the link began (8) |
+//! | `PROBE`, `ECHO` | 1 if the round trip is timed, else 0 |
+//! | `MOVED` | stream (8), the shard that has it (1) |
+//!
+//! Invariant: the reader copies each byte of an entry once.
+
+use super::{Address, Arrival, ENTRIES_BYTES_MAX, Malformed, PART_BYTES, Sink};
+use crate::Frame;
+use bytes::{Buf, Bytes};
+use std::collections::VecDeque;
+use trunkline_base::limits::SHARED_TAIL_BYTES;
+
+const FRAME: u8 = 1;
+const ACK: u8 = 2;
+const PROBE: u8 = 3;
+const ECHO: u8 = 4;
+const MOVED: u8 = 5;
+/// Each of these has one kind for each of the two queues.
+const BEGIN: u8 = 6;
+const PART: u8 = 8;
+
+const HEAD_BYTES: usize = 4;
+const BODY_BYTES_MAX: usize = 4 * PART_BYTES;
+
+#[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "nearly all are frames")]
+pub(super) enum Record {
+    Arrival(Arrival),
+    Ack(u64),
+    Probe(bool),
+    Echo(bool),
+}
+
+/// Writes records, and counts their bytes.
+pub(super) struct Writer<'a, S> {
+    sink: &'a mut S,
+    sent: &'a mut u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Reader {
+    /// The head of the present record, and how much of it has come.
+    head: [u8; HEAD_BYTES],
+    head_len: usize,
+    /// Bytes of its body that have not come.
+    left: usize,
+    /// The beginning of a body that is no part.
+    body: Vec<u8>,
+    /// By queue: the large frame whose parts come.
+    large: [Large; 2],
+}
+
+#[derive(Debug, Default)]
+struct Large {
+    to: Address,
+    bytes: Vec<u8>,
+    left: usize,
+}
+
+impl<'a, S: Sink> Writer<'a, S> {
+    pub(super) fn new(sink: &'a mut S, sent: &'a mut u64) -> Self {
+        Writer { sink, sent }
+    }
+
+    pub(super) fn frame(&mut self, to: Address, frame: &Frame) {
+        self.record(FRAME, |out| {
+            put(out, [to.cluster, to.stream]);
+            // The other end passes over a record without a frame.
+            let _ = frame.write_around(out, |out, payload| out.extend_from_slice(payload));
+        });
+    }
+
+    pub(super) fn begin(&mut self, queue: u8, to: Address, len: usize) {
+        self.record(BEGIN + queue, |out| {
+            put(out, [to.cluster, to.stream, len as u64])
+        });
+    }
+
+    /// Takes `len` bytes off the chunks.
+    pub(super) fn part(&mut self, queue: u8, mut len: usize, chunks: &mut VecDeque<Bytes>) {
+        *self.sent += (HEAD_BYTES + len) as u64;
+        self.sink.write(|out| out.extend(head(PART + queue, len)));
+        while len > 0 {
+            let chunk = chunks.front_mut().expect("the chunks have so many bytes");
+            let count = len.min(chunk.len());
+            if count < SHARED_TAIL_BYTES {
+                self.sink
+                    .write(|out| out.extend_from_slice(&chunk[..count]));
+                chunk.advance(count);
+            } else {
+                self.sink.share(chunk.split_to(count));
+            }
+            len -= count;
+            if chunk.is_empty() {
+                chunks.pop_front();
+            }
+        }
+    }
+
+    pub(super) fn ack(&mut self, total: u64) {
+        self.record(ACK, |out| put(out, [total]));
+    }
+
+    pub(super) fn probe(&mut self, is_timed: bool) {
+        self.record(PROBE, |out| out.push(is_timed.into()));
+    }
+
+    pub(super) fn echo(&mut self, is_timed: bool) {
+        self.record(ECHO, |out| out.push(is_timed.into()));
+    }
+
+    pub(super) fn moved(&mut self, stream: u64, shard: u8) {
+        self.record(MOVED, |out| {
+            put(out, [stream]);
+            out.push(shard);
+        });
+    }
+
+    #[inline]
+    fn record(&mut self, kind: u8, body: impl FnOnce(&mut Vec<u8>)) {
+        let sent = &mut *self.sent;
+        self.sink.write(|out| {
+            let at = out.len();
+            out.extend([0; HEAD_BYTES]);
+            body(out);
+            let len = out.len() - at - HEAD_BYTES;
+            out[at..][..HEAD_BYTES].copy_from_slice(&head(kind, len));
+            *sent += (HEAD_BYTES + len) as u64;
+        });
+    }
+}
+
+impl Reader {
+    /// Takes bytes off the front until a record is whole, or none are left.
+    pub(super) fn next(&mut self, bytes: &mut &[u8]) -> Result<Option<Record>, Malformed> {
+        while !bytes.is_empty() {
+            if self.head_len < HEAD_BYTES {
+                let some = take_up_to(bytes, HEAD_BYTES - self.head_len);
+                self.head[self.head_len..][..some.len()].copy_from_slice(some);
+                self.head_len += some.len();
+                if self.head_len < HEAD_BYTES {
+                    break;
+                }
+                let [_, low, middle, high] = self.head.map(usize::from);
+                self.left = low | middle << 8 | high << 16;
+                if self.left > BODY_BYTES_MAX {
+                    return Err(Malformed);
+                }
+            }
+            let (kind, some) = (self.head[0], take_up_to(bytes, self.left));
+            self.left -= some.len();
+            if self.left == 0 {
+                self.head_len = 0;
+            }
+            let record = if kind & !1 == PART {
+                self.large[usize::from(kind & 1)].add(some)?
+            } else if self.left == 0 && self.body.is_empty() {
+                self.read(kind, some, Frame::read)?
+            } else {
+                self.body.reserve_exact(some.len() + self.left);
+                self.body.extend_from_slice(some);
+                if self.left > 0 {
+                    break;
+                }
+                let body = Bytes::from(std::mem::take(&mut self.body));
+                self.read(kind, &body, |it| Frame::read_shared(&body.slice_ref(it)))?
+            };
+            if record.is_some() {
+                return Ok(record);
+            }
+        }
+        Ok(None)
+    }
+
+    fn read(
+        &mut self,
+        kind: u8,
+        mut body: &[u8],
+        frame: impl FnOnce(&[u8]) -> Option<Frame>,
+    ) -> Result<Option<Record>, Malformed> {
+        Ok(Some(match kind {
+            FRAME => {
+                let to = address(&mut body)?;
+                return Ok(frame(body).map(|frame| Record::Arrival(Arrival::Frame(to, frame))));
+            }
+            ACK => Record::Ack(number(&mut body)?),
+            PROBE => Record::Probe(body == [1]),
+            ECHO => Record::Echo(body == [1]),
+            MOVED => {
+                let stream = number(&mut body)?;
+                Record::Arrival(Arrival::Moved(stream, *body.first().ok_or(Malformed)?))
+            }
+            _ if kind & !1 == BEGIN => {
+                let (to, len) = (address(&mut body)?, number(&mut body)?);
+                let large = &mut self.large[usize::from(kind & 1)];
+                let left = usize::try_from(len).map_err(|_| Malformed)?;
+                if large.left > 0 || !(1..=ENTRIES_BYTES_MAX).contains(&left) {
+                    return Err(Malformed);
+                }
+                let bytes = Vec::with_capacity(left);
+                *large = Large { to, bytes, left };
+                return Ok(None);
+            }
+            _ => return Ok(None),
+        }))
+    }
+}
+
+impl Large {
+    fn add(&mut self, some: &[u8]) -> Result<Option<Record>, Malformed> {
+        self.left = self.left.checked_sub(some.len()).ok_or(Malformed)?;
+        self.bytes.extend_from_slice(some);
+        if self.left > 0 {
+            return Ok(None);
+        }
+        let frame = Frame::read_shared(&std::mem::take(&mut self.bytes).into());
+        Ok(frame.map(|frame| Record::Arrival(Arrival::Frame(self.to, frame))))
+    }
+}
+
+fn head(kind: u8, len: usize) -> [u8; HEAD_BYTES] {
+    assert!(len <= BODY_BYTES_MAX, "a large frame leaves in parts");
+    let [low, middle, high, ..] = len.to_le_bytes();
+    [kind, low, middle, high]
+}
+
+fn put<const COUNT: usize>(out: &mut Vec<u8>, numbers: [u64; COUNT]) {
+    out.extend_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
+}
+
+fn take_up_to<'a>(bytes: &mut &'a [u8], count: usize) -> &'a [u8] {
+    let (some, rest) = bytes.split_at(count.min(bytes.len()));
+    *bytes = rest;
+    some
+}
+
+fn number(body: &mut &[u8]) -> Result<u64, Malformed> {
+    body.try_get_u64_le().map_err(|_| Malformed)
+}
+
+fn address(body: &mut &[u8]) -> Result<Address, Malformed> {
+    Ok(Address {
+        cluster: number(body)?,
+        stream: number(body)?,
+    })
+}

@@ -1,0 +1,58 @@
+//! The frames of the replicas' groups, as they enter and leave a host. *Hot path.*
+//!
+//! The shard chooses the way of each frame: a replica link, or a message of the system account.
+
+use super::Replicas;
+use crate::cluster::subjects;
+use crate::consumer::Moment;
+use crate::host::JetStreamAccount;
+use crate::host::context::HostContext;
+use crate::host::table::StreamTable;
+use crate::ids::StreamId;
+use trunkline_consensus::link::Address;
+use trunkline_consensus::{Frame, Peer};
+
+/// The subject in the system account for a frame that takes no replica link.
+pub fn frame_subject(server: Peer, to: Address) -> String {
+    subjects::replica(to.cluster, server, to.stream)
+}
+
+impl JetStreamAccount {
+    /// Takes a frame that has come on a replica link.
+    pub fn take_frame(&mut self, to: Address, frame: Frame, time: Moment) {
+        let host = &mut self.host;
+        host.context.responder.time = time;
+        if let Some(replicas) = &mut host.replicas
+            && host.context.known_peers().cluster == to.cluster
+            && let Some(key) = host.streams.key_of(StreamId(to.stream))
+        {
+            replicas.take_frame(&mut host.streams, &mut host.context, key, frame);
+        }
+    }
+
+    /// The next frame to send, with the server of its receiver.
+    #[inline]
+    pub fn poll_frame(&mut self) -> Option<(Peer, Address, Frame)> {
+        self.host.context.cluster.as_mut()?.frames.pop_front()
+    }
+
+    /// The next stream whose replica has come to this host (`true`) or has left it.
+    #[inline]
+    pub fn poll_placed(&mut self) -> Option<(u64, bool)> {
+        self.host.context.cluster.as_mut()?.placed.pop_front()
+    }
+}
+
+impl Replicas {
+    pub(super) fn take_frame(
+        &mut self,
+        streams: &mut StreamTable,
+        context: &mut HostContext,
+        key: u32,
+        frame: Frame,
+    ) {
+        if let Some(member) = self[key].handle_frame(&mut streams.view(key, context), frame) {
+            self.end(streams, context, key, Some(member));
+        }
+    }
+}

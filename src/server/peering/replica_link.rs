@@ -1,0 +1,123 @@
+//! What is said on a new replica link. It begins as a route does, on the same port. *Control path.*
+//!
+//! ```text
+//! dialled server                     server that dials
+//!   TLS, if both have it
+//!   INFO ────────────────────────►
+//!        ◄──────────────────────── CONNECT, INFO with both shards and the route's compression
+//!   INFO ────────────────────────►
+//!   records, in S2 if the route has it
+//! ```
+
+use super::Shared;
+use super::connection::{Broken, Connection};
+use super::handshakes::{CONNECT_WITHIN, HANDSHAKE_WITHIN, login, secure, stage_for};
+use crate::runtime::directive::Directive;
+use std::rc::Rc;
+use tokio::time::timeout;
+use trunkline_configuration::config::cluster::Compression;
+use trunkline_protocols::protocol::route::greeting::{PortKind, RouteInfo};
+use trunkline_routing::auth::ServerCredentials;
+use trunkline_routing::links::{Introduction, LinkNews, Refusal, ReplicaDial};
+
+/// A connection that has only to be given to its shard.
+pub(super) struct Agreed {
+    met: Introduction,
+    /// The shard here, and the one there.
+    shards: [u8; 2],
+    rules_number: u64,
+}
+
+/// Answers a server that has logged in, and has asked for a link between the shards `asked`.
+pub(super) async fn welcome(
+    shared: &Shared,
+    connection: &mut Connection,
+    mut met: Introduction,
+    asked: [u8; 2],
+    rules_number: u64,
+) -> Result<Agreed, Broken> {
+    met.compression = Compression::named(&met.info.compression).ok_or(Broken::Unexpected)?;
+    let own = shared.membership().borrow().own_info();
+    connection.send(&own.line()).await?;
+    if let Some(s2) = stage_for(met.compression) {
+        connection.compress(s2)?;
+    }
+    Ok(Agreed {
+        met,
+        shards: [asked[1], asked[0]],
+        rules_number,
+    })
+}
+
+/// Makes one replica link.
+pub(super) async fn dial(shared: Rc<Shared>, dial: ReplicaDial) {
+    let joined = join(&shared, &dial).await;
+    let made = joined.and_then(|(connection, agreed)| hand_over(&shared, connection, agreed));
+    let failure = made.err().map(|broken| broken.to_string());
+    shared.change(|membership, _| membership.replica_dial_ended(&dial, failure.as_deref()));
+}
+
+async fn join(shared: &Shared, dial: &ReplicaDial) -> Result<(Connection, Agreed), Broken> {
+    let (mut connection, _) = shared.connect_to(dial.address, CONNECT_WITHIN).await?;
+    let rules_number = shared.rules_number.get();
+    let certificate = secure(shared, &mut connection, Some(&dial.url.host)).await?;
+    let greetings = async {
+        let info = connection.expect_info().await?;
+        // Any other server must not get the password of the route.
+        if info.port_kind() != PortKind::Route || info.server_id != dial.server_id {
+            return Err(Broken::Failed("another server has answered".to_owned()));
+        }
+        let request = RouteInfo {
+            trunkline_replica_link: Some(dial.shards),
+            compression: dial.compression.name().to_owned(),
+            ..shared.membership().borrow().own_info()
+        };
+        let lines = [login(&request, &dial.url).line(), request.line()].concat();
+        let began = shared.clock.now();
+        connection.send(&lines).await?;
+        connection.expect_info().await?;
+        Ok((info, shared.clock.now().since(began)))
+    };
+    let greeted = timeout(HANDSHAKE_WITHIN, greetings).await;
+    let (info, round_trip) = greeted.map_err(|_| Broken::late())??;
+    if let Some(s2) = stage_for(dial.compression) {
+        connection.compress(s2)?;
+    }
+    let met = Introduction {
+        info,
+        address: connection.address,
+        compression: dial.compression,
+        round_trip,
+        credentials: ServerCredentials {
+            login: None,
+            certificate,
+        },
+    };
+    let agreed = Agreed {
+        met,
+        shards: dial.shards,
+        rules_number,
+    };
+    Ok((connection, agreed))
+}
+
+/// Lists a link and gives it to its shard, with no wait between: no order about it comes first.
+pub(super) fn hand_over(
+    shared: &Shared,
+    connection: Connection,
+    agreed: Agreed,
+) -> Result<(), Broken> {
+    shared.check_rules(agreed.rules_number)?;
+    let Agreed { met, shards, .. } = agreed;
+    let made = shared.change(|membership, now| membership.replica_link_made(met, shards, now));
+    let facts = made.map_err(|refusal| match refusal {
+        Refusal::Duplicate => Broken::Closed,
+        other => Broken::Unwanted(other.to_string()),
+    })?;
+    let link = facts.link;
+    match connection.into_link(facts) {
+        Ok(new) => shared.post(link.shard, Directive::ReplicaLink(Box::new(new))),
+        Err(_) => shared.hear(link.number, LinkNews::Ended { was_silent: false }),
+    }
+    Ok(())
+}

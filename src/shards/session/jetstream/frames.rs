@@ -1,0 +1,38 @@
+//! The frames of the groups of an account's streams, to and from the replica links. *Hot path.*
+
+use super::{JetStreamSession, moment};
+use crate::session::replica_link::ReplicaLinks;
+use crate::session::role::Context;
+use trunkline_jetstream::host::frame_subject;
+
+impl JetStreamSession {
+    /// Takes the oldest frames that have arrived, as long as they are for this account.
+    pub(crate) fn take_frames(&mut self, context: &mut Context<'_>) {
+        let time = moment(context);
+        let arrived = &mut context.requests.replica_links.arrived;
+        while arrived.front().is_some_and(|it| it.0 == self.account)
+            && let Some((_, to, frame)) = arrived.pop_front()
+        {
+            if !self.port.is_resting() {
+                self.jetstream.take_frame(to, frame, time);
+            }
+        }
+        context.router.charge(self.jetstream.take_steps());
+        self.intake.fall_behind();
+    }
+
+    /// Says which replicas have come or gone, and sends the frames of all.
+    #[inline]
+    pub(super) fn send_frames(&mut self, context: &mut Context<'_>) {
+        while let Some((stream, is_here)) = self.jetstream.poll_placed() {
+            ReplicaLinks::place(self.account, stream, is_here, context);
+        }
+        while let Some((peer, to, frame)) = self.jetstream.poll_frame() {
+            let routed = ReplicaLinks::send(peer, to, frame, context);
+            if let Some(bytes) = routed.and_then(|frame| frame.write()) {
+                let subject = frame_subject(peer, to);
+                self.port.publish_in_system(&subject, &bytes, context);
+            }
+        }
+    }
+}

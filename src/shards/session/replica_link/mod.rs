@@ -1,0 +1,154 @@
+//! A replica link as a session: the frames of streams' groups between this shard and one shard of
+//! another server. *Hot path.*
+//!
+//! The streams of any account write into the link during their own steps. So its `Channel` is in
+//! the shard's [`ReplicaLinks`], and the session only reads, pings and ends.
+//!
+//! | file | what |
+//! |---|---|
+//! | `table` | the links of a shard, and the way that each frame takes |
+//! | `places` | which shard has which stream, here and on other servers |
+//!
+//! The router knows nothing of such a link, and the monitor lists it nowhere.
+
+mod places;
+mod table;
+
+use super::close::CloseReason;
+use super::endpoint::Endpoint;
+use super::role::{Context, Ending, Handled, Role};
+use super::settings::Settings;
+use bytes::Bytes;
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ConnectionId, Slot};
+use trunkline_base::log::Level;
+use trunkline_base::peer_address::PeerAddress;
+use trunkline_consensus::Signs;
+use trunkline_consensus::link::Sink;
+use trunkline_routing::links::{Family, LinkNews, ReplicaLinkFacts};
+use trunkline_routing::router::Outboxes;
+
+pub(crate) use places::ShardNews;
+pub use table::{ReplicaLinkCounts, ReplicaLinks};
+
+#[derive(Debug)]
+pub struct ReplicaLink {
+    endpoint: Endpoint,
+    server_name: String,
+    signs: Signs,
+    ping_at: Now,
+    /// Intervals between pings that have ended since the last byte came.
+    unheard: u32,
+}
+
+/// The outbox of a link. Its channel limits it, and `max_pending` does not.
+struct Outbox<'a>(&'a mut Outboxes, Slot);
+
+impl Sink for Outbox<'_> {
+    #[inline]
+    fn write(&mut self, say: impl FnOnce(&mut Vec<u8>)) {
+        self.0.write_paced(self.1, say, None);
+    }
+
+    fn share(&mut self, bytes: Bytes) {
+        self.0.write_paced(self.1, |_| {}, Some(bytes));
+    }
+
+    #[inline]
+    fn pending(&self) -> usize {
+        self.0.pending(self.1)
+    }
+}
+
+impl ReplicaLink {
+    /// A link whose outbox is open. Frames take it from now on.
+    pub(super) fn new(
+        id: ConnectionId,
+        facts: ReplicaLinkFacts,
+        context: &mut Context<'_>,
+    ) -> ReplicaLink {
+        let (now, settings) = (context.now, context.settings);
+        context.requests.replica_links.add(id, &facts, now);
+        let address = PeerAddress::Network(facts.address);
+        let endpoint = Endpoint {
+            link: Some(Family::Routes),
+            ..Endpoint::new(id, facts.link.number, address, now)
+        };
+        let (name, shard) = (&facts.server_name, facts.their_shard.0);
+        let text = format!("Replica link created to shard {shard} of {name:?}");
+        context.log.debug(|| endpoint.line(&text));
+        ReplicaLink {
+            endpoint,
+            signs: settings.capacity.signs.of(name),
+            server_name: facts.server_name,
+            ping_at: now.after(settings.routes.ping_interval),
+            unheard: 0,
+        }
+    }
+}
+
+impl Role for ReplicaLink {
+    fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
+    }
+
+    fn endpoint_mut(&mut self) -> &mut Endpoint {
+        &mut self.endpoint
+    }
+
+    /// It serves all accounts, and counts towards the limits of none.
+    fn account(&self) -> AccountId {
+        AccountId::GLOBAL
+    }
+
+    fn receive(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Result<usize, CloseReason> {
+        self.unheard = 0;
+        self.signs.note_bytes(context.now);
+        let links = &mut context.requests.replica_links;
+        let taken = links.receive(self.endpoint.id, bytes, context.router, context.now);
+        let taken = taken.map_err(|_| CloseReason::ProtocolViolation)?;
+        context.router.charge(taken / price::COPIED);
+        Ok(taken)
+    }
+
+    fn deadline(&self) -> Now {
+        self.ping_at
+    }
+
+    /// A firewall may forget one connection to a server, and keep the others.
+    fn tick(&mut self, context: &mut Context<'_>) -> Handled {
+        let settings = &context.settings.routes;
+        if self.unheard > settings.ping_max {
+            return Err(CloseReason::StaleConnection);
+        }
+        if self.unheard > 0 || settings.ping_max == 0 {
+            let links = &mut context.requests.replica_links;
+            links.ping(self.endpoint.id, &mut context.router.outboxes);
+        }
+        self.unheard += 1;
+        self.ping_at = context.now.after(settings.ping_interval);
+        Ok(())
+    }
+
+    /// The pings find a server that reads nothing.
+    fn write_deadline(&self, _settings: &Settings) -> Option<Duration> {
+        None
+    }
+
+    fn end(&mut self, ending: Ending<'_>, context: &mut Context<'_>) -> bool {
+        let (reason, requests) = (ending.reason, &mut *context.requests);
+        requests.replica_links.remove(self.endpoint.id, context.now);
+        let was_silent = reason.is_silence();
+        let news = LinkNews::Ended { was_silent };
+        requests.links.push((self.endpoint.number, news));
+        let name = &self.server_name;
+        let text = format!("Replica link closed: {reason} - Remote: {name}");
+        match was_silent || reason == CloseReason::ProtocolViolation {
+            true => context.log.add(Level::Warn, self.endpoint.line(&text)),
+            false => context.log.debug(|| self.endpoint.line(&text)),
+        }
+        true
+    }
+}
