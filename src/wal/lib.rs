@@ -2,13 +2,42 @@
 //!
 //! It has the entries and votes of the shard's Raft members, and the small commit batches of its
 //! streams without replicas. It does no I/O: [`Wal`] gives out orders, and [`Reader`] gets bytes.
-#![allow(clippy::todo, unused, reason = "the bodies follow")]
+//! A running WAL never reads its files. It has all that is needed in memory, so it can write
+//! anything again to free its oldest file, whatever the owners do.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `wal` | joins the parts, and writes one batch at a time |
+//! | `members`, `kept` | the Raft members, and one of them |
+//! | `behind`, `deferred`, `tail` | the write-behind, one of its streams, and its waiting bytes |
+//! | `ring` | the files: their turns, sizes and erasure |
+//! | `replay` | reads the files of earlier runs |
+//! | `format`, `names` | the bytes of a batch, and the names of files |
+//! | `member`, `orders`, `outputs`, `settings` | the values that come in and go out |
+//! | `testing` | a disk in memory |
+//!
+//! Invariants
+//! - A batch never overwrites a block of a batch that is needed.
+//! - After a crash, a member is as one of its updates has left it, and not older than the last one
+//!   that was reported durable. After damage it is that, or it is named as lost.
+#![forbid(unsafe_code)]
 
+mod behind;
+mod deferred;
+mod format;
+mod kept;
 mod member;
+mod members;
 mod names;
 mod orders;
+mod outputs;
 mod replay;
+mod ring;
 mod settings;
+mod tail;
+pub mod testing;
+#[cfg(test)]
+mod tests;
 mod wal;
 
 pub use member::{Change, Entry, Member, Receipt, State, Update};

@@ -1,0 +1,352 @@
+//! The bytes of a batch. *Hot path.*
+//!
+//! ```text
+//! head:    magic [8] | WAL id u64 | crc u32 of all that follows | body length u32 |
+//!          number u64 | oldest needed number u64 | spare slots u64 | stamp u64 | flags u64
+//! body:    zeros [8] | count u16 | the keys of the previous batch | records
+//! key:     stream u64 | 1 for a member, or 0
+//! record:  kind | stream u64 | the fields of `Record`, as `base::codec` writes them
+//! ```
+//!
+//! A batch begins at a block, and zeros fill its last one. Nothing in it depends on its place.
+//! Only the body is encrypted, and its first bytes show a wrong key.
+
+use crate::member::State;
+use crate::orders::BLOCK;
+use crate::settings::Cipher;
+use bytes::Bytes;
+use trunkline_base::codec::{Put, Take};
+
+const MAGIC: [u8; 8] = *b"TRKLWAL\x01";
+const HEAD_BYTES: usize = 64;
+const CHECKED_FROM: usize = 20;
+const KEY_CHECK: [u8; 8] = [0; 8];
+const KEY_BYTES: usize = 9;
+
+/// A batch without records fits into one block.
+const KEYS_MAX: usize = (BLOCK - HEAD_BYTES - KEY_CHECK.len() - 2) / KEY_BYTES;
+
+/// No record has more bytes beside its strings and entries.
+pub(crate) const RECORD_BYTES_MAX: usize = 112;
+/// No entry has more bytes beside its data.
+pub(crate) const ENTRY_BYTES_MAX: usize = 16;
+
+const ENCRYPTED: u64 = 1;
+const SUPERSEDES: u64 = 2;
+
+const ENTRIES: u8 = 1;
+const STATE: u8 = 2;
+const END: u8 = 3;
+const COMMITS: u8 = 4;
+const FORGET: u8 = 5;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Head {
+    pub(crate) number: u64,
+    /// A replay needs the batches from this one on, and ignores earlier ones.
+    pub(crate) oldest: u64,
+    /// One bit for the slot of each other file that may have later batches.
+    pub(crate) spares: u64,
+    /// No record of this batch or an earlier one has a later stamp.
+    pub(crate) stamp: u64,
+    /// The members of all earlier runs count no more.
+    pub(crate) supersedes: bool,
+}
+
+/// Whose records a batch has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Key {
+    pub(crate) stream: u64,
+    pub(crate) is_member: bool,
+}
+
+#[derive(Debug)]
+pub(crate) enum Record<'a> {
+    /// Entries with their terms, behind the one with this index and term. They count when a state
+    /// follows.
+    Entries {
+        member: u64,
+        after: (u64, u64),
+        entries: Vec<(u64, &'a [u8])>,
+    },
+    State {
+        stamp: u64,
+        state: State,
+        last: (u64, u64),
+    },
+    End {
+        stamp: u64,
+    },
+    /// Bytes of a segment. The label has the names of the account, the stream and the file.
+    Commits {
+        label: &'a [u8],
+        offset: u32,
+        identity: u32,
+        checksum: u32,
+        data: &'a [u8],
+    },
+    /// The stream's earlier `Commits` count no more.
+    Forget,
+}
+
+/// A batch while it gets its records.
+#[derive(Debug)]
+pub(crate) struct Batch {
+    pub(crate) number: u64,
+    pub(crate) keys: Vec<Key>,
+    /// The bytes of the largest record that did not fit.
+    pub(crate) unfit: usize,
+    buffer: Vec<u8>,
+    start: usize,
+    limit: usize,
+}
+
+/// A batch with a valid checksum.
+#[derive(Debug)]
+pub(crate) struct Found {
+    pub(crate) head: Head,
+    body: Vec<u8>,
+    is_encrypted: bool,
+}
+
+impl Batch {
+    /// `room` is whole blocks. With none, the batch takes no record, and is one block long.
+    pub(crate) fn new(number: u64, room: usize, previous: &[Key], mut buffer: Vec<u8>) -> Batch {
+        buffer.clear();
+        // The buffer never grows afterwards, so the batch stays aligned.
+        buffer.reserve_exact(room.max(BLOCK) + BLOCK);
+        let start = buffer.as_ptr().addr().wrapping_neg() % BLOCK;
+        buffer.resize(start + HEAD_BYTES + KEY_CHECK.len(), 0);
+        let count = u16::try_from(previous.len()).expect("a batch has few keys");
+        buffer.extend(count.to_le_bytes());
+        for key in previous {
+            buffer.extend(key.stream.to_le_bytes());
+            buffer.push(key.is_member.into());
+        }
+        Batch {
+            number,
+            keys: Vec::new(),
+            unfit: 0,
+            buffer,
+            start,
+            limit: start + room,
+        }
+    }
+
+    pub(crate) fn room(&self) -> usize {
+        self.limit.saturating_sub(self.buffer.len())
+    }
+
+    /// Whether it has no use to offer it a further stream's records.
+    pub(crate) fn is_full(&self) -> bool {
+        self.keys.len() == KEYS_MAX || self.unfit > 0 && self.room() < 2 * RECORD_BYTES_MAX
+    }
+
+    /// Whether a record with so many bytes in its strings and entries fits. If not, that is noted.
+    pub(crate) fn takes(&mut self, bytes: usize) -> bool {
+        let fits = RECORD_BYTES_MAX + bytes <= self.room();
+        if !fits {
+            self.unfit = self.unfit.max(RECORD_BYTES_MAX + bytes);
+        }
+        fits
+    }
+
+    fn begin(&mut self, kind: u8, stream: u64) {
+        let is_member = kind <= END;
+        if self.keys.last() != Some(&Key { stream, is_member }) {
+            self.keys.push(Key { stream, is_member });
+        }
+        self.buffer.push(kind);
+        self.buffer.extend(stream.to_le_bytes());
+    }
+
+    pub(crate) fn entries<'a>(
+        &mut self,
+        (stream, member): (u64, u64),
+        after: (u64, u64),
+        entries: impl ExactSizeIterator<Item = (u64, &'a [u8])>,
+    ) {
+        self.begin(ENTRIES, stream);
+        let count = entries.len() as u64;
+        self.buffer.numbers(&[member, after.0, after.1, count]);
+        for (term, data) in entries {
+            self.buffer.number(term);
+            self.buffer.string(data);
+        }
+    }
+
+    pub(crate) fn state(&mut self, stream: u64, stamp: u64, state: &State, last: (u64, u64)) {
+        self.begin(STATE, stream);
+        let buffer = &mut self.buffer;
+        buffer.numbers(&[stamp, state.member, state.term, state.vote, state.commit]);
+        buffer.numbers(&[state.base.0, state.base.1, last.0, last.1]);
+        buffer.string(&state.head);
+    }
+
+    pub(crate) fn end(&mut self, stream: u64, stamp: u64) {
+        self.begin(END, stream);
+        self.buffer.number(stamp);
+    }
+
+    /// `numbers` are the offset, and the anchor's identity and checksum.
+    pub(crate) fn commits(&mut self, stream: u64, label: &[u8], numbers: [u32; 3], data: &[u8]) {
+        self.begin(COMMITS, stream);
+        self.buffer.string(label);
+        self.buffer.numbers(&numbers.map(u64::from));
+        self.buffer.string(data);
+    }
+
+    pub(crate) fn forget(&mut self, stream: u64) {
+        self.begin(FORGET, stream);
+    }
+
+    pub(crate) fn into_buffer(self) -> Vec<u8> {
+        self.buffer
+    }
+
+    /// Returns the buffer, and where the batch begins in it.
+    pub(crate) fn finish(
+        mut self,
+        wal: u64,
+        head: Head,
+        cipher: Option<&dyn Cipher>,
+    ) -> (Vec<u8>, usize) {
+        let end = self.limit.max(self.start + BLOCK);
+        assert!(self.buffer.len() <= end, "a batch stays within its room");
+        let bytes = &mut self.buffer[self.start..];
+        let body = &mut bytes[HEAD_BYTES..];
+        let length = u32::try_from(body.len()).expect("a batch is far smaller than 4 GiB");
+        let mut flags = if head.supersedes { SUPERSEDES } else { 0 };
+        if let Some(cipher) = cipher {
+            cipher.apply(wal, head.number, body);
+            flags |= ENCRYPTED;
+        }
+        bytes[..8].copy_from_slice(&MAGIC);
+        bytes[8..16].copy_from_slice(&wal.to_le_bytes());
+        bytes[CHECKED_FROM..24].copy_from_slice(&length.to_le_bytes());
+        let numbers = [head.number, head.oldest, head.spares, head.stamp, flags];
+        for (place, number) in bytes[24..].chunks_exact_mut(8).zip(numbers) {
+            place.copy_from_slice(&number.to_le_bytes());
+        }
+        let crc = crc32c::crc32c(&bytes[CHECKED_FROM..]);
+        bytes[16..CHECKED_FROM].copy_from_slice(&crc.to_le_bytes());
+        let padded = bytes.len().next_multiple_of(BLOCK);
+        self.buffer.resize(self.start + padded, 0);
+        (self.buffer, self.start)
+    }
+}
+
+fn fixed<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
+    let (first, behind) = rest.split_first_chunk()?;
+    *rest = behind;
+    Some(*first)
+}
+
+impl Found {
+    /// The batch of this WAL at the front of `bytes`.
+    pub(crate) fn at(bytes: &[u8], wal: u64) -> Option<Found> {
+        let mut rest = bytes.strip_prefix(&MAGIC)?;
+        rest = rest.strip_prefix(&wal.to_le_bytes())?;
+        let crc = u32::from_le_bytes(fixed(&mut rest)?);
+        let length = u32::from_le_bytes(fixed(&mut rest)?) as usize;
+        let mut number = || fixed(&mut rest).map(u64::from_le_bytes);
+        let [number, oldest, spares, stamp, flags] =
+            [number()?, number()?, number()?, number()?, number()?];
+        let body = rest.get(..length)?;
+        let is_valid = crc == crc32c::crc32c(&bytes[CHECKED_FROM..HEAD_BYTES + length]);
+        (is_valid && oldest <= number && number < u64::MAX).then(|| Found {
+            head: Head {
+                number,
+                oldest,
+                spares,
+                stamp,
+                supersedes: flags & SUPERSEDES != 0,
+            },
+            body: body.to_vec(),
+            is_encrypted: flags & ENCRYPTED != 0,
+        })
+    }
+
+    pub(crate) fn blocks(&self) -> usize {
+        (HEAD_BYTES + self.body.len()).div_ceil(BLOCK)
+    }
+
+    /// Returns whether the key is the right one.
+    pub(crate) fn decrypt(&mut self, wal: u64, cipher: Option<&dyn Cipher>) -> bool {
+        if let Some(cipher) = cipher.filter(|_| self.is_encrypted) {
+            cipher.apply(wal, self.head.number, &mut self.body);
+        }
+        !self.is_encrypted || self.body.starts_with(&KEY_CHECK)
+    }
+
+    /// The keys of the previous batch, and the records with their streams.
+    pub(crate) fn content(&self) -> Option<Content<'_>> {
+        let mut rest = self.body.strip_prefix(&KEY_CHECK)?;
+        let mut content = Content::default();
+        for _ in 0..u16::from_le_bytes(fixed(&mut rest)?) {
+            let stream = u64::from_le_bytes(fixed(&mut rest)?);
+            let is_member = rest.byte()? == 1;
+            content.previous.push(Key { stream, is_member });
+        }
+        while let Some(kind) = rest.byte() {
+            let stream = u64::from_le_bytes(fixed(&mut rest)?);
+            content
+                .records
+                .push((stream, Record::read(kind, &mut rest)?));
+        }
+        Some(content)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Content<'a> {
+    pub(crate) previous: Vec<Key>,
+    pub(crate) records: Vec<(u64, Record<'a>)>,
+}
+
+impl<'a> Record<'a> {
+    fn read(kind: u8, rest: &mut &'a [u8]) -> Option<Record<'a>> {
+        Some(match kind {
+            ENTRIES => {
+                let [member, index, term, count] = rest.numbers()?;
+                index.checked_add(count)?;
+                let entries = (0..count).map(|_| Some((rest.number()?, rest.string()?)));
+                Record::Entries {
+                    member,
+                    after: (index, term),
+                    entries: entries.collect::<Option<_>>()?,
+                }
+            }
+            STATE => {
+                let [stamp, member, term, vote, commit] = rest.numbers()?;
+                let (base, last) = (rest.numbers::<2>()?.into(), rest.numbers::<2>()?.into());
+                let head = Bytes::copy_from_slice(rest.string()?);
+                let state = State {
+                    member,
+                    term,
+                    vote,
+                    commit,
+                    base,
+                    head,
+                };
+                Record::State { stamp, state, last }
+            }
+            END => Record::End {
+                stamp: rest.number()?,
+            },
+            COMMITS => {
+                let label = rest.string()?;
+                let [offset, identity, checksum] = rest.numbers()?.map(|it| it.try_into().ok());
+                Record::Commits {
+                    label,
+                    offset: offset?,
+                    identity: identity?,
+                    checksum: checksum?,
+                    data: rest.string()?,
+                }
+            }
+            FORGET => Record::Forget,
+            _ => return None,
+        })
+    }
+}

@@ -1,0 +1,171 @@
+//! Puts members together from their records in all WALs.
+//!
+//! The newest state names the last entry, and each entry the term of the one before it. An index
+//! and a term name one entry in Raft, so the order of the records with entries hardly matters.
+
+use super::Replay;
+use crate::format::{Key, Record};
+use crate::member::{Entry, Member, State};
+use std::collections::BTreeMap;
+
+/// The run, the stamp and the batch of a record. Equal stamps are in the same WAL.
+type Order = (u64, u64, u64);
+
+#[derive(Debug, Default)]
+pub(super) struct Histories<'a> {
+    all: BTreeMap<u64, History<'a>>,
+    /// Damage that may have hit any member.
+    hits: Vec<Hit>,
+}
+
+/// Batches that are missing.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Hit {
+    pub(super) wal: u64,
+    /// The next batch that is there.
+    pub(super) before: u64,
+    /// No missing record is later.
+    pub(super) run_and_stamp: (u64, u64),
+}
+
+#[derive(Debug, Default)]
+struct History<'a> {
+    newest: Option<Newest>,
+    /// Entries that count, each with the order of the state that has followed them.
+    entries: Vec<(Order, Entries<'a>)>,
+    /// Entries that wait for a state in this WAL.
+    open: (u64, Vec<Entries<'a>>),
+    /// For each WAL, the last batch with a state or an end.
+    last_batches: BTreeMap<u64, u64>,
+    hits: Vec<Hit>,
+}
+
+#[derive(Debug)]
+struct Newest {
+    order: Order,
+    /// With the index and the term of the last entry. `None` for a member that has ended.
+    state: Option<(State, (u64, u64))>,
+}
+
+#[derive(Debug)]
+struct Entries<'a> {
+    member: u64,
+    after: (u64, u64),
+    entries: Vec<(u64, &'a [u8])>,
+}
+
+impl<'a> Histories<'a> {
+    /// A Raft log of an earlier format is a WAL of run 0.
+    pub(super) fn add_old(&mut self, stream: u64, member: Option<&'a Member>) {
+        let Some(Member { state, entries }) = member else {
+            let hit = Hit {
+                wal: 0,
+                before: u64::MAX,
+                run_and_stamp: (0, u64::MAX),
+            };
+            return self.all.entry(stream).or_default().hits.push(hit);
+        };
+        let term = entries.last().map_or(state.base.1, |entry| entry.term);
+        let last = (state.base.0 + entries.len() as u64, term);
+        let entries = Record::Entries {
+            member: state.member,
+            after: state.base,
+            entries: entries.iter().map(|it| (it.term, &it.data[..])).collect(),
+        };
+        let (stamp, state) = (0, state.clone());
+        for record in [entries, Record::State { stamp, state, last }] {
+            self.add(stream, (0, 0, 0), record);
+        }
+    }
+
+    /// Takes the records of one WAL after the other, each in their order.
+    pub(super) fn add(&mut self, stream: u64, (run, wal, batch): Order, record: Record<'a>) {
+        let history = self.all.entry(stream).or_default();
+        if history.open.0 != wal {
+            history.open = (wal, Vec::new());
+        }
+        let (stamp, state) = match record {
+            Record::Entries {
+                member,
+                after,
+                entries,
+            } => {
+                return history.open.1.push(Entries {
+                    member,
+                    after,
+                    entries,
+                });
+            }
+            Record::State { stamp, state, last } => (stamp, Some((state, last))),
+            Record::End { stamp } => (stamp, None),
+            Record::Commits { .. } | Record::Forget => return,
+        };
+        let order = (run, stamp, batch);
+        let counted = history.open.1.drain(..).map(|entries| (order, entries));
+        history.entries.extend(counted);
+        history.last_batches.insert(wal, batch);
+        if history.newest.as_ref().is_none_or(|it| it.order <= order) {
+            history.newest = Some(Newest { order, state });
+        }
+    }
+
+    /// `keys` are those of the missing batches, if they are known.
+    pub(super) fn hit(&mut self, hit: Hit, keys: Option<&[Key]>) {
+        let Some(keys) = keys else {
+            return self.hits.push(hit);
+        };
+        for key in keys.iter().filter(|key| key.is_member) {
+            self.all.entry(key.stream).or_default().hits.push(hit);
+        }
+    }
+
+    pub(super) fn finish(self, replay: &mut Replay) {
+        replay.has_members = !self.all.is_empty();
+        for (stream, mut history) in self.all {
+            let mut hits = history.hits.iter().chain(&self.hits);
+            if hits.any(|hit| !history.has_later(hit)) {
+                replay.lost.insert(stream);
+            } else if let Some((state, last)) = history.newest.take().and_then(|it| it.state) {
+                match history.entries_of(&state, last) {
+                    Some(entries) => drop(replay.members.insert(stream, Member { state, entries })),
+                    None => drop(replay.lost.insert(stream)),
+                }
+            }
+        }
+    }
+}
+
+impl History<'_> {
+    /// Whether it has a state that is newer than any that may be missing.
+    fn has_later(&self, hit: &Hit) -> bool {
+        let is_later = |newest: &Newest| (newest.order.0, newest.order.1) > hit.run_and_stamp;
+        let last_batch = self.last_batches.get(&hit.wal);
+        last_batch.is_some_and(|batch| *batch >= hit.before)
+            || self.newest.as_ref().is_some_and(is_later)
+    }
+
+    /// Walks from the last entry back to the base. `None` if one is missing.
+    fn entries_of(&mut self, state: &State, last: (u64, u64)) -> Option<Vec<Entry>> {
+        self.entries.sort_by_key(|(order, _)| *order);
+        let mut known = BTreeMap::new();
+        for (_, run) in self.entries.iter().filter(|it| it.1.member == state.member) {
+            let (mut index, mut before) = run.after;
+            for &(term, data) in &run.entries {
+                index += 1;
+                if index > state.base.0 {
+                    known.insert((index, term), (before, data));
+                }
+                before = term;
+            }
+        }
+        let (mut at, mut entries) = (last, Vec::new());
+        while at.0 > state.base.0 {
+            let (before, data) = known.get(&at)?;
+            let (term, data) = (at.1, bytes::Bytes::copy_from_slice(data));
+            entries.push(Entry { term, data });
+            at = (at.0 - 1, *before);
+        }
+        entries.reverse();
+        (at == state.base).then_some(entries)
+    }
+}

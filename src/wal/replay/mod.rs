@@ -1,0 +1,295 @@
+//! Finds out what the WALs of earlier runs say. *At the start, and in the store's commands.*
+//!
+//! The newest valid batch of a WAL says which earlier ones are needed. A batch behind it is a write
+//! that was not finished. A missing one before it is damage, and the next batch names its streams.
+
+mod members;
+mod segments;
+
+use crate::format::{Found, Key, Record};
+use crate::member::Member;
+use crate::names::FileName;
+use crate::orders::BLOCK;
+use crate::settings::Cipher;
+use members::{Histories, Hit};
+use segments::Segments;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use trunkline_log::{FileNumber, StreamDirectory};
+
+/// An anchor has the checksum of so many bytes.
+pub const ANCHOR_BYTES: u32 = 40;
+
+/// Takes the files of [`crate::DIRECTORY`] one by one, in any order.
+#[derive(Debug)]
+pub struct Reader {
+    marker: u64,
+    cipher: Option<Arc<dyn Cipher>>,
+    /// By run and id.
+    wals: BTreeMap<(u64, u64), Read>,
+    old: Vec<(u64, Option<Member>)>,
+}
+
+/// The files of one WAL.
+#[derive(Debug, Default)]
+struct Read {
+    files: Vec<File>,
+    batches: BTreeMap<u64, Found>,
+}
+
+#[derive(Debug)]
+struct File {
+    name: FileName,
+    is_whole: bool,
+    /// The highest number of its batches, or 0.
+    newest: u64,
+}
+
+/// A batch is encrypted, and the cipher is missing or has another key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WrongKey;
+
+/// The content of all WALs.
+#[derive(Debug, Default)]
+pub struct Replay {
+    /// The number of the run that begins. Make the extents durable in their segments, then store
+    /// this as the marker, and only then start the WALs.
+    pub run: u64,
+    /// The members by their streams. Each has [`crate::Receipt::FOUND`]. Take out those whose
+    /// streams are gone before [`Replay::inheritance`].
+    pub members: BTreeMap<u64, Member>,
+    /// Streams whose members may have lost a vote or an entry. They are not among `members`.
+    pub lost: BTreeSet<u64>,
+    /// Bytes that segments may lack. Those of one segment are in the order of their offsets.
+    pub extents: Vec<Extent>,
+    pub damage: Vec<Damage>,
+    /// Files with nothing that is needed. To gain room, rename one to [`FileName::vacated`], make
+    /// that durable, and cut it to no bytes. A file that is simply removed counts as damage.
+    pub spare: Vec<FileName>,
+    /// There are files of earlier runs, or Raft logs of an earlier format.
+    pub has_files: bool,
+    /// They have records of members, also of ended or lost ones.
+    pub has_members: bool,
+}
+
+/// Commit batches that follow each other in a segment. Offsets and bytes are those of
+/// `Work::Write`, so they are not encrypted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Extent {
+    pub directory: Arc<StreamDirectory>,
+    pub file: FileNumber,
+    pub offset: u32,
+    pub anchor: Anchor,
+    pub data: Vec<u8>,
+}
+
+/// Tells the segment of an extent from one that an operator has put in its place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Anchor {
+    /// The number that [`crate::eligible`] got.
+    pub identity: u32,
+    /// The CRC-32C of the [`ANCHOR_BYTES`] before the extent, as `Work::Read` gives them.
+    pub checksum: u32,
+}
+
+/// Something that a WAL lacks, and that no crash explains. It is shown as a sentence for the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Damage {
+    pub run: u64,
+    pub wal: u64,
+    /// The streams that had records there. `None` if that is not known.
+    pub streams: Option<Vec<u64>>,
+}
+
+/// The members with which the WAL of shard 0 begins, and the duty to remove earlier files.
+#[derive(Clone, Debug, Default)]
+pub struct Inheritance {
+    pub(crate) members: Vec<(u64, Member)>,
+    pub(crate) has_files: bool,
+    pub(crate) has_members: bool,
+}
+
+impl Reader {
+    /// `marker` is the last [`Replay::run`] that was stored, or 0. The extents of runs before it
+    /// are in their segments.
+    pub fn new(marker: u64, cipher: Option<Arc<dyn Cipher>>) -> Reader {
+        Reader {
+            marker,
+            cipher,
+            wals: BTreeMap::new(),
+            old: Vec::new(),
+        }
+    }
+
+    /// Takes the content of a file. Give zeros for blocks that cannot be read.
+    pub fn add_file(&mut self, name: FileName, bytes: &[u8]) -> Result<(), WrongKey> {
+        let read = self.wals.entry((name.run, name.wal)).or_default();
+        let (mut at, mut newest) = (0, 0);
+        let is_whole = bytes.len() as u64 >= name.bytes();
+        let bytes = if name.kib == 0 { &[] } else { bytes };
+        while at < bytes.len() {
+            let Some(mut found) = Found::at(&bytes[at..], name.wal) else {
+                at += BLOCK;
+                continue;
+            };
+            if !found.decrypt(name.wal, self.cipher.as_deref()) {
+                return Err(WrongKey);
+            }
+            at += found.blocks() * BLOCK;
+            newest = newest.max(found.head.number);
+            read.batches.insert(found.head.number, found);
+        }
+        read.files.push(File {
+            name,
+            is_whole,
+            newest,
+        });
+        Ok(())
+    }
+
+    /// Takes a Raft log of an earlier format, or `None` for a damaged one. It counts unless a WAL
+    /// has something newer.
+    pub fn add_old(&mut self, stream: u64, member: Option<Member>) {
+        self.old.push((stream, member));
+    }
+
+    pub fn finish(self) -> Replay {
+        let runs = || self.wals.iter().map(|((run, _), read)| (*run, read));
+        let supersedes = |read: &Read| read.batches.values().any(|it| it.head.supersedes);
+        let superseding = runs().filter(|(_, read)| supersedes(read));
+        let first_run = superseding.map(|(run, _)| run).max().unwrap_or(0);
+        let last_run = runs().map(|(run, _)| run).fold(self.marker, u64::max);
+        let mut replay = Replay {
+            run: last_run.saturating_add(1),
+            has_files: !(self.wals.is_empty() && self.old.is_empty()),
+            ..Replay::default()
+        };
+        let mut histories = Histories::default();
+        if first_run == 0 {
+            for (stream, member) in &self.old {
+                histories.add_old(*stream, member.as_ref());
+            }
+        }
+        for (&(run, wal), read) in &self.wals {
+            if run < first_run {
+                replay.spare.extend(read.files.iter().map(|file| file.name));
+                continue;
+            }
+            let mut segments = Segments::default();
+            let damage = read.replay((run, wal), &mut histories, &mut segments);
+            // To vacate a file of a damaged WAL could hide the damage from the next start.
+            if damage.is_empty() {
+                let oldest = read
+                    .batches
+                    .values()
+                    .next_back()
+                    .map_or(1, |it| it.head.oldest);
+                let spare = read.files.iter().filter(|file| file.newest < oldest);
+                replay.spare.extend(spare.map(|file| file.name));
+            }
+            // The start that has stored the marker has dealt with those of earlier runs.
+            if run >= self.marker {
+                replay.damage.extend(damage);
+                segments.finish(&mut replay.extents);
+            }
+        }
+        replay.spare.retain(|name| name.kib > 0);
+        histories.finish(&mut replay);
+        replay
+    }
+}
+
+impl Read {
+    /// Gives out the records that count, and returns the damage.
+    fn replay<'a>(
+        &'a self,
+        (run, wal): (u64, u64),
+        histories: &mut Histories<'a>,
+        segments: &mut Segments<'a>,
+    ) -> Vec<Damage> {
+        let Some(newest) = self.batches.values().next_back().map(|found| found.head) else {
+            return Vec::new();
+        };
+        let mut damage = Vec::new();
+        let mut hit = |histories: &mut Histories<'a>, before, stamp, keys: Option<&[Key]>| {
+            let run_and_stamp = (run, stamp);
+            histories.hit(
+                Hit {
+                    wal,
+                    before,
+                    run_and_stamp,
+                },
+                keys,
+            );
+            let streams = keys.map(|keys| keys.iter().map(|key| key.stream).collect::<Vec<_>>());
+            if streams.as_ref().is_none_or(|streams| !streams.is_empty()) {
+                damage.push(Damage { run, wal, streams });
+            }
+        };
+        let mut expected = newest.oldest;
+        for (&number, found) in self.batches.range(newest.oldest..) {
+            let Some(content) = found.content() else {
+                continue;
+            };
+            if number > expected {
+                let keys = (number == expected + 1).then_some(&content.previous[..]);
+                hit(histories, number, found.head.stamp, keys);
+            }
+            expected = number + 1;
+            for (stream, record) in content.records {
+                match record {
+                    Record::Commits { .. } | Record::Forget => segments.add(stream, record),
+                    _ => histories.add(stream, (run, wal, number), record),
+                }
+            }
+        }
+        if expected <= newest.number || !self.has_all_ends(newest.number, newest.spares) {
+            hit(histories, u64::MAX, u64::MAX, None);
+        }
+        damage
+    }
+
+    /// Whether all files are whole that could have a batch behind the newest one.
+    fn has_all_ends(&self, newest: u64, spares: u64) -> bool {
+        let whole = self.files.iter().filter(|file| file.is_whole);
+        let slots = whole.fold(0, |slots, file| {
+            slots | 1_u64.wrapping_shl(file.name.slot.into())
+        });
+        let is_cut = |file: &File| file.newest == newest && !file.is_whole;
+        spares & !slots == 0 && !self.files.iter().any(is_cut)
+    }
+}
+
+impl Replay {
+    /// The argument of [`crate::Wal::new`] for shard 0. It shares the bytes of the entries.
+    pub fn inheritance(&self) -> Inheritance {
+        let members = self.members.iter();
+        Inheritance {
+            members: members.map(|(stream, it)| (*stream, it.clone())).collect(),
+            has_files: self.has_files,
+            has_members: self.has_members || !self.members.is_empty(),
+        }
+    }
+}
+
+impl Anchor {
+    /// Whether these are the bytes that stood before the extent.
+    pub fn follows(self, before: &[u8]) -> bool {
+        before.len() == ANCHOR_BYTES as usize && crc32c::crc32c(before) == self.checksum
+    }
+}
+
+impl std::fmt::Display for Damage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (run, wal) = (self.run, self.wal);
+        write!(
+            f,
+            "the write-ahead log {run}-{wal:016x} is damaged: the last writes of "
+        )?;
+        match self.streams.as_ref().map(Vec::len) {
+            None => write!(f, "any stream may be lost"),
+            Some(1) => write!(f, "one stream may be lost"),
+            Some(count) => write!(f, "{count} streams may be lost"),
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! The end of a stream's last segment, with the bytes that only the WAL has. *Hot path.*
+
+use crate::format::{Batch, RECORD_BYTES_MAX};
+use crate::replay::ANCHOR_BYTES;
+use bytes::Bytes;
+use trunkline_base::codec::Put;
+use trunkline_log::{FileNumber, FileOp, StreamDirectory, Work};
+
+const BEFORE: usize = ANCHOR_BYTES as usize;
+
+/// To write a larger commit batch twice costs more than a flush of its own.
+const SMALL_BYTES_MAX: usize = 32 << 10;
+
+/// Where a commit batch ends, and the bytes before that place.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct End {
+    file: FileNumber,
+    offset: u32,
+    before: [u8; BEFORE],
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Tail {
+    pub(crate) file: FileNumber,
+    /// The segment is durable up to here.
+    pub(crate) offset: u32,
+    /// The next commit batch may be added.
+    pub(crate) is_open: bool,
+    identity: u32,
+    label: Vec<u8>,
+    /// The anchor's bytes, which stand before `offset`, and then the bytes that wait.
+    data: Vec<u8>,
+    /// So many of the waiting bytes are in batches.
+    pub(crate) logged: usize,
+}
+
+pub(crate) fn narrow(bytes: usize) -> u32 {
+    u32::try_from(bytes).expect("a segment is smaller than 4 GiB")
+}
+
+/// The write of a commit batch: its file, its offset, and its pieces.
+pub(crate) fn write_in(chain: &[FileOp]) -> Option<(FileNumber, u32, &[Bytes])> {
+    let [.., write, sync] = chain else {
+        return None;
+    };
+    match (&write.work, &sync.work) {
+        (Work::Write { offset, pieces }, Work::Sync) if write.is_append => {
+            Some((write.file, *offset, pieces))
+        }
+        _ => None,
+    }
+}
+
+pub(crate) fn is_small(pieces: &[Bytes]) -> bool {
+    pieces.iter().map(Bytes::len).sum::<usize>() <= SMALL_BYTES_MAX
+}
+
+impl End {
+    pub(crate) fn of(chain: &[FileOp]) -> Option<End> {
+        let (file, offset, pieces) = write_in(chain)?;
+        let mut backwards = pieces.iter().rev().flat_map(|piece| piece.iter().rev());
+        let mut before = [0; BEFORE];
+        for byte in before.iter_mut().rev() {
+            *byte = *backwards.next()?;
+        }
+        let offset = offset + narrow(pieces.iter().map(Bytes::len).sum());
+        Some(End {
+            file,
+            offset,
+            before,
+        })
+    }
+}
+
+impl Tail {
+    /// The count of bytes that the segment lacks.
+    pub(crate) fn waiting(&self) -> usize {
+        self.data.len().saturating_sub(BEFORE)
+    }
+
+    pub(crate) fn ends_at(&self, file: FileNumber, offset: u32) -> bool {
+        (file, offset) == (self.file, self.offset + narrow(self.waiting()))
+    }
+
+    /// Begins behind a commit batch that is durable in its segment.
+    pub(crate) fn open(&mut self, directory: &StreamDirectory, end: End, identity: u32) {
+        assert_eq!(self.waiting(), 0, "the segment has all");
+        if self.label.is_empty() || self.file != end.file {
+            self.label.clear();
+            for name in [&directory.account, &directory.stream, &end.file.name()] {
+                self.label.string(name.as_bytes());
+            }
+        }
+        (self.file, self.offset, self.identity) = (end.file, end.offset, identity);
+        self.data.clear();
+        self.data.extend(end.before);
+        self.is_open = true;
+    }
+
+    /// The pieces are copied, as a small one may hold a large buffer of the log.
+    pub(crate) fn add(&mut self, pieces: &[Bytes]) {
+        for piece in pieces {
+            self.data.extend_from_slice(piece);
+        }
+    }
+
+    pub(crate) fn copy(&self) -> Bytes {
+        Bytes::copy_from_slice(&self.data[BEFORE..])
+    }
+
+    /// The segment has so many further bytes.
+    pub(crate) fn settle(&mut self, bytes: usize) {
+        self.data = self.data[bytes..].to_vec();
+        self.offset += narrow(bytes);
+        self.logged = self.logged.saturating_sub(bytes);
+    }
+
+    /// Keeps only so many waiting bytes.
+    pub(crate) fn cut(&mut self, bytes: usize) {
+        self.data.truncate(BEFORE + bytes);
+        (self.logged, self.is_open) = (self.logged.min(bytes), false);
+    }
+
+    /// Adds as many as fit of the bytes that no batch has, and returns whether those were any.
+    pub(crate) fn write(&mut self, stream: u64, batch: &mut Batch) -> bool {
+        let (before, rest) = self.data[self.logged..].split_at(BEFORE);
+        if !batch.takes(self.label.len() + rest.len().min(1024)) {
+            return false;
+        }
+        let bytes = rest
+            .len()
+            .min(batch.room() - RECORD_BYTES_MAX - self.label.len());
+        let offset = self.offset + narrow(self.logged);
+        let numbers = [offset, self.identity, crc32c::crc32c(before)];
+        batch.commits(stream, &self.label, numbers, &rest[..bytes]);
+        self.logged += bytes;
+        true
+    }
+}

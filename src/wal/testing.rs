@@ -1,0 +1,203 @@
+//! The WAL's directory in memory, for tests and simulators. It can stall, fail, fill and tear.
+
+use crate::names::FileName;
+use crate::orders::{BLOCK, Chore, ChoreId, Write};
+use crate::replay::{Reader, Replay, WrongKey};
+use crate::settings::Cipher;
+use crate::wal::Wal;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::ShardId;
+use trunkline_base::rng::Rng;
+use trunkline_log::FileError;
+
+/// A crash keeps or loses pieces of this length of a write that is not done.
+const SECTOR: usize = 512;
+
+/// The files of all WALs of one server.
+#[derive(Debug, Default)]
+pub struct Disk {
+    pub files: BTreeMap<FileName, Vec<u8>>,
+    /// The last [`Replay::run`] that was stored.
+    pub marker: u64,
+    /// No job is done while this is set.
+    pub is_stalled: bool,
+    /// So many of the next jobs fail. A failed write may have reached the file in part or wholly.
+    pub failures: u64,
+    /// No file is made that would bring all files beyond so many bytes.
+    pub bytes_max: Option<u64>,
+    jobs: VecDeque<(ShardId, Job)>,
+}
+
+/// An output of a WAL that is for the disk. `Chore::Append` is for the disk of the segments.
+#[derive(Debug)]
+pub enum Job {
+    Write(Write),
+    Chore(ChoreId, Chore),
+}
+
+/// A job with its result.
+#[derive(Debug)]
+pub struct Done {
+    pub shard: ShardId,
+    pub job: Job,
+    pub result: Result<(), FileError>,
+}
+
+/// A cipher that hides nothing from an adversary, but all from a search.
+#[derive(Debug)]
+pub struct WeakCipher(pub u64);
+
+impl Cipher for WeakCipher {
+    fn apply(&self, wal: u64, batch: u64, body: &mut [u8]) {
+        let mut rng = Rng::from_seed(self.0 ^ wal ^ batch.rotate_left(32));
+        for chunk in body.chunks_mut(8) {
+            let key = rng.next_u64().to_le_bytes();
+            chunk
+                .iter_mut()
+                .zip(key)
+                .for_each(|(byte, key)| *byte ^= key);
+        }
+    }
+}
+
+impl Done {
+    /// Gives the result to the WAL of [`Done::shard`].
+    pub fn report<O: Copy + Ord>(self, wal: &mut Wal<O>, now: Now) {
+        match self.job {
+            Job::Write(write) => wal.written(write, self.result, now),
+            Job::Chore(id, _) => wal.chore_done(id, self.result, now),
+        }
+    }
+}
+
+impl Disk {
+    pub fn submit(&mut self, shard: ShardId, job: Job) {
+        self.jobs.push_back((shard, job));
+    }
+
+    /// The count of jobs that are not done.
+    pub fn waiting(&self) -> usize {
+        self.jobs.len()
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.files.values().map(|file| file.len() as u64).sum()
+    }
+
+    /// Does any one of the waiting jobs.
+    pub fn work(&mut self, rng: &mut Rng) -> Option<Done> {
+        let count = u32::try_from(self.jobs.len()).unwrap_or(u32::MAX);
+        if self.is_stalled || count == 0 {
+            return None;
+        }
+        let (shard, job) = self.jobs.remove(rng.below(count) as usize)?;
+        let result = self.perform(&job, rng);
+        Some(Done { shard, job, result })
+    }
+
+    /// Does a job at once, for a caller that keeps its own queue.
+    pub fn perform(&mut self, job: &Job, rng: &mut Rng) -> Result<(), FileError> {
+        if self.failures == 0 {
+            return self.apply(job, || true);
+        }
+        self.failures -= 1;
+        if !matches!(job, Job::Chore(_, Chore::Make(_))) {
+            self.tear(job, rng);
+        }
+        Err(FileError::Failed)
+    }
+
+    /// Does nothing of a job, all of it, or any of its parts.
+    pub fn tear(&mut self, job: &Job, rng: &mut Rng) {
+        let eighths = [0, 4, 7, 8][rng.below(4) as usize];
+        let _ = self.apply(job, || rng.below(8) < eighths);
+    }
+
+    /// A power cut tears the jobs that wait.
+    pub fn crash(&mut self, rng: &mut Rng) {
+        for (_, job) in std::mem::take(&mut self.jobs) {
+            self.tear(&job, rng);
+        }
+    }
+
+    fn apply(&mut self, job: &Job, mut happens: impl FnMut() -> bool) -> Result<(), FileError> {
+        match job {
+            Job::Write(write) => {
+                let (bytes, offset) = (write.bytes(), write.offset);
+                let numbers = [bytes.as_ptr().addr(), bytes.len(), narrow(offset)];
+                assert!(numbers.iter().all(|number| number.is_multiple_of(BLOCK)));
+                self.overwrite(write.file, offset, bytes, happens)?;
+            }
+            Job::Chore(_, Chore::Zero { file, bytes }) => {
+                self.overwrite(*file, 0, &vec![0; narrow(*bytes)], happens)?;
+            }
+            Job::Chore(_, Chore::Make(name)) => {
+                if self
+                    .bytes_max
+                    .is_some_and(|max| self.bytes() + name.bytes() > max)
+                {
+                    return Err(FileError::Full);
+                }
+                assert!(!self.files.contains_key(name), "{name} is there already");
+                let file = happens().then(|| (*name, vec![0; narrow(name.bytes())]));
+                self.files.extend(file);
+            }
+            Job::Chore(_, Chore::Remove(gone)) => {
+                self.files.retain(|name, _| name != gone || !happens());
+            }
+            Job::Chore(_, Chore::RemoveEarlier { run }) => {
+                self.files.retain(|name, _| name.run >= *run || !happens());
+            }
+            Job::Chore(_, Chore::Append { .. }) => {}
+        }
+        Ok(())
+    }
+
+    fn overwrite(
+        &mut self,
+        name: FileName,
+        offset: u64,
+        bytes: &[u8],
+        mut happens: impl FnMut() -> bool,
+    ) -> Result<(), FileError> {
+        let file = self.files.get_mut(&name).ok_or(FileError::Failed)?;
+        let place = &mut file[narrow(offset)..][..bytes.len()];
+        for (place, sector) in place.chunks_mut(SECTOR).zip(bytes.chunks(SECTOR)) {
+            if happens() {
+                place.copy_from_slice(sector);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads all files, and changes nothing.
+    pub fn replay(&self, cipher: Option<Arc<dyn Cipher>>) -> Result<Replay, WrongKey> {
+        let mut reader = Reader::new(self.marker, cipher);
+        for (name, bytes) in &self.files {
+            reader.add_file(*name, bytes)?;
+        }
+        Ok(reader.finish())
+    }
+
+    /// Does what a start does when the extents are in their segments: it stores the marker, and
+    /// vacates the spare files.
+    pub fn begin(&mut self, replay: &Replay) {
+        self.marker = replay.run;
+        for name in &replay.spare {
+            self.files.remove(name);
+            self.files.insert(name.vacated(), Vec::new());
+        }
+    }
+
+    /// Whether any file has these bytes.
+    pub fn contains(&self, bytes: &[u8]) -> bool {
+        let has = |file: &Vec<u8>| file.windows(bytes.len()).any(|window| window == bytes);
+        self.files.values().any(has)
+    }
+}
+
+fn narrow(bytes: u64) -> usize {
+    usize::try_from(bytes).expect("the file is in memory")
+}

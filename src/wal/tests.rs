@@ -1,0 +1,6 @@
+//! Tests of the WAL with a disk in memory: `seeded` plays histories, and `cases` single events.
+
+mod cases;
+mod owners;
+mod seeded;
+mod world;

@@ -1,0 +1,302 @@
+//! Single events in the life of a WAL.
+
+use super::owners::Doing;
+use super::world::{PLAIN, Task, World};
+use crate::testing::Job;
+use crate::{FileName, Reader, WrongKey};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A stream whose further small commit batches are deferred.
+fn busy() -> World {
+    let mut world = World::new(1, 2, |_| {});
+    world.commit(PLAIN, 100);
+    world.settle();
+    world
+}
+
+#[test]
+fn a_name_names_its_file() {
+    let name = FileName::parse("3-00000000000000ab-63-256").unwrap();
+    assert_eq!((name.run, name.wal, name.bytes()), (3, 0xab, 256 << 10));
+    for text in [
+        "3-ab-1-256",
+        "3-00000000000000ab-64-256",
+        "3-00000000000000ab-1-256.new",
+        "",
+    ] {
+        assert_eq!(FileName::parse(text), None, "{text}");
+    }
+}
+
+#[test]
+fn a_quiet_shard_has_no_file_and_no_timer() {
+    let mut world = World::new(1, 1, |settings| settings.busy_commit_batches = Some(100));
+    for _ in 0..300 {
+        world.commit(PLAIN, 100);
+        world.wait(SECOND / 5);
+    }
+    assert!(world.disk.files.is_empty() && world.wals[0].next_time() == Now::NEVER);
+}
+
+#[test]
+fn the_updates_of_a_turn_share_a_write_and_a_stored_base_needs_none() {
+    let mut world = World::new(1, 1, |_| {});
+    world.append(0, 10);
+    world.come_to_rest();
+    let before = world.wals[0].figures().batches;
+    (0..20).for_each(|voter| drop(world.append(voter, 10)));
+    world.settle();
+    world.voter(0, |it| it.store(0, 0, false));
+    world.settle();
+    assert_eq!(world.wals[0].figures().batches, before + 1);
+}
+
+#[test]
+fn thousands_of_members_are_found_again() {
+    let mut world = World::new(1, 1, |_| {});
+    (0..3000).for_each(|voter| drop(world.append(voter, 10)));
+    for _ in 0..2 {
+        for _ in 0..200 {
+            world.append(0, 5000);
+            world.settle();
+            world.voter(0, |it| it.store(0, 0, false));
+        }
+        world.come_to_rest();
+        world.restart(1);
+    }
+}
+
+#[test]
+fn an_update_beyond_the_limit_is_whole_or_absent() {
+    let mut world = World::new(1, 1, |_| {});
+    world.append(0, 10);
+    let data = (0..12).map(|_| world.noise(256 << 10)).collect();
+    world.voter(0, |it| Some(it.append(0, 1, data)));
+    while !world.voters[&0].is_idle() {
+        world.turn();
+        world.check_a_crash();
+        world.work();
+    }
+    world.voter(0, |it| it.store(0, 0, false));
+    world.come_to_rest();
+    assert!(world.disk.bytes() <= 320 << 10);
+}
+
+#[test]
+fn deferred_commit_batches_reach_their_segment_in_one_write() {
+    let mut world = busy();
+    for _ in 0..5 {
+        world.commit(PLAIN, 100);
+        world.settle();
+    }
+    let lengths = |world: &World| {
+        let stream = &world.streams[&PLAIN];
+        (stream.acknowledged.len(), stream.segment.len())
+    };
+    assert_eq!(lengths(&world), (600, 100));
+    assert_eq!(world.wals[0].figures().behind_bytes, 500);
+    // A large one takes them along.
+    let done = world.done;
+    world.commit(PLAIN, 40_000);
+    world.settle();
+    assert_eq!((lengths(&world), world.done), ((40_600, 40_600), done + 1));
+    world.commit(PLAIN, 100);
+    world.wait(6 * SECOND);
+    assert_eq!(lengths(&world), (40_700, 40_700));
+}
+
+#[test]
+fn a_failing_segment_keeps_its_bytes_and_stops_no_other_stream() {
+    let mut world = busy();
+    let data = world.commit(PLAIN, 100);
+    world.are_segments_failing = true;
+    for _ in 0..300 {
+        world.append(0, 100);
+        world.voter(0, |it| it.store(0, 0, false));
+        world.wait(SECOND / 10);
+    }
+    assert!(world.disk.bytes() <= 320 << 10 && world.disk.contains(&data));
+    world.check_a_crash();
+    world.commit(PLAIN, 100);
+    world.settle();
+    assert!(
+        world.streams[&PLAIN].has_leftovers,
+        "the commit batch has failed"
+    );
+    world.begin(PLAIN, Doing::Remove);
+    world.come_to_rest();
+    assert!(world.streams[&PLAIN].acknowledged.is_empty() && !world.disk.contains(&data));
+}
+
+#[test]
+fn a_failing_wal_tells_members_and_lets_commit_batches_go_to_their_segments() {
+    let mut world = busy();
+    let files = std::mem::take(&mut world.disk.files);
+    world.disk.bytes_max = Some(0);
+    world.append(0, 100);
+    for _ in 0..2 {
+        world.commit(PLAIN, 100);
+        world.wait(3 * SECOND);
+    }
+    assert!(world.voters[&0].has_fault && world.wals[0].fault().is_some());
+    assert_eq!(world.streams[&PLAIN].acknowledged.len(), 300);
+    (world.disk.files, world.disk.bytes_max) = (files, None);
+    world.come_to_rest();
+}
+
+#[test]
+fn members_go_on_and_start_again_on_a_full_disk() {
+    let mut world = World::new(1, 1, |_| {});
+    world.disk.bytes_max = Some(64 << 10);
+    for _ in 0..3 {
+        for count in 0..200 {
+            world.append(count % 4, 300);
+            world.settle();
+            assert!(world.voters.values().all(|it| it.is_idle()), "{count}");
+            world.voter(count % 4, |it| it.store(count % 4, 1, false));
+        }
+        world.restart(1);
+    }
+}
+
+#[test]
+fn an_overwrite_waits_until_the_wal_has_no_trace() {
+    let mut world = busy();
+    world.append(0, 100);
+    let secret = world.commit(PLAIN, 100);
+    for _ in 0..12 {
+        world.settle();
+        world.commit(PLAIN, 100);
+    }
+    world.settle();
+    assert!(world.disk.contains(&secret));
+    world.begin(PLAIN, Doing::Erase(100..200));
+    while !world
+        .tasks
+        .iter()
+        .any(|it| matches!(it.1, Task::Orders(..)))
+    {
+        world.work();
+        world.check_a_crash();
+        world.turn();
+    }
+    assert!(!world.disk.contains(&secret));
+    world.come_to_rest();
+}
+
+#[test]
+fn erased_ended_and_moved_entries_leave_no_trace() {
+    for way in 0..5 {
+        let mut world = busy();
+        let (kept, secret) = (world.append(1, 100), world.append(0, 100));
+        let secret = if way < 3 {
+            secret
+        } else {
+            world.commit(PLAIN, 100)
+        };
+        world.wait(2 * SECOND);
+        assert!(world.disk.contains(&secret));
+        match way {
+            0 => world.voter(0, |it| it.store(0, 0, true)),
+            1 => world.voter(0, |it| Some(it.end(0))),
+            2 => {
+                world.voter(0, |it| it.store(0, 0, false));
+                world.move_voter(0, 1);
+                world.append(0, 10);
+            }
+            3 => world.begin(PLAIN, Doing::Remove),
+            _ => world.begin(PLAIN, Doing::Leave),
+        }
+        world.wait(4 * SECOND);
+        assert!(
+            !world.disk.contains(&secret) && world.disk.contains(&kept),
+            "{way}"
+        );
+        world.come_to_rest();
+    }
+}
+
+#[test]
+fn an_end_outlives_the_state_in_a_stalled_wal() {
+    let mut world = World::new(1, 2, |_| {});
+    world.append(0, 100);
+    world.come_to_rest();
+    world.move_voter(0, 1);
+    world.move_voter(1, 1);
+    world.voter(0, |it| Some(it.end(0)));
+    for _ in 0..200 {
+        world.append(1, 100);
+        world.voter(1, |it| it.store(1, 0, false));
+        world.turn();
+        let is_due = |(shard, task): &(usize, Task)| {
+            *shard == 1 || !matches!(task, Task::Job(Job::Write(_)))
+        };
+        while let Some(place) = world.tasks.iter().position(is_due) {
+            world.work_on(place);
+            world.turn();
+        }
+    }
+    world.tasks.retain(|(shard, _)| *shard == 1);
+    assert!(world.voters[&0].is_idle());
+    world.check_a_crash();
+}
+
+#[test]
+fn a_clean_stop_without_members_leaves_no_file_whenever_it_crashes() {
+    for commits in 0..30 {
+        let mut world = busy();
+        for _ in 0..commits {
+            world.commit(PLAIN, 100);
+            world.settle();
+        }
+        world.wals.iter_mut().for_each(|wal| wal.stop(world.now));
+        while !world.wals.iter().all(|wal| wal.is_stopped()) {
+            world.work();
+            world.turn();
+            world.check_a_crash();
+        }
+        assert!(world.disk.files.is_empty(), "{commits}");
+        assert_eq!(world.streams[&PLAIN].segment.len(), 100 + commits * 100);
+    }
+}
+
+#[test]
+fn a_cipher_hides_entries_and_a_wrong_key_is_no_damage() {
+    let mut world = World::new(1, 1, |settings| settings.cipher = World::cipher(1));
+    let secret = world.append(0, 100);
+    world.stop();
+    assert!(!world.disk.contains(&secret));
+    for cipher in [None, World::cipher(2)] {
+        assert_eq!(world.disk.replay(cipher).err(), Some(WrongKey));
+    }
+}
+
+#[test]
+fn old_raft_logs_count_until_they_are_superseded() {
+    let mut world = World::new(1, 1, |_| {});
+    world.append(0, 100);
+    let old = world.voters[&0].member.clone();
+    let replay = |world: &World| {
+        let mut reader = Reader::new(world.disk.marker, None);
+        reader.add_old(0, old.clone());
+        reader.add_old(1, old.clone());
+        reader.add_old(2, None);
+        for (name, bytes) in &world.disk.files {
+            reader.add_file(*name, bytes).unwrap();
+        }
+        reader.finish()
+    };
+    assert_eq!(replay(&world).members.get(&0), old.as_ref());
+    world.append(0, 100);
+    world.settle();
+    let found = replay(&world);
+    assert_eq!(found.members.get(&0), world.voters[&0].member.as_ref());
+    assert!(found.members.contains_key(&1) && found.lost.contains(&2));
+    world.restart(1);
+    world.settle();
+    let found = replay(&world);
+    assert!(found.members.len() == 1 && found.lost.is_empty());
+}

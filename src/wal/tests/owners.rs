@@ -1,0 +1,193 @@
+//! Models of the WAL's owners: what they have asked for, and what they may find after a crash.
+
+use crate::{Change, Entry, Member, Receipt, State, Update};
+use bytes::Bytes;
+use std::sync::Arc;
+use trunkline_base::rng::Rng;
+use trunkline_log::{FileNumber, FileOp, Log, StreamDirectory, Ticket, Work};
+
+/// A Raft member.
+#[derive(Debug, Default)]
+pub(super) struct Voter {
+    pub(super) shard: usize,
+    pub(super) member: Option<Member>,
+    pub(super) receipt: Option<Receipt>,
+    pub(super) number: u64,
+    pub(super) durable: u64,
+    /// All that a crash may leave, with the numbers of the updates.
+    pub(super) possible: Vec<(u64, Option<Member>)>,
+    pub(super) is_asked: bool,
+    pub(super) has_fault: bool,
+    pub(super) must_be_whole: bool,
+}
+
+/// A stream without replicas, with one segment.
+#[derive(Debug, Default)]
+pub(super) struct Stream {
+    pub(super) shard: usize,
+    /// The durable content of the segment, and what it has to begin with.
+    pub(super) segment: Vec<u8>,
+    pub(super) acknowledged: Vec<u8>,
+    pub(super) doing: Option<Doing>,
+    /// A commit batch has failed, so the log cuts the segment before the next one.
+    pub(super) has_leftovers: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Doing {
+    Commit(Bytes),
+    Erase(std::ops::Range<usize>),
+    Read,
+    Truncate,
+    Remove,
+    Leave,
+}
+
+pub(super) fn noise(rng: &mut Rng, bytes: usize) -> Bytes {
+    let words = (0..bytes.div_ceil(8)).flat_map(|_| rng.next_u64().to_le_bytes());
+    words.take(bytes).collect()
+}
+
+pub(super) fn directory(number: u64) -> Arc<StreamDirectory> {
+    Arc::new(StreamDirectory {
+        account: "A".to_owned(),
+        stream: format!("S{number}"),
+        number,
+    })
+}
+
+/// Only a log makes tickets.
+pub(super) fn tickets() -> Vec<Ticket> {
+    let (mut log, mut orders) = (Log::in_files(directory(0), 1, 1), Vec::new());
+    log.put_state(b".", b"{}");
+    log.flush();
+    log.take_orders(&mut orders);
+    orders.iter().take(2).map(|order| order.ticket).collect()
+}
+
+impl Voter {
+    pub(super) fn is_idle(&self) -> bool {
+        self.durable == self.number
+    }
+
+    fn update(&mut self, stream: u64, change: Change) -> Update {
+        self.number += u64::from(!matches!(change, Change::Stored { .. }));
+        self.possible.push((self.number, self.member.clone()));
+        Update {
+            stream,
+            number: self.number,
+            change,
+        }
+    }
+
+    pub(super) fn is_durable(&mut self, number: u64, receipt: Receipt) {
+        assert!(self.durable < number && number <= self.number);
+        (self.durable, self.receipt, self.has_fault) = (number, Some(receipt), false);
+        self.possible.retain(|(own, _)| *own >= number);
+    }
+
+    /// Adds entries in the place of the last `replaced` ones.
+    pub(super) fn append(&mut self, stream: u64, replaced: usize, data: Vec<Bytes>) -> Update {
+        let is_whole = self.member.is_none() || std::mem::take(&mut self.must_be_whole);
+        let number = self.number;
+        let member = self.member.get_or_insert_with(|| Member {
+            state: State {
+                member: number + 1,
+                term: 1,
+                ..State::default()
+            },
+            entries: Vec::new(),
+        });
+        let kept = member.entries.len().saturating_sub(replaced);
+        member.entries.truncate(kept);
+        member.state.term += u64::from(replaced > 0);
+        member.state.vote = number;
+        let term = member.state.term;
+        let entries: Vec<Entry> = data.into_iter().map(|data| Entry { term, data }).collect();
+        member.entries.extend(entries.iter().cloned());
+        let change = match is_whole {
+            true => Change::Whole {
+                member: member.clone(),
+                earlier: self.receipt,
+            },
+            false => Change::Append {
+                state: member.state.clone(),
+                after: member.state.base.0 + kept as u64,
+                entries,
+            },
+        };
+        self.must_be_whole = false;
+        self.update(stream, change)
+    }
+
+    /// Stores all entries but the last `left` ones.
+    pub(super) fn store(&mut self, stream: u64, left: usize, erases: bool) -> Option<Update> {
+        let member = self.member.as_mut().filter(|_| !self.must_be_whole)?;
+        let count = member.entries.len().saturating_sub(left);
+        for entry in member.entries.drain(..count) {
+            member.state.base = (member.state.base.0 + 1, entry.term);
+        }
+        member.state.head = member.state.base.0.to_string().into();
+        let (base, head) = (member.state.base, member.state.head.clone());
+        self.is_asked = false;
+        Some(self.update(stream, Change::Stored { base, head, erases }))
+    }
+
+    pub(super) fn end(&mut self, stream: u64) -> Update {
+        self.member = None;
+        let earlier = self.receipt;
+        self.update(stream, Change::End { earlier })
+    }
+}
+
+impl Stream {
+    pub(super) fn orders(&self, number: u64, tickets: &[Ticket]) -> Vec<FileOp> {
+        let end = u32::try_from(self.acknowledged.len()).unwrap();
+        let write = |offset, bytes| {
+            let pieces = vec![bytes];
+            vec![Work::Write { offset, pieces }, Work::Sync]
+        };
+        let works = match self.doing.clone().unwrap() {
+            Doing::Commit(bytes) => write(end, bytes),
+            Doing::Erase(range) => {
+                write(range.start.try_into().unwrap(), vec![0; range.len()].into())
+            }
+            Doing::Read => vec![Work::Read {
+                offset: 0,
+                bytes: end,
+            }],
+            Doing::Truncate => vec![Work::Truncate { bytes: end }],
+            Doing::Remove => vec![Work::RemoveStream],
+            Doing::Leave => Vec::new(),
+        };
+        let count = works.len();
+        let order = |(place, work)| FileOp {
+            ticket: tickets[2 - count + place],
+            directory: directory(number),
+            file: FileNumber::FIRST,
+            work,
+            is_linked: place + 1 < count,
+            can_wait: false,
+            is_append: matches!(self.doing, Some(Doing::Commit(_))),
+        };
+        works.into_iter().enumerate().map(order).collect()
+    }
+
+    pub(super) fn is_done(&mut self, is_ok: bool) {
+        match (self.doing.take().unwrap(), is_ok) {
+            (Doing::Commit(bytes), true) => self.acknowledged.extend(&bytes),
+            (Doing::Commit(_), false) => self.has_leftovers = true,
+            (Doing::Erase(range), true) => self.acknowledged[range].fill(0),
+            (Doing::Truncate, true) => self.has_leftovers = false,
+            (Doing::Remove, true) => (self.acknowledged, self.has_leftovers) = (Vec::new(), false),
+            _ => {}
+        }
+    }
+}
+
+pub(super) fn write_at(segment: &mut Vec<u8>, offset: u32, bytes: &[u8]) {
+    let offset = offset as usize;
+    assert!(offset <= segment.len(), "a segment has no hole");
+    segment.resize(segment.len().max(offset + bytes.len()), 0);
+    segment[offset..][..bytes.len()].copy_from_slice(bytes);
+}

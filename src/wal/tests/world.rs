@@ -1,0 +1,386 @@
+//! A server with some WALs, their owners, and a disk that works in any order.
+
+use super::owners::{Doing, Stream, Voter, noise, tickets, write_at};
+use crate::testing::{Disk, Done, Job, WeakCipher};
+use crate::{
+    Chore, Cipher, Inheritance, News, Note, Output, Receipt, Replay, Settings, Update, Wal,
+    eligible,
+};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::ShardId;
+use trunkline_base::rng::Rng;
+use trunkline_log::{FileError, FileOp, Ticket, Work};
+
+/// The numbers of streams without replicas begin here.
+pub(super) const PLAIN: u64 = 1 << 40;
+
+#[derive(Debug)]
+pub(super) enum Task {
+    Job(Job),
+    Orders(u64, Vec<FileOp>),
+    Note(Note),
+}
+
+#[derive(Debug)]
+pub(super) struct World {
+    pub(super) rng: Rng,
+    pub(super) now: Now,
+    pub(super) disk: Disk,
+    pub(super) settings: Settings,
+    pub(super) wals: Vec<Wal<u64>>,
+    pub(super) voters: BTreeMap<u64, Voter>,
+    pub(super) streams: BTreeMap<u64, Stream>,
+    pub(super) tasks: Vec<(usize, Task)>,
+    /// The count of tasks that are done, and those that fail.
+    pub(super) done: u64,
+    pub(super) failing: std::ops::Range<u64>,
+    pub(super) are_segments_failing: bool,
+    tickets: Vec<Ticket>,
+}
+
+impl World {
+    pub(super) fn new(seed: u64, shards: usize, change: impl FnOnce(&mut Settings)) -> World {
+        let mut settings = Settings {
+            bytes_max: 320 << 10,
+            file_bytes_min: 32 << 10,
+            busy_commit_batches: Some(1),
+            ..Settings::new(ShardId(0), 0, 0)
+        };
+        change(&mut settings);
+        let mut world = World {
+            rng: Rng::from_seed(seed),
+            now: Now::ZERO,
+            disk: Disk::default(),
+            settings,
+            wals: Vec::new(),
+            voters: BTreeMap::new(),
+            streams: BTreeMap::new(),
+            tasks: Vec::new(),
+            done: 0,
+            failing: 0..0,
+            are_segments_failing: false,
+            tickets: tickets(),
+        };
+        world.restart(shards);
+        world
+    }
+
+    pub(super) fn cipher(key: u64) -> Option<Arc<dyn Cipher>> {
+        Some(Arc::new(WeakCipher(key)))
+    }
+
+    pub(super) fn below(&mut self, bound: usize) -> usize {
+        self.rng.below(bound.try_into().unwrap()) as usize
+    }
+
+    pub(super) fn noise(&mut self, bytes: usize) -> Bytes {
+        noise(&mut self.rng, bytes)
+    }
+
+    /// The disk after a power cut at this moment.
+    pub(super) fn crashed(&mut self) -> Disk {
+        let mut disk = Disk::default();
+        (disk.files, disk.marker) = (self.disk.files.clone(), self.disk.marker);
+        disk.bytes_max = self.disk.bytes_max;
+        for (_, task) in &self.tasks {
+            if let Task::Job(job) = task {
+                disk.tear(job, &mut self.rng);
+            }
+        }
+        disk
+    }
+
+    pub(super) fn replay(&self, disk: &Disk) -> Replay {
+        disk.replay(self.settings.cipher.clone()).unwrap()
+    }
+
+    /// Each member is lost, or as it may be.
+    pub(super) fn check_members(&self, replay: &Replay) {
+        for (stream, voter) in self.voters.iter().filter(|it| !replay.lost.contains(it.0)) {
+            let found = replay.members.get(stream);
+            let is_possible = voter.possible.iter().any(|(_, it)| it.as_ref() == found);
+            let state = found.map(|member| (&member.state, member.entries.len()));
+            assert!(is_possible, "{stream}: {state:?} after {}", voter.durable);
+        }
+    }
+
+    /// Checks a replay without damage, and returns the segments after it.
+    pub(super) fn check(&self, replay: &Replay) -> BTreeMap<u64, Vec<u8>> {
+        assert_eq!((&replay.damage[..], replay.lost.len()), (&[][..], 0));
+        self.check_members(replay);
+        let mut segments = BTreeMap::new();
+        for (number, stream) in &self.streams {
+            let mut segment = stream.segment.clone();
+            let is_removed = stream.doing == Some(Doing::Remove) || stream.segment.is_empty();
+            let own = replay
+                .extents
+                .iter()
+                .filter(|it| it.directory.number == *number);
+            for extent in own.filter(|_| !is_removed) {
+                let offset = extent.offset as usize;
+                assert!(extent.anchor.follows(&segment[offset - 40..offset]));
+                write_at(&mut segment, extent.offset, &extent.data);
+            }
+            assert!(
+                is_removed || segment.starts_with(&stream.acknowledged),
+                "{number}"
+            );
+            segments.insert(*number, segment);
+        }
+        segments
+    }
+
+    pub(super) fn check_a_crash(&mut self) {
+        let disk = self.crashed();
+        self.check(&self.replay(&disk));
+    }
+
+    pub(super) fn restart(&mut self, shards: usize) {
+        self.disk = self.crashed();
+        self.tasks.clear();
+        let replay = self.replay(&self.disk);
+        for (number, segment) in self.check(&replay) {
+            let stream = Stream {
+                shard: self.below(shards),
+                acknowledged: segment.clone(),
+                segment,
+                ..Stream::default()
+            };
+            self.streams.insert(number, stream);
+        }
+        self.disk.begin(&replay);
+        for (stream, voter) in &mut self.voters {
+            let member = replay.members.get(stream).cloned();
+            *voter = Voter {
+                receipt: member.as_ref().map(|_| Receipt::FOUND),
+                possible: vec![(voter.number, member.clone())],
+                member,
+                number: voter.number,
+                durable: voter.number,
+                ..Voter::default()
+            };
+        }
+        self.now = Now::ZERO;
+        let wal = |shard: usize| {
+            let settings = Settings {
+                shard: ShardId(shard.try_into().unwrap()),
+                run: replay.run,
+                id: self.rng.next_u64(),
+                ..self.settings.clone()
+            };
+            match shard {
+                0 => Wal::new(settings, replay.inheritance()),
+                _ => Wal::new(settings, Inheritance::default()),
+            }
+        };
+        self.wals = (0..shards).map(wal).collect();
+    }
+
+    pub(super) fn voter(&mut self, stream: u64, act: impl FnOnce(&mut Voter) -> Option<Update>) {
+        let voter = self.voters.entry(stream).or_insert_with(|| Voter {
+            possible: vec![(0, None)],
+            ..Voter::default()
+        });
+        if let Some(update) = act(voter) {
+            self.wals[voter.shard].update(stream, update, self.now);
+        }
+    }
+
+    pub(super) fn append(&mut self, stream: u64, bytes: usize) -> Bytes {
+        let data = self.noise(bytes);
+        self.voter(stream, |it| Some(it.append(stream, 0, vec![data.clone()])));
+        data
+    }
+
+    pub(super) fn move_voter(&mut self, stream: u64, shard: usize) {
+        self.voter(stream, |voter| {
+            if voter.is_idle() && voter.shard != shard {
+                (voter.shard, voter.must_be_whole) = (shard, true);
+            }
+            None
+        });
+    }
+
+    /// Lets a stream without replicas do something, if it is idle.
+    pub(super) fn begin(&mut self, number: u64, doing: Doing) {
+        let stream = self.streams.entry(number).or_default();
+        if stream.doing.is_some() {
+            return;
+        }
+        let doing = if stream.has_leftovers && doing != Doing::Remove {
+            Doing::Truncate
+        } else {
+            doing
+        };
+        let wal = &mut self.wals[stream.shard];
+        stream.doing = Some(doing.clone());
+        if doing == Doing::Leave && wal.leave(number, number, self.now) {
+            return self.has_left(number);
+        }
+        for order in stream.orders(number, &self.tickets) {
+            wal.submit(number, order, true, self.now);
+        }
+    }
+
+    pub(super) fn commit(&mut self, number: u64, bytes: usize) -> Bytes {
+        let data = self.noise(bytes);
+        self.begin(number, Doing::Commit(data.clone()));
+        data
+    }
+
+    fn has_left(&mut self, number: u64) {
+        let stream = self.streams.get_mut(&number).unwrap();
+        assert!(stream.segment.starts_with(&stream.acknowledged));
+        (stream.shard, stream.doing) = ((stream.shard + 1) % self.wals.len(), None);
+    }
+
+    /// Ends the turn of all shards.
+    pub(super) fn turn(&mut self) {
+        for shard in 0..self.wals.len() {
+            let mut outputs = Vec::new();
+            self.wals[shard].take_outputs(self.now, &mut outputs);
+            assert!(self.wals[shard].next_time() > self.now, "it does not spin");
+            let mut chain = Vec::new();
+            for output in outputs {
+                let task = match output {
+                    Output::File(owner, order) => {
+                        let is_linked = order.is_linked;
+                        chain.push(order);
+                        (!is_linked).then(|| Task::Orders(owner, std::mem::take(&mut chain)))
+                    }
+                    Output::Write(write) => Some(Task::Job(Job::Write(write))),
+                    Output::Chore(id, chore) => Some(Task::Job(Job::Chore(id, chore))),
+                    other => self.deliver(other),
+                };
+                self.tasks.extend(task.map(|task| (shard, task)));
+            }
+        }
+    }
+
+    fn deliver(&mut self, output: Output<u64>) -> Option<Task> {
+        match output {
+            Output::FileDone(owner, ticket, result) if ticket == self.tickets[1] => {
+                self.streams.get_mut(&owner)?.is_done(result.is_ok());
+            }
+            Output::News(_, stream, news) => {
+                let voter = self.voters.get_mut(&stream)?;
+                match news {
+                    News::Durable { number, receipt } => voter.is_durable(number, receipt),
+                    News::Fault(_) => voter.has_fault = true,
+                    News::Store => voter.is_asked = true,
+                }
+            }
+            Output::Note(shard, note) => self.tasks.push((shard.index(), Task::Note(note))),
+            Output::Left(_, stream) => self.has_left(stream),
+            _ => {}
+        }
+        None
+    }
+
+    /// Does any one task.
+    pub(super) fn work(&mut self) {
+        if !self.tasks.is_empty() {
+            let place = self.below(self.tasks.len());
+            self.work_on(place);
+        }
+    }
+
+    pub(super) fn work_on(&mut self, place: usize) {
+        let (shard, task) = self.tasks.remove(place);
+        let fails = self.failing.contains(&self.done);
+        let error = (fails || self.are_segments_failing).then_some(FileError::Failed);
+        self.done += 1;
+        let (wal, now) = (&mut self.wals[shard], self.now);
+        match task {
+            Task::Note(note) => wal.hear(note, now),
+            Task::Job(Job::Chore(
+                id,
+                Chore::Append {
+                    directory,
+                    offset,
+                    pieces,
+                    ..
+                },
+            )) => {
+                let segment = &mut self.streams.get_mut(&directory.number).unwrap().segment;
+                let bytes = pieces.concat();
+                write_at(
+                    segment,
+                    offset,
+                    &bytes[..error.map_or(bytes.len(), |_| bytes.len() / 2)],
+                );
+                wal.chore_done(id, error.map_or(Ok(()), Err), now);
+            }
+            Task::Job(job) => {
+                self.disk.failures = fails.into();
+                let result = self.disk.perform(&job, &mut self.rng);
+                let shard = ShardId(0);
+                Done { shard, job, result }.report(wal, now);
+            }
+            Task::Orders(number, orders) => {
+                let stream = self.streams.get_mut(&number).unwrap();
+                let error = error.filter(|_| fails || stream.doing != Some(Doing::Remove));
+                for order in orders {
+                    let result = error.map_or_else(|| Ok(perform(stream, &order)), Err);
+                    wal.file_done(number, order.ticket, &result, now);
+                }
+                stream.is_done(error.is_none());
+            }
+        }
+    }
+
+    /// Works until only timers are left.
+    pub(super) fn settle(&mut self) {
+        for _ in 0..10_000 {
+            self.turn();
+            if self.tasks.is_empty() {
+                return;
+            }
+            self.work();
+        }
+        panic!("the work does not end: {:?}", self.tasks);
+    }
+
+    pub(super) fn wait(&mut self, time: Duration) {
+        let end = self.now.after(time);
+        while self.now < end {
+            self.settle();
+            self.now = self.wals.iter().map(Wal::next_time).fold(end, Now::min);
+        }
+        self.settle();
+    }
+
+    /// After a long time all is done, and no timer is left.
+    pub(super) fn come_to_rest(&mut self) {
+        self.wait(Duration::from_secs(1000));
+        assert!(self.voters.values().all(|it| it.is_idle() && !it.has_fault));
+        for stream in self.streams.values() {
+            assert!(stream.doing.is_none() && stream.segment.starts_with(&stream.acknowledged));
+        }
+        for wal in &self.wals {
+            assert_eq!((wal.next_time(), wal.fault()), (Now::NEVER, None));
+        }
+        self.check_a_crash();
+    }
+
+    pub(super) fn stop(&mut self) {
+        self.wals.iter_mut().for_each(|wal| wal.stop(self.now));
+        self.settle();
+        assert!(self.wals.iter().all(Wal::is_stopped));
+    }
+}
+
+fn perform(stream: &mut Stream, order: &FileOp) -> Bytes {
+    match &order.work {
+        Work::Write { offset, pieces } => write_at(&mut stream.segment, *offset, &pieces.concat()),
+        Work::Read { .. } => assert!(stream.segment.starts_with(&stream.acknowledged)),
+        Work::Truncate { bytes } => stream.segment.truncate(*bytes as usize),
+        Work::RemoveStream => stream.segment.clear(),
+        _ => return eligible(7),
+    }
+    Bytes::new()
+}

@@ -1,0 +1,306 @@
+//! The WAL of one shard, as its shard sees it. *Hot path.*
+
+mod writing;
+
+use crate::behind::Behind;
+use crate::deferred::View;
+use crate::format::{Head, Key};
+use crate::member::Update;
+use crate::members::Members;
+use crate::orders::{ChoreId, Note, Output, Write};
+use crate::outputs::{Outputs, Purpose};
+use crate::replay::Inheritance;
+use crate::ring::{RETRY_AFTER, Ring};
+use crate::settings::{Figures, Settings};
+use trunkline_base::clock::Now;
+use trunkline_log::{FileError, FileOp, FileResult, Ticket};
+
+/// Takes the Raft updates and all file orders of a shard. `O` names who gets results and news.
+///
+/// No call but [`Wal::take_outputs`] gives anything out. Call that at the end of each turn, so
+/// that all updates of the turn share a write.
+#[derive(Debug)]
+pub struct Wal<O> {
+    settings: Settings,
+    ring: Ring,
+    members: Members<O>,
+    behind: Behind<O>,
+    outputs: Outputs<O>,
+    /// The head of the newest durable batch.
+    durable: Head,
+    flight: Option<Flight>,
+    /// The keys of the newest batch, durable or not.
+    keys: Vec<Key>,
+    buffer: Vec<u8>,
+    retirement: Retirement,
+    earlier: Earlier,
+    /// When an empty batch marks the end, and the buffers are freed.
+    rest_at: Now,
+    /// Records wait for another file.
+    is_blocked: bool,
+    fault: Option<FileError>,
+    erasure_fault: Option<FileError>,
+    is_stopping: bool,
+    /// Something has happened since the last [`Wal::take_outputs`].
+    has_news: bool,
+    now: Now,
+    figures: Figures,
+}
+
+/// The batch that is not durable yet.
+#[derive(Debug)]
+struct Flight {
+    head: Head,
+    since: Now,
+    /// The last failure of its write.
+    error: Option<FileError>,
+    /// The write, while it waits for the time of its next attempt.
+    retry: Option<(Write, Now)>,
+}
+
+/// The work to make all independent of the oldest files.
+#[derive(Debug)]
+struct Retirement {
+    /// The first batch that stays.
+    before: u64,
+    /// Those who needed an earlier one when it began.
+    blocking: Vec<Key>,
+    /// When it stops waiting for owners and segments. It is [`Now::NEVER`] afterwards.
+    urgent_at: Now,
+}
+
+/// The state of the files of earlier runs.
+#[derive(Debug, PartialEq, Eq)]
+enum Earlier {
+    /// They count until these members have been written anew, and a batch says so.
+    Counting(Vec<u64>),
+    RemoveAt(Now),
+    BeingRemoved,
+    Gone,
+}
+
+impl<O: Copy + Ord> Wal<O> {
+    /// Shard 0 gets [`crate::Replay::inheritance`], and all others the default.
+    pub fn new(settings: Settings, inheritance: Inheritance) -> Wal<O> {
+        let Inheritance {
+            members,
+            has_files,
+            has_members,
+        } = inheritance;
+        let earlier = match (has_members, has_files) {
+            (true, _) => Earlier::Counting(members.iter().map(|(stream, _)| *stream).collect()),
+            (false, true) => Earlier::RemoveAt(Now::ZERO),
+            (false, false) => Earlier::Gone,
+        };
+        Wal {
+            ring: Ring::new(&settings),
+            members: Members::new(settings.shard, members, has_members),
+            behind: Behind::new(settings.busy_commit_batches),
+            outputs: Outputs::new(),
+            durable: Head::default(),
+            flight: None,
+            keys: Vec::new(),
+            buffer: Vec::new(),
+            retirement: Retirement {
+                before: 0,
+                blocking: Vec::new(),
+                urgent_at: Now::NEVER,
+            },
+            has_news: earlier != Earlier::Gone,
+            earlier,
+            rest_at: Now::NEVER,
+            is_blocked: false,
+            fault: None,
+            erasure_fault: None,
+            is_stopping: false,
+            now: Now::ZERO,
+            figures: Figures::default(),
+            settings,
+        }
+    }
+
+    /// Takes an update of a member, whose news go to `owner` from now on. All shards have one
+    /// clock.
+    pub fn update(&mut self, owner: O, update: Update, now: Now) {
+        self.wake(now);
+        let state = (self.next_number(), self.fault);
+        self.members
+            .update(owner, update, state, self.now, &mut self.outputs);
+    }
+
+    /// Takes a file order of any log. Linked orders follow each other. `may_defer`: the stream has
+    /// no replicas, so a small commit batch may be done when the WAL has it.
+    pub fn submit(&mut self, owner: O, order: FileOp, may_defer: bool, now: Now) {
+        self.set_time(now);
+        let (view, outputs) = (self.view(), &mut self.outputs);
+        self.has_news |= self
+            .behind
+            .submit((owner, order), may_defer, &view, outputs);
+    }
+
+    /// Shows it the result of an [`Output::File`], before the owner gets it.
+    pub fn file_done(&mut self, owner: O, ticket: Ticket, result: &FileResult, now: Now) {
+        self.set_time(now);
+        let (view, outputs) = (self.view(), &mut self.outputs);
+        self.has_news |= self
+            .behind
+            .file_done((owner, ticket), result, &view, outputs);
+    }
+
+    pub fn written(&mut self, write: Write, result: Result<(), FileError>, now: Now) {
+        self.wake(now);
+        match result {
+            Ok(()) => self.batch_is_durable(write),
+            Err(error) => self.batch_has_failed(write, error),
+        }
+    }
+
+    pub fn chore_done(&mut self, id: ChoreId, result: Result<(), FileError>, now: Now) {
+        self.wake(now);
+        let purpose = self.outputs.chores.remove(&id).expect("a chore is out");
+        self.figures.failures += u64::from(result.is_err());
+        match purpose {
+            Purpose::Make(name) => self.ring.made(name, result, self.now),
+            Purpose::Zero(name) => self.ring.zeroed(name, result.is_ok()),
+            Purpose::Remove(name) => self.ring.removed(name, result.is_ok(), self.now),
+            Purpose::RemoveEarlier if result.is_ok() => {
+                self.earlier = Earlier::Gone;
+                self.ring.has_new_room();
+            }
+            Purpose::RemoveEarlier => self.earlier = Earlier::RemoveAt(self.now.after(RETRY_AFTER)),
+            Purpose::Append(stream) => {
+                let view = self.view();
+                self.behind
+                    .appended(stream, result, &view, &mut self.outputs);
+            }
+        }
+        let is_for_erasure = match purpose {
+            Purpose::Make(_) => !self.ring.can_turn(),
+            _ => matches!(purpose, Purpose::Remove(_)),
+        };
+        if result.is_err() && is_for_erasure && self.ring.is_erasing() {
+            self.erasure_fault = result.err();
+            self.behind.step_waiting(&self.view(), &mut self.outputs);
+        }
+    }
+
+    pub fn hear(&mut self, note: Note, now: Now) {
+        self.wake(now);
+        self.members.hear(note, self.now, &mut self.outputs);
+    }
+
+    /// A stream with no order out wants to move to another shard. Returns `true` if it may do so
+    /// at once. Otherwise [`Output::Left`] follows when its segments have all its commit batches,
+    /// and the WAL has forgotten them. A further commit batch calls that off. A member needs no
+    /// such call.
+    pub fn leave(&mut self, owner: O, stream: u64, now: Now) -> bool {
+        self.wake(now);
+        self.behind
+            .leave((owner, stream), &self.view(), &mut self.outputs)
+    }
+
+    /// Memory is short: commit batches go to their segments, and owners get [`crate::News::Store`].
+    pub fn free_memory(&mut self, now: Now) {
+        self.wake(now);
+        self.members.ask_all_to_store(&mut self.outputs);
+        self.behind
+            .change_active(&self.view(), &mut self.outputs, |_, own| own.hurry());
+    }
+
+    /// The server stops. The WAL still takes everything, but defers no commit batch. It brings
+    /// the segments up to date and marks its end. If it has no member, it removes its files.
+    /// Call it when the owners have given their last orders, and go on until [`Wal::is_stopped`].
+    pub fn stop(&mut self, now: Now) {
+        self.wake(now);
+        if !std::mem::replace(&mut self.is_stopping, true) {
+            self.members.write_stale();
+            self.behind
+                .change_active(&self.view(), &mut self.outputs, |_, own| {
+                    own.settle_at = Now::ZERO
+                });
+        }
+    }
+
+    /// Whether a stop is complete, or has been given up after a failure. It waits for no timer and
+    /// for no other shard.
+    pub fn is_stopped(&self) -> bool {
+        let is_writing = self.flight.as_ref().is_some_and(|it| it.retry.is_none());
+        let has_work = self.has_news || !self.outputs.due.is_empty();
+        self.is_stopping && !has_work && !is_writing && self.outputs.chores.is_empty()
+    }
+
+    /// Does what is due, and appends all that the shard has to do. It is cheap if that is nothing.
+    pub fn take_outputs(&mut self, now: Now, outputs: &mut Vec<Output<O>>) {
+        self.set_time(now);
+        if self.has_news || self.timer() <= self.now {
+            self.advance();
+            self.has_news = false;
+        }
+        outputs.append(&mut self.outputs.due);
+    }
+
+    /// When [`Wal::take_outputs`] has something to do. It is [`Now::ZERO`] after a call that has
+    /// left work, and [`Now::NEVER`] for an idle WAL.
+    pub fn next_time(&self) -> Now {
+        match self.has_news || !self.outputs.due.is_empty() {
+            true => Now::ZERO,
+            false => self.timer(),
+        }
+    }
+
+    /// Why it cannot write at present.
+    pub fn fault(&self) -> Option<FileError> {
+        self.fault
+    }
+
+    /// Since when the write that is out has been out.
+    pub fn writing_since(&self) -> Option<Now> {
+        self.flight.as_ref().map(|flight| flight.since)
+    }
+
+    pub fn figures(&self) -> Figures {
+        let (files, file_bytes) = self.ring.size();
+        Figures {
+            commit_batches: self.behind.commit_batches,
+            rewritten_bytes: self.members.rewritten_bytes,
+            files,
+            file_bytes,
+            members: self.members.count() as u64,
+            entry_bytes: self.members.entry_bytes,
+            behind_bytes: self.behind.bytes,
+            ..self.figures
+        }
+    }
+
+    /// Owners that stop pass [`Now::NEVER`], which would leave no room for later stamps.
+    fn set_time(&mut self, now: Now) {
+        if now != Now::NEVER {
+            self.now = self.now.max(now);
+        }
+    }
+
+    fn wake(&mut self, now: Now) {
+        self.set_time(now);
+        self.has_news = true;
+    }
+
+    fn next_number(&self) -> u64 {
+        self.durable.number + 1 + u64::from(self.flight.is_some())
+    }
+
+    fn view(&self) -> View {
+        View {
+            now: self.now,
+            next: self.next_number(),
+            durable: self.durable.number,
+            oldest: self.durable.oldest,
+            retiring: self.retirement.before,
+            erasures_begun: self.ring.erasures_begun,
+            erasures_done: self.ring.erasures_done,
+            fault: self.fault,
+            erasure_fault: self.erasure_fault,
+            can_defer: self.ring.can_turn() && self.fault.is_none() && !self.is_blocked,
+            is_stopping: self.is_stopping,
+        }
+    }
+}
