@@ -59,6 +59,7 @@ mod cases {
     mod links;
     mod memory;
     mod mistakes;
+    mod moves;
     mod no_quorum;
     mod operators;
     mod placement;

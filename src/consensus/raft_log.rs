@@ -231,6 +231,11 @@ impl RaftLog {
         self.durable == self.end()
     }
 
+    /// Whether the WAL has yet to answer an update. Without one, the log can go to any shard.
+    pub fn has_update_out(&self) -> bool {
+        self.durable < self.given
+    }
+
     /// Takes what the WAL says about its member.
     pub fn hear(&mut self, news: News) {
         match news {

@@ -276,6 +276,11 @@ impl Replica {
         raft_log.is_some_and(|log| log.has_fault()) || log.is_some_and(|log| log.fault().is_some())
     }
 
+    /// Whether it sends or receives a copy.
+    pub fn is_copying(&self) -> bool {
+        !self.sendings.is_empty() || self.receiving.is_some()
+    }
+
     pub fn is_receiving(&self) -> bool {
         self.receiving.is_some()
     }

@@ -188,6 +188,11 @@ pub(crate) enum HostEvent {
     StepsDown(u64),
     /// The host does not lead this stream any more.
     Resigned(u64),
+    /// This stream is ready to move to that shard. The coordinator may ignore this.
+    WantsMove(u64, ShardId),
+    /// The two answers to [`HostCommand::Move`]: of the new host, and of the old one.
+    Arrived(u64),
+    Stayed(u64),
     /// The files of this stream are gone.
     Removed(u64),
     /// The host has begun to lead the replicated stream of this account and name.
@@ -215,6 +220,8 @@ pub(crate) enum HostCommand {
     Abandon(u64),
     /// The host hands the lead of a stream to this server, if it can.
     HandOver(u64, Peer),
+    /// The host has asked to move a stream to this shard, and may do so now.
+    Move(u64, ShardId),
     /// What the account's streams hold that this host does not lead.
     Elsewhere(Box<BytesByTier>),
     /// For the front. `true` for a refusal.

@@ -115,6 +115,12 @@ impl Consumer {
         self.dead_letters.as_ref()?.refusal.as_deref()
     }
 
+    /// Whether any of its letters is not stored yet.
+    pub fn has_dead_letters(&self) -> bool {
+        let letters = self.dead_letters.as_ref();
+        letters.is_some_and(|letters| !letters.waiting.is_empty())
+    }
+
     /// Whether a message waits for its letter to be stored.
     #[inline]
     pub(super) fn is_dead(&self, sequence: Sequence) -> bool {

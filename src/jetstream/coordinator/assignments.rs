@@ -6,7 +6,7 @@
 //! Invariants
 //! - Files go only if the catalog names their stream and this server, and says so.
 //! - A stream that a host has is neither among the found ones nor waits for its account.
-//! - A stream stays with its host until that has removed its files.
+//! - A stream has a host until that has removed its files. Only a move gives it another one.
 
 use super::catalog::Catalog;
 use super::context::Context;
@@ -101,6 +101,20 @@ impl LocalAssignments {
             hosts.remove_stream(hosted.host);
         }
         self.review(number);
+    }
+
+    /// The host that has a stream, and the name of its account.
+    pub(super) fn place_of(&self, number: u64) -> Option<(HostId, &str)> {
+        let hosted = self.hosted.get(&number)?;
+        Some((hosted.host, &hosted.assignment.account))
+    }
+
+    /// A stream has moved to `host`.
+    pub(super) fn handle_arrival(&mut self, number: u64, host: HostId, hosts: &mut Hosts) {
+        let hosted = self.hosted.get_mut(&number);
+        let hosted = hosted.expect("no stream is removed while it moves");
+        hosts.count_stream(host);
+        hosts.remove_stream(std::mem::replace(&mut hosted.host, host));
     }
 
     pub(super) fn push_update(&mut self, update: StatusUpdate) {

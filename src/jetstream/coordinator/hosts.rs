@@ -86,9 +86,13 @@ impl Hosts {
         let common = common.and_then(|it| u8::try_from(it % count.max(1) as u64).ok());
         let shard = common.map(ShardId).or_else(|| shards.min_by_key(load));
         let host = (account, shard.unwrap_or(ShardId(0)));
+        self.count_stream(host);
+        host
+    }
+
+    pub(super) fn count_stream(&mut self, host: HostId) {
         *self.counts.entry(host).or_default() += 1;
         *self.totals.entry(host.1).or_default() += 1;
-        host
     }
 
     pub(super) fn remove_stream(&mut self, host: HostId) {

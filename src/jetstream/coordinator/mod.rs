@@ -23,6 +23,7 @@
 //! | `usage` | what the streams of accounts hold |
 //! | `balancer` | spreads the leaders of streams |
 //! | `assignments` | tells the hosts here which replicas to run |
+//! | `stream_moves` | holds back commands while a stream moves to another shard |
 //! | `membership` | founds, joins, repairs and rescues the catalog's group |
 //! | `decision_queue` | requests that wait for a round of the leader |
 //! | `offline_consumers` | lists the consumers of a stream that cannot answer |
@@ -60,6 +61,7 @@ mod requests;
 mod rooms;
 mod setup;
 mod status;
+mod stream_moves;
 mod usage;
 
 pub use outbox::{Address, Output};
@@ -84,9 +86,11 @@ use hosts::Hosts;
 use leader::{ClusterView, Leader};
 use membership::{Founding, Membership};
 use operator_request::OperatorRequest;
+use outbox::HostId;
 use removals::Removals;
 use requests::{Forwarder, WaitingRequests};
 use std::sync::Arc;
+use stream_moves::StreamMoves;
 use trunkline_base::clock::Now;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::RAFT_ACCOUNT;
@@ -104,6 +108,7 @@ pub struct Coordinator {
     removals: Removals,
     hosts: Hosts,
     assignments: LocalAssignments,
+    moves: StreamMoves,
     usage: Usage,
     balancer: LeadBalancer,
     requests: WaitingRequests,
@@ -162,6 +167,7 @@ impl Coordinator {
             removals,
             hosts: Hosts::default(),
             assignments: LocalAssignments::new(found),
+            moves: StreamMoves::default(),
             usage: Usage::default(),
             balancer: LeadBalancer::default(),
             requests: WaitingRequests::default(),
@@ -325,12 +331,28 @@ impl Coordinator {
                 self.balancer.handle_own_stepdown(number, catalog, context)
             }
             HostEvent::Resigned(number) => self.usage.handle_resignation(number, catalog),
+            HostEvent::WantsMove(number, to) => {
+                self.moves.request(host, number, to, &mut context.outbox)
+            }
+            HostEvent::Arrived(number) => {
+                self.assignments
+                    .handle_arrival(number, host, &mut self.hosts);
+                self.finish_move(number, host);
+            }
+            HostEvent::Stayed(number) => self.finish_move(number, host),
             HostEvent::Removed(number) => self.assignments.handle_removal(number, &mut self.hosts),
             HostEvent::Leads(account, stream) => context.outbox.log(
                 Level::Info,
                 format!("JetStream cluster new stream leader for '{account} > {stream}'"),
             ),
         }
+    }
+
+    /// A move is over, and `host` has answered for it.
+    fn finish_move(&mut self, number: u64, host: HostId) {
+        self.moves.finish(host.0);
+        let place = self.assignments.place_of(number);
+        self.usage.handle_move(number, host.0, place);
     }
 
     /// The work for a file is done.
@@ -388,7 +410,7 @@ impl Coordinator {
 
     /// Returns the next thing that the shard must do.
     pub fn poll_output(&mut self) -> Option<Output> {
-        self.context.outbox.poll()
+        self.moves.poll(&mut self.context.outbox, &self.assignments)
     }
 
     /// When [`Coordinator::run`] has something to do.

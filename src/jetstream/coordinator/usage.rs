@@ -13,6 +13,7 @@ use crate::cluster::{BEAT_EVERY, Phase, storage_index};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
 use trunkline_consensus::Peer;
 
 #[derive(Debug, Default)]
@@ -134,6 +135,25 @@ impl Usage {
             has_been_current,
         );
         is_new
+    }
+
+    /// The move of a stream is over. The hosts of its account have heard nothing meanwhile.
+    pub(super) fn handle_move(
+        &mut self,
+        number: u64,
+        account: AccountId,
+        place: Option<(HostId, &str)>,
+    ) {
+        if let Some((host, name)) = place {
+            self.led.entry(number).and_modify(|it| it.0 = host);
+            self.watch(host, name);
+        }
+        let is_it =
+            |hosts: &BTreeMap<HostId, _>| hosts.keys().next().is_some_and(|it| it.0 == account);
+        if let Some((name, hosts)) = self.hosts.iter_mut().find(|(_, hosts)| is_it(hosts)) {
+            hosts.values_mut().for_each(|told| *told = None);
+            self.changed.insert(name.clone());
+        }
     }
 
     pub(super) fn handle_resignation(&mut self, number: u64, catalog: Option<&Catalog>) {

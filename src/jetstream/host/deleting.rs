@@ -159,7 +159,7 @@ impl StreamView<'_> {
                 }
                 (log, answers)
             }
-            State::Arriving(_) => unreachable!("the front makes one change at a time"),
+            State::Arriving(_) => unreachable!("a deletion waits for the end of a move"),
             State::Deleting(_) | State::Deleted => unreachable!("a stream is deleted once"),
         };
         self.context.interests.set((self.key, Role::Messages), &[]);

@@ -229,12 +229,7 @@ impl Front {
             && let Some(placed) = self.placement.get_mut(&name, id).copied()
             && placed.host != to
         {
-            let from = placed.host;
-            self.change(
-                placed,
-                Change::Move { from, to },
-                Unconfirmed::Move(name, to),
-            );
+            self.change(placed, Change::Move(to), Unconfirmed::Move(name, to));
         }
     }
 

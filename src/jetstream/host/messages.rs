@@ -61,10 +61,7 @@ pub(super) enum Change {
     /// Without a request, the whole account is purged.
     Delete(Option<Forwarded>),
     /// The host has asked for it. The new host confirms it, unless the old one refuses.
-    Move {
-        from: ShardId,
-        to: ShardId,
-    },
+    Move(ShardId),
 }
 
 /// Why a request goes to the host of a stream. It waits there while the stream loads.

@@ -413,13 +413,7 @@ impl JetStreamAccount {
     pub fn move_stream(&mut self, id: StreamId, to: ShardId, time: Moment) -> bool {
         assert_ne!(to, self.location.shard, "a stream moves to another shard");
         self.host.context.responder.time = time;
-        let StreamHost {
-            streams,
-            context,
-            moves,
-            ..
-        } = &mut self.host;
-        moves.begin(streams, context, id, to)
+        self.host.begin_move(id, [self.location.shard, to])
     }
 
     /// Whether a stream is about to leave, or on its way here.

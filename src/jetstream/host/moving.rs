@@ -10,6 +10,9 @@
 //!    message, with its consumers, its cache and its unsent answers. The new host confirms the
 //!    move.
 //!
+//! In a cluster the coordinator takes the place of the front, and the stream's replica goes along
+//! (`in_cluster`).
+//!
 //! Invariants
 //! - The stream gets each message once, and those of one publisher in order.
 //! - The result of file work comes to the host that has the stream.
@@ -18,14 +21,17 @@
 //!   subscription gets the request too. So those of the old host go with the stream.
 //! - The bytes of the stream count for the limits all the time.
 
+mod in_cluster;
+
 use super::backlog::QueuedMessage;
 use super::context::HostContext;
 use super::interests::Role;
+use super::replica::{Carried, Expected, Replicas};
 use super::slot::{State, StreamSlot};
 use super::table::StreamTable;
 use super::view::StreamView;
 use crate::capacity::AccountCapacity;
-use crate::config::StreamConfig;
+use crate::config::{AccountLimits, StreamConfig};
 use crate::file_work::WalRequest;
 use crate::host::messages::{ToFront, ToHost};
 use crate::host::open_stream::OpenStream;
@@ -65,13 +71,18 @@ pub enum Gate {
 #[derive(Debug)]
 pub(super) enum MoveStep {
     /// For the new host, from the old one.
-    Expect(ShardId, Box<StreamConfig>, Arc<AccountCapacity>),
+    Expect(
+        ShardId,
+        Box<StreamConfig>,
+        Arc<AccountCapacity>,
+        Option<Box<Expected>>,
+    ),
     /// For the old host: the new shard takes no stream now.
     Declined,
     /// For both: the gate has switched for all shards.
     Switched,
     /// For the new host, with the requests that have found no responder during the move.
-    Arrive(Box<OpenStream>, Vec<QueuedMessage>),
+    Arrive(Box<OpenStream>, Vec<QueuedMessage>, Option<Box<Carried>>),
 }
 
 /// The moves of a host.
@@ -90,6 +101,7 @@ pub(super) struct Moves {
 
 #[derive(Debug)]
 struct Leaving {
+    from: ShardId,
     to: ShardId,
     stage: Stage,
     /// When the stream stays after all. Never, once the front has agreed.
@@ -102,6 +114,8 @@ enum Stage {
     Writing,
     /// The write-ahead log brings the segments up to date.
     Settling,
+    /// In a cluster: the write-ahead log has updates of its member.
+    Draining,
     /// The front has been asked.
     Asked,
 }
@@ -130,22 +144,19 @@ impl Moves {
 }
 
 impl Moves {
-    /// Begins to move a stream to another shard. Returns whether it can.
-    pub(super) fn begin(
+    fn begin(
         &mut self,
         streams: &mut StreamTable,
         context: &mut HostContext,
-        id: StreamId,
-        to: ShardId,
+        key: u32,
+        [from, to]: [ShardId; 2],
     ) -> bool {
-        let Some(key) = streams.key_of(id) else {
-            return false;
-        };
         let is_moving = streams[key].is_leaving || self.arriving.contains_key(&key);
         if is_moving || self.leaving.len() >= LEAVING_MAX || !can_leave(&streams[key], context) {
             return false;
         }
         let leaving = Leaving {
+            from,
             to,
             stage: Stage::Writing,
             until: context.responder.time.now.after(WAIT_MAX),
@@ -178,6 +189,10 @@ impl Moves {
     pub(super) fn ask_front(&mut self, streams: &StreamTable, context: &mut HostContext, key: u32) {
         let leaving = self.leaving.get_mut(&key);
         if let Some(leaving) = leaving.filter(|it| it.stage == Stage::Settling) {
+            if context.cluster.is_some() {
+                leaving.stage = Stage::Draining;
+                return context.scheduler.busy.add(key);
+            }
             leaving.stage = Stage::Asked;
             let slot = &streams[key];
             context.send_to_front(ToFront::WantsMove(slot.id, slot.name.clone(), leaving.to));
@@ -200,6 +215,7 @@ impl Moves {
         if self.leaving.remove(&key).is_some() {
             streams[key].is_leaving = false;
             context.scheduler.changed.add(key);
+            context.scheduler.busy.add(key);
             context.answer_unanswered(&streams[key].unanswered.take().unwrap_or_default());
         }
     }
@@ -211,7 +227,7 @@ impl Moves {
         context: &mut HostContext,
         id: StreamId,
         to: ShardId,
-        here: ShardId,
+        replica: Option<Box<Expected>>,
     ) -> bool {
         let Some(key) = streams.key_of(id) else {
             return false;
@@ -229,13 +245,20 @@ impl Moves {
         streams[key].unanswered.get_or_insert_default();
         let open = streams[key].as_open().expect("it is open");
         let config = Box::new(open.stream.config().clone());
-        // A request that is under way may create a consumer, whose pulls must pass the gates too.
-        streams.view(key, context).serve(true, config.allow_direct);
+        if replica.is_none() {
+            // A request that is under way may create a consumer, whose pulls must pass the gates.
+            streams.view(key, context).serve(true, config.allow_direct);
+        }
         self.gates.push_back(Gate::Leaving {
             stream: id,
             interests: context.interests.of_stream(key),
         });
-        let step = MoveStep::Expect(here, config, Arc::clone(&context.usage.account));
+        let step = MoveStep::Expect(
+            leaving.from,
+            config,
+            Arc::clone(&context.usage.account),
+            replica,
+        );
         self.outbox.push_back((to, ToHost::Move(id, step)));
         true
     }
@@ -244,56 +267,74 @@ impl Moves {
         &mut self,
         streams: &mut StreamTable,
         context: &mut HostContext,
+        replicas: Option<&mut Replicas>,
         id: StreamId,
         step: MoveStep,
     ) {
         let known = streams.key_of(id);
         let key = || known.expect("no stream is deleted while it moves");
         match step {
-            MoveStep::Expect(from, config, capacity) => {
-                context.usage.join(&context.limits, &capacity);
-                self.expect(streams, context, id, from, config);
+            MoveStep::Expect(from, config, capacity, replica) => {
+                // A cluster counts the limits of the account across its servers.
+                let limits = replica
+                    .as_ref()
+                    .map_or(context.limits, |_| AccountLimits::default());
+                context.usage.join(&limits, &capacity);
+                let (name, subjects) = (config.name.clone(), config.subjects.clone());
+                if replica.is_some() {
+                    // A stream of this name that is still here is about to go.
+                    streams.free_name(&name);
+                }
+                let mut slot = StreamSlot::new(id, name, State::Arriving(config));
+                slot.is_announced = true;
+                let key = streams.insert(context, slot, &subjects);
+                if let Some((replicas, replica)) = replicas.zip(replica) {
+                    replicas.expect(&mut streams.view(key, context), &replica);
+                }
+                self.arriving.insert(key, 2);
+                self.gates.push_back(Gate::Arriving {
+                    stream: id,
+                    interests: context.interests.of_stream(key),
+                    from,
+                });
             }
             MoveStep::Declined => {
                 self.stay(streams, context, key());
                 self.gates.push_back(Gate::Remove { stream: id });
-                context.send_to_front(ToFront::Changed { is_made: false });
+                context.end_move(id, false);
             }
-            MoveStep::Switched if streams[key()].is_leaving => self.depart(streams, context, key()),
-            MoveStep::Switched => self.note_arrival(context, key()),
-            MoveStep::Arrive(open, unanswered) => {
+            MoveStep::Switched if streams[key()].is_leaving => {
+                self.depart(streams, context, replicas, key())
+            }
+            MoveStep::Switched => self.note_arrival(context, id, key()),
+            MoveStep::Arrive(open, unanswered, replica) => {
+                if let Some((replicas, replica)) = replicas.zip(replica) {
+                    replicas.arrive(&mut streams.view(key(), context), *replica);
+                }
                 self.arrive(streams, context, key(), open);
                 context.answer_unanswered(&unanswered);
             }
         }
     }
 
-    pub(super) fn expect(
+    fn depart(
         &mut self,
         streams: &mut StreamTable,
         context: &mut HostContext,
-        id: StreamId,
-        from: ShardId,
-        config: Box<StreamConfig>,
+        replicas: Option<&mut Replicas>,
+        key: u32,
     ) {
-        let (name, subjects) = (config.name.clone(), config.subjects.clone());
-        let mut slot = StreamSlot::new(id, name, State::Arriving(config));
-        slot.is_announced = true;
-        let key = streams.insert(context, slot, &subjects);
-        self.arriving.insert(key, 2);
-        self.gates.push_back(Gate::Arriving {
-            stream: id,
-            interests: context.interests.of_stream(key),
-            from,
-        });
-    }
-
-    fn depart(&mut self, streams: &mut StreamTable, context: &mut HostContext, key: u32) {
         if context.scheduler.is_stopping {
             // The stop writes its files from here.
             return;
         }
         let leaving = self.leaving.remove(&key).expect("it is leaving");
+        let mut view = streams.view(key, context);
+        // The next dead letter opens it again. One that is on its way is repeated, with its id.
+        if (view.slot.as_open()).is_some_and(|open| open.stream.has_letter_inbox()) {
+            view.end_background(false);
+        }
+        let replica = replicas.map(|all| all.depart(&mut view));
         let slot = &mut streams[key];
         let (id, is_idle) = (slot.id, slot.orders_out == 0 && slot.backlog.is_empty());
         assert!(is_idle, "a stream leaves its file work or backlog behind");
@@ -301,15 +342,14 @@ impl Moves {
             unreachable!("only an open stream moves");
         };
         let unanswered = slot.unanswered.take().unwrap_or_default();
-        let name = slot.name.clone();
-        streams.free_name(&name);
+        streams.forget_name(context, key);
         context.usage.hand_over(key, &mut open);
         context.interests.set((key, Role::Messages), &[]);
         streams.view(key, context).follow_state();
         streams.remove(context, key);
         self.left += 1;
         self.gates.push_back(Gate::Remove { stream: id });
-        let message = ToHost::Move(id, MoveStep::Arrive(open, unanswered));
+        let message = ToHost::Move(id, MoveStep::Arrive(open, unanswered, replica));
         self.outbox.push_back((leaving.to, message));
     }
 
@@ -322,7 +362,9 @@ impl Moves {
     ) {
         context.usage.take_over(&open);
         let server = Arc::clone(&context.responder.server);
-        open.stream.set_limits(context.limits, server);
+        let tier = (context.limits).of_replicas(open.stream.config().num_replicas);
+        open.stream
+            .set_limits(tier.unwrap_or(context.limits), server);
         // It has missed the news of subscriptions on its way.
         open.stream.dispatcher().look_for_receivers();
         if context.scheduler.is_closing {
@@ -335,28 +377,30 @@ impl Moves {
         if context.scheduler.is_stopping {
             streams.view(key, context).stop();
         }
-        self.note_arrival(context, key);
+        self.note_arrival(context, streams[key].id, key);
     }
 
-    fn note_arrival(&mut self, context: &mut HostContext, key: u32) {
+    fn note_arrival(&mut self, context: &mut HostContext, id: StreamId, key: u32) {
         let awaited = self.arriving.get_mut(&key).expect("it is expected");
         *awaited -= 1;
         if *awaited == 0 {
             self.arriving.remove(&key);
-            context.send_to_front(ToFront::Changed { is_made: true });
+            context.end_move(id, true);
         }
     }
 }
 
 /// Whether nothing at this host waits for the stream, and no user has to hear of it from here.
 fn can_leave(slot: &StreamSlot, context: &HostContext) -> bool {
-    // The subscriptions of feeds and transfers change too often to pass a gate.
+    // The subscriptions of feeds and transfers change too often to pass a gate. A follower runs no
+    // feeds.
+    let is_follower = context.cluster.is_some() && !slot.is_serving;
     let is_sound = |open: &OpenStream| {
         !open.stream.log().wants_retry()
-            && !open.stream.config().has_origins()
+            && (is_follower || !open.stream.config().has_origins())
             && !open.stream.has_transfers()
             && open.stream.service().is_none()
-            && !open.stream.has_letter_inbox()
+            && !open.stream.has_dead_letters()
     };
     (slot.is_open() && slot.is_announced && slot.as_open().is_some_and(is_sound))
         && !context.damaged.contains(&slot.name)
@@ -385,6 +429,14 @@ impl StreamView<'_> {
 }
 
 impl HostContext {
+    /// Tells the front or the coordinator whether the stream that it has let move has done so.
+    fn end_move(&mut self, id: StreamId, is_made: bool) {
+        match &mut self.cluster {
+            Some(cluster) => cluster.answer_move(id, is_made),
+            None => self.send_to_front(ToFront::Changed { is_made }),
+        }
+    }
+
     fn answer_unanswered(&mut self, requests: &[QueuedMessage]) {
         for request in requests {
             self.responder.no_responders(&request.get());
@@ -393,6 +445,15 @@ impl HostContext {
 }
 
 impl StreamHost {
+    /// Begins to move a stream from this shard to another one. Returns whether it can.
+    pub(super) fn begin_move(&mut self, id: StreamId, shards: [ShardId; 2]) -> bool {
+        let (streams, context) = (&mut self.streams, &mut self.context);
+        streams.key_of(id).is_some_and(|key| {
+            (self.replicas.as_ref()).is_none_or(|all| all[key].can_move(context))
+                && self.moves.begin(streams, context, key, shards)
+        })
+    }
+
     /// Reports the streams that have worked since the last call, each with its steps.
     pub(super) fn take_work(&mut self, mut report: impl FnMut(StreamId, u64)) {
         while let Some(key) = self.context.scheduler.active.take() {

@@ -46,14 +46,11 @@ impl StreamHost {
                     self.context.send_to_front(confirmation);
                 }
             }
-            ToHost::Order(order) => self
-                .replicas
-                .as_mut()
-                .expect("the host is in a cluster")
-                .handle_command(&mut self.streams, &mut self.context, order, clients),
+            ToHost::Order(order) => self.take_command(order, clients),
             ToHost::Move(id, step) => {
+                let replicas = self.replicas.as_deref_mut();
                 self.moves
-                    .handle_step(&mut self.streams, &mut self.context, id, step)
+                    .handle_step(&mut self.streams, &mut self.context, replicas, id, step)
             }
             ToHost::ShareGets(id, is_shared) => {
                 if let Some(key) = self.streams.key_of(id) {
@@ -121,10 +118,10 @@ impl StreamHost {
                 self.delete_for(id, request.as_ref(), clients);
                 return Some(true);
             }
-            Change::Move { from, to } => {
+            Change::Move(to) => {
                 return (!self
                     .moves
-                    .leave(&mut self.streams, &mut self.context, id, to, from))
+                    .leave(&mut self.streams, &mut self.context, id, to, None))
                 .then_some(false);
             }
         };

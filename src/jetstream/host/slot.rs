@@ -195,6 +195,17 @@ impl StreamSlot {
         )
     }
 
+    /// Whether its traffic switches from one shard to another.
+    #[inline]
+    pub(super) fn is_switching(&self) -> bool {
+        self.unanswered.is_some() || self.is_arriving()
+    }
+
+    #[inline]
+    pub(super) fn is_arriving(&self) -> bool {
+        matches!(self.state, State::Arriving(_))
+    }
+
     /// Takes the state out, for a transition.
     pub(super) fn take_state(&mut self) -> State {
         std::mem::replace(&mut self.state, State::Deleted)

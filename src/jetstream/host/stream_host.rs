@@ -106,19 +106,8 @@ impl StreamHost {
         let Some((key, role)) = self.context.interests.get(id) else {
             return self.take_late(id, message);
         };
-        if role.is_of_cluster() {
-            return self
-                .replicas
-                .as_mut()
-                .expect("the host is in a cluster")
-                .handle_message(
-                    &mut self.streams,
-                    &mut self.context,
-                    key,
-                    role,
-                    message,
-                    clients,
-                );
+        if role.is_of_cluster() && !self.joins_backlog(key, role, message) {
+            return self.handle_of_cluster(key, role, message, clients);
         }
         if self.streams[key].is_open() || !self.view(key).must_wait() {
             return self.handle(key, role, message, clients);
@@ -133,6 +122,19 @@ impl StreamHost {
             // So a backlog ends, however fast messages come.
             self.run_backlog(key, 2, clients);
         }
+    }
+
+    #[inline]
+    fn handle_of_cluster(
+        &mut self,
+        key: u32,
+        role: Role,
+        message: &Publication<'_>,
+        clients: &mut dyn Interest,
+    ) {
+        let replicas = self.replicas.as_mut().expect("the host is in a cluster");
+        let (streams, context) = (&mut self.streams, &mut self.context);
+        replicas.handle_message(streams, context, key, role, message, clients);
     }
 
     /// A message was on its way when its subscription ended. Others may want a published message,
@@ -180,7 +182,7 @@ impl StreamHost {
             Role::FlowControl => view.flow_control_answered(message, false),
             Role::NewerFlowControl => view.flow_control_answered(message, true),
             Role::Frames | Role::Requests | Role::Front | Role::Strays => {
-                unreachable!("these wait in no backlog")
+                unreachable!("these are for its replica")
             }
         }
     }
@@ -215,7 +217,13 @@ impl StreamHost {
                 .count(price::STORED + bytes / price::COPIED);
             match queued {
                 Queued::Message(id, message) => match self.context.interests.get(id) {
+                    Some((_, role)) if role.is_of_cluster() => {
+                        self.handle_of_cluster(key, role, &message.get(), clients);
+                    }
                     Some((_, role)) => self.handle(key, role, &message.get(), clients),
+                    None if self.context.retired(id).is_some() => {
+                        self.take_late(id, &message.get())
+                    }
                     None => self.context.responder.no_responders(&message.get()),
                 },
                 Queued::Forwarded(question, request) => {
@@ -272,6 +280,9 @@ impl StreamHost {
         }
         if let Some(replicas) = &mut self.replicas {
             replicas[key].run(&mut self.streams.view(key, &mut self.context), clients);
+            if self.streams[key].is_leaving {
+                self.review_move(key);
+            }
         }
         let slot = &self.streams[key];
         if !slot.backlog.is_empty() {
@@ -367,7 +378,9 @@ impl StreamHost {
         while self.context.scheduler.orders.is_empty() {
             let key = self.context.scheduler.changed.take()?;
             let slot = &mut self.streams[key];
-            if let Some(replicas) = &mut self.replicas {
+            if let Some(replicas) = &mut self.replicas
+                && !(slot.is_leaving && now < Now::NEVER && self.moves.holds_updates(key))
+            {
                 let requests = &mut self.context.scheduler.wal_requests;
                 replicas[key].take_updates(shard, |it| requests.push(WalRequest::Update(it)));
             }

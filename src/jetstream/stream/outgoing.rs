@@ -103,4 +103,9 @@ impl Stream {
     pub fn has_letter_inbox(&self) -> bool {
         self.letter_inbox.is_some()
     }
+
+    /// Whether a letter of one of its consumers waits for its acknowledgement.
+    pub fn has_dead_letters(&self) -> bool {
+        self.has_letter_inbox() && self.consumers().iter().any(|it| it.has_dead_letters())
+    }
 }

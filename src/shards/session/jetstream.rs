@@ -319,6 +319,7 @@ impl JetStreamSession {
 
     /// Begins and ends subscriptions, then sends what the streams have to say.
     fn speak(&mut self, context: &mut Context<'_>) {
+        self.tell_places(context);
         let (port, own) = (&mut self.port, (self.account, self.endpoint.id.slot));
         let mut messages = self
             .jetstream

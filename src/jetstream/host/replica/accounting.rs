@@ -45,6 +45,39 @@ pub(in crate::host) struct CountedUsage {
 const TELL_AFTER: Duration = Duration::from_millis(100);
 
 impl Accounts {
+    /// A stream leaves for another host. Returns what all streams of the account hold.
+    pub(super) fn hand_over(&mut self, counted: &CountedUsage) -> BytesByTier {
+        if let Some(Counted {
+            tier, kind, bytes, ..
+        }) = counted.part
+        {
+            self.led[tier][kind] -= bytes;
+            self.elsewhere[tier][kind] = self.elsewhere[tier][kind].saturating_add(bytes);
+        }
+        std::array::from_fn(|tier| {
+            [0, 1].map(|kind| self.elsewhere[tier][kind].saturating_add(self.led[tier][kind]))
+        })
+    }
+
+    /// A stream has come from another host, which has known that the account holds `all`.
+    pub(super) fn take_over(
+        &mut self,
+        id: StreamId,
+        counted: &mut CountedUsage,
+        all: BytesByTier,
+        now: Now,
+    ) {
+        if let Some(part) = counted.part {
+            self.led[part.tier][part.kind] += part.bytes;
+            counted.is_told = false;
+            self.untold.insert(id);
+            self.tell_at = Some(now);
+        }
+        self.elsewhere = std::array::from_fn(|tier| {
+            [0, 1].map(|kind| all[tier][kind].saturating_sub(self.led[tier][kind]))
+        });
+    }
+
     pub(super) fn next_time(&self) -> Now {
         self.tell_at.unwrap_or(Now::NEVER)
     }

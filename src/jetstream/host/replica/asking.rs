@@ -36,11 +36,13 @@ use trunkline_consensus::Frame;
 /// Requests that wait at their leader: for a reply subject, or for a revision of the catalog.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
-    /// Each with the time at which it came.
-    waiting: VecDeque<(StreamId, Box<ClientRequest>, Now)>,
+    waiting: Waiting,
     bytes: usize,
     look_at: Option<Now>,
 }
+
+/// Requests, each with its stream and the time at which it came.
+pub(super) type Waiting = VecDeque<(StreamId, Box<ClientRequest>, Now)>;
 
 /// A view of a host for the requests that pass it on their way to a leader or a coordinator.
 #[derive(Debug)]
@@ -59,6 +61,24 @@ const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
 const PENDING_BYTES_MAX: usize = 8 << 20;
 
 impl Pending {
+    /// Takes out the requests of a stream that leaves.
+    pub(super) fn take_of(&mut self, stream: StreamId) -> Waiting {
+        let all = std::mem::take(&mut self.waiting).into_iter();
+        let (taken, others): (Waiting, Waiting) = all.partition(|(id, ..)| *id == stream);
+        self.bytes -= taken.iter().map(|it| it.1.bytes()).sum::<usize>();
+        self.waiting = others;
+        taken
+    }
+
+    /// Takes in those of a stream that has come.
+    pub(super) fn put_first(&mut self, requests: Waiting) {
+        for request in requests.into_iter().rev() {
+            self.bytes += request.1.bytes();
+            self.waiting.push_front(request);
+            self.look_at = Some(Now::ZERO);
+        }
+    }
+
     pub(super) fn next_time(&self) -> Now {
         self.look_at.unwrap_or(Now::NEVER)
     }
@@ -191,6 +211,12 @@ impl Replicas {
         since: Now,
         clients: &mut dyn Interest,
     ) -> Option<Box<ClientRequest>> {
+        if streams
+            .key_of(id)
+            .is_some_and(|key| streams[key].is_switching())
+        {
+            return Some(asked);
+        }
         let waited = context.responder.time.now.since(since);
         if asked.pull_of.is_some() {
             if let Some((key, pull)) = streams.key_of(id).zip(asked.message())

@@ -101,6 +101,7 @@ impl Replicas {
                     self[key].hand_over_to(&mut streams.view(key, context), to);
                 }
             }
+            HostCommand::Move(..) => unreachable!("the host takes this one itself"),
             HostCommand::Elsewhere(tally) => context.cluster_mut().accounts.elsewhere = *tally,
             HostCommand::Answer(asked, payload, is_refusal) => {
                 context.relay().pass_answer(&asked, &payload, is_refusal)
@@ -272,7 +273,12 @@ impl Replicas {
         }
     }
 
-    fn attach(&mut self, context: &mut HostContext, key: u32, replica: Box<StreamReplica>) {
+    pub(super) fn attach(
+        &mut self,
+        context: &mut HostContext,
+        key: u32,
+        replica: Box<StreamReplica>,
+    ) {
         let known_peers = context.known_peers();
         let subject = subjects::replica(
             known_peers.cluster,

@@ -57,7 +57,7 @@ impl HostContext {
         self.cluster.as_ref().expect("the host is in a cluster")
     }
 
-    pub(super) fn cluster_mut(&mut self) -> &mut ClusterContext {
+    pub(in crate::host) fn cluster_mut(&mut self) -> &mut ClusterContext {
         self.cluster.as_mut().expect("the host is in a cluster")
     }
 

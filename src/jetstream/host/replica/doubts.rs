@@ -66,6 +66,10 @@ impl Doubt {
 }
 
 impl Doubts {
+    pub(super) fn contains(&self, stream: u64) -> bool {
+        self.of_streams.contains_key(&stream)
+    }
+
     pub(super) fn next_time(&self) -> Now {
         self.look_at.unwrap_or(Now::NEVER)
     }

@@ -22,6 +22,7 @@ use crate::json::Time;
 use crate::stream::{Rest, Role};
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Peer, Peers, Reshaped, majority, voters_needed};
@@ -33,6 +34,8 @@ const HANDOVER_MAX: Duration = Duration::from_secs(1);
 const LEAD_MIN: Duration = Duration::from_secs(5);
 /// How long a new group waits for all of its servers. Then a majority is enough.
 const ESTABLISH_WITHIN: Duration = Duration::from_secs(1);
+/// So many messages of a slice count as a follower's work. Its sequence may leap further.
+const APPLIED_COUNTED_MAX: u64 = 8192;
 
 impl StreamReplica {
     /// Does one slice of a member's work.
@@ -105,7 +108,11 @@ impl StreamReplica {
         let (time, wanted) = (view.context.responder.time, &self.assignment.wanted);
         let stream = view.slot.recovered_stream().expect("it is open");
         let replica = self.member.as_mut().expect("a member has one");
+        let before = stream.log().next_sequence();
         let rest = replica.follow(stream, time.now);
+        let stored = stream.log().next_sequence().saturating_sub(before);
+        view.slot.steps += stored.min(APPLIED_COUNTED_MAX) * price::STORED as u64;
+        let stream = view.slot.recovered_stream().expect("it is open");
         let applied = stream.log().applied().index;
         // Without a leader, no replica comes further than what it knows to be committed.
         let group = &replica.group;
@@ -593,7 +600,7 @@ impl Replicas {
 }
 
 /// Whether the catalog waits for nothing from the leader of a stream.
-fn is_quiet(stream: &Assignment) -> bool {
+pub(super) fn is_quiet(stream: &Assignment) -> bool {
     stream.phase == Phase::Ready
         && stream.previous.is_none()
         && stream.founder.is_none()

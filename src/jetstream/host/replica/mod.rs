@@ -20,6 +20,7 @@
 //! | `reading` | direct gets at a follower |
 //! | `accounting` | what the account's streams hold, and what is left of its limits |
 //! | `room` | keeps a replica within the memory budget and the store of its server |
+//! | `moving` | takes a replica along when its stream moves to another shard |
 //! | `scrubbing` | looks for damage in the background |
 //! | `showing` | what requests and the monitor show of replicas |
 //!
@@ -34,6 +35,7 @@ mod defining;
 mod doubts;
 mod frames;
 mod leading;
+mod moving;
 mod pulls;
 mod reading;
 mod replicas;
@@ -55,6 +57,7 @@ use crate::stream::{Rest, Stream, UnloggedState};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_consensus::link::Address;
@@ -66,6 +69,7 @@ use trunkline_wal::{News, Update};
 pub(super) use accounting::CountedUsage;
 pub(super) use context::ClusterContext;
 pub use frames::frame_subject;
+pub(super) use moving::{Carried, Expected};
 pub(super) use replicas::Replicas;
 
 /// One stream's part in its cluster.
@@ -98,6 +102,7 @@ pub(super) struct StreamReplica {
     /// It has been current, so it answers direct gets.
     has_caught_up: bool,
     reads: reading::Reads,
+    held_frames: Option<Box<moving::HeldFrames>>,
     /// Lists that wait until a majority has confirmed its lead, oldest first.
     surveys: VecDeque<surveys::Survey>,
     /// Its key among the streams that have ceased to serve, if it ever has.
@@ -159,6 +164,7 @@ impl StreamReplica {
             note_at: Now::ZERO,
             has_caught_up: false,
             reads: reading::Reads::default(),
+            held_frames: None,
             surveys: VecDeque::new(),
             retirement: None,
             pulls: None,
@@ -203,6 +209,12 @@ impl StreamSlot {
 impl StreamReplica {
     /// Does one slice of its work, after the stream itself has run.
     pub(super) fn run(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
+        if view.slot.is_switching() {
+            return;
+        }
+        if self.held_frames.is_some() {
+            self.take_held_frames(view);
+        }
         let now = view.context.responder.time.now;
         let mut wake = Now::NEVER;
         if matches!(view.slot.state, State::Deleting(_) | State::Deleted) {
@@ -273,6 +285,11 @@ impl StreamReplica {
     /// Takes a frame of a stream's group. Returns the member that is to replace this replica.
     fn handle_frame(&mut self, view: &mut StreamView<'_>, frame: Frame) -> Option<u64> {
         let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
+        if slot.is_switching() || self.held_frames.is_some() {
+            self.hold_frame(frame);
+            return None;
+        }
+        slot.steps += (price::OPERATION + frame.size_max() / price::COPIED) as u64;
         let is_stale = matches!(self.stage, Stage::Stale(..));
         let replica = self.member.as_mut().filter(|_| !self.is_abandoned)?;
         let log = match &slot.state {

@@ -26,6 +26,13 @@ const WAITING_BYTES_MAX: usize = 4 << 20;
 const READS_A_SLICE: usize = 64;
 
 impl Reads {
+    /// The entries up to `index` have come before the gets that wait.
+    pub(super) fn wait_for(&mut self, index: u64) {
+        for (awaited, ..) in &mut self.waiting {
+            *awaited = index.max(*awaited);
+        }
+    }
+
     pub(super) fn next_time(&self) -> Now {
         self.waiting
             .front()
@@ -51,8 +58,8 @@ impl StreamReplica {
         let last = group
             .filter(|it| it.leader().is_some())
             .map_or(0, |it| it.last().0);
-        if last <= applied && self.reads.waiting.is_empty() || self.reads.bytes > WAITING_BYTES_MAX
-        {
+        let is_current = last <= applied && self.held_frames.is_none();
+        if is_current && self.reads.waiting.is_empty() || self.reads.bytes > WAITING_BYTES_MAX {
             return false;
         }
         let get = QueuedMessage::new(get);

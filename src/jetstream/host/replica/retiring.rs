@@ -77,6 +77,10 @@ const WAITING_BYTES: usize = 64;
 const ERRORS_A_SLICE: usize = 256;
 
 impl Retirements {
+    pub(super) fn contains(&self, key: u32) -> bool {
+        self.all.contains_key(&key)
+    }
+
     pub(super) fn next_time(&self) -> Now {
         self.look_at.unwrap_or(Now::NEVER)
     }

@@ -11,7 +11,7 @@ use crate::config::Storage;
 use crate::consumer::{Interest, Moment};
 use crate::host::context::HostContext;
 use crate::host::responder::Responder;
-use crate::host::slot::StreamSlot;
+use crate::host::slot::{State, StreamSlot};
 use crate::host::table::StreamTable;
 use crate::host::view::StreamView;
 use crate::host::{JetStreamAccount, StreamTotals};
@@ -122,10 +122,10 @@ impl StreamReplica {
     pub(super) fn trouble(&self, slot: &StreamSlot, known_peers: &Peers) -> Option<&'static str> {
         let log = slot
             .as_open()
-            .filter(|_| slot.is_open())
+            .filter(|_| matches!(slot.state, State::Open(_)))
             .map(|open| open.stream.log());
         match (&self.stage, &self.member, log) {
-            _ if self.is_abandoned => None,
+            _ if self.is_abandoned || slot.is_arriving() => None,
             (Stage::Stale(..), ..) => Some("it waits for a copy from a leader"),
             (_, _, None) if slot.failure().is_some() => slot.failure().map(|it| it.outage.text()),
             (_, _, None) | (Stage::Opening(_), ..) => Some("its files are being read"),
@@ -190,7 +190,8 @@ impl Replicas {
 
     /// Adds what only a host in a cluster knows.
     pub(in crate::host) fn add_totals(&self, streams: &StreamTable, totals: &mut StreamTotals) {
-        for (_, key) in streams.by_name(Bound::Unbounded) {
+        let all = streams.by_name(Bound::Unbounded);
+        for (_, key) in all.filter(|(_, key)| !streams[*key].is_arriving()) {
             let (slot, replica) = (&streams[key], &self[key]);
             let (config, consumers) = (&replica.assignment.config, slot.consumers() as u64);
             let reserved = match config.storage {
@@ -222,6 +223,7 @@ impl JetStreamAccount {
         let reports = host
             .streams
             .by_name(Bound::Excluded(after))
+            .filter(|(_, key)| !host.streams[*key].is_arriving())
             .map(|(_, key)| {
                 let (slot, replica) = (&host.streams[key], &replicas[key]);
                 let applied = slot

@@ -21,12 +21,17 @@ impl JetStreamSession {
         self.intake.fall_behind();
     }
 
-    /// Says which replicas have come or gone, and sends the frames of all.
+    /// Says which replicas have come or gone. Of a stream that moves here, each shard so hears
+    /// before it switches. Then all frames for the old shard are there before the stream leaves.
     #[inline]
-    pub(super) fn send_frames(&mut self, context: &mut Context<'_>) {
+    pub(super) fn tell_places(&mut self, context: &mut Context<'_>) {
         while let Some((stream, is_here)) = self.jetstream.poll_placed() {
             ReplicaLinks::place(self.account, stream, is_here, context);
         }
+    }
+
+    #[inline]
+    pub(super) fn send_frames(&mut self, context: &mut Context<'_>) {
         while let Some((peer, to, frame)) = self.jetstream.poll_frame() {
             let routed = ReplicaLinks::send(peer, to, frame, context);
             if let Some(bytes) = routed.and_then(|frame| frame.write()) {

@@ -28,9 +28,6 @@ impl Shard {
 
     /// Begins to move a stream to another shard. Returns whether it can. It may stay all the same.
     pub fn move_stream(&mut self, stream: HostedStream, to: ShardId) -> bool {
-        if self.sessions.settings.options.is_replicated() {
-            return false;
-        }
         let (sessions, mut has_begun) = (&mut self.sessions, false);
         let jetstream = sessions
             .members

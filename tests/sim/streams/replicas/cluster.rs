@@ -1,9 +1,13 @@
 //! The servers, their links and the time.
 
+#[path = "moves.rs"]
+mod moves;
+
 use super::links::Links;
 use super::plan::{Checked, Plan, Rule};
 use super::server::Server;
 use crate::chance::{Rngs, range};
+use moves::Moves;
 use std::time::Duration;
 use trunkline::base::clock::Now;
 
@@ -13,6 +17,7 @@ pub(super) struct Cluster {
     pub(super) links: Links,
     pub(super) now: Now,
     pub(super) rngs: Rngs,
+    moves: Moves,
     victim: Option<usize>,
 }
 
@@ -28,6 +33,7 @@ impl Cluster {
             servers: (0..plan.servers).map(server).collect(),
             links,
             now: Now::ZERO,
+            moves: Moves::new(rngs.schedule.next_u64()),
             rngs,
             victim: plan.victim,
         }
@@ -41,6 +47,7 @@ impl Cluster {
             if !server.is_up() && server.down_until <= now {
                 server.begin(now, rngs);
             }
+            self.moves.step(server, now);
             is_busy |= server.step(now, rngs);
             // No client moves or deletes that stream. While the victim's replica is replaced, it
             // has two voters. If one of them goes, a new group begins, and gives all a new copy.

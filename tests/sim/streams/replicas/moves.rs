@@ -1,0 +1,36 @@
+//! Streams move between the shards of their servers at any moment, in the storm and in the calm.
+
+use super::Server;
+use crate::chance::{chance, pick};
+use trunkline::base::clock::Now;
+use trunkline::base::ids::ShardId;
+use trunkline::base::rng::Rng;
+
+/// It has random numbers of its own.
+#[derive(Debug)]
+pub(super) struct Moves {
+    rng: Rng,
+    /// The chance, in percent, that a step of a server with work begins moves.
+    rate: u32,
+}
+
+impl Moves {
+    pub(super) fn new(seed: u64) -> Moves {
+        let mut rng = Rng::from_seed(seed);
+        let rate = *pick(&mut rng, &[0, 1, 1, 5]);
+        Moves { rng, rate }
+    }
+
+    /// Now and then a shard gives its active streams to other shards.
+    pub(super) fn step(&mut self, server: &mut Server, now: Now) {
+        let count = u32::try_from(server.host.shards.len()).expect("few");
+        let rng = &mut self.rng;
+        if count > 1 && server.paused_until <= now && chance(rng, self.rate) {
+            let shard = &mut server.host.shards[rng.below(count) as usize];
+            for (stream, _) in shard.take_stream_work() {
+                let to = u8::try_from(rng.below(count)).expect("few");
+                shard.move_stream(stream, ShardId(to));
+            }
+        }
+    }
+}
