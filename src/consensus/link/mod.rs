@@ -82,6 +82,7 @@ const PENDING_BYTES: usize = 1 << 20;
 const PENDING_BYTES_MAX: usize = 8 << 20;
 /// The limits of the queues. Their entries are shared with the groups.
 const ENTRIES_BYTES_MAX: usize = 64 << 20;
+const ENTRIES_BYTES_MIN: usize = 4 << 20;
 const COPIES_BYTES_MAX: usize = 128 << 20;
 /// A copy gets one part after so many bytes of entries. Without any, its member would give it up.
 const OVERTAKEN_BYTES_MAX: usize = 7 * PART_BYTES;
@@ -98,6 +99,13 @@ impl Channel {
             received: 0,
             reported: 0,
         }
+    }
+
+    /// Fits the queue of entries to a server whose [`crate::Budget`] has this limit. The queue
+    /// of a slow link keeps entries in memory that their group has dropped.
+    pub fn fit_budget(&mut self, limit: u64) {
+        let half = usize::try_from(limit / 2).unwrap_or(usize::MAX);
+        self.entries.bytes_max = half.clamp(ENTRIES_BYTES_MIN, ENTRIES_BYTES_MAX);
     }
 
     /// The bytes that have been sent, and those that have been received.

@@ -25,7 +25,7 @@ pub(super) struct Queue {
     /// Bytes of small frames that may leave before the next part.
     credit: usize,
     bytes: usize,
-    bytes_max: usize,
+    pub(super) bytes_max: usize,
 }
 
 /// The rest of a large frame.

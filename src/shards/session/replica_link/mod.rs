@@ -70,7 +70,8 @@ impl ReplicaLink {
         context: &mut Context<'_>,
     ) -> ReplicaLink {
         let (now, settings) = (context.now, context.settings);
-        context.requests.replica_links.add(id, &facts, now);
+        let budget = settings.capacity.replication.limit();
+        context.requests.replica_links.add(id, &facts, budget, now);
         let address = PeerAddress::Network(facts.address);
         let endpoint = Endpoint {
             link: Some(Family::Routes),

@@ -213,14 +213,22 @@ impl ReplicaLinks {
         }
     }
 
-    pub(super) fn add(&mut self, id: ConnectionId, facts: &ReplicaLinkFacts, now: Now) {
+    pub(super) fn add(
+        &mut self,
+        id: ConnectionId,
+        facts: &ReplicaLinkFacts,
+        budget: u64,
+        now: Now,
+    ) {
+        let mut channel = Box::new(Channel::new(facts.round_trip, now));
+        channel.fit_budget(budget);
         let link = Open {
             peer: Peer::named(&facts.server_name),
             their_shard: facts.their_shard,
             their_shards: facts.their_shards,
             id,
             number: facts.link.number,
-            channel: Box::new(Channel::new(facts.round_trip, now)),
+            channel,
         };
         self.missing.retain(|it, _| !link.leads_to(it.0, it.1));
         // An older link to that shard leads to an earlier start of its server.
