@@ -15,3 +15,6 @@ pub(crate) mod writer;
 pub use chores::ChoreDone;
 pub use file::WalFile;
 pub use writer::WalWriter;
+
+#[cfg(test)]
+mod tests;

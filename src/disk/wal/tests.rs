@@ -1,0 +1,228 @@
+//! A real WAL on real files, and the start that follows it.
+
+use super::WalWriter;
+use crate::directory::StoreDirectory;
+use crate::directory::tests::Scratch;
+use crate::offline::{check, downgrade};
+use crate::recovery::recover;
+use crate::workers::{Done, StoreWorkers};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{ConnectionId, ShardId, Slot};
+use trunkline_base::subject::Subject;
+use trunkline_configuration::config::jetstream::SyncInterval;
+use trunkline_configuration::config::{Options, StoreKeys};
+use trunkline_jetstream::file_work::FileWork;
+use trunkline_jetstream::ids::{LogId, StreamId};
+use trunkline_jetstream::restored::Restored;
+use trunkline_log::{Log, NewMessage, StreamDirectory};
+use trunkline_os::logger::Logger;
+use trunkline_wal::{Change, Entry, Member, Output, Settings, State, Update, Wal};
+
+const SHARD: ShardId = ShardId(0);
+const STREAM: u64 = 7;
+const NOW: Now = Now::ZERO;
+
+/// A shard with one stream. To drop it is a crash.
+struct Stage {
+    wal: Wal<()>,
+    writer: WalWriter,
+    workers: StoreWorkers,
+    done: Receiver<Done>,
+    log: Log,
+}
+
+fn logger() -> Logger {
+    Logger::start(&Options::default()).expect("a log")
+}
+
+impl Stage {
+    fn new(store: &Arc<StoreDirectory>) -> Stage {
+        let (sender, done) = channel();
+        let report = move |_, result| drop(sender.send(result));
+        let space = Arc::default();
+        let workers = StoreWorkers::start(store, SyncInterval::Always, space, &logger(), report);
+        let workers = workers.expect("threads");
+        let settings = Settings {
+            busy_commit_batches: Some(1),
+            cipher: store.wal_cipher(),
+            ..Settings::new(SHARD, 1, 0x5ec2_e71d)
+        };
+        let directory = StreamDirectory {
+            account: "$G".to_owned(),
+            stream: "S".to_owned(),
+            number: STREAM,
+        };
+        let mut log = Log::in_files(Arc::new(directory), 1, 1);
+        log.put_state(b".", br#"{"config":{"name":"S"}}"#);
+        Stage {
+            wal: Wal::new(settings, Default::default()),
+            writer: workers.wal_writer(SHARD),
+            workers,
+            done,
+            log,
+        }
+    }
+
+    /// Does all work that needs no time to pass.
+    fn settle(&mut self) {
+        let mut out = 0;
+        self.log.flush();
+        loop {
+            let (mut orders, mut outputs) = (Vec::new(), Vec::new());
+            self.log.take_orders(&mut orders);
+            for order in orders {
+                self.wal.submit((), order, true, NOW);
+            }
+            self.wal.take_outputs(NOW, &mut outputs);
+            if outputs.is_empty() && out == 0 {
+                return assert_eq!(self.log.durable(), self.log.end());
+            }
+            if outputs.is_empty() {
+                out -= self.take_result();
+            }
+            for output in outputs {
+                out += usize::from(self.begin(output));
+            }
+        }
+    }
+
+    /// Returns whether a result will come.
+    fn begin(&mut self, output: Output<()>) -> bool {
+        match output {
+            Output::File((), order) => {
+                let (slot, log) = (Slot(0), LogId::Stream(StreamId(STREAM)));
+                let session = ConnectionId { slot, reuse: 0 };
+                self.workers.submit(
+                    SHARD,
+                    FileWork {
+                        session,
+                        log,
+                        order,
+                    },
+                );
+            }
+            Output::Write(write) => self.writer.write_on_thread(write),
+            Output::Chore(id, chore) => self.writer.begin_chore(id, chore),
+            Output::FileDone((), ticket, result) => {
+                self.log
+                    .completed(ticket, result.map(|()| Default::default()));
+                return false;
+            }
+            Output::News(..) | Output::Note(..) | Output::Left(..) => return false,
+        }
+        true
+    }
+
+    /// Returns how many results have come.
+    fn take_result(&mut self) -> usize {
+        match self.done.recv().expect("a result") {
+            Done::Files(all) => {
+                let count = all.len();
+                for done in all {
+                    self.wal.file_done((), done.ticket, &done.result, NOW);
+                    self.log.completed(done.ticket, done.result);
+                }
+                return count;
+            }
+            Done::Written(write, result) => self.wal.written(write, result, NOW),
+            Done::Chore(done) => {
+                let (id, result) = self.writer.chore_done(done);
+                self.wal.chore_done(id, result, NOW);
+            }
+        }
+        1
+    }
+}
+
+#[test]
+fn a_start_writes_the_commit_batches_that_only_the_wal_has() {
+    for key in [None, Some("sesame".to_owned())] {
+        let scratch = Scratch::new("behind");
+        let keys = StoreKeys {
+            key,
+            ..StoreKeys::default()
+        };
+        let store = StoreDirectory::open_for(scratch.path(), None, &keys);
+        let store = Arc::new(store.expect("a store"));
+        let mut stage = Stage::new(&store);
+        for time in 0..20 {
+            stage.log.append(&NewMessage {
+                subject: Subject::new(b"a").expect("a subject"),
+                headers: b"",
+                payload: b"a message",
+                time,
+            });
+            stage.settle();
+        }
+        let is_deferred = stage.wal.figures().behind_bytes > 0;
+        assert!(is_deferred || crate::reserve::is_low(store.path()));
+        let (mut streams, _) = recover(&store, 1, &logger()).expect("it can be read");
+        let Some(Restored::Read(opened)) = streams.pop().map(|one| one.restored) else {
+            panic!("it has no checkpoint, so it is read");
+        };
+        assert_eq!(opened.log.state(), stage.log.state());
+        assert!(store.list().expect("a list").foreign.is_empty());
+        assert!(!store.path().join(trunkline_wal::DIRECTORY).exists());
+    }
+}
+
+#[test]
+fn a_member_outlasts_a_start_and_a_downgrade() {
+    let (scratch, keys) = (Scratch::new("downgrade"), StoreKeys::default());
+    let open = || StoreDirectory::open_for(scratch.path(), Some("a"), &keys);
+    let members = |store: &StoreDirectory| {
+        let (_, replay) = recover(store, 1, &logger()).expect("it can be read");
+        Vec::from_iter(replay.members)
+    };
+    let member = Member {
+        state: State {
+            member: 3,
+            term: 2,
+            vote: 3,
+            commit: 4,
+            base: (4, 1),
+            // The cluster 1 and the group 2, whose only member is on the server 1 and votes.
+            head: vec![1, 2, 1, 3, 1, 1].into(),
+        },
+        entries: vec![Entry {
+            term: 2,
+            data: vec![1, 88].into(),
+        }],
+    };
+    let store = Arc::new(open().expect("a store"));
+    let mut stage = Stage::new(&store);
+    let update = Update {
+        stream: STREAM,
+        number: 1,
+        change: Change::Whole {
+            member: member.clone(),
+            earlier: None,
+        },
+    };
+    stage.wal.update((), update, NOW);
+    stage.settle();
+    let expected = [(STREAM, member)];
+    assert_eq!(members(&store), expected);
+    drop(stage);
+    // The lock ends with the last thread of the store.
+    while Arc::strong_count(&store) > 1 {
+        std::thread::yield_now();
+    }
+    drop(Arc::into_inner(store));
+    for _ in 0..2 {
+        assert_eq!(downgrade::run(scratch.path(), &keys, &mut |_| {}), Ok(true));
+    }
+    let format = std::fs::read_to_string(scratch.path().join("jetstream/trunkline"));
+    assert_eq!(format.expect("a store"), "trunkline store 4\n");
+    let mut report = Vec::new();
+    let checked = check::run(scratch.path(), &keys, &mut |line| {
+        report.push(line.to_owned())
+    });
+    assert!(
+        checked.is_ok() && report.iter().any(|line| line.ends_with("07: good")),
+        "{report:?}"
+    );
+    assert_eq!(members(&open().expect("a store")), expected);
+}
