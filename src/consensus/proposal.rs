@@ -62,3 +62,32 @@ pub(super) fn entries_of(parts: impl Iterator<Item = Vec<u8>>) -> Vec<Entry> {
     }
     entries
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Next;
+    use crate::window::Window;
+
+    #[test]
+    fn only_a_part_that_is_too_long_is_copied() {
+        let long = 2 * EntryParts::PART_BYTES + 5;
+        let parts = [(1, 10), (2, long), (3, 7)].map(|(byte, bytes)| vec![byte; 1 + bytes]);
+        let whole = parts.each_ref().map(|part| &part[1..]).concat();
+        let first = parts[0][1..].as_ptr();
+        let mut entries = entries_of(parts.into_iter());
+        for (index, entry) in (1..).zip(&mut entries) {
+            assert!(entry.data.len() <= 1 + EntryParts::PART_BYTES);
+            (entry.index, entry.term) = (index, 1);
+        }
+        let mut window = Window::default();
+        window.append(entries);
+        assert!(matches!(window.next_after(0, 4), Next::None));
+        let Next::Entry(5, mut proposal) = window.next_after(0, 5) else {
+            panic!("the proposal has five entries");
+        };
+        assert_eq!(proposal.part.as_ptr(), first);
+        assert!(proposal.advance());
+        assert_eq!(proposal.into_bytes(), whole[10..]);
+    }
+}

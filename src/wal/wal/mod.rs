@@ -17,8 +17,8 @@ use trunkline_log::{FileError, FileOp, FileResult, Ticket};
 
 /// Takes the Raft updates and all file orders of a shard. `O` names who gets results and news.
 ///
-/// No call but [`Wal::take_outputs`] gives anything out. Call that at the end of each turn, so
-/// that all updates of the turn share a write.
+/// No call but [`Wal::take_outputs`] begins a batch. Call that at the end of each turn, so that
+/// all updates of the turn share a write.
 #[derive(Debug)]
 pub struct Wal<O> {
     settings: Settings,
@@ -236,6 +236,12 @@ impl<O: Copy + Ord> Wal<O> {
             self.advance();
             self.has_news = false;
         }
+        outputs.append(&mut self.outputs.due);
+    }
+
+    /// Appends the outputs that a result has caused, and begins no batch. So the owners can go on
+    /// at once, and the next batch still gets what they do in this turn.
+    pub fn take_results(&mut self, outputs: &mut Vec<Output<O>>) {
         outputs.append(&mut self.outputs.due);
     }
 

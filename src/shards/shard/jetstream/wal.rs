@@ -97,7 +97,8 @@ impl Shard {
         let (now, own) = (self.sessions.now, self.sessions.wal());
         own.orders_out -= 1;
         own.wal.written(write, result, now);
-        self.sessions.run_wal();
+        own.wal.take_results(&mut own.outputs);
+        self.sessions.follow_wal();
     }
 
     /// The work of an [`Effect::WalChore`] is done.
@@ -105,7 +106,8 @@ impl Shard {
         let (now, own) = (self.sessions.now, self.sessions.wal());
         own.orders_out -= 1;
         own.wal.chore_done(id, result, now);
-        self.sessions.run_wal();
+        own.wal.take_results(&mut own.outputs);
+        self.sessions.follow_wal();
     }
 
     /// The work of an [`Effect::File`] is done.
@@ -147,7 +149,8 @@ impl Sessions {
     #[inline]
     pub(in crate::shard) fn has_wal_work(&self) -> bool {
         let own = &self.members.jetstream_accounts.wal;
-        !self.requests.wal.is_empty() || own.write.is_some() || own.wal.next_time() <= self.now
+        let has_outputs = own.write.is_some() || !own.outputs.is_empty();
+        has_outputs || !self.requests.wal.is_empty() || own.wal.next_time() <= self.now
     }
 
     /// Adds the work for the disk to the effects.
@@ -176,6 +179,8 @@ impl Sessions {
     fn run_wal(&mut self) {
         if self.has_wal_work() {
             self.feed_wal();
+            let (now, own) = (self.now, self.wal());
+            own.wal.take_outputs(now, &mut own.outputs);
             self.follow_wal();
         }
     }
@@ -202,11 +207,9 @@ impl Sessions {
         }
     }
 
-    /// Carries out what the WAL gives out.
+    /// Carries out what the WAL has given out.
     fn follow_wal(&mut self) {
-        let (now, own) = (self.now, self.wal());
-        let mut outputs = std::mem::take(&mut own.outputs);
-        own.wal.take_outputs(now, &mut outputs);
+        let mut outputs = std::mem::take(&mut self.wal().outputs);
         for output in outputs.drain(..) {
             match output {
                 Output::File(owner, order) => {
