@@ -114,7 +114,7 @@ impl Saved {
         self.window.last()
     }
 
-    /// What follows an index that is not before the base, committed or not.
+    /// The proposal behind an index that is not before the base, committed or not.
     pub fn next_after(&self, index: u64) -> Next {
         self.window.next_after(index, self.last().0)
     }

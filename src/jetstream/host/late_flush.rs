@@ -1,8 +1,8 @@
 //! When the segments of a replica are written. *Hot path* of replicated streams.
 //!
 //! No client waits for them, because the write-ahead log has their entries. So they follow in large
-//! pieces: when much waits, when memory or the write-ahead log is short, and when the group comes to
-//! rest. A group that rests between all its messages soon loses the last right, as each of its
+//! pieces: when much waits, when memory or the write-ahead log is short, and when the group comes
+//! to rest. A group that rests between all its messages soon loses the last right, as each of its
 //! messages would cost a flush.
 
 use crate::stream::Stream;
