@@ -229,6 +229,15 @@ impl Host {
         }
     }
 
+    /// Says how many bytes each connection to another server takes. Their numbers lie above those
+    /// of clients.
+    pub(crate) fn set_room_of_links(&mut self, room: usize) {
+        let is_link = |socket: &&mut Socket| socket.number.0 > self.connections;
+        for socket in self.sockets.iter_mut().filter(is_link) {
+            socket.room = room;
+        }
+    }
+
     fn some_shard(&self, rngs: &mut Rngs) -> usize {
         let count = u32::try_from(self.shards.len()).expect("few shards");
         rngs.schedule.below(count) as usize

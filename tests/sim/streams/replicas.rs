@@ -14,9 +14,12 @@
 //! | `links`, `wiretap` | the links; what the frames on them must keep to |
 //! | `cluster` | all of these, and the time |
 //! | `clients`, `ledger` | what clients ask; what they know, and what follows from it |
-//! | `faults` | the storm |
+//! | `answers` | whether each request has got an answer |
+//! | `faults`, `slowness` | the storm |
 //! | `world` | the run, and what is compared at its end |
 
+#[path = "replicas/answers.rs"]
+mod answers;
 #[path = "replicas/clients.rs"]
 mod clients;
 #[path = "replicas/cluster.rs"]
@@ -31,6 +34,8 @@ mod links;
 mod plan;
 #[path = "replicas/server.rs"]
 mod server;
+#[path = "replicas/slowness.rs"]
+mod slowness;
 #[path = "replicas/store.rs"]
 mod store;
 #[path = "replicas/wiretap.rs"]
@@ -84,6 +89,10 @@ fn replicas_keep_their_promises() {
             "copies",
             "scalings",
             "dead letters",
+            "slow processes",
+            "slow disks",
+            "narrow links",
+            "full majorities",
         ];
         for kind in kinds
             .into_iter()
@@ -152,4 +161,29 @@ fn message_ids_that_survive_a_rollback_are_noticed() {
 #[test]
 fn a_read_without_a_majority_is_noticed() {
     is_noticed(Mutant::NoReadIndex, &[Rule::Linearizable]);
+}
+
+#[test]
+fn a_request_without_an_answer_is_noticed() {
+    is_noticed(Mutant::SilentLeader, &[Rule::Answered]);
+}
+
+#[test]
+fn a_refusal_of_a_stored_message_is_noticed() {
+    is_noticed(Mutant::FalseRefusal, &[Rule::TrueRefusals]);
+}
+
+#[test]
+fn an_election_for_a_brief_pause_is_noticed() {
+    is_noticed(Mutant::HastyDetector, &[Rule::SlowIsNotDead]);
+}
+
+#[test]
+fn memory_beyond_the_budget_is_noticed() {
+    is_noticed(Mutant::NoBudget, &[Rule::Budget]);
+}
+
+#[test]
+fn a_stream_beyond_the_room_of_a_majority_is_noticed() {
+    is_noticed(Mutant::FalseRoom, &[Rule::Room]);
 }

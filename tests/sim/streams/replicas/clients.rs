@@ -1,8 +1,9 @@
 //! A client on each server: what they ask, and what they make of the answers.
 
+use super::answers::{Answers, is_unknown};
 use super::cluster::Cluster;
 use super::ledger::{KEYS, Ledger};
-use super::plan::{Checked, Mutant, Plan, Rule, Seen, trace};
+use super::plan::{Checked, Mutant, Plan, Rule, Seen, Weather, trace};
 use crate::chance::{chance, pick, range};
 use crate::server_lines::{self, Line, Message};
 use serde_json::{Value, json};
@@ -26,6 +27,7 @@ pub(super) struct Clients {
     pub(super) answer: Option<Value>,
     /// Pulls are acknowledged without exception.
     pub(super) is_draining: bool,
+    pub(super) answers: Answers,
     pub(super) ledger: Ledger,
     pub(super) seen: Seen,
 }
@@ -103,6 +105,7 @@ impl Clients {
             scratch: (0, false),
             answer: None,
             is_draining: false,
+            answers: Answers::default(),
             ledger: Ledger::default(),
             seen: Seen::default(),
         }
@@ -140,6 +143,11 @@ impl Clients {
                 body.trim_end()
             )
         });
+        let value = match request {
+            Request::Publish(value, _) => Some(value),
+            _ => None,
+        };
+        self.answers.expect(number, subject, value);
         let (size, head) = (body.len(), format!("NATS/1.0\r\n{header}\r\n\r\n"));
         let text = match request {
             Request::Pull => {
@@ -237,6 +245,8 @@ impl Clients {
                 );
             }
             91..96 => self.use_catalog(cluster),
+            // A stream that hands over its lead may have no responder for a moment.
+            _ if self.plan.weather == Weather::BriefPauses => self.publish(cluster),
             _ => self.change(cluster),
         }
     }
@@ -417,6 +427,14 @@ impl Clients {
             }
             return Ok(());
         }
+        let answer = serde_json::from_str(&body).unwrap_or(Value::Null);
+        match self.plan.mutant {
+            Mutant::SilentLeader if is_unknown(&answer) => {}
+            Mutant::FalseRefusal if is_unknown(&answer) => {
+                self.answers.hear(number, "NATS/1.0 503", &Value::Null)?;
+            }
+            _ => self.answers.hear(number, &head, &answer)?,
+        }
         let Some((request, ..)) = self.waiting.remove(&number) else {
             return Ok(());
         };
@@ -438,7 +456,10 @@ impl Clients {
                 }
             }
             _ if is_status || body.is_empty() => self.give_up(request),
-            _ => return self.judge(number, request, serde_json::from_str(&body).expect("JSON")),
+            _ => {
+                assert!(answer.is_object(), "{body} is no JSON");
+                return self.judge(number, request, answer);
+            }
         }
         Ok(())
     }

@@ -19,6 +19,8 @@ pub(super) struct Cluster {
     pub(super) rngs: Rngs,
     moves: Moves,
     victim: Option<usize>,
+    /// The bytes by which a server may exceed its budget.
+    slack: u64,
 }
 
 /// Faults end, and clients act, no later than this after their time.
@@ -26,7 +28,7 @@ const SLEEP_MAX: Duration = Duration::from_millis(25);
 
 impl Cluster {
     pub(super) fn new(plan: &Plan, mut rngs: Rngs) -> Cluster {
-        let server = |place| Server::new(place, plan.servers, rngs.faults.next_u64());
+        let server = |place| Server::new(place, plan, rngs.faults.next_u64());
         let mut links = Links::new(plan.servers, plan.mutant);
         links.wiretap.victim = plan.victim;
         Cluster {
@@ -36,6 +38,7 @@ impl Cluster {
             moves: Moves::new(rngs.schedule.next_u64()),
             rngs,
             victim: plan.victim,
+            slack: (256 << 10) + 16 * u64::from(plan.payload_max),
         }
     }
 
@@ -48,7 +51,9 @@ impl Cluster {
                 server.begin(now, rngs);
             }
             self.moves.step(server, now);
+            server.carry(now);
             is_busy |= server.step(now, rngs);
+            server.check_budget(self.slack)?;
             // No client moves or deletes that stream. While the victim's replica is replaced, it
             // has two voters. If one of them goes, a new group begins, and gives all a new copy.
             let is_kept = !server.store.removed.drain(..).any(|name| name == "K")
@@ -81,6 +86,7 @@ impl Cluster {
                 server.stalled_until,
                 server.failing_until,
             ) = (Now::ZERO, Now::ZERO, Now::ZERO);
+            server.narrow = (0, Now::ZERO);
             server.down_until = if left_out == Some(place) {
                 Now::NEVER
             } else {

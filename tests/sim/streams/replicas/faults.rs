@@ -4,8 +4,9 @@
 //! stream in memory loses data with each end.
 
 use super::cluster::Cluster;
-use super::plan::{Mutant, Plan, Seen, trace};
+use super::plan::{Mutant, Plan, Seen, Weather, trace};
 use super::server::End;
+use super::slowness::Slowness;
 use super::store::Backup;
 use crate::chance::{chance, pick, range};
 use std::time::Duration;
@@ -19,6 +20,7 @@ pub(super) struct Faults {
     pub(super) has_damaged: bool,
     /// The server that has got an old store. That may have a replica which has moved away since.
     pub(super) set_back: Option<String>,
+    pub(super) slowness: Slowness,
     pub(super) seen: Seen,
 }
 
@@ -74,6 +76,14 @@ impl Faults {
     }
 
     pub(super) fn strike(&mut self, plan: &Plan, cluster: &mut Cluster) {
+        match plan.weather {
+            Weather::Breakdowns => self.break_something(plan, cluster),
+            Weather::UnequalRoom => {}
+            _ => self.slowness.strike(plan, cluster, &mut self.seen),
+        }
+    }
+
+    fn break_something(&mut self, plan: &Plan, cluster: &mut Cluster) {
         let (one, other, until, now) = (
             some_server(cluster),
             some_server(cluster),

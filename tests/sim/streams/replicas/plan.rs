@@ -22,8 +22,26 @@ pub(super) struct Plan {
     pub(super) rounds: u32,
     /// The mean time between two faults.
     pub(super) fault_millis: u32,
+    pub(super) weather: Weather,
     pub(super) mutant: Mutant,
 }
+
+/// The kind of the storms of a run. Only the first one loses bytes, so in all others each request
+/// must get an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Weather {
+    /// Servers end, links break and disks fail.
+    Breakdowns,
+    /// Processes and disks pause for up to 3 s, and links are narrow. The timeouts are the default.
+    BriefPauses,
+    /// These last longer, and overlap. Memory is scarce.
+    LongPauses,
+    /// Two of three servers have little room.
+    UnequalRoom,
+}
+
+/// `max_file_store` of the servers with little room.
+pub(super) const SMALL_STORE_BYTES: u64 = 1 << 20;
 
 /// Deliberate mistakes. Each is made where it would show: on a disk, on a link, or in an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +63,16 @@ pub(super) enum Mutant {
     NoReadIndex,
     /// The stream of the dead letters acknowledges them, and keeps only the last one.
     LostLetters,
+    /// A leader that has lost its lead says nothing of the entries whose fate it does not know.
+    SilentLeader,
+    /// It says that these are not stored.
+    FalseRefusal,
+    /// A server counts as down after a silence of one second.
+    HastyDetector,
+    /// The servers have no limit for their memory.
+    NoBudget,
+    /// The servers with little room say that they have much.
+    FalseRoom,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +100,16 @@ pub(super) enum Rule {
     /// Without clients, no frames are sent.
     Rest,
     ReplicasAgree,
+    /// Where no bytes are lost, each request gets its result or an error.
+    Answered,
+    /// A publish that is refused is not stored.
+    TrueRefusals,
+    /// A pause of up to 3 s costs no error and no election.
+    SlowIsNotDead,
+    /// The entries, windows and copies of a server stay within its budget.
+    Budget,
+    /// A stream takes only what a majority has room for.
+    Room,
 }
 
 #[derive(Debug)]
@@ -117,8 +155,33 @@ impl Plan {
             payload_max: if is_large { 30_000 } else { 300 },
             rounds: range(rng, 1, 3),
             fault_millis: *pick(rng, &[100, 300, 800]),
+            weather: Weather::Breakdowns,
             mutant,
         }
+    }
+
+    /// Chooses the weather by the seed, and leaves out what does not suit it.
+    pub(super) fn with_weather(mut self, seed: u64) -> Plan {
+        self.weather = match (self.mutant, seed % 10) {
+            (Mutant::HastyDetector, _) | (Mutant::None, 3) => Weather::BriefPauses,
+            (Mutant::SilentLeader | Mutant::FalseRefusal | Mutant::NoBudget, _)
+            | (Mutant::None, 4 | 8) => Weather::LongPauses,
+            (Mutant::FalseRoom, _) | (Mutant::None, 9) => Weather::UnequalRoom,
+            _ => return self,
+        };
+        self.victim = None;
+        if self.weather != Weather::LongPauses {
+            (self.reshapes, self.replicas) = (false, self.replicas.max(3));
+        }
+        if self.weather == Weather::UnequalRoom {
+            (self.servers, self.replicas, self.in_memory) = (3, 3, false);
+            self.has_dead_letters = false;
+        }
+        let is_heavy = self.mutant == Mutant::NoBudget || seed % 10 == 8;
+        if self.weather == Weather::UnequalRoom || is_heavy {
+            self.payload_max = 60_000;
+        }
+        self
     }
 }
 

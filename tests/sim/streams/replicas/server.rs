@@ -1,15 +1,16 @@
 //! One server of the cluster. It can end between any two turns, and begins again with its files.
 
-use super::plan::{trace, trace_level};
+use super::plan::{Checked, Mutant, Plan, Rule, SMALL_STORE_BYTES, Weather, trace, trace_level};
 use super::store::Store;
 use crate::chance::{Rngs, chance, pick, range};
 use crate::host::Host;
+use std::sync::Arc;
 use std::time::Duration;
 use trunkline::auth::NonceKey;
 use trunkline::base::clock::{Now, WallClock};
 use trunkline::config::language::Surroundings;
 use trunkline::config::{FileRequest, Options};
-use trunkline::jetstream::capacity::Tuning;
+use trunkline::jetstream::capacity::{Capacity, Tuning};
 use trunkline::log::Log;
 use trunkline::protocol::info::ServerInfo;
 use trunkline::session::settings::Settings;
@@ -19,6 +20,9 @@ use trunkline::shard::Shard;
 pub(super) struct Server {
     pub(super) name: String,
     options: Options,
+    capacity: Arc<Capacity>,
+    /// The memory for its replicas, if that is scarce, and the limit that it is told.
+    budget: Option<(u64, u64)>,
     /// Without shards while the server is down.
     pub(super) host: Host,
     pub(super) store: Store,
@@ -31,6 +35,10 @@ pub(super) struct Server {
     pub(super) paused_until: Now,
     pub(super) stalled_until: Now,
     pub(super) failing_until: Now,
+    /// The bytes that each of its links carries in a second, and until when.
+    pub(super) narrow: (u32, Now),
+    /// Up to when its links have got their room.
+    carried_at: Now,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,18 +63,34 @@ impl Surroundings for OneFile {
 const EPOCH: Duration = Duration::from_secs(1_800_000_000);
 /// A stop that takes more turns hangs.
 const TURNS_MAX: u32 = 20_000;
+const SCARCE_BYTES: u64 = 128 << 10;
 
 impl Server {
-    pub(super) fn new(place: usize, count: usize, seed: u64) -> Server {
+    pub(super) fn new(place: usize, plan: &Plan, seed: u64) -> Server {
         let name = format!("n{place}");
-        let routes: Vec<_> = (0..count)
+        let is_small = plan.weather == Weather::UnequalRoom && place > 0;
+        let room = match is_small && plan.mutant != Mutant::FalseRoom {
+            true => SMALL_STORE_BYTES,
+            false => 1 << 30,
+        };
+        let timeout = match (plan.mutant, plan.weather) {
+            (Mutant::HastyDetector, _) => "peer_timeout: \"1s\"",
+            // The faults of these runs are short.
+            (_, Weather::Breakdowns) => "peer_timeout: \"1500ms\"",
+            _ => "",
+        };
+        let told = match plan.mutant {
+            Mutant::NoBudget => u64::MAX / 8,
+            _ => SCARCE_BYTES,
+        };
+        let routes: Vec<_> = (0..plan.servers)
             .map(|other| format!("\"nats://n{other}:6222\""))
             .collect();
         // Routes are laid to any shard, as with `spread`.
         let file = OneFile(format!(
             "server_name: {name}\nping_interval: \"1h\"\nplacement: spread\n\
-             jetstream {{ store_dir: \"/sim\", max_memory_store: 1G, max_file_store: 1G\n\
-             peer_timeout: \"1500ms\" }}\n\
+             jetstream {{ store_dir: \"/sim\", max_memory_store: 1G, max_file_store: {room}\n\
+             {timeout}\n}}\n\
              cluster {{ name: sim, port: 6222, routes: [{}] }}\n",
             routes.join(", ")
         ));
@@ -76,6 +100,8 @@ impl Server {
         Server {
             name,
             options: configured.options,
+            capacity: Arc::default(),
+            budget: (plan.weather == Weather::LongPauses).then_some((SCARCE_BYTES, told)),
             host: Host::default(),
             store: Store::new(seed),
             boot: 0,
@@ -84,6 +110,8 @@ impl Server {
             paused_until: Now::ZERO,
             stalled_until: Now::ZERO,
             failing_until: Now::ZERO,
+            narrow: (0, Now::ZERO),
+            carried_at: Now::ZERO,
         }
     }
 
@@ -97,6 +125,11 @@ impl Server {
         let info = ServerInfo::new(&self.options, &format!("SIM{}", self.name));
         let settings =
             Settings::new(&self.options, info, NonceKey::new([0; 32])).expect("valid accounts");
+        self.capacity = Arc::clone(&settings.capacity);
+        if let Some((_, told)) = self.budget {
+            self.capacity.replication.set_limit(told);
+            self.capacity.disk.set_waiting_max(told / 3 * 2);
+        }
         let prepare: fn(&mut Log) = match rngs.faults.below(3) {
             0 => |_| {},
             1 => |log| log.checkpointer().write_eagerly(),
@@ -122,6 +155,23 @@ impl Server {
         let (found, replay) = self.store.recover();
         self.store.wal.open(&mut self.host, &replay);
         self.host.shards[0].coordinate(found, replay);
+    }
+
+    /// A client cannot be held before its message has come, and quiet streams always go on. So
+    /// `slack` comes on top of the budget.
+    pub(super) fn check_budget(&self, slack: u64) -> Checked {
+        let used = self.capacity.replication.used();
+        let holds = self.budget.is_none_or(|(most, _)| used <= most + slack);
+        Rule::Budget.check(holds, || format!("{} holds {used} bytes", self.name))
+    }
+
+    /// Gives its links the room for what they have carried since the last call.
+    pub(super) fn carry(&mut self, now: Now) {
+        let ((bytes_a_second, until), before) = (self.narrow, self.carried_at);
+        self.carried_at = now;
+        let bytes = u128::from(bytes_a_second) * now.since(before).as_micros() / 1_000_000;
+        let room = usize::try_from(bytes).ok().filter(|_| now < until);
+        self.host.set_room_of_links(room.unwrap_or(usize::MAX));
     }
 
     /// Lets its wall clock be ahead of the true time.

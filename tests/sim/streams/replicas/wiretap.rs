@@ -14,6 +14,8 @@ pub(super) struct Wiretap {
     /// Members whose disks were damaged may have forgotten anything.
     pub(super) victim: Option<usize>,
     pub(super) last_frame_at: Now,
+    /// Requests for pre-votes so far. A leader that hands over causes none.
+    pub(super) campaigns: u64,
     pub(super) seen: Seen,
 }
 
@@ -127,6 +129,7 @@ impl Wiretap {
             }
             _ => return Ok(()),
         };
+        self.campaigns += u64::from(kind == PRE_VOTE);
         let key = (tokens[0].to_owned(), stream.to_owned(), frame.group);
         let (group, term) = (self.groups.entry(key).or_default(), message.term);
         if self.victim != Some(server) && ![PRE_VOTE, PRE_VOTE_RESPONSE].contains(&kind) {

@@ -4,7 +4,7 @@ use super::clients::{Clients, Request, config_of_s, data_of, origin_of};
 use super::cluster::Cluster;
 use super::faults::Faults;
 use super::ledger::KEYS;
-use super::plan::{Checked, Mutant, Plan, Rule, Seen, trace};
+use super::plan::{Checked, Mutant, Plan, Rule, SMALL_STORE_BYTES, Seen, Weather, trace};
 use super::server::End;
 use crate::chance::{Rngs, chance, range};
 use serde_json::{Value, json};
@@ -33,6 +33,7 @@ impl World {
         let mut rngs = Rngs::new(seed);
         let mut plan = Plan::new(mutant, &mut rngs.workload);
         plan.has_dead_letters |= mutant == Mutant::None && seed % 3 == 2;
+        let plan = plan.with_weather(seed);
         World {
             cluster: Cluster::new(&plan, rngs),
             clients: Clients::new(&plan),
@@ -121,7 +122,8 @@ impl World {
 
     fn found(&mut self) -> Checked {
         let plan = self.plan.clone();
-        if plan.mutant == Mutant::None && chance(&mut self.cluster.rngs.faults, 40) {
+        let is_rough = plan.mutant == Mutant::None && plan.weather == Weather::Breakdowns;
+        if is_rough && chance(&mut self.cluster.rngs.faults, 40) {
             // Nobody loses data before the catalog has all servers.
             let early = Plan {
                 victim: None,
@@ -169,12 +171,17 @@ impl World {
     fn storm(&mut self) -> Checked {
         trace(self.cluster.now, || "STORM".to_owned());
         self.faults.strike_at_rest(&self.plan, &mut self.cluster);
+        self.clients.answers.begin();
+        let campaigns = self.cluster.links.wiretap.campaigns;
         let after = |cluster: &mut Cluster, least: u32, most: u32| {
             cluster.now.after(Duration::from_millis(
                 range(&mut cluster.rngs.clock, least, most).into(),
             ))
         };
-        let (end, mut act_at) = (after(&mut self.cluster, 2_000, 5_000), Now::ZERO);
+        let (mut end, mut act_at) = (after(&mut self.cluster, 2_000, 5_000), Now::ZERO);
+        if self.plan.weather == Weather::LongPauses {
+            end = end.after(Duration::from_secs(3));
+        }
         let mut strike_at = after(&mut self.cluster, 0, 2 * self.plan.fault_millis);
         while self.cluster.now < end {
             // A fault strikes while requests are under way.
@@ -189,17 +196,55 @@ impl World {
             }
             self.step()?;
         }
+        if self.plan.weather == Weather::BriefPauses {
+            self.wait(self.faults.slowness.ends_at().since(self.cluster.now))?;
+            self.wait_for_all_answers()?;
+            self.clients.answers.check_no_trouble()?;
+            let has_campaigned = self.cluster.links.wiretap.campaigns > campaigns;
+            Rule::SlowIsNotDead.check(!has_campaigned, || "a member campaigns".to_owned())?;
+        }
         Ok(())
+    }
+
+    /// Also for the answers that the clients have given up.
+    fn wait_for_all_answers(&mut self) -> Checked {
+        let end = self.cluster.now.after(CALM_MAX);
+        while self.clients.answers.are_missing() && self.cluster.now < end {
+            self.step()?;
+        }
+        self.clients.answers.check_all_came()
+    }
+
+    /// The streams have stayed within the room of a majority. Then `S` is emptied, which frees
+    /// that room.
+    fn make_room(&mut self) -> Checked {
+        let bytes = self.insist("STREAM.INFO.S", &Value::Null)?["state"]["bytes"].as_u64();
+        let most = SMALL_STORE_BYTES + 4 * u64::from(self.plan.payload_max);
+        Rule::Room.check(bytes <= Some(most), || format!("S has {bytes:?} bytes"))?;
+        if bytes > Some(SMALL_STORE_BYTES / 2) {
+            self.clients.seen.count("full majorities");
+        }
+        let messages = self.messages()?;
+        self.clients.ledger.judge(&self.plan, &messages)?;
+        self.clients.ledger.doomed.extend(messages.keys());
+        self.insist("STREAM.PURGE.S", &Value::Null).map(drop)
     }
 
     fn calm(&mut self) -> Checked {
         trace(self.cluster.now, || "CALM".to_owned());
+        if self.plan.weather != Weather::Breakdowns {
+            self.cluster.heal(None);
+            self.wait_for_all_answers()?;
+        }
+        if self.plan.weather == Weather::UnequalRoom {
+            self.make_room()?;
+        }
         // A wiped replica is no part of a majority, so with a victim no other server may stay down.
         let left_out = self
             .plan
             .victim
             .unwrap_or_else(|| self.cluster.rngs.faults.below(3) as usize);
-        if chance(&mut self.cluster.rngs.faults, 40) {
+        if self.plan.weather == Weather::Breakdowns && chance(&mut self.cluster.rngs.faults, 40) {
             let Cluster {
                 servers, now, rngs, ..
             } = &mut self.cluster;
