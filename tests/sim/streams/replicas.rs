@@ -12,6 +12,7 @@
 //! | `plan` | what kind of run a seed is; the rules and the mutants |
 //! | `server`, `store` | a server that can end at any step; its files |
 //! | `links`, `wiretap` | the links; what the frames on them must keep to |
+//! | `moves` | streams that move between the shards of a server |
 //! | `cluster` | all of these, and the time |
 //! | `clients`, `ledger` | what clients ask; what they know, and what follows from it |
 //! | `answers` | whether each request has got an answer |
@@ -30,6 +31,8 @@ mod faults;
 mod ledger;
 #[path = "replicas/links.rs"]
 mod links;
+#[path = "replicas/moves.rs"]
+mod moves;
 #[path = "replicas/plan.rs"]
 mod plan;
 #[path = "replicas/server.rs"]

@@ -1,13 +1,10 @@
 //! The servers, their links and the time.
 
-#[path = "moves.rs"]
-mod moves;
-
 use super::links::Links;
+use super::moves::Moves;
 use super::plan::{Checked, Plan, Rule};
 use super::server::Server;
 use crate::chance::{Rngs, range};
-use moves::Moves;
 use std::time::Duration;
 use trunkline::base::clock::Now;
 

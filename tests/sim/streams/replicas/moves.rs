@@ -1,6 +1,6 @@
 //! Streams move between the shards of their servers at any moment, in the storm and in the calm.
 
-use super::Server;
+use super::server::Server;
 use crate::chance::{chance, pick};
 use trunkline::base::clock::Now;
 use trunkline::base::ids::ShardId;
