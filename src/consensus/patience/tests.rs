@@ -101,7 +101,8 @@ impl Net {
         node.group
             .run_timers(&node.known_peers, &PEERS, true, true, now);
         node.group.advance(now);
-        for (peer, bytes) in std::mem::take(&mut node.group.outbox) {
+        for (peer, frame) in std::mem::take(&mut node.group.outbox) {
+            let bytes = frame.write().expect("it may cross the network");
             let delay = Duration::from_millis(self.rng.below(self.delay_max).into());
             let to = PEERS.iter().position(|it| *it == peer).expect("a member");
             self.nodes[to].inbox.push_back((now.after(delay), bytes));
