@@ -134,6 +134,7 @@ fn a_leader_near_its_limit_hands_over() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn small_disks_of_a_majority_refuse_in_time() {
     assert_root();
     let cluster = Cluster::start_with(trunkline(), 3, |index, member| {
