@@ -52,6 +52,8 @@ pub(crate) struct Ring {
     retry_at: Now,
     /// The bytes of a record that waits for room, or 0.
     pub(crate) unfit: u64,
+    /// Files that were begun since the last update or order of an owner.
+    pub(crate) own_turns: usize,
     /// Counts of erasures.
     pub(crate) erasures_begun: u64,
     pub(crate) erasures_done: u64,
@@ -122,6 +124,7 @@ impl Ring {
             shrink_at: Now::NEVER,
             retry_at: Now::NEVER,
             unfit: 0,
+            own_turns: 0,
             erasures_begun: 0,
             erasures_done: 0,
         }
@@ -169,6 +172,11 @@ impl Ring {
         self.staying_bytes() > self.bytes_max.max(4 * live)
     }
 
+    /// Whether it has gone once round its files for nothing but writing the same again.
+    fn is_circling(&self) -> bool {
+        self.own_turns > self.used.len() + self.spares.len()
+    }
+
     /// The room that the waiting record needs in a file: for itself, for the head of its batch,
     /// and for the last block.
     fn needed(&self) -> u64 {
@@ -193,6 +201,7 @@ impl Ring {
         (file.first, file.end) = (number, 0);
         self.used.push_back(file);
         self.head_since = now;
+        self.own_turns += 1;
         if self.pace > self.file_bytes_min {
             self.shrink_at = now.after(SHRINK_AFTER);
         }
@@ -291,10 +300,10 @@ impl Ring {
         let second = self.used.get(1)?.first;
         if self.spares.is_empty() && (self.making.is_none() || self.used.len() > USED_FILES) {
             let is_half_full = head.end >= head.name.bytes() / 2;
-            let is_urgent = is_half_full || head.is_tainted || self.unmade.is_some();
-            return Some((second, is_urgent || demand.is_blocked));
+            let is_short = is_half_full || self.unmade.is_some() || demand.is_blocked;
+            return Some((second, head.is_tainted || is_short && !self.is_circling()));
         }
-        if self.used.len() > 2 && self.is_too_large(demand.live) {
+        if self.used.len() > 2 && self.is_too_large(demand.live) && !self.is_circling() {
             return Some((second, false));
         }
         last(&|file| file.has_failed || self.is_oversize(file, demand.live)).map(|it| (it, false))
@@ -395,7 +404,8 @@ impl Ring {
         let is_poor = |file: &File| file.has_failed || self.is_oversize(file, demand.live);
         match self.spares.is_empty() {
             _ if demand.is_stopping || self.spares.iter().any(is_right) => false,
-            true => self.used.len() < USED_FILES && is_allowed || 2 * demand.live > bytes,
+            true if 2 * demand.live > bytes || self.is_circling() => true,
+            true => self.used.len() < USED_FILES && is_allowed,
             false => is_allowed || self.spares.iter().all(is_poor),
         }
     }

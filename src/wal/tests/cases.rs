@@ -163,6 +163,18 @@ fn members_go_on_and_start_again_on_a_full_disk() {
 }
 
 #[test]
+fn entries_that_nearly_fill_the_files_are_not_written_again_for_ever() {
+    for bytes in (10_000..70_000).step_by(1500) {
+        let mut world = World::new(1, 1, |settings| settings.bytes_max = 0);
+        for count in 0..40 {
+            world.append(0, if count < 4 { bytes / 4 } else { 10 });
+            world.settle();
+        }
+        world.come_to_rest();
+    }
+}
+
+#[test]
 fn an_overwrite_waits_until_the_wal_has_no_trace() {
     let mut world = busy();
     world.append(0, 100);

@@ -123,6 +123,7 @@ impl<O: Copy + Ord> Wal<O> {
     /// clock.
     pub fn update(&mut self, owner: O, update: Update, now: Now) {
         self.wake(now);
+        self.ring.own_turns = 0;
         let state = (self.next_number(), self.fault);
         self.members
             .update(owner, update, state, self.now, &mut self.outputs);
@@ -132,6 +133,7 @@ impl<O: Copy + Ord> Wal<O> {
     /// no replicas, so a small commit batch may be done when the WAL has it.
     pub fn submit(&mut self, owner: O, order: FileOp, may_defer: bool, now: Now) {
         self.set_time(now);
+        self.ring.own_turns = 0;
         let (view, outputs) = (self.view(), &mut self.outputs);
         self.has_news |= self
             .behind
