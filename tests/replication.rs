@@ -65,6 +65,7 @@ mod cases {
     mod placement;
     mod publisher;
     mod repeats;
+    mod replica_links;
     mod requests;
     mod rollback;
     mod room;

@@ -63,3 +63,58 @@ impl Group {
         Now::NEVER
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Identity, Member, Members, Peer};
+
+    /// Lets two members talk until they are silent. Returns how many appends the first has sent.
+    fn talk(pair: &mut [Group; 2], now: Now) -> usize {
+        let mut appends = 0;
+        for side in [0, 1].repeat(8) {
+            pair[side].advance(now);
+            pair[side].announce_commit(now);
+            for (_, frame) in std::mem::take(&mut pair[side].outbox) {
+                if let Body::Raft(it) = &frame.body {
+                    appends += usize::from(it.msg_type == MessageType::MsgAppend);
+                }
+                pair[1 - side].take(frame, now);
+            }
+        }
+        appends
+    }
+
+    #[test]
+    fn only_a_busy_leader_waits_with_the_commit_index_and_not_for_long() {
+        let voter = |id| Member {
+            id,
+            peer: Peer(id),
+            is_voter: true,
+        };
+        let mut pair = [1, 2].map(|member| {
+            let identity = Identity {
+                cluster: 1,
+                group: 1,
+                member,
+            };
+            let members = Members([1, 2].map(voter).into());
+            Group::new(identity, Peer(member), members, None, member)
+        });
+        pair[0].begin_alone(Now::ZERO);
+        talk(&mut pair, Now::ZERO);
+
+        let mut now = Now::ZERO.after(10 * DELAY);
+        let mut last = pair[0].propose(b"after a pause", now);
+        assert_eq!((talk(&mut pair, now), pair[1].committed()), (2, last));
+        for _ in 0..20 {
+            now = now.after(DELAY / 2);
+            last = pair[0].propose(b"at once", now);
+            assert_eq!((talk(&mut pair, now), pair[1].committed()), (1, last - 1));
+        }
+        let due = pair[0].announce_commit(now);
+        assert_eq!(due, now.after(DELAY));
+        assert_eq!((talk(&mut pair, due), pair[1].committed()), (1, last));
+        assert_eq!(pair[0].announce_commit(due), Now::NEVER);
+    }
+}

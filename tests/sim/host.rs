@@ -8,7 +8,7 @@ use trunkline::base::clock::{Now, WallClock};
 use trunkline::base::ids::{ClientNumber, ConnectionId, ShardId};
 use trunkline::base::secrets::Secrets;
 use trunkline::lanes;
-use trunkline::links::{Link, LinkFacts};
+use trunkline::links::{Link, LinkFacts, LinkNews, ReplicaLinkFacts};
 use trunkline::log::FileError;
 use trunkline::model::ConnectionType;
 use trunkline::router::Batch;
@@ -36,6 +36,8 @@ pub(crate) struct Host {
     /// What the shards want of their disks.
     pub(crate) files: Vec<(usize, FileWork)>,
     pub(crate) wal_work: Vec<(usize, WalWork)>,
+    /// The replica links that the shards have asked for.
+    pub(crate) wanted_links: Vec<(u64, [ShardId; 2])>,
     /// Connections so far.
     connections: u64,
     /// Connections that have moved.
@@ -195,6 +197,15 @@ impl Host {
         let Link { number, shard } = facts.link;
         let id = self.shards[shard.index()].adopt_link(facts);
         self.plug(socket, shard.index(), id, number);
+    }
+
+    /// Takes in a replica link. Returns its socket.
+    pub(crate) fn adopt_replica_link(&mut self, facts: ReplicaLinkFacts) -> usize {
+        let (Link { number, shard }, socket) = (facts.link, self.sockets.len());
+        let id = self.shards[shard.index()].adopt_replica_link(facts);
+        self.plug(socket, shard.index(), id, number);
+        self.sockets[socket].may_be_closed = true;
+        socket
     }
 
     /// Takes in a leaf node that has dialled, and says `connect`. Returns its socket.
@@ -485,6 +496,9 @@ impl Host {
                 Effect::File(work) => self.files.push((index, work)),
                 Effect::WalWrite(write) => self.wal_work.push((index, WalWork::Write(write))),
                 Effect::WalChore(id, it) => self.wal_work.push((index, WalWork::Chore(id, it))),
+                Effect::Link(_, LinkNews::ReplicaLinkWanted(name, shards)) => {
+                    self.wanted_links.push((name, shards))
+                }
                 Effect::Drain(_)
                 | Effect::Check(..)
                 | Effect::Link(..)

@@ -175,7 +175,7 @@ fn lost_servers_show_in_metrics_dashboard_top_and_health() {
     let mut ours = families(&samples(cluster[leader].server()));
     let of_page = documented(|page| page.split_once(CLUSTER_HEADING).expect("a section").1);
     let is_of_replicas = |one: &String| {
-        ["meta", "replicas", "follower"]
+        ["meta", "replica", "follower"]
             .iter()
             .any(|part| one.starts_with(&format!("trunkline_{part}")))
     };

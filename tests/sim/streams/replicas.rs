@@ -11,7 +11,7 @@
 //! |---|---|
 //! | `plan` | what kind of run a seed is; the rules and the mutants |
 //! | `server`, `store` | a server that can end at any step; its files |
-//! | `links`, `wiretap` | the links; what the frames on them must keep to |
+//! | `links`, `replica_links`, `wiretap` | the links; what the frames on them must keep to |
 //! | `moves` | streams that move between the shards of a server |
 //! | `cluster` | all of these, and the time |
 //! | `clients`, `ledger` | what clients ask; what they know, and what follows from it |
@@ -35,6 +35,8 @@ mod links;
 mod moves;
 #[path = "replicas/plan.rs"]
 mod plan;
+#[path = "replicas/replica_links.rs"]
+mod replica_links;
 #[path = "replicas/server.rs"]
 mod server;
 #[path = "replicas/slowness.rs"]

@@ -2,6 +2,7 @@
 //! others. A link keeps its order, and loses bytes only when it breaks.
 
 use super::plan::{Checked, Mutant};
+use super::replica_links::{ReplicaLinks, Route};
 use super::server::Server;
 use super::wiretap::{self, Wiretap};
 use crate::chance::{Rngs, chance};
@@ -15,6 +16,7 @@ use trunkline::links::{Link, LinkFacts, RouteSlot, Share};
 #[derive(Debug)]
 pub(super) struct Links {
     cables: Vec<Cable>,
+    replica_links: ReplicaLinks,
     made: u64,
     pub(super) wiretap: Wiretap,
     mutant: Mutant,
@@ -60,6 +62,7 @@ impl Links {
         });
         Links {
             cables: cables.collect(),
+            replica_links: ReplicaLinks::default(),
             made: 0,
             wiretap: Wiretap::default(),
             mutant,
@@ -80,6 +83,7 @@ impl Links {
 
     /// Breaks one or both links of two servers.
     pub(super) fn cut(&mut self, one: usize, other: usize, until: Now, rngs: &mut Rngs) {
+        self.replica_links.cut(one, other, rngs);
         for cable in self.cables.iter_mut().filter(|it| it.joins(one, other)) {
             if chance(&mut rngs.faults, 80) {
                 (cable.is_cut, cable.cut_until) = (true, until);
@@ -123,6 +127,19 @@ impl Links {
                 is_busy = true;
             }
         }
+        // These mutants change the bytes of routes, so all their frames stay there.
+        let is_routed = matches!(self.mutant, Mutant::UncommittedCopy | Mutant::NoReadIndex);
+        let route = |from: usize, to: usize| {
+            let mut all = self.cables.iter().filter(|it| it.joins(from, to));
+            let is_plugged = |it: &&Cable| !it.is_cut && it.ends.iter().any(|it| it.plug.is_some());
+            let is_stalled = |end: &End| end.server == from && end.stalled_until > now;
+            match all.find(is_plugged).filter(|_| !is_routed) {
+                None => Route::Down,
+                Some(cable) if cable.ends.iter().any(is_stalled) => Route::Stalled,
+                Some(_) => Route::Open,
+            }
+        };
+        is_busy |= (self.replica_links).step(servers, route, &mut self.wiretap, (now, rngs))?;
         Ok(is_busy)
     }
 

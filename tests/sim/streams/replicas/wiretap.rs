@@ -4,8 +4,10 @@ use super::plan::{Checked, Rule, Seen, trace, trace_level};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use trunkline::base::clock::Now;
+use trunkline::consensus::link::Address;
 use trunkline::consensus::{Body, CopyStep, Frame, Peer};
 use trunkline::jetstream::cluster::PREFIX;
+use trunkline::jetstream::host::frame_subject;
 
 #[derive(Debug, Default)]
 pub(super) struct Wiretap {
@@ -64,6 +66,13 @@ fn frame_in(sent: &[u8]) -> Option<(Vec<&str>, &[u8], Frame)> {
     let subject = line.split(' ').find_map(|word| word.strip_prefix(PREFIX))?;
     let bytes = &sent[end..sent.len() - 2];
     Some((subject.split('.').collect(), bytes, Frame::read(bytes)?))
+}
+
+/// A frame of a replica link, as a route would carry it.
+pub(super) fn as_message(receiver: Peer, to: Address, frame: &Frame) -> Vec<u8> {
+    let bytes = frame.write().expect("it has crossed the network");
+    let line = format!("RMSG {} {}\r\n", frame_subject(receiver, to), bytes.len());
+    [line.as_bytes(), &bytes, b"\r\n"].concat()
 }
 
 /// Changes the last message in a piece of a copy.
