@@ -1,4 +1,4 @@
-//! What is said on a new replica link. It begins as a route does, on the same port. *Control path.*
+//! The handshake of a replica link. It begins as a route does, on the same port. *Control path.*
 //!
 //! ```text
 //! dialled server                     server that dials
