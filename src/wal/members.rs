@@ -277,7 +277,7 @@ impl<O: Copy> Members<O> {
         }
     }
 
-    /// Offers the batch what waits in one of the queues. A member that does not fit goes to the end.
+    /// Offers the batch what waits in one queue. A member that does not fit goes to its end.
     pub(crate) fn fill(&mut self, batch: &mut Batch, is_urgent: bool) {
         let queue = match is_urgent {
             true => &mut self.urgent,

@@ -297,13 +297,16 @@ impl Ring {
         if let Some(first) = last(&|file| file.is_tainted || demand.is_closing) {
             return Some((first, true));
         }
+        if self.is_circling() && !head.is_tainted {
+            return None;
+        }
         let second = self.used.get(1)?.first;
         if self.spares.is_empty() && (self.making.is_none() || self.used.len() > USED_FILES) {
             let is_half_full = head.end >= head.name.bytes() / 2;
             let is_short = is_half_full || self.unmade.is_some() || demand.is_blocked;
-            return Some((second, head.is_tainted || is_short && !self.is_circling()));
+            return Some((second, is_short || head.is_tainted));
         }
-        if self.used.len() > 2 && self.is_too_large(demand.live) && !self.is_circling() {
+        if self.used.len() > 2 && self.is_too_large(demand.live) {
             return Some((second, false));
         }
         last(&|file| file.has_failed || self.is_oversize(file, demand.live)).map(|it| (it, false))
@@ -445,6 +448,7 @@ impl Ring {
     pub(crate) fn made(&mut self, name: FileName, result: Result<(), FileError>, now: Now) {
         self.making = None;
         self.unmade = result.err().map(|error| (error, now));
+        self.own_turns = if result.is_ok() { 0 } else { self.own_turns };
         self.spares.extend(result.ok().map(|()| File {
             name,
             first: 0,

@@ -282,8 +282,8 @@ impl<O: Copy + Ord> Wal<O> {
         self.behind.step_waiting(&view, &mut self.outputs);
     }
 
-    /// The same bytes are written again: at once after the first failure, and in another file if
-    /// there is one.
+    /// The batch is written again unchanged: at once after the first failure, and in another file
+    /// if there is one.
     pub(super) fn batch_has_failed(&mut self, mut write: Write, error: FileError) {
         self.figures.failures += 1;
         let flight = self.flight.as_mut().expect("a batch is out");
