@@ -153,9 +153,13 @@ impl Pump {
         }
         let thread = ThreadId::current();
         self.reports.send(Report::Ready(self.io.id(), thread));
-        while !self.is_over() {
+        loop {
             let messages_before = self.io.shard.messages();
             let has_more = self.turn()?;
+            // Nothing would end a sleep after the last turn.
+            if self.is_over() {
+                break;
+            }
             let messages = self.io.shard.messages() - messages_before;
             if has_more {
                 self.make_way().await;

@@ -135,7 +135,9 @@ impl Shard {
     /// whether more of it will follow.
     pub fn has_files_out(&self) -> bool {
         let own = &self.sessions.members.jetstream_accounts.wal;
-        own.orders_out > 0 || own.is_stopping && (own.has_woken || !own.wal.is_stopped())
+        // A result for a session that is gone causes no chores.
+        let has_woken = || own.has_woken && self.has_chores();
+        own.orders_out > 0 || own.is_stopping && (has_woken() || !own.wal.is_stopped())
     }
 }
 
