@@ -54,7 +54,7 @@ impl Disk {
         })
     }
 
-    fn report(&self, path: &Path, error: &io::Error) {
+    pub(super) fn report(&self, path: &Path, error: &io::Error) {
         let advice = ownership::advice(path, error);
         let text = format!("Store: {}: {error}{advice}", path.display());
         self.logger.log(Record::new(Level::Error, text));

@@ -69,8 +69,9 @@ pub struct ChoreId(pub(crate) u64);
 #[derive(Clone, Debug)]
 pub enum Chore {
     /// Make the file, filled with zeros, and [`crate::DIRECTORY`] if that is not there. The file
-    /// gets its name when it is whole. After a failure, leave no file.
-    Make(FileName),
+    /// gets its name when it is whole. After a failure, leave no file. It may take the reserve of a
+    /// full disk only if it `is_needed`: purges and acks depend on that reserve.
+    Make { file: FileName, is_needed: bool },
     /// Overwrite the first bytes of the file with zeros. They are whole blocks.
     Zero { file: FileName, bytes: u64 },
     /// Remove the file, if it is there. No write to it is out, and none follows.

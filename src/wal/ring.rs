@@ -42,6 +42,8 @@ pub(crate) struct Ring {
     spares: Vec<File>,
     leaving: Vec<File>,
     making: Option<FileName>,
+    /// The WAL could not go on without the last file that it has ordered.
+    was_needed: bool,
     /// Why the last file could not be made, and when.
     unmade: Option<(FileError, Now)>,
     /// The spares that the newest durable batch names, and those of the batch that is out.
@@ -117,6 +119,7 @@ impl Ring {
             spares: Vec::new(),
             leaving: Vec::new(),
             making: None,
+            was_needed: false,
             unmade: None,
             announced: 0,
             announcing: 0,
@@ -355,7 +358,7 @@ impl Ring {
             }
         }
         if self.making.is_none() && !demand.is_closing && self.wants_file(demand) {
-            self.make(self.pace.max(for_live), demand.is_blocked, now, outputs);
+            self.make(self.pace.max(for_live), demand, now, outputs);
         }
         if self.is_erasing() && !self.all().any(|file| file.is_tainted) {
             self.erasures_done = self.erasures_begun;
@@ -413,15 +416,23 @@ impl Ring {
         }
     }
 
-    fn make<O>(&mut self, bytes: u64, is_urgent: bool, now: Now, outputs: &mut Outputs<O>) {
+    fn make<O>(&mut self, mut bytes: u64, demand: Demand, now: Now, outputs: &mut Outputs<O>) {
+        let is_urgent = demand.is_blocked || self.is_erasing() && !self.can_turn();
+        let is_needed = is_urgent || demand.live > 0 && !self.can_turn();
+        if is_needed && self.unmade.is_some() {
+            // A full disk may have room for the shortest file that helps.
+            bytes = bytes.min(self.needed().max(self.file_bytes_min));
+            // It has not been tried with the reserve.
+            self.unmade = self.unmade.filter(|_| self.was_needed);
+        }
         if let Some((_, at)) = self.unmade {
-            let is_urgent = is_urgent || self.is_erasing() && !self.can_turn();
             let due = at.after(RETRY_AFTER * if is_urgent { 1 } else { PATIENT_RETRIES });
             if due > now {
                 self.retry_at = self.retry_at.min(due);
                 return;
             }
         }
+        self.was_needed = is_needed;
         let taken = self.all().fold(0, |mask, file| mask | file.bit());
         let Some(slot) = (0..SLOTS).find(|slot| taken & (1 << slot) == 0) else {
             self.unmade = Some((FileError::Full, now));
@@ -429,13 +440,13 @@ impl Ring {
             return;
         };
         let kib = u32::try_from(bytes >> 10).expect("a file is far smaller than 4 TiB");
-        let name = FileName {
+        let file = FileName {
             slot,
             kib,
             ..self.name
         };
-        self.making = Some(name);
-        outputs.chore(Purpose::Make(name), Chore::Make(name));
+        self.making = Some(file);
+        outputs.chore(Purpose::Make(file), Chore::Make { file, is_needed });
     }
 
     /// Why no file comes for a record that waits for one.

@@ -103,7 +103,7 @@ impl Disk {
             return self.apply(job, || true);
         }
         self.failures -= 1;
-        if !matches!(job, Job::Chore(_, Chore::Make(_))) {
+        if !matches!(job, Job::Chore(_, Chore::Make { .. })) {
             self.tear(job, rng);
         }
         Err(FileError::Failed)
@@ -133,7 +133,7 @@ impl Disk {
             Job::Chore(_, Chore::Zero { file, bytes }) => {
                 self.overwrite(*file, 0, &vec![0; narrow(*bytes)], happens)?;
             }
-            Job::Chore(_, Chore::Make(name)) => {
+            Job::Chore(_, Chore::Make { file: name, .. }) => {
                 if self
                     .bytes_max
                     .is_some_and(|max| self.bytes() + name.bytes() > max)

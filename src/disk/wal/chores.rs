@@ -39,13 +39,21 @@ impl ChoreJob {
         let (store, root) = (&disk.store, disk.store.path());
         let mut made = None;
         let result = match &self.chore {
-            Chore::Make(name) => {
-                let path = path_of(root, *name);
-                disk.attempt(&path, || {
+            Chore::Make { file, is_needed } => {
+                let path = path_of(root, *file);
+                let mut make = || {
                     create_directory(disk)?;
-                    made = Some((*name, WalFile::make(&path, name.bytes())?));
+                    made = Some((*file, WalFile::make(&path, file.bytes())?));
                     Ok(())
-                })
+                };
+                if *is_needed {
+                    disk.attempt(&path, make)
+                } else if disk.space.room() > file.bytes() {
+                    make().inspect_err(|error| disk.report(&path, error))
+                } else {
+                    // The attempt would take the last free space from other writes for a moment.
+                    Err(ErrorKind::StorageFull.into())
+                }
             }
             Chore::Zero { file, bytes } => {
                 let open = self.file.expect("a WAL zeroes only the files that it has");

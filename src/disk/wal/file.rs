@@ -44,6 +44,8 @@ impl WalFile {
             options.write(true).create(true).truncate(true).mode(0o600);
             let flags = if is_direct { libc::O_DIRECT } else { 0 };
             let filled = options.custom_flags(flags).open(&unfinished)?;
+            // Some file systems take only direct writes that are longer than a batch may be.
+            write_zeros(&filled, BLOCK as u64)?;
             write_zeros(&filled, bytes)?;
             filled.sync_all()?;
             fs::rename(&unfinished, path)?;

@@ -90,7 +90,7 @@ impl WalWriter {
         let file = match &chore {
             Chore::Zero { file, .. } => self.files.get(file).cloned(),
             Chore::Remove(file) => self.files.remove(file),
-            Chore::Make(_) | Chore::RemoveEarlier { .. } | Chore::Append { .. } => None,
+            Chore::Make { .. } | Chore::RemoveEarlier { .. } | Chore::Append { .. } => None,
         };
         // Batches may wait for it, so a disk that does not finish it stands still.
         self.shared.disk.space.begin_commit_batch();

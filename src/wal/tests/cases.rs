@@ -175,6 +175,19 @@ fn entries_that_nearly_fill_the_files_are_not_written_again_for_ever() {
 }
 
 #[test]
+fn a_full_disk_gives_a_short_file_when_it_has_no_room_for_a_long_one() {
+    let mut world = World::new(1, 1, |_| {});
+    world.disk.bytes_max = Some(64 << 10);
+    // Such entries ask for a second file of 64 KiB, and the third one does not fit into the first.
+    for count in 0..3 {
+        world.append(0, 9000);
+        world.wait(2 * SECOND);
+        assert!(world.voters[&0].is_idle(), "{count}");
+    }
+    world.check_a_crash();
+}
+
+#[test]
 fn an_overwrite_waits_until_the_wal_has_no_trace() {
     let mut world = busy();
     world.append(0, 100);

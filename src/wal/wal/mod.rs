@@ -51,7 +51,6 @@ pub struct Wal<O> {
 #[derive(Debug)]
 struct Flight {
     head: Head,
-    since: Now,
     /// The last failure of its write.
     error: Option<FileError>,
     /// The write, while it waits for the time of its next attempt.
@@ -259,11 +258,6 @@ impl<O: Copy + Ord> Wal<O> {
     /// Why it cannot write at present.
     pub fn fault(&self) -> Option<FileError> {
         self.fault
-    }
-
-    /// Since when the write that is out has been out.
-    pub fn writing_since(&self) -> Option<Now> {
-        self.flight.as_ref().map(|flight| flight.since)
     }
 
     pub fn figures(&self) -> Figures {

@@ -238,7 +238,6 @@ impl<O: Copy + Ord> Wal<O> {
         self.rest_at = Now::NEVER;
         self.flight = Some(Flight {
             head,
-            since: self.now,
             error: None,
             retry: None,
         });

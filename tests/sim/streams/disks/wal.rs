@@ -145,10 +145,10 @@ impl WalDisk {
         match work {
             WalWork::Write(write) => put(write.file, write.offset, write.bytes()),
             WalWork::Chore(_, Chore::Zero { file, bytes }) => put(*file, 0, &zeros(*bytes)),
-            WalWork::Chore(_, Chore::Make(file)) if is_whole => {
+            WalWork::Chore(_, Chore::Make { file, .. }) if is_whole => {
                 files.insert(*file, zeros(file.bytes()));
             }
-            WalWork::Chore(_, Chore::Make(_)) => {}
+            WalWork::Chore(_, Chore::Make { .. }) => {}
             WalWork::Chore(_, Chore::Remove(file)) => {
                 files.retain(|name, _| name != file || !chance(rng, percent));
             }
