@@ -146,10 +146,13 @@ impl Stream {
         (unanswered, pulls)
     }
 
-    /// Whether an answer for a client waits for a commit.
+    /// Whether an answer for a client waits for a commit. A stream that is only read has answers
+    /// all the time, and commits nothing.
     #[inline]
     pub fn holds_answers(&self) -> bool {
-        self.core.replies.bytes() > 0 || self.core.consumers.outputs.await_log()
+        let core = &self.core;
+        core.log.durable() < core.log.end()
+            && (core.replies.bytes() > 0 || core.consumers.outputs.await_log())
     }
 
     /// Nothing has been committed for a long time, and the stream still leads. Errors take the
