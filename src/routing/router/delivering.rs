@@ -399,8 +399,8 @@ impl<W: Watch> Delivering<'_, W> {
         head: &[u8],
     ) -> bool {
         let key = incoming(copy, head, None).key;
-        if self.outboxes.sink_keeps_out(slot, key) {
-            return true;
+        if let Some(has_copy) = self.outboxes.sink_keeps_out(slot, key) {
+            return has_copy;
         }
         let import = self.subscribers.import_of(id);
         let may_be_shown = import.is_none_or(|(_, import)| import.allow_trace);

@@ -356,7 +356,7 @@ fn carry_out(
         }
         Output::Notice(line) => context.log.add(Level::Info, line.to_owned()),
         Output::Interest(change) => port.change_interest(&change, context),
-        Output::Gate(change) => switch::change_gate(change, account, slot, context.router),
+        Output::Gate(change) => switch::change_gate(change, port, account, slot, context.router),
         Output::ToShard(to, message) => {
             context.router.charge(price::OPERATION);
             let lanes = &mut context.router.lanes;

@@ -295,6 +295,11 @@ impl Port {
         }
     }
 
+    /// Whether a subscription is a member of a queue group.
+    pub(super) fn is_shared(&self, id: InterestId) -> bool {
+        self.shared.contains(id.0.to_string().as_bytes())
+    }
+
     pub(super) fn is_resting(&self) -> bool {
         self.resting.is_some()
     }

@@ -112,8 +112,10 @@ impl Outboxes {
         } = &mut self.sinks;
         let sink = by_slot[slot.index()].as_deref_mut();
         let sink = sink.expect("the slot has a sink");
-        if !sink.gates.is_empty() && gate::keeps_out(&sink.gates, message.key, self.source) {
-            return true;
+        if !sink.gates.is_empty()
+            && let Some(has_copy) = gate::keeps_out(&sink.gates, message.key, self.source)
+        {
+            return has_copy;
         }
         let (before, sender) = (sink.pending, message.sender);
         if before > 2 * BYTES_MAX {

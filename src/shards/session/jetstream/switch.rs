@@ -6,6 +6,7 @@
 //! shard, and those behind it for the new one.
 
 use super::JetStreamSession;
+use crate::session::port::Port;
 use crate::session::role::Context;
 use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
 use trunkline_jetstream::host::{Gate, HostMessage};
@@ -24,10 +25,21 @@ pub(crate) struct Switch {
 }
 
 /// Sets up or removes a gate, as the host of a stream wants it.
-pub(super) fn change_gate(change: Gate, account: AccountId, slot: Slot, router: &mut Router) {
+pub(super) fn change_gate(
+    change: Gate,
+    port: &Port,
+    account: AccountId,
+    slot: Slot,
+    router: &mut Router,
+) {
     let gate = |stream: StreamId, interests: Vec<InterestId>, lets_in| SinkGate {
         name: stream.0,
-        keys: interests.into_iter().map(|id| id.0).collect(),
+        keys: interests.iter().map(|id| id.0).collect(),
+        members: (interests
+            .iter()
+            .filter(|id| port.is_shared(**id))
+            .map(|id| id.0))
+        .collect(),
         lets_in,
     };
 
@@ -38,9 +50,10 @@ pub(super) fn change_gate(change: Gate, account: AccountId, slot: Slot, router: 
         }
         Gate::Arriving {
             stream,
-            interests,
+            mut interests,
             from,
         } => {
+            interests.retain(|id| !port.is_shared(*id));
             let (to, mut lets_in) = (router.lanes.shard(), ShardSet::EMPTY);
             lets_in.insert(to);
             let gate = gate(stream, interests, lets_in);

@@ -2,6 +2,9 @@
 //!
 //! During a move, a stream has subscriptions on two shards. Each gate lets in the messages that
 //! come from some shards, and the other gate lets in the rest.
+//!
+//! A queue group gives a message to only one of the two. So the old shard's member refuses it when
+//! its gate is closed, and the group hands it on. The new shard's member has no gate.
 
 use crate::router::Outboxes;
 use trunkline_base::ids::{ShardId, ShardSet, Slot};
@@ -13,14 +16,18 @@ pub struct SinkGate {
     pub name: u64,
     /// The numbers of the subscriptions.
     pub keys: Vec<u64>,
+    /// Those among them that are members of a queue group.
+    pub members: Vec<u64>,
     pub lets_in: ShardSet,
 }
 
-/// Whether a message from `source` is for the subscription's twin on another shard.
+/// `Some` if a message from `source` is for the subscription's twin on another shard. It says
+/// whether the twin gets a copy of its own.
 #[cold]
-pub(super) fn keeps_out(gates: &[SinkGate], key: u64, source: ShardId) -> bool {
+pub(super) fn keeps_out(gates: &[SinkGate], key: u64, source: ShardId) -> Option<bool> {
     let mut closed = gates.iter().filter(|gate| !gate.lets_in.contains(source));
-    closed.any(|gate| gate.keys.contains(&key))
+    let gate = closed.find(|gate| gate.keys.contains(&key))?;
+    Some(!gate.members.contains(&key))
 }
 
 impl Outboxes {
@@ -42,9 +49,8 @@ impl Outboxes {
         self.sinks.of(slot).gates.retain(|gate| gate.name != name);
     }
 
-    /// Whether a gate keeps the present message from a subscription of a sink.
-    pub(in crate::router) fn sink_keeps_out(&self, slot: Slot, key: u64) -> bool {
-        let sink = self.sinks.get(slot);
-        sink.is_some_and(|sink| keeps_out(&sink.gates, key, self.source))
+    /// [`keeps_out`] for the present message and a subscription of a sink.
+    pub(in crate::router) fn sink_keeps_out(&self, slot: Slot, key: u64) -> Option<bool> {
+        keeps_out(&self.sinks.get(slot)?.gates, key, self.source)
     }
 }

@@ -138,3 +138,20 @@ fn feeders_go_on_in_turn() {
     assert_eq!(released, [3, 1, 2, 3].map(client));
     assert!(feeders.is_empty());
 }
+
+#[test]
+fn a_closed_gate_refuses_the_message_of_a_queue_group() {
+    for (members, has_copy) in [(vec![], true), (vec![7], false)] {
+        let mut outboxes = opened();
+        let gate = SinkGate {
+            name: 1,
+            keys: vec![7],
+            members,
+            lets_in: trunkline_base::ids::ShardSet::EMPTY,
+        };
+        outboxes.add_sink_gate(SLOT, gate);
+        let is_taken = deliver(&mut outboxes, client(1), [b"reply", b"", b"get"], false);
+        assert_eq!(is_taken, has_copy);
+        assert!(outboxes.take_from_sink(SLOT).is_none());
+    }
+}
