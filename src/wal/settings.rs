@@ -65,7 +65,8 @@ impl Settings {
     }
 
     /// A value for `bytes_max`. `room` is the lesser of the volume's size and `max_file_store`.
-    pub fn share_of(room: u64, shards: usize) -> u64 {
-        (room / 16 / shards.max(1) as u64).min(128 << 20)
+    /// A start holds all files in memory, so they also stay within a quarter of `memory`.
+    pub fn share_of(room: u64, memory: u64, shards: usize) -> u64 {
+        ((room / 16).min(memory / 4) / shards.max(1) as u64).min(128 << 20)
     }
 }

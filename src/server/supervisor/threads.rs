@@ -93,7 +93,9 @@ pub(super) fn spawn(
     let workers = cores::usable_at_once() / 2;
     let passwords =
         PasswordWorkers::start(workers, &bells).map_err(failed("Could not start a thread"))?;
-    let of_shards = |it: &OpenStore| wals::of_shards(count, &it.directory, &it.options, &it.replay);
+    let memory = settings.options.memory.bytes;
+    let of_shards =
+        |it: &OpenStore| wals::of_shards(count, memory, &it.directory, &it.options, &it.replay);
     let mut wals = store
         .as_ref()
         .map(of_shards)

@@ -10,6 +10,7 @@ use trunkline_wal::{Inheritance, Replay, Settings};
 /// The arguments for the WAL of each shard. The first one inherits all members.
 pub(super) fn of_shards(
     count: u8,
+    memory: u64,
     store: &StoreDirectory,
     options: &Jetstream,
     replay: &Replay,
@@ -20,7 +21,7 @@ pub(super) fn of_shards(
         let usual = Settings::new(ShardId(shard), replay.run, process::secrets()?.next_u64());
         let flushes_at_once = options.sync_interval == SyncInterval::Always;
         let settings = Settings {
-            bytes_max: Settings::share_of(room, count.into()),
+            bytes_max: Settings::share_of(room, memory, count.into()),
             busy_commit_batches: usual.busy_commit_batches.filter(|_| flushes_at_once),
             cipher: store.wal_cipher(),
             ..usual
