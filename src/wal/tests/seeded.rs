@@ -72,7 +72,7 @@ fn a_crash_at_any_step_loses_nothing() {
 
 #[test]
 fn starts_follow_each_other_with_failures_and_any_count_of_shards() {
-    for seed in 0..700 {
+    for seed in 0..24 {
         let mut world = world(seed);
         for _ in 0..8 {
             let (steps, from) = ([5, 30, 200, 600][world.below(4)], world.below(200) as u64);

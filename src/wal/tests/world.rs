@@ -122,8 +122,12 @@ impl World {
                 .filter(|it| it.directory.number == *number);
             for extent in own.filter(|_| !is_removed) {
                 let offset = extent.offset as usize;
-                assert!(extent.anchor.follows(&segment[offset - 40..offset]));
-                write_at(&mut segment, extent.offset, &extent.data);
+                let before = segment.get(offset - 40..offset).unwrap_or_default();
+                match extent.anchor.follows(before) {
+                    true => write_at(&mut segment, extent.offset, &extent.data),
+                    // Of a commit batch that has failed, only the end may be left.
+                    false => assert!(stream.has_leftovers),
+                }
             }
             assert!(
                 is_removed || segment.starts_with(&stream.acknowledged),
