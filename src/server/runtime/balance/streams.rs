@@ -21,8 +21,10 @@ const FRESH: Duration = Duration::from_millis(300);
 const BUSY: u64 = 500;
 /// In so many windows in a row, a shard is busy before it gives streams away.
 const BUSY_WINDOWS: u32 = 2;
-/// In so many windows in a row, another shard can take all before this one gives all away.
-const EASY_WINDOWS: u32 = 10;
+/// For so long, another shard can take all before this one gives all away.
+const EASY_TIME: Duration = Duration::from_secs(1);
+/// Before that, its streams work in so many windows, which need not follow each other.
+const ACTIVE_WINDOWS: u32 = 10;
 /// A move must take this part of its streams' work from the busier shard.
 const GAIN_PART: u64 = 5;
 /// Streams that a shard gives away at once.
@@ -39,8 +41,10 @@ pub(in crate::runtime) struct StreamBalance {
     is_due: bool,
     /// Windows in a row in which the shard was busy.
     busy: u32,
-    /// Windows with work of streams, since another shard could last not have taken all.
-    easy: u32,
+    /// The time since another shard could last not have taken all. A sleep counts as [`FRESH`].
+    easy: Duration,
+    /// Windows with work of streams, since the shard was last busy for [`BUSY_WINDOWS`].
+    active: u32,
 }
 
 impl StreamBalance {
@@ -52,7 +56,8 @@ impl StreamBalance {
             worked: Duration::ZERO,
             is_due: false,
             busy: 0,
-            easy: 0,
+            easy: Duration::ZERO,
+            active: 0,
         }
     }
 
@@ -90,9 +95,14 @@ impl StreamBalance {
         loads[self.shard.index()].1 = load;
         let successor = successor(self.shard, &loads);
         self.busy = if load < BUSY { 0 } else { self.busy + 1 };
-        self.easy = successor.map_or(0, |_| self.easy.saturating_add(u32::from(steps > 0)));
+        self.easy = successor.map_or(Duration::ZERO, |_| self.easy + window.min(FRESH));
+        self.active = match self.busy < BUSY_WINDOWS {
+            true => self.active.saturating_add(u32::from(steps > 0)),
+            false => 0,
+        };
+        let is_light = self.easy >= EASY_TIME && self.active >= ACTIVE_WINDOWS;
         streams.sort_by_key(|(_, steps)| Reverse(*steps));
-        if let Some(to) = successor.filter(|_| self.easy >= EASY_WINDOWS) {
+        if let Some(to) = successor.filter(|_| is_light) {
             let moved = streams.into_iter().take(MOVES_MAX);
             return moved.map(|(stream, _)| (stream, to)).collect();
         }
@@ -161,6 +171,20 @@ mod tests {
     fn light_streams_gather_on_the_first_shard() {
         let streams = [(0, 20), (1, 50), (2, 10), (3, 100), (3, 1)];
         assert_eq!(run(4, &streams), (vec![181, 0, 0, 0], 4));
+    }
+
+    #[test]
+    fn a_stream_that_seldom_works_moves_between_the_bursts_of_the_first_shard() {
+        let loads = Loads::new(2);
+        let mut balance = StreamBalance::new(ShardId(1), loads.clone());
+        let moves_in = |window: &u32| {
+            let now = Now::ZERO.after(WINDOW * *window);
+            let load = if window % 20 == 1 { 900 } else { 50 };
+            loads.write(ShardId(0), load, now);
+            let work = window.is_multiple_of(5).then_some(((), 100));
+            !balance.decide(now, Vec::from_iter(work)).is_empty()
+        };
+        assert_eq!((1..100).find(moves_in), Some(55));
     }
 
     #[test]
