@@ -51,6 +51,18 @@ fn add_streams(cluster: &Cluster, streams: &[&str]) {
     }
 }
 
+fn behind_proxies() -> (Cluster, [NarrowLink; 3]) {
+    let mut cluster = Cluster::plan(Launch::trunkline(1), 3);
+    let proxies = [0, 1, 2].map(|index| NarrowLink::to(cluster[index].route_address()));
+    for (member, proxy) in cluster.members.iter_mut().zip(&proxies) {
+        member.routes = proxies.iter().map(|proxy| proxy.address).collect();
+        let flags = ["--cluster_advertise", &proxy.address.to_string()];
+        member.launch = member.launch.clone().flags(flags);
+    }
+    cluster.start_all();
+    (cluster, proxies)
+}
+
 #[test]
 fn each_shard_has_its_links_which_are_no_routes_and_end_with_them() {
     let mut cluster = Cluster::start(Launch::trunkline(2), 3);
@@ -118,14 +130,7 @@ fn links_have_the_login_tls_and_compression_of_the_routes() {
 
 #[test]
 fn a_small_stream_is_served_beside_a_flood_on_a_narrow_link() {
-    let mut cluster = Cluster::plan(Launch::trunkline(1), 3);
-    let proxies = [0, 1, 2].map(|index| NarrowLink::to(cluster[index].route_address()));
-    for (member, proxy) in cluster.members.iter_mut().zip(&proxies) {
-        member.routes = proxies.iter().map(|proxy| proxy.address).collect();
-        let flags = ["--cluster_advertise", &proxy.address.to_string()];
-        member.launch = member.launch.clone().flags(flags);
-    }
-    cluster.start_all();
+    let (cluster, proxies) = behind_proxies();
     add_streams(&cluster, &["BIG", "SMALL"]);
     for stream in ["BIG", "SMALL"] {
         cluster.hand_over(stream, 0);
@@ -178,4 +183,31 @@ fn a_busy_leader_sends_no_frame_for_the_commit_alone() {
     for member in &cluster.members {
         member.await_replica("S", last);
     }
+}
+
+#[test]
+fn a_link_that_the_network_has_forgotten_is_replaced() {
+    let (cluster, proxies) = behind_proxies();
+    for member in &cluster.members {
+        eventually("all routes are there", || {
+            let page = member.page("/routez");
+            require(page["num_routes"] == 8, page)
+        });
+    }
+    let routes = proxies.each_ref().map(NarrowLink::connections);
+    add_streams(&cluster, &["S"]);
+    await_direct_frames(&cluster, &["S"]);
+    let leader = &cluster[cluster.leader("S")];
+    for (proxy, kept) in proxies.iter().zip(routes) {
+        proxy.forget_all_but(kept);
+    }
+    let mut client = leader.client();
+    client.begin("S.a", &[], "");
+    eventually("the leader gives up its links", || {
+        let log = leader.log();
+        require(log.matches("Replica link closed").count() >= 1, log)
+    });
+    let _repeats = Repeats::allow();
+    cluster.settled("S", 3);
+    await_direct_frames(&cluster, &["S"]);
 }

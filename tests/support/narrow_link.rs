@@ -6,6 +6,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::ops::Range;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
@@ -36,6 +37,8 @@ struct State {
     busy_until: [Option<Instant>; 2],
     sockets: Vec<TcpStream>,
     connections: usize,
+    /// The numbers of the connections that deliver nothing any more.
+    forgotten: Range<usize>,
     bytes: usize,
     /// The heads of the requests to a proxy.
     requests: Vec<String>,
@@ -112,6 +115,12 @@ impl NarrowLink {
         lock(&self.state).is_held = false;
     }
 
+    /// Drops all that the present connections send, but for the `kept` oldest ones. No end is told.
+    pub(crate) fn forget_all_but(&self, kept: usize) {
+        let mut state = lock(&self.state);
+        state.forgotten = kept..state.connections;
+    }
+
     /// How many connections have reached the target so far.
     pub(crate) fn connections(&self) -> usize {
         lock(&self.state).connections
@@ -172,14 +181,14 @@ fn join(near: TcpStream, target: SocketAddr, state: &Arc<Mutex<State>>) -> io::R
     if locked.is_cut {
         return Ok(());
     }
-    let far = TcpStream::connect(target)?;
+    let (far, number) = (TcpStream::connect(target)?, locked.connections);
     for (direction, (from, to)) in [(&near, &far), (&far, &near)].into_iter().enumerate() {
         to.set_nodelay(true)?;
         let (from, to) = (from.try_clone()?, to.try_clone()?);
         let (entry, exit) = mpsc::sync_channel(PACKETS_UNDER_WAY);
         let (taking, delivering) = (Arc::clone(state), Arc::clone(state));
         thread::spawn(move || take(from, direction, &entry, &taking));
-        thread::spawn(move || deliver(to, &exit, &delivering));
+        thread::spawn(move || deliver(to, number, &exit, &delivering));
     }
     locked.connections += 1;
     locked.sockets.extend([near, far]);
@@ -197,17 +206,22 @@ fn take(mut from: TcpStream, direction: usize, entry: &SyncSender<Packet>, state
     }
 }
 
-fn deliver(mut to: TcpStream, exit: &Receiver<Packet>, state: &Mutex<State>) {
+fn deliver(mut to: TcpStream, number: usize, exit: &Receiver<Packet>, state: &Mutex<State>) {
     for packet in exit {
         thread::sleep(packet.arrival.saturating_duration_since(Instant::now()));
         wait_while_held(state);
+        if lock(state).forgotten.contains(&number) {
+            continue;
+        }
         if to.write_all(&packet.bytes).is_err() {
             break;
         }
         lock(state).bytes += packet.bytes.len();
     }
     wait_while_held(state);
-    drop(to.shutdown(Shutdown::Both));
+    if !lock(state).forgotten.contains(&number) {
+        drop(to.shutdown(Shutdown::Both));
+    }
 }
 
 fn wait_while_held(state: &Mutex<State>) {

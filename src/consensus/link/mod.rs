@@ -65,6 +65,8 @@ pub struct Channel {
     /// Bytes that have come, and how many of them the other end knows of.
     received: u64,
     reported: u64,
+    /// From then on, fewer bytes are acknowledged by themselves.
+    trickle_at: Now,
 }
 
 /// Reads the frames in the bytes of one direction of a link, for an observer of both ends.
@@ -76,6 +78,9 @@ const PART_BYTES: usize = 16 << 10;
 /// So many received bytes are acknowledged at once, and fewer only beside a frame.
 const ACK_BYTES: u64 = 16 << 10;
 const ACK_BESIDE_BYTES: u64 = 2 << 10;
+/// Bytes that come slowly are acknowledged sooner, or their sender would give the link up.
+const TRICKLE_BYTES: u64 = 4 << 10;
+const TRICKLE_AFTER: Duration = Duration::from_millis(250);
 /// Queued frames move to the sink while it has less than this. It also limits one call.
 const PENDING_BYTES: usize = 1 << 20;
 /// A sink with more is not read by the other end, and gets nothing more.
@@ -98,6 +103,7 @@ impl Channel {
             overtaken: 0,
             received: 0,
             reported: 0,
+            trickle_at: now.after(TRICKLE_AFTER),
         }
     }
 
@@ -152,7 +158,9 @@ impl Channel {
 
     /// Makes the other end send something.
     pub fn ping(&mut self, sink: &mut impl Sink) {
-        self.writer(sink).probe(false);
+        if sink.pending() < PENDING_BYTES_MAX {
+            self.writer(sink).probe(false);
+        }
     }
 
     /// Takes bytes off the front until something has arrived, or none are left.
@@ -186,7 +194,14 @@ impl Channel {
 
     /// Acknowledges what has come, and uses the room that the other end has made.
     pub fn finish_reading(&mut self, sink: &mut impl Sink, now: Now) {
-        self.acknowledge(ACK_BYTES, sink);
+        let at_least = match self.trickle_at <= now {
+            true => TRICKLE_BYTES,
+            false => ACK_BYTES,
+        };
+        if self.received - self.reported >= at_least {
+            self.trickle_at = now.after(TRICKLE_AFTER);
+            self.acknowledge(at_least, sink);
+        }
         self.send_queued(sink, now);
     }
 

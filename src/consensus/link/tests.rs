@@ -282,3 +282,18 @@ fn damaged_bytes_end_the_link_or_are_passed_over() {
         "it acknowledges an unsent byte"
     );
 }
+
+#[test]
+fn a_very_narrow_link_is_heard_each_second() {
+    let (mut sender, mut sent) = (Channel::new(MILLI, Now::ZERO), Vec::new());
+    let frame = append(1, &[data(60_000)]);
+    assert!(sender.send(Address::default(), frame, &mut sent, Now::ZERO));
+    let (mut receiver, mut now) = (Channel::new(MILLI, Now::ZERO), Now::ZERO);
+    for mut bytes in sent.chunks_exact(5000) {
+        now = now.after(1000 * MILLI);
+        let mut answer = Vec::new();
+        while let Ok(Some(_)) = receiver.read(&mut bytes, &mut answer, now) {}
+        receiver.finish_reading(&mut answer, now);
+        assert!(!answer.is_empty());
+    }
+}

@@ -46,8 +46,12 @@ impl Shard {
 
     /// The answer to [`Effect::MeasureSendQueue`](super::Effect::MeasureSendQueue).
     pub fn note_send_queue(&mut self, id: ConnectionId, queue: SendQueue) {
-        self.sessions.step_route(id, |route, context| {
-            route.note_send_queue(queue, context);
+        self.sessions.step(id, |session, context| {
+            if let Session::ReplicaLink(link) = session {
+                link.note_send_queue(queue);
+            } else if let Some(route) = session.as_route_mut() {
+                route.note_send_queue(queue, context);
+            }
             Ok(())
         });
     }

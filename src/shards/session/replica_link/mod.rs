@@ -8,15 +8,18 @@
 //! |---|---|
 //! | `table` | the links of a shard, and the way that each frame takes |
 //! | `places` | which shard has which stream, here and on other servers |
+//! | `watch` | finds a link that the network has forgotten |
 //!
 //! The router knows nothing of such a link, and the monitor lists it nowhere.
 
 mod places;
 mod table;
+mod watch;
 
 use super::close::CloseReason;
 use super::endpoint::Endpoint;
 use super::role::{Context, Ending, Handled, Role};
+use super::route::SendQueue;
 use super::settings::Settings;
 use bytes::Bytes;
 use std::time::Duration;
@@ -29,6 +32,7 @@ use trunkline_consensus::Signs;
 use trunkline_consensus::link::Sink;
 use trunkline_routing::links::{Family, LinkNews, ReplicaLinkFacts};
 use trunkline_routing::router::Outboxes;
+use watch::{Finding, Timeouts, Watch};
 
 pub(crate) use places::ShardNews;
 pub use table::{ReplicaLinkCounts, ReplicaLinks};
@@ -38,6 +42,7 @@ pub struct ReplicaLink {
     endpoint: Endpoint,
     server_name: String,
     signs: Signs,
+    watch: Watch,
     ping_at: Now,
     /// Intervals between pings that have ended since the last byte came.
     unheard: u32,
@@ -71,7 +76,7 @@ impl ReplicaLink {
     ) -> ReplicaLink {
         let (now, settings) = (context.now, context.settings);
         let budget = settings.capacity.replication.limit();
-        context.requests.replica_links.add(id, &facts, budget, now);
+        let timer = context.requests.replica_links.add(id, &facts, budget, now);
         let address = PeerAddress::Network(facts.address);
         let endpoint = Endpoint {
             link: Some(Family::Routes),
@@ -83,10 +88,35 @@ impl ReplicaLink {
         ReplicaLink {
             endpoint,
             signs: settings.capacity.signs.of(name),
+            watch: Watch::new(timer),
             server_name: facts.server_name,
             ping_at: now.after(settings.routes.ping_interval),
             unheard: 0,
         }
+    }
+
+    pub(crate) fn note_send_queue(&mut self, queue: SendQueue) {
+        self.watch.note_send_queue(queue);
+    }
+
+    /// A firewall may forget one connection to a server, and keep the others.
+    fn look(&mut self, context: &mut Context<'_>) -> Handled {
+        let (id, now) = (self.endpoint.id, context.now);
+        let options = context.settings.options.jetstream.as_ref();
+        let timeouts = Timeouts {
+            unreachable: options.map_or(Duration::MAX, |it| it.unreachable_timeout),
+            silent: options.map_or(Duration::MAX, |it| it.peer_timeout),
+        };
+        match self.watch.look(self.signs.is_late(now), timeouts, now) {
+            Finding::Heard => {}
+            Finding::Silent => {
+                let links = &mut context.requests.replica_links;
+                links.ping(id, &mut context.router.outboxes);
+                context.requests.measurements.push(id);
+            }
+            Finding::Lost => return Err(CloseReason::StaleConnection),
+        }
+        Ok(())
     }
 }
 
@@ -106,6 +136,7 @@ impl Role for ReplicaLink {
 
     fn receive(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Result<usize, CloseReason> {
         self.unheard = 0;
+        self.watch.note_bytes();
         self.signs.note_bytes(context.now);
         let links = &mut context.requests.replica_links;
         let taken = links.receive(self.endpoint.id, bytes, context.router, context.now);
@@ -115,11 +146,16 @@ impl Role for ReplicaLink {
     }
 
     fn deadline(&self) -> Now {
-        self.ping_at
+        self.ping_at.min(self.watch.look_at())
     }
 
-    /// A firewall may forget one connection to a server, and keep the others.
     fn tick(&mut self, context: &mut Context<'_>) -> Handled {
+        if self.watch.look_at() <= context.now {
+            self.look(context)?;
+        }
+        if self.ping_at > context.now {
+            return Ok(());
+        }
         let settings = &context.settings.routes;
         if self.unheard > settings.ping_max {
             return Err(CloseReason::StaleConnection);

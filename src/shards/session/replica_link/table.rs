@@ -9,8 +9,10 @@
 
 use super::Outbox;
 use super::places::{Places, ShardNews};
+use super::watch::Timer;
 use crate::session::role::Context;
 use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -57,6 +59,7 @@ struct Open {
     id: ConnectionId,
     number: ClientNumber,
     channel: Box<Channel>,
+    timer: Rc<Timer>,
 }
 
 #[derive(Debug)]
@@ -113,6 +116,9 @@ impl ReplicaLinks {
             links.counts.frames_routed += 1;
             return Some(frame);
         };
+        if link.timer.note_frame(now) {
+            context.requests.changed.push(link.id);
+        }
         let steps = price::OPERATION + frame.size_max() / price::COPIED;
         context.router.charge(steps);
         let mut outbox = Outbox(&mut context.router.outboxes, link.id.slot);
@@ -213,13 +219,15 @@ impl ReplicaLinks {
         }
     }
 
+    /// Returns the timer that the frames of the link start.
     pub(super) fn add(
         &mut self,
         id: ConnectionId,
         facts: &ReplicaLinkFacts,
         budget: u64,
         now: Now,
-    ) {
+    ) -> Rc<Timer> {
+        let timer = Rc::default();
         let mut channel = Box::new(Channel::new(facts.round_trip, now));
         channel.fit_budget(budget);
         let link = Open {
@@ -229,10 +237,12 @@ impl ReplicaLinks {
             id,
             number: facts.link.number,
             channel,
+            timer: Rc::clone(&timer),
         };
         self.missing.retain(|it, _| !link.leads_to(it.0, it.1));
         // An older link to that shard leads to an earlier start of its server.
         self.open.insert(0, link);
+        timer
     }
 
     pub(super) fn remove(&mut self, id: ConnectionId, now: Now) {
