@@ -203,3 +203,24 @@ fn a_request_gets_an_error_while_only_the_followers_cannot_write() {
         assert_unknown(&answers(&mut client, &[reply])[0].json());
     });
 }
+
+#[test]
+fn requests_that_a_killed_leader_has_got_are_answered_by_their_own_server() {
+    let (mut cluster, leader, follower) = begin();
+    let mut client = cluster[follower].client();
+    client.until("CONSUMER.INFO.S.C", EMPTY, |info| code(info) == 0);
+    // Its receipt follows the answer after a moment.
+    std::thread::sleep(Duration::from_millis(500));
+    cluster[leader].signal("STOP");
+    let replies = [
+        client.begin("$JS.API.STREAM.PURGE.S", &[], ""),
+        client.begin("$JS.API.CONSUMER.INFO.S.C", &[], ""),
+    ];
+    std::thread::sleep(Duration::from_millis(300));
+    cluster[leader].stop("KILL");
+    let all = [(); 2].map(|()| client.any_answer(PATIENCE).expect("an answer"));
+    let subjects = all.each_ref().map(|it| it.subject.clone());
+    assert_eq!(subjects, replies, "only open requests get an error");
+    assert_unknown(&all[0].json());
+    assert_eq!(code(&all[1].json()), 10008);
+}

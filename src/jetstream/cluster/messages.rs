@@ -50,6 +50,8 @@ pub(crate) struct ClientRequest {
     pub(crate) is_for_any_replica: bool,
     /// How often a server has passed it on.
     pub(crate) hops: u8,
+    /// The number under which its front awaits a receipt. 0 for none, as from earlier versions.
+    pub(crate) ticket: u64,
 }
 
 /// A message for a coordinator.
@@ -59,6 +61,8 @@ pub(crate) enum ControlMessage {
     Request(Box<ClientRequest>),
     /// For the client's server. `true` for a refusal.
     Answer(Box<ClientRequest>, Base64Bytes, bool),
+    /// For the client's server: an account, and the tickets of requests that have their answers.
+    Receipts(String, Vec<u64>),
     /// For the catalog's leader.
     #[serde(rename = "Notes")]
     Updates(Peer, Vec<StatusUpdate>),
@@ -226,6 +230,8 @@ pub(crate) enum HostCommand {
     Elsewhere(Box<BytesByTier>),
     /// For the front. `true` for a refusal.
     Answer(Box<ClientRequest>, Vec<u8>, bool),
+    /// For the front: the tickets of requests that have their answers.
+    Receipts(Vec<u64>),
 }
 
 /// The files of a stream at a start.

@@ -46,8 +46,8 @@ pub(super) struct Context {
     names: Secrets,
     /// The accounts whose fronts can be given answers, by name.
     accounts: BTreeMap<String, AccountId>,
-    /// Answers for clients of accounts from which the coordinator has had no message.
-    unanswered: Vec<(Box<ClientRequest>, Vec<u8>, bool)>,
+    /// Answers and receipts for accounts from which the coordinator has had no request.
+    unanswered: Vec<(String, HostCommand)>,
 }
 
 /// A request waits so much longer at most while servers are slow. Clients wait 5 s in all.
@@ -186,11 +186,18 @@ impl Context {
             if let Some(reply) = reply {
                 self.outbox.publish(reply, payload);
             }
-        } else if let Some(account) = self.accounts.get(&asked.account).copied() {
-            self.outbox
-                .send_to_front(account, HostCommand::Answer(asked, payload, is_refusal));
         } else {
-            self.unanswered.push((asked, payload, is_refusal));
+            let account = asked.account.clone();
+            self.tell_front(account, HostCommand::Answer(asked, payload, is_refusal));
+        }
+    }
+
+    /// Sends a command to the front of the account with this name.
+    pub(super) fn tell_front(&mut self, name: String, command: HostCommand) {
+        if let Some(account) = self.accounts.get(&name) {
+            self.outbox.send_to_front(*account, command);
+        } else {
+            self.unanswered.push((name, command));
             self.has_work = true;
         }
     }
@@ -203,10 +210,9 @@ impl Context {
     /// Passes on the answers whose accounts were unknown. It drops those of accounts that the shard
     /// does not have either.
     pub(super) fn flush_answers(&mut self, network: &mut dyn Network) {
-        for (asked, payload, is_refusal) in std::mem::take(&mut self.unanswered) {
-            if let Some(account) = network.account(&asked.account) {
-                self.outbox
-                    .send_to_front(account, HostCommand::Answer(asked, payload, is_refusal));
+        for (name, command) in std::mem::take(&mut self.unanswered) {
+            if let Some(account) = network.account(&name) {
+                self.outbox.send_to_front(account, command);
             }
         }
     }

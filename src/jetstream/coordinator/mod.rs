@@ -68,7 +68,9 @@ pub use outbox::{Address, Output};
 pub use setup::{Network, Setup};
 
 use crate::api::{Call, Kind};
-use crate::cluster::messages::{self, ControlMessage, DefinitionChanges, HostEvent, ToCoordinator};
+use crate::cluster::messages::{
+    self, ControlMessage, DefinitionChanges, HostCommand, HostEvent, ToCoordinator,
+};
 use crate::cluster::subjects;
 use crate::consumer::Moment;
 use crate::errors;
@@ -281,6 +283,10 @@ impl Coordinator {
             (ControlMessage::Request(asked), _) => self.requests.hold(*asked, &mut self.context),
             (ControlMessage::Answer(asked, payload, is_refusal), _) => {
                 self.context.answer_here(asked, payload.0, is_refusal)
+            }
+            (ControlMessage::Receipts(account, tickets), _) => {
+                self.context
+                    .tell_front(account, HostCommand::Receipts(tickets));
             }
             (ControlMessage::Updates(from, updates), Some(leader)) => {
                 leader.upkeep.handle_updates(from, updates)

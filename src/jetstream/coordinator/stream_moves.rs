@@ -93,7 +93,10 @@ fn stream_of(command: &HostCommand) -> Option<u64> {
         | HostCommand::Abandon(number)
         | HostCommand::HandOver(number, _)
         | HostCommand::Move(number, _) => Some(*number),
-        HostCommand::Peers(_) | HostCommand::Elsewhere(_) | HostCommand::Answer(..) => None,
+        HostCommand::Peers(_)
+        | HostCommand::Elsewhere(_)
+        | HostCommand::Answer(..)
+        | HostCommand::Receipts(_) => None,
     }
 }
 

@@ -251,7 +251,9 @@ impl Replicas {
         }
         if revised < asked.revision {
             context.relay().refuse_asked(&asked, CLUSTER_NOT_AVAILABLE);
-        } else if asked.revision > 0 {
+            return None;
+        }
+        if asked.revision > 0 {
             let request = Forwarded::new(&message, asked.audited.clone());
             streams.view(key, context).show(&request, asked.is_change);
             let action = if call.kind == Kind::StreamCreate {
@@ -277,11 +279,15 @@ impl Replicas {
                 ),
                 Err(error) => context.relay().refuse_asked(&asked, error),
             }
+            return None;
         } else if is_for_stream(&call) {
             streams
                 .view(key, context)
                 .request(&message, asked.audited.as_deref(), clients);
         }
+        let awaits = streams[key].as_open().map(|it| (id, it.stream.log().end()));
+        let now = context.responder.time.now;
+        context.cluster_mut().owe_receipt(&asked, awaits, now);
         None
     }
 }
@@ -327,7 +333,14 @@ impl Relay<'_> {
             .count(message.payload.len() * price::JSON_BYTE);
         let cluster = &mut *self.cluster;
         let leader = subjects::leader(cluster.known_peers.cluster, &asked.account, call.stream);
-        if is_for_stream(&call) && clients.has_system_receiver(leader.as_bytes()) {
+        let is_direct = is_for_stream(&call) && clients.has_system_receiver(leader.as_bytes());
+        // The founder of a restored stream answers without seeing the request.
+        if call.kind != Kind::Restore {
+            asked.ticket = cluster
+                .tickets
+                .issue(&asked, is_direct, self.responder.time.now);
+        }
+        if is_direct {
             asked.hops = 1;
             cluster
                 .messages
@@ -339,6 +352,8 @@ impl Relay<'_> {
 
     /// Gives a client the answer of a coordinator.
     pub(super) fn pass_answer(&mut self, asked: &ClientRequest, payload: &[u8], is_refusal: bool) {
+        self.cluster
+            .owe_receipt(asked, None, self.responder.time.now);
         let Some(message) = asked.message() else {
             return;
         };

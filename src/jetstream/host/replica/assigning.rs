@@ -39,7 +39,11 @@ impl Replicas {
 
         match order {
             HostCommand::Peers(known_peers) => {
-                context.cluster_mut().known_peers = known_peers;
+                let cluster = context.cluster_mut();
+                cluster
+                    .tickets
+                    .note_peers(&cluster.known_peers, &known_peers, now);
+                cluster.known_peers = known_peers;
                 for (_, key) in streams.by_id(None) {
                     if let Some(member) = &mut self[key].member {
                         member.group.look_around(now);
@@ -103,6 +107,11 @@ impl Replicas {
             }
             HostCommand::Move(..) => unreachable!("the host takes this one itself"),
             HostCommand::Elsewhere(tally) => context.cluster_mut().accounts.elsewhere = *tally,
+            HostCommand::Receipts(tickets) => {
+                for ticket in tickets {
+                    context.cluster_mut().tickets.close(ticket);
+                }
+            }
             HostCommand::Answer(asked, payload, is_refusal) => {
                 context.relay().pass_answer(&asked, &payload, is_refusal)
             }

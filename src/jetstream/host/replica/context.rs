@@ -4,6 +4,7 @@ use super::accounting::Accounts;
 use super::asking::Pending;
 use super::defining::Defined;
 use super::doubts::Doubts;
+use super::receipts::{Receipts, Tickets};
 use super::retiring::Retirements;
 use crate::cluster::messages::HostEvent;
 use crate::host::context::HostContext;
@@ -31,6 +32,8 @@ pub(in crate::host) struct ClusterContext {
     pub(super) pending: Pending,
     pub(super) retirements: Retirements,
     pub(super) doubts: Doubts,
+    pub(super) tickets: Tickets,
+    pub(super) receipts: Receipts,
     pub(super) accounts: Accounts,
 }
 
@@ -47,6 +50,8 @@ impl ClusterContext {
             pending: Pending::default(),
             retirements: Retirements::default(),
             doubts: Doubts::default(),
+            tickets: Tickets::default(),
+            receipts: Receipts::default(),
             accounts: Accounts::default(),
         }
     }

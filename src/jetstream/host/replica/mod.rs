@@ -15,6 +15,7 @@
 //! | `retiring` | answers what reaches a stream after it has ceased to serve |
 //! | `pulls` | lets the next leader end the pulls of one that is gone |
 //! | `asking` | requests: from the front to the leader, and at the leader |
+//! | `receipts` | answers the requests that a lost server has taken with it |
 //! | `surveys` | answers for lists, which name a leader only when a majority has confirmed it |
 //! | `defining` | keeps the definitions of consumers in the catalog, and restores them |
 //! | `reading` | direct gets at a follower |
@@ -38,6 +39,7 @@ mod leading;
 mod moving;
 mod pulls;
 mod reading;
+mod receipts;
 mod replicas;
 mod retiring;
 mod room;

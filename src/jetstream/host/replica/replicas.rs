@@ -70,6 +70,8 @@ impl Replicas {
         own.min(cluster.pending.next_time())
             .min(cluster.accounts.next_time())
             .min(cluster.doubts.next_time())
+            .min(cluster.tickets.next_time())
+            .min(cluster.receipts.next_time())
             .min(cluster.retirements.next_time())
     }
 
@@ -84,7 +86,9 @@ impl Replicas {
         if self.next_time(context.cluster()) <= now {
             if let Some(cluster) = &mut context.cluster {
                 cluster.doubts.run(&mut context.responder);
+                cluster.tickets.run(&mut context.responder);
             }
+            context.send_receipts(streams);
             context.run_retirements(clients);
             self.create_missing(streams, context);
             self.run_pending(streams, context, clients);

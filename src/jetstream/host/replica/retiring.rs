@@ -11,7 +11,8 @@
 //! failed. Its error waits a moment, so that the successor's answer comes first.
 
 use super::StreamReplica;
-use crate::api::{Call, Kind};
+use super::receipts::only_reads;
+use crate::api::Call;
 use crate::cluster::messages::{self, ClientRequest, HostEvent, ToReplica};
 use crate::cluster::subjects;
 use crate::consumer::{Interest, ReplySubject, Status, read_ack};
@@ -217,18 +218,12 @@ impl HostContext {
         else {
             return;
         };
-        let only_reads = matches!(
-            call.kind,
-            Kind::StreamInfo
-                | Kind::MessageGet
-                | Kind::ConsumerInfo
-                | Kind::ConsumerNames
-                | Kind::ConsumerList
-        );
         // With a revision, the catalog has made the change, and the stream only shows it.
-        if is_alone || only_reads || asked.revision > 0 {
+        if is_alone || only_reads(call.kind) || asked.revision > 0 {
             return self.cluster_mut().news.push_back(HostEvent::Request(asked));
         }
+        let now = self.responder.time.now;
+        self.cluster_mut().owe_receipt(&asked, None, now);
         self.responder.count_refusals(&call, 1);
         let to = self.responder.reply_to(&message, asked.audited.as_deref());
         self.refuse_later(to.into(), refusal(&call, outcome_unknown()));

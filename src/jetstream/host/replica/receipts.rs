@@ -1,0 +1,237 @@
+//! Answers the requests to the API that a lost server has taken with it. *Control path.*
+//!
+//! A leader answers in the client's account, so the front that has forwarded a request does not see
+//! its answer. The front gives each request a *ticket*, and the leader returns that in a *receipt*
+//! when the answer has left. If a server goes down, tickets without a receipt get an error.
+//!
+//! Invariants
+//! - While all servers stay up, no error comes from here.
+//! - A change is never said to have failed, and no request is sent again.
+
+use super::ClusterContext;
+use crate::api::{Call, Kind};
+use crate::cluster::messages::{self, ClientRequest, ControlMessage};
+use crate::cluster::subjects;
+use crate::errors::CLUSTER_NOT_AVAILABLE;
+use crate::host::context::HostContext;
+use crate::host::responder::Responder;
+use crate::host::table::StreamTable;
+use crate::ids::StreamId;
+use crate::stream::{outcome_unknown, refusal};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_consensus::{Peer, Peers};
+use trunkline_log::Position;
+
+/// The requests of a front that have no receipt yet.
+#[derive(Debug, Default)]
+pub(super) struct Tickets {
+    /// By ticket: those that went straight to the leader of a stream, and the others.
+    open: [BTreeMap<u64, Open>; 2],
+    count: u64,
+    bytes: usize,
+    /// When a server has last gone down.
+    lost_at: Option<Now>,
+}
+
+#[derive(Debug)]
+struct Open {
+    subject: Box<str>,
+    reply: Box<[u8]>,
+    since: Now,
+}
+
+/// The receipts that a host owes, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Receipts(VecDeque<Receipt>);
+
+#[derive(Debug)]
+struct Receipt {
+    to: Peer,
+    ticket: u64,
+    /// The answer leaves when this stream has committed so far.
+    awaits: Option<(StreamId, Position)>,
+    since: Now,
+    look_at: Now,
+}
+
+/// A request may wait so long for an election. Clients wait five seconds.
+const OPEN_MAX: Duration = Duration::from_millis(4600);
+/// After the loss of a server, the leader of a stream that lives has this time for its receipt.
+const RECEIPT_WITHIN: Duration = Duration::from_secs(1);
+/// The subscriptions of a vanished server outlast it, and attract requests until others lead.
+const ELECTIONS_WITHIN: Duration = Duration::from_secs(10);
+/// A receipt takes another link than its answer, and must not overtake that.
+const RECEIPT_AFTER: Duration = Duration::from_millis(50);
+/// Receipts and tickets that are due one after the other share a look.
+const LOOK_LATE: Duration = Duration::from_millis(20);
+/// Beyond these, a request gets no ticket, or no receipt.
+const OPEN_BYTES_MAX: usize = 4 << 20;
+const RECEIPTS_MAX: usize = 1 << 15;
+const A_SLICE: usize = 256;
+
+impl Open {
+    fn bytes(&self) -> usize {
+        128 + self.subject.len() + self.reply.len()
+    }
+}
+
+/// Whether a request changes nothing.
+pub(super) fn only_reads(kind: Kind) -> bool {
+    matches!(
+        kind,
+        Kind::StreamInfo
+            | Kind::MessageGet
+            | Kind::ConsumerInfo
+            | Kind::ConsumerNames
+            | Kind::ConsumerList
+    )
+}
+
+impl Tickets {
+    /// Returns the ticket of a request, or 0. With `is_direct`, it goes to the leader of a stream.
+    pub(super) fn issue(&mut self, asked: &ClientRequest, is_direct: bool, now: Now) -> u64 {
+        if asked.reply.0.is_empty() || self.bytes >= OPEN_BYTES_MAX {
+            return 0;
+        }
+        let open = Open {
+            subject: asked.subject.as_str().into(),
+            reply: asked.reply.0.as_slice().into(),
+            since: now,
+        };
+        self.count += 1;
+        self.bytes += open.bytes();
+        self.open[usize::from(!is_direct)].insert(self.count, open);
+        self.count
+    }
+
+    /// Forgets a request that has its answer. Returns whether it was known.
+    pub(super) fn close(&mut self, ticket: u64) -> bool {
+        let open = self.open.iter_mut().find_map(|all| all.remove(&ticket));
+        self.bytes -= open.as_ref().map_or(0, Open::bytes);
+        open.is_some()
+    }
+
+    pub(super) fn note_peers(&mut self, before: &Peers, after: &Peers, now: Now) {
+        let mut were_up = before.servers.iter().filter(|(_, it)| it.is_up);
+        let is_lost = were_up.any(|(peer, old)| {
+            let new = after.servers.get(peer);
+            new.is_none_or(|new| !new.is_up || new.boot != old.boot)
+        });
+        if is_lost {
+            self.lost_at = Some(now);
+        }
+    }
+
+    /// Whether a server that is gone may have had a request.
+    fn may_be_lost(&self, open: &Open) -> bool {
+        self.lost_at
+            .is_some_and(|at| at.after(ELECTIONS_WITHIN) > open.since)
+    }
+
+    /// When the oldest request of one kind is given up.
+    fn end_of_first(&self, place: usize) -> Option<Now> {
+        let (_, open) = self.open[place].first_key_value()?;
+        let lost_at = self.lost_at.filter(|at| place == 0 && open.since <= *at);
+        let early = lost_at.map_or(Now::NEVER, |at| at.after(RECEIPT_WITHIN));
+        Some(early.min(open.since.after(OPEN_MAX)))
+    }
+
+    pub(super) fn next_time(&self) -> Now {
+        let ends = (0..2).filter_map(|place| self.end_of_first(place));
+        ends.min().map_or(Now::NEVER, |at| at.after(LOOK_LATE))
+    }
+
+    /// Does one slice of giving up.
+    pub(super) fn run(&mut self, responder: &mut Responder) {
+        let now = responder.time.now;
+        for _ in 0..A_SLICE {
+            let is_over = |place: &usize| self.end_of_first(*place).is_some_and(|at| at <= now);
+            let Some((_, open)) = (0..2)
+                .find(is_over)
+                .and_then(|it| self.open[it].pop_first())
+            else {
+                return;
+            };
+            self.bytes -= open.bytes();
+            responder.meter.count(price::OPERATION);
+            if self.may_be_lost(&open)
+                && let Some(call) = Call::of(open.subject.as_bytes())
+            {
+                let error = match only_reads(call.kind) {
+                    true => CLUSTER_NOT_AVAILABLE,
+                    false => outcome_unknown(),
+                };
+                responder.answer(&open.reply, b"", &refusal(&call, error));
+            }
+        }
+    }
+}
+
+impl Receipts {
+    pub(super) fn next_time(&self) -> Now {
+        let first = self.0.front();
+        first.map_or(Now::NEVER, |it| it.look_at.after(LOOK_LATE))
+    }
+}
+
+impl ClusterContext {
+    /// This host has answered a request, or does so when a stream has committed up to `awaits`.
+    pub(super) fn owe_receipt(
+        &mut self,
+        asked: &ClientRequest,
+        awaits: Option<(StreamId, Position)>,
+        now: Now,
+    ) {
+        let is_closed = asked.origin == self.known_peers.me && self.tickets.close(asked.ticket);
+        if asked.ticket > 0 && !is_closed && self.receipts.0.len() < RECEIPTS_MAX {
+            self.receipts.0.push_back(Receipt {
+                to: asked.origin,
+                ticket: asked.ticket,
+                awaits,
+                since: now,
+                look_at: now.after(RECEIPT_AFTER),
+            });
+        }
+    }
+}
+
+impl HostContext {
+    /// Sends one slice of the receipts that are due.
+    pub(super) fn send_receipts(&mut self, streams: &StreamTable) {
+        let (now, mut due) = (self.responder.time.now, BTreeMap::<_, Vec<_>>::new());
+        let is_held = |(id, end): (StreamId, Position)| {
+            let slot = streams.key_of(id).map(|key| &streams[key]);
+            let open = slot.filter(|it| it.is_serving).and_then(|it| it.as_open());
+            open.is_some_and(|it| it.stream.log().durable() < end)
+        };
+        for _ in 0..A_SLICE {
+            let all = &mut self.cluster_mut().receipts.0;
+            if all.front().is_none_or(|it| it.look_at > now) {
+                break;
+            }
+            let mut receipt = all.pop_front().expect("it is due");
+            if now.since(receipt.since) < OPEN_MAX && receipt.awaits.is_some_and(is_held) {
+                receipt.look_at = now.after(RECEIPT_AFTER);
+                all.push_back(receipt);
+            } else {
+                due.entry(receipt.to).or_default().push(receipt.ticket);
+            }
+            self.responder.meter.count(price::OPERATION);
+        }
+        for (to, tickets) in due {
+            let control = ControlMessage::Receipts(self.responder.account.to_string(), tickets);
+            let cluster = self.cluster_mut();
+            let subject = subjects::coordinator(cluster.known_peers.cluster, to);
+            cluster
+                .messages
+                .push_back((subject, messages::write(&control)));
+        }
+        let all = &mut self.cluster_mut().receipts.0;
+        if all.is_empty() {
+            *all = VecDeque::new();
+        }
+    }
+}
