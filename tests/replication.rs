@@ -62,6 +62,7 @@ mod cases {
     mod moves;
     mod no_quorum;
     mod operators;
+    mod own_subjects;
     mod placement;
     mod publisher;
     mod repeats;

@@ -20,6 +20,13 @@ pub fn original(subject: &[u8]) -> Option<&[u8]> {
     rest.splitn(3, |byte| *byte == b'.').nth(2)
 }
 
+/// Whether the servers of a JetStream cluster believe what comes to a subject. Over a link they
+/// cannot see who has sent it, so the server of a client must refuse it.
+#[inline]
+pub fn is_for_replication(subject: &[u8]) -> bool {
+    subject.starts_with(b"$NRG.TL.")
+}
+
 /// Whether a subject of the system account is for the leader of a stream. The client's reply
 /// subject is in the payload of such a request.
 pub fn is_for_leader(subject: &[u8]) -> bool {

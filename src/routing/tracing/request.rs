@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use trunkline_base::encoding::{ACCEPT_ENCODING, Encoding};
 use trunkline_base::limits::TRACE_HEADERS_BYTES_MAX;
+use trunkline_base::subject::strays::is_for_replication;
 use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
 pub use trunkline_protocols::events::trace::{DESTINATION, DISABLED};
 
@@ -95,7 +96,7 @@ pub fn is_server_subject(subject: &[u8], is_system: bool) -> bool {
     subject.starts_with(b"_GR_.")
         || subject.starts_with(b"$GR.")
         || subject.starts_with(PRIVATE_PREFIX.as_bytes())
-        || subject.starts_with(b"$NRG.") && !is_system
+        || subject.starts_with(b"$NRG.") && (!is_system || is_for_replication(subject))
 }
 
 /// The headers for the server behind the link `hop`. `None` if they ask it for no trace.

@@ -6,6 +6,7 @@ use crate::session::port::is_for_session_stores;
 use crate::session::role::Context;
 use std::borrow::Cow;
 use trunkline_base::budget::price;
+use trunkline_base::subject::strays::is_for_replication;
 use trunkline_base::subject::{IMPORTED_REPLY_PREFIX, Mapped, is_imported_reply, is_publishable};
 use trunkline_mqtt::records::{Added, Content, Request};
 use trunkline_protocols::protocol::message::{Message, Run};
@@ -40,6 +41,7 @@ pub(in crate::session) fn is_reserved_reply(reply: &[u8]) -> bool {
         || is_ack(reply)
         || may_be_marked(reply)
         || is_for_session_stores(reply)
+        || is_for_replication(reply)
 }
 
 impl ConnectedUser {
