@@ -224,3 +224,32 @@ fn requests_that_a_killed_leader_has_got_are_answered_by_their_own_server() {
     assert_unknown(&all[0].json());
     assert_eq!(code(&all[1].json()), 10008);
 }
+
+#[test]
+fn a_leader_that_was_removed_in_a_pause_denies_no_stored_message() {
+    let mut cluster = Cluster::start_impatient(trunkline(), 4);
+    cluster.client().add_stream("S", json!({}));
+    cluster.settled("S", 3);
+    let leader = cluster.leader("S");
+    let other = cluster.others(leader)[0];
+    let mut client = cluster[other].client();
+    cluster[leader].signal("STOP");
+    {
+        let _repeats = Repeats::allow();
+        let (mut operator, peer) = (cluster[other].client(), &cluster[leader].name);
+        operator.until("STREAM.INFO.S", EMPTY, |info| {
+            let name = info["cluster"]["leader"].as_str();
+            name.is_some_and(|name| !name.is_empty() && name != peer)
+        });
+        operator.insist("STREAM.PEER.REMOVE.S", json!({"peer": peer}));
+    }
+    // The paused server is still subscribed, and reads these while it hears of its removal.
+    let body = "x".repeat(200);
+    let replies: Vec<_> = (0..6000).map(|_| client.begin("S.a", &[], &body)).collect();
+    answers(&mut client, &replies);
+    cluster[leader].signal("CONT");
+    cluster[leader].await_no_replica("S");
+    while let Some(second) = client.any_answer(Duration::from_secs(1)) {
+        assert_eq!(second.status(), None, "{}", second.subject);
+    }
+}

@@ -84,6 +84,10 @@ impl Replicas {
                             .responder
                             .tell(&Advisory::Stream { name, action }, clients);
                         streams.view(key, context).end_background(true);
+                    } else if !is_deleted && self[key].member.is_some() {
+                        // Another server may lead already, and have got the same messages.
+                        self[key].set_serving(&mut streams.view(key, context), false);
+                        self[key].make_way(context, Vec::new());
                     }
                     self.end(streams, context, key, None);
                 }
