@@ -211,3 +211,23 @@ fn a_link_that_the_network_has_forgotten_is_replaced() {
     cluster.settled("S", 3);
     await_direct_frames(&cluster, &["S"]);
 }
+
+#[test]
+fn the_metrics_show_the_memory_of_replication_and_its_limit() {
+    let mut cluster = Cluster::start(Launch::trunkline(1), 3);
+    add_streams(&cluster, &["S"]);
+    let leader = cluster.leader("S");
+    let mut client = cluster[leader].client();
+    for index in cluster.others(leader) {
+        cluster[index].signal("STOP");
+    }
+    client.begin("S.a", &[], &"x".repeat(500_000));
+    eventually("the uncommitted message counts", || {
+        let [used, limit] =
+            ["memory_bytes", "memory_max_bytes"].map(|it| by_shard(&cluster[leader], it)[0]);
+        require((500_000.0..limit).contains(&used), used)
+    });
+    for index in cluster.others(leader) {
+        cluster[index].signal("CONT");
+    }
+}

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_configuration::config::{Io, Options};
 use trunkline_disk::figures::StoreFigures;
+use trunkline_jetstream::capacity::Capacity;
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
 use trunkline_os::machine::cores::ThreadId;
@@ -35,6 +36,7 @@ pub struct ServerState {
     pub logger: Logger,
     /// With JetStream.
     pub store: Option<Arc<StoreFigures>>,
+    pub capacity: Arc<Capacity>,
     /// TLS for clients' connections.
     pub tls: Option<Arc<Acceptor>>,
     pub certificate_ends: CertificateEnds,

@@ -360,6 +360,7 @@ impl<'a> Broker<'a> {
             clock,
             logger: logger.clone(),
             store,
+            capacity: Arc::clone(&broker.running.settings.capacity),
             tls: tls.clients.clone(),
             certificate_ends: broker.running.certificate_ends.clone(),
             route_address: ports.routes,

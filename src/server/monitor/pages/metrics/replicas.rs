@@ -68,6 +68,15 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
         let value = Value::Gauge(figure(value as u64));
         families.add(&format!("trunkline_{name}"), help, labels, value);
     }
+    let budget = &context.server_state.capacity.replication;
+    for (name, help, bytes) in [
+        ("bytes", "Memory that replication takes now", budget.used()),
+        ("max_bytes", "The limit of this memory", budget.limit()),
+    ] {
+        let labels = vec![("server_id", info.server_id.clone())];
+        let name = format!("trunkline_replica_memory_{name}");
+        families.add(&name, help, labels, Value::Gauge(figure(bytes)));
+    }
     // Only the leader knows how far the followers are.
     let led = replicas.iter().filter(|(_, one)| one.is_leader);
     for (account, replica) in led.take(STREAMS_MAX) {
