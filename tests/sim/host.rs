@@ -4,6 +4,7 @@
 use crate::chance::{Rngs, chance, range};
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
 use trunkline::base::clock::{Now, WallClock};
 use trunkline::base::ids::{ClientNumber, ConnectionId, ShardId};
 use trunkline::base::secrets::Secrets;
@@ -14,6 +15,7 @@ use trunkline::model::ConnectionType;
 use trunkline::router::Batch;
 use trunkline::session::close::CloseReason;
 use trunkline::session::role::{FileDone, FileWork};
+use trunkline::session::route::SendQueue;
 use trunkline::session::settings::Settings;
 use trunkline::shard::moving::{MovedSession, Rest};
 use trunkline::shard::{Effect, Shard};
@@ -72,6 +74,8 @@ pub(crate) struct Socket {
     pub(crate) has_ended: bool,
     /// The server may close it before that.
     pub(crate) may_be_closed: bool,
+    /// Its shard waits for [`Host::answer_for_kernel`].
+    is_measured: bool,
 }
 
 impl Socket {
@@ -233,6 +237,7 @@ impl Host {
             moving: Moving::No,
             has_ended: false,
             may_be_closed: false,
+            is_measured: false,
         };
         match self.sockets.get_mut(socket) {
             Some(old) => *old = new,
@@ -246,6 +251,26 @@ impl Host {
         let is_link = |socket: &&mut Socket| socket.number.0 > self.connections;
         for socket in self.sockets.iter_mut().filter(is_link) {
             socket.room = room;
+        }
+    }
+
+    /// Tells a link what its kernel sees, if it has asked. No kernel here has a backlog.
+    pub(crate) fn answer_for_kernel(
+        &mut self,
+        socket: usize,
+        silence: Duration,
+        is_unanswered: bool,
+    ) {
+        let socket = &mut self.sockets[socket];
+        if std::mem::take(&mut socket.is_measured)
+            && let Some(shard) = self.shards.get_mut(socket.shard)
+        {
+            let queue = SendQueue {
+                silence,
+                is_unanswered,
+                ..SendQueue::default()
+            };
+            shard.note_send_queue(socket.id, queue);
         }
     }
 
@@ -486,6 +511,11 @@ impl Host {
                         socket.is_reading = true;
                     }
                 }
+                Effect::MeasureSendQueue(id) => {
+                    if let Some(socket) = socket(id) {
+                        socket.is_measured = true;
+                    }
+                }
                 Effect::Arrived(id) => {
                     socket(id).expect("its own").moving = Moving::No;
                     self.moves += 1;
@@ -504,7 +534,6 @@ impl Host {
                 | Effect::Link(..)
                 | Effect::Compress(..)
                 | Effect::Frame(..)
-                | Effect::MeasureSendQueue(_)
                 | Effect::AccountWanted(_)
                 | Effect::Deserted
                 | Effect::AccountChanged(_) => {}

@@ -42,6 +42,8 @@ struct End {
     whole: VecDeque<Vec<u8>>,
     /// Nothing that it sends arrives before.
     stalled_until: Now,
+    /// When its kernel has last had a packet of the other one.
+    packet_at: Now,
 }
 
 const SYSTEM: &str = "$SYS";
@@ -92,6 +94,7 @@ impl Links {
     }
 
     pub(super) fn heal(&mut self) {
+        self.replica_links.heal();
         for cable in &mut self.cables {
             cable.cut_until = Now::ZERO;
             cable
@@ -112,6 +115,7 @@ impl Links {
         for index in 0..self.cables.len() {
             for side in 0..2 {
                 self.take_sent(index, side, servers, now)?;
+                self.cables[index].measure(side, servers, now);
                 is_busy |= self.cables[index].carry(side, servers, now, rngs);
             }
             let cable = &mut self.cables[index];
@@ -181,6 +185,23 @@ impl Cable {
     fn joins(&self, one: usize, other: usize) -> bool {
         let ends = [self.ends[0].server, self.ends[1].server];
         ends == [one, other] || ends == [other, one]
+    }
+
+    /// Answers for the kernel of one side. That of a paused process still acknowledges packets.
+    fn measure(&mut self, side: usize, servers: &mut [Server], now: Now) {
+        let other = &self.ends[1 - side];
+        let hears = other.stalled_until <= now && !servers[other.server].is_dark;
+        let end = &mut self.ends[side];
+        if hears {
+            end.packet_at = now;
+        }
+        let server = &mut servers[end.server];
+        if let Some((_, socket)) = end.plug.filter(|it| it.0 == server.boot && server.is_up()) {
+            let is_unanswered = !hears || end.stalled_until > now;
+            server
+                .host
+                .answer_for_kernel(socket, now.since(end.packet_at), is_unanswered);
+        }
     }
 
     /// Takes what one side has sent to the other one, and then the news that it has gone.

@@ -33,6 +33,8 @@ pub(super) enum Route {
 struct Connection {
     ends: [End; 2],
     is_cut: bool,
+    /// The network drops its packets, and tells neither end.
+    is_forgotten: bool,
 }
 
 #[derive(Debug)]
@@ -43,15 +45,25 @@ struct End {
     socket: usize,
     tap: Tap,
     sent: VecDeque<u8>,
+    /// When its kernel has last had a packet of the other one.
+    packet_at: Now,
 }
 
 impl ReplicaLinks {
-    /// Breaks some of the links of two servers.
+    /// Breaks some of the links of two servers, and silently drops some others.
     pub(super) fn cut(&mut self, one: usize, other: usize, rngs: &mut Rngs) {
         for link in &mut self.open {
             let servers = link.ends.each_ref().map(|end| end.server);
             let is_theirs = servers == [one, other] || servers == [other, one];
             link.is_cut |= is_theirs && chance(&mut rngs.faults, 50);
+            link.is_forgotten |= is_theirs && chance(&mut rngs.faults, 50);
+        }
+    }
+
+    /// The ends of forgotten links learn of that.
+    pub(super) fn heal(&mut self) {
+        for link in &mut self.open {
+            link.is_cut |= link.is_forgotten;
         }
     }
 
@@ -76,7 +88,11 @@ impl ReplicaLinks {
                 let (from, to) = (link.ends[side].server, link.ends[1 - side].server);
                 link.is_cut |= route(from, to) == Route::Down;
                 link.take_sent(side, servers, wiretap, now)?;
-                if link.is_cut || route(from, to) == Route::Open {
+                let passes =
+                    |from: usize, to: usize| route(from, to) == Route::Open && !link.is_forgotten;
+                let (sends, hears) = (passes(from, to), passes(to, from) && !servers[to].is_dark);
+                link.ends[side].measure((sends, hears), servers, now);
+                if link.is_cut || sends {
                     is_busy |= link.carry(side, servers, rngs);
                 }
             }
@@ -107,6 +123,13 @@ impl ReplicaLinks {
         if !ends.iter().all(exists) || self.open.iter().any(is_it) {
             return;
         }
+        // A server closes the link that a new one replaces.
+        for old in &mut self.open {
+            old.is_cut |= old
+                .ends
+                .iter()
+                .all(|end| ends.contains(&(end.server, end.shard)));
+        }
         self.made += 1;
         let ends = [0, 1].map(|side| {
             let ((server, shard), (other, their_shard)) = (ends[side], ends[1 - side]);
@@ -128,11 +151,13 @@ impl ReplicaLinks {
                 socket: servers[server].host.adopt_replica_link(facts),
                 tap: Tap::default(),
                 sent: VecDeque::new(),
+                packet_at: Now::ZERO,
             }
         });
         self.open.push(Connection {
             ends,
             is_cut: false,
+            is_forgotten: false,
         });
     }
 }
@@ -190,6 +215,17 @@ impl Connection {
 }
 
 impl End {
+    /// Answers for its kernel, whose packets may pass in each direction.
+    fn measure(&mut self, (sends, hears): (bool, bool), servers: &mut [Server], now: Now) {
+        if hears {
+            self.packet_at = now;
+        }
+        if self.is_open(servers) {
+            let (host, silence) = (&mut servers[self.server].host, now.since(self.packet_at));
+            host.answer_for_kernel(self.socket, silence, !sends || !hears);
+        }
+    }
+
     fn is_open(&self, servers: &[Server]) -> bool {
         let server = &servers[self.server];
         self.boot == server.boot && server.is_up() && !server.host.sockets[self.socket].is_closed()
