@@ -28,7 +28,7 @@ const ORDERS: &[(&str, &[&str])] = &[
         "log",
         &[
             "buffers format",
-            "messages report states",
+            "entry_parts messages report states",
             "files replication",
             "log",
             "recovery",
@@ -39,7 +39,7 @@ const ORDERS: &[(&str, &[&str])] = &[
         "jetstream",
         &[
             "account_directory answers errors ids interest json",
-            "file_work patterns schedule",
+            "file_work patterns room schedule",
             "config",
             "capacity consumer",
             "api portable",

@@ -1,4 +1,5 @@
-//! The io_uring of a shard: multishot accepts and receives, sends, and writes of the WAL. *Hot path.*
+//! The io_uring of a shard: multishot accepts and receives, sends, and writes of the WAL.
+//! *Hot path.*
 //!
 //! It is set up for one thread (`SINGLE_ISSUER | DEFER_TASKRUN | COOP_TASKRUN`): the kernel
 //! completes work only when this thread asks. An idle thread sleeps in the ring, which also watches
