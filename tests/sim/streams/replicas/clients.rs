@@ -430,7 +430,9 @@ impl Clients {
         let answer = serde_json::from_str(&body).unwrap_or(Value::Null);
         match self.plan.mutant {
             Mutant::SilentLeader if is_unknown(&answer) => {}
-            Mutant::FalseRefusal if is_unknown(&answer) => {
+            Mutant::FalseRefusal
+                if !self.waiting.contains_key(&number) && answer["duplicate"] != true =>
+            {
                 self.answers.hear(number, "NATS/1.0 503", &Value::Null)?;
             }
             _ => self.answers.hear(number, &head, &answer)?,

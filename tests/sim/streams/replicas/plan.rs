@@ -65,7 +65,7 @@ pub(super) enum Mutant {
     LostLetters,
     /// A leader that has lost its lead says nothing of the entries whose fate it does not know.
     SilentLeader,
-    /// It says that these are not stored.
+    /// A leader says that a message is not stored when its commit takes long.
     FalseRefusal,
     /// A server counts as down after a silence of one second.
     HastyDetector,
