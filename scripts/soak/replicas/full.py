@@ -3,12 +3,13 @@
 import asyncio
 import contextlib
 import errno
+import signal
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
-from cluster import Failure, NotYet, Server
+from cluster import PATIENCE_SECONDS, Failure, NotYet, Server
 from slow import stalled
 from trial import CONSUMER, NO_ROOM, SILENCE_SECONDS, Tally, Trial
 
@@ -79,6 +80,43 @@ async def unequal_disks(trial: Trial) -> None:
     await trial.cluster.until("there is room after the purge", publish)
     trial.figure(f"a purge removes {purged['purged']} messages, and makes room in {time.monotonic() - began:.1f} s")
     await trial.cluster.await_health()
+
+
+async def full_restart(trial: Trial) -> None:
+    """All servers start on disks without a free block, after a kill and after a stop. A purge makes room."""
+    cluster = trial.cluster
+    await trial.create("BIG")
+    for title, number in [("a kill", signal.SIGKILL), ("a stop", signal.SIGTERM)]:
+        wire, tally = await trial.connect(trial.servers[0]), Tally()
+        await tally.pour(wire, "BIG", MESSAGE, 8, lambda tally=tally: len(tally.requests) * MESSAGE < 24 * MIB)
+        trial.expect_successes(tally, "while there is room")
+        for server in trial.servers:
+            fill(server.store / "ballast")
+        for server in trial.servers:
+            server.signal(number)
+        for server in trial.servers:
+            assert server.process
+            await asyncio.to_thread(server.process.wait, PATIENCE_SECONDS)
+            server.kill()
+            assert server.disk
+            # Only then is the space of the reserve free for certain.
+            server.disk.remount()
+            fill(server.store / "ballast")
+        began = time.monotonic()
+        cluster.start(*trial.servers)
+        state = (await trial.set_up("STREAM.INFO.BIG"))["state"]
+        trial.expect(state["messages"] >= len(tally.acknowledged()), f"BIG has its messages after {title}")
+        await trial.set_up("STREAM.PURGE.BIG")
+        purged_at = time.monotonic()
+        await cluster.until("there is room", lambda: trial.load.clients[0].request("BIG", bytes(MESSAGE)))
+        await cluster.await_health()
+        trial.figure(
+            f"after {title}, a purge works in {purged_at - began:.1f} s, "
+            f"and all are healthy {time.monotonic() - purged_at:.1f} s later"
+        )
+        for server in trial.servers:
+            (server.store / "ballast").unlink()
+        await asyncio.sleep(1)
 
 
 async def unequal_limits(trial: Trial) -> None:

@@ -327,6 +327,7 @@ CASES = {
         Case(slow.busy_machine),
         Case(slow.long_pull),
         Case(full.unequal_disks, Machines(disks=(128, 64, 64))),
+        Case(full.full_restart, Machines(disks=(64, 64, 64)), has_history=False),
         Case(full.unequal_limits, Machines(max_file_store=(100, full.SMALL_LIMIT_MIB, full.SMALL_LIMIT_MIB))),
         Case(full.frozen_follower, WITH_MEMORY_LIMIT),
         Case(full.full_follower, WITH_MEMORY_LIMIT),
