@@ -4,7 +4,11 @@
 //! An ack or a purge must be written before a file can go. So new messages stop before the disk is
 //! full. Other programs may fill it all the same, so the reserve is a file, which shrinks when a
 //! write finds no space. It goes in parts, because such a program takes what the write leaves. The
-//! file has no name: it is in no backup, and ends with the process.
+//! file normally has no name: it is in no backup, and ends with the process.
+//!
+//! A member of a cluster must write its entries again before it can vote or purge. So while its
+//! disk has little space, the file has a name beside the write-ahead logs, and the next start finds
+//! it.
 //!
 //! Invariant: the disk counts as full until the reserve is whole again, and some more is free.
 #![allow(clippy::disallowed_types, reason = "only threads that may wait use it")]
@@ -12,13 +16,14 @@
 use super::directory::StoreDirectory;
 use super::figures::StoreFigures;
 use super::raft_logs;
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::fs::{AtFlags, CWD, FallocateFlags, fallocate, linkat, statvfs};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use trunkline_base::log::{Level, Record};
@@ -41,6 +46,8 @@ struct State {
     file: Option<File>,
     /// The file and its length, while a part of it is released.
     rest: Option<(File, u64)>,
+    /// The file has a name, so it outlasts the process.
+    is_named: bool,
     /// So little is free that the disk is watched.
     is_low: bool,
     /// The fault that tells the monitor of the full disk.
@@ -77,6 +84,20 @@ pub(super) fn is_low(store: &Path) -> bool {
     statvfs(store).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < LOW_BYTES)
 }
 
+/// The name of the reserve, while it has one.
+fn path_in(store: &StoreDirectory) -> PathBuf {
+    store.path().join(trunkline_wal::DIRECTORY).join("reserve")
+}
+
+/// The reserve that an earlier process has left, and its length.
+fn inherit(store: &StoreDirectory) -> Option<(File, u64)> {
+    let mut options = OpenOptions::new();
+    options.write(true).custom_flags(libc::O_NOFOLLOW);
+    let file = options.open(path_in(store)).ok()?;
+    let bytes = file.metadata().ok()?.len();
+    Some((file, bytes))
+}
+
 /// Whether the disk or a quota has no space left.
 pub(super) fn is_lack_of_space(error: &io::Error) -> bool {
     matches!(
@@ -93,12 +114,18 @@ impl Reserve {
         figures: Arc<StoreFigures>,
         logger: Logger,
     ) -> Reserve {
+        let rest = inherit(store);
+        let state = State {
+            is_named: rest.is_some(),
+            rest,
+            ..State::default()
+        };
         let reserve = Reserve {
             store: Arc::clone(store),
             space,
             figures,
             logger,
-            state: Mutex::default(),
+            state: Mutex::new(state),
             changed: Condvar::new(),
         };
         reserve.measure(&mut reserve.lock());
@@ -125,8 +152,28 @@ impl Reserve {
         // Closing it frees the space too, but perhaps not at once.
         if file.set_len(left).is_ok() && left > 0 {
             state.rest = Some((file, left));
+        } else {
+            self.remove_name(&mut state);
         }
         true
+    }
+
+    /// Lets the reserve outlast the process. That fails while there is no write-ahead log, which
+    /// would need it, and on file systems without nameless files.
+    fn give_name(&self, state: &mut State) {
+        let rest = state.rest.as_ref().map(|(file, _)| file);
+        if let Some(file) = state.file.as_ref().or(rest) {
+            let open = format!("/proc/self/fd/{}", file.as_raw_fd());
+            let path = path_in(&self.store);
+            state.is_named = linkat(CWD, open, CWD, path, AtFlags::SYMLINK_FOLLOW).is_ok();
+        }
+    }
+
+    /// A file that has lost its name cannot get another one, so the caller closes it.
+    fn remove_name(&self, state: &mut State) {
+        if std::mem::take(&mut state.is_named) {
+            let _ = fs::remove_file(path_in(&self.store));
+        }
     }
 
     /// A stream has written. `is_large`: the free space may have changed by much.
@@ -201,12 +248,17 @@ impl Reserve {
         let size = disk.f_blocks.saturating_mul(disk.f_frsize);
         let (reserve, spare) = (reserve_bytes(size), spare_bytes(size));
         let mut free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        if state.is_named && free >= 2 * LOW_BYTES && state.file.is_some() {
+            // A file without a name takes its place.
+            state.rest = state.file.take().map(|file| (file, reserve));
+        }
         if state.file.is_none() {
             let held = state.rest.as_ref().map_or(0, |(_, bytes)| *bytes);
             free = free.saturating_add(held).saturating_sub(reserve);
             if free >= spare {
                 if let Some((rest, _)) = state.rest.take() {
                     let _ = rest.set_len(0);
+                    self.remove_name(state);
                 }
                 match self.take(reserve) {
                     Ok(file) => state.file = Some(file),
@@ -228,6 +280,9 @@ impl Reserve {
         let was_low = std::mem::replace(&mut state.is_low, free < LOW_BYTES);
         if state.is_low && !was_low {
             self.changed.notify_all();
+        }
+        if state.is_low && !state.is_named && self.store.is_replicated() {
+            self.give_name(state);
         }
     }
 
