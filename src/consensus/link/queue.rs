@@ -70,7 +70,7 @@ impl Queue {
         self.bytes += weight(&frame);
         let is_new = !self.has(to);
         let line = self.lines.entry(to).or_default();
-        if line.back().is_some_and(|last| supersedes(&frame, last))
+        while line.back().is_some_and(|last| supersedes(&frame, last))
             && let Some(old) = line.pop_back()
         {
             self.bytes -= weight(&old);
@@ -156,13 +156,14 @@ fn weight(frame: &Frame) -> usize {
     size_of::<Frame>() + frame.size_max()
 }
 
-/// Whether an append says all that an earlier one does. The earlier one has only named a commit
-/// index, or its leader has repeated it for a follower that is silent.
+/// Whether an append makes an earlier one needless. The earlier one has only named a commit index,
+/// or its leader has repeated it for a follower that is silent. Or the leader has gone back after a
+/// gap, as when a stream changes its link: it then sends all later entries again.
 fn supersedes(new: &Frame, old: &Frame) -> bool {
     let (Body::Raft(later), Body::Raft(earlier)) = (&new.body, &old.body) else {
         return false;
     };
-    (new.group, new.from, new.to) == (old.group, old.from, old.to)
-        && (later.term, later.index) == (earlier.term, earlier.index)
-        && later.entries.len() >= earlier.entries.len()
+    (new.group, new.from, new.to, later.term) == (old.group, old.from, old.to, earlier.term)
+        && (later.index < earlier.index
+            || later.index == earlier.index && later.entries.len() >= earlier.entries.len())
 }

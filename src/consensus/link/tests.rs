@@ -30,6 +30,8 @@ struct Wire {
     delay: Duration,
     now: Now,
     rng: Rng,
+    /// The frames of all floods.
+    flooded: u64,
     /// The frames that the second end has got.
     arrived: Vec<(Now, u64, Frame)>,
 }
@@ -47,6 +49,7 @@ impl Wire {
             delay,
             now: Now::ZERO,
             rng: Rng::from_seed(seed),
+            flooded: 0,
             arrived: Vec::new(),
         }
     }
@@ -95,8 +98,9 @@ impl Wire {
         for _ in 0..millis {
             while self.ends[0].0.entries.bytes() < 4 << 20 {
                 for stream in streams {
-                    let index = u64::from(self.rng.below(u32::MAX));
-                    assert!(self.send(0, *stream, append(index, std::slice::from_ref(&data))));
+                    self.flooded += 1;
+                    let frame = append(self.flooded, std::slice::from_ref(&data));
+                    assert!(self.send(0, *stream, frame));
                 }
             }
             self.run(1);
@@ -296,4 +300,21 @@ fn a_very_narrow_link_is_heard_each_second() {
         receiver.finish_reading(&mut answer, now);
         assert!(!answer.is_empty());
     }
+}
+
+#[test]
+fn appends_behind_a_gap_are_dropped_when_their_leader_goes_back() {
+    let mut wire = Wire::new(3750, 1, 1);
+    for index in 10..40 {
+        assert!(wire.send(0, 1, append(index, &[data(256 << 10)])));
+    }
+    assert!(wire.send(0, 1, append(5, &[data(100)])));
+    wire.run(300);
+    let indexes = wire.arrived.iter().map(|(.., frame)| match &frame.body {
+        Body::Raft(message) => message.index,
+        _ => 0,
+    });
+    // The first one had begun to leave.
+    assert_eq!(indexes.collect::<Vec<_>>(), [10, 5]);
+    assert_eq!(wire.ends[0].0.queued_bytes(), 0);
 }
