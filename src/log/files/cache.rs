@@ -8,7 +8,8 @@
 //! open segment becomes a piece, so that it can go too.
 //!
 //! What was written does not wait for a lap. The newest pieces stay for readers that follow the end
-//! of the log, and few of them if there is no reader.
+//! of the log, and few of them if there is no reader. A follower without readers keeps none, so its
+//! next pieces take the same memory again.
 //!
 //! Invariants
 //! - A piece stays until it is durable.
@@ -44,6 +45,8 @@ pub(crate) struct Cache {
     written_bytes: u64,
     /// Bytes that were written since a message was looked up.
     unread_bytes: u64,
+    /// A message was looked up at some time.
+    was_read: bool,
 }
 
 /// Written bytes that stay in memory while messages are read, and while none is.
@@ -70,6 +73,7 @@ impl Default for Cache {
             written: VecDeque::new(),
             written_bytes: 0,
             unread_bytes: 0,
+            was_read: false,
         }
     }
 }
@@ -121,7 +125,7 @@ impl Cache {
     /// A message was looked up, and is in memory.
     #[inline]
     pub(super) fn note_found(&mut self) {
-        self.unread_bytes = 0;
+        (self.unread_bytes, self.was_read) = (0, true);
         match self.misses {
             0 => self.hits += 1,
             _ => self.misses -= 1,
@@ -178,6 +182,30 @@ impl Cache {
             true => WRITTEN_WITHOUT_READERS,
             false => WRITTEN_FOR_READERS,
         };
+        self.keep_written(kept, segments);
+    }
+
+    /// Frees all that a follower has written durably, unless it has readers.
+    pub(crate) fn free_unread(&mut self, segments: &mut Segments) {
+        if self.was_read && self.unread_bytes <= WRITTEN_FOR_READERS {
+            return;
+        }
+        if let Some(open) = segments.back_mut()
+            && let Some(file) = &open.file
+            && file.durable == open.content.end()
+            && let Some(closed) = open.content.close()
+        {
+            self.add(file.number, closed);
+        }
+        self.keep_written(0, segments);
+        if self.pieces.is_empty() {
+            self.pieces = VecDeque::new();
+            (self.written, self.written_bytes) = (VecDeque::new(), 0);
+        }
+    }
+
+    /// Frees durable pieces, the oldest first, until at most so many written bytes are left.
+    fn keep_written(&mut self, kept: u64, segments: &mut Segments) {
         while self.written_bytes > kept
             && let Some(piece) = self.written.front().cloned()
         {

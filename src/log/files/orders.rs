@@ -72,6 +72,12 @@ impl Orders {
         self.jobs.is_empty()
     }
 
+    /// Gives back the memory of its lists, for a log that seldom has orders.
+    pub(crate) fn shrink(&mut self) {
+        self.due.shrink_to_fit();
+        self.jobs.shrink_to_fit();
+    }
+
     /// The batch in flight.
     pub(crate) fn batch(&self) -> Option<&CommitBatch> {
         self.purposes().find_map(|purpose| match purpose {

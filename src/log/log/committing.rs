@@ -143,6 +143,10 @@ impl Log {
             && let Some(own) = &mut self.replication
         {
             own.batch_is_durable();
+            files.orders.shrink();
+            if own.lead.is_none() {
+                files.cache.free_unread(&mut self.messages.segments);
+            }
         }
     }
 

@@ -76,10 +76,20 @@ impl Content {
     }
 
     /// Where to write the next record, of `size` bytes, and its place. If the tail is full, it is
-    /// closed first: its range goes to `closed`.
-    pub(crate) fn room(&mut self, size: usize, closed: &mut Option<Range<u32>>) -> &mut Vec<u8> {
+    /// closed first: its range goes to `closed`. `is_cached`: a cache counts the memory of the
+    /// tail, and closes one that is not used.
+    pub(crate) fn room(
+        &mut self,
+        size: usize,
+        is_cached: bool,
+        closed: &mut Option<Range<u32>>,
+    ) -> &mut Vec<u8> {
         if self.tail.len() + size > PIECE_BYTES {
             *closed = self.close();
+            if is_cached && size <= PIECE_BYTES / 4 {
+                // A tail that grew again step by step would copy each record once more.
+                self.tail.reserve_exact(PIECE_BYTES);
+            }
         }
         if self.tail.capacity() - self.tail.len() < size {
             // Doubled, and never more than a piece needs.
@@ -224,6 +234,10 @@ impl Content {
             return None;
         }
         let range = self.tail_start..self.end();
+        if self.tail.capacity() > 2 * self.tail.len().max(TAIL_BYTES_MIN) {
+            // Only the records of a piece are counted.
+            self.tail = self.tail.to_vec();
+        }
         let bytes = std::mem::take(&mut self.tail).into();
         let removed = std::mem::take(&mut self.tail_removed);
         self.pieces.push(Piece::new(range.clone(), bytes, removed));
@@ -282,9 +296,21 @@ mod tests {
     fn a_tail_is_closed_when_much_of_it_is_removed() {
         let mut content = Content::new(0);
         let size = TAIL_REMOVED_KEPT + 2;
-        content.room(size, &mut None).resize(size, 0);
+        content.room(size, false, &mut None).resize(size, 0);
         assert_eq!(content.release(2, TAIL_REMOVED_KEPT), None);
         assert_eq!(content.release(1, 1), Some(0..length(size)));
         assert_eq!(content.tail_bytes(), 0);
+    }
+
+    #[test]
+    fn only_a_cached_tail_follows_a_full_one_at_full_size() {
+        for (is_cached, expected) in [(true, PIECE_BYTES), (false, 1024)] {
+            let mut content = Content::new(0);
+            for _ in 0..=PIECE_BYTES / 1024 {
+                content.room(1024, is_cached, &mut None).extend([0; 1024]);
+            }
+            assert_eq!(content.pieces().count(), 1);
+            assert_eq!(content.tail_bytes(), expected);
+        }
     }
 }

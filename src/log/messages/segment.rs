@@ -308,7 +308,7 @@ impl Segment {
         write: impl FnOnce(&mut Vec<u8>),
     ) -> (u32, Option<Range<u32>>) {
         let mut closed = None;
-        let tail = self.content.room(bytes, &mut closed);
+        let tail = self.content.room(bytes, self.file.is_some(), &mut closed);
         let start = tail.len();
         write(tail);
         let offset = self
