@@ -597,6 +597,7 @@ impl Group {
         }
         window.trim(done, self.share.window_max(is_lacked, is_resting));
         if is_resting {
+            window.shrink();
             let raft = &mut self.node.raft;
             raft.maybe_free_inflight_buffers();
             raft.raft_log.unstable.entries.shrink_to_fit();

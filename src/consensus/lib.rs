@@ -9,6 +9,7 @@
 //! | `patience` | how long members bear with silence, and with a leader's slow disk |
 //! | `elections` | keeps members from spoiling each other's elections |
 //! | `commit_notice` | when a leader tells its followers of a commit |
+//! | `repeats` | responses that tell a leader nothing new |
 //! | `reshaping` | the leader's steps towards other members |
 //! | `budget` | the memory of all groups of a server, and when a follower takes no entries |
 //! | `members` | who is in a group; `peers` knows the servers |
@@ -40,6 +41,7 @@ mod patience;
 mod peers;
 mod proposal;
 mod raft_log;
+mod repeats;
 pub mod replica;
 mod reshaping;
 mod signs;

@@ -186,6 +186,12 @@ impl Window {
         }
     }
 
+    /// Gives back the memory that its entries do not need.
+    pub(super) fn shrink(&mut self) {
+        self.entries.shrink_to_fit();
+        self.starts.shrink_to_fit();
+    }
+
     /// Begins anew behind an entry.
     pub(super) fn reset(&mut self, base: (u64, u64), members: Members) {
         (self.base, self.members) = (base, members);

@@ -218,7 +218,8 @@ impl Replica {
         is_news
     }
 
-    fn commit(&mut self, log: &mut Log, now: Now) -> bool {
+    /// Tells a log that leads what is committed. Returns whether that is news.
+    pub fn commit(&mut self, log: &mut Log, now: Now) -> bool {
         self.group.advance(now);
         let is_news = log
             .replicator()

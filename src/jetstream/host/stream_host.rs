@@ -266,6 +266,9 @@ impl StreamHost {
 
     fn run_slot(&mut self, key: u32, clients: &mut dyn Interest) {
         let loading = self.context.start.loading;
+        if let Some(replicas) = &mut self.replicas {
+            replicas[key].commit_ahead(&mut self.streams.view(key, &mut self.context));
+        }
         match self.streams[key].state {
             State::Open(_) | State::Recovering(_) => self.view(key).run(clients),
             State::Loading(..) => self.view(key).run_loading(),

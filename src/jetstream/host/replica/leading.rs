@@ -38,6 +38,27 @@ const ESTABLISH_WITHIN: Duration = Duration::from_secs(1);
 const APPLIED_COUNTED_MAX: u64 = 8192;
 
 impl StreamReplica {
+    /// Tells a stream that leads what is committed, before it runs. If it learned that only
+    /// afterwards, it would have to run twice for each commit.
+    pub(in crate::host) fn commit_ahead(&mut self, view: &mut StreamView<'_>) {
+        let is_steady = view.slot.is_serving
+            && !view.slot.is_switching()
+            && !self.is_abandoned
+            && matches!(self.stage, Stage::Member)
+            && self.held_frames.is_none()
+            && self.lead.handover.is_none();
+        if let Some(replica) = self.member.as_mut().filter(|_| is_steady)
+            && let Some(stream) = view.slot.recovered_stream()
+            && (stream.log().replication()).is_some_and(|own| own.closed_count() > 0)
+        {
+            let now = view.context.responder.time.now;
+            replica.group.advance(now);
+            if replica.group.is_leader() && replica.group.term() == self.lead.term {
+                replica.commit(stream.log_mut(), now);
+            }
+        }
+    }
+
     /// Does one slice of a member's work.
     pub(super) fn run_member(
         &mut self,

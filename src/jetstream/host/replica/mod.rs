@@ -299,9 +299,13 @@ impl StreamReplica {
             _ => None,
         };
         let member = replica.group.identity().member;
-        view.context.scheduler.busy.add(view.key);
+        let is_repeat = replica.group.is_repeat(&frame);
+        let is_offer = replica.take(frame, log, now);
+        if !is_repeat || replica.group.has_work() {
+            view.context.scheduler.busy.add(view.key);
+        }
         // The group has admitted it, so a majority has all that is committed.
-        (replica.take(frame, log, now) && is_stale).then_some(member)
+        (is_offer && is_stale).then_some(member)
     }
 
     /// Takes what the write-ahead log says about its member.
