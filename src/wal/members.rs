@@ -345,17 +345,19 @@ impl<O: Copy> Members<O> {
     }
 
     /// Begins to make all members independent of the batches before this one, and returns those
-    /// that are not. Entries are written again if it `is_urgent`.
+    /// that are not, and how many of them have entries there. Those are written again if it
+    /// `is_urgent`.
     pub(crate) fn leave_before(
         &mut self,
         batch: u64,
         is_urgent: bool,
         outputs: &mut Outputs<O>,
-    ) -> Vec<u64> {
-        let mut blocking = Vec::new();
+    ) -> (Vec<u64>, usize) {
+        let (mut blocking, mut with_entries) = (Vec::new(), 0);
         for (&stream, seat) in self.all.iter_mut().filter(|it| it.1.kept.floor < batch) {
             blocking.push(stream);
             let has_entries = seat.kept.has_entries_before(batch);
+            with_entries += usize::from(has_entries);
             if has_entries && seat.asked_before != batch {
                 seat.asked_before = batch;
                 seat.tell(stream, News::Store, outputs);
@@ -364,7 +366,7 @@ impl<O: Copy> Members<O> {
                 seat.leave_before(stream, batch, &mut self.urgent);
             }
         }
-        blocking
+        (blocking, with_entries)
     }
 
     pub(crate) fn ask_all_to_store(&self, outputs: &mut Outputs<O>) {

@@ -22,8 +22,12 @@ const BLOCK_BYTES: u64 = BLOCK as u64;
 const FILE_BYTES_MAX: u64 = 16 << 20;
 /// With so many files in use, the entries in the oldest one have mostly been stored.
 const USED_FILES: usize = 3;
-/// Files grow if one is filled within this time, and shrink if none is filled within the next.
-const GROW_WITHIN: Duration = Duration::from_secs(5);
+/// Files grow if one lasts less than this for each stream that its retirement hurries. They grow no
+/// further than that, because batches wait in the disk behind the zeros of a new file.
+const LIFE_PER_STREAM: Duration = Duration::from_millis(100);
+/// A file that lasts so long is large enough for any number of streams.
+const LIFE_ENOUGH: Duration = Duration::from_secs(5);
+/// Files shrink if none is filled within this time.
 const SHRINK_AFTER: Duration = Duration::from_secs(300);
 pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// A file that is only nice to have is tried again after so many of those times.
@@ -54,6 +58,8 @@ pub(crate) struct Ring {
     retry_at: Now,
     /// The bytes of a record that waits for room, or 0.
     pub(crate) unfit: u64,
+    /// The streams that had bytes only in the file that was retired last.
+    pub(crate) hurried: usize,
     /// Files that were begun since the last update or order of an owner.
     pub(crate) own_turns: usize,
     /// Counts of erasures.
@@ -127,6 +133,7 @@ impl Ring {
             shrink_at: Now::NEVER,
             retry_at: Now::NEVER,
             unfit: 0,
+            hurried: 0,
             own_turns: 0,
             erasures_begun: 0,
             erasures_done: 0,
@@ -210,6 +217,14 @@ impl Ring {
         }
     }
 
+    /// Whether a file of the right length would be filled too soon, at the rate of this head.
+    fn is_outpaced(&self, head: &File, now: Now) -> bool {
+        let streams = u32::try_from(self.hurried.max(1)).unwrap_or(u32::MAX);
+        let wanted = (LIFE_PER_STREAM * streams).min(LIFE_ENOUGH);
+        let share = head.name.bytes() as f64 / self.pace as f64;
+        now.since(self.head_since) < wanted.mul_f64(share)
+    }
+
     /// Lets the batch with this number begin a new file, if that is due and possible.
     pub(crate) fn turn(&mut self, number: u64, live: u64, now: Now) {
         let (needed, head) = (self.needed(), self.used.back());
@@ -223,7 +238,7 @@ impl Ring {
         let Some(spare) = self.usable(needed, live, can_announce) else {
             return;
         };
-        if is_filled && head.is_some() && now.since(self.head_since) < GROW_WITHIN {
+        if is_filled && head.is_some_and(|head| self.is_outpaced(head, now)) {
             self.pace = self.pace.max(self.pace_max().min(self.pace * 4));
         }
         if is_filled || is_tainted || self.is_right(&self.spares[spare], live) {
@@ -304,8 +319,11 @@ impl Ring {
             return None;
         }
         let second = self.used.get(1)?.first;
-        if self.spares.is_empty() && (self.making.is_none() || self.used.len() > USED_FILES) {
-            let is_half_full = head.end >= head.name.bytes() / 2;
+        let is_half_full = head.end >= head.name.bytes() / 2;
+        // It may take longer to make a large file than to fill a small one.
+        let is_late = is_half_full && 2 * demand.live <= self.staying_bytes();
+        let awaits_file = self.making.is_some() && self.used.len() <= USED_FILES && !is_late;
+        if self.spares.is_empty() && !awaits_file {
             let is_short = is_half_full || self.unmade.is_some() || demand.is_blocked;
             return Some((second, is_short || head.is_tainted));
         }

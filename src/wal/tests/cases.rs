@@ -325,3 +325,47 @@ fn old_raft_logs_count_until_they_are_superseded() {
     let found = replay(&world);
     assert!(found.members.len() == 1 && found.lost.is_empty());
 }
+
+/// The members take turns with one small entry each millisecond, and store when they are asked.
+fn trickle(world: &mut World, members: u64, round: u64) {
+    world.append(round % members, 100);
+    for stream in 0..members {
+        world.voter(stream, |it| {
+            let is_asked = std::mem::take(&mut it.is_asked);
+            is_asked.then(|| it.store(stream, 0, false))?
+        });
+    }
+    world.now = world.now.after(SECOND / 1000);
+}
+
+#[test]
+fn files_grow_with_the_count_of_streams_that_they_hurry() {
+    let longest_kib = |members| {
+        let mut world = World::new(1, 1, |settings| settings.bytes_max = 128 << 20);
+        for round in 0..1500 {
+            trickle(&mut world, members, round);
+            world.settle();
+        }
+        world.disk.files.keys().map(|name| name.bytes() >> 10).max()
+    };
+    assert_eq!(longest_kib(1), Some(512));
+    assert_eq!(longest_kib(4), Some(2048));
+}
+
+#[test]
+fn batches_do_not_wait_for_a_larger_file() {
+    let mut world = World::new(1, 1, |settings| settings.bytes_max = 128 << 20);
+    world.append(0, 100);
+    world.settle();
+    let is_quick = |(_, task): &(usize, Task)| matches!(task, Task::Job(Job::Write(_)));
+    for round in 0..100 {
+        trickle(&mut world, 1, round);
+        world.turn();
+        while let Some(place) = world.tasks.iter().position(is_quick) {
+            world.work_on(place);
+            world.turn();
+        }
+        assert!(world.voters[&0].is_idle(), "round {round}");
+    }
+    assert_eq!(world.tasks.len(), 1, "a file is being made");
+}

@@ -126,9 +126,9 @@ impl<O: Copy + Ord> Wal<O> {
         }
         let before = before.max(self.retirement.before);
         self.retirement.before = before;
-        let members = self
-            .members
-            .leave_before(before, is_urgent, &mut self.outputs);
+        let (members, mut hurried) =
+            self.members
+                .leave_before(before, is_urgent, &mut self.outputs);
         let key = |is_member| move |stream| Key { stream, is_member };
         let mut blocking: Vec<Key> = members.into_iter().map(key(true)).collect();
         let view = self.view();
@@ -136,11 +136,15 @@ impl<O: Copy + Ord> Wal<O> {
             .change_active(&view, &mut self.outputs, |stream, own| {
                 if own.needs_before(before) {
                     blocking.push(key(false)(stream));
+                    hurried += 1;
                     if is_urgent {
                         own.write_again(&view);
                     }
                 }
             });
+        if is_new {
+            self.ring.hurried = hurried;
+        }
         let waits = !is_urgent && !blocking.is_empty();
         self.retirement = Retirement {
             before,
