@@ -321,8 +321,10 @@ impl Replica {
             let can_commit = group.is_majority(|voter| {
                 known_peers.is_up(voter.peer) && self.sendings.iter().all(|it| it.to != voter.id)
             });
+            // The others may only be slow, and to cease to lead fails all that waits. With the
+            // default timeout, the leader gives up the answers to publishes at this time anyway.
             let stall_max = match can_commit {
-                true => known_peers.patience(),
+                true => 2 * known_peers.patience(),
                 false => STALL_MAX,
             };
             for one in &mut self.sendings {
