@@ -88,8 +88,10 @@ impl Jobs {
         match &task {
             Task::Orders(job) if job.can_wait() => self.patient.push_back(task),
             Task::Orders(_) => self.urgent.push_back(task),
-            // All streams of a shard may wait for these.
-            Task::Chore(_) | Task::StartWriter(..) => self.of_wals.push_back(task),
+            // Hundreds of these come at once.
+            Task::Chore(job) if job.is_for_segment() => self.of_wals.push_back(task),
+            // All streams of a shard may wait for these, and a WAL has only a few out.
+            Task::Chore(_) | Task::StartWriter(..) => self.of_wals.push_front(task),
         }
     }
 

@@ -35,6 +35,10 @@ pub struct ChoreDone {
 }
 
 impl ChoreJob {
+    pub(crate) fn is_for_segment(&self) -> bool {
+        matches!(self.chore, Chore::Append { .. })
+    }
+
     pub(crate) fn perform(self, disk: &Disk) -> ChoreDone {
         let (store, root) = (&disk.store, disk.store.path());
         let mut made = None;
