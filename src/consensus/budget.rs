@@ -6,9 +6,14 @@
 //! | use | what happens |
 //! |---|---|
 //! | 1/2 | Stored entries go, unless a member lacks them. |
-//! | 3/4 | Those go too, and that member gets a copy. |
-//! | 1/2 without stored entries | Streams write their files at once, and publishers are held. |
+//! | 3/4 | Those go too, unless they are awaited. That member gets a copy. |
+//! | 1/2 without stored entries | Streams write their files at once. |
+//! | 1/2 without stored entries that are not awaited | Publishers are held. |
 //! | all, without stored entries | Followers take no more entries. |
+//! | all, by awaited entries alone | These go too. |
+//!
+//! Stored entries are *awaited* while a follower that lacks them goes on taking entries. A copy for
+//! it would cost more memory and work than they do.
 //!
 //! Invariants
 //! - A follower refuses entries only while followers hold much that this server's disk alone will
@@ -21,6 +26,8 @@ use super::{Body, Group, Peer};
 use raft::eraftpb::{Message, MessageType};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use trunkline_base::clock::Now;
 use trunkline_log::DiskSpace;
 
 /// Shared by the members of all streams of a server.
@@ -29,7 +36,9 @@ pub struct Budget {
     disk: Arc<DiskSpace>,
     limit: AtomicU64,
     /// By [`Use`].
-    counts: [AtomicU64; 4],
+    counts: [AtomicU64; USES],
+    /// When a leader on this server has last committed with other servers, in nanoseconds.
+    committed_at: AtomicU64,
 }
 
 /// The reasons for which a member holds memory.
@@ -41,17 +50,23 @@ enum Use {
     Unstored,
     /// Stored entries, which stay for other members.
     Kept,
+    /// Stored entries that a follower is about to take.
+    Awaited,
     /// Slices of copies that a leader has read, until their members have applied them.
     Copies,
 }
+
+const USES: usize = Use::Copies as usize + 1;
 
 /// The part of one member. Without a budget it counts by itself, as the catalog's member does.
 #[derive(Debug)]
 pub(super) struct Share {
     budget: Option<Arc<Budget>>,
     /// By [`Use`]: its bytes, and those that the budget knows.
-    held: [u64; 4],
-    told: [u64; 4],
+    held: [u64; USES],
+    told: [u64; USES],
+    /// The entries behind this index are awaited.
+    pub(super) awaited_after: Option<u64>,
     /// The bytes of entries that its store still takes.
     room: u64,
     /// Its stream is not open, or cannot be written.
@@ -74,6 +89,8 @@ const LACKED_BYTES_MAX: u64 = 256 << 20;
 const SPARE_BYTES_MAX: u64 = 1 << 20;
 /// A member whose store takes less is full. This is about the size of a frame.
 const ROOM_MIN: u64 = 256 << 10;
+/// Commits are noted no more often, so that shards seldom write to the memory that they share.
+const NOTE_COMMIT_EVERY: Duration = Duration::from_millis(100);
 
 impl Budget {
     /// One without a limit. It includes the bytes that wait for `disk`.
@@ -82,6 +99,7 @@ impl Budget {
             disk,
             limit: AtomicU64::new(u64::MAX),
             counts: Default::default(),
+            committed_at: AtomicU64::new(0),
         }
     }
 
@@ -96,13 +114,18 @@ impl Budget {
 
     /// All bytes that count against the limit.
     pub fn used(&self) -> u64 {
-        self.needed() + self.of(Use::Kept)
+        self.needed() + self.of(Use::Kept) + self.of(Use::Awaited)
     }
 
     /// Whether so much waits that publishers are held.
     #[inline]
     pub fn is_crowded(&self) -> bool {
-        self.needed() > self.limit() / 2
+        self.needed() + self.of(Use::Awaited) > self.limit() / 2
+    }
+
+    #[inline]
+    fn committed_at(&self) -> Now {
+        Now::from_duration(Duration::from_nanos(self.committed_at.load(Relaxed)))
     }
 
     /// The bytes that cannot be dropped.
@@ -121,8 +144,9 @@ impl Default for Share {
     fn default() -> Share {
         Share {
             budget: None,
-            held: [0; 4],
-            told: [0; 4],
+            held: [0; USES],
+            told: [0; USES],
+            awaited_after: None,
             room: u64::MAX,
             has_fault: false,
             has_refused: false,
@@ -168,7 +192,8 @@ impl Share {
     }
 
     fn needed(&self) -> u64 {
-        let own = self.told.iter().sum::<u64>() - self.told[Use::Kept as usize];
+        let stored = self.told[Use::Kept as usize] + self.told[Use::Awaited as usize];
+        let own = self.told.iter().sum::<u64>() - stored;
         self.budget.as_deref().map_or(own, Budget::needed)
     }
 
@@ -187,8 +212,18 @@ impl Share {
             (false, true) => return 0,
         };
         let own = self.told.iter().sum::<u64>() - self.told[Use::Copies as usize];
-        let others = (self.needed() + self.of_all(Use::Kept)).saturating_sub(own);
+        let all = self.needed() + self.of_all(Use::Kept) + self.of_all(Use::Awaited);
+        let others = all.saturating_sub(own);
         usize::try_from(wanted.min(mark.saturating_sub(others))).unwrap_or(usize::MAX)
+    }
+
+    /// The bytes that the window may have with its awaited entries. Not all publishers can be held.
+    pub(super) fn awaited_max(&self) -> usize {
+        let limit = self.limit();
+        match self.of_all(Use::Awaited) <= limit {
+            true => usize::try_from((limit / 4).min(LACKED_BYTES_MAX)).unwrap_or(usize::MAX),
+            false => 0,
+        }
     }
 
     /// Whether a follower applies more while so many bytes wait for its files.
@@ -210,7 +245,7 @@ impl Share {
 
 impl Drop for Share {
     fn drop(&mut self) {
-        self.held = [0; 4];
+        self.held = [0; USES];
         self.settle();
     }
 }
@@ -230,7 +265,7 @@ impl Group {
     #[inline]
     pub fn join_budget(&mut self, budget: &Arc<Budget>) {
         if self.share.budget.is_none() {
-            (self.share.budget, self.share.told) = (Some(Arc::clone(budget)), [0; 4]);
+            (self.share.budget, self.share.told) = (Some(Arc::clone(budget)), [0; USES]);
             self.share.settle();
         }
     }
@@ -266,6 +301,33 @@ impl Group {
             _ => u64::MAX,
         };
         waiting.max(entries) >= mark.min(limit / 32).max(1)
+    }
+
+    /// The bytes of stored entries for which the stream's publishers wait.
+    #[inline]
+    pub fn awaited_bytes(&self) -> u64 {
+        let bytes = self.share.held[Use::Awaited as usize];
+        match bytes > 0 && self.share.budget.as_deref().is_some_and(Budget::is_crowded) {
+            true => bytes,
+            false => 0,
+        }
+    }
+
+    /// It leads, and has committed something.
+    #[inline]
+    pub(super) fn note_commit(&self, now: Now) {
+        if let Some(budget) = &self.share.budget
+            && budget.committed_at().after(NOTE_COMMIT_EVERY) <= now
+            && self.members().voters().count() > 1
+        {
+            budget.committed_at.fetch_max(now.nanos(), Relaxed);
+        }
+    }
+
+    /// When a leader on this server has last committed with other servers. While that goes on, a
+    /// group that commits nothing probably waits for its turn.
+    pub fn server_committed_at(&self) -> Now {
+        (self.share.budget.as_deref()).map_or(Now::ZERO, Budget::committed_at)
     }
 
     pub(super) fn takes_copy(&self) -> bool {
@@ -313,11 +375,14 @@ impl Group {
             true => needed,
             false => after(log.committed).saturating_sub(after(log.persisted)),
         };
+        let lacked = (self.share.awaited_after).map_or(0, |it| window.bytes_after(it) as u64);
+        let awaited = lacked.saturating_sub(needed);
         let share = &mut self.share;
         share.has_fault = has_fault;
         share.set(Use::Shared, shared + beside.open);
         share.set(Use::Unstored, needed - shared + beside.received);
-        share.set(Use::Kept, all - needed);
+        share.set(Use::Kept, all - needed - awaited);
+        share.set(Use::Awaited, awaited);
         share.set(Use::Copies, beside.sent);
         if self.timing.is_resting {
             share.settle();
@@ -382,6 +447,18 @@ mod tests {
         assert!(follower.is_used_up());
         drop(leader);
         assert!(!follower.is_used_up());
+    }
+
+    #[test]
+    fn awaited_entries_hold_publishers_before_they_go() {
+        let (budget, [mut lagged, mut other]) = shares();
+        lagged.set(Use::Awaited, LIMIT / 4);
+        other.set(Use::Shared, LIMIT / 2);
+        assert!(budget.is_crowded());
+        other.set(Use::Shared, 2 * LIMIT);
+        assert_eq!(lagged.awaited_max() as u64, LIMIT / 4);
+        other.set(Use::Awaited, LIMIT);
+        assert_eq!(lagged.awaited_max(), 0);
     }
 
     #[test]

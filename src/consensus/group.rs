@@ -10,7 +10,7 @@ use super::budget::Share;
 use super::commit_notice::CommitNotice;
 use super::proposal::entries_of;
 use super::timing::Timing;
-use super::window::{Window, members_in};
+use super::window::{PART, Window, members_in};
 use super::{Body, Frame, Members, Peer, Proposal, RaftLog, Saved};
 use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
 use raft::{Config, ProgressState, RawNode, StateRole};
@@ -595,7 +595,19 @@ impl Group {
         if let Some(log) = &mut self.raft_log {
             log.release(self.identity, window, done, erased_at);
         }
-        window.trim(done, self.share.window_max(is_lacked, is_resting));
+        let mut spare = self.share.awaited_after.map_or(done, |it| it.min(done));
+        // A follower may have acknowledged only some parts of a proposal.
+        while spare < done
+            && window
+                .get(spare)
+                .is_some_and(|it| it.data.first() == Some(&PART))
+        {
+            spare -= 1;
+        }
+        window.trim(spare, self.share.window_max(is_lacked, is_resting));
+        if spare < done {
+            window.trim(done, self.share.awaited_max());
+        }
         if is_resting {
             window.shrink();
             let raft = &mut self.node.raft;

@@ -88,6 +88,12 @@ impl Peers {
         server.is_some_and(|server| server.signs.is_slow(now))
     }
 
+    /// Whether another server is up, stays, and is not [halted](Signs::is_halted).
+    pub fn is_working(&self, peer: Peer, now: Now) -> bool {
+        let server = self.servers.get(&peer);
+        server.is_some_and(|it| it.is_up && !it.is_leaving && !it.signs.is_halted(now))
+    }
+
     pub fn name(&self, peer: Peer) -> String {
         let known = self.servers.get(&peer);
         known.map_or_else(|| peer.to_string(), |server| server.name.clone())

@@ -121,6 +121,13 @@ impl Signs {
         let is_stalled = |seen: &Arc<Seen>| seen.is_disk_stalled.load(Relaxed);
         self.is_late(now) || self.0.as_ref().is_some_and(is_stalled)
     }
+
+    /// Whether its process or its disk stands still. One that is only busy still sends bytes.
+    pub fn is_halted(&self, now: Now) -> bool {
+        self.0.as_ref().is_some_and(|seen| {
+            seen.is_disk_stalled.load(Relaxed) || self.heard_at().after(LATE_AFTER) <= now
+        })
+    }
 }
 
 /// Two are equal if they are those of one server, whatever has been noted.

@@ -54,6 +54,8 @@ pub struct Replica {
     close_at: Now,
     /// Since when closed entries have waited without any of them being committed.
     stalled_since: Now,
+    /// The last entry of the slowest follower that lacks stored ones, and since when it is that.
+    slowest: Option<(u64, Now)>,
     rng: Rng,
 }
 
@@ -64,6 +66,8 @@ const UNCOMMITTED_MAX: usize = 2;
 const CLOSE_AFTER: Duration = Duration::from_millis(50);
 /// Changes of one entry that are applied at once. Direct gets may see a longer entry half done.
 const CHANGES_AT_ONCE: usize = 8192;
+/// A leader that commits nothing waits so long for its turn while others on its server commit.
+pub const TURN_WAIT_MAX: Duration = Duration::from_secs(30);
 
 impl Replica {
     pub fn new(group: Group, seed: u64) -> Replica {
@@ -74,6 +78,7 @@ impl Replica {
             receiving: None,
             close_at: Now::NEVER,
             stalled_since: Now::NEVER,
+            slowest: None,
             rng: Rng::from_seed(seed),
         }
     }
@@ -224,6 +229,9 @@ impl Replica {
         let is_news = log
             .replicator()
             .commit(self.group.committed(), self.group.confirmed_read());
+        if is_news {
+            self.group.note_commit(now);
+        }
         self.stalled_since = match (
             log.replication().map_or(0, |own| own.closed_count()),
             is_news,
@@ -258,8 +266,12 @@ impl Replica {
                     self.group.progress(member.id, now).matched < stored.index
                         && self.group.share.keeps_for(member.peer)
                 });
+            self.group.share.awaited_after =
+                self.await_followers(is_lacked.then_some(stored.index), known_peers, now);
             self.group
                 .release(stored.index, stored.erased_at, is_lacked);
+        } else {
+            self.group.share.awaited_after = None;
         }
         let open = log.and_then(|log| log.replication()?.open_bytes());
         let beside = Beside {
@@ -269,6 +281,30 @@ impl Replica {
         };
         let stored = log.map_or(0, |log| log.stored().index);
         self.group.count(stored, beside, has_fault || log.is_none());
+    }
+
+    /// The index behind which followers that go on taking entries lack some, up to `lacked`.
+    fn await_followers(
+        &mut self,
+        lacked: Option<u64>,
+        known_peers: &Peers,
+        now: Now,
+    ) -> Option<u64> {
+        let group = &self.group;
+        let slowest = lacked.and_then(|end| {
+            let working = group.members().voters().filter(|it| {
+                it.peer != known_peers.me
+                    && known_peers.is_working(it.peer, now)
+                    && group.share.keeps_for(it.peer)
+            });
+            let matched = working.map(|it| group.progress(it.id, now).matched);
+            matched
+                .filter(|it| (group.window().0..end).contains(it))
+                .min()
+        });
+        self.slowest.take_if(|(index, _)| Some(*index) != slowest);
+        let (index, since) = *self.slowest.get_or_insert((slowest?, now));
+        (now < since.after(2 * known_peers.patience())).then_some(index)
     }
 
     /// Whether one of its two logs can write nothing at the moment.

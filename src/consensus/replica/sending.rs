@@ -14,7 +14,7 @@
 //! Invariant: a slice leaves when all changes before it are committed. So a member never misses a
 //! message whose removal is taken back.
 
-use super::{Machine, Replica};
+use super::{Machine, Replica, TURN_WAIT_MAX};
 use crate::{Body, CopyStep, Group, Peers};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -51,8 +51,18 @@ pub(super) struct Sending {
     in_flight: u64,
     heard_at: Now,
     offer_at: Now,
-    /// How long the leader may commit nothing before this copy counts as the reason.
-    stall_max: Duration,
+    need: Need,
+}
+
+/// Whether a commit needs the member that gets a copy.
+#[derive(Clone, Copy, Debug)]
+enum Need {
+    /// It does not vote.
+    None,
+    /// The others are a majority, but one of them may be unable to store, which it does not say.
+    /// They count as slow until no leader of this server has committed for so long.
+    IfOthersFail(Duration),
+    Certain,
 }
 
 #[derive(Debug)]
@@ -264,7 +274,15 @@ impl Replica {
 
     /// Whether the log must cease to lead, so that a copy can be made of what is committed.
     pub fn is_deadlocked(&self, now: Now) -> bool {
-        let is_over = |one: &Sending| self.stalled_since.after(one.stall_max) <= now;
+        let since = self.stalled_since;
+        let is_over = |one: &Sending| match one.need {
+            Need::None => false,
+            Need::IfOthersFail(wait) => {
+                since.max(self.group.server_committed_at()).after(wait) <= now
+                    || since.after(TURN_WAIT_MAX.max(wait)) <= now
+            }
+            Need::Certain => since.after(STALL_MAX) <= now,
+        };
         self.holds_copies() && self.sendings.iter().any(is_over)
     }
 
@@ -295,7 +313,7 @@ impl Replica {
                     in_flight: 0,
                     heard_at: now,
                     offer_at: now,
-                    stall_max: STALL_MAX,
+                    need: Need::None,
                 });
             }
         }
@@ -321,14 +339,12 @@ impl Replica {
             let can_commit = group.is_majority(|voter| {
                 known_peers.is_up(voter.peer) && self.sendings.iter().all(|it| it.to != voter.id)
             });
-            // The others may only be slow, and to cease to lead fails all that waits. With the
-            // default timeout, the leader gives up the answers to publishes at this time anyway.
-            let stall_max = match can_commit {
-                true => 2 * known_peers.patience(),
-                false => STALL_MAX,
-            };
             for one in &mut self.sendings {
-                one.stall_max = stall_max;
+                one.need = match (group.members().is_voter(one.to), can_commit) {
+                    (false, _) => Need::None,
+                    (true, true) => Need::IfOthersFail(2 * known_peers.patience()),
+                    (true, false) => Need::Certain,
+                };
             }
         }
         let mut rest = Rest::Idle;

@@ -186,6 +186,10 @@ impl StreamHost {
         let open = slot
             .as_open()
             .filter(|open| open.stream.log().fault().is_none());
-        slot.backlog.bytes() as u64 + open.map_or(0, |open| open.stream.waiting_bytes())
+        let awaited = self
+            .replicas
+            .as_ref()
+            .map_or(0, |all| all[key].awaited_bytes());
+        slot.backlog.bytes() as u64 + open.map_or(0, |open| open.stream.waiting_bytes() + awaited)
     }
 }

@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
+use trunkline_consensus::replica::TURN_WAIT_MAX;
 use trunkline_consensus::{Group, Identity};
 use trunkline_log::Position;
 
@@ -43,6 +44,9 @@ pub(super) struct Stall {
     committed: Position,
     /// It is counted in ticks, so that a pause of this server counts as one.
     ticks: u8,
+    /// The last ones of these, in which no other leader of the server has committed either.
+    still_ticks: u8,
+    server_committed_at: Now,
     tick_at: Now,
 }
 
@@ -53,7 +57,8 @@ const ANSWERS_A_SLICE: usize = 256;
 const STALL_TICK: Duration = Duration::from_secs(1);
 /// Clients wait five seconds for an answer of the API.
 const TICKS_OF_REQUESTS: u8 = 4;
-/// A late acknowledgement serves a publisher better than an early error.
+/// A late acknowledgement serves a publisher better than an early error. So only those ticks count
+/// in which the whole server commits nothing, up to [`TURN_WAIT_MAX`].
 const TICKS_OF_PUBLISHES: u8 = 8;
 
 impl Doubt {
@@ -155,16 +160,27 @@ impl StreamReplica {
         };
         let (committed, responder) = (stream.log().durable(), &mut view.context.responder);
         let now = responder.time.now;
+        let group = self.member.as_ref().map(|it| &it.group);
+        let server_committed_at = || group.map_or(Now::ZERO, Group::server_committed_at);
         self.lead.stall.take_if(|it| it.committed != committed);
         let stall = self.lead.stall.get_or_insert_with(|| Stall {
             committed,
             ticks: 0,
+            still_ticks: 0,
+            server_committed_at: server_committed_at(),
             tick_at: now.after(STALL_TICK),
         });
         if stall.tick_at <= now {
             (stall.ticks, stall.tick_at) = (stall.ticks.saturating_add(1), now.after(STALL_TICK));
+            let before = std::mem::replace(&mut stall.server_committed_at, server_committed_at());
+            stall.still_ticks = match before == stall.server_committed_at {
+                true => stall.still_ticks.saturating_add(1),
+                false => 0,
+            };
+            let is_total = stall.still_ticks >= TICKS_OF_PUBLISHES
+                || STALL_TICK * u32::from(stall.ticks) >= TURN_WAIT_MAX;
             if stall.ticks >= TICKS_OF_REQUESTS {
-                stream.give_up_answers(stall.ticks >= TICKS_OF_PUBLISHES, |it| {
+                stream.give_up_answers(is_total, |it| {
                     responder.answer(it.to, it.headers, it.payload);
                 });
             }

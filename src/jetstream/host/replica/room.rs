@@ -10,6 +10,14 @@ use crate::room::Claim;
 use trunkline_consensus::Members;
 
 impl StreamReplica {
+    /// The bytes of stored messages for which publishers wait, because a follower lacks them.
+    #[inline]
+    pub(in crate::host) fn awaited_bytes(&self) -> u64 {
+        self.member
+            .as_ref()
+            .map_or(0, |it| it.group.awaited_bytes())
+    }
+
     /// Counts the stream for the room of servers, and tells its member what it may take.
     pub(super) fn keep_to_room(&mut self, view: &mut StreamView<'_>) {
         let me = view.context.known_peers().me;
