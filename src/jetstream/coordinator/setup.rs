@@ -28,7 +28,7 @@ pub struct Setup {
     /// The bytes that streams may reserve: in memory, and in files.
     pub capacity: [u64; 2],
     pub shards: usize,
-    /// The server is in lame duck mode.
+    /// The server is in lame duck mode, or about to stop.
     pub is_leaving: bool,
 }
 

@@ -504,6 +504,12 @@ impl JetStreamAccount {
         of_front.unwrap_or(Purging::Done).max(of_host)
     }
 
+    /// Whether a stream leads while another server could, or owes answers as a former leader.
+    pub fn has_to_hand_over(&self, now: Now) -> bool {
+        let replicas = self.host.replicas.as_ref();
+        replicas.is_some_and(|all| all.have_to_hand_over(self.host.context.cluster(), now))
+    }
+
     /// The server is about to stop: the pull requests that wait get their answer.
     pub fn shut_down(&mut self, time: Moment, clients: &mut dyn Interest) {
         self.host.context.responder.time = time;

@@ -72,6 +72,8 @@ pub enum Directive {
     PurgeAccount(Arc<str>, oneshot::Sender<Purging>),
     /// Take in streams that the start has not found, and then drop the sender.
     Inherit(Vec<Inherited>, mpsc::Sender<Infallible>),
+    /// The server is about to stop: let others lead its streams. Send if that is not done yet.
+    HandOver(mpsc::Sender<()>),
     /// The server is about to stop: answer the pull requests that wait. Drop the sender when the
     /// other shards have the answers for their clients.
     StopStreams(mpsc::Sender<Infallible>),

@@ -583,12 +583,16 @@ impl<'a> Broker<'a> {
 
     /// Handles messages until the broker has to end. Returns the exit code.
     fn watch(mut self) -> u8 {
+        let mut is_hasty = false;
         let code = loop {
             match self.next_message() {
                 Ok(Message::Signal(signal)) => {
                     self.info(format!("Trapped {:?} signal", signal_text(signal)));
                     match signal {
-                        SIGINT => break 0,
+                        SIGINT => {
+                            is_hasty = true;
+                            break 0;
+                        }
                         // As in nats-server, TERM does not end lame duck mode.
                         SIGTERM if self.lame_duck.has_begun() => {}
                         SIGTERM => break 0,
@@ -647,7 +651,7 @@ impl<'a> Broker<'a> {
                 Err(_) => break 1,
             }
         };
-        self.stop();
+        self.stop(code == 0 && !is_hasty);
         code
     }
 

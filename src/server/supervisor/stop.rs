@@ -1,5 +1,6 @@
-//! The end of a running broker: streams answer, connections close, and files go to the disk.
-//! *Control path.* Each step has a time limit, so a shard or a disk that hangs cannot prevent it.
+//! The end of a running broker: streams hand over and answer, connections close, and files go to
+//! the disk. *Control path.* Each step has a time limit, so a shard or a disk that hangs cannot
+//! prevent it.
 
 use super::service_manager::ServiceManager;
 use super::watchdog::Watchdog;
@@ -18,18 +19,25 @@ const STOP_WAIT_MAX: Duration = Duration::from_secs(5);
 /// How long the streams may take before that.
 const STREAMS_WAIT_MAX: Duration = Duration::from_secs(2);
 
+/// How long their leaders may take to hand over, and how often the shards are asked about that.
+const HANDOVER_WAIT_MAX: Duration = Duration::from_secs(3);
+const HANDOVER_LOOK_EVERY: Duration = Duration::from_millis(10);
+
 /// How long the last sync may go without progress, and how often to look whether it is over.
 const SYNC_STALL_MAX: Duration = Duration::from_secs(30);
 const SYNC_LOOK_EVERY: Duration = Duration::from_millis(2);
 
 impl Broker<'_> {
-    pub(super) fn stop(mut self) {
+    pub(super) fn stop(mut self, hands_over: bool) {
         self.info("Initiating Shutdown...");
         // From here on only the waits below limit the time.
         self.watchdog = Watchdog::default();
         // Without this thread, the service manager's own time limit holds.
         let _reports = ServiceManager::report_progress();
         self.service_manager.stopping();
+        if hands_over {
+            self.hand_over_streams();
+        }
         self.stop_streams();
         self.announce_departure(Departure::Shutdown);
         self.services = None;
@@ -51,6 +59,26 @@ impl Broker<'_> {
             self.log(Level::Error, error.to_string());
         }
         self.info("Server Exiting..");
+    }
+
+    /// Lets other servers take the lead of replicated streams. Returns when these have answered
+    /// all that they have taken, and all that was on its way to them.
+    #[allow(clippy::disallowed_methods, reason = "this thread may wait")]
+    fn hand_over_streams(&self) {
+        if self.running.store.is_none() || self.running.settings.options.cluster.is_none() {
+            return;
+        }
+        let began = self.clock.now();
+        while self.clock.now().since(began) < HANDOVER_WAIT_MAX {
+            let (sender, reports) = std::sync::mpsc::channel();
+            self.send_to_all(|| Directive::HandOver(sender.clone()));
+            drop(sender);
+            let left = HANDOVER_WAIT_MAX.saturating_sub(self.clock.now().since(began));
+            if reports.recv_timeout(left).is_err() {
+                return;
+            }
+            std::thread::sleep(HANDOVER_LOOK_EVERY);
+        }
     }
 
     /// Lets the streams answer the pull requests that wait. Returns when the answers are on their

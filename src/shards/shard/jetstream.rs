@@ -55,6 +55,8 @@ pub(super) struct JetStreamAccounts {
     pub(super) wal: ShardWal,
     /// The sessions that have got messages since the driver last asked for the work of streams.
     active: BTreeSet<Slot>,
+    /// The server will stop when others lead its streams.
+    is_leaving: bool,
     /// The server is about to stop.
     is_closing: bool,
     /// On the first shard of a server in a cluster.
@@ -82,6 +84,7 @@ impl JetStreamAccounts {
             failed_purges: BTreeSet::new(),
             wal: ShardWal::unopened(shard),
             active: BTreeSet::new(),
+            is_leaving: false,
             is_closing: false,
             coordinator: None,
             secrets,
@@ -183,6 +186,18 @@ impl Shard {
         let requests = &mut self.sessions.requests.wal;
         requests.extend(works.map(|request| (NO_SESSION, request)));
         Purging::More
+    }
+
+    /// The server will stop: other servers are to lead its streams. Returns whether a stream of
+    /// this shard still has a lead or an answer to give.
+    pub fn hand_over_streams(&mut self) -> bool {
+        let sessions = &mut self.sessions;
+        if !std::mem::replace(&mut sessions.members.jetstream_accounts.is_leaving, true) {
+            sessions.update_coordinator();
+        }
+        let jetstream_accounts = &sessions.members.jetstream_accounts;
+        let mut all = jetstream_accounts.all_from(AccountId::default(), &sessions.slots);
+        all.any(|(_, jetstream)| jetstream.has_to_hand_over(sessions.now))
     }
 
     /// The server is about to stop: JetStream sessions answer the pull requests that wait.

@@ -75,6 +75,10 @@ impl Doubts {
         self.of_streams.contains_key(&stream)
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.of_streams.is_empty()
+    }
+
     pub(super) fn next_time(&self) -> Now {
         self.look_at.unwrap_or(Now::NEVER)
     }

@@ -257,6 +257,18 @@ impl StreamReplica {
         }
     }
 
+    /// Whether it hands over, or leads while another server could.
+    pub(super) fn has_to_hand_over(&self, known_peers: &Peers, now: Now) -> bool {
+        let Some(Replica { group, .. }) = self.member.as_ref().filter(|_| !self.is_abandoned)
+        else {
+            return false;
+        };
+        let is_wanted = |peer| self.assignment.wanted.contains(&peer);
+        group.is_leader()
+            && (self.lead.handover.is_some()
+                || group.successor(known_peers, now, is_wanted).is_some())
+    }
+
     /// Takes no more messages, and hands over to a member when all so far is committed.
     pub(super) fn begin_handover(&mut self, view: &mut StreamView<'_>, member: u64) {
         self.set_serving(view, false);

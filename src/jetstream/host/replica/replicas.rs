@@ -75,6 +75,14 @@ impl Replicas {
             .min(cluster.retirements.next_time())
     }
 
+    /// Whether one leads while another server could, or owes answers as a former leader.
+    pub(in crate::host) fn have_to_hand_over(&self, cluster: &ClusterContext, now: Now) -> bool {
+        let mut all = self.by_key.iter().flatten();
+        !cluster.doubts.is_empty()
+            || cluster.retirements.are_busy(now)
+            || all.any(|replica| replica.has_to_hand_over(&cluster.known_peers, now))
+    }
+
     /// Does the work that belongs to no single stream.
     pub(in crate::host) fn run(
         &mut self,

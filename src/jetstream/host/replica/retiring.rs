@@ -64,7 +64,9 @@ struct Retirement {
 pub(super) const SUCCESSOR_FIRST: Duration = Duration::from_millis(500);
 /// A leader that hands over resigns when no message has come for so long.
 const DRAINED_AFTER: Duration = Duration::from_millis(10);
-/// Nor is it sure to be alone for longer than this: it may have been paused.
+/// A server that stops waits until no message has come for so long.
+const STOP_AFTER: Duration = Duration::from_millis(50);
+/// A leader that hands over is not sure to be alone for longer than this: it may have been paused.
 const ALONE_MAX: Duration = Duration::from_secs(1);
 /// A stream is forgotten after two such periods without a message. A pause counts as one.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
@@ -84,6 +86,11 @@ impl Retirements {
 
     pub(super) fn next_time(&self) -> Now {
         self.look_at.unwrap_or(Now::NEVER)
+    }
+
+    /// Whether errors or pulls wait, or more messages may be on their way.
+    pub(super) fn are_busy(&self, now: Now) -> bool {
+        self.bytes > 0 || (self.all.values()).any(|it| now < it.heard_at.after(STOP_AFTER))
     }
 
     fn look_by(&mut self, at: Now) {

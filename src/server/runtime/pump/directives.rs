@@ -118,6 +118,12 @@ impl Pump {
                     shard.inherit_or_warn(inherited);
                 }
             }
+            Directive::HandOver(sender) => {
+                if shard.hand_over_streams() {
+                    // The supervisor may have heard that from another shard.
+                    let _ = sender.send(());
+                }
+            }
             Directive::StopStreams(sender) => {
                 shard.shut_down_streams();
                 self.mailbox.stopping_streams = Some(sender);

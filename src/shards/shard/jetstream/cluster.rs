@@ -66,7 +66,7 @@ impl Sessions {
             unreachable_timeout: jetstream.unreachable_timeout,
             capacity: [jetstream.memory_store(), jetstream.file_store()],
             shards: self.router.lanes.peers().count() + 1,
-            is_leaving: self.status.is_lame_duck,
+            is_leaving: self.status.is_lame_duck || self.members.jetstream_accounts.is_leaving,
         })
     }
 
