@@ -187,6 +187,17 @@ fn each_publish_has_an_answer_while_the_leader_steps_down() {
 }
 
 #[test]
+fn each_publish_has_an_answer_while_the_leaders_server_stops() {
+    let (mut cluster, leader, follower) = begin();
+    let mut client = cluster[follower].client();
+    let replies: Vec<_> = (0..5000).map(|_| client.begin("S.a", &[], "")).collect();
+    cluster[leader].stop("TERM");
+    let all = answers(&mut client, &replies);
+    cluster[leader].start();
+    assert_truthful(&cluster, "S.a", &all);
+}
+
+#[test]
 fn a_request_gets_an_error_while_only_the_followers_cannot_write() {
     let stores: OnceLock<Vec<PathBuf>> = OnceLock::new();
     let is_stalled = |call: &Call| {
