@@ -10,7 +10,7 @@
 use super::config::dead_letter_subject;
 use super::pending::{Wait, nanos};
 use super::{Action, Consumer, Event, Output, Rest, say};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -56,6 +56,11 @@ pub(super) struct DeadLetters {
     unsent: VecDeque<Sequence>,
     /// Those on their way, in the order of their times: when to send each again, and its bytes.
     out: VecDeque<(Now, Sequence, usize)>,
+    /// Those of them that their stream was too busy for. One leaves again for each letter that is
+    /// stored, so that they come as fast as that stream takes them.
+    deferred: BTreeSet<Sequence>,
+    /// The stored letters for which none has left again.
+    credit: usize,
     /// Why the last letter was not stored.
     refusal: Option<String>,
     /// How often letters had to be sent again.
@@ -103,9 +108,22 @@ impl DeadLetters {
         let on_slow_link = (self.out_bytes() + bytes) / SLOW_BYTES_A_SECOND;
         let doubled = (AGAIN_AFTER * (1 << self.silences.min(8))).min(AGAIN_AFTER_MAX);
         let wait = Duration::from_secs(on_slow_link as u64).clamp(AGAIN_AFTER, doubled);
-        let again_at = now.after(wait);
+        self.send_again_at(now.after(wait), sequence, bytes);
+    }
+
+    fn send_again_at(&mut self, again_at: Now, sequence: Sequence, bytes: usize) {
         let place = self.out.partition_point(|(other, ..)| *other <= again_at);
         self.out.insert(place, (again_at, sequence, bytes));
+    }
+
+    fn spend_credit(&mut self) {
+        if self.credit > 0
+            && let Some(sequence) = self.deferred.pop_first()
+        {
+            self.credit -= 1;
+            self.out.retain(|(_, other, _)| *other != sequence);
+            self.unsent.push_front(sequence);
+        }
     }
 }
 
@@ -187,6 +205,7 @@ impl Consumer {
         {
             let silence = || UNANSWERED_LETTERS.to_owned();
             letters.refusal.get_or_insert_with(silence);
+            letters.deferred.remove(&sequence);
             letters.unsent.push_back(sequence);
         }
         let (slice, mut rest) = (log.slice(), Rest::Idle);
@@ -226,6 +245,18 @@ impl Consumer {
         rest
     }
 
+    /// A stream was too busy for a letter. That is on no link any more, so it need not wait long.
+    pub fn defer_dead_letter(&mut self, sequence: Sequence, now: Now) {
+        if let Some(letters) = &mut self.dead_letters
+            && let Some(place) = letters.out.iter().position(|it| it.1 == sequence)
+            && let Some((again_at, _, bytes)) = letters.out.remove(place)
+        {
+            letters.send_again_at(again_at.min(now.after(AGAIN_AFTER)), sequence, bytes);
+            letters.deferred.insert(sequence);
+            letters.spend_credit();
+        }
+    }
+
     /// A stream has stored a letter, or has refused it for a reason.
     pub fn dead_letter_answered(
         &mut self,
@@ -243,6 +274,9 @@ impl Consumer {
         }
         letters.refusal = None;
         letters.out.retain(|(_, other, _)| *other != sequence);
+        letters.deferred.remove(&sequence);
+        letters.credit = (letters.credit + 1).min(OUT_MAX);
+        letters.spend_credit();
         match letters.waiting.remove(&sequence) {
             Some(Cause::Terminated(_, reply)) => self.let_go(sequence, &reply, now, outputs),
             Some(Cause::MaxDeliver) => self.let_go(sequence, b"", now, outputs),

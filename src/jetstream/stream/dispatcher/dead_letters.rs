@@ -11,6 +11,8 @@ use serde::Deserialize;
 use std::fmt::Debug;
 use trunkline_base::budget::price;
 
+/// The code with which a stream says that too many messages wait for it.
+const TOO_BUSY: u64 = 429;
 /// An acknowledgement is much shorter.
 const ANSWER_BYTES_MAX: usize = 4096;
 
@@ -33,6 +35,8 @@ struct Acknowledgement {
 
 #[derive(Deserialize)]
 struct Refusal {
+    #[serde(default)]
+    code: u64,
     description: String,
 }
 
@@ -104,10 +108,14 @@ impl Dispatcher<'_> {
         let Ok(Acknowledgement { stream, error }) = serde_json::from_slice(payload) else {
             return;
         };
+        let is_busy = error.as_ref().is_some_and(|error| error.code == TOO_BUSY);
         let refusal =
             error.map(|error| format!("stream {stream} refuses them: {}", error.description));
         self.core.tell_consumer(name, time, |consumer, _, outputs| {
             consumer.dead_letter_answered(sequence, refusal, time.now, outputs);
+            if is_busy {
+                consumer.defer_dead_letter(sequence, time.now);
+            }
         });
     }
 
