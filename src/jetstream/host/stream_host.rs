@@ -5,7 +5,7 @@
 //!
 //! Invariant: `backlog_bytes` is the sum of the backlogs of all its streams.
 
-use crate::api::{Call, Server};
+use crate::api::{Call, Kind, Server};
 use crate::config::AccountLimits;
 use crate::consumer::{Interest, read_ack};
 use crate::file_work::{WalNews, WalRequest};
@@ -148,9 +148,22 @@ impl StreamHost {
             .context
             .responder
             .without_domain(message.subject.as_bytes());
-        if Call::of(&subject).is_some() || read_ack(&subject).is_some() {
+        if self.is_shared_get(message) {
+            // A status that names its subject is held back while that has other subscribers. But
+            // the other replicas are in the same queue group, and have not got this request.
+            let status = b"NATS/1.0 503\r\n\r\n";
+            self.context.responder.answer(message.reply, status, b"");
+        } else if Call::of(&subject).is_some() || read_ack(&subject).is_some() {
             self.context.responder.no_responders(message);
         }
+    }
+
+    /// Whether a message is a direct get that has come to the queue group of replicas.
+    fn is_shared_get(&self, message: &Publication<'_>) -> bool {
+        let responder = &self.context.responder;
+        let subject = responder.without_domain(message.subject.as_bytes());
+        let kind = Call::of(&subject).map(|call| call.kind);
+        self.replicas.is_some() && matches!(kind, Some(Kind::DirectGet | Kind::DirectGetLast))
     }
 
     /// Gives a message to its stream, or refuses it if the stream is not open.
@@ -221,7 +234,9 @@ impl StreamHost {
                         self.handle_of_cluster(key, role, &message.get(), clients);
                     }
                     Some((_, role)) => self.handle(key, role, &message.get(), clients),
-                    None if self.context.retired(id).is_some() => {
+                    None if self.context.retired(id).is_some()
+                        || self.is_shared_get(&message.get()) =>
+                    {
                         self.take_late(id, &message.get())
                     }
                     None => self.context.responder.no_responders(&message.get()),
