@@ -100,6 +100,16 @@ impl JetStreamAccount {
 }
 
 impl Messages<'_> {
+    /// Gives `send` the requests for the leaders of streams: a subject of the system account, and a
+    /// payload. It returns whether the subject still has its leader. If one has not, this returns
+    /// `true`, and there are further outputs.
+    #[inline]
+    pub fn ask_leaders(&mut self, send: impl FnMut(&str, &[u8]) -> bool) -> bool {
+        let context = &mut self.account.host.context;
+        let has_any = (context.cluster.as_ref()).is_some_and(|it| !it.for_leaders.is_empty());
+        has_any && context.relay().ask_leaders(send)
+    }
+
     /// The next message.
     pub fn poll(&mut self) -> Option<Outgoing<'_>> {
         let JetStreamAccount { front, host, .. } = self.account;

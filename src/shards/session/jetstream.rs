@@ -324,6 +324,19 @@ impl JetStreamSession {
         let mut messages = self
             .jetstream
             .poll_outputs(|output| carry_out(output, port, own, context));
+        let has_more = messages.ask_leaders(|subject, payload| {
+            let has_leader =
+                Clients::new(context.router, own.0).has_system_receiver(subject.as_bytes());
+            if has_leader {
+                port.publish_in_system(subject, payload, context);
+            }
+            has_leader
+        });
+        if has_more {
+            messages = self
+                .jetstream
+                .poll_outputs(|output| carry_out(output, port, own, context));
+        }
         while let Some(outgoing) = messages.poll() {
             if !port.publish(&outgoing, context) {
                 messages.undelivered();

@@ -44,6 +44,9 @@ pub(super) struct Pending {
 /// Requests, each with its stream and the time at which it came.
 pub(super) type Waiting = VecDeque<(StreamId, Box<ClientRequest>, Now)>;
 
+/// A request that is about to leave, with the subject of its leader. A pull has its stream too.
+pub(in crate::host) type ForLeader = (String, Box<ClientRequest>, Option<StreamId>);
+
 /// A view of a host for the requests that pass it on their way to a leader or a coordinator.
 #[derive(Debug)]
 pub(in crate::host) struct Relay<'a> {
@@ -153,7 +156,7 @@ impl Replicas {
         streams: &mut StreamTable,
         context: &mut HostContext,
         id: StreamId,
-        mut pull: Box<ClientRequest>,
+        pull: Box<ClientRequest>,
         waited: Duration,
         clients: &mut dyn Interest,
     ) -> Option<Box<ClientRequest>> {
@@ -170,11 +173,8 @@ impl Replicas {
         } else if pull.hops > 0 || waited >= LEADER_WAIT_MAX {
             context.relay().end_pull(&pull);
         } else if clients.has_system_receiver(leader.as_bytes()) {
-            pull.hops = 1;
-            context
-                .cluster_mut()
-                .messages
-                .push_back((leader, messages::write(&ToReplica::Request(pull))));
+            let leaving = &mut context.cluster_mut().for_leaders;
+            leaving.push_back((leader, pull, Some(id)));
         } else {
             return Some(pull);
         }
@@ -341,13 +341,33 @@ impl Relay<'_> {
                 .issue(&asked, is_direct, self.responder.time.now);
         }
         if is_direct {
-            asked.hops = 1;
-            cluster
-                .messages
-                .push_back((leader, messages::write(&ToReplica::Request(asked))));
+            cluster.for_leaders.push_back((leader, asked, None));
         } else {
             cluster.news.push_back(HostEvent::Request(asked));
         }
+    }
+
+    /// Lets `send` publish the requests for leaders. It refuses one whose leader has resigned since
+    /// the request came, which then waits for the next. Returns whether there was such a request.
+    pub(in crate::host) fn ask_leaders(
+        &mut self,
+        mut send: impl FnMut(&str, &[u8]) -> bool,
+    ) -> bool {
+        let mut has_returned = false;
+        while let Some((leader, mut asked, pulled)) = self.cluster.for_leaders.pop_front() {
+            asked.hops = 1;
+            let message = ToReplica::Request(asked);
+            if !send(&leader, &messages::write(&message))
+                && let ToReplica::Request(mut asked) = message
+            {
+                (asked.hops, has_returned) = (0, true);
+                match pulled {
+                    Some(id) => self.put_off(id, asked, self.responder.time.now),
+                    None => self.cluster.news.push_back(HostEvent::Request(asked)),
+                }
+            }
+        }
+        has_returned
     }
 
     /// Gives a client the answer of a coordinator.

@@ -1,7 +1,7 @@
 //! The parts of a host that its replicas share. *Hot path.*
 
 use super::accounting::Accounts;
-use super::asking::Pending;
+use super::asking::{ForLeader, Pending};
 use super::defining::Defined;
 use super::doubts::Doubts;
 use super::receipts::{Receipts, Tickets};
@@ -23,6 +23,7 @@ pub(in crate::host) struct ClusterContext {
     pub(in crate::host) news: VecDeque<HostEvent>,
     /// Subjects of the system account, and payloads.
     pub(in crate::host) messages: VecDeque<(String, Vec<u8>)>,
+    pub(in crate::host) for_leaders: VecDeque<ForLeader>,
     /// Frames to send, each with the server of its receiver.
     pub(super) frames: VecDeque<(Peer, Address, Frame)>,
     /// The streams whose replicas have come here (`true`) or have gone.
@@ -44,6 +45,7 @@ impl ClusterContext {
             known_peers: Arc::default(),
             news: VecDeque::new(),
             messages: VecDeque::new(),
+            for_leaders: VecDeque::new(),
             frames: VecDeque::new(),
             placed: VecDeque::new(),
             defined: BTreeMap::new(),
