@@ -169,13 +169,6 @@ impl<O: Copy + Ord> Deferred<O> {
         !self.is_settled() && self.floor < batch
     }
 
-    /// Lets the next step order the late write, unless the last one has failed.
-    pub(crate) fn hurry(&mut self) {
-        if self.error.is_none() {
-            self.settle_at = Now::ZERO;
-        }
-    }
-
     /// Writes the waiting bytes to the WAL again.
     pub(crate) fn write_again(&mut self, view: &View) {
         if self.next_floor.is_none_or(|floor| floor < view.retiring) {

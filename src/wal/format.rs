@@ -53,7 +53,7 @@ pub(crate) struct Head {
     pub(crate) supersedes: bool,
 }
 
-/// Whose records a batch has.
+/// Names a stream or a member that has records in a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Key {
     pub(crate) stream: u64,
@@ -137,7 +137,7 @@ impl Batch {
         self.limit.saturating_sub(self.buffer.len())
     }
 
-    /// Whether it has no use to offer it a further stream's records.
+    /// Whether it is too full to be offered the records of a further stream.
     pub(crate) fn is_full(&self) -> bool {
         self.keys.len() == KEYS_MAX || self.unfit > 0 && self.room() < 2 * RECORD_BYTES_MAX
     }

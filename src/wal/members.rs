@@ -369,12 +369,6 @@ impl<O: Copy> Members<O> {
         (blocking, with_entries)
     }
 
-    pub(crate) fn ask_all_to_store(&self, outputs: &mut Outputs<O>) {
-        for (stream, seat) in self.all.iter().filter(|(_, seat)| seat.kept.bytes > 0) {
-            seat.tell(*stream, News::Store, outputs);
-        }
-    }
-
     /// Lets the files have the newest bases.
     pub(crate) fn write_stale(&mut self) {
         for (stream, seat) in self.all.iter_mut().filter(|(_, seat)| seat.is_stale) {

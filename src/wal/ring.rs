@@ -92,7 +92,7 @@ pub(crate) struct Demand {
     /// Something cannot be written until there is another file.
     pub(crate) is_blocked: bool,
     pub(crate) is_stopping: bool,
-    /// It stops and has nothing, so all files go.
+    /// The WAL stops and has nothing to keep, so all files go.
     pub(crate) is_closing: bool,
     pub(crate) is_writing: bool,
 }

@@ -39,8 +39,6 @@ pub struct Figures {
     pub commit_batches: u64,
     /// Bytes of entries that were written again to free a file.
     pub rewritten_bytes: u64,
-    /// Writes and chores that have failed.
-    pub failures: u64,
     pub files: u64,
     pub file_bytes: u64,
     pub members: u64,

@@ -46,7 +46,6 @@ fn step(world: &mut World) {
         }
         91 => world.begin(plain, Doing::Read),
         92 => world.begin(plain, [Doing::Remove, Doing::Leave][count.min(1)].clone()),
-        93 => world.wals[shard].free_memory(world.now),
         94..98 => {
             let millis = [1, 150, 1100, 3500][count];
             world.now = world.now.after(Duration::from_millis(millis));

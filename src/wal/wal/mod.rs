@@ -62,7 +62,7 @@ struct Flight {
 struct Retirement {
     /// The first batch that stays.
     before: u64,
-    /// Those who needed an earlier one when it began.
+    /// The streams that needed an earlier batch when it began.
     blocking: Vec<Key>,
     /// When it stops waiting for owners and segments. It is [`Now::NEVER`] afterwards.
     urgent_at: Now,
@@ -139,7 +139,7 @@ impl<O: Copy + Ord> Wal<O> {
             .submit((owner, order), may_defer, &view, outputs);
     }
 
-    /// Shows it the result of an [`Output::File`], before the owner gets it.
+    /// Takes note of the result of an [`Output::File`], before the owner gets it.
     pub fn file_done(&mut self, owner: O, ticket: Ticket, result: &FileResult, now: Now) {
         self.set_time(now);
         let (view, outputs) = (self.view(), &mut self.outputs);
@@ -159,7 +159,6 @@ impl<O: Copy + Ord> Wal<O> {
     pub fn chore_done(&mut self, id: ChoreId, result: Result<(), FileError>, now: Now) {
         self.wake(now);
         let purpose = self.outputs.chores.remove(&id).expect("a chore is out");
-        self.figures.failures += u64::from(result.is_err());
         match purpose {
             Purpose::Make(name) => self.ring.made(name, result, self.now),
             Purpose::Zero(name) => self.ring.zeroed(name, result.is_ok()),
@@ -198,14 +197,6 @@ impl<O: Copy + Ord> Wal<O> {
         self.wake(now);
         self.behind
             .leave((owner, stream), &self.view(), &mut self.outputs)
-    }
-
-    /// Memory is short: commit batches go to their segments, and owners get [`crate::News::Store`].
-    pub fn free_memory(&mut self, now: Now) {
-        self.wake(now);
-        self.members.ask_all_to_store(&mut self.outputs);
-        self.behind
-            .change_active(&self.view(), &mut self.outputs, |_, own| own.hurry());
     }
 
     /// The server stops. The WAL still takes everything, but defers no commit batch. It brings

@@ -11,7 +11,7 @@ use trunkline_log::FileError;
 
 /// A longer batch would delay the votes and small updates behind it.
 const BATCH_BYTES_MAX: u64 = 2 << 20;
-/// So long owners may take to store their entries, before these are written again.
+/// Owners have this long to store their entries, before the WAL writes them again.
 const PATIENCE: Duration = Duration::from_secs(2);
 const REST_AFTER: Duration = Duration::from_secs(1);
 
@@ -288,7 +288,6 @@ impl<O: Copy + Ord> Wal<O> {
     /// The batch is written again unchanged: at once after the first failure, and in another file
     /// if there is one.
     pub(super) fn batch_has_failed(&mut self, mut write: Write, error: FileError) {
-        self.figures.failures += 1;
         let flight = self.flight.as_mut().expect("a batch is out");
         let (number, bytes) = (flight.head.number, write.bytes().len() as u64);
         if let Some(place) = self.ring.replace(number, bytes, self.now) {

@@ -9,9 +9,6 @@ use trunkline_jetstream::file_work::FileWork;
 use trunkline_log::FileError;
 use trunkline_wal::{Chore, ChoreId, Write};
 
-/// Whether a shard with a ring writes its batches there. Otherwise a thread does, as under epoll.
-const WRITES_ON_RING: bool = true;
-
 /// The store as one shard uses it.
 #[derive(Debug)]
 pub(super) struct Store {
@@ -44,10 +41,11 @@ impl Pump {
         self.show_wal();
     }
 
+    /// Writes a batch on the ring. Under epoll, or without direct I/O, a thread does it.
     pub(super) fn begin_write(&mut self, write: Write) {
         let wal = &mut existing(&mut self.store).wal;
         wal.begin(&write, self.io.now);
-        let ring = self.io.driver.ring().filter(|_| WRITES_ON_RING);
+        let ring = self.io.driver.ring();
         match ring.zip(wal.file_of(&write).direct()) {
             Some((ring, file)) => ring.write(file, write),
             None => wal.write_on_thread(write),
