@@ -22,9 +22,9 @@ pub(super) struct Waited {
 /// How far a leader's disk is behind that of another voter.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DiskRace {
-    /// That voter has written the entries up to here.
+    /// The other voter has written the entries up to here.
     index: u64,
-    /// For how long the leader has not.
+    /// The time for which the leader has not written them.
     behind: Waited,
 }
 

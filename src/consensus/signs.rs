@@ -40,8 +40,6 @@ struct Seen {
 
 /// Bytes are noted no more often, so that shards seldom write to the memory that they share.
 const NOTE_EVERY: Duration = Duration::from_millis(20);
-/// A server whose last beat is older has missed two.
-const LATE_AFTER: Duration = Duration::from_millis(750);
 
 impl SignsOfLife {
     /// The signs of the server with this name. A link asks once, and keeps them.
@@ -56,6 +54,9 @@ impl SignsOfLife {
 }
 
 impl Signs {
+    /// A server whose last beat is older has missed two.
+    pub const LATE_AFTER: Duration = Duration::from_millis(750);
+
     /// Bytes of the server have come, on any link.
     #[inline]
     pub fn note_bytes(&self, now: Now) {
@@ -112,7 +113,7 @@ impl Signs {
 
     /// Whether its beats are late: it is paused or starved, or they wait on a full link.
     pub fn is_late(&self, now: Now) -> bool {
-        let is_late = |seen: &Arc<Seen>| time(&seen.beat_at).after(LATE_AFTER) <= now;
+        let is_late = |seen: &Arc<Seen>| time(&seen.beat_at).after(Signs::LATE_AFTER) <= now;
         self.0.as_ref().is_some_and(is_late)
     }
 
@@ -125,7 +126,7 @@ impl Signs {
     /// Whether its process or its disk stands still. One that is only busy still sends bytes.
     pub fn is_halted(&self, now: Now) -> bool {
         self.0.as_ref().is_some_and(|seen| {
-            seen.is_disk_stalled.load(Relaxed) || self.heard_at().after(LATE_AFTER) <= now
+            seen.is_disk_stalled.load(Relaxed) || self.heard_at().after(Signs::LATE_AFTER) <= now
         })
     }
 }

@@ -4,7 +4,8 @@
 //!   that no second server writes into the same files.
 //! - nats-server uses the same names for its directories. A store that it has written is refused
 //!   and not touched. So is the directory of nats-streaming-server, until it is converted.
-//! - The store of a server in a cluster has a format of its own, and belongs to one `server_name`.
+//! - The store of a server in a cluster has the feature `replicated`, and belongs to one
+//!   `server_name`.
 //! - What the store does not know stays as it is.
 //!
 //! The directory and its files are for the user of the server only.

@@ -3,6 +3,7 @@
 
 use super::directory::StoreDirectory;
 use super::layers::LogFile;
+use super::removal;
 use bytes::Bytes;
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -31,8 +32,5 @@ pub(super) fn read(
 }
 
 pub(super) fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
+    removal::remove_file(path)
 }

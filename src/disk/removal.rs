@@ -79,6 +79,14 @@ pub(super) fn name_aside(stream: &Path) -> io::Result<PathBuf> {
     Ok(free)
 }
 
+/// Removes a file, unless it is gone already.
+pub(super) fn remove_file(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
 pub(super) fn with_ending(path: &Path, ending: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(ending);

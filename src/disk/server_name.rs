@@ -2,6 +2,7 @@
 //!
 //! Two servers with copies of one store would vote as one member twice.
 
+use super::removal;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -43,8 +44,5 @@ pub(super) fn write(store: &Path, name: &str) -> io::Result<()> {
 }
 
 pub(super) fn remove(store: &Path) -> io::Result<()> {
-    match fs::remove_file(store.join(NAME)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
+    removal::remove_file(&store.join(NAME))
 }

@@ -7,6 +7,7 @@
 use super::directory::{StoreDirectory, segments_in};
 use super::index_files;
 use super::layers::{self, LogFile, rewriting, spare_headers};
+use super::removal;
 use super::reserve::{Reserve, is_lack_of_space};
 use super::unsynced::Unsynced;
 use bytes::Bytes;
@@ -193,10 +194,7 @@ impl Chain<'_> {
             Work::Remove => {
                 self.sync_others()?;
                 spare_headers::follow(store, &self.path(number), None);
-                match fs::remove_file(self.path(number)) {
-                    Err(error) if error.kind() == ErrorKind::NotFound => {}
-                    result => result?,
-                }
+                removal::remove_file(&self.path(number))?;
             }
             Work::Replace { by } => {
                 self.open = None;

@@ -14,7 +14,6 @@ use super::room::{Rooms, signed};
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
-pub use trunkline_consensus::Signs;
 use trunkline_consensus::{Budget, SignsOfLife};
 use trunkline_log::{DiskSpace, Log};
 
@@ -27,7 +26,7 @@ pub struct Capacity {
     pub disk: Arc<DiskSpace>,
     /// The memory for the entries and copies of replicas, and for all that waits for the disk.
     pub replication: Arc<Budget>,
-    /// What the other servers of a cluster have left.
+    /// The room that the other servers of a cluster have left.
     pub rooms: Arc<Rooms>,
     /// The memory for records of files.
     pub cache: Arc<FairPool>,

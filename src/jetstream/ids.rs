@@ -7,7 +7,7 @@ use trunkline_log::StreamDirectory;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u64);
 
-/// One of the two logs of a stream. Each has a directory of its own.
+/// A log of a stream that has a directory of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogId {
     /// The messages and states of the stream.
@@ -15,6 +15,9 @@ pub enum LogId {
     /// The Raft log of its replica, in a store from before the write-ahead log.
     Raft(StreamId),
 }
+
+/// The name in the directory of the catalog, in the place of a stream's.
+pub const CATALOG_NAME: &str = "catalog";
 
 impl StreamId {
     /// The catalog of a cluster is stored like a stream, under this number.

@@ -31,6 +31,16 @@ pub fn is_imported_reply(subject: &[u8]) -> bool {
     subject.starts_with(IMPORTED_REPLY_PREFIX)
 }
 
+/// Begins the subjects of the system account on which the servers of a JetStream cluster talk.
+pub const REPLICATION_PREFIX: &str = "$NRG.TL.";
+
+/// Whether the servers of a JetStream cluster believe what comes to a subject. Over a link they
+/// cannot see who has sent it, so the server of a client must refuse it.
+#[inline]
+pub fn is_for_replication(subject: &[u8]) -> bool {
+    subject.starts_with(REPLICATION_PREFIX.as_bytes())
+}
+
 /// The subject of a message that can be routed: at least one token, none empty, at most
 /// [`SUBJECT_BYTES_MAX`] bytes.
 ///

@@ -1,6 +1,7 @@
 //! The subjects of the system account on which a former leader of a stream hears of *strays*:
 //! requests that were on their way to it when its subscriptions ended.
 
+use super::REPLICATION_PREFIX;
 use crate::fnv::fnv_1a_64;
 
 /// Nothing is sent here. Strays are looked for only while this has a subscriber.
@@ -20,17 +21,10 @@ pub fn original(subject: &[u8]) -> Option<&[u8]> {
     rest.splitn(3, |byte| *byte == b'.').nth(2)
 }
 
-/// Whether the servers of a JetStream cluster believe what comes to a subject. Over a link they
-/// cannot see who has sent it, so the server of a client must refuse it.
-#[inline]
-pub fn is_for_replication(subject: &[u8]) -> bool {
-    subject.starts_with(b"$NRG.TL.")
-}
-
 /// Whether a subject of the system account is for the leader of a stream. The client's reply
 /// subject is in the payload of such a request.
 pub fn is_for_leader(subject: &[u8]) -> bool {
-    let rest = subject.strip_prefix(b"$NRG.TL.");
+    let rest = subject.strip_prefix(REPLICATION_PREFIX.as_bytes());
     rest.and_then(|rest| rest.split(|byte| *byte == b'.').nth(1)) == Some(b"leader")
 }
 

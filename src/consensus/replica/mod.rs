@@ -54,7 +54,7 @@ pub struct Replica {
     close_at: Now,
     /// Since when closed entries have waited without any of them being committed.
     stalled_since: Now,
-    /// The last entry of the slowest follower that lacks stored ones, and since when it is that.
+    /// The last entry of the slowest follower that lacks stored ones, and since when it has had it.
     slowest: Option<(u64, Now)>,
     rng: Rng,
 }

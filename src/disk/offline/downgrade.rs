@@ -19,7 +19,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
 use trunkline_consensus::old_logs;
-use trunkline_jetstream::ids::{LogId, StreamId};
+use trunkline_jetstream::ids::{CATALOG_NAME, LogId, StreamId};
 use trunkline_log::Log;
 use trunkline_os::logger::Logger;
 use trunkline_wal::Member;
@@ -86,7 +86,7 @@ fn write_raft_logs(
     let streams = listed.streams.iter().map(|found| &found.directory);
     let streams = streams.filter(|directory| !store.is_internal(directory));
     let names = streams.map(|directory| (directory.number, directory.stream.as_str()));
-    let names: BTreeMap<u64, &str> = names.chain([(StreamId::CATALOG.0, "catalog")]).collect();
+    let names: BTreeMap<u64, &str> = names.chain([(StreamId::CATALOG.0, CATALOG_NAME)]).collect();
     let mut is_whole = true;
     for (stream, name) in names {
         let Some(member) = members.get(&stream).filter(|_| !is_current(stream)) else {

@@ -20,8 +20,8 @@ use crate::layers::{LogFile, Stored};
 use crate::wal::directory::WalDirectory;
 use crate::{removal, reserve};
 use extents::{Extent, Extents, sync_removal};
-use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::fs::File;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use trunkline_base::log::{Level, Record};
@@ -137,11 +137,9 @@ impl Replay {
             let kept = removal::set_aside(&path)?;
             tell(&self.journal_faults, Some(&kept), logger);
         }
-        match fs::remove_file(path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-            // Also if there is none: a power cut must not undo a removal by the last process.
-            _ => File::open(&self.store)?.sync_all(),
-        }
+        removal::remove_file(&path)?;
+        // It flushes also if there was none: a power cut must not undo an earlier removal.
+        File::open(&self.store)?.sync_all()
     }
 
     /// Keeps later starts from writing the extents again. Only members need the files after that.

@@ -1,10 +1,11 @@
 //! The work that a WAL gives to the workers. *On threads that may wait.*
 
 use super::WalFile;
-use super::directory::{WalDirectory, path_of, remove_file};
+use super::directory::{WalDirectory, path_of};
 use crate::job::Disk;
 use crate::layers::LogFile;
 use crate::raft_logs;
+use crate::removal::remove_file;
 use crate::work::meaning;
 use bytes::Bytes;
 use std::fs::File;

@@ -52,13 +52,6 @@ pub(crate) fn is_entry(name: &str) -> bool {
     name.strip_suffix(DELETED).unwrap_or(name) == DIRECTORY
 }
 
-pub(super) fn remove_file(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
-}
-
 impl WalDirectory {
     pub(crate) fn list(store: &Path) -> io::Result<WalDirectory> {
         let mut own = WalDirectory {

@@ -1,7 +1,8 @@
 //! A file of a WAL. It is written once in advance, so a later write changes no metadata, and is
 //! durable after one request to the disk. *On threads that may wait.*
 
-use super::directory::{UNFINISHED, remove_file};
+use super::directory::UNFINISHED;
+use crate::removal::remove_file;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, BorrowedFd};

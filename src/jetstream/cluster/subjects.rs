@@ -4,10 +4,11 @@
 //! mistake do not act on each other's frames.
 
 use trunkline_base::fnv::fnv_1a_64;
+use trunkline_base::subject::REPLICATION_PREFIX;
 use trunkline_consensus::Peer;
 
 /// All of them begin with this.
-pub const PREFIX: &str = "$NRG.TL.";
+pub const PREFIX: &str = REPLICATION_PREFIX;
 
 pub(crate) const BEATS: &str = "$NRG.TL.beat";
 

@@ -1,7 +1,8 @@
 //! This server's replica of the catalog: the committed states, and its member of their Raft group.
 //! *Control path.*
 //!
-//! The catalog's log and its Raft log are stored like those of a stream, [`StreamId::CATALOG`].
+//! The catalog is stored like a stream with the number [`StreamId::CATALOG`], and its member is in
+//! the write-ahead log of the first shard.
 
 use super::catalog::Catalog;
 use super::context::Context;
@@ -10,7 +11,7 @@ use crate::api;
 use crate::cluster::replica_report::ReplicaView;
 use crate::cluster::report::{CatalogReport, ServerReport};
 use crate::cluster::subjects;
-use crate::ids::{LogId, StreamId};
+use crate::ids::{CATALOG_NAME, LogId, StreamId};
 use crate::json::Time;
 use crate::stream::Rest;
 use std::sync::Arc;
@@ -28,7 +29,6 @@ pub(super) struct CatalogReplica {
 
 /// The number of the catalog's directory.
 pub(super) const CATALOG: u64 = StreamId::CATALOG.0;
-const CATALOG_NAME: &str = "catalog";
 /// The name under which the API and the monitor show the catalog's group.
 const GROUP_NAME: &str = "_meta_";
 const SEGMENT_BYTES: usize = 4 << 20;

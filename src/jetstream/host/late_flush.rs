@@ -2,8 +2,8 @@
 //!
 //! No client waits for them, because the write-ahead log has their entries. So they follow in large
 //! pieces: when much waits, when memory or the write-ahead log is short, and when the group comes
-//! to rest. A group that rests between all its messages soon loses the last right, as each of its
-//! messages would cost a flush.
+//! to rest. Flushes at rest are limited, or a group that rests between all its messages would pay
+//! a flush for each.
 
 use crate::stream::Stream;
 use std::time::Duration;

@@ -16,7 +16,7 @@ pub(super) struct OpenStream {
     pub(super) stream: Stream,
     /// When changes that no client waits for are written.
     flush_at: Now,
-    /// That time has come, or another reason.
+    /// That time has come, or there is another reason to write.
     is_flush_due: bool,
     rest_flushes: RestFlushes,
     /// When the log tries again what has failed.

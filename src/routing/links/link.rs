@@ -149,8 +149,8 @@ pub enum LinkNews {
     /// The link is closed. `was_silent`: because the remote did not answer or read any more, so it
     /// may not know.
     Ended { was_silent: bool },
-    /// About no link: the first shard, which is this one, wants a replica link to the second one,
-    /// on the server whose name has this hash.
+    /// A shard wants a replica link to the server whose name has this hash. The shards are the one
+    /// here and the one there. This news concerns no existing link.
     ReplicaLinkWanted(u64, [ShardId; 2]),
 }
 

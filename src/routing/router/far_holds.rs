@@ -13,7 +13,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{matches, tokens};
 
-/// The word of a stream about the publishers to one of its subjects.
+/// A stream's notice about the publishers to one of its subjects.
 #[derive(Clone, Debug)]
 pub struct HoldNotice {
     pub account: AccountId,
@@ -103,7 +103,7 @@ impl FarHolds {
         self.all.is_empty()
     }
 
-    /// A link has taken so many bytes of a publisher. Holds that if a stream has asked for it.
+    /// Counts the bytes that a link has taken of a publisher, which is held if a stream has asked.
     #[cold]
     #[inline(never)]
     pub(super) fn note(

@@ -5,12 +5,11 @@ use crate::auth::Permissions;
 use crate::links::SizeLimit;
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
-use trunkline_base::subject::{Pattern, covers, intersection, is_imported_reply};
+use trunkline_base::subject::{
+    Pattern, covers, intersection, is_for_replication, is_imported_reply,
+};
 use trunkline_configuration::model::SubjectRules;
 use trunkline_protocols::protocol::route::delivery::is_ack;
-
-/// Begins the subjects of replication. The permissions of routes do not apply to them.
-const REPLICATION_PREFIX: &[u8] = b"$NRG.TL.";
 
 /// Begins the subjects of requests to JetStream that name no domain.
 const API: &[u8] = b"$JS.API.";
@@ -162,7 +161,8 @@ impl LinkTerms {
                 && self.export().is_none_or(|rules| allows_part(rules, text))
     }
 
+    /// The permissions of routes do not apply to the subjects of replication.
     fn is_replication(&self, account: AccountId, pattern: &[u8]) -> bool {
-        self.replicates_in == Some(account) && pattern.starts_with(REPLICATION_PREFIX)
+        self.replicates_in == Some(account) && is_for_replication(pattern)
     }
 }

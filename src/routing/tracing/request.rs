@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use trunkline_base::encoding::{ACCEPT_ENCODING, Encoding};
 use trunkline_base::limits::TRACE_HEADERS_BYTES_MAX;
-use trunkline_base::subject::strays::is_for_replication;
+use trunkline_base::subject::is_for_replication;
 use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
 pub use trunkline_protocols::events::trace::{DESTINATION, DISABLED};
 

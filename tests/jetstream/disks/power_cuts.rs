@@ -1,5 +1,5 @@
-//! What was acknowledged through the write-ahead log survives a power cut. The tests copy each
-//! segment when it is flushed, kill the server, and put the copies back.
+//! Messages that were acknowledged through the write-ahead log survive a power cut. The tests copy
+//! each segment when it is flushed, kill the server, and put the copies back.
 
 use super::calls::{self, Call, Kind};
 use super::tools::{KEY, PATIENCE, await_health, files, health, segments, store_check};

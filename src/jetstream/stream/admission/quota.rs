@@ -24,7 +24,7 @@ pub struct Quota {
     pub account: u64,
     /// In a cluster, it is at most what a majority of the replicas has left.
     pub server: u64,
-    /// What the disks of the followers in that majority have left.
+    /// The room on the disks of the followers in that majority.
     pub disks: u64,
     /// Whether the index may grow. Displaced messages give no room there: their ids stay.
     pub has_index: bool,

@@ -6,8 +6,9 @@ use crate::session::port::is_for_session_stores;
 use crate::session::role::Context;
 use std::borrow::Cow;
 use trunkline_base::budget::price;
-use trunkline_base::subject::strays::is_for_replication;
-use trunkline_base::subject::{IMPORTED_REPLY_PREFIX, Mapped, is_imported_reply, is_publishable};
+use trunkline_base::subject::{
+    IMPORTED_REPLY_PREFIX, Mapped, is_for_replication, is_imported_reply, is_publishable,
+};
 use trunkline_mqtt::records::{Added, Content, Request};
 use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::mqtt::envelope;

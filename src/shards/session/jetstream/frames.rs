@@ -21,8 +21,8 @@ impl JetStreamSession {
         self.intake.fall_behind();
     }
 
-    /// Says which replicas have come or gone. Of a stream that moves here, each shard so hears
-    /// before it switches. Then all frames for the old shard are there before the stream leaves.
+    /// Tells all shards which replicas have come or gone. Each shard hears of a stream that moves
+    /// here before it switches, so all frames for the old shard arrive before the stream leaves.
     #[inline]
     pub(super) fn tell_places(&mut self, context: &mut Context<'_>) {
         while let Some((stream, is_here)) = self.jetstream.poll_placed() {

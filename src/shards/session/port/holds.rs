@@ -39,7 +39,7 @@ const RENEW_EVERY: Duration = Duration::from_millis(250);
 /// group come within this time.
 const RELEASE_EVERY: Duration = Duration::from_millis(1);
 
-/// The same for the clients of other servers, whose messages take longer.
+/// The clients of other servers go on less often, because their messages take longer.
 const FAR_RELEASE_EVERY: Duration = Duration::from_millis(10);
 
 /// Their hold ends when the stream has kept up for so long.

@@ -38,8 +38,8 @@ impl Places {
         self.own.get(&stream).copied()
     }
 
-    /// A stream has come to a shard of this server, or has left it. Of a move, the news of its
-    /// coming may be the first.
+    /// A stream has come to a shard of this server, or has left it. After a move, the news that
+    /// it has come may arrive first.
     pub(super) fn set(&mut self, stream: u64, place: (AccountId, ShardId), is_there: bool) {
         if is_there {
             self.own.insert(stream, place);

@@ -11,8 +11,9 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_consensus::Signs;
 
-/// The table of links starts it, and the session of the link runs it.
+/// Watches one link for silence. The table of links starts its timer, and the session runs it.
 #[derive(Debug)]
 pub(super) struct Watch {
     timer: Rc<Timer>,
@@ -45,8 +46,8 @@ pub(super) enum Finding {
 }
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Beats are late after half of this, so a paused server is known as one before.
-const SILENCE_MIN: Duration = Duration::from_millis(1500);
+/// The beats of a paused server are late well before this, so its link is not given up.
+const SILENCE_MIN: Duration = Signs::LATE_AFTER.saturating_mul(2);
 
 impl Timer {
     /// Returns whether the session has a new deadline.

@@ -7,7 +7,7 @@ use super::SendQueue;
 use crate::session::settings::Settings;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_jetstream::capacity::Signs;
+use trunkline_consensus::Signs;
 use trunkline_routing::links::LinkFacts;
 
 #[derive(Debug)]
@@ -17,14 +17,13 @@ pub(super) struct Watch {
 }
 
 /// The kernel is asked after this silence, in which two beats are missed.
-const ASK_AFTER: Duration = Duration::from_millis(750);
+const ASK_AFTER: Duration = Signs::LATE_AFTER;
 const ASK_EVERY: Duration = Duration::from_millis(125);
 
 impl Watch {
     /// It does nothing for a link that cannot lead to a server of the same JetStream cluster.
     pub(super) fn new(facts: &LinkFacts, settings: &Settings, now: Now) -> Watch {
-        let replicates = settings.options.jetstream.is_some() && settings.options.cluster.is_some();
-        match replicates && facts.is_trunkline && !facts.kind().is_leaf() {
+        match settings.options.is_replicated() && facts.is_trunkline && !facts.kind().is_leaf() {
             true => Watch {
                 signs: settings.capacity.signs.of(&facts.server_name),
                 look_at: now.after(ASK_AFTER),

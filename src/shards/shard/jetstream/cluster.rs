@@ -17,8 +17,8 @@ use trunkline_wal::Replay;
 impl crate::shard::Shard {
     /// On the first shard of a server in a cluster: begins the coordinator, with all that the start
     /// has found in the store. It takes the place of [`place`] and [`Shard::inherit`].
-    /// Of `replay` it takes the members, which must be those of the WAL's inheritance, and the lost
-    /// ones.
+    /// It takes the found and the lost members from `replay`. The found ones must be those of the
+    /// WAL's inheritance.
     ///
     /// [`place`]: super::place
     /// [`Shard::inherit`]: crate::shard::Shard::inherit
