@@ -42,7 +42,7 @@ pub enum CopyStep {
     Offer { term: u64 },
     /// The member wants the messages from this one on. It has the entries up to `applied`.
     Accept { next: u64, applied: u64 },
-    /// A piece of a slice. Pieces are numbered from 1.
+    /// A piece of a slice. Pieces are numbered from 1, and 0 calls the copy off.
     Piece {
         number: u64,
         is_last: bool,

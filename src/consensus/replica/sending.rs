@@ -201,6 +201,19 @@ impl Sending {
         rest
     }
 
+    /// Tells a member that its copy will not end. It applies no entries while it waits for that. A
+    /// piece out of turn ends a copy, also at a server of an earlier release.
+    fn call_off(&self, group: &mut Group) {
+        if !matches!(self.phase, Phase::Finished(_)) || !self.slices.is_empty() {
+            let step = CopyStep::Piece {
+                number: 0,
+                is_last: true,
+                bytes: Bytes::new(),
+            };
+            group.send(self.to, Body::Copy(self.number, step));
+        }
+    }
+
     /// Sends what is committed, as far as the member has room.
     fn send(&mut self, log: &Log, group: &mut Group, now: Now) {
         while self.sent < self.taken + PIECES_IN_FLIGHT_MAX
@@ -333,7 +346,12 @@ impl Replica {
                 _ => (base, one.sent > one.taken),
             };
             let is_silent = is_awaited && one.heard_at.after(SILENCE_MAX) <= now;
-            group.is_leader() && is_up && !is_silent && group.progress(one.to, now).matched < goal
+            let is_open = group.is_leader() && is_up;
+            let goes_on = is_open && !is_silent && group.progress(one.to, now).matched < goal;
+            if is_open && !goes_on {
+                one.call_off(group);
+            }
+            goes_on
         });
         if !self.sendings.is_empty() {
             let can_commit = group.is_majority(|voter| {
