@@ -35,7 +35,9 @@ impl Cluster {
             moves: Moves::new(rngs.schedule.next_u64()),
             rngs,
             victim: plan.victim,
-            slack: (256 << 10) + 16 * u64::from(plan.payload_max),
+            // Dead letters are a second crowd, which can come at the same moment.
+            slack: (256 << 10)
+                + 16 * u64::from(plan.payload_max) * (1 + u64::from(plan.has_dead_letters)),
         }
     }
 

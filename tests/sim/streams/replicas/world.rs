@@ -335,7 +335,9 @@ impl World {
     /// The consumer gets all that it lacks.
     fn drain(&mut self) -> Checked {
         self.clients.is_draining = true;
-        for _ in 0..30 {
+        // A letter waits until a time of day, which a clock may have shown 30 s too early.
+        let may_wait = self.plan.has_dead_letters && self.faults.seen.has("clock jumps");
+        for _ in 0..if may_wait { 200 } else { 30 } {
             self.clients.pull(&mut self.cluster);
             self.wait_for_answers()?;
             let info = self.insist("CONSUMER.INFO.S.C", &Value::Null)?;
