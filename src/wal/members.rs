@@ -36,7 +36,6 @@ pub(crate) struct Members<O> {
     keeps_ends: bool,
     pub(crate) erase_at: Now,
     pub(crate) live_bytes: u64,
-    pub(crate) entry_bytes: u64,
     pub(crate) rewritten_bytes: u64,
 }
 
@@ -119,7 +118,6 @@ impl<O: Copy> Members<O> {
             keeps_ends,
             erase_at: Now::NEVER,
             live_bytes: 0,
-            entry_bytes: 0,
             rewritten_bytes: 0,
         };
         for (stream, member) in found {
@@ -127,7 +125,6 @@ impl<O: Copy> Members<O> {
             seat.kept.replace(Some(member));
             (seat.kept.stamp, seat.has_had_entries) = (members.clock, seat.kept.bytes > 0);
             members.live_bytes += seat.kept.live_bytes();
-            members.entry_bytes += seat.kept.bytes;
             seat.enqueue(stream, &mut members.queue);
             members.all.insert(stream, seat);
         }
@@ -167,7 +164,6 @@ impl<O: Copy> Members<O> {
             },
         };
         self.live_bytes -= seat.kept.live_bytes();
-        self.entry_bytes -= seat.kept.bytes;
         let (mut receipt, mut erase_after) = (None, None);
         match update.change {
             Change::Whole { member, earlier } => {
@@ -194,7 +190,6 @@ impl<O: Copy> Members<O> {
             }
         }
         self.live_bytes += seat.kept.live_bytes();
-        self.entry_bytes += seat.kept.bytes;
         seat.has_had_entries |= seat.kept.bytes > 0;
         seat.owner = Some(owner);
         if let Some(after) = erase_after {
@@ -245,7 +240,6 @@ impl<O: Copy> Members<O> {
         // Otherwise the member has come back meanwhile.
         if seat.kept.stamp < note.stamp {
             self.live_bytes -= seat.kept.live_bytes();
-            self.entry_bytes -= seat.kept.bytes;
             seat.kept.replace(None);
             self.live_bytes += seat.kept.live_bytes();
             (seat.kept.stamp, seat.owner) = (note.stamp - 1, None);

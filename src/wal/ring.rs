@@ -144,10 +144,9 @@ impl Ring {
         self.used.iter().chain(&self.spares).chain(&self.leaving)
     }
 
-    /// The count of its files, and their bytes.
-    pub(crate) fn size(&self) -> (u64, u64) {
-        let add = |(count, bytes), file: &File| (count + 1, bytes + file.name.bytes());
-        self.all().fold((0, 0), add)
+    /// The bytes of all its files.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.all().map(|file| file.name.bytes()).sum()
     }
 
     fn staying_bytes(&self) -> u64 {

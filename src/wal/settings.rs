@@ -39,11 +39,7 @@ pub struct Figures {
     pub commit_batches: u64,
     /// Bytes of entries that were written again to free a file.
     pub rewritten_bytes: u64,
-    pub files: u64,
     pub file_bytes: u64,
-    pub members: u64,
-    /// Bytes of the entries that it refers to. Their owners mostly have the same memory.
-    pub entry_bytes: u64,
     /// Bytes of commit batches that wait in memory for their segments.
     pub behind_bytes: u64,
 }

@@ -25,15 +25,13 @@ use crate::messages::segment::Segment;
 use crate::report::Report;
 use crate::states::{CONFIG_STATE, StateValues};
 use bytes::Bytes;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use trunkline_base::budget::price;
 
 /// What a log keeps for its checkpoints.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
     pub(crate) values: StateValues,
-    /// The owner takes no checkpoints, and has the states itself.
-    keeps_no_values: bool,
     draft: Option<Box<Draft>>,
     /// The file of the draft may exist.
     pub(crate) has_draft_file: bool,
@@ -126,9 +124,6 @@ const ATTEMPTS: u32 = 3;
 impl Checkpoints {
     /// Follows a record of a state.
     pub(crate) fn note_state(&mut self, record: &Record<'_>) {
-        if self.keeps_no_values {
-            return;
-        }
         if let Record::PutState { name, value } = *record
             && self.is_large
             && name == CONFIG_STATE
@@ -137,12 +132,6 @@ impl Checkpoints {
             self.is_outdated |= !self.values.all().get(name).is_some_and(is_same);
         }
         self.values.note(record);
-    }
-
-    /// Keeps no copy of the states from now on.
-    pub(super) fn forget_values(&mut self) {
-        self.values.set(&BTreeMap::new());
-        self.keeps_no_values = true;
     }
 
     /// Work on files is done. A checkpoint that could not be written costs only time.

@@ -38,13 +38,6 @@ impl Upkeep<'_> {
             .or_else(|| states.in_outdated_copy(segments, compactor, self.segment_bytes_max))
     }
 
-    /// For an owner that takes no checkpoints: the log keeps no copy of the states.
-    pub fn forget_state_values(&mut self) {
-        if let Some(files) = &mut self.files {
-            files.checkpoints.forget_values();
-        }
-    }
-
     /// The first and the last message that reads have found to be damaged since the last call.
     pub fn take_new_damage(&mut self) -> Option<RangeInclusive<Sequence>> {
         self.files.as_mut()?.reads.take_untold()

@@ -252,14 +252,10 @@ impl<O: Copy + Ord> Wal<O> {
     }
 
     pub fn figures(&self) -> Figures {
-        let (files, file_bytes) = self.ring.size();
         Figures {
             commit_batches: self.behind.commit_batches,
             rewritten_bytes: self.members.rewritten_bytes,
-            files,
-            file_bytes,
-            members: self.members.count() as u64,
-            entry_bytes: self.members.entry_bytes,
+            file_bytes: self.ring.bytes(),
             behind_bytes: self.behind.bytes,
             ..self.figures
         }
