@@ -15,7 +15,7 @@ use super::{Identity, Members, Saved};
 use std::sync::Arc;
 use trunkline_base::codec::{Put, Take};
 use trunkline_base::ids::RAFT_ACCOUNT;
-use trunkline_log::{Log, Opened, Report, StreamDirectory};
+use trunkline_log::{Log, Opened, StreamDirectory};
 use trunkline_wal::Member;
 
 const STATE: &[u8] = b"raft";
@@ -31,13 +31,8 @@ pub fn directory_for(stream: &str, number: u64) -> Arc<StreamDirectory> {
 
 /// The member in a Raft log. `None` if the log is damaged or says nothing.
 pub fn read(opened: &Opened) -> Option<Member> {
-    // A crash in the first commit batch of a segment leaves a file in quarantine.
-    let report = Report {
-        quarantined: Vec::new(),
-        ..opened.report.clone()
-    };
     let state = opened.states.get(STATE);
-    let state = state.filter(|_| report == Report::default())?;
+    let state = state.filter(|_| opened.report.is_sound())?;
     read_state(&state.value, &state.changes)
 }
 

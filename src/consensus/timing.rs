@@ -8,7 +8,7 @@
 
 use super::elections::Election;
 use super::patience::{DiskRace, Waited};
-use super::{Body, Group, Peer, Peers, majority};
+use super::{Body, Group, Peer, Peers};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
@@ -188,7 +188,7 @@ impl Group {
             .members()
             .voters()
             .filter(|voter| known_peers.is_up(voter.peer));
-        let has_majority = up.clone().count() >= majority(self.members().voters().count());
+        let has_majority = self.is_majority(|voter| known_peers.is_up(voter.peer));
         let rank = up.filter(|voter| self.place_of(voter.id) < own).count();
         let wait = STAGGER * u32::try_from(rank).unwrap_or(0).min(8);
         let (at, count) = *self
@@ -222,7 +222,7 @@ impl Group {
 
     fn can_rest(&self, known_peers: &Peers) -> bool {
         let (last, raft) = (self.last().0, &self.node.raft);
-        let up = self
+        let mut up = self
             .members()
             .0
             .iter()
@@ -231,9 +231,8 @@ impl Group {
         self.can_propose()
             && self.committed() == last
             && !self.has_open_reads()
-            && up.clone().all(|member| has_all(member.id))
-            && up.filter(|member| member.is_voter).count()
-                >= majority(self.members().voters().count())
+            && up.all(|member| has_all(member.id))
+            && self.is_majority(|voter| known_peers.is_up(voter.peer))
     }
 
     /// When [`Group::run_timers`] has something to do.

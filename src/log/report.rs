@@ -40,6 +40,16 @@ pub enum Doubt {
 }
 
 impl Report {
+    /// Whether it has nothing but files in quarantine, which a crash in the first commit batch of a
+    /// segment may leave.
+    pub fn is_sound(&self) -> bool {
+        let others = Report {
+            quarantined: Vec::new(),
+            ..self.clone()
+        };
+        others == Report::default()
+    }
+
     /// Whether a message or a state may be missing. A torn erasure damages only what is gone.
     pub fn has_losses(&self) -> bool {
         let has_files = !self.missing.is_empty() || !self.unexpected.is_empty();

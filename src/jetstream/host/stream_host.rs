@@ -20,7 +20,7 @@ use crate::host::table::StreamTable;
 use crate::host::view::StreamView;
 use crate::ids::{LogId, StreamId};
 use crate::interest::InterestId;
-use crate::stream::{Outgoing, Publication};
+use crate::stream::{NO_RESPONDERS, Outgoing, Publication};
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -151,8 +151,8 @@ impl StreamHost {
         if self.is_shared_get(message) {
             // A status that names its subject is held back while that has other subscribers. But
             // the other replicas are in the same queue group, and have not got this request.
-            let status = b"NATS/1.0 503\r\n\r\n";
-            self.context.responder.answer(message.reply, status, b"");
+            let responder = &mut self.context.responder;
+            responder.answer(message.reply, NO_RESPONDERS, b"");
         } else if Call::of(&subject).is_some() || read_ack(&subject).is_some() {
             self.context.responder.no_responders(message);
         }

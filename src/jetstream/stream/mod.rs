@@ -106,6 +106,7 @@ pub use messages::{Outgoing, Publication};
 pub use offline::{RepairedStates, States, UnloadedStream, is_readable};
 pub use replica::UnloggedState;
 pub(crate) use replies::{REVIEWS_MAX, error_in_place_of, outcome_unknown};
+pub(crate) use request::NO_RESPONDERS;
 pub use request::{Request, refusal};
 pub(crate) use saved::save_as_single;
 pub use saved::{has_been_in_cluster, has_open_damage};

@@ -14,7 +14,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::Level;
 use trunkline_consensus::{Group, Identity, RaftLog};
-use trunkline_log::{Applied, Log, Report, Shortage, StreamDirectory};
+use trunkline_log::{Applied, Log, Shortage, StreamDirectory};
 use trunkline_wal::Member;
 
 /// The catalog as the start has found it.
@@ -50,12 +50,9 @@ pub(super) fn open(
     let (directory, restored) = found.unzip();
     let (log, is_sound) = match restored {
         Some(Restored::Read(opened)) => {
-            let report = Report {
-                quarantined: Vec::new(),
-                ..opened.report
-            };
+            let is_sound = opened.report.is_sound();
             let log = (Applied::among(&opened.states), opened.log);
-            (Some(log), report == Report::default())
+            (Some(log), is_sound)
         }
         other => (None, other.is_none()),
     };
