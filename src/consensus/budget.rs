@@ -20,10 +20,11 @@
 //!   free. So two servers that lead for each other never wait for each other.
 //! - A follower takes the rest of a proposal that it has begun, as it can store only whole ones.
 //! - A refusal drops only the entries of a frame. Votes, heartbeats and commits go on.
+//! - The group's own entries, which begin a term or change the members, are never refused.
 
-use super::window::PART;
-use super::{Body, Group, Peer};
-use raft::eraftpb::{Message, MessageType};
+use super::window::{MEMBERS, PART};
+use super::{Body, Group, Member, Peer};
+use raft::eraftpb::{Entry, Message, MessageType};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -74,6 +75,8 @@ pub(super) struct Share {
     has_refused: bool,
     /// The servers of other members that have no room for entries.
     full_peers: Vec<Peer>,
+    /// The members whose servers have asked to join with another one.
+    lost: Vec<u64>,
 }
 
 /// The budget hears of a member's bytes in such steps.
@@ -151,6 +154,7 @@ impl Default for Share {
             has_fault: false,
             has_refused: false,
             full_peers: Vec::new(),
+            lost: Vec::new(),
         }
     }
 }
@@ -284,7 +288,23 @@ impl Group {
         self.share.full_peers.extend(peers);
     }
 
-    /// Whether it takes no entries and no copy, because its store is at its limit.
+    /// The replica on this server is the member `id`, so any other member there is gone for good.
+    pub(super) fn note_replica(&mut self, peer: Peer, id: u64) {
+        let is_lost = |it: &&Member| match it.peer == peer {
+            true => it.id != id,
+            false => self.share.lost.contains(&it.id),
+        };
+        let lost = self.members().0.iter().filter(is_lost);
+        self.share.lost = lost.map(|it| it.id).collect();
+    }
+
+    /// Whether this server has lost the replica of a voter, and no other one votes there.
+    pub fn has_lost_voter(&self, peer: Peer) -> bool {
+        let mut there = self.members().voters().filter(|it| it.peer == peer);
+        !self.share.lost.is_empty() && there.all(|it| self.share.lost.contains(&it.id))
+    }
+
+    /// Whether it takes no messages and no copy, because its store is at its limit.
     pub fn is_full(&self) -> bool {
         self.share.room < ROOM_MIN
     }
@@ -361,8 +381,10 @@ impl Group {
             share.set(Use::Unstored, share.held[Use::Unstored as usize] + bytes);
             share.room = share.room.saturating_sub(bytes);
         } else {
-            message.entries.clear();
-            self.share.has_refused = true;
+            let is_own = |entry: &&Entry| matches!(entry.data.first(), None | Some(&MEMBERS));
+            let own = message.entries.iter().take_while(is_own).count();
+            self.share.has_refused |= own < message.entries.len();
+            message.entries.truncate(own);
         }
     }
 

@@ -75,6 +75,24 @@ impl Group {
         self.node.raft.check_quorum = !waits;
         self.node.tick();
         self.node.raft.check_quorum = true;
+        if is_due {
+            self.repeat_commit(known_peers, now);
+        }
+    }
+
+    /// A member that has restarted learns the commit index from an append, or when the group rests.
+    /// A heartbeat does not name it. So a group that a member keeps from resting repeats it.
+    fn repeat_commit(&mut self, known_peers: &Peers, now: Now) {
+        let last = self.last().0;
+        let others = self.members().0.iter();
+        let up = others.filter(|it| it.peer != self.me && known_peers.is_up(it.peer));
+        let has_all = |id: &u64| self.progress(*id, now).matched == last;
+        let (current, behind): (Vec<u64>, Vec<u64>) = up.map(|it| it.id).partition(has_all);
+        if self.is_leader() && !behind.is_empty() {
+            for id in current {
+                self.node.raft.send_append(id);
+            }
+        }
     }
 
     fn waits_for_majority(&mut self, known_peers: &Peers, now: Now) -> bool {

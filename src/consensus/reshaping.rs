@@ -6,6 +6,7 @@
 //! Invariants
 //! - One member changes at a time, and only when the change before is committed.
 //! - No step leaves fewer voters than [`voters_needed`], or no majority that is up.
+//! - No commit comes to need a member without room while a server with room waits for its vote.
 
 use super::window::MEMBERS;
 use super::{Body, Group, Member, Members, Peer, Peers, majority};
@@ -101,6 +102,16 @@ impl Group {
         servers.iter().all(has_voter)
     }
 
+    /// Whether the learner on this server has no room, and lets one that has some vote first.
+    fn must_yield(&self, peer: Peer, wanted: &[Peer], known_peers: &Peers) -> bool {
+        let has_room = |peer: Peer| known_peers.is_up(peer) && self.share.keeps_for(peer);
+        let voters = || self.members().voters();
+        let is_waiting = |other: &Peer| has_room(*other) && !self.has_voters_on(&[*other]);
+        !self.share.keeps_for(peer)
+            && voters().filter(|it| has_room(it.peer)).count() < majority(voters().count() + 1)
+            && wanted.iter().any(is_waiting)
+    }
+
     fn next_members(&mut self, wanted: &[Peer], known_peers: &Peers, now: Now) -> Option<Members> {
         let (own, members) = (self.identity().member, self.members().clone());
         let without =
@@ -149,6 +160,7 @@ impl Group {
             if is_wanted
                 && !member.is_voter
                 && !has_predecessor
+                && !self.must_yield(member.peer, wanted, known_peers)
                 && matched > 0
                 && matched + LAG_MAX >= self.committed()
             {

@@ -116,6 +116,7 @@ impl Group {
     }
 
     pub(super) fn hear_join(&mut self, peer: Peer, id: u64, now: Now) {
+        self.note_replica(peer, id);
         // The server of the leader has lost its replica, or the leader its lead.
         if self.leader() == Some(peer) {
             self.forget_leader(self.node.raft.leader_id);

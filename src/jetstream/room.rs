@@ -43,6 +43,8 @@ pub struct Rooms {
     pub(crate) slack: [AtomicI64; 2],
     /// How far a follower goes beyond the limit while its group has no majority without it.
     pub(crate) reserve: [AtomicI64; 2],
+    /// The disk has room for all that the followers here lack, whatever `max_file_store` says.
+    pub(crate) does_disk_suffice: AtomicBool,
 }
 
 /// Another server.
@@ -95,7 +97,10 @@ pub(crate) struct Claim {
     leader: Leader,
     /// The places of the other servers with members, and whether these vote.
     others: Vec<(Option<usize>, bool)>,
+    /// A learner counts its own vote: it may get that with an entry that it has not seen.
     majority: usize,
+    /// Its member has stopped at the limit of this server.
+    pub(crate) has_stopped: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -192,6 +197,7 @@ impl Claim {
             leader: Leader::Unknown,
             others: Vec::new(),
             majority: 1,
+            has_stopped: false,
         }
     }
 
@@ -224,7 +230,8 @@ impl Claim {
                 None => self.others.push((place, votes)),
             }
         }
-        self.majority = majority(members.voters().count());
+        let is_learner = members.voters().all(|it| it.peer != me);
+        self.majority = majority(members.voters().count() + usize::from(is_learner));
         self.enter(1);
     }
 
@@ -295,6 +302,16 @@ impl Claim {
         best.unwrap_or(MajorityRoom::UNLIMITED)
     }
 
+    /// For a leader with so many bytes: the servers of voters with no more room than its majority.
+    pub(crate) fn tightest_peers(&self, bytes: u64) -> impl Iterator<Item = Peer> {
+        let (room, untold) = (
+            self.majority_room(bytes),
+            signed(bytes) - signed(self.bytes),
+        );
+        let is_tight = move |it: &&PeerRoom| it.room(self.kind, untold).store <= room.store;
+        self.voters().flatten().filter(is_tight).map(PeerRoom::peer)
+    }
+
     /// For a leader: the servers of its members that cannot store all that they should.
     pub(crate) fn full_peers(&self) -> impl Iterator<Item = Peer> {
         let is_asked = self.leader == Leader::Here && self.is_short();
@@ -308,7 +325,15 @@ impl Claim {
     /// For a follower: whether it stops at the limit of this server. It does if not all fits that
     /// the leaders have, and a majority has more room. So those that a group needs go on, and take
     /// the acks and the purge that lie behind the last messages.
-    pub(crate) fn must_keep_to_limit(&self) -> bool {
+    ///
+    /// A voter whose replica `is_lost` never comes back, nor does one that is no longer `wanted`.
+    /// Nothing but this member can end the wait for them, so it goes as far as its disk allows.
+    pub(crate) fn must_keep_to_limit(
+        &self,
+        me: Peer,
+        wanted: &[Peer],
+        is_lost: impl Fn(Peer) -> bool,
+    ) -> bool {
         let slack = self.rooms.slack[self.kind].load(Relaxed);
         // A leader that reports nothing would not tell of a purge either.
         let reports = |place: usize| self.rooms.table()[place].has_reported.load(Relaxed);
@@ -320,7 +345,14 @@ impl Claim {
             other.slack(self.kind) > slack + MARGIN
                 && !(can_stand_in && other.is_down.load(Relaxed))
         };
-        self.voters().filter(|it| it.is_none_or(has_more)).count() >= self.majority
+        let can_repair =
+            can_stand_in || self.kind == FILES && self.rooms.does_disk_suffice.load(Relaxed);
+        let counts = |other: &PeerRoom| has_more(other) && !(can_repair && is_lost(other.peer()));
+        let others = wanted.iter().filter(|it| **it != me);
+        let roomier = others.filter(|it| self.rooms.of(**it).is_none_or(has_more));
+        let will_be_needed = wanted.contains(&me) && roomier.count() < majority(wanted.len());
+        self.voters().filter(|it| it.is_none_or(counts)).count() >= self.majority
+            && !(can_repair && will_be_needed && wanted.len() <= self.voters().count())
     }
 }
 

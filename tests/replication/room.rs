@@ -1,6 +1,7 @@
 //! Servers with unequal disks and limits: a message needs room on a majority.
 
 use super::client::{Client, EMPTY, code};
+use super::files;
 use crate::support::cluster::{Cluster, eventually, require};
 use crate::support::filter::assert_root;
 use crate::trunkline;
@@ -115,6 +116,60 @@ fn a_member_at_its_limit_stops_and_recovers_after_a_purge() {
     client.store("S.a", &[], "one");
     cluster[2].await_replica("S", 1);
     cluster.await_health();
+}
+
+/// A cluster whose third server has stopped storing `S`, far before its end.
+fn start_with_a_full_member() -> Cluster {
+    let cluster = start("max_file_store", [100, 100, 8]);
+    add_stream(&cluster, "S", json!({}));
+    let stored = publish(&mut cluster[0].client(), "S.a", 16, 1);
+    assert_eq!(stored, 16 * A_MEGABYTE);
+    cluster[1].await_replica("S", stored);
+    eventually("the full server says so", || {
+        let log = cluster[2].log();
+        require(log.contains("store no more messages"), log)
+    });
+    cluster
+}
+
+#[test]
+fn streams_are_created_and_scaled_beside_a_full_member() {
+    let cluster = start_with_a_full_member();
+    let mut client = cluster[0].client();
+    for name in ["A", "B", "C"] {
+        client.add_stream(name, json!({}));
+        client.store(&format!("{name}.a"), &[], "one");
+    }
+    for name in ["D", "E", "F"] {
+        client.add_stream(name, json!({"num_replicas": 1}));
+        client.store(&format!("{name}.a"), &[], "one");
+        client.update(name, json!({"num_replicas": 3}));
+    }
+    for name in ["A", "B", "C", "D", "E", "F"] {
+        for index in 0..2 {
+            cluster[index].await_replica(name, 1);
+        }
+        await_room(&mut client, &format!("{name}.a"));
+    }
+}
+
+#[test]
+fn a_wiped_server_gets_its_copy_beside_a_full_member() {
+    let mut cluster = start_with_a_full_member();
+    cluster[0].stop("KILL");
+    files::wipe(cluster[0].store());
+    cluster[0].start();
+    cluster[0].await_replica("S", 16 * A_MEGABYTE);
+    cluster[0].await_health();
+    await_room(&mut cluster[1].client(), "S.a");
+}
+
+#[test]
+fn a_restarted_server_becomes_healthy_beside_a_full_member() {
+    let mut cluster = start_with_a_full_member();
+    cluster[1].stop("INT");
+    cluster[1].start();
+    cluster[1].await_health();
 }
 
 #[test]

@@ -132,6 +132,10 @@ impl RoomReports {
             let disk = (kind == FILES).then(|| signed(capacity.disk.room()));
             let slack = pool.left().min(disk.unwrap_or(UNLIMITED)) - self.owed[kind].0;
             let before = rooms.slack[kind].swap(slack, Relaxed);
+            if let Some(disk) = disk {
+                let does_suffice = disk - self.owed[kind].0 > signed(DISK_MARGIN_MAX);
+                rooms.does_disk_suffice.store(does_suffice, Relaxed);
+            }
             let max = signed(pool.max());
             rooms.reserve[kind].store((max / 8).max(RESERVE_MIN), Relaxed);
 
@@ -347,7 +351,9 @@ mod tests {
         let mut one = stream(&servers, 1, 0);
         store(&servers, &mut one, [21, 8, 20]);
         exchange(&mut servers);
-        let stops = |all: &[Replica; 3]| all.each_ref().map(|it| it.0.must_keep_to_limit());
+        let stops = |all: &[Replica; 3]| {
+            [0, 1, 2].map(|it| all[it].0.must_keep_to_limit(PEERS[it], &PEERS, |_| false))
+        };
         assert_eq!((room(&one[0]), stops(&one)), (0, [false, true, false]));
         assert!(servers[1].reports.is_cramped() && !servers[2].reports.is_cramped());
         store(&servers, &mut one, [0, 8, 20]);

@@ -45,6 +45,13 @@ impl Limit {
         Limit::Backlog,
     ];
 
+    fn of_server(storage: Storage) -> Limit {
+        match storage {
+            Storage::Memory => Limit::ServerMemory,
+            Storage::File => Limit::ServerFiles,
+        }
+    }
+
     /// Its key in the configuration file, if it has one.
     pub fn name(self) -> &'static str {
         match self {
@@ -94,15 +101,58 @@ impl HostContext {
             (Shortage::Account, Storage::Memory) => Limit::AccountMemory,
             (Shortage::Account, Storage::File) => Limit::AccountFiles,
             (Shortage::Server, _) if self.usage.index.allowance() == 0 => Limit::Index,
-            (Shortage::Server, Storage::Memory) => Limit::ServerMemory,
-            (Shortage::Server, Storage::File) => Limit::ServerFiles,
+            (Shortage::Server, _) => Limit::of_server(storage),
         };
         let line = limit.line(&self.responder.account);
         self.refusals.note(limit, count, line);
     }
+
+    /// Logs that a replica with this storage has ceased to store messages.
+    #[cold]
+    pub(super) fn note_stopped_replica(&mut self, storage: Storage, is_disk: bool) {
+        let limit = Limit::of_server(storage);
+        let cause = match is_disk && storage == Storage::File {
+            true => "the disk is full".to_owned(),
+            false => format!("{} is reached", limit.name()),
+        };
+        let line = format!(
+            "JetStream resource limits exceeded for server: {cause}, so replicas of account {:?} \
+             on this server store no more messages",
+            self.responder.account
+        );
+        self.refusals.note(limit, 0, line);
+    }
 }
 
 impl StreamView<'_> {
+    /// Notes `count` refusals of an open stream, and names other servers if these lack the room.
+    #[cold]
+    pub(super) fn note_shortage(&mut self, shortage: Shortage, storage: Storage, count: u64) {
+        let context = &mut *self.context;
+        let capacity = &context.responder.server.capacity;
+        let own = match storage {
+            Storage::Memory => capacity.memory.free(),
+            Storage::File => capacity.storage.free(),
+        };
+        let is_of_store = shortage == Shortage::Server && context.usage.index.allowance() > 0;
+        let open = self.slot.as_open().filter(|_| is_of_store);
+        let claim = open.and_then(|it| Some((it.claim.as_ref()?, it.stream.log().bytes())));
+        let Some((claim, bytes)) = claim.filter(|(it, bytes)| it.majority_room(*bytes).store < own)
+        else {
+            return context.note_shortage(shortage, storage, count);
+        };
+        let (limit, peers) = (Limit::of_server(storage), claim.tightest_peers(bytes));
+        let names: Vec<String> = peers.map(|it| context.known_peers().name(it)).collect();
+        let line = format!(
+            "JetStream resource limits exceeded for server: {} is reached on {}, so messages of \
+             account {:?} are refused",
+            limit.name(),
+            names.join(" and "),
+            context.responder.account
+        );
+        context.refusals.note(limit, count, line);
+    }
+
     /// Notes `count` refusals of a stream for which too much waits.
     #[cold]
     pub(super) fn note_backlog_refusals(&mut self, count: u64) {

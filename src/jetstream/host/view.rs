@@ -66,7 +66,7 @@ impl StreamView<'_> {
             self.note_backlog_refusals(refused);
         }
         if let Some((shortage, count)) = shortage {
-            self.context.note_shortage(shortage, storage, count);
+            self.note_shortage(shortage, storage, count);
         }
         if !is_served {
             self.follow_state();

@@ -4,7 +4,7 @@
 
 use crate::catalog::reservation;
 use crate::cluster::storage_index;
-use crate::config::StreamConfig;
+use crate::config::{Storage, StreamConfig};
 use crate::coordinator::catalog::Load;
 use crate::errors::{ApiError, CLUSTER_NO_PEERS};
 use std::collections::BTreeSet;
@@ -31,7 +31,7 @@ pub(super) struct Rules<'a> {
     pub(super) unique_tag: &'a str,
     /// Replicated streams on one server. 0: any number.
     pub(super) replicated_max: u64,
-    /// A minority of the servers may be down. They get their copies when they return.
+    /// A minority of the servers may be down, or have full disks. They get their copies later.
     pub(super) takes_offline: bool,
 }
 
@@ -67,6 +67,13 @@ impl Candidate<'_> {
     fn free(&self, config: &StreamConfig) -> u64 {
         let kind = storage_index(config.storage);
         self.capacity[kind].saturating_sub(self.load.reserved[kind])
+    }
+
+    /// Whether the stream needs files, and the server reports that its disk takes none.
+    fn has_full_disk(&self, config: &StreamConfig) -> bool {
+        config.storage == Storage::File
+            && self.presence.is_leaving
+            && self.capacity[storage_index(Storage::File)] == 0
     }
 
     fn unique_tag(&self, prefix: &str) -> Option<&str> {
@@ -143,33 +150,38 @@ fn choose_among<'a>(
         (
             !it.presence.is_up,
             it.presence.is_leaving,
+            it.has_full_disk(config),
             it.is_stalled,
             replicated,
             it.load.streams,
             std::cmp::Reverse(it.free(config)),
         )
     });
-    let mut up = old.iter().filter(|it| it.presence.is_up).count();
+    let can_store = |it: &Candidate<'_>| it.presence.is_up && !it.has_full_disk(config);
+    let mut up = old.iter().filter(|it| can_store(it)).count();
     let mut chosen = Vec::new();
     for it in new {
         let is_crowded = count > 1 && (1..=it.load.replicated).contains(&rules.replicated_max);
+        let may_come_later = rules.takes_offline && up >= majority(count);
+        // Nobody knows how much a server with a full disk can reserve.
+        let may_be_full = may_come_later && it.has_full_disk(config) && reservation(config) == 0;
         let reason = if kept.len() + chosen.len() >= count {
             break;
-        } else if !(it.presence.is_up || rules.takes_offline && up >= majority(count)) {
+        } else if !(it.presence.is_up || may_come_later) {
             (0, "peer offline")
         } else if it.presence.has_tag(EXCLUDED) {
             (1, "exclude tag set")
         } else if it.lacks(config).next().is_some() {
             reasons.lacked.extend(it.lacks(config).take(1));
             continue;
-        } else if it.free(config) < reservation(config).max(1) {
+        } else if it.free(config) < reservation(config).max(1) && !may_be_full {
             (2, "insufficient storage")
         } else if is_crowded {
             (4, "miscellaneous issue")
         } else if prefix.is_some() && !tag_of(&it).is_some_and(|tag| taken.insert(tag)) {
             (3, "server tag not unique")
         } else {
-            up += usize::from(it.presence.is_up);
+            up += usize::from(can_store(it));
             chosen.push(it);
             continue;
         };
@@ -182,6 +194,7 @@ fn choose_among<'a>(
         (
             !it.presence.is_up,
             it.presence.is_leaving,
+            it.has_full_disk(config),
             it.is_stalled,
             it.load.first,
         )

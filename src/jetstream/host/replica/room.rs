@@ -40,11 +40,18 @@ impl StreamReplica {
         if let Some(group) = group {
             claim.set_group(me, group.leader(), group.members());
             group.set_full_peers(claim.full_peers());
-            let room = claim.must_keep_to_limit().then(|| match storage {
+            let is_lost = |peer| group.has_lost_voter(peer);
+            let must_keep = claim.must_keep_to_limit(me, &self.assignment.wanted, is_lost);
+            let room = must_keep.then(|| match storage {
                 Storage::Memory => capacity.memory.free(),
                 Storage::File => capacity.storage.free().min(capacity.disk.room()),
             });
             group.set_room(room, log.applied().index);
+            let had_stopped = std::mem::replace(&mut claim.has_stopped, group.is_full());
+            if claim.has_stopped && !had_stopped {
+                let is_disk = capacity.disk.room() < capacity.storage.free();
+                view.context.note_stopped_replica(storage, is_disk);
+            }
             let has_files = storage == Storage::File && log.is_replicated();
             if has_files && log.fault().is_none() && group.wants_flush(log.waiting_bytes()) {
                 log.store_applied();
