@@ -12,6 +12,7 @@ use crate::job::Disk;
 use crate::work::meaning;
 use crate::workers::{Done, Shared, Task};
 use std::collections::BTreeMap;
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
@@ -66,9 +67,17 @@ impl WalWriter {
     }
 
     /// The file of a batch. It stays open while the batch is out.
-    pub fn file_of(&self, write: &Write) -> &Arc<WalFile> {
+    fn file_of(&self, write: &Write) -> &Arc<WalFile> {
         let file = self.files.get(&write.file);
         file.expect("a WAL writes only to the files that it has")
+    }
+
+    /// The descriptor for a write on the shard's ring, unless the thread is to write the batch. The
+    /// ring takes less processor time, which counts on each replica. On a single server, the thread
+    /// gives waiting clients the higher rate.
+    pub fn for_ring(&self, write: &Write) -> Option<BorrowedFd<'_>> {
+        let is_replicated = self.shared.disk.store.is_replicated();
+        self.file_of(write).direct().filter(|_| is_replicated)
     }
 
     /// Has the thread write a batch. The result is a [`Done::Written`].

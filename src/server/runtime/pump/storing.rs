@@ -41,12 +41,12 @@ impl Pump {
         self.show_wal();
     }
 
-    /// Writes a batch on the ring. Under epoll, or without direct I/O, a thread does it.
+    /// Writes a batch on the ring, or has a thread do it.
     pub(super) fn begin_write(&mut self, write: Write) {
         let wal = &mut existing(&mut self.store).wal;
         wal.begin(&write, self.io.now);
         let ring = self.io.driver.ring();
-        match ring.zip(wal.file_of(&write).direct()) {
+        match ring.zip(wal.for_ring(&write)) {
             Some((ring, file)) => ring.write(file, write),
             None => wal.write_on_thread(write),
         }
