@@ -1,6 +1,6 @@
 //! The disk as the WAL of one shard sees it. *Hot path, on the shard. Nothing here waits.*
 //!
-//! A shard writes a batch on its ring if it can. Otherwise a thread does, which each shard gets
+//! In a cluster, a shard writes on its ring if it can. Otherwise a thread does, which a shard gets
 //! when it first needs one. That thread also repeats a write that has failed on the ring, so it
 //! alone deals with errors and with the reserve.
 
