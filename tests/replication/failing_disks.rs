@@ -2,10 +2,12 @@
 
 use super::calls::{self, Call, Kind};
 use crate::support::cluster::{Cluster, eventually, require};
+use crate::support::http;
 use crate::trunkline;
 use serde_json::json;
 use std::path::PathBuf;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 fn writes_in(call: &Call, store: &OnceLock<PathBuf>) -> bool {
@@ -58,4 +60,34 @@ fn the_fault_of_the_write_ahead_log_is_shown_without_an_internal_name() {
         });
         assert!(!error.contains("$RAFT"), "{error}");
     });
+}
+
+#[test]
+fn a_disk_that_stands_still_for_long_fails_the_full_health_check_only() {
+    const TEXT: &str = "JetStream's disk has finished no write for";
+    let (store, is_frozen) = (OnceLock::new(), AtomicBool::new(true));
+    calls::stall(
+        |call| writes_in(call, &store) && is_frozen.load(SeqCst),
+        || {
+            let cluster = Cluster::start_impatient(trunkline(), 3);
+            cluster.client().add_stream("S", json!({}));
+            cluster.settled("S", 3);
+            let busy = [cluster.catalog_leader(), cluster.leader("S")];
+            let slow = &cluster[(0..3).find(|it| !busy.contains(it)).expect("a third one")];
+            let get = |path| http::get(slow.server().monitor(), path).expect("an answer");
+            let mut client = cluster[busy[1]].client();
+            store.get_or_init(|| slow.store().to_owned());
+            client.store("S.a", &[], "one");
+            eventually("the check fails, and the log says why", || {
+                let error = slow.page("/healthz")["error"].to_string();
+                require(error.contains(TEXT) && slow.log().contains(TEXT), error)
+            });
+            assert_eq!(get("/healthz").status, 503);
+            assert_eq!(get("/healthz?js-server-only=true").status, 200);
+            assert_eq!(get("/healthz?js-enabled-only=true").status, 200);
+            assert!(get("/metrics").text().contains(r#"kind="disk""#));
+            is_frozen.store(false, SeqCst);
+            slow.await_health();
+        },
+    );
 }

@@ -116,6 +116,46 @@ fn a_pause_of_all_servers_costs_nothing() {
 }
 
 #[test]
+fn publishes_wait_as_long_as_a_raised_peer_timeout_forgives() {
+    let mut calm = Calm::new(Cluster::start_with(trunkline(), 3, |_, member| {
+        member.jetstream = Some("peer_timeout: 14".to_owned());
+    }));
+    let followers = calm.cluster.others(calm.leader);
+    let mut client = calm.cluster[calm.leader].client();
+    client.store("S.a", &[], "first");
+    for index in &followers {
+        calm.cluster[*index].signal("STOP");
+    }
+    publish(&mut client, 10, "during");
+    sleep(Duration::from_secs(9));
+    for index in &followers {
+        calm.cluster[*index].signal("CONT");
+    }
+    expect_acks(&mut client, 10);
+}
+
+#[test]
+fn a_server_that_resumes_does_not_log_the_others_as_down() {
+    let mut cluster = Cluster::start_impatient(trunkline(), 3);
+    let paused = (cluster.catalog_leader() + 1) % 3;
+    let line = format!("{:?} is down", cluster[paused].name);
+    let _repeats = Repeats::allow();
+    cluster[paused].signal("STOP");
+    for index in [1, 2].map(|step| (paused + step) % 3) {
+        eventually("the others count it as down", || {
+            let log = cluster[index].log();
+            require(log.contains(&line), log)
+        });
+    }
+    // Their next beats say so.
+    sleep(Duration::from_millis(600));
+    cluster[paused].signal("CONT");
+    cluster.await_health();
+    let log = cluster[paused].log();
+    assert!(!log.contains("is down"), "{log}");
+}
+
+#[test]
 fn a_stall_of_all_disks_costs_nothing() {
     let is_frozen = AtomicBool::new(false);
     calls::stall(

@@ -1,6 +1,7 @@
 //! The write-ahead log (WAL) of a server in a cluster: damage, erasure, encryption, fewer shards,
 //! and the way back to an earlier version.
 
+use super::calls::{self, Call, Kind};
 use super::client::sequences;
 use super::files;
 use super::repeats::Repeats;
@@ -12,6 +13,7 @@ use crate::trunkline;
 use serde_json::json;
 use std::fs;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 const COPY: &str = "gets a new copy";
 
@@ -194,4 +196,27 @@ fn a_downgrade_leaves_all_entries_in_the_files_of_format_4() {
     for member in &cluster.members {
         assert!(!member.log().contains(COPY), "{}", member.log());
     }
+}
+
+#[test]
+fn a_downgrade_on_a_full_disk_asks_for_space_and_can_be_repeated() {
+    let is_full = AtomicBool::new(false);
+    let decide = |call: &Call| {
+        let is_of_raft_log = call.path.to_string_lossy().contains("RAFT/streams/ORDERS.");
+        let fails = matches!(call.kind, Kind::Write) && is_of_raft_log && is_full.load(SeqCst);
+        fails.then_some(libc::ENOSPC)
+    };
+    calls::watch(decide, || {
+        let mut cluster = Cluster::start(trunkline(), 3);
+        cluster.client().add_stream("ORDERS", json!({}));
+        cluster.settled("ORDERS", 3);
+        let _repeats = Repeats::allow();
+        cluster.stop_all("KILL");
+        is_full.store(true, SeqCst);
+        let (code, report) = store_command("downgrade", cluster[0].store());
+        assert!(code == Some(2) && report.contains("Free space"), "{report}");
+        is_full.store(false, SeqCst);
+        let (code, report) = store_command("downgrade", cluster[0].store());
+        assert!(code == Some(0) && report.contains("format 4,"), "{report}");
+    });
 }

@@ -187,7 +187,7 @@ fn failure(path: &Path) -> impl Fn(io::Error) -> String {
     }
 }
 
-pub(super) fn stuck(path: &Path) -> String {
+fn stuck(path: &Path) -> String {
     format!(
         "Could not read or write {}. Remove the cause, or move this directory out of the store, and \
          run the command again",

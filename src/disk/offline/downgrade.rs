@@ -8,7 +8,7 @@
 //! a server of this version starts, and the command can be run again.
 
 use super::copying::{failure, random};
-use super::detach::{do_orders, stuck, sync};
+use super::detach::{do_orders, sync};
 use super::staging;
 use crate::directory::StoreDirectory;
 use crate::raft_logs;
@@ -37,7 +37,11 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
     logger.flush_and_stop();
     let is_whole = result?;
     let number = store.end_wal().map_err(failure(&root))?;
-    say(&format!("{} has the format {number}", root.display()));
+    say(&format!(
+        "{} now has the format {number}, without a write-ahead log. A version that knows the \
+         formats 1 to 10 can use it",
+        root.display()
+    ));
     Ok(is_whole)
 }
 
@@ -100,7 +104,12 @@ fn write_raft_logs(
         log.flush();
         let worked = do_orders(store, &mut log, logger);
         if worked.is_none() || log.durable() != log.end() {
-            return Err(stuck(&path));
+            return Err(format!(
+                "Could not write {}. Free space on the disk if it is full, or remove the cause \
+                 that is named above, and run the command again. Take nothing out of the store: \
+                 it is whole, and this version can still use it",
+                path.display()
+            ));
         }
     }
     Ok(is_whole)

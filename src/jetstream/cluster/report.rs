@@ -33,6 +33,8 @@ pub struct CatalogReport {
     /// It only waits for those, and has no streams. A rollout may go on to the next server.
     pub is_standing_by: bool,
     pub left_out: Vec<LeftOutReport>,
+    /// How long the disk has had work and finished none, once that is too long for a pause.
+    pub disk_stuck_for: Option<std::time::Duration>,
 }
 
 /// A stream whose files are on this server, and that the cluster does not run from them.

@@ -20,7 +20,7 @@ pub(super) struct Beat {
     pub(super) tags: Vec<String>,
     pub(super) is_leaving: bool,
     pub(super) capacity: [u64; 2],
-    /// Its disk has had something to write for [`STALL_MIN`], and has finished nothing.
+    /// Its disk has had something to write for a second, and has finished nothing.
     pub(super) is_stalled: bool,
     /// The boots of the servers whose beats it gets.
     pub(super) hears: Vec<u64>,
@@ -75,15 +75,6 @@ pub(super) struct BeatTimer {
     due_at: Option<Now>,
 }
 
-/// Finds out from beat to beat whether this server's disk stands still.
-#[derive(Debug, Default)]
-pub(super) struct DiskWatch {
-    /// The progress of the disk while it has work, and the beat that has first seen it.
-    progress: Option<(u64, Now)>,
-}
-
-const STALL_MIN: Duration = Duration::from_secs(1);
-
 impl BeatTimer {
     pub(super) fn send_soon(&mut self) {
         self.due_at = None;
@@ -109,19 +100,5 @@ impl BeatTimer {
 
     pub(super) fn next_time(&self) -> Now {
         self.due_at.unwrap_or(Now::ZERO)
-    }
-}
-
-impl DiskWatch {
-    /// Takes the count of finished writes, which is `None` while the disk has no work.
-    pub(super) fn observe(&mut self, progress: Option<u64>, now: Now) {
-        if progress != self.progress.map(|(seen, _)| seen) {
-            self.progress = progress.map(|progress| (progress, now));
-        }
-    }
-
-    pub(super) fn is_stalled(&self, now: Now) -> bool {
-        self.progress
-            .is_some_and(|(_, since)| now.since(since) >= STALL_MIN)
     }
 }

@@ -3,7 +3,8 @@
 //!
 //! Invariant: an answer reaches its client only through the server at which the client has asked.
 
-use super::beat::{BeatTimer, DiskWatch};
+use super::beat::BeatTimer;
+use super::disk_watch::DiskWatch;
 use super::operator_request;
 use super::outbox::Outbox;
 use super::rooms::{REPORT_WITHIN, RoomReport, RoomReports};

@@ -168,6 +168,11 @@ impl FailureDetector {
             .map(|(peer, one)| (*peer, &one.beat, one.up_since))
     }
 
+    /// Whether a server is alive, which it can be without hearing this one.
+    pub(super) fn is_heard(&self, server: Peer) -> bool {
+        self.heard.get(&server).is_some_and(|one| one.is_heard)
+    }
+
     /// The last beat of a server, which may be down.
     pub(super) fn last_beat(&self, server: Peer) -> Option<&Beat> {
         self.heard.get(&server).map(|one| &one.beat)

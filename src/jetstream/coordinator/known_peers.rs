@@ -78,20 +78,25 @@ pub(super) fn derive(
 }
 
 /// Logs the servers that have come up or gone down. Returns whether any has come up.
-pub(super) fn log_changes(old: &Peers, new: &Peers, outbox: &mut Outbox) -> bool {
+pub(super) fn log_changes(
+    old: &Peers,
+    new: &Peers,
+    detector: &FailureDetector,
+    outbox: &mut Outbox,
+) -> bool {
     let mut has_any_come_up = false;
     for (peer, server) in new.servers.iter().filter(|(peer, _)| **peer != new.me) {
         let was_up = old.servers.get(peer).is_some_and(|before| before.is_up);
         if was_up != server.is_up {
-            let (level, what) = if was_up {
-                (Level::Warn, "down")
-            } else {
-                (Level::Info, "up")
+            let (level, what) = match was_up {
+                // After a long pause of this server, the beats that have waited for it say so.
+                true if detector.is_heard(*peer) => {
+                    (Level::Warn, "has lost contact with this server")
+                }
+                true => (Level::Warn, "is down"),
+                false => (Level::Info, "is up"),
             };
-            outbox.log(
-                level,
-                format!("JetStream server {:?} is {what}", server.name),
-            );
+            outbox.log(level, format!("JetStream server {:?} {what}", server.name));
             has_any_come_up |= server.is_up;
         }
     }

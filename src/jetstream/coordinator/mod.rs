@@ -10,6 +10,7 @@
 //! | `operator_request` | reads the requests of the system account |
 //! | `rooms` | reports the room of this server, and works out that of the others |
 //! | `beat` | what a server tells all others, and when |
+//! | `disk_watch` | whether the disk of this server stands still |
 //! | `context` | this server as every part sees it; sends messages and answers |
 //! | `detector` | the beats of the other servers, and which of these are up |
 //! | `definitions` | what the catalog keeps of consumers |
@@ -47,6 +48,7 @@ mod context;
 mod decision_queue;
 mod definitions;
 mod detector;
+mod disk_watch;
 mod found;
 mod hosts;
 mod known_peers;
@@ -444,7 +446,12 @@ impl Coordinator {
         if new == *context.known_peers {
             return;
         }
-        if known_peers::log_changes(&context.known_peers, &new, &mut context.outbox) {
+        if known_peers::log_changes(
+            &context.known_peers,
+            &new,
+            &self.detector,
+            &mut context.outbox,
+        ) {
             self.usage.report_all_again();
         }
         context.known_peers = Arc::new(new);

@@ -14,10 +14,11 @@ impl Coordinator {
         if !context.beat_timer.expire(now) {
             return;
         }
-        context
-            .disk
-            .observe(context.setup.server.capacity.disk.progress(), now);
         let capacity = &context.setup.server.capacity;
+        let (progress, patience) = (capacity.disk.progress(), context.known_peers.patience());
+        if let Some((level, text)) = context.disk.observe(progress, patience, now) {
+            context.outbox.log(level, text);
+        }
         let room = context.rooms.report(capacity, &context.known_peers, now);
         let found = &self.assignments.found;
         let mut beat = Beat {
@@ -67,6 +68,7 @@ impl Coordinator {
             awaited: self.founding.awaited().map(str::to_owned),
             is_standing_by: self.founding.awaited().is_some() && found.is_empty(),
             left_out: found.report(catalog, self.membership.is_shut_out()),
+            disk_stuck_for: self.context.disk.stuck_for(),
             ..CatalogReport::default()
         };
         report

@@ -101,6 +101,10 @@ const SECONDS: Shape = Shape {
     sorts: &[Sort::Integer, Sort::Float, Sort::Text],
     shown: "a duration such as \"2s\", or seconds",
 };
+/// The warning catches `2m` without quotes, which is the number two million.
+const SILENCE: Seconds = Seconds::Plain {
+    unwarned_max: Duration::from_secs(3600),
+};
 const SWITCH_OR_TEXT: Shape = Shape {
     sorts: &[Sort::Boolean, Sort::Text],
     shown: "true, false, auto or a duration in quotes",
@@ -324,10 +328,12 @@ pub static BLOCKS: &[Row] = &[
         "`will_extend` lets a leaf node without JetStream and without a domain ask its hub through the system account").refused(),
     part(JETSTREAM, &["jetstream.unique_tag"], TEXT,
         "In a cluster: the replicas of a stream go to servers that differ in the tag with this prefix, such as `az:`").refused(),
-    part(JETSTREAM, &["jetstream.peer_timeout"], DURATION,
-        "In a cluster: another server counts as down when its process has said nothing for so long; at least 1s").default("4s"),
-    part(JETSTREAM, &["jetstream.unreachable_timeout"], DURATION,
-        "In a cluster: another server counts as down when its machine has acknowledged no packet for so long; at least 1s").default("1s"),
+    part(JETSTREAM, &["jetstream.peer_timeout"], SECONDS,
+        "In a cluster: another server counts as down when its process has said nothing for so long; at least 1s").default("4s")
+        .seconds(SILENCE),
+    part(JETSTREAM, &["jetstream.unreachable_timeout"], SECONDS,
+        "In a cluster: another server counts as down when its machine has acknowledged no packet for so long; at least 1s").default("1s")
+        .seconds(SILENCE),
     part(JETSTREAM, &["jetstream.strict"], SWITCH, "Whether requests with unknown fields are refused").default("true").refused(),
     part(JETSTREAM, &["jetstream.limits"], MAP, "Limits of each stream and consumer: a map with the next keys"),
     part(JETSTREAM, &["jetstream_limits.max_ack_pending"], INTEGER,

@@ -43,9 +43,9 @@ struct Doubt {
 pub(super) struct Stall {
     committed: Position,
     /// It is counted in ticks, so that a pause of this server counts as one.
-    ticks: u8,
+    ticks: u32,
     /// The last ones of these, in which no other leader of the server has committed either.
-    still_ticks: u8,
+    still_ticks: u32,
     server_committed_at: Now,
     tick_at: Now,
 }
@@ -56,10 +56,11 @@ const ANSWERS_A_SLICE: usize = 256;
 
 const STALL_TICK: Duration = Duration::from_secs(1);
 /// Clients wait five seconds for an answer of the API.
-const TICKS_OF_REQUESTS: u8 = 4;
+const TICKS_OF_REQUESTS: u32 = 4;
 /// A late acknowledgement serves a publisher better than an early error. So only those ticks count
-/// in which the whole server commits nothing, up to [`TURN_WAIT_MAX`].
-const TICKS_OF_PUBLISHES: u8 = 8;
+/// in which the whole server commits nothing, up to [`TURN_WAIT_MAX`]. Both times are at least
+/// twice `peer_timeout`, so that a pause which is forgiven costs no publish.
+const PUBLISH_WAIT_MIN: Duration = Duration::from_secs(8);
 
 impl Doubt {
     fn gives_up_at(&self) -> Now {
@@ -162,8 +163,7 @@ impl StreamReplica {
             self.lead.stall = None;
             return Now::NEVER;
         };
-        let (committed, responder) = (stream.log().durable(), &mut view.context.responder);
-        let now = responder.time.now;
+        let (committed, now) = (stream.log().durable(), view.context.responder.time.now);
         let group = self.member.as_ref().map(|it| &it.group);
         let server_committed_at = || group.map_or(Now::ZERO, Group::server_committed_at);
         self.lead.stall.take_if(|it| it.committed != committed);
@@ -181,9 +181,12 @@ impl StreamReplica {
                 true => stall.still_ticks.saturating_add(1),
                 false => 0,
             };
-            let is_total = stall.still_ticks >= TICKS_OF_PUBLISHES
-                || STALL_TICK * u32::from(stall.ticks) >= TURN_WAIT_MAX;
+            let patience = view.context.known_peers().patience();
+            let wait = patience.saturating_mul(2).max(PUBLISH_WAIT_MIN);
+            let is_total = STALL_TICK * stall.still_ticks >= wait
+                || STALL_TICK * stall.ticks >= wait.max(TURN_WAIT_MAX);
             if stall.ticks >= TICKS_OF_REQUESTS {
+                let responder = &mut view.context.responder;
                 stream.give_up_answers(is_total, |it| {
                     responder.answer(it.to, it.headers, it.payload);
                 });

@@ -1,6 +1,7 @@
 //! `/healthz`: whether clients can connect. On request also whether the mesh of the cluster is
 //! complete, and whether there is a certain stream or consumer. With JetStream also whether streams
-//! are online and can write, and in a cluster whether the catalog and the replicas are current.
+//! are online and can write, and in a cluster whether the disk makes progress and the catalog and
+//! the replicas are current.
 
 use crate::monitor::context::MonitorContext;
 use crate::monitor::query::Query;
@@ -178,6 +179,15 @@ async fn jetstream(
     is_meta_only: bool,
 ) -> Result<Option<Failure>, Refusal> {
     if let Some(report) = context.catalog().await? {
+        // This comes first, because it is the cause of whatever else is wrong then.
+        if let Some(time) = report.disk_stuck_for.filter(|_| !is_meta_only) {
+            let text = format!(
+                "JetStream's disk has finished no write for {}s",
+                time.as_secs()
+            );
+            let code = StatusCode::SERVICE_UNAVAILABLE;
+            return Ok(Some(Failure::of_jetstream(code, "JETSTREAM", text, &[])));
+        }
         // Kubernetes replaces the pod that the founders wait for only when they are healthy.
         if report.is_standing_by && names[0].is_empty() {
             return Ok(None);

@@ -260,6 +260,13 @@ fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
         };
         all.push(trouble.of(&left.account, &left.stream, ""));
     }
+    if let Some(time) = catalog.disk_stuck_for {
+        let text = format!(
+            "stores nothing: its disk has finished no write for {}s",
+            time.as_secs()
+        );
+        all.push(Trouble::critical("disk", text).about(format!("Server {own}")));
+    }
     if let Some(why) = &catalog.trouble {
         let text = format!("has a problem with its JetStream cluster. {why}");
         all.push(Trouble::critical("catalog", text).about(format!("Server {own}")));

@@ -211,6 +211,8 @@ fn the_timeouts_for_other_servers_are_at_least_a_second() {
     assert_eq!(seconds("jetstream: true"), [4, 1]);
     let block = "jetstream { peer_timeout: '9s', unreachable_timeout: '2s' }";
     assert_eq!(seconds(block), [9, 2]);
+    let block = "jetstream { peer_timeout: 9, unreachable_timeout: 2.5 }";
+    assert_eq!(seconds(block), [9, 2]);
     let fault = refused("jetstream { peer_timeout: '900ms' }");
     assert!(fault.contains("must be at least 1s"), "{fault}");
 }
