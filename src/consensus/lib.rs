@@ -7,6 +7,7 @@
 //! | `group` | one member of a group: frames in and out, proposals, writes |
 //! | `timing` | when a member ticks, campaigns and rests |
 //! | `patience` | how long members bear with silence, and with a leader's slow disk |
+//! | `backlog` | whether a leader's entries still move on narrow links |
 //! | `elections` | keeps members from spoiling each other's elections |
 //! | `commit_notice` | when a leader tells its followers of a commit |
 //! | `repeats` | responses that tell a leader nothing new |
@@ -29,6 +30,7 @@
 //! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
 #![forbid(unsafe_code)]
 
+mod backlog;
 mod budget;
 mod commit_notice;
 mod elections;

@@ -30,6 +30,8 @@ pub struct Signs(Option<Arc<Seen>>);
 struct Seen {
     bytes_at: AtomicU64,
     beat_at: AtomicU64,
+    /// The last time at which it has acknowledged bytes of a backlog on a replica link.
+    carried_at: AtomicU64,
     /// The last packet of its kernel.
     packet_at: AtomicU64,
     /// The last time at which the kernel here was found to wait for it in vain.
@@ -65,6 +67,20 @@ impl Signs {
         {
             seen.bytes_at.fetch_max(now.nanos(), Relaxed);
         }
+    }
+
+    /// A replica link has carried a part of its backlog to the server.
+    #[inline]
+    pub fn note_carried(&self, at: Now) {
+        if let Some(seen) = &self.0
+            && time(&seen.carried_at).after(NOTE_EVERY) <= at
+        {
+            seen.carried_at.fetch_max(at.nanos(), Relaxed);
+        }
+    }
+
+    pub(super) fn carried_at(&self) -> Now {
+        self.0.as_ref().map_or(Now::ZERO, |it| time(&it.carried_at))
     }
 
     /// Takes what the kernel says of one link: how long no packet has come, and whether it has

@@ -198,6 +198,58 @@ fn each_publish_has_an_answer_while_the_leaders_server_stops() {
 }
 
 #[test]
+fn a_pull_outlasts_a_leader_without_clients_that_stops() {
+    let (mut cluster, ..) = begin();
+    for signal in ["USR2", "TERM"] {
+        let leader = cluster.leader("S");
+        let mut client = cluster[cluster.others(leader)[0]].client();
+        let body = json!({"batch": 1, "expires": seconds(600)});
+        let pull = client.begin(PULL, &[], &body.to_string());
+        let mut other = cluster[cluster.others(leader)[1]].client();
+        let waits = |info: &Value| info["num_waiting"] == 1;
+        other.until("CONSUMER.INFO.S.C", EMPTY, waits);
+        cluster[leader].stop(signal);
+
+        let _repeats = Repeats::allow();
+        other.until("CONSUMER.INFO.S.C", EMPTY, waits);
+        other.store("S.job", &[], signal);
+        let job = client.any_answer(PATIENCE).expect(&pull);
+        assert_eq!(payload(&job), signal);
+        let ack = client.begin(&job.reply, &[], "+ACK");
+        answers(&mut client, &[ack]);
+        cluster[leader].start();
+        cluster.settled("S", 3);
+    }
+}
+
+#[test]
+fn each_request_at_the_leaders_own_server_has_an_answer_while_it_steps_down() {
+    let (cluster, ..) = begin();
+    cluster.client().store("S.a", &[], "");
+    let requests = [
+        ("$JS.API.STREAM.INFO.S", ""),
+        ("$JS.API.CONSUMER.INFO.S.C", ""),
+        ("$JS.API.STREAM.MSG.GET.S", r#"{"seq":1}"#),
+    ];
+    for _ in 0..10 {
+        let leader = &cluster[cluster.leader("S")];
+        let (mut client, mut operator) = (leader.client(), leader.client());
+        let mut replies = Vec::new();
+        for round in 0..40 {
+            if round == 10 {
+                let stepdown = "$JS.API.STREAM.LEADER.STEPDOWN.S";
+                operator.begin(stepdown, &[], "");
+            }
+            replies.extend(requests.map(|(subject, body)| client.begin(subject, &[], body)));
+            std::thread::sleep(Duration::from_micros(200));
+        }
+        answers(&mut client, &replies);
+        let _repeats = Repeats::allow();
+        cluster.settled("S", 3);
+    }
+}
+
+#[test]
 fn a_request_gets_an_error_while_only_the_followers_cannot_write() {
     let stores: OnceLock<Vec<PathBuf>> = OnceLock::new();
     let is_stalled = |call: &Call| {

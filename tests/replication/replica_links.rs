@@ -1,5 +1,6 @@
 //! The frames of streams travel on links of their own, from shard to shard.
 
+use super::client::Client;
 use super::repeats::Repeats;
 use crate::support::cluster::{Cluster, Member, PATIENCE, eventually, require};
 use crate::support::narrow_link::NarrowLink;
@@ -158,6 +159,48 @@ fn a_small_stream_is_served_beside_a_flood_on_a_narrow_link() {
     for _ in 0..64 {
         let ack = flood.any_answer(PATIENCE).expect("an answer").json();
         assert!(ack["error"].is_null(), "{ack}");
+    }
+}
+
+/// A client of the leader of the stream `S`, whose followers each get so many bytes a second.
+fn narrowed(bytes_per_second: u32) -> (Cluster, [NarrowLink; 3], Client) {
+    let (cluster, proxies) = behind_proxies();
+    add_streams(&cluster, &["S"]);
+    await_direct_frames(&cluster, &["S"]);
+    let client = cluster[cluster.leader("S")].client();
+    for proxy in &proxies {
+        proxy.set_bytes_per_second(Some(bytes_per_second));
+    }
+    (cluster, proxies, client)
+}
+
+#[test]
+fn a_burst_on_a_narrow_link_is_acknowledged_steadily() {
+    let (_cluster, _proxies, mut client) = narrowed(1_500_000);
+    let body = "x".repeat(100_000);
+    for _ in 0..40 {
+        client.begin("S.a", &[], &body);
+    }
+    let times = [(); 40].map(|()| {
+        let ack = client.any_answer(PATIENCE).expect("an answer").json();
+        assert!(ack["error"].is_null(), "{ack}");
+        Instant::now()
+    });
+    // Two messages make an entry, which takes 130 ms or more.
+    let is_pause = |pair: &&[Instant]| pair[1] - pair[0] > Duration::from_millis(30);
+    let pauses = times.windows(2).filter(is_pause).count();
+    assert!(pauses >= 8, "{pauses}");
+}
+
+#[test]
+fn a_message_that_a_narrow_link_carries_for_long_gets_no_error() {
+    // This is one part of an entry, so only the link knows of its progress.
+    let (_cluster, proxies, mut client) = narrowed(25_000);
+    client.begin("S.a", &[], &"x".repeat(250_000));
+    let ack = client.any_answer(2 * PATIENCE).expect("an answer").json();
+    assert!(ack["error"].is_null(), "{ack}");
+    for proxy in &proxies {
+        proxy.set_bytes_per_second(None);
     }
 }
 

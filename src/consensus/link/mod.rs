@@ -119,6 +119,11 @@ impl Channel {
         (self.pacing.sent, self.received)
     }
 
+    /// When the other end has last acknowledged a part of a backlog.
+    pub fn moved_at(&self) -> Now {
+        self.pacing.moved_at
+    }
+
     pub fn queued_bytes(&self) -> usize {
         self.entries.bytes() + self.copies.bytes()
     }

@@ -16,6 +16,8 @@ pub(super) struct Pacing {
     /// Bytes since the link began.
     pub(super) sent: u64,
     acked: u64,
+    /// The last acknowledgement of a backlog. Heartbeats alone make none.
+    pub(super) moved_at: Now,
     limit: u64,
     period: Duration,
     /// When the present period began, and the bytes that were acknowledged in it.
@@ -50,6 +52,7 @@ impl Pacing {
         Pacing {
             sent: 0,
             acked: 0,
+            moved_at: Now::ZERO,
             limit: LIMIT_MIN,
             period: period_for(round_trip),
             began_at: now,
@@ -74,6 +77,9 @@ impl Pacing {
     pub(super) fn note_ack(&mut self, total: u64, now: Now) -> Result<(), Malformed> {
         if !(self.acked..=self.sent).contains(&total) {
             return Err(Malformed);
+        }
+        if total > self.acked && self.sent - self.acked >= ACK_BYTES {
+            self.moved_at = now;
         }
         self.carried += total - std::mem::replace(&mut self.acked, total);
         self.end_period(now);

@@ -21,7 +21,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
 use trunkline_log::Rest;
-use trunkline_log::{Applied, Change, Forgotten, Log, Sequence};
+use trunkline_log::{Applied, Change, EntryParts, Forgotten, Log, Sequence};
 
 /// The owner of a log: a stream, or the catalog.
 pub trait Machine {
@@ -52,15 +52,16 @@ pub struct Replica {
     receiving: Option<Receiving>,
     /// When changes that no client waits for become an entry.
     close_at: Now,
-    /// Since when closed entries have waited without any of them being committed.
+    /// Since when closed entries have waited without a commit, or any other progress.
     stalled_since: Now,
     /// The last entry of the slowest follower that lacks stored ones, and since when it has had it.
     slowest: Option<(u64, Now)>,
     rng: Rng,
 }
 
-/// An entry is closed at this size, whatever waits.
-const ENTRY_BYTES: usize = 1 << 20;
+/// An entry is closed at this size, whatever waits. It is committed only whole, so on a narrow link
+/// its answers wait for all of it. Most entries of this size still fit into one part.
+pub const ENTRY_BYTES: usize = EntryParts::PART_BYTES / 4 * 3;
 /// While so many are not committed, the open entry grows.
 const UNCOMMITTED_MAX: usize = 2;
 const CLOSE_AFTER: Duration = Duration::from_millis(50);
@@ -207,13 +208,7 @@ impl Replica {
                     && log.replication().map_or(0, |own| own.closed_count()) < UNCOMMITTED_MAX
                     || bytes >= ENTRY_BYTES;
                 if is_due && !is_amid_change {
-                    log.meter.count(price::LOOK_UP + 3 * bytes / price::COPIED);
-                    log.replicator()
-                        .close_entry(|changes| match changes.is_empty() {
-                            true => self.group.read(now),
-                            false => self.group.propose_parts(changes, now),
-                        });
-                    self.close_at = Now::NEVER;
+                    self.close_entry(log, now);
                     is_news |= self.commit(log, now);
                 } else if self.close_at <= now {
                     self.close_at = now.after(CLOSE_AFTER);
@@ -221,6 +216,19 @@ impl Replica {
             }
         }
         is_news
+    }
+
+    /// Proposes the open changes, or asks for a read. [`Group::can_propose`] must hold.
+    pub fn close_entry(&mut self, log: &mut Log, now: Now) {
+        let open = log.replication().and_then(|own| own.open_bytes());
+        let steps = price::LOOK_UP + 3 * open.unwrap_or(0) / price::COPIED;
+        log.meter.count(steps);
+        log.replicator()
+            .close_entry(|changes| match changes.is_empty() {
+                true => self.group.read(now),
+                false => self.group.propose_parts(changes, now),
+            });
+        self.close_at = Now::NEVER;
     }
 
     /// Tells a log that leads what is committed. Returns whether that is news.

@@ -354,6 +354,9 @@ impl Replica {
             goes_on
         });
         if !self.sendings.is_empty() {
+            if group.has_moved_since(self.stalled_since, known_peers, now) {
+                self.stalled_since = now;
+            }
             let can_commit = group.is_majority(|voter| {
                 known_peers.is_up(voter.peer) && self.sendings.iter().all(|it| it.to != voter.id)
             });

@@ -82,6 +82,10 @@ impl Pending {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
     pub(super) fn next_time(&self) -> Now {
         self.look_at.unwrap_or(Now::NEVER)
     }
@@ -401,6 +405,13 @@ impl Relay<'_> {
             ..ClientRequest::default()
         };
         self.put_off(slot.id, Box::new(asked), self.responder.time.now);
+    }
+
+    /// The server stops, so no request can wait any longer.
+    pub(super) fn refuse_pending(&mut self) {
+        for (_, asked, _) in std::mem::take(&mut self.cluster.pending).waiting {
+            self.refuse_asked(&asked, CLUSTER_NOT_AVAILABLE);
+        }
     }
 
     fn end_pull(&mut self, pull: &ClientRequest) {

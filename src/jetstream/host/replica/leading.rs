@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
-use trunkline_consensus::replica::Replica;
+use trunkline_consensus::replica::{ENTRY_BYTES, Replica};
 use trunkline_consensus::{Peer, Peers, Reshaped, majority, voters_needed};
 use trunkline_log::{Log, Rollback};
 
@@ -41,12 +41,7 @@ impl StreamReplica {
     /// Tells a stream that leads what is committed, before it runs. If it learned that only
     /// afterwards, it would have to run twice for each commit.
     pub(in crate::host) fn commit_ahead(&mut self, view: &mut StreamView<'_>) {
-        let is_steady = view.slot.is_serving
-            && !view.slot.is_switching()
-            && !self.is_abandoned
-            && matches!(self.stage, Stage::Member)
-            && self.held_frames.is_none()
-            && self.lead.handover.is_none();
+        let is_steady = self.is_steady(view);
         if let Some(replica) = self.member.as_mut().filter(|_| is_steady)
             && let Some(stream) = view.slot.recovered_stream()
             && (stream.log().replication()).is_some_and(|own| own.closed_count() > 0)
@@ -57,6 +52,34 @@ impl StreamReplica {
                 replica.commit(stream.log_mut(), now);
             }
         }
+    }
+
+    /// Ends an entry that is full, between two publishes. A burst that one turn takes would
+    /// otherwise be one entry, whose first publisher waits for the last.
+    #[inline]
+    pub(in crate::host) fn end_full_entry(&mut self, view: &mut StreamView<'_>) {
+        let replication = (view.slot.as_open()).and_then(|it| it.stream.log().replication());
+        if replication.and_then(|own| own.open_bytes()) >= Some(ENTRY_BYTES)
+            && self.is_steady(view)
+            && let Some(replica) = &mut self.member
+            && replica.group.can_propose()
+            && replica.group.term() == self.lead.term
+            && let Some(stream) = view.slot.recovered_stream()
+            && !stream.is_amid_change()
+        {
+            stream.note_positions();
+            replica.close_entry(stream.log_mut(), view.context.responder.time.now);
+        }
+    }
+
+    /// Whether it serves as a member, and no change of that is under way.
+    fn is_steady(&self, view: &StreamView<'_>) -> bool {
+        view.slot.is_serving
+            && !view.slot.is_switching()
+            && !self.is_abandoned
+            && matches!(self.stage, Stage::Member)
+            && self.held_frames.is_none()
+            && self.lead.handover.is_none()
     }
 
     /// Does one slice of a member's work.
@@ -629,6 +652,7 @@ impl Replicas {
                 self[key].run(&mut streams.view(key, context), clients);
             }
         }
+        context.relay().refuse_pending();
     }
 }
 

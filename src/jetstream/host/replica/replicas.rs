@@ -75,10 +75,12 @@ impl Replicas {
             .min(cluster.retirements.next_time())
     }
 
-    /// Whether one leads while another server could, or owes answers as a former leader.
+    /// Whether one leads while another server could, or has answers or pulls of a former leader.
     pub(in crate::host) fn have_to_hand_over(&self, cluster: &ClusterContext, now: Now) -> bool {
         let mut all = self.by_key.iter().flatten();
         !cluster.doubts.is_empty()
+            || !cluster.pending.is_empty()
+            || !cluster.for_leaders.is_empty()
             || cluster.retirements.are_busy(now)
             || all.any(|replica| replica.has_to_hand_over(&cluster.known_peers, now))
     }

@@ -139,7 +139,8 @@ impl Role for ReplicaLink {
         self.watch.note_bytes();
         self.signs.note_bytes(context.now);
         let links = &mut context.requests.replica_links;
-        let taken = links.receive(self.endpoint.id, bytes, context.router, context.now);
+        let id = self.endpoint.id;
+        let taken = links.receive(id, bytes, &self.signs, context.router, context.now);
         let taken = taken.map_err(|_| CloseReason::ProtocolViolation)?;
         context.router.charge(taken / price::COPIED);
         Ok(taken)

@@ -18,7 +18,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_consensus::link::{Address, Arrival, Channel, Malformed};
-use trunkline_consensus::{Body, CopyStep, Frame, Peer};
+use trunkline_consensus::{Body, CopyStep, Frame, Peer, Signs};
 use trunkline_routing::links::{LinkNews, ReplicaLinkFacts};
 use trunkline_routing::router::{Outboxes, Router};
 
@@ -169,6 +169,7 @@ impl ReplicaLinks {
         &mut self,
         id: ConnectionId,
         bytes: &[u8],
+        signs: &Signs,
         router: &mut Router,
         now: Now,
     ) -> Result<usize, Malformed> {
@@ -208,6 +209,7 @@ impl ReplicaLinks {
         }
         let mut outbox = Outbox(&mut router.outboxes, id.slot);
         link.channel.finish_reading(&mut outbox, now);
+        signs.note_carried(link.channel.moved_at());
         Ok(bytes.len() - rest.len())
     }
 
