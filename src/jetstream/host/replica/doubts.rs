@@ -38,15 +38,17 @@ struct Doubt {
     since: Now,
 }
 
-/// The time for which a leader has held answers without any commit.
+/// The time for which a leader has held answers without any commit, or any other progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stall {
-    committed: Position,
+    /// In the log, and in the group, which also commits the parts of an entry.
+    committed: (Position, u64),
     /// It is counted in ticks, so that a pause of this server counts as one.
     ticks: u32,
     /// The last ones of these, in which no other leader of the server has committed either.
     still_ticks: u32,
     server_committed_at: Now,
+    since: Now,
     tick_at: Now,
 }
 
@@ -166,12 +168,19 @@ impl StreamReplica {
         let (committed, now) = (stream.log().durable(), view.context.responder.time.now);
         let group = self.member.as_ref().map(|it| &it.group);
         let server_committed_at = || group.map_or(Now::ZERO, Group::server_committed_at);
-        self.lead.stall.take_if(|it| it.committed != committed);
+        let committed = (committed, group.map_or(0, Group::committed));
+        let has_moved = |stall: &Stall| {
+            let known_peers = view.context.known_peers();
+            stall.tick_at <= now
+                && group.is_some_and(|it| it.has_moved_since(stall.since, known_peers, now))
+        };
+        (self.lead.stall).take_if(|it| it.committed != committed || has_moved(it));
         let stall = self.lead.stall.get_or_insert_with(|| Stall {
             committed,
             ticks: 0,
             still_ticks: 0,
             server_committed_at: server_committed_at(),
+            since: now,
             tick_at: now.after(STALL_TICK),
         });
         if stall.tick_at <= now {
