@@ -6,7 +6,7 @@
 //! what the follower has yet to store, so a report is right however late it comes.
 //!
 //! Invariants
-//! - The sums have exactly the bytes that the living [`Claim`]s have told.
+//! - The sums have exactly the bytes that the living `Claim`s have told.
 //! - A server that has reported nothing has room.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};

@@ -82,14 +82,19 @@ async def unequal_disks(trial: Trial) -> None:
     await trial.cluster.await_health()
 
 
+async def publish_while_there_is_room(trial: Trial) -> Tally:
+    wire, tally = await trial.connect(trial.servers[0]), Tally()
+    await tally.pour(wire, "BIG", MESSAGE, 8, lambda: len(tally.requests) * MESSAGE < 24 * MIB)
+    trial.expect_successes(tally, "while there is room")
+    return tally
+
+
 async def full_restart(trial: Trial) -> None:
     """All servers start on disks without a free block, after a kill and after a stop. A purge makes room."""
     cluster = trial.cluster
     await trial.create("BIG")
     for title, number in [("a kill", signal.SIGKILL), ("a stop", signal.SIGTERM)]:
-        wire, tally = await trial.connect(trial.servers[0]), Tally()
-        await tally.pour(wire, "BIG", MESSAGE, 8, lambda tally=tally: len(tally.requests) * MESSAGE < 24 * MIB)
-        trial.expect_successes(tally, "while there is room")
+        tally = await publish_while_there_is_room(trial)
         for server in trial.servers:
             fill(server.store / "ballast")
         for server in trial.servers:
