@@ -3,7 +3,8 @@
 //! The failure detector decides whether a server is gone. While it has a server up, a member there
 //! may still be lost: its shard hangs, or its frames are dropped. So silence counts too, but only
 //! up to [`Peers::patience`], and in full only while the beats of that server come on time. While
-//! they are late, the frames are held up as well, and no election would help.
+//! they are late, the frames are held up as well, and no election would help. A leader is as
+//! patient while the links to a majority carry a backlog.
 //!
 //! Invariant: silence is counted in ticks that have run, so a pause of this server adds none.
 
@@ -105,8 +106,11 @@ impl Group {
             return false;
         }
         let is_held_up = |peer| known_peers.is_up(peer) && known_peers.is_slow(peer, now);
-        let is_slow = self.is_majority(|voter| has_answered(voter) || is_held_up(voter.peer));
         let period = TICK * u32::try_from(ELECTION_TICKS).expect("it is small");
+        let began_at = Now::from_duration(now.since(Now::ZERO).saturating_sub(period));
+        // Heartbeats cannot pass the bytes that are in flight, and a link may narrow under those.
+        let is_slow = self.is_majority(|voter| has_answered(voter) || is_held_up(voter.peer))
+            || self.has_moved_since(began_at, known_peers, now);
         self.timing.waited.add(period, is_slow);
         self.is_majority(|voter| known_peers.is_up(voter.peer))
             && !self.timing.waited.is_over(known_peers)

@@ -195,7 +195,11 @@ fn a_burst_on_a_narrow_link_is_acknowledged_steadily() {
 #[test]
 fn a_message_that_a_narrow_link_carries_for_long_gets_no_error() {
     // This is one part of an entry, so only the link knows of its progress.
-    let (_cluster, proxies, mut client) = narrowed(25_000);
+    let (mut cluster, proxies, mut client) = narrowed(25_000);
+    // Two followers may share the queue of one proxy, which leaves each without a byte for so long
+    // that it rightly takes the leader for dead.
+    let follower = (cluster.leader("S") + 1) % 3;
+    cluster[follower].stop("KILL");
     client.begin("S.a", &[], &"x".repeat(250_000));
     let ack = client.any_answer(2 * PATIENCE).expect("an answer").json();
     assert!(ack["error"].is_null(), "{ack}");
