@@ -11,7 +11,7 @@
 use super::ClusterContext;
 use crate::api::{Call, Kind};
 use crate::cluster::messages::{self, ClientRequest, ControlMessage};
-use crate::cluster::subjects;
+use crate::cluster::{is_for_stream, subjects};
 use crate::errors::CLUSTER_NOT_AVAILABLE;
 use crate::host::context::HostContext;
 use crate::host::responder::Responder;
@@ -126,9 +126,15 @@ impl Tickets {
     }
 
     /// Whether a server that is gone may have had a request.
-    fn may_be_lost(&self, open: &Open) -> bool {
-        self.lost_at
-            .is_some_and(|at| at.after(ELECTIONS_WITHIN) > open.since)
+    fn may_be_lost(&self, open: &Open, call: &Call<'_>) -> bool {
+        // Only the subscription of a stream's leader attracts requests after the loss, among them
+        // the creation of a stream that exists. The others go to a catalog's leader that is up,
+        // which may take long to give a stream a new group.
+        let is_attracted = is_for_stream(call) || call.kind == Kind::StreamCreate;
+        self.lost_at.is_some_and(|at| match is_attracted {
+            true => open.since < at.after(ELECTIONS_WITHIN),
+            false => open.since <= at,
+        })
     }
 
     /// When the oldest request of one kind is given up.
@@ -157,8 +163,8 @@ impl Tickets {
             };
             self.bytes -= open.bytes();
             responder.meter.count(price::OPERATION);
-            if self.may_be_lost(&open)
-                && let Some(call) = Call::of(open.subject.as_bytes())
+            if let Some(call) = Call::of(open.subject.as_bytes())
+                && self.may_be_lost(&open, &call)
             {
                 let error = match only_reads(call.kind) {
                     true => CLUSTER_NOT_AVAILABLE,
