@@ -2,6 +2,7 @@
 
 use super::client::{Client, EMPTY, code};
 use super::files;
+use super::repeats::Repeats;
 use crate::support::cluster::{Cluster, eventually, require};
 use crate::support::filter::assert_root;
 use crate::trunkline;
@@ -178,6 +179,8 @@ fn a_leader_near_its_limit_hands_over() {
     let mut client = cluster[1].client();
     add_stream(&cluster, "S", json!({}));
     let body = "x".repeat(100_000);
+    // During a handover a publish has no responders, and clients repeat it.
+    let repeats = Repeats::allow();
     for _ in 0..80 {
         client.store("S.a", &[], &body);
     }
@@ -185,6 +188,9 @@ fn a_leader_near_its_limit_hands_over() {
         let leader = cluster.leader("S");
         require(leader != 0, leader)
     });
+    // The handover may have begun with the last of them.
+    client.store("S.a", &[], "");
+    drop(repeats);
     assert_eq!(publish(&mut client, "S.a", 4, 1), 4 * A_MEGABYTE);
 }
 

@@ -175,6 +175,10 @@ impl Links {
         &mut self.traffic.get_or_default(account)[family as usize]
     }
 
+    pub(super) fn has_routes(&self) -> bool {
+        !self.all.is_empty()
+    }
+
     /// Whether [`Router::take_back_faded`] has something to do.
     pub fn has_fading(&self) -> bool {
         !self.fading.is_empty()

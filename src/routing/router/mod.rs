@@ -66,6 +66,7 @@ use observed::Observed;
 use receivers::Pulls;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use strays::Unheard;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
 use trunkline_base::limits::GIVE_BACK_EVERY;
@@ -105,6 +106,7 @@ pub struct Router {
     observed: Option<Observed>,
     scratch: Scratch,
     pulls: Pulls,
+    unheard: Unheard,
     /// How many messages at the end of the last run were not published, because the budget was
     /// spent.
     held_back: usize,
@@ -171,6 +173,7 @@ impl Router {
             observed: Observed::traces(trace),
             scratch: Scratch::default(),
             pulls: Pulls::new(),
+            unheard: Unheard::default(),
             held_back: 0,
         }
     }

@@ -427,6 +427,7 @@ impl Shard {
         }
         sessions.services.expire(&mut sessions.router);
         sessions.router.end_old_ways_back();
+        sessions.router.report_waiting_strays();
         sessions.router.give_back();
         sessions.log.tell_repeats(now);
         if let Some(lame_duck) = &mut self.chores.lame_duck
@@ -474,6 +475,7 @@ impl Shard {
             self.chores.lame_duck.as_ref().map(LameDuck::next_at),
             services.deadline(),
             router.links.way_back_ends_at(),
+            router.strays_due_at(),
             router.give_back_at(),
             log.deadline(),
             self.sessions.members.jetstream_accounts.wal.deadline(),
