@@ -69,7 +69,7 @@ impl Unheard {
         last.replies.push(reply.into());
         last.bytes += bytes;
         self.bytes += bytes;
-        self.look_at = self.look_at.or(Some(now.after(LOOK_EVERY)));
+        self.look_at = self.look_at.or_else(|| Some(now.after(LOOK_EVERY)));
     }
 }
 
