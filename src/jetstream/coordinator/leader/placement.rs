@@ -163,7 +163,7 @@ fn choose_among<'a>(
     for it in new {
         let is_crowded = count > 1 && (1..=it.load.replicated).contains(&rules.replicated_max);
         let may_come_later = rules.takes_offline && up >= majority(count);
-        // Nobody knows how much a server with a full disk can reserve.
+        // The catalog cannot tell how much a server with a full disk can reserve.
         let may_be_full = may_come_later && it.has_full_disk(config) && reservation(config) == 0;
         let reason = if kept.len() + chosen.len() >= count {
             break;
