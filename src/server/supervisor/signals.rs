@@ -9,7 +9,8 @@
 //! - QUIT and ABRT end it at once, also as the first process of a container.
 #![allow(clippy::disallowed_types, reason = "no shard takes this lock")]
 
-use super::{ENTERING_LAME_DUCK, Message, signal_text};
+use super::main_loop::signal_text;
+use super::{ENTERING_LAME_DUCK, Message};
 use crate::runtime::unix_listener::SocketFile;
 use nix::sys::signal::{SigSet, SigmaskHow};
 use signal_hook::consts::{

@@ -1,7 +1,10 @@
 //! What the routes of a server lead to, for the founding of a JetStream cluster. *Control path.*
 
-use super::{Membership, Origin, RouteInfo, RouteUrl, Target};
+use super::Membership;
+use crate::links::dials::{Origin, Target};
+use trunkline_configuration::config::cluster::RouteUrl;
 use trunkline_protocols::protocol::info::Routed;
+use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
 impl Membership {
     /// Empty for a server without JetStream.

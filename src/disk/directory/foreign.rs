@@ -1,0 +1,35 @@
+//! Recognises the directories that other servers have written. *At the start.*
+
+use super::{entries, is_store};
+use crate::streaming_files::is_streaming_store;
+use std::fs;
+use std::io;
+use std::path::Path;
+
+/// The name of the other server whose files a start with the `store_dir` `parent` would refuse.
+pub fn foreign_writer(parent: &Path) -> Option<&'static str> {
+    let store = parent.join("jetstream");
+    let has_streams = |path: &Path| is_of_nats_server(path).unwrap_or(false);
+    if is_store(&store) {
+        None
+    } else if is_streaming_store(parent) {
+        Some("nats-streaming-server")
+    } else {
+        (has_streams(&store) || has_streams(parent)).then_some("nats-server")
+    }
+}
+
+/// Whether nats-server has streams here: they have a file `meta.inf`.
+pub fn is_of_nats_server(store: &Path) -> io::Result<bool> {
+    for (_, account) in entries(fs::read_dir(store)?)? {
+        let Ok(streams) = fs::read_dir(account.join("streams")) else {
+            continue;
+        };
+        for (_, stream) in entries(streams)? {
+            if stream.join("meta.inf").exists() {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,177 @@
+//! Finds the streams of the store, and the files of each. *At the start.*
+
+use super::{StoreDirectory, entries};
+use crate::format;
+use crate::layers::keys;
+use crate::layers::rewriting::UNFINISHED;
+use crate::layers::{LogFile, spare_headers};
+use crate::removal::{DELETED, DELETED_FILE};
+use crate::{names, server_name};
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use trunkline_log::{FileNumber, StreamDirectory};
+use trunkline_os::progress;
+
+/// A stream of which there is a directory.
+#[derive(Debug)]
+pub struct Found {
+    pub directory: StreamDirectory,
+    pub(crate) files: Vec<(FileNumber, u64)>,
+    /// Other files, such as damaged ones that were renamed.
+    pub(crate) others: Vec<PathBuf>,
+    /// What a crash has left of new segments, and of files that were getting other layers.
+    pub(crate) unfinished: Vec<PathBuf>,
+}
+
+/// What is in the store.
+#[derive(Debug, Default)]
+pub struct Listed {
+    pub streams: Vec<Found>,
+    /// Directories that cannot be read.
+    pub unreadable: Vec<(PathBuf, io::Error)>,
+    /// What is left of deleted streams.
+    pub(crate) deleted: Vec<PathBuf>,
+    /// What is not of this store.
+    pub foreign: Vec<PathBuf>,
+}
+
+impl StoreDirectory {
+    /// Lists the streams that are there.
+    pub fn list(&self) -> io::Result<Listed> {
+        let mut all = Listed::default();
+        for (name, path) in entries(fs::read_dir(&self.path)?)? {
+            if [format::FILE, crate::replay::journal::NAME].contains(&&*name)
+                || crate::wal::directory::is_entry(&name)
+                || server_name::is_file(&name)
+                || keys::is_file(&name)
+            {
+                continue;
+            }
+            let account = names::account(&name).map(|(account, _)| account);
+            let account = account.filter(|_| may_have_streams(&name, &path));
+            let is_own = |account: &String| self.accounts.of(&self.path, account) == path;
+            let Some(account) = account.filter(is_own) else {
+                all.foreign.push(path);
+                continue;
+            };
+            let streams = path.join("streams");
+            match fs::read_dir(&streams).and_then(entries) {
+                Ok(listed) => all.add_streams(self, &account, listed),
+                Err(error) => all.unreadable.push((streams, error)),
+            }
+        }
+        Ok(all)
+    }
+
+    /// Lists the streams of one account.
+    pub fn list_account(&self, account: &str) -> io::Result<Listed> {
+        let streams = self.of_account(account).join("streams");
+        let mut listed = Listed::default();
+        listed.add_streams(self, account, entries(fs::read_dir(streams)?)?);
+        Ok(listed)
+    }
+
+    /// The account of a path in [`Listed::unreadable`], and the stream if the path is one's.
+    pub fn owner_of(&self, path: &Path) -> Option<(String, Option<StreamDirectory>)> {
+        let mut parts = path.strip_prefix(&self.path).ok()?.iter();
+        let (account, _) = names::account(parts.next()?.to_str()?)?;
+        let stream = parts.nth(1).and_then(|name| name.to_str());
+        let stream = stream.and_then(|name| names::stream(&account, name));
+        Some((account, stream))
+    }
+}
+
+impl Listed {
+    /// Adds what is in the directory `streams` of an account.
+    fn add_streams(
+        &mut self,
+        store: &StoreDirectory,
+        account: &str,
+        entries: Vec<(String, PathBuf)>,
+    ) {
+        for (name, path) in entries {
+            let deleted = name.strip_suffix(DELETED);
+            if deleted.is_some_and(|name| names::stream(account, name).is_some()) {
+                self.deleted.push(path);
+            } else if let Some(directory) = names::stream(account, &name) {
+                match find_files(store, directory, &path) {
+                    Ok(found) if found.others.contains(&path.join(DELETED_FILE)) => {
+                        self.deleted.push(path);
+                    }
+                    Ok(found) => self.streams.push(found),
+                    Err(error) => self.unreadable.push((path, error)),
+                }
+            } else {
+                self.foreign.push(path);
+            }
+        }
+    }
+}
+
+/// Whether an entry of the store has a directory `streams`, or does not let the server find out.
+fn may_have_streams(name: &str, path: &Path) -> bool {
+    match fs::symlink_metadata(path.join("streams")).map_err(|error| error.kind()) {
+        Ok(_) => true,
+        Err(ErrorKind::NotADirectory) => false,
+        // A link may lead to a volume that is not mounted.
+        Err(ErrorKind::NotFound) => path.is_symlink() && !path.exists(),
+        // Only root may look into this one.
+        Err(_) => name != "lost+found",
+    }
+}
+
+/// Looks for the files of a stream's log.
+pub fn find_files(
+    store: &StoreDirectory,
+    directory: StreamDirectory,
+    path: &Path,
+) -> io::Result<Found> {
+    let mut found = Found {
+        directory,
+        files: Vec::new(),
+        others: Vec::new(),
+        unfinished: Vec::new(),
+    };
+    let mut indexes = Vec::new();
+    for (name, path) in entries(fs::read_dir(path)?)? {
+        match FileNumber::parse(&name) {
+            Some(number) => found.files.push((number, length_of(store, &path)?)),
+            None if name.ends_with(UNFINISHED) => found.unfinished.push(path),
+            None if spare_headers::is_file(&name) => {}
+            None if FileNumber::parse_index(&name).is_some() => indexes.push((name, path)),
+            None => found.others.push(path),
+        }
+        progress::advance();
+    }
+    found.files.sort_unstable();
+    for (name, path) in indexes {
+        // An index file goes before its segment, unless another program has removed the segment.
+        let segment = FileNumber::parse_index(&name);
+        let place = found
+            .files
+            .binary_search_by_key(&segment, |file| Some(file.0));
+        found.others.extend(place.is_err().then_some(path));
+    }
+    Ok(found)
+}
+
+/// The files of the log in a stream's directory, with their lengths.
+pub(crate) fn segments_in(
+    store: &StoreDirectory,
+    path: &Path,
+) -> io::Result<Vec<(FileNumber, u64)>> {
+    let entries = entries(fs::read_dir(path)?)?.into_iter();
+    let numbered = entries.filter_map(|(name, path)| Some((FileNumber::parse(&name)?, path)));
+    numbered
+        .map(|(number, path)| Ok((number, length_of(store, &path)?)))
+        .collect()
+}
+
+/// The length of a file's content.
+fn length_of(store: &StoreDirectory, path: &Path) -> io::Result<u64> {
+    match store.has_layers() {
+        true => LogFile::open(store, path, false)?.length(),
+        false => Ok(fs::metadata(path)?.len()),
+    }
+}

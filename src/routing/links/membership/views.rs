@@ -1,0 +1,96 @@
+//! The cluster as clients, gateways and the monitor are told of it. *Control path.*
+
+use super::{Membership, Remote, URL_BYTES_MAX, URLS_MAX};
+use crate::links::dials::{Origin, Target};
+use crate::links::gateways::Neighbours;
+use crate::links::retries::DialStatus;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use trunkline_protocols::protocol::info::{Topology, Urls};
+use trunkline_protocols::protocol::route::greeting::RouteInfo;
+
+/// How complete the mesh is, as this server sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MeshStatus {
+    /// Of the servers with a link.
+    pub server_ids: BTreeSet<String>,
+    pub links: usize,
+    /// Links that these remotes lack.
+    pub links_missing: usize,
+    /// Configured routes that lead to no server, as `host:port`.
+    pub unreachable: Vec<String>,
+    /// All configured routes lead to servers, and all links have brought their subscriptions.
+    pub is_synced: bool,
+    /// The remotes that this server dials as a leaf node, in the order of the options.
+    pub leaf_remotes: Vec<DialStatus>,
+    /// The other clusters, configured and learnt, in the order of their names.
+    pub gateways: Vec<DialStatus>,
+    /// Where this server listens for leaf nodes and for gateways.
+    pub leaf_address: Option<SocketAddr>,
+    pub gateway_address: Option<SocketAddr>,
+}
+
+impl Membership {
+    /// What clients are told of the cluster.
+    pub fn topology(&self) -> Topology {
+        let own = &self.setup.own;
+        let is_told = !self.setup.options.no_advertise && self.links_made > 0;
+        let urls = |of: fn(&RouteInfo) -> &Vec<String>| {
+            let mut seen = BTreeSet::new();
+            let mut new_of = |info| {
+                let urls = of(info).iter().take(URLS_MAX).filter(|_| is_told);
+                let urls = urls.filter(|url| url.len() <= URL_BYTES_MAX && seen.insert(*url));
+                urls.cloned().collect::<Vec<_>>()
+            };
+            let mut all = new_of(own);
+            let own = all.len();
+            let others = self.remotes.values().map(|remote| &remote.info);
+            all.extend(others.filter(|info| !info.ldm).flat_map(new_of));
+            Urls { all, own }
+        };
+        let others = self.remotes.values().map(|remote| &remote.info);
+        let infos = std::iter::once(own).chain(others.filter(|info| !info.ldm));
+        let mut seen = BTreeSet::new();
+        let leaf_urls = infos.filter_map(|info| info.leafnode_urls.first());
+        let leaf_urls = leaf_urls.filter(|url| url.len() <= URL_BYTES_MAX && seen.insert(*url));
+        Topology {
+            leafnode_urls: leaf_urls.take(URLS_MAX).cloned().collect(),
+            cluster: own.cluster.clone(),
+            is_dynamic: own.cluster_dynamic,
+            connect_urls: urls(|info| &info.connect_urls),
+            websocket_urls: urls(|info| &info.ws_connect_urls),
+            routed: self.routed(),
+        }
+    }
+
+    pub fn status(&self) -> MeshStatus {
+        let targets = self.dials.targets.iter();
+        let unreachable = targets.filter(|target| {
+            let server = target.server.as_ref();
+            let is_linked = server.is_some_and(|server| self.remotes.contains_key(server));
+            target.origin == Origin::Configured && target.is_failing() && !is_linked
+        });
+        let links = || self.remotes.values().flat_map(|one| one.links.values());
+        let is_awaited = |one: &Target| one.origin == Origin::Configured && one.is_awaited();
+        MeshStatus {
+            is_synced: !self.dials.targets.iter().any(is_awaited)
+                && links().all(|one| one.is_synced),
+            links: links().count(),
+            server_ids: self.remotes.keys().cloned().collect(),
+            links_missing: self.remotes.values().flat_map(Remote::missing).count(),
+            unreachable: unreachable.map(|target| target.url.to_string()).collect(),
+            ..MeshStatus::default()
+        }
+    }
+
+    /// What the gateways need to know of the remotes.
+    pub fn neighbours(&self) -> Neighbours {
+        let infos = || self.remotes.values().map(|remote| &remote.info);
+        let urls = infos().filter(|info| !info.ldm).map(|it| &it.gateway_url);
+        let urls = urls.filter(|url| (1..=URL_BYTES_MAX).contains(&url.len()));
+        Neighbours {
+            names: infos().map(|info| info.server_name.clone()).collect(),
+            gateway_urls: urls.cloned().collect(),
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! The counts of the messages and bytes of a connection. *Hot path.*
+
+/// Messages and bytes that a connection has sent or got.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Traffic {
+    pub messages: u64,
+    /// Headers and payload.
+    pub bytes: u64,
+}
+
+impl Traffic {
+    /// Counts one message of `size` bytes.
+    #[inline]
+    pub fn count(&mut self, size: usize) {
+        self.messages += 1;
+        self.bytes += size as u64;
+    }
+
+    /// Counts `count` messages of `size` bytes each.
+    #[inline]
+    pub fn count_run(&mut self, count: usize, size: usize) {
+        self.messages += count as u64;
+        self.bytes += (count * size) as u64;
+    }
+
+    /// Takes `count` messages of `size` bytes each off the counts.
+    pub fn take_back(&mut self, count: usize, size: usize) {
+        self.messages -= count as u64;
+        self.bytes -= (count * size) as u64;
+    }
+
+    pub fn add(&mut self, other: Traffic) {
+        self.messages += other.messages;
+        self.bytes += other.bytes;
+    }
+}

@@ -1,0 +1,165 @@
+//! Handles the signals and reports that reach the main thread while the broker runs.
+
+use super::accounts::Waiter;
+use super::pinning::Move;
+use super::{Broker, ENTERING_LAME_DUCK, Message, pinning};
+use crate::runtime::directive::{Directive, Report};
+use crate::system::Departure;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
+use std::sync::mpsc::{RecvError, RecvTimeoutError};
+use trunkline_base::log::Level;
+
+impl Broker<'_> {
+    /// Waits for the next message. Meanwhile it checks the shards' cores once a second, and goes on
+    /// with changes of accounts.
+    fn next_message(&mut self) -> Result<Message, RecvError> {
+        loop {
+            self.advance_accounts();
+            self.advance_topology();
+            if let Some(kept) = self.kept.pop_front() {
+                return Ok(kept);
+            }
+            let cores_in = self.pinning.as_ref().map(|one| one.wait(self.clock.now()));
+            let Some(wait) = cores_in.into_iter().chain(self.accounts_due_in()).min() else {
+                return self.messages.recv();
+            };
+            if cores_in.is_some_and(|wait| wait.is_zero()) {
+                self.check_cores();
+                continue;
+            }
+            match self.messages.recv_timeout(wait) {
+                Ok(message) => return Ok(message),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return Err(RecvError),
+            }
+        }
+    }
+
+    /// Unpins the shards while other programs use their cores.
+    fn check_cores(&mut self) {
+        let now = self.clock.now();
+        let Some(moved) = self.pinning.as_mut().and_then(|pinning| pinning.look(now)) else {
+            return;
+        };
+        let (text, unpinned) = match moved {
+            Move::Unpin => (
+                format!("{}: the scheduler may move them", pinning::CROWDED),
+                Some(pinning::CROWDED.to_owned()),
+            ),
+            Move::Pin => ("The shards are pinned to cores again".to_owned(), None),
+        };
+        self.log(Level::Debug, text);
+        if let Some(monitor) = &self.monitor {
+            monitor.tell_unpinned(unpinned);
+        }
+    }
+
+    /// Handles messages until the broker has to end. Returns the exit code.
+    pub(super) fn watch(mut self) -> u8 {
+        let mut is_hasty = false;
+        let code = loop {
+            match self.next_message() {
+                Ok(Message::Signal(signal)) => {
+                    self.info(format!("Trapped {:?} signal", signal_text(signal)));
+                    match signal {
+                        SIGINT => {
+                            is_hasty = true;
+                            break 0;
+                        }
+                        // As in nats-server, TERM does not end lame duck mode.
+                        SIGTERM if self.lame_duck.has_begun() => {}
+                        SIGTERM => break 0,
+                        SIGUSR1 => self.logger.reopen(),
+                        SIGUSR2 => self.enter_lame_duck(),
+                        SIGHUP => self.reload(None),
+                        other => unreachable!("signal {other} is not forwarded"),
+                    }
+                }
+                Ok(Message::ReloadAsked(reply)) => self.reload(Some(reply)),
+                Ok(Message::ClaimsAsked(request)) => {
+                    if let Some(mode) = &mut self.operator_mode {
+                        mode.change(request, &self.running.settings.options);
+                    }
+                }
+                Ok(Message::Fetched(fetched)) => {
+                    if let Some(mode) = &mut self.operator_mode {
+                        mode.fetched(fetched);
+                    }
+                }
+                Ok(Message::Report(Report::AccountWanted(login, key))) => {
+                    if let Some(mode) = &mut self.operator_mode {
+                        mode.loader().want(&key, Waiter::Login(login));
+                    }
+                }
+                Ok(Message::Report(Report::AccountOfStream(key))) => {
+                    if let Some(mode) = &mut self.operator_mode {
+                        mode.loader().require(&key);
+                    }
+                }
+                Ok(Message::Cluster(survey)) => self.hear_of_cluster(*survey),
+                Ok(Message::Tick) => self.ask_shards_for_signs_of_life(),
+                Ok(Message::Report(Report::Alive(shard))) => {
+                    if self.watchdog.heard(shard) {
+                        self.service_manager.all_is_well();
+                    }
+                }
+                Ok(Message::Report(Report::Reloaded(shard))) => self.hear_reloaded(shard),
+                Ok(Message::Report(Report::StoppedAccepting(_))) => {
+                    if self.lame_duck.doors_closed() {
+                        self.send_to_all(|| Directive::LameDuck);
+                    }
+                }
+                Ok(Message::Report(Report::Deserted(shard))) => {
+                    let shards = self.shards();
+                    if self.lame_duck.deserted(shard, shards) {
+                        break 0;
+                    }
+                }
+                Ok(Message::Report(Report::Failed(shard, why))) => {
+                    self.log(Level::Fatal, format!("Shard {shard} has failed: {why}"));
+                    break 1;
+                }
+                // All shards were ready before, and they stop only in `stop`.
+                Ok(Message::Report(Report::Ready(..) | Report::Stopped(_))) => {}
+                Err(_) => break 1,
+            }
+        };
+        self.stop(code == 0 && !is_hasty);
+        code
+    }
+
+    fn enter_lame_duck(&mut self) {
+        if self.lame_duck.has_begun() {
+            return;
+        }
+        self.lame_duck.begin();
+        self.info(ENTERING_LAME_DUCK);
+        self.announce_departure(Departure::LameDuck);
+        if let Some(peering) = &self.peers.peering {
+            peering.enter_lame_duck();
+        }
+        self.http = None;
+        self.listeners.remove_files();
+        let duration = self.running.settings.options.lame_duck_duration;
+        self.service_manager.lame_duck(duration);
+        self.send_to_all(|| Directive::StopAccepting);
+    }
+
+    fn ask_shards_for_signs_of_life(&mut self) {
+        if self.watchdog.may_ask() {
+            self.shards().for_each(|shard| self.watchdog.asked(shard));
+            self.send_to_all(|| Directive::SignOfLife);
+        }
+    }
+}
+
+pub(super) fn signal_text(signal: i32) -> &'static str {
+    match signal {
+        SIGINT => "interrupt",
+        SIGTERM => "terminated",
+        SIGHUP => "hangup",
+        SIGUSR1 => "user defined signal 1",
+        SIGUSR2 => "user defined signal 2",
+        _ => "unknown",
+    }
+}

@@ -1,0 +1,446 @@
+//! Starts the broker: opens its ports and its store, and starts its threads. *At the start.*
+
+use super::accounts::OperatorMode;
+use super::cluster::{Peers, ServerPorts};
+use super::introductions::Ports;
+use super::lame_duck::LameDuck;
+use super::listening::{OpenListeners, ShownSocket, TlsBlocks};
+use super::pinning::Pinning;
+use super::reload::Running;
+use super::service_manager::ServiceManager;
+use super::signals::Inbox;
+use super::threads::{OpenStore, Spawned};
+use super::watchdog::Watchdog;
+use super::{
+    Broker, Message, cluster, listening, process, process_files, store_limits, threads, tuning,
+};
+use crate::http::{self, HttpServer};
+use crate::lookup::{self, Lookups};
+use crate::runtime::account_changes::AccountChanges;
+use crate::runtime::directive::{CalloutJob, Directive, Report};
+use crate::runtime::driver_choice::DriverChoice;
+use crate::system;
+use crate::{console, monitor};
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+use trunkline_base::log::{Level, Record};
+use trunkline_base::sequence::Sequence;
+use trunkline_configuration::claims::authorization::ServerKeys;
+use trunkline_configuration::config::tls::HandshakeFirst;
+use trunkline_configuration::config::{
+    FileRequest, Identity, Jetstream, NATS_SERVER_VERSION, Options, Pin, host_port, listening_host,
+};
+use trunkline_configuration::model::Auth;
+use trunkline_os::clock::Clock;
+use trunkline_os::logger::Logger;
+use trunkline_os::machine::cores::{self, ThreadId};
+use trunkline_protocols::protocol::info::ServerInfo;
+use trunkline_protocols::wire::listener::ListenerId;
+use trunkline_protocols::wire::tls::Acceptor;
+use trunkline_routing::links::MeshStatus;
+use trunkline_shards::session::settings::Settings;
+
+impl<'a> Broker<'a> {
+    pub(super) fn start(
+        options: &Options,
+        request: Option<&FileRequest>,
+        identity: &Identity,
+        logger: &'a Logger,
+        inbox: Inbox,
+    ) -> Result<Self, String> {
+        let progress_reports = ServiceManager::report_progress()
+            .map_err(|error| format!("Could not start a thread: {error}"))?;
+        let keys = ServerKeys {
+            signing: nkeys::KeyPair::new_server(),
+            encryption: nkeys::XKey::new(),
+        };
+        let server_id = keys.signing.public_key();
+        let server_name = options
+            .server_name
+            .clone()
+            .unwrap_or_else(|| server_id.clone());
+        announce(logger, identity, &server_id, &server_name, options);
+        if let Some(file) = &options.config_file {
+            let text = format!("Using configuration file: {} ({})", file.path, file.digest);
+            logger.log(Record::new(Level::Info, text));
+        }
+        if let Auth::Operators(trust) = &options.auth {
+            let operators = trust.operators.iter();
+            let lines = operators.flat_map(|operator| operator.announcement());
+            for line in std::iter::once("Trusted Operators".to_owned()).chain(lines) {
+                logger.log(Record::new(Level::Info, line));
+            }
+        }
+        for warning in options.warnings() {
+            logger.log(Record::new(Level::Warn, warning));
+        }
+        let shard_count = cores::shard_count(options.shards);
+        let driver_choice = DriverChoice::new(options.io, shard_count, logger)?;
+        let warn = |text| logger.log(Record::new(Level::Warn, text));
+        let tls = TlsBlocks::load(options, warn)?;
+        process::raise_descriptor_limit(logger);
+        process::enlarge_descriptor_table();
+        let (monitor, monitored) = open_monitor(options, tls.clients.as_deref(), logger)?.unzip();
+        let server_ports = ServerPorts::open(options)?;
+        let (mut listening_sockets, listeners) = OpenListeners::open(options, &inbox.start)?;
+        // After the ports, which a second server with this configuration does not get, and before
+        // the store: tools need the file to signal a server that starts.
+        if let Some(path) = &options.pid_file {
+            process_files::write_pid_file(path).map_err(|error| error.to_string())?;
+        }
+        let address = listeners.client_address();
+        let mut info = server_info(options, &server_id, address);
+        info.websocket = options.websocket.as_ref().and_then(|websocket| {
+            let address = listeners.websocket_address()?;
+            Some((listening_host(&websocket.host).to_owned(), address.port()))
+        });
+        info.mqtt_port = listeners.mqtt_port();
+        let ports = Ports {
+            clients: address,
+            websocket: listeners.websocket_address(),
+            routes: server_ports.route_address(),
+            gateways: server_ports.gateway_address(),
+            leafs: listeners.leaf_address(),
+        };
+        info.topology = Arc::new(cluster::first_topology(options, &ports)?);
+        let key = process::nonce_key()?;
+        // A reload compares the port with the one that the kernel has chosen.
+        let mut resolved = Options {
+            port: address.map_or(options.port, |address| address.port()),
+            ..options.clone()
+        };
+        store_limits::warning(options).into_iter().for_each(warn);
+        store_limits::find(&mut resolved)?;
+        let jetstream = resolved.jetstream.iter();
+        for line in jetstream.flat_map(Jetstream::announcement) {
+            logger.log(Record::new(Level::Info, line));
+        }
+        let mut settings =
+            Settings::new(&resolved, info, key).map_err(|error| error.to_string())?;
+        tuning::apply(&settings.capacity);
+        let store = OpenStore::open(&resolved, logger)?;
+        let with_streams = store.iter().flat_map(OpenStore::accounts);
+        let operator_mode = OperatorMode::start(&mut settings, with_streams, logger)?;
+        let settings = Arc::new(settings);
+        let clock = Clock::start();
+        let Inbox {
+            messages,
+            sender,
+            start,
+        } = inbox;
+        let listener_policies = listening::policies(options, &tls);
+        let relayed = listening::take_relayed(&mut listening_sockets, &listener_policies);
+        let Spawned {
+            bells,
+            account_changes,
+            shards,
+            ticker,
+            callouts,
+            link_news,
+            events,
+            store,
+            unpinned,
+        } = threads::spawn(
+            &settings,
+            store,
+            listener_policies.clone(),
+            listening_sockets,
+            driver_choice.clone(),
+            logger,
+            clock,
+            &sender,
+        )?;
+        let mut broker = Broker {
+            logger,
+            bells,
+            shards,
+            messages,
+            kept: VecDeque::new(),
+            running: Running {
+                request: request.cloned(),
+                identity: identity.clone(),
+                address,
+                monitored,
+                key,
+                store: resolved.jetstream,
+                settings,
+                listener_policies,
+                tls: tls.clients.clone(),
+                certificate_ends: tls.ends(),
+            },
+            reloading: None,
+            operator_mode,
+            lookups: None,
+            http: None,
+            peers: Peers::new(ports, tls.peers, server_ports, link_news, sender.clone()),
+            ports_file: None,
+            monitor: None,
+            services: None,
+            listeners,
+            service_manager: ServiceManager::new(logger),
+            watchdog: Watchdog::new(ticker),
+            clock,
+            pinning: None,
+            lame_duck: LameDuck::default(),
+        };
+        broker.start_lookups(keys, callouts, sender.clone())?;
+        let threads = broker.wait_until_ready()?;
+        start.finish();
+        if unpinned.is_none() && options.pin == Pin::Auto && !cores::are_reserved() {
+            broker.pinning = Some(Pinning::new(threads.clone(), clock.now()));
+        }
+        for line in broker.listeners.announcements(options) {
+            broker.info(line);
+        }
+        broker.log_requirements(options);
+        if monitor.is_none() {
+            broker.info("Monitoring is off: `-m 8222` opens a port for it and the dashboard");
+        }
+        let server_state = monitor::ServerState {
+            options: Arc::clone(&broker.running.settings.options),
+            info: broker.running.settings.info.clone(),
+            accounts: Arc::clone(&broker.running.settings.accounts),
+            threads,
+            io: driver_choice.chosen(),
+            unpinned,
+            configured_at: clock.now(),
+            accounts_at: clock.now(),
+            bells: broker.bells.clone(),
+            clock,
+            logger: logger.clone(),
+            store,
+            capacity: Arc::clone(&broker.running.settings.capacity),
+            tls: tls.clients.clone(),
+            certificate_ends: broker.running.certificate_ends.clone(),
+            route_address: ports.routes,
+            mesh: broker.peers.with_addresses(MeshStatus::default()),
+        };
+        broker.start_services(monitor, server_state, sender, account_changes, events)?;
+        broker.join_cluster()?;
+        broker.send_to_all(|| Directive::Accept);
+        broker.start_http(relayed)?;
+        broker.write_ports_file();
+        drop(progress_reports);
+        broker.info("Server is ready");
+        broker.service_manager.ready();
+        Ok(broker)
+    }
+
+    /// Starts the thread for resolvers and callouts, if the server may need it.
+    fn start_lookups(
+        &mut self,
+        keys: ServerKeys,
+        callouts: tokio::sync::mpsc::Receiver<CalloutJob>,
+        sender: Sender<Message>,
+    ) -> Result<(), String> {
+        let options = &self.running.settings.options;
+        if options.trust().is_none() && options.auth_callout.is_none() {
+            return Ok(());
+        }
+        let dependencies = lookup::Dependencies {
+            bells: self.bells.clone(),
+            keys,
+            secrets: process::secrets()?,
+            callouts,
+            system_account: options.system_account,
+        };
+        // The main thread reads no more messages when the server stops.
+        let lookups = Lookups::start(dependencies, move |fetched| {
+            drop(sender.send(Message::Fetched(fetched)))
+        });
+        self.lookups = Some(lookups.map_err(|error| format!("Could not start a thread: {error}"))?);
+        Ok(())
+    }
+
+    /// Starts the thread for HTTP, if it has a listener.
+    fn start_http(&mut self, sockets: Vec<(ListenerId, OwnedFd)>) -> Result<(), String> {
+        if sockets.is_empty() {
+            return Ok(());
+        }
+        let dependencies = http::Dependencies {
+            bells: self.bells.clone(),
+            clock: self.clock,
+            logger: self.logger.clone(),
+            secrets: process::secrets()?.into(),
+            has_operators: self.operator_mode.is_some(),
+        };
+        let http = HttpServer::start(
+            sockets,
+            self.running.listener_policies.clone(),
+            dependencies,
+        );
+        self.http = Some(http.map_err(|error| format!("Could not start a thread: {error}"))?);
+        Ok(())
+    }
+
+    /// Opens all pages of the monitor, and starts the system services if there is a system account.
+    fn start_services(
+        &mut self,
+        monitor: Option<monitor::Starting>,
+        server_state: monitor::ServerState,
+        sender: Sender<Message>,
+        account_changes: AccountChanges,
+        events: Sequence,
+    ) -> Result<(), String> {
+        let settings = &self.running.settings;
+        let secrets = process::secrets()?;
+        let claims_sender = sender.clone();
+        let services = settings.system.map(|_| {
+            system::services(system::Dependencies {
+                bells: self.bells.clone(),
+                events,
+                secrets,
+                account_changes,
+                reload: system::AskReload(Box::new(move |reply| {
+                    // The main thread reads no more messages when the server stops.
+                    let _ = sender.send(Message::ReloadAsked(reply));
+                })),
+                claims: system::AskClaims(Box::new(move |request| {
+                    let _ = claims_sender.send(Message::ClaimsAsked(request));
+                })),
+            })
+        });
+        let (services, companion) = services.unzip();
+        let monitor = match monitor {
+            Some(monitor) => monitor,
+            None if companion.is_some() => {
+                monitor::start(None, &settings.options, console::routes(), self.logger)?
+            }
+            None => return Ok(()),
+        };
+        self.monitor = Some(monitor.run(server_state, companion));
+        self.services = services;
+        match &self.services {
+            Some(services) if !services.wait_until_ready() => {
+                Err("The system services did not start".to_owned())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Logs what clients need to connect.
+    fn log_requirements(&self, options: &Options) {
+        if let Some(tls) = &options.tls {
+            self.info("TLS required for client connections");
+            if tls.handshake_first == HandshakeFirst::Always {
+                let text = "Clients that are not using \"TLS Handshake First\" option will fail to connect";
+                self.log(Level::Warn, text);
+            }
+        }
+        if options
+            .websocket
+            .as_ref()
+            .is_some_and(|websocket| websocket.tls.is_none())
+        {
+            let text = "Websocket not configured with TLS. DO NOT USE IN PRODUCTION!";
+            self.log(Level::Warn, text);
+        }
+        if options.proxy_protocol {
+            self.info("PROXY protocol enabled for client connections");
+        }
+        let wants_certificates = options.tls.as_ref().is_some_and(|tls| tls.verify);
+        if !self.running.settings.info.auth_required && !wants_certificates {
+            self.info("No users are configured: every client may connect");
+        }
+    }
+
+    /// Waits until every shard is ready. Returns the shards' threads.
+    fn wait_until_ready(&mut self) -> Result<Vec<ThreadId>, String> {
+        let mut ready = Vec::new();
+        while ready.len() < self.shards.len() {
+            match self.messages.recv() {
+                Ok(Message::Report(Report::Ready(shard, thread))) => ready.push((shard, thread)),
+                Ok(Message::Report(Report::Failed(shard, why))) => {
+                    return Err(format!("Shard {shard} {why}"));
+                }
+                // Signals and clients may arrive during the start. `watch` handles these messages
+                // later.
+                Ok(
+                    early @ (Message::Signal(_)
+                    | Message::ReloadAsked(_)
+                    | Message::ClaimsAsked(_)
+                    | Message::Fetched(_)
+                    | Message::Cluster(_)
+                    | Message::Tick
+                    | Message::Report(
+                        Report::Alive(_)
+                        | Report::Reloaded(_)
+                        | Report::StoppedAccepting(_)
+                        | Report::Deserted(_)
+                        | Report::AccountWanted(..)
+                        | Report::AccountOfStream(_)
+                        | Report::Stopped(_),
+                    )),
+                ) => self.kept.push_back(early),
+                Err(_) => return Err("All shards have ended".to_owned()),
+            }
+        }
+        ready.sort_by_key(|(shard, _)| shard.0);
+        Ok(ready.into_iter().map(|(_, thread)| thread).collect())
+    }
+}
+
+fn announce(
+    logger: &Logger,
+    identity: &Identity,
+    server_id: &str,
+    server_name: &str,
+    options: &Options,
+) {
+    let own = env!("CARGO_PKG_VERSION");
+    let lines = [
+        format!("Starting {}", identity.program),
+        format!("  Version:  trunkline {own}, for clients nats-server {NATS_SERVER_VERSION}"),
+        format!("  Name:     {server_name}"),
+        format!("  ID:       {server_id}"),
+        format!("  Shards:   {}", cores::shard_count(options.shards)),
+    ];
+    for line in lines {
+        logger.log(Record::new(Level::Info, line));
+    }
+}
+
+/// The scheme and the address of the monitoring port.
+type MonitorAddress = (&'static str, SocketAddr);
+
+/// Opens the monitoring port, if there is one. Health checks are answered from now on.
+fn open_monitor(
+    options: &Options,
+    tls: Option<&Acceptor>,
+    logger: &Logger,
+) -> Result<Option<(monitor::Starting, MonitorAddress)>, String> {
+    let Some(port) = monitor::Port::open(options, tls)? else {
+        return Ok(None);
+    };
+    let (scheme, address) = (port.scheme(), port.address);
+    let shown = host_port(options.monitor_host(), address.port());
+    let text = format!("Starting {scheme} monitor on {shown}");
+    logger.log(Record::new(Level::Info, text));
+    let monitor = monitor::start(Some(port), options, console::routes(), logger)?;
+    Ok(Some((monitor, (scheme, address))))
+}
+
+pub(super) fn server_info(
+    options: &Options,
+    server_id: &str,
+    address: Option<SocketAddr>,
+) -> ServerInfo {
+    let advertised = options.client_advertise.as_ref();
+    let own = || match &options.unix_socket {
+        Some(path) if address.is_none() => ShownSocket(path).to_string(),
+        _ => listening_host(&options.host).to_owned(),
+    };
+    let host = advertised.map_or_else(own, |at| at.host.clone());
+    let port = advertised
+        .and_then(|at| at.port)
+        .or_else(|| address.map(|address| address.port()))
+        .unwrap_or_default();
+    ServerInfo {
+        host,
+        port,
+        ..ServerInfo::new(options, server_id)
+    }
+}
