@@ -146,6 +146,13 @@ fn action(
     surroundings: &dyn Surroundings,
 ) -> Result<Action, String> {
     let (mut flags, mut words) = flags(normalise(arguments)?)?;
+    let store = match words
+        .first()
+        .is_some_and(|word| word.to_lowercase() == "doctor")
+    {
+        true => read_behind_doctor(&words[1..], &mut flags)?,
+        false => None,
+    };
     let is_of_streaming = |flag: &Flag| STREAMING.iter().any(|row| std::ptr::eq(row, flag.row));
     let has_streaming = identity.is_streaming_server() || flags.iter().any(is_of_streaming);
     // On a command line of nats-streaming-server, this flag limits a channel, not a NATS client.
@@ -180,7 +187,6 @@ fn action(
             let Options {
                 shards, pin, io, ..
             } = draft.options;
-            let store = directory_to_measure(&words[1..])?;
             return Ok(Action::Doctor {
                 shards,
                 pin,
@@ -226,18 +232,34 @@ fn action(
         .map_err(|contradiction| contradiction.text)
 }
 
-/// The value of `--store` behind the word `doctor`.
-fn directory_to_measure(words: &[String]) -> Result<Option<String>, String> {
-    let Some(at) = words.iter().position(|word| word.starts_with("--store")) else {
-        return Ok(None);
-    };
-    let value = match words[at].strip_prefix("--store=") {
-        Some(value) => Some(value.to_owned()),
-        None => words.get(at + 1).cloned(),
-    };
-    value
-        .map(Some)
-        .ok_or_else(|| "flag needs an argument: --store".to_owned())
+/// Reads the words behind `doctor`, and adds the flags of the server among them to `of_server`.
+/// Returns the directory whose disk is to be measured.
+fn read_behind_doctor(
+    words: &[String],
+    of_server: &mut Vec<Flag>,
+) -> Result<Option<String>, String> {
+    let arguments: Vec<OsString> = words.iter().map(OsString::from).collect();
+    let (behind, others) = flags(normalise(&arguments)?)?;
+    if let Some(word) = others.first() {
+        let word = go_quote(word);
+        return Err(format!(
+            "doctor takes only flags, such as --store DIR, but has got {word}"
+        ));
+    }
+    // For nats-streaming-server, `--store` names a type of store.
+    let is_type = |value: &str| ["memory", "file", "sql"].contains(&&*value.to_lowercase());
+    let mut directory = None;
+    for flag in behind {
+        if flag.name == "store" && !is_type(&flag.value) {
+            directory = Some(flag.value);
+            continue;
+        }
+        if flag.name == "store_dir" {
+            directory.get_or_insert_with(|| flag.value.clone());
+        }
+        of_server.push(flag);
+    }
+    Ok(directory)
 }
 
 /// Flags that ask for something else than options.

@@ -162,6 +162,43 @@ fn jetstream_has_flags() {
 }
 
 #[test]
+fn the_doctor_takes_the_flags_of_the_server_and_no_others() {
+    let doctor = |shards, store: Option<&str>| {
+        Ok(Action::Doctor {
+            shards,
+            pin: Pin::Auto,
+            io: super::Io::Auto,
+            store: store.map(str::to_owned),
+        })
+    };
+    for (words, expected) in [
+        ("doctor --store /d", doctor(None, Some("/d"))),
+        ("doctor -js --store=/d -p 1", doctor(None, Some("/d"))),
+        ("doctor -js --store_dir /d", doctor(None, Some("/d"))),
+        ("doctor -c a.conf --shards 3", doctor(Some(3), None)),
+        ("doctor -store FILE -dir /d", doctor(None, None)),
+    ] {
+        assert_eq!(
+            read(&words.split(' ').collect::<Vec<_>>()),
+            expected,
+            "{words}"
+        );
+    }
+    for (words, expected) in [
+        (
+            "doctor --shard 3",
+            "not defined: -shard; did you mean --shards?",
+        ),
+        ("doctor --store /d --nonsense", "not defined: -nonsense"),
+        ("doctor --store", "flag needs an argument: -store"),
+        ("doctor /d", "such as --store DIR, but has got"),
+    ] {
+        let refusal = read(&words.split(' ').collect::<Vec<_>>()).unwrap_err();
+        assert!(refusal.contains(expected), "{words}: {refusal}");
+    }
+}
+
+#[test]
 fn commands_come_after_flags() {
     assert_eq!(read(&["-v"]), Ok(Action::Version));
     assert_eq!(read(&["-D", "Version"]), Ok(Action::Version));
