@@ -31,6 +31,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const MINUTE: Duration = Duration::from_secs(60);
 /// How long a learnt target is dialled in vain, unless `connect_retries` says how often.
 pub(super) const LEARNT_FOR: Duration = Duration::from_secs(600);
+/// How long a server that has never answered may be away before that is an error. The servers of a
+/// cluster do not start at the same moment.
+pub(super) const START_WITHIN: Duration = Duration::from_secs(10);
 /// How long a server that has dialled has for its other links. Then this server dials them.
 pub(super) const PATIENCE: Duration = Duration::from_secs(2);
 
@@ -319,7 +322,8 @@ impl Dials {
         let pause = failures.pause.max(PAUSE_EARLY * u32::from(is_refused));
         target.state = State::Due(now.after(pause));
         let is_news = failures.logged_at.is_none_or(|at| now.since(at) >= MINUTE);
-        let level = match is_news && (is_configured || is_refused) {
+        let may_be_starting = target.server.is_none() && failing_for < START_WITHIN;
+        let level = match is_news && (is_refused || is_configured && !may_be_starting) {
             true => Level::Error,
             false => Level::Debug,
         };

@@ -1,12 +1,13 @@
 //! Rules of the membership that real processes reach only by luck, or too slowly.
 
-use super::dials::{LEARNT_FOR, LEARNT_MAX, PATIENCE};
+use super::dials::{LEARNT_FOR, LEARNT_MAX, PATIENCE, START_WITHIN};
 use super::membership::slots::ADOPTED_MAX;
 use super::membership::{REMOTES_MAX, REPLACEABLE_AFTER};
 use super::*;
 use crate::auth::ServerCredentials;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::log::Level;
 use trunkline_configuration::config::cluster::{Cluster, Compression, RouteUrl};
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
@@ -71,6 +72,42 @@ fn fail_until(server: &mut Membership, end: Duration) -> Vec<Duration> {
 
 fn gossip(server: &mut Membership, link: Link, id: &str) {
     server.hear(link.number, LinkNews::Info(Box::new(info(id))), Now::ZERO);
+}
+
+/// The number of errors that have been logged since the last call.
+fn errors(server: &mut Membership) -> usize {
+    let is_error = |it: &&Effect| matches!(it, Effect::Log(line) if line.level == Level::Error);
+    server.take_effects().iter().filter(is_error).count()
+}
+
+#[test]
+fn a_route_is_an_error_only_when_its_server_stays_away() {
+    let mut ours = server("a", &["b"]);
+    assert!(fail_until(&mut ours, START_WITHIN).len() > 1);
+    assert_eq!(errors(&mut ours), 0, "it may still be starting");
+    fail_until(&mut ours, START_WITHIN + Duration::from_secs(2));
+    assert_eq!(errors(&mut ours), 1);
+    fail_until(&mut ours, START_WITHIN + Duration::from_secs(59));
+    assert_eq!(errors(&mut ours), 0, "one line a minute");
+}
+
+#[test]
+fn a_refusal_and_a_lost_server_are_errors_at_once() {
+    let mut ours = server("a", &["b"]);
+    let dial = ours.next_dial(Now::ZERO).unwrap().id;
+    ours.dial_failed(dial, &DialFailure::Refused("no".to_owned()), Now::ZERO);
+    assert_eq!(errors(&mut ours), 1);
+
+    let mut ours = server("a", &["b"]);
+    let dial = ask(&mut ours, &info("b"));
+    let link = ours.dialled(dial, met(info("b")), Now::ZERO).unwrap().link;
+    ours.hear(
+        link.number,
+        LinkNews::Ended { was_silent: false },
+        Now::ZERO,
+    );
+    fail_until(&mut ours, Duration::from_secs(1));
+    assert_eq!(errors(&mut ours), 1);
 }
 
 #[test]

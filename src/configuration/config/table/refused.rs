@@ -15,12 +15,12 @@ pub(super) static REFUSED: &[Row] = &[
     ignored(
         &["connect_error_reports"],
         Expected::Integer,
-        "the log has the first failure to reach another server, and then one a minute",
+        "the log reports once a minute that another server cannot be reached",
     ),
     ignored(
         &["reconnect_error_reports"],
         Expected::Integer,
-        "the log has the first failure to reach another server, and then one a minute",
+        "the log reports once a minute that another server cannot be reached",
     ),
     ignored(
         &["disable_sublist_cache", "no_sublist_cache"],
