@@ -4,6 +4,7 @@
 //! that only one of the servers has ([`LEFT_OUT`]).
 
 mod abuse;
+mod console;
 mod edges;
 mod events;
 mod labels;

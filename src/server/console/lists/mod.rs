@@ -24,6 +24,9 @@ use std::collections::BTreeMap;
 
 pub(crate) use peers::SUBJECT;
 
+const NOT_FROM_A_CONSOLE: &str = "this request is for the consoles of other servers, which send a \
+    query with it: for monitoring, use requests such as $SYS.REQ.SERVER.PING.CONNZ";
+
 /// `/dashboard/list`.
 pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     let wanted = Wanted::read(query)?;
@@ -48,6 +51,9 @@ pub(crate) async fn part(
     let arguments = Query::of(arguments);
     if arguments.text("asker") == context.server_state.info.server_id {
         return Ok(None);
+    }
+    if arguments.text("query").is_empty() {
+        return Err(Refusal::Bad(NOT_FROM_A_CONSOLE.to_owned()));
     }
     let query = Query::parse(arguments.text("query"));
     let part = parts::own(context, &Wanted::read(&query)?, &query).await?;
