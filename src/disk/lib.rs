@@ -12,6 +12,7 @@
 //! | [`faults`] | the streams whose files cannot be written |
 //! | `work` | does orders |
 //! | `index_files` | writes, reads and removes the indexes of segments |
+//! | `linked` | gathers linked orders into chains |
 //! | `job` | linked orders, and what their results say about the disk |
 //! | [`workers`] | the threads that do them while the server runs |
 //! | `reserve` | the free space of the disk, and the part of it that is kept back |
@@ -36,6 +37,7 @@ mod format;
 mod index_files;
 mod job;
 mod layers;
+mod linked;
 pub mod names;
 pub mod offline;
 mod raft_logs;

@@ -21,6 +21,7 @@
 
 use super::directory::{CHECKPOINT, Found, Listed, StoreDirectory, find_files};
 use super::layers::{LogFile, sweep};
+use super::linked;
 use super::raft_logs;
 use super::removal::{SET_ASIDE, remove_remains, set_aside};
 use super::work::{self, Syncs};
@@ -459,22 +460,16 @@ pub(super) fn read(
     loop {
         let mut orders = Vec::new();
         opening.take_orders(&mut orders);
-        let mut linked = Vec::new();
-        for order in orders {
-            let is_last = !order.is_linked;
-            linked.push(order);
-            if is_last {
-                let orders = std::mem::take(&mut linked);
-                let report = |path: &Path, error: io::Error| {
-                    log(
-                        Level::Error,
-                        &format!("{error}{}", ownership::advice(path, &error)),
-                    );
-                };
-                for (ticket, result) in work::perform(store, Syncs::ByCaller, orders, report) {
-                    opening.completed(ticket, result);
-                    progress::advance();
-                }
+        for chain in linked::chains(orders) {
+            let report = |path: &Path, error: io::Error| {
+                log(
+                    Level::Error,
+                    &format!("{error}{}", ownership::advice(path, &error)),
+                );
+            };
+            for (ticket, result) in work::perform(store, Syncs::ByCaller, chain, report) {
+                opening.completed(ticket, result);
+                progress::advance();
             }
         }
         match opening.step() {

@@ -20,6 +20,7 @@
 use super::directory::StoreDirectory;
 use super::figures::{Kind, StoreFigures};
 use super::job::{Disk, Job};
+use super::linked::Linked;
 use super::reserve::{LOW_BYTES, Reserve};
 use super::unsynced::Unsynced;
 use super::wal::chores::{ChoreDone, ChoreJob};
@@ -35,7 +36,7 @@ use trunkline_base::ids::ShardId;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::jetstream::SyncInterval;
 use trunkline_jetstream::file_work::{FileDone, FileWork};
-use trunkline_log::{DiskSpace, FileError, FileOp};
+use trunkline_log::{DiskSpace, FileError};
 use trunkline_os::logger::Logger;
 use trunkline_os::work_queue::WorkQueue;
 use trunkline_wal::Write;
@@ -51,8 +52,7 @@ const PATIENT_THREADS: usize = 2;
 #[derive(Clone, Debug)]
 pub struct StoreWorkers {
     threads: Arc<StopOnDrop>,
-    /// Linked orders of which the last one is still to come.
-    linked: Vec<FileOp>,
+    linked: Linked,
 }
 
 /// A result for a shard.
@@ -200,7 +200,7 @@ impl StoreWorkers {
         }
         Ok(StoreWorkers {
             threads: Arc::new(StopOnDrop { shared, flusher }),
-            linked: Vec::new(),
+            linked: Linked::default(),
         })
     }
 
@@ -220,14 +220,12 @@ impl StoreWorkers {
             log,
             order,
         } = work;
-        let is_last = !order.is_linked;
-        self.linked.push(order);
-        if is_last {
+        if let Some(orders) = self.linked.add(order) {
             self.threads.shared.add(Job {
                 shard,
                 session,
                 log,
-                orders: std::mem::take(&mut self.linked),
+                orders,
             });
         }
     }
@@ -306,6 +304,7 @@ mod tests {
     use trunkline_configuration::config::Options;
     use trunkline_jetstream::ids::{LogId, StreamId};
     use trunkline_jetstream::restored::Restored;
+    use trunkline_log::FileOp;
     use trunkline_log::{Log, Lookup, NewMessage, StreamDirectory};
 
     const SESSION: ConnectionId = ConnectionId {

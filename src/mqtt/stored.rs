@@ -6,12 +6,13 @@
 use super::records::{Note, Sent, Subscription};
 use super::session::{Kept, Session};
 use super::{number_in, state_of};
+use trunkline_configuration::config::mqtt::{QUEUED_PREFIX, RETAINED_PREFIX};
 use trunkline_log::{SavedState, Sequence};
 
 /// The prefix of the subjects of queued messages, as in nats-server.
-pub const QUEUED: &[u8] = b"$MQTT.msgs.";
+pub const QUEUED: &[u8] = QUEUED_PREFIX.as_bytes();
 /// The prefix of the subjects of retained messages, as in nats-server.
-pub const RETAINED: &[u8] = b"$MQTT.rmsgs.";
+pub const RETAINED: &[u8] = RETAINED_PREFIX.as_bytes();
 
 /// Returns the name and the value of the state of a session that has had these notes. The first is
 /// a [`Note::Held`]. Each session of a log has another `number`, from 1 on.

@@ -15,9 +15,15 @@ pub const RESERVED_PREFIX: &str = "$MQTT.";
 /// neither publish nor subscribe to them, and no wildcard matches them.
 pub const PRIVATE_PREFIX: &str = "$MQTT.TL.";
 
+/// Begins the subjects of queued messages and of their copies, as in nats-server.
+pub const QUEUED_PREFIX: &str = "$MQTT.msgs.";
+
+/// Begins the subjects of retained messages and of their copies, as in nats-server.
+pub const RETAINED_PREFIX: &str = "$MQTT.rmsgs.";
+
 /// Begin the subjects of copies for the sessions of other JetStreams. Clients cannot publish to
 /// them, and only patterns that begin with `$MQTT` match them.
-pub const COPY_PREFIXES: [&str; 2] = ["$MQTT.msgs.", "$MQTT.rmsgs."];
+pub const COPY_PREFIXES: [&str; 2] = [QUEUED_PREFIX, RETAINED_PREFIX];
 
 #[inline]
 pub fn is_copy(subject: &[u8]) -> bool {

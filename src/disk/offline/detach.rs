@@ -7,6 +7,7 @@
 //! Invariant: after a kill at any step, the command can be run again.
 
 use crate::directory::{CHECKPOINT, Found, StoreDirectory};
+use crate::linked;
 use crate::removal::set_aside;
 use crate::wal::directory::WalDirectory;
 use crate::work::{self, Syncs};
@@ -151,23 +152,18 @@ pub(super) fn do_orders(store: &StoreDirectory, log: &mut Log, logger: &Logger) 
     let syncs = Syncs::AtOnce { of_wal: None };
     let (mut has_worked, mut has_failed) = (false, false);
     loop {
-        let (mut orders, mut linked) = (Vec::new(), Vec::new());
+        let mut orders = Vec::new();
         log.take_orders(&mut orders);
         if orders.is_empty() {
             return Some(has_worked);
         }
-        for order in orders {
-            let is_last = !order.is_linked;
-            linked.push(order);
-            if is_last {
-                let report = |path: &Path, error| {
-                    has_failed = true;
-                    logger.log(Record::new(Level::Error, failure(path)(error)));
-                };
-                let chain = std::mem::take(&mut linked);
-                for (ticket, result) in work::perform(store, syncs, chain, report) {
-                    log.completed(ticket, result);
-                }
+        for chain in linked::chains(orders) {
+            let report = |path: &Path, error| {
+                has_failed = true;
+                logger.log(Record::new(Level::Error, failure(path)(error)));
+            };
+            for (ticket, result) in work::perform(store, syncs, chain, report) {
+                log.completed(ticket, result);
             }
         }
         has_worked = (!has_failed).then_some(true)?;

@@ -2,6 +2,7 @@
 
 use super::copying::{Failure, failure, random};
 use crate::directory::StoreDirectory;
+use crate::linked;
 use crate::work::{self, Syncs};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -60,7 +61,7 @@ impl<'a> StreamWriter<'a> {
         self.log.fit_segments(self.bytes_max, false);
         self.log.flush();
         loop {
-            let (mut orders, mut linked, mut failed) = (Vec::new(), Vec::new(), None);
+            let (mut orders, mut failed) = (Vec::new(), None);
             self.log.take_orders(&mut orders);
             if is_end && self.log.wants_checkpoint() {
                 // Without a memo, the server finds ids, lifetimes and schedules in the messages.
@@ -70,19 +71,14 @@ impl<'a> StreamWriter<'a> {
             if orders.is_empty() {
                 return Ok(());
             }
-            for order in orders {
-                let is_last = !order.is_linked;
-                linked.push(order);
-                if is_last {
-                    let report = |path: &Path, error| failed = Some(failure(path)(error));
-                    let chain = std::mem::take(&mut linked);
-                    let results = work::perform(self.store, Syncs::ByCaller, chain, report);
-                    if let Some(why) = failed.take() {
-                        return Err(Failure::Target(why));
-                    }
-                    for (ticket, result) in results {
-                        self.log.completed(ticket, result);
-                    }
+            for chain in linked::chains(orders) {
+                let report = |path: &Path, error| failed = Some(failure(path)(error));
+                let results = work::perform(self.store, Syncs::ByCaller, chain, report);
+                if let Some(why) = failed.take() {
+                    return Err(Failure::Target(why));
+                }
+                for (ticket, result) in results {
+                    self.log.completed(ticket, result);
                 }
             }
         }

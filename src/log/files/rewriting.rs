@@ -5,7 +5,7 @@
 //! view needs.
 
 use super::Files;
-use super::compaction::{AfterSlice, Copying};
+use super::compaction::{AfterSlice, Compactor, Copying};
 use super::erasing::Eraser;
 use super::leftovers::Leftovers;
 use super::orders::{Orders, Purpose};
@@ -37,6 +37,17 @@ impl FileUsers<'_> {
 }
 
 impl Files {
+    /// The compactor, and the other work that it must wait for.
+    fn compactor_and_users(&mut self) -> (&mut Compactor, FileUsers<'_>) {
+        let users = FileUsers {
+            leftovers: &self.leftovers,
+            eraser: &self.eraser,
+            viewed: &self.viewed,
+            orders: &self.orders,
+        };
+        (&mut self.compactor, users)
+    }
+
     /// Orders the erasures that are due.
     pub(crate) fn erase(&mut self, segments: &Segments) {
         let is_busy = |file: FileNumber| self.compactor.has(file) || self.viewed.has(file);
@@ -47,26 +58,21 @@ impl Files {
 
     /// Goes on with the copy of a segment, or begins one.
     pub(crate) fn compact(&mut self, messages: &Messages, bytes_max: usize) {
-        let (compactor, orders) = (&mut self.compactor, &mut self.orders);
-        if !compactor.advance(
-            self.writer.durable(),
-            &self.viewed,
-            &mut self.leftovers,
-            orders,
-        ) {
+        let (durable, leftovers) = (self.writer.durable(), &mut self.leftovers);
+        if !self
+            .compactor
+            .advance(durable, &self.viewed, leftovers, &mut self.orders)
+        {
             return;
         }
-        let users = FileUsers {
-            leftovers: &self.leftovers,
-            eraser: &self.eraser,
-            viewed: &self.viewed,
-            orders,
-        };
-        let is_settled = |segment: &Segment| users.is_settled(segment);
         let is_pending = self.checkpoints.is_pending();
+        let (compactor, users) = self.compactor_and_users();
+        let is_settled = |segment: &Segment| users.is_settled(segment);
         if let Some(index) = compactor.choose(&messages.segments, bytes_max, is_pending, is_settled)
         {
-            compactor.begin(messages, index, bytes_max, &mut self.names, orders);
+            let (names, orders) = (&mut self.names, &mut self.orders);
+            self.compactor
+                .begin(messages, index, bytes_max, names, orders);
         }
     }
 
@@ -119,16 +125,11 @@ impl Files {
         if !self.packer.is_on || self.end_mark.is_wanted || self.checkpoints.is_pending() {
             return;
         }
-        let users = FileUsers {
-            leftovers: &self.leftovers,
-            eraser: &self.eraser,
-            viewed: &self.viewed,
-            orders: &self.orders,
+        let Some(segment) = self.packer.next_due(segments) else {
+            return;
         };
-        if let Some(segment) = self.packer.next_due(segments)
-            && users.is_settled(segment)
-            && self.compactor.can_pack(segment.content.end())
-        {
+        let (compactor, users) = self.compactor_and_users();
+        if users.is_settled(segment) && compactor.can_pack(segment.content.end()) {
             self.packer
                 .begin(segment.number(), &mut self.compactor, &mut self.orders);
         }

@@ -4,6 +4,7 @@
 //!
 //! | file | what it does |
 //! |---|---|
+//! | `observed` | adds or removes one message, for the stream and for its service |
 //! | `removals` | removes messages, and makes room for a new one |
 //! | `limits` | what the limits of the configuration allow |
 //! | `purge` | removes many messages in slices |
@@ -23,6 +24,7 @@ mod atomic;
 mod consuming;
 mod disk;
 mod limits;
+mod observed;
 mod purge;
 mod removals;
 mod saving;
@@ -46,6 +48,7 @@ use trunkline_log::{Dropped, Log, LogState, NewMessage, Sequence};
 
 pub(super) use atomic::AtomicJob;
 pub(super) use limits::Limits;
+pub(super) use observed::ObservedLog;
 pub(super) use purge::Purge;
 
 /// What a stream does among its replicas. Without any it leads.
@@ -138,13 +141,20 @@ impl Core {
     /// Stores a message, and tells timers and consumers. [`Core::make_room`] must follow.
     #[inline]
     pub(super) fn append(&mut self, new: &NewMessage<'_>, lifetime: Option<Lifetime>) -> Sequence {
-        let sequence = self.log.append(new);
+        let sequence = self.observed_log().append(new);
         if let Some(lifetime) = lifetime {
             self.timers.lifetimes.insert(sequence, new.time, lifetime);
         }
-        self.consumers
-            .appended(new.subject.as_bytes(), sequence, &self.log.meter);
         sequence
+    }
+
+    #[inline(always)]
+    fn observed_log(&mut self) -> ObservedLog<'_> {
+        ObservedLog {
+            log: &mut self.log,
+            consumers: &mut self.consumers,
+            timers: &mut self.timers,
+        }
     }
 
     /// Takes out the messages that are gone and still have their memory.

@@ -26,15 +26,8 @@ impl Core {
         why: Why,
     ) -> Result<bool, Unread> {
         need_entry(&self.log, sequence)?;
-        let (log, time) = (&mut self.log, self.time);
-        if !self.consumers.is_empty() {
-            self.consumers.before_removal(log, sequence, why, time);
-        }
-        let is_removed = log.remove(sequence, how).is_some();
-        if is_removed {
-            self.timers.removed(sequence);
-        }
-        Ok(is_removed)
+        let time = self.time;
+        Ok(self.observed_log().remove(sequence, how, why, time))
     }
 
     /// Removes whole segments from the start of the log, for one slice and as long as `is_over`

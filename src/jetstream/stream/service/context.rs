@@ -3,6 +3,7 @@
 use crate::api::Server;
 use crate::consumer::{Interest, Moment, Removal as Why};
 use crate::json::Time;
+use crate::stream::core::ObservedLog;
 use crate::stream::timers::Timers;
 use crate::stream::{Consumers, Quota};
 use std::fmt;
@@ -73,27 +74,34 @@ impl<'a> ServiceLog<'a> {
     /// Stores a message without the checks of a publish, and wakes the consumers that want it.
     #[inline]
     pub fn append(&mut self, message: &NewMessage<'_>) -> Sequence {
-        let sequence = self.log.append(message);
-        if let Some((consumers, _)) = &mut self.observers {
-            consumers.appended(message.subject.as_bytes(), sequence, &self.log.meter);
+        match self.observed() {
+            Some(observed) => observed.append(message),
+            None => self.log.append(message),
         }
-        sequence
     }
 
     /// Removes a message, if it is there, and tells consumers and timers. It must be indexed.
     #[inline]
     pub fn remove(&mut self, sequence: Sequence, time: Moment) {
-        if let Some((consumers, timers)) = &mut self.observers {
-            if !consumers.is_empty() {
-                debug_assert!(
-                    !consumers.outputs.has_deliveries(),
-                    "deliveries leave first"
-                );
-                consumers.before_removal(self.log, sequence, Why::Single, time);
-            }
-            timers.removed(sequence);
-        }
-        self.log.remove(sequence, Removal::Plain);
+        let Some(observed) = self.observed() else {
+            self.log.remove(sequence, Removal::Plain);
+            return;
+        };
+        debug_assert!(
+            observed.consumers.is_empty() || !observed.consumers.outputs.has_deliveries(),
+            "deliveries leave first"
+        );
+        observed.remove(sequence, Removal::Plain, Why::Single, time);
+    }
+
+    #[inline(always)]
+    fn observed(&mut self) -> Option<ObservedLog<'_>> {
+        let (consumers, timers) = self.observers.as_mut()?;
+        Some(ObservedLog {
+            log: self.log,
+            consumers,
+            timers,
+        })
     }
 
     /// See [`Log::get`].

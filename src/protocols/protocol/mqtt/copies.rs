@@ -12,7 +12,7 @@ use super::envelope::{Envelope, OF_REQUEST, QOS, STORED, site_of};
 use crate::protocol::headers;
 use crate::protocol::message::{Message, Run};
 use crate::protocol::route::delivery::is_ack;
-use trunkline_configuration::config::mqtt::{COPY_PREFIXES, site_named};
+use trunkline_configuration::config::mqtt::{QUEUED_PREFIX, site_named};
 
 const NOTE: &str = "Nmqtt-Copy";
 /// The headers of a device's message of QoS 0 begin like this.
@@ -59,21 +59,25 @@ impl Copied {
 
     /// The message with this note, if any subscription needs it. Writes into the empty `tail`.
     pub fn note<'a>(self, message: &Message<'a>, tail: &'a mut Vec<u8>) -> Option<Message<'a>> {
-        let (subject, reply, block) = (message.subject, message.reply(), message.headers());
-        let is_needed = self.is_needed_in(message);
+        self.is_needed_in(message)
+            .then(|| self.write_note(message, tail))
+    }
+
+    /// The message with this note. Writes into the empty `tail`.
+    pub fn write_note<'a>(self, message: &Message<'a>, tail: &'a mut Vec<u8>) -> Message<'a> {
         let value = match self {
             Copied::Along => b"1",
             Copied::Missing => b"0",
             Copied::Unsaid | Copied::Unclear => b"?",
         };
-        let block = is_needed.then(|| headers::with(block, NOTE, value))?;
-        Some(Message::write(
-            subject,
-            reply,
+        let block = headers::with(message.headers(), NOTE, value);
+        Message::write(
+            message.subject,
+            message.reply(),
             &block,
             message.payload(),
             tail,
-        ))
+        )
     }
 }
 
@@ -88,8 +92,13 @@ pub fn may_have_copies(run: &Run<'_>) -> bool {
     run.first.header_len.is_some() && run.singly().any(has_qos)
 }
 
-/// The subject of the copy of a message.
-pub fn subject_of_copy(subject: &[u8]) -> Vec<u8> {
-    let [queued, _] = COPY_PREFIXES;
-    [queued.as_bytes(), subject].concat()
+/// Calls `act` with the subject of the copy of a message. Only a long one takes memory of the heap.
+pub fn with_subject_of_copy<T>(subject: &[u8], act: impl FnOnce(&[u8]) -> T) -> T {
+    let (prefix, mut room) = (QUEUED_PREFIX.as_bytes(), [0; 256]);
+    let Some(copy) = room.get_mut(..prefix.len() + subject.len()) else {
+        return act(&[prefix, subject].concat());
+    };
+    copy[..prefix.len()].copy_from_slice(prefix);
+    copy[prefix.len()..].copy_from_slice(subject);
+    act(copy)
 }

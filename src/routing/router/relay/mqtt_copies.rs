@@ -15,7 +15,7 @@ use trunkline_base::limits::SHARED_TAIL_BYTES;
 use trunkline_base::subject::Pattern;
 use trunkline_configuration::config::mqtt::is_copy;
 use trunkline_protocols::protocol::message::{Message, Run};
-use trunkline_protocols::protocol::mqtt::copies::{Copied, subject_of_copy};
+use trunkline_protocols::protocol::mqtt::copies::{Copied, with_subject_of_copy};
 
 /// The subjects by which the devices on one side of a link can use a session store on the other
 /// side.
@@ -40,14 +40,15 @@ pub(in crate::router) fn imports_copy(
     exporter: AccountId,
     subject: &[u8],
 ) -> bool {
-    let copy = subject_of_copy(subject);
-    imported(accounts, importer, exporter, &copy).any(|here| is_copy(&here))
+    with_subject_of_copy(subject, |copy| {
+        imported(accounts, importer, exporter, copy).any(|here| is_copy(&here))
+    })
 }
 
 impl LinkTerms {
     /// The fate of the copy of a message that comes from the other server.
     pub fn incoming_copy(&self, account: AccountId, subject: &[u8]) -> Copied {
-        if self.imports(account, &subject_of_copy(subject)) {
+        if with_subject_of_copy(subject, |copy| self.imports(account, copy)) {
             Copied::Along
         } else if self.asks_for(account, OF_SESSION_STORES) {
             Copied::Unclear
@@ -58,7 +59,7 @@ impl LinkTerms {
 
     /// The fate of the copy of a message that goes to the other server.
     pub(super) fn outgoing_copy(&self, account: AccountId, subject: &[u8]) -> Copied {
-        if self.exports(account, &subject_of_copy(subject), b"") {
+        if with_subject_of_copy(subject, |copy| self.exports(account, copy, b"")) {
             Copied::Along
         } else if Pattern::new(OF_SESSION_STORES).is_some_and(|all| self.admits(account, all, b""))
         {
@@ -121,7 +122,7 @@ impl<W: Watch> Delivering<'_, W> {
             return Some(known.clone());
         }
         let mut tail = Vec::with_capacity(message.tail.len() + NOTE_ROOM_BYTES);
-        let written = copied.note(message, &mut tail)?;
+        let written = copied.write_note(message, &mut tail);
         let (line_len, header_len) = (written.line_len, written.header_len);
         let noted = NotedTail {
             copied,

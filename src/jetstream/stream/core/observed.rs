@@ -1,0 +1,44 @@
+//! Adds or removes one message so that consumers and timers hear of it. *Hot path.*
+
+use crate::consumer::{Moment, Removal as Why};
+use crate::stream::consumers::Consumers;
+use crate::stream::timers::Timers;
+use trunkline_log::{Log, NewMessage, Removal, Sequence};
+
+/// The log of a stream, with the parts that must hear of its changes.
+#[derive(Debug)]
+pub(in crate::stream) struct ObservedLog<'a> {
+    pub(in crate::stream) log: &'a mut Log,
+    pub(in crate::stream) consumers: &'a mut Consumers,
+    pub(in crate::stream) timers: &'a mut Timers,
+}
+
+impl ObservedLog<'_> {
+    /// Stores a message, and wakes the consumers that want it.
+    #[inline(always)]
+    pub(in crate::stream) fn append(self, new: &NewMessage<'_>) -> Sequence {
+        let sequence = self.log.append(new);
+        self.consumers
+            .appended(new.subject.as_bytes(), sequence, &self.log.meter);
+        sequence
+    }
+
+    /// Removes a message, which must be indexed. Returns whether it was there.
+    #[inline(always)]
+    pub(in crate::stream) fn remove(
+        self,
+        sequence: Sequence,
+        how: Removal,
+        why: Why,
+        time: Moment,
+    ) -> bool {
+        if !self.consumers.is_empty() {
+            self.consumers.before_removal(self.log, sequence, why, time);
+        }
+        let is_removed = self.log.remove(sequence, how).is_some();
+        if is_removed {
+            self.timers.removed(sequence);
+        }
+        is_removed
+    }
+}
