@@ -16,6 +16,10 @@ class Failure(Exception):
     """A broker has done something that it must not do, or has not done something in time."""
 
 
+class NotYet(Exception):
+    """Tells a function `until` to try again, and why."""
+
+
 def wait_until(holds: Callable[[], object], what: str, pause_s: float = 0.005) -> None:
     deadline = time.monotonic() + PATIENCE_S
     while not holds():

@@ -4,25 +4,16 @@ It has no timeout, no reconnection and no retry that could hide a missing answer
 """
 
 import asyncio
-import base64
 import itertools
 import json
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import cast
 
-Json = dict[str, Any]
+from scripts.shared.jetstream import Api, Json, Refused, accepted, code_of
 
-NO_RESPONDERS, NO_MESSAGE = 503, 10037
-
-
-class Refused(Exception):
-    """A request has got a status, or an error of JetStream."""
-
-    def __init__(self, subject: str, reply: "Reply") -> None:
-        super().__init__(f"{subject}: {reply.status or reply.data.decode(errors='replace')}")
-        self.code = reply.error
+NO_RESPONDERS = 503
 
 
 @dataclass
@@ -42,9 +33,7 @@ class Reply:
         """The status, or the `err_code` of JetStream, or 0."""
         if self.status:
             return int(self.status[:3])
-        if self.data.startswith(b"{") and (error := self.json.get("error")):
-            return int(error.get("err_code") or error["code"])
-        return 0
+        return code_of(self.json) if self.data.startswith(b"{") else 0
 
     @property
     def stream_sequence(self) -> int:
@@ -53,7 +42,7 @@ class Reply:
         return int(tokens[5 if len(tokens) == 9 else 7])
 
 
-class Wire(asyncio.Protocol):
+class Wire(asyncio.Protocol, Api):
     """Requests that are open when the connection ends stay open."""
 
     inboxes = itertools.count(time.time_ns())
@@ -119,21 +108,11 @@ class Wire(asyncio.Protocol):
         self.write(b"PUB %s %s %d\r\n%s\r\n" % (subject.encode(), inbox, len(payload), payload))
         return answer
 
-    async def api(self, subject: str, body: Json | None = None) -> Json:
-        reply = await self.send(f"$JS.API.{subject}", json.dumps(body).encode() if body else b"")
-        if reply.error:
-            raise Refused(subject, reply)
-        return reply.json
-
-    async def stored(self, stream: str, which: Json) -> tuple[int, bytes]:
-        """The sequence and payload of a message, from the leader. Without a message, 0 and nothing."""
-        try:
-            message = (await self.api(f"STREAM.MSG.GET.{stream}", which))["message"]
-        except Refused as refusal:
-            if refusal.code == NO_MESSAGE:
-                return 0, b""
-            raise
-        return message["seq"], base64.b64decode(message.get("data", ""))
+    async def request(self, subject: str, payload: bytes) -> Json:
+        reply = await self.send(subject, payload)
+        if reply.status:
+            raise Refused(subject, reply.error, reply.status)
+        return accepted(subject, reply.data)
 
     async def pull(self, stream: str, consumer: str, request: Json) -> list[Reply]:
         """The messages of one pull, and the status if one ends it."""

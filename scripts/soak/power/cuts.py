@@ -36,12 +36,12 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from devices import PUBLISHERS, Devices
-from streams import NotYet, Stream, Streams, until
+from streams import Stream, Streams, until
 
 from scripts.shared import kills
 from scripts.shared.disks import Disk, hide_mounts
 from scripts.shared.ledger import Ledger
-from scripts.shared.processes import Broker, Failure, wait_until
+from scripts.shared.processes import Broker, Failure, NotYet, wait_until
 from scripts.shared.wire import Wire
 
 # For each kind of cut: the servers, those that lose power, and the default number of cuts.

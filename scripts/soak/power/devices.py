@@ -6,9 +6,10 @@ import itertools
 import random
 from collections.abc import AsyncIterator
 
-from streams import NotYet, until
+from streams import until
 
 from scripts.shared.ledger import Ledger
+from scripts.shared.processes import NotYet
 from scripts.soak.mqtt import packets
 from scripts.soak.mqtt.packets import V3, Message, Packet
 

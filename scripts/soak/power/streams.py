@@ -7,9 +7,10 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import TypeVar
 
+from scripts.shared.jetstream import Json
 from scripts.shared.ledger import Ledger
-from scripts.shared.processes import PATIENCE_S, Failure
-from scripts.shared.wire import Json, Refused, Reply, Wire
+from scripts.shared.processes import PATIENCE_S, Failure, NotYet
+from scripts.shared.wire import Reply, Wire
 
 T = TypeVar("T")
 Job = Coroutine[None, None, None]
@@ -22,16 +23,12 @@ READS_IN_FLIGHT = 128
 ATTEMPT_S = 5
 
 
-class NotYet(Exception):
-    """Tells `until` to try again, and why."""
-
-
 async def until(what: str, attempt: Callable[[], Awaitable[T]]) -> T:
     end = time.monotonic() + PATIENCE_S
     while True:
         try:
             return await asyncio.wait_for(attempt(), ATTEMPT_S)
-        except (NotYet, Refused, OSError, EOFError) as reason:
+        except (NotYet, OSError, EOFError) as reason:
             if time.monotonic() > end:
                 raise Failure(f"not within {PATIENCE_S:.0f} s: {what}: {reason!r}") from reason
         await asyncio.sleep(0.05)

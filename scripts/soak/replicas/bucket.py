@@ -7,8 +7,11 @@ import subprocess
 import time
 from pathlib import Path
 
-from client import Client, Refusal
-from cluster import Json, NotYet
+from client import Client
+from cluster import Json
+
+from scripts.shared.jetstream import Refused
+from scripts.shared.processes import NotYet
 
 KEYS = ["a", "b", "c"]
 WRONG_LAST_SEQUENCE = 10071
@@ -57,7 +60,7 @@ class Bucket:
             self.note((await client.request(f"$KV.chaos.{key}", value.encode(), headers))["seq"], value)
             outcome = "written"
         except NotYet as error:
-            if isinstance(error, Refusal) and error.code == WRONG_LAST_SEQUENCE:
+            if isinstance(error, Refused) and error.code == WRONG_LAST_SEQUENCE:
                 outcome = "conflict"
         finally:
             self.record(client, begin, key=key, outcome=outcome, expected=self.values[revision], value=value)

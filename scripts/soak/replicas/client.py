@@ -1,32 +1,25 @@
 """A nats.py connection that stays with one server, so that each side of a partition has a client."""
 
 import asyncio
-import base64
 import contextlib
 import json
 from collections.abc import AsyncIterator
 from typing import Any
 
 import nats  # type: ignore[import-not-found, unused-ignore]
-from cluster import Json, NotYet, Server
+from cluster import Json, Server
+
+from scripts.shared.jetstream import Api, accepted
+from scripts.shared.processes import NotYet
 
 TIMEOUT_SECONDS = 2
-NO_MESSAGE = 10037
-
-
-class Refusal(NotYet):
-    """An answer with an error of JetStream."""
-
-    def __init__(self, subject: str, error: Json) -> None:
-        super().__init__(f"{subject}: {error}")
-        self.code = error.get("err_code")
 
 
 async def ignore(_: Exception) -> None:
     """Broken connections are expected, and nats.py would print each one."""
 
 
-class Client:
+class Client(Api):
     def __init__(self, server: Server) -> None:
         self.server = server
         self.connection: Any = None
@@ -60,23 +53,7 @@ class Client:
     async def request(self, subject: str, payload: bytes, headers: dict[str, str] | None = None) -> Json:
         async with self.connected(subject) as connection:
             reply = await connection.request(subject, payload, TIMEOUT_SECONDS, headers=headers)
-        answer: Json = json.loads(reply.data)
-        if "error" in answer:
-            raise Refusal(subject, answer["error"])
-        return answer
-
-    async def api(self, subject: str, body: Json | None = None) -> Json:
-        return await self.request(f"$JS.API.{subject}", json.dumps(body).encode() if body else b"")
-
-    async def stored(self, stream: str, which: Json) -> tuple[int, bytes]:
-        """The sequence and payload of a message, from the leader. Without a message, 0 and nothing."""
-        try:
-            message = (await self.api(f"STREAM.MSG.GET.{stream}", which))["message"]
-        except Refusal as refusal:
-            if refusal.code == NO_MESSAGE:
-                return 0, b""
-            raise
-        return message["seq"], base64.b64decode(message.get("data", ""))
+        return accepted(subject, reply.data)
 
     async def pull(self, stream: str, consumer: str, batch: int) -> list[Any]:
         """Each pull has its own inbox, so its messages were sent after the call began."""

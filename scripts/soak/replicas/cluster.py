@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from scripts.shared.disks import Disk
+from scripts.shared.processes import NotYet
 
 Json = dict[str, Any]
 
@@ -42,10 +43,6 @@ libc = ctypes.CDLL(None, use_errno=True)
 
 class Failure(Exception):
     """A check has failed, and the cluster is of no use for further faults."""
-
-
-class NotYet(Exception):
-    """Tells `Cluster.until` to try again, and why."""
 
 
 def call(function: Callable[..., int], *arguments: int) -> None:

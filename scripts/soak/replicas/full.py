@@ -9,11 +9,13 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
-from cluster import PATIENCE_SECONDS, Failure, NotYet, Server
+from cluster import PATIENCE_SECONDS, Failure, Server
 from slow import stalled
 from trial import CONSUMER, NO_ROOM, SILENCE_SECONDS, Tally, Trial
 
-from scripts.shared.wire import Refused, Wire
+from scripts.shared.jetstream import Refused
+from scripts.shared.processes import NotYet
+from scripts.shared.wire import Wire
 
 MIB = 1 << 20
 MESSAGE = 64 << 10

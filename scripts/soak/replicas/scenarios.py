@@ -16,9 +16,11 @@ from pathlib import Path
 
 import full
 import slow
-from cluster import Failure, Machines, NotYet, Server
+from cluster import Failure, Machines, Server
 from trial import Tally, Trial
 from workload import Workload
+
+from scripts.shared.processes import NotYet
 
 # Longer than a server needs to give up a silent link.
 LONG_SECONDS = 22

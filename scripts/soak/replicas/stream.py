@@ -7,9 +7,10 @@ import time
 from typing import Any
 
 from client import Client
-from cluster import Cluster, NotYet
+from cluster import Cluster
 
 from scripts.shared.ledger import Ledger
+from scripts.shared.processes import NotYet
 
 CONSUMER = "worker"
 SECOND = 10**9

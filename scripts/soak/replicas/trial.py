@@ -11,9 +11,10 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass
 
 from bucket import KEYS
-from cluster import PATIENCE_SECONDS, Failure, Json, NotYet, Server
+from cluster import PATIENCE_SECONDS, Failure, Json, Server
 from workload import Workload
 
+from scripts.shared.processes import NotYet
 from scripts.shared.wire import NO_RESPONDERS, Reply, Wire
 
 NO_ROOM = 10023

@@ -10,10 +10,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from bucket import KEYS, Bucket
 from client import Client
-from cluster import PATIENCE_SECONDS, Cluster, Failure, Json, NotYet, Server
+from cluster import PATIENCE_SECONDS, Cluster, Failure, Json, Server
 from stream import Stream
 
 from scripts.shared.ledger import Ledger
+from scripts.shared.processes import NotYet
 from scripts.shared.wire import Wire
 
 
