@@ -3,7 +3,9 @@
 //!
 //! | file | what is in it |
 //! |---|---|
-//! | [`directory`] | the store's directory: lock, format, and which streams are there |
+//! | [`directory`] | the store's directory: opens and locks it, and raises its format |
+//! | `listing` | which streams and files are there |
+//! | `foreign_stores` | recognises the directories that other servers have written |
 //! | `format` | the number and the features of its format |
 //! | `layers` | encryption and compression of files |
 //! | `names` | names of accounts and streams as names of directories |
@@ -33,11 +35,13 @@ mod accounts;
 pub mod directory;
 pub mod faults;
 pub mod figures;
+mod foreign_stores;
 mod format;
 mod index_files;
 mod job;
 mod layers;
 mod linked;
+mod listing;
 pub mod names;
 pub mod offline;
 mod raft_logs;

@@ -1,10 +1,7 @@
 //! Tests who may open a store, and which streams are found in it.
 
 use super::*;
-use crate::format;
-use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use trunkline_configuration::config::StoreKeys;
 use trunkline_log::FileNumber;
 
 const EARLIER_FORMAT: &str = "trunkline store 1\n";

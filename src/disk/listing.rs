@@ -1,12 +1,12 @@
 //! Finds the streams of the store, and the files of each. *At the start.*
 
-use super::{StoreDirectory, entries};
-use crate::format;
-use crate::layers::keys;
-use crate::layers::rewriting::UNFINISHED;
-use crate::layers::{LogFile, spare_headers};
-use crate::removal::{DELETED, DELETED_FILE};
-use crate::{names, server_name};
+use super::directory::{StoreDirectory, entries};
+use super::format;
+use super::layers::keys;
+use super::layers::rewriting::UNFINISHED;
+use super::layers::{LogFile, spare_headers};
+use super::removal::{DELETED, DELETED_FILE};
+use super::{names, server_name};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -17,11 +17,11 @@ use trunkline_os::progress;
 #[derive(Debug)]
 pub struct Found {
     pub directory: StreamDirectory,
-    pub(crate) files: Vec<(FileNumber, u64)>,
+    pub(super) files: Vec<(FileNumber, u64)>,
     /// Other files, such as damaged ones that were renamed.
-    pub(crate) others: Vec<PathBuf>,
+    pub(super) others: Vec<PathBuf>,
     /// What a crash has left of new segments, and of files that were getting other layers.
-    pub(crate) unfinished: Vec<PathBuf>,
+    pub(super) unfinished: Vec<PathBuf>,
 }
 
 /// What is in the store.
@@ -31,7 +31,7 @@ pub struct Listed {
     /// Directories that cannot be read.
     pub unreadable: Vec<(PathBuf, io::Error)>,
     /// What is left of deleted streams.
-    pub(crate) deleted: Vec<PathBuf>,
+    pub(super) deleted: Vec<PathBuf>,
     /// What is not of this store.
     pub foreign: Vec<PathBuf>,
 }
@@ -40,9 +40,9 @@ impl StoreDirectory {
     /// Lists the streams that are there.
     pub fn list(&self) -> io::Result<Listed> {
         let mut all = Listed::default();
-        for (name, path) in entries(fs::read_dir(&self.path)?)? {
-            if [format::FILE, crate::replay::journal::NAME].contains(&&*name)
-                || crate::wal::directory::is_entry(&name)
+        for (name, path) in entries(fs::read_dir(self.path())?)? {
+            if [format::FILE, super::replay::journal::NAME].contains(&&*name)
+                || super::wal::directory::is_entry(&name)
                 || server_name::is_file(&name)
                 || keys::is_file(&name)
             {
@@ -50,7 +50,7 @@ impl StoreDirectory {
             }
             let account = names::account(&name).map(|(account, _)| account);
             let account = account.filter(|_| may_have_streams(&name, &path));
-            let is_own = |account: &String| self.accounts.of(&self.path, account) == path;
+            let is_own = |account: &String| self.of_account(account) == path;
             let Some(account) = account.filter(is_own) else {
                 all.foreign.push(path);
                 continue;
@@ -74,7 +74,7 @@ impl StoreDirectory {
 
     /// The account of a path in [`Listed::unreadable`], and the stream if the path is one's.
     pub fn owner_of(&self, path: &Path) -> Option<(String, Option<StreamDirectory>)> {
-        let mut parts = path.strip_prefix(&self.path).ok()?.iter();
+        let mut parts = path.strip_prefix(self.path()).ok()?.iter();
         let (account, _) = names::account(parts.next()?.to_str()?)?;
         let stream = parts.nth(1).and_then(|name| name.to_str());
         let stream = stream.and_then(|name| names::stream(&account, name));
@@ -157,7 +157,7 @@ pub fn find_files(
 }
 
 /// The files of the log in a stream's directory, with their lengths.
-pub(crate) fn segments_in(
+pub(super) fn segments_in(
     store: &StoreDirectory,
     path: &Path,
 ) -> io::Result<Vec<(FileNumber, u64)>> {

@@ -1,7 +1,7 @@
 //! Recognises the directories that other servers have written. *At the start.*
 
-use super::{entries, is_store};
-use crate::streaming_files::is_streaming_store;
+use super::directory::{entries, is_store};
+use super::streaming_files::is_streaming_store;
 use std::fs;
 use std::io;
 use std::path::Path;
