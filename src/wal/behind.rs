@@ -35,7 +35,9 @@ pub(crate) struct Behind<O> {
     /// Small commit batches, and since when they are counted.
     counted: (u32, Now),
     busy_until: Now,
+    /// When an erasure is due, and when one for deleted streams is, which may be put off.
     pub(crate) erase_at: Now,
+    pub(crate) erase_deleted_at: Now,
     pub(crate) bytes: u64,
     pub(crate) commit_batches: u64,
 }
@@ -53,6 +55,7 @@ impl<O: Copy + Ord> Behind<O> {
             counted: (0, Now::ZERO),
             busy_until: Now::ZERO,
             erase_at: Now::NEVER,
+            erase_deleted_at: Now::NEVER,
             bytes: 0,
             commit_batches: 0,
         }
@@ -157,7 +160,12 @@ impl<O: Copy + Ord> Behind<O> {
         }
         if own.is_waiting() && own.is_forgotten() && !own.has_held_orders() {
             if view.erasures_begun < own.clean_after {
-                self.erase_at = self.erase_at.min(view.now.after(ERASE_STREAM_AFTER));
+                // A stream that moves may erase a message on its next shard.
+                let at = match own.leaving {
+                    Some(_) => &mut self.erase_at,
+                    None => &mut self.erase_deleted_at,
+                };
+                *at = view.now.after(ERASE_STREAM_AFTER).min(*at);
             }
             let left = own.leaving.map(|owner| Output::Left(owner, stream));
             outputs.due.extend(left);

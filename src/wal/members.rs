@@ -34,7 +34,9 @@ pub(crate) struct Members<O> {
     pub(crate) clock: u64,
     /// Earlier runs count still.
     keeps_ends: bool,
+    /// When an erasure is due, and when one for deleted streams is, which may be put off.
     pub(crate) erase_at: Now,
+    pub(crate) erase_deleted_at: Now,
     pub(crate) live_bytes: u64,
     pub(crate) rewritten_bytes: u64,
 }
@@ -117,6 +119,7 @@ impl<O: Copy> Members<O> {
             clock: Receipt::FOUND.stamp,
             keeps_ends,
             erase_at: Now::NEVER,
+            erase_deleted_at: Now::NEVER,
             live_bytes: 0,
             rewritten_bytes: 0,
         };
@@ -183,8 +186,10 @@ impl<O: Copy> Members<O> {
                 erase_after = erases.then_some(ERASE_MESSAGE_AFTER);
             }
             Change::End { earlier } => {
-                erase_after =
-                    std::mem::take(&mut seat.has_had_entries).then_some(ERASE_STREAM_AFTER);
+                if std::mem::take(&mut seat.has_had_entries) {
+                    let at = now.after(ERASE_STREAM_AFTER);
+                    self.erase_deleted_at = self.erase_deleted_at.min(at);
+                }
                 seat.kept.replace(None);
                 receipt = earlier;
             }

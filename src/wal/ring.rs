@@ -32,6 +32,10 @@ const SHRINK_AFTER: Duration = Duration::from_secs(300);
 pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// A file that is only nice to have is tried again after so many of those times.
 const PATIENT_RETRIES: u32 = 30;
+/// Deletions of streams cost at most so many zeros in a second, on average. Otherwise frequent ones
+/// would have every byte of the other streams overwritten once more.
+const ZEROS_A_SECOND: u64 = 2 << 20;
+const ERASURE_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(crate) struct Ring {
@@ -65,6 +69,8 @@ pub(crate) struct Ring {
     /// Counts of erasures.
     pub(crate) erasures_begun: u64,
     pub(crate) erasures_done: u64,
+    /// No deletion of a stream begins an erasure before this time.
+    pub(crate) erasure_pause_end: Now,
 }
 
 #[derive(Debug)]
@@ -137,6 +143,7 @@ impl Ring {
             own_turns: 0,
             erasures_begun: 0,
             erasures_done: 0,
+            erasure_pause_end: Now::ZERO,
         }
     }
 
@@ -336,7 +343,10 @@ impl Ring {
         self.erasures_done < self.erasures_begun
     }
 
-    pub(crate) fn begin_erasure(&mut self) {
+    pub(crate) fn begin_erasure(&mut self, now: Now) {
+        let zeros: u64 = self.all().map(|file| file.written).sum();
+        let pause = Duration::from_secs(zeros / ZEROS_A_SECOND);
+        self.erasure_pause_end = now.after(pause.min(ERASURE_PAUSE_MAX));
         self.erasures_begun += 1;
         let files = self.used.iter_mut().chain(&mut self.spares);
         for file in files.chain(&mut self.leaving) {
@@ -360,11 +370,13 @@ impl Ring {
             self.pace = self.pace.max((2 * self.needed()).next_power_of_two());
         }
         self.part(demand);
-        for file in &mut self.spares {
-            if file.is_tainted && !std::mem::replace(&mut file.is_busy, true) {
-                let (file, bytes) = (file.name, file.written);
-                outputs.chore(Purpose::Zero(file), Chore::Zero { file, bytes });
-            }
+        // One file is zeroed at a time, because batches wait in the disk behind the zeros.
+        if !self.spares.iter().any(|file| file.is_busy)
+            && let Some(file) = self.spares.iter_mut().find(|file| file.is_tainted)
+        {
+            file.is_busy = true;
+            let (file, bytes) = (file.name, file.written);
+            outputs.chore(Purpose::Zero(file), Chore::Zero { file, bytes });
         }
         let named = self.announced | self.announcing;
         for file in &mut self.leaving {

@@ -3,7 +3,7 @@
 use super::owners::Doing;
 use super::world::{PLAIN, Task, World};
 use crate::testing::Job;
-use crate::{FileName, Reader, WrongKey};
+use crate::{Chore, FileName, Reader, WrongKey};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
@@ -241,6 +241,62 @@ fn erased_ended_and_moved_entries_leave_no_trace() {
             "{way}"
         );
         world.come_to_rest();
+    }
+}
+
+/// A WAL that is about to zero some 10 MiB for a deleted stream, and has a plain stream.
+fn erasing_much() -> World {
+    let mut world = World::new(1, 1, |settings| {
+        (settings.bytes_max, settings.file_bytes_min) = (20 << 20, 4 << 20);
+    });
+    world.commit(PLAIN, 100);
+    world.settle();
+    for _ in 0..21 {
+        world.append(0, 512 << 10);
+        world.settle();
+        world.voter(0, |it| it.store(0, 0, false));
+    }
+    world.voter(0, |it| Some(it.end(0)));
+    world.settle();
+    world.now = world.now.after(3 * SECOND);
+    world
+}
+
+#[test]
+fn files_are_zeroed_one_at_a_time() {
+    let (mut world, mut zeroed) = (erasing_much(), 0);
+    let is_zero = |task: &Task| matches!(task, Task::Job(Job::Chore(_, Chore::Zero { .. })));
+    world.turn();
+    while !world.tasks.is_empty() {
+        assert!(world.tasks.iter().filter(|it| is_zero(&it.1)).count() <= 1);
+        // The zeros take longest.
+        let other = world.tasks.iter().position(|it| !is_zero(&it.1));
+        zeroed += usize::from(other.is_none());
+        world.work_on(other.unwrap_or(0));
+        world.turn();
+    }
+    assert!(zeroed > 1, "{zeroed}");
+}
+
+#[test]
+fn a_large_erasure_puts_off_the_next_one_only_for_deleted_streams() {
+    for way in 0..3 {
+        let mut world = erasing_much();
+        world.settle();
+        let secret = match way {
+            0 => world.commit(PLAIN, 100),
+            _ => world.append(1, 100),
+        };
+        world.settle();
+        match way {
+            0 => world.begin(PLAIN, Doing::Remove),
+            1 => world.voter(1, |it| Some(it.end(1))),
+            _ => world.voter(1, |it| it.store(1, 0, true)),
+        }
+        world.wait(4 * SECOND);
+        assert_eq!(world.disk.contains(&secret), way < 2, "{way}");
+        world.wait(2 * SECOND);
+        assert!(!world.disk.contains(&secret), "{way}");
     }
 }
 

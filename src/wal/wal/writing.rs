@@ -36,7 +36,10 @@ impl<O: Copy + Ord> Wal<O> {
 
     /// When the next erasure begins.
     fn erase_at(&self) -> Now {
-        match self.members.erase_at.min(self.behind.erase_at) {
+        let (members, behind) = (&self.members, &self.behind);
+        let deleted = members.erase_deleted_at.min(behind.erase_deleted_at);
+        let deleted = deleted.max(self.ring.erasure_pause_end);
+        match members.erase_at.min(behind.erase_at).min(deleted) {
             _ if self.ring.is_erasing() => Now::NEVER,
             at if at != Now::NEVER && self.is_stopping => Now::ZERO,
             at => at,
@@ -98,7 +101,9 @@ impl<O: Copy + Ord> Wal<O> {
         loop {
             if self.erase_at() <= self.now {
                 (self.members.erase_at, self.behind.erase_at) = (Now::NEVER, Now::NEVER);
-                self.ring.begin_erasure();
+                self.members.erase_deleted_at = Now::NEVER;
+                self.behind.erase_deleted_at = Now::NEVER;
+                self.ring.begin_erasure(self.now);
             }
             let (demand, was_erasing) = (self.demand(), self.ring.is_erasing());
             let has_use = demand.wants_files || self.ring.first() > 0;
