@@ -173,3 +173,6 @@ impl Router {
         self.publish_here(publisher, message, None, Unwatched);
     }
 }
+
+#[cfg(test)]
+mod tests;
