@@ -28,7 +28,7 @@ fn begin() -> (Cluster, usize, usize) {
 
 /// The first answer to each request, in their order. That is the one which clients take.
 #[track_caller]
-fn answers(client: &mut Client, replies: &[String]) -> Vec<Message> {
+pub(super) fn answers(client: &mut Client, replies: &[String]) -> Vec<Message> {
     let mut all = BTreeMap::new();
     let mut take = |reply: &String| {
         while !all.contains_key(reply) {
@@ -42,7 +42,7 @@ fn answers(client: &mut Client, replies: &[String]) -> Vec<Message> {
 }
 
 #[track_caller]
-fn assert_unknown(answer: &Value) {
+pub(super) fn assert_unknown(answer: &Value) {
     assert_eq!(code(answer), 10051, "{answer}");
     assert_eq!(answer["error"]["code"], 500, "{answer}");
     let description = text(&answer["error"]["description"]);

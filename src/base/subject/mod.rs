@@ -6,8 +6,10 @@
 //! lines at it.
 //!
 //! `transform` rewrites subjects, and `mappings` chooses the transform. `strays` names some
-//! subjects of the system account. Nothing here knows permissions.
+//! subjects of the system account, and `leaders` those that tell of streams. Nothing here knows
+//! permissions.
 
+pub mod leaders;
 mod mappings;
 mod pattern_set;
 mod relation;

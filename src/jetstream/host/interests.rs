@@ -49,6 +49,8 @@ pub(super) enum Role {
     /// In a cluster: the frames of its group, and the requests for its leader.
     Frames,
     Requests,
+    /// In a cluster: the badges that tell other servers which subjects this leader answers.
+    Badges,
     /// In a cluster: the requests of the account's clients. It belongs to no stream.
     Front,
     /// In a cluster: what has come too late for a former leader. Its key is that of no stream.

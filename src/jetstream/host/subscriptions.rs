@@ -4,6 +4,7 @@
 
 use super::interests::{InterestKind, Role, api_patterns};
 use super::view::StreamView;
+use trunkline_base::subject::leaders::badge_of;
 
 impl StreamView<'_> {
     /// Subscribes to the pulls, acks and direct gets that a stream answers in its present state.
@@ -98,6 +99,15 @@ impl StreamView<'_> {
     /// Whether it takes messages, and runs its feeds and its service.
     pub(super) fn is_serving(&self) -> bool {
         self.context.cluster.is_none() || self.slot.is_serving
+    }
+
+    /// Subscribes to its subjects in a cluster, and tells other servers if it answers publishes.
+    pub(super) fn subscribe_as_leader(&mut self, subjects: &[String], has_acks: bool) {
+        let answered = subjects.iter().filter(|_| has_acks);
+        let badges: Vec<_> = answered.map(|subject| badge_of(subject)).collect();
+        let interests = &mut self.context.interests;
+        interests.set_in(InterestKind::Shared, (self.key, Role::Badges), &badges);
+        interests.set((self.key, Role::Messages), subjects);
     }
 
     /// Subscribes to its subjects on a single server. In a cluster its replica does that.

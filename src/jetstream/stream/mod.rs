@@ -106,13 +106,12 @@ pub use messages::{Outgoing, Publication};
 pub use offline::{RepairedStates, States, UnloadedStream, is_readable};
 pub use replica::UnloggedState;
 pub(crate) use replies::{REVIEWS_MAX, error_in_place_of, outcome_unknown};
-pub(crate) use request::NO_RESPONDERS;
-pub use request::{Request, refusal};
+pub use request::{NO_RESPONDERS, Request, refusal};
 pub(crate) use saved::save_as_single;
 pub use saved::{has_been_in_cluster, has_open_damage};
 pub use sourcing::Feeds;
 pub use trunkline_log::Rest;
-pub use unanswered::Unanswered;
+pub use unanswered::{Unanswered, answer_to_lost_publish};
 
 /// One stream, on the shard of its host.
 #[derive(Debug)]

@@ -7,7 +7,7 @@ use crate::json::{self, UnknownFields};
 use serde::de::DeserializeOwned;
 use std::fmt::Debug;
 
-pub(crate) const NO_RESPONDERS: &[u8] = b"NATS/1.0 503\r\n\r\n";
+pub const NO_RESPONDERS: &[u8] = b"NATS/1.0 503\r\n\r\n";
 pub(super) const TOO_MANY_REQUESTS: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
 
 /// A request to a stream, and the subject for its answer.

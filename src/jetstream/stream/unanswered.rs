@@ -36,6 +36,12 @@ struct Errors {
     last_reader: Vec<u8>,
 }
 
+/// The error of a server that has forwarded a publish to a leader which is lost. It does not know
+/// the name of the stream.
+pub fn answer_to_lost_publish() -> Vec<u8> {
+    Errors::new("").of_publish
+}
+
 impl Errors {
     fn new(stream: &str) -> Errors {
         Errors {

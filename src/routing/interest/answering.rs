@@ -6,13 +6,14 @@
 
 use super::cache::Found;
 use super::fanout::{Answer, AnswerKind, GroupFanout, Hop, Recipients};
+use super::leaders::{FarStream, is_for_replicas};
 use super::patterns::Patterns;
 use super::popularity::{FEW, Popularity};
 use super::space::{Audience, Layer, Scope};
 use super::subscribers::Subscribers;
 use super::tallies::Tallies;
 use super::trie::Walk;
-use super::{Detour, Interest, Memo, NONE, PatternId, SubscriptionId};
+use super::{Detour, Interest, Memo, NONE, PatternId, SYSTEM_QUEUE, SubscriptionId};
 use crate::account::Accounts;
 use std::sync::Arc;
 use trunkline_base::budget::{Budget, price};
@@ -200,13 +201,18 @@ impl Interest {
             }
         }
         let visited = usize::try_from(scratch.walk.visited - visited).unwrap_or(usize::MAX);
-        let mut has_groups = false;
+        let (mut has_groups, mut far_stream) = (false, FarStream::None);
         for id in &scratch.patterns {
             let wanted = &patterns[*id];
             shards = shards.union(wanted.shards);
             has_groups |= own.groups.count(*id) > 0;
             if wanted.layer().is_links() {
+                let first = scratch.links.len();
                 remote.add_links(wanted.plain, &mut scratch.links);
+                let links = &scratch.links[first..];
+                if !links.is_empty() {
+                    far_stream = (remote.leaders).find(account, wanted.text(), links, far_stream);
+                }
                 continue;
             }
             let mut at = wanted.plain;
@@ -239,7 +245,7 @@ impl Interest {
         let hops = hops(&own.accounts, &self.responses, scope, bytes);
         let needs_fanout = has_groups || !scratch.links.is_empty();
         let is_here_only = shards.is_empty() && !needs_fanout;
-        let (recipients, sid) = match scratch.plain.as_slice() {
+        let (mut recipients, sid) = match scratch.plain.as_slice() {
             _ if hops.is_some() => {
                 let mut fanout = own.fan_out(bytes, scratch, shards, is_routed);
                 fanout.set_load_elsewhere(load, bytes);
@@ -262,7 +268,13 @@ impl Interest {
                 (Recipients::Many(Box::new(fanout)), &b""[..])
             }
         };
-        if let Recipients::Many(fanout) = &recipients {
+        if let Recipients::Many(fanout) = &mut recipients {
+            let is_read = has_groups && fanout.has_links && is_for_replicas(bytes, SYSTEM_QUEUE);
+            fanout.far_stream = if is_read {
+                FarStream::Reads
+            } else {
+                far_stream
+            };
             scratch.walk.visited += fanout.groups.iter().map(parts_of).sum::<u64>();
         }
         let mut answer = Answer::new(bytes, sid, recipients, &mut scratch.head);

@@ -14,6 +14,7 @@
 use super::SubscriptionId;
 use super::epochs::Area;
 use super::groups::GroupId;
+use super::leaders::FarStream;
 use super::popularity::FEW;
 use std::ops::Range;
 use std::sync::Arc;
@@ -80,6 +81,8 @@ pub struct Fanout {
     pub links: Vec<Slot>,
     /// Whether a link of this shard has plain subscriptions or members of a group behind it.
     pub has_links: bool,
+    /// The stream behind a link of this shard that answers requests.
+    pub far_stream: FarStream,
     /// The subject is hidden from a member of a queue group on this shard, or may be.
     pub hides_from_members: bool,
     /// Ways into other accounts. Few subjects have any.
@@ -342,6 +345,7 @@ impl Fanout {
             shards: self.shards,
             links: self.links.clone(),
             has_links: true,
+            far_stream: self.far_stream,
             price_of_heads: self.price_of_heads,
             load: self.load,
             price_of_load: self.price_of_load,

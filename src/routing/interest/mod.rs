@@ -13,6 +13,7 @@
 //! | `nameless` | the most numerous patterns of other shards, as hashes |
 //! | `subscribers`, `groups`, `shadows` | subscriptions, their queue groups and stream imports |
 //! | `remote`, `digest`, `ledger` | what other servers want, and what they are told of this one |
+//! | `leaders` | which patterns of other servers are those of streams |
 //! | `detours` | replies that go to one gateway alone |
 //! | `tallies`, `popularity` | counts of deliveries and of equal subscriptions |
 //! | `answering`, `fanout` | from a subject to its recipients |
@@ -30,6 +31,7 @@ mod digest;
 mod epochs;
 mod fanout;
 mod groups;
+mod leaders;
 mod ledger;
 mod listing;
 mod lookahead;
@@ -73,6 +75,8 @@ pub use changes::{TooMuch, Wants, Wish};
 pub use detours::Detour;
 pub use fanout::{Answer, Fanout, GroupFanout, Hop, Recipients, Target};
 pub(crate) use groups::sum as sum_of_weights;
+pub(crate) use leaders::is_for_replicas;
+pub use leaders::{FarStream, led_subject};
 pub use ledger::{Cursor, Entry};
 pub use listing::{Listed, Usage};
 pub use lookahead::Lookahead;

@@ -11,6 +11,7 @@
 
 use super::digest::Digest;
 use super::groups::{Group, GroupId};
+use super::leaders::Leaders;
 use super::patterns::Key;
 use super::{Interest, Layer, NONE, PatternId, TooMuch, Wants};
 use std::hash::BuildHasher;
@@ -33,6 +34,7 @@ pub(super) struct Remote {
     entries: Slab<(Slot, u32)>,
     /// For the links of other shards.
     pub(super) digest: Digest,
+    pub(super) leaders: Leaders,
     /// How many patterns the layer of links has, with those of the digest.
     pub(super) patterns: usize,
     /// How many patterns and queue groups the links of this shard have announced, in each account
@@ -78,6 +80,7 @@ impl Remote {
         Remote {
             entries: Slab::new(),
             digest: Digest::new(hasher),
+            leaders: Leaders::new(),
             patterns: 0,
             by_account: KeyMap::new(),
             announced: 0,

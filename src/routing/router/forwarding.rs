@@ -21,7 +21,7 @@ use super::outbox::Delivered;
 use super::watch::{Onward, Shown, Unwatched, Watch};
 use super::{API_GROUP_PREFIX, Publisher, Router};
 use super::{OpenLink, Oversized};
-use crate::interest::{Answer, Fanout, GroupFanout, Known, Memo, Recipients, Scope};
+use crate::interest::{Answer, Fanout, FarStream, GroupFanout, Known, Memo, Recipients, Scope};
 use crate::lanes::{Carried, Routing};
 use bytes::Bytes;
 use trunkline_base::budget::{Budget, price};
@@ -159,12 +159,19 @@ impl Router {
             return;
         }
         if copy.routing.hops > QUEUE_HOPS_MAX {
-            self.counters.dropped_group_gone += (names.len() * copy.run.count) as u64;
-            return;
+            return self.drop_for_groups(&copy, names, watch);
         }
         match watch.shown() {
             Some(shown) => self.pick_in_cluster(copy, names, Shown(shown)),
             None => self.pick_in_cluster(copy, names, Unwatched),
+        }
+    }
+
+    /// Drops messages for queue groups that have no member left.
+    pub(super) fn drop_for_groups(&mut self, copy: &Copy<'_>, names: &[&[u8]], watch: &impl Watch) {
+        self.counters.dropped_group_gone += (names.len() * copy.run.count) as u64;
+        for name in names {
+            self.links.awaited.miss_group(copy, name, watch);
         }
     }
 
@@ -245,12 +252,12 @@ impl<W: Watch> Delivering<'_, W> {
         plain: bool,
     ) -> bool {
         let Recipients::Many(fanout) = answer.recipients() else {
-            self.counters.dropped_group_gone += (names.count() * copy.run.count) as u64;
+            names.for_each(|name| self.drop_for_group(copy, name));
             return false;
         };
         for name in names {
             let Some(index) = self.subscribers.index_of_group_in(answer, name) else {
-                self.counters.dropped_group_gone += copy.run.count as u64;
+                self.drop_for_group(copy, name);
                 continue;
             };
             let group = &fanout.groups[index];
@@ -263,6 +270,13 @@ impl<W: Watch> Delivering<'_, W> {
             }
         }
         self.deliver_to_links(copy, fanout, plain)
+    }
+
+    /// Drops messages for a queue group that has no member left.
+    #[cold]
+    pub(super) fn drop_for_group(&mut self, copy: &Copy<'_>, name: &[u8]) {
+        self.counters.dropped_group_gone += copy.run.count as u64;
+        self.links.awaited.miss_group(copy, name, self.watch);
     }
 
     /// Delivers to the member of a group with this number, or notes the link behind which it is.
@@ -343,6 +357,9 @@ impl<W: Watch> Delivering<'_, W> {
             if picks.binary_search_by_key(slot, |(slot, _)| *slot).is_err() {
                 reached |= self.deliver_to_link(copy, *slot, std::iter::empty());
             }
+        }
+        if fanout.far_stream != FarStream::None {
+            self.await_answer(copy, fanout, &picks, plain);
         }
         picks.clear();
         self.scratch.link_picks = picks;

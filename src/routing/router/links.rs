@@ -9,11 +9,12 @@
 //! - A line of interest is written only if it changes what the other server knows. While a link
 //!   gets the list of all subscriptions, a line may come twice.
 
+use super::awaited::Awaited;
 use super::far_holds::FarHolds;
 use super::relay::{Edge, Relay};
 use super::{LinkTerms, Outboxes, Router, Traffic};
 use crate::account::Accounts;
-use crate::interest::{Cursor, Entry, LinkInterest, RemoteWish, TooMuch, Wants};
+use crate::interest::{Cursor, Entry, LinkInterest, RemoteWish, TooMuch, Wants, led_subject};
 use crate::links::{Family, LinkKind, Share};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::price;
@@ -47,6 +48,7 @@ pub struct Links {
     edges: Vec<Option<Box<OpenLink>>>,
     pub(super) relay: Option<Box<Relay>>,
     pub(super) holds: FarHolds,
+    pub(super) awaited: Awaited,
     /// Changes of this shard's subscriptions that the links have not been told, and whether none of
     /// these subscriptions is left.
     noted: Vec<(Change, bool)>,
@@ -427,9 +429,11 @@ impl OpenLink {
         let fits = origin.len() + name.len() + pattern.len() + queue.len() + INTEREST_FRAME_BYTES
             <= LINE_BYTES_MAX;
         let is_local = account == accounts.system() && LOCAL_ONLY.contains(&pattern);
+        let takes_badges = self.kind == LinkKind::Route && self.is_trunkline;
         if fits
             && writer::are_words([name, pattern, queue])
             && !is_local
+            && (takes_badges || led_subject(pattern, queue).is_none())
             && self.share.has(accounts.name(account))
         {
             self.write(outboxes, |into| {

@@ -16,6 +16,7 @@
 //! | `outbox`, `batch` | bytes for each connection; sinks for sessions without a socket |
 //! | `receivers` | whether a message of JetStream would reach anybody |
 //! | `strays` | requests that have come for a stream which no longer leads here |
+//! | `awaited` | requests for streams that a lost server has taken with it |
 //! | `shown` | permissions for deliveries of JetStream |
 //! | `moving` | subscriptions and messages of connections that move to another shard |
 //! | `budget` | what routing may cost |
@@ -33,6 +34,7 @@
 //!
 //! [`QUEUE_HOPS_MAX`]: trunkline_base::limits::QUEUE_HOPS_MAX
 
+mod awaited;
 mod batch;
 mod budget;
 mod delivering;
@@ -75,6 +77,7 @@ use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::PatternSet;
 
 pub use crate::lanes::{Origin, Sender};
+pub use awaited::{LostRequest, RequestKind};
 pub use batch::Batch;
 pub use delivering::{Copy, SINK_SEES_SHOWN};
 pub use far_holds::HoldNotice;

@@ -140,7 +140,7 @@ impl Router {
         if copy.is_routed() {
             self.hand_to_other_servers(copy, names, watch);
         } else {
-            self.counters.dropped_group_gone += (names.len() * copy.run.count) as u64;
+            self.drop_for_groups(&copy, names, watch);
         }
     }
 }

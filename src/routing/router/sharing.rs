@@ -214,7 +214,7 @@ impl<W: Watch> Delivering<'_, W> {
                 self.send_pick(copy, copy.run, group, shard);
             }
             None if copy.is_routed() => {}
-            None => self.counters.dropped_group_gone += count,
+            None => self.drop_for_group(copy, &group.name),
         }
         next.is_some()
     }

@@ -468,3 +468,27 @@ fn subscriptions_behind_links_count_on_each_shard() {
         }
     }
 }
+
+#[test]
+fn a_direct_get_without_a_replica_is_lost_at_once() {
+    let mut router = routers(1, 1 << 20).remove(0);
+    for (subject, lost) in [("$JS.API.DIRECT.GET.S", 1), ("$JS.API.INFO", 0)] {
+        let (mut tail, mut memo) = (Vec::new(), Memo::default());
+        let message = Message::write(subject.as_bytes(), b"inbox", b"", b"", &mut tail);
+        let copy = Copy {
+            run: &Run::of_one(message),
+            shared: None,
+            routing: lanes::Routing {
+                scope: Scope::published(AccountId::GLOBAL),
+                publisher: Sender::server(ShardId(0)),
+                plain: false,
+                echo: true,
+                hops: 0,
+            },
+        };
+        assert!(!router.is_heard(copy.routing.scope, subject.as_bytes(), &mut memo));
+        router.hand_to_other_servers(copy, &[crate::interest::SYSTEM_QUEUE], &Unwatched);
+        assert_eq!(router.take_lost_requests().len(), lost);
+        assert_eq!(router.lost_requests_due_at(), None);
+    }
+}

@@ -69,6 +69,7 @@ use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
 use crate::session::replica_link::ReplicaLinkCounts;
 use crate::session::role::FileWork;
+use crate::session::route::answer_lost_requests;
 use crate::session::settings::Settings;
 use crate::session::slow_consumer::SlowConsumer;
 use chores::Chores;
@@ -428,6 +429,7 @@ impl Shard {
         sessions.services.expire(&mut sessions.router);
         sessions.router.end_old_ways_back();
         sessions.router.report_waiting_strays();
+        answer_lost_requests(&mut sessions.router, &mut sessions.services);
         sessions.router.give_back();
         sessions.log.tell_repeats(now);
         if let Some(lame_duck) = &mut self.chores.lame_duck
@@ -476,6 +478,7 @@ impl Shard {
             services.deadline(),
             router.links.way_back_ends_at(),
             router.strays_due_at(),
+            router.lost_requests_due_at(),
             router.give_back_at(),
             log.deadline(),
             self.sessions.members.jetstream_accounts.wal.deadline(),

@@ -125,6 +125,10 @@ impl Replicas {
             let limits = context.limits;
             return context.relay().forward(limits, message, clients);
         }
+        // Any client of the account may have published this, so it is no frame.
+        if role == Role::Badges {
+            return;
+        }
         if role == Role::Strays {
             return context.take_stray(key, message);
         }

@@ -437,11 +437,9 @@ impl StreamReplica {
             if !stream.log().is_replicated() {
                 stream.log_mut().flush();
             }
-            let subjects = stream.config().subjects.clone();
+            let (subjects, has_acks) = (stream.config().subjects.clone(), !stream.config().no_ack);
             if view.slot.is_serving {
-                view.context
-                    .interests
-                    .set((view.key, Purpose::Messages), &subjects);
+                view.subscribe_as_leader(&subjects, has_acks);
             }
             view.context.scheduler.busy.add(view.key);
         }
@@ -611,7 +609,7 @@ impl StreamReplica {
         }
         let stream = &self.assignment;
         let config = view.slot.config().unwrap_or(&stream.config);
-        let mut subjects = config.subjects.clone();
+        let (mut subjects, has_acks) = (config.subjects.clone(), !config.no_ack);
         let mut requests = vec![subjects::leader(
             view.context.known_peers().cluster,
             &stream.account,
@@ -620,9 +618,7 @@ impl StreamReplica {
         if !is_serving {
             (subjects, requests) = (Vec::new(), Vec::new());
         }
-        view.context
-            .interests
-            .set((view.key, Purpose::Messages), &subjects);
+        view.subscribe_as_leader(&subjects, has_acks);
         view.follow_state();
         // Last, so that a server which finds the leader has heard of its subjects.
         view.context.interests.set_in(

@@ -140,7 +140,7 @@ impl Replicas {
         assert!(!replica.has_update_out(), "an update stays behind");
         replica.retirement = None;
         (view.slot.is_serving, view.slot.serves_reads) = (false, false);
-        for role in [Role::Frames, Role::Requests] {
+        for role in [Role::Frames, Role::Requests, Role::Badges] {
             view.context.interests.set((view.key, role), &[]);
         }
         let (counted, cluster) = (

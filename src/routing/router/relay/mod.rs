@@ -229,6 +229,7 @@ impl Router {
     /// The link gets nothing more. What it has announced still has to end.
     pub fn remove_link(&mut self, slot: Slot) {
         self.end_ways_back_on(slot);
+        self.links.awaited.end_link(slot, self.now);
         let edge = self.links.remove(slot).and_then(|link| link.edge);
         let (Some(edge), Some(relay)) = (edge, &mut self.links.relay) else {
             return;

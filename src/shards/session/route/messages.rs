@@ -45,6 +45,10 @@ impl Route {
             } else {
                 self.publish_unmarked(account, run, shared, groups, context)
             };
+            if context.router.awaits_answers() {
+                let from = (self.endpoint.id.slot, account);
+                context.router.note_answers(from, first, count);
+            }
             let traffic = context
                 .router
                 .links

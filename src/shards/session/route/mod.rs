@@ -15,6 +15,7 @@
 //! | `messages`, `traces` | messages from their lines to the router, and those that are traced |
 //! | `pings` | finds a server that has gone silent |
 //! | `watch` | signs of life for the failure detector of JetStream |
+//! | `lost_requests` | errors for the requests that a lost server has taken with it |
 //! | `showing` | the figures of a leaf node or a gateway for the monitor |
 //!
 //! | links of leaf nodes | |
@@ -30,6 +31,7 @@
 
 mod leaf;
 mod listing;
+mod lost_requests;
 mod messages;
 mod opening;
 mod pings;
@@ -49,6 +51,7 @@ use super::role::{Context, Handled};
 use bytes::Bytes;
 use leaf::Leaf;
 use listing::Listing;
+pub(crate) use lost_requests::answer_lost_requests;
 use pings::Pings;
 pub use pings::SendQueue;
 use remote_interest::{Ignored, RemoteInterest};
@@ -66,7 +69,7 @@ use trunkline_protocols::protocol::route::greeting::GATEWAY_GOSSIP;
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 use trunkline_protocols::protocol::route::parser::{self, RouteLimits, RouteStep};
 use trunkline_protocols::protocol::route::{Announced, Groups, RouteOp};
-use trunkline_routing::interest::{Memo, SYSTEM_QUEUE};
+use trunkline_routing::interest::{Memo, SYSTEM_QUEUE, led_subject};
 use trunkline_routing::links::{Dismissal, LinkFacts, LinkNews, LinkOrder};
 use trunkline_routing::links::{Family, LinkKind};
 use trunkline_routing::router::FOREIGN_VOTES;
@@ -559,6 +562,7 @@ fn is_front(announced: &Announced<'_>, domain: &str) -> bool {
             && tokens.next() == Some(b"API")
     };
     announced.queue == SYSTEM_QUEUE
+        && led_subject(announced.pattern, announced.queue).is_none()
         && announced.origin.is_empty()
         && !parts.any(|part| part == DIRECT_GET)
         && !announced

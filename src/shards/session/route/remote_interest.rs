@@ -10,14 +10,14 @@
 //! Invariant: both together take at most `max_interest` bytes. Further interest is ignored,
 //! unless its account has very little: accounts share a link, and one must not silence the others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::route::{Announced, WEIGHT_MAX};
-use trunkline_routing::interest::{Entry, FAR};
+use trunkline_routing::interest::{Entry, FAR, led_subject};
 use trunkline_routing::interest::{Interest, LinkInterest, RemoteWish};
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::Relayed;
@@ -41,6 +41,8 @@ pub(super) struct RemoteInterest {
     /// What other links have been told of it.
     relayed: Relayed,
     kept: BTreeMap<Name, Origins>,
+    /// The subjects of the streams that the other server leads.
+    led: BTreeSet<(AccountId, Box<[u8]>)>,
     /// For accounts that have come: the last kept name that has been applied.
     to_apply: Vec<Name>,
     /// After a change of the exports: the number of the next pattern to check against them.
@@ -84,6 +86,7 @@ impl RemoteInterest {
             relayed: Relayed::new(kind, origin),
             to_check: None,
             kept: BTreeMap::new(),
+            led: BTreeSet::new(),
             to_apply: Vec::new(),
             bytes: 0,
             bytes_of: BTreeMap::new(),
@@ -197,6 +200,9 @@ impl RemoteInterest {
         weight: u32,
         router: &mut Router,
     ) -> Result<(), Ignored> {
+        if let Some(subject) = led_subject(wish.pattern.as_bytes(), wish.queue) {
+            return self.apply_badge(wish.account, subject, weight > 0, router);
+        }
         let is_exported = self.exports(wish.account, wish.pattern.as_bytes(), wish.queue, router);
         let weight = match weight {
             1.. if !is_exported => 0,
@@ -221,6 +227,31 @@ impl RemoteInterest {
             *sum += bytes * usize::from(weight > 0);
             *sum -= bytes * usize::from(was_there);
         }
+        Ok(())
+    }
+
+    /// Notes whether the other server leads a stream with this subject. No message is routed by it.
+    fn apply_badge(
+        &mut self,
+        account: AccountId,
+        subject: &[u8],
+        leads: bool,
+        router: &mut Router,
+    ) -> Result<(), Ignored> {
+        let (key, bytes) = ((account, subject.into()), ENTRY_BYTES + 2 * subject.len());
+        if self.kind != LinkKind::Route || self.led.contains(&key) == leads {
+            return Ok(());
+        }
+        if !leads {
+            self.led.remove(&key);
+            self.bytes -= bytes;
+        } else if self.bytes + bytes <= self.bytes_max {
+            self.led.insert(key);
+            self.bytes += bytes;
+        } else {
+            return Err(TOO_MANY_BYTES);
+        }
+        router.set_leader(account, subject, self.link, leads);
         Ok(())
     }
 
@@ -328,7 +359,12 @@ impl RemoteInterest {
         {
             router.charge(price::OPERATION * origins.weights.len());
         }
-        let has_ended = router.end_some_link_interest(&mut self.applied);
+        while !router.is_spent()
+            && let Some((account, subject)) = self.led.pop_first()
+        {
+            router.set_leader(account, &subject, self.link, false);
+        }
+        let has_ended = router.end_some_link_interest(&mut self.applied) && self.led.is_empty();
         router.end_some_relayed(&mut self.relayed) && has_ended && self.kept.is_empty()
     }
 }

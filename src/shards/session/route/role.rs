@@ -89,6 +89,9 @@ impl Role for Route {
         if self.watch.expire(context.now) {
             context.requests.measurements.push(self.endpoint.id);
         }
+        if let Some(is_down) = self.watch.take_verdict(context.now) {
+            context.router.set_link_down(self.endpoint.id.slot, is_down);
+        }
         match self.pings.next_at <= context.now {
             true => self.ping(context),
             false => Ok(()),

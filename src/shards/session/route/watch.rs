@@ -14,6 +14,8 @@ use trunkline_routing::links::LinkFacts;
 pub(super) struct Watch {
     signs: Signs,
     pub(super) look_at: Now,
+    /// Whether the server counted as down at the last look. `None` until the detector has heard it.
+    is_down: Option<bool>,
 }
 
 /// The kernel is asked after this silence, in which two beats are missed.
@@ -27,10 +29,12 @@ impl Watch {
             true => Watch {
                 signs: settings.capacity.signs.of(&facts.server_name),
                 look_at: now.after(ASK_AFTER),
+                is_down: None,
             },
             false => Watch {
                 signs: Signs::default(),
                 look_at: Now::NEVER,
+                is_down: None,
             },
         }
     }
@@ -56,5 +60,17 @@ impl Watch {
         };
         self.look_at = silent_at.max(now.after(ASK_EVERY));
         silent_at <= now
+    }
+
+    /// Whether the server is silent and the detector has given it up, if that has changed.
+    pub(super) fn take_verdict(&mut self, now: Now) -> Option<bool> {
+        let is_watched = self.signs.is_watched();
+        let was_down = self.is_down.or_else(|| is_watched.then_some(false))?;
+        let is_down = !is_watched && self.signs.heard_at().after(ASK_AFTER) <= now;
+        self.is_down = Some(is_down);
+        if is_down {
+            self.look_at = self.look_at.min(now.after(ASK_EVERY));
+        }
+        (is_down != was_down).then_some(is_down)
     }
 }

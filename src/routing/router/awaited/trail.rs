@@ -1,0 +1,213 @@
+//! The requests that went to streams over one link, and the answers that came back, in their order.
+//! *Hot path: [`Trail::push`],* which only copies a subject. The two are matched when the other
+//! server is lost.
+//!
+//! Invariant: the oldest entries are forgotten first, and an answer follows its request. So a
+//! request never outlasts its answer.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
+
+/// A leader gives up its answers within this time, so older requests have had theirs.
+pub(super) const KEPT_FOR: Duration = Duration::from_secs(35);
+/// Longer reply subjects are not kept.
+pub(super) const SUBJECT_BYTES_MAX: usize = 1 << 10;
+const PAGE_BYTES: usize = 16 << 10;
+pub(super) const PAGE_ENTRIES: usize = 512;
+
+/// The kinds of requests that streams take from routes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestKind {
+    Publish,
+    Ack,
+    DirectGet,
+}
+
+/// A request that no stream will answer.
+#[derive(Debug, PartialEq, Eq)]
+pub struct LostRequest {
+    pub account: AccountId,
+    pub reply: Box<[u8]>,
+    pub kind: RequestKind,
+}
+
+/// One request, or so many answers to one subject.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Event {
+    Asked(RequestKind),
+    Answered(u16),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Trail(VecDeque<Page>);
+
+#[derive(Debug)]
+struct Page {
+    /// Each has the length of its subject in `subjects`.
+    entries: Vec<(AccountId, u16, Event)>,
+    subjects: Vec<u8>,
+    written_at: Now,
+}
+
+/// Matches the answers of a trail with its requests, from the newest entry to the oldest.
+#[derive(Debug, Default)]
+pub(super) struct Matching {
+    trail: Trail,
+    /// The numbers of answers whose requests have not been met yet.
+    answers: BTreeMap<(AccountId, Box<[u8]>), usize>,
+    /// The newest is first.
+    lost: Vec<LostRequest>,
+}
+
+impl Trail {
+    /// Appends an entry. The oldest page makes room if there are `pages_max`.
+    #[inline]
+    pub(super) fn push(
+        &mut self,
+        (account, subject): (AccountId, &[u8]),
+        event: Event,
+        pages_max: usize,
+        now: Now,
+    ) {
+        let len = u16::try_from(subject.len()).ok();
+        let Some(len) = len.filter(|_| subject.len() <= SUBJECT_BYTES_MAX) else {
+            return;
+        };
+        let has_room = |page: &Page| {
+            page.entries.len() < PAGE_ENTRIES && page.subjects.len() + subject.len() <= PAGE_BYTES
+        };
+        if !self.0.back().is_some_and(has_room) {
+            self.turn_page(pages_max, now);
+        }
+        let page = self.0.back_mut().expect("a page has room");
+        page.entries.push((account, len, event));
+        page.subjects.extend_from_slice(subject);
+        page.written_at = now;
+    }
+
+    #[cold]
+    fn turn_page(&mut self, pages_max: usize, now: Now) {
+        let mut spare = None;
+        while self.0.len() >= pages_max || self.0.front().is_some_and(|it| it.is_old(now)) {
+            spare = self.0.pop_front();
+        }
+        let mut page = spare.unwrap_or_else(|| Page {
+            entries: Vec::with_capacity(PAGE_ENTRIES),
+            subjects: Vec::with_capacity(PAGE_BYTES),
+            written_at: now,
+        });
+        page.entries.clear();
+        page.subjects.clear();
+        self.0.push_back(page);
+    }
+}
+
+impl Page {
+    fn is_old(&self, now: Now) -> bool {
+        self.written_at.after(KEPT_FOR) <= now
+    }
+}
+
+impl Matching {
+    pub(super) fn new(trail: Trail) -> Matching {
+        Matching {
+            trail,
+            ..Matching::default()
+        }
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.trail.0.is_empty() && self.lost.is_empty()
+    }
+
+    /// Matches one page. After the last one, returns up to `max` lost requests, oldest first.
+    pub(super) fn go_on(&mut self, max: usize, now: Now) -> Vec<LostRequest> {
+        let Some(page) = self.trail.0.pop_back().filter(|it| !it.is_old(now)) else {
+            self.trail = Trail::default();
+            let oldest = self.lost.drain(self.lost.len().saturating_sub(max)..);
+            return oldest.rev().collect();
+        };
+        let mut rest = &page.subjects[..];
+        for &(account, len, event) in page.entries.iter().rev() {
+            let subject;
+            (rest, subject) = rest.split_at(rest.len() - usize::from(len));
+            let key = (account, Box::from(subject));
+            match (event, self.answers.remove(&key).unwrap_or(0)) {
+                (Event::Answered(count), known) => {
+                    self.answers.insert(key, known + usize::from(count));
+                }
+                (Event::Asked(kind), 0) => self.lost.push(LostRequest {
+                    account,
+                    reply: key.1,
+                    kind,
+                }),
+                (Event::Asked(_), 1) => {}
+                (Event::Asked(_), known) => {
+                    self.answers.insert(key, known - 1);
+                }
+            }
+        }
+        Vec::new()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trunkline_base::rng::Rng;
+
+    const ASKED: Event = Event::Asked(RequestKind::Publish);
+
+    fn push(trail: &mut Trail, subject: &str, event: Event, pages_max: usize) {
+        let to = (AccountId::GLOBAL, subject.as_bytes());
+        trail.push(to, event, pages_max, Now::ZERO);
+    }
+
+    fn lost(trail: Trail, now: Now) -> Vec<String> {
+        let (mut matching, mut all) = (Matching::new(trail), Vec::new());
+        while !matching.is_done() {
+            all.extend(matching.go_on(7, now));
+        }
+        let text = |it: &LostRequest| String::from_utf8_lossy(&it.reply).into_owned();
+        all.iter().map(text).collect()
+    }
+
+    #[test]
+    fn a_reply_subject_that_is_used_again_gets_one_error_for_each_missing_answer() {
+        let mut trail = Trail::default();
+        push(&mut trail, "same", Event::Answered(9), 4);
+        (0..5).for_each(|_| push(&mut trail, "same", ASKED, 4));
+        push(&mut trail, "same", Event::Answered(3), 4);
+        push(&mut trail, "other", Event::Answered(1), 4);
+        assert_eq!(lost(trail, Now::ZERO), ["same", "same"]);
+    }
+
+    #[test]
+    fn old_requests_are_forgotten() {
+        let mut trail = Trail::default();
+        push(&mut trail, "old", ASKED, 4);
+        assert!(lost(trail, Now::ZERO.after(KEPT_FOR)).is_empty());
+    }
+
+    #[test]
+    fn the_newest_open_requests_are_lost_and_no_answered_one() {
+        for (seed, pages_max) in (0..12).zip([1, 3, 100].into_iter().cycle()) {
+            let (mut rng, mut trail) = (Rng::from_seed(seed), Trail::default());
+            let mut open = Vec::new();
+            for number in 0..5000 {
+                open.push(format!("_INBOX.{number:0>40}"));
+                push(&mut trail, &open[open.len() - 1], ASKED, pages_max);
+                if rng.below(10) > 0 {
+                    let answered = open.remove(rng.below(u32::MAX) as usize % open.len());
+                    push(&mut trail, &answered, Event::Answered(1), pages_max);
+                }
+                assert!(trail.0.len() <= pages_max);
+            }
+            let lost = lost(trail, Now::ZERO);
+            assert!(open.ends_with(&lost));
+            assert!(pages_max < 100 || lost == open);
+        }
+    }
+}

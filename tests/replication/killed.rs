@@ -1,0 +1,103 @@
+//! The client's own server answers the publishes, acks and direct gets that a lost server has got.
+
+use super::answers::{answers, assert_unknown};
+use super::client::Client;
+use super::repeats::Repeats;
+use crate::support::cluster::Cluster;
+use crate::trunkline;
+use serde_json::json;
+use std::time::{Duration, Instant};
+
+/// A server forwards what it has read within this time.
+const FORWARDED: Duration = Duration::from_millis(200);
+/// Errors leave half a second after the loss.
+const ERRORS_WITHIN: Duration = Duration::from_millis(1500);
+const STORED: u64 = 2000;
+
+/// Makes the stream `S` with its consumer `C`. Returns their leader, and a client of a follower.
+fn begin(cluster: &Cluster) -> (usize, Client) {
+    let mut client = cluster.client();
+    client.add_stream("S", json!({}));
+    client.add_consumer("S", "C", json!({}));
+    cluster.settled("S", 3);
+    let leader = cluster.leader("S");
+    let mut client = cluster[cluster.others(leader)[0]].client();
+    client.store("S.a", &[], "stored");
+    let replies: Vec<_> = (1..STORED).map(|_| client.begin("S.a", &[], "")).collect();
+    for answer in answers(&mut client, &replies) {
+        assert!(answer.json()["seq"].is_u64() && answer.json()["error"].is_null());
+    }
+    (leader, client)
+}
+
+#[track_caller]
+fn assert_silence(client: &mut Client) {
+    let needless = client.any_answer(ERRORS_WITHIN).map(|it| it.subject);
+    assert_eq!(needless, None);
+}
+
+#[test]
+fn all_that_a_killed_leader_has_got_is_answered_once() {
+    let mut cluster = Cluster::start(trunkline(), 3);
+    let (leader, mut client) = begin(&cluster);
+    let mut reader = cluster[cluster.others(leader)[0]].client();
+    let job = client.fetch("S", "C", 1).remove(0);
+    cluster[leader].signal("STOP");
+    let mut replies = vec![client.begin(&job.reply, &[], "+ACK")];
+    replies.extend((0..1000).map(|_| client.begin("S.b", &[], "doubtful")));
+    let get = |_| reader.begin("$JS.API.DIRECT.GET.S", &[], r#"{"seq":1}"#);
+    let gets: Vec<_> = (0..100).map(get).collect();
+    std::thread::sleep(FORWARDED);
+    cluster[leader].stop("KILL");
+
+    let killed_at = Instant::now();
+    for (place, reply) in replies.iter().enumerate() {
+        let answer = client.any_answer(ERRORS_WITHIN).expect("an answer");
+        assert_eq!(answer.subject, *reply, "an acknowledged one gets no error");
+        match place {
+            0 => assert_eq!(answer.status(), Some(503), "an ack is not confirmed"),
+            _ => assert_unknown(&answer.json()),
+        }
+    }
+    for answer in answers(&mut reader, &gets) {
+        assert!(matches!(answer.status(), None | Some(503)));
+    }
+    assert!(killed_at.elapsed() < 2 * ERRORS_WITHIN);
+    assert_silence(&mut client);
+    let _repeats = Repeats::allow();
+    client.await_messages("S", STORED);
+}
+
+#[test]
+fn a_leader_that_falls_silent_has_its_publishes_answered() {
+    let mut cluster = Cluster::start_impatient(trunkline(), 3);
+    let (leader, mut client) = begin(&cluster);
+    cluster[leader].signal("STOP");
+    let replies: Vec<_> = (0..100).map(|_| client.begin("S.b", &[], "")).collect();
+    let paused_at = Instant::now();
+    for answer in answers(&mut client, &replies) {
+        assert_unknown(&answer.json());
+    }
+    // The routes to a silent server stay open for at least 15 seconds.
+    assert!(paused_at.elapsed() < Duration::from_secs(10));
+    cluster[leader].signal("CONT");
+}
+
+#[test]
+fn a_killed_subscriber_costs_no_error() {
+    let mut cluster = Cluster::start(trunkline(), 3);
+    let (leader, mut client) = begin(&cluster);
+    let other = cluster.others(leader)[1];
+    let mut listener = cluster[other].client();
+    listener.listen("service");
+    listener.listen("S.>");
+    while listener.hear(FORWARDED).is_none() {
+        client.store("S.a", &[], "");
+    }
+    client.begin("service", &[], "");
+    for _ in 0..20 {
+        client.store("S.a", &[], "");
+    }
+    cluster[other].stop("KILL");
+    assert_silence(&mut client);
+}
