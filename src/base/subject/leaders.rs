@@ -1,8 +1,8 @@
-//! The *badges* by which a server tells its routes that a subscription is that of a stream's leader,
-//! which answers each publish.
+//! The *badges* by which a server tells its routes that a subscription is that of a stream's
+//! leader, which answers each publish.
 //!
-//! A badge is a member of the server's own queue group, in the account of the stream. Its pattern is
-//! the stream's behind a prefix. Clients cannot join that group, and earlier releases with
+//! A badge is a member of the server's own queue group, in the account of the stream. Its pattern
+//! is the stream's behind a prefix. Clients cannot join that group, and earlier releases with
 //! JetStream ignore its members on routes. Nothing is sent there.
 
 const PREFIX: &str = "$NRG.TL.led.";
