@@ -312,7 +312,7 @@ impl Replica {
         });
         self.slowest.take_if(|(index, _)| Some(*index) != slowest);
         let (index, since) = *self.slowest.get_or_insert((slowest?, now));
-        (now < since.after(2 * known_peers.patience())).then_some(index)
+        (now < since.after(known_peers.patience().saturating_mul(2))).then_some(index)
     }
 
     /// Whether one of its two logs can write nothing at the moment.

@@ -363,7 +363,7 @@ impl Replica {
             for one in &mut self.sendings {
                 one.need = match (group.members().is_voter(one.to), can_commit) {
                     (false, _) => Need::None,
-                    (true, true) => Need::IfOthersFail(2 * known_peers.patience()),
+                    (true, true) => Need::IfOthersFail(known_peers.patience().saturating_mul(2)),
                     (true, false) => Need::Certain,
                 };
             }
