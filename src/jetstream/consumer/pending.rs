@@ -191,6 +191,22 @@ impl Pending {
         keys.filter_map(|key| self.entries.get(key))
     }
 
+    /// Notes the first deliveries of `count` messages, whose sequences follow each other in the
+    /// stream and for the consumer. They lie behind all pending ones. A run of one is cheap too.
+    #[inline]
+    pub(super) fn delivered_run(
+        &mut self,
+        first: Sequence,
+        consumer_sequence: u64,
+        count: u64,
+        now: Now,
+        waits: &AckWaits,
+    ) {
+        for at in 0..count {
+            self.delivered(first + at, consumer_sequence + at, 1, now, waits);
+        }
+    }
+
     /// Notes a delivery. The first ones of messages come in stream order.
     pub(super) fn delivered(
         &mut self,

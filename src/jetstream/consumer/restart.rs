@@ -201,7 +201,7 @@ impl Consumer {
                     self.delivered.stream_sequence = sequence;
                     let first = self.delivered.consumer_sequence;
                     self.pending
-                        .delivered(sequence, first, 1, time.now, &self.waits);
+                        .delivered_run(sequence, first, 1, time.now, &self.waits);
                     self.progress_log.changed(time.now);
                 }
                 Next::Searching if log.awaits_index() || log.meter.has_reached(slice) => {
