@@ -86,7 +86,9 @@ pub use format::file_op::{
 };
 pub use format::record::refill_erased;
 pub use log::Log;
+pub use log::appending::Appender;
 pub use log::copying::Copied;
+pub use log::cursor::Cursor;
 pub use log::dropping::Forgotten;
 pub use log::rest::Rest;
 pub use log::rollback::Rollback;

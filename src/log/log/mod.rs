@@ -4,6 +4,7 @@
 //! | file | what it does |
 //! |---|---|
 //! | `mod.rs` | appends, removes and reads messages, and gives access to the parts |
+//! | `appending.rs`, `cursor.rs` | store a run of messages, and read a range |
 //! | `states.rs` | changes the states |
 //! | `dropping.rs` | removes many messages at once |
 //! | `segmenting.rs` | closes segments |
@@ -14,9 +15,11 @@
 //! | `rollback.rs` | takes back the changes of a deposed leader in memory |
 //! | `rest.rs` | says why a slice of work has ended |
 
+pub(crate) mod appending;
 mod applying;
 mod committing;
 pub(crate) mod copying;
+pub(crate) mod cursor;
 pub(crate) mod dropping;
 mod replicating;
 pub(crate) mod rest;
