@@ -120,6 +120,8 @@ pub mod price {
     pub const OPERATION: usize = 8;
     /// A message that a stream stores.
     pub const STORED: usize = 48;
+    /// Each further message of a run, about which a stream has decided once.
+    pub const IN_RUN: usize = 16;
     /// A request to JetStream: JSON is read and written, some 20 µs. And each byte of the request,
     /// and of its answer.
     pub const STREAM_REQUEST: usize = 3072;

@@ -38,6 +38,7 @@
 //!
 //! | the traffic of a host | |
 //! |---|---|
+//! | `runs` | consecutive messages for one subscription, about which it decides once |
 //! | `requests` | requests that the front has forwarded, pulls, and direct gets |
 //! | `clients` | acks, and answers to flow control |
 //! | `effects` | the subscriptions and messages of mirrors, sources, backups and services |
@@ -62,8 +63,8 @@
 //!
 //! How to use a [`JetStreamAccount`]
 //! - `inherit` takes in what [`spread`] has given to its shard at a start.
-//! - `take` gets the messages of its subscriptions, in the order in which they come. A
-//!   [`HostMessage`] goes to `handle_host_message` after the NATS messages that came before it.
+//! - `take` and `take_run` get the messages of its subscriptions, in the order in which they come.
+//!   A [`HostMessage`] goes to `handle_host_message` after the NATS messages that came before it.
 //! - `run` does one slice of the work that is left, while `poll_timeout` is not after the present.
 //! - After each of these, `poll_outputs` gives what the shard must do.
 //! - In a cluster, `poll_placed` and `poll_frame` follow it. Frames come in through `take_frame`.
@@ -98,6 +99,7 @@ mod ready_queue;
 mod replica;
 mod requests;
 mod responder;
+mod runs;
 mod scheduler;
 mod services;
 mod slot;

@@ -168,7 +168,7 @@ impl StreamHost {
 
     /// Gives a message to its stream, or refuses it if the stream is not open.
     #[inline]
-    fn handle(
+    pub(super) fn handle(
         &mut self,
         key: u32,
         role: Role,

@@ -25,6 +25,12 @@ impl<'a> Publication<'a> {
     }
 }
 
+/// The messages that follow one for the same subscription. Each one that is read counts as taken.
+pub trait Run<'a>: Iterator<Item = Publication<'a>> {
+    /// The message that was read last is not taken. It begins the next run, and this one ends.
+    fn put_back(&mut self);
+}
+
 /// A message for the clients of an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outgoing<'a> {

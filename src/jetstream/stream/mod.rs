@@ -102,7 +102,7 @@ pub(crate) use disk::error_of_unwritten;
 pub use dispatcher::Dispatcher;
 pub use effects::{OutboundMessage, StreamEffect, StreamSubscription};
 pub use intake::Intake;
-pub use messages::{Outgoing, Publication};
+pub use messages::{Outgoing, Publication, Run};
 pub use offline::{RepairedStates, States, UnloadedStream, is_readable};
 pub use replica::UnloggedState;
 pub(crate) use replies::{REVIEWS_MAX, error_in_place_of, outcome_unknown};

@@ -20,7 +20,7 @@ use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
 use crate::session::intake::Intake;
 use crate::session::places::COORDINATOR_SHARD;
-use crate::session::port::{Arrival, Port, Receiver, is_for_session_stores, is_reserved};
+use crate::session::port::{Arrival, Port, Receiver, SinkRun, is_for_session_stores, is_reserved};
 use crate::session::role::{Context, Ending, FileDone, Handled, Role};
 use crate::session::settings::Settings;
 use std::collections::VecDeque;
@@ -99,6 +99,26 @@ impl Receiver for Streams<'_> {
         if let Some(ticket) = arrival.trace {
             context.traces.report_stream(ticket, step, context.router);
         }
+    }
+
+    #[inline]
+    fn take_run<'a>(
+        &mut self,
+        first: &Arrival<'a>,
+        rest: &mut SinkRun<'a>,
+        context: &mut Context<'_>,
+    ) {
+        if first.sender.origin() == Origin::Stream && !self.jetstream.is_for_messages(first.id) {
+            return self.take(first, context);
+        }
+        let mut clients = Clients {
+            router: context.router,
+            account: self.account,
+            taking: Some((first, context.services)),
+        };
+        self.jetstream
+            .take_run(first.id, &first.message, rest, self.time, &mut clients);
+        context.router.charge(self.jetstream.take_steps());
     }
 
     #[inline]

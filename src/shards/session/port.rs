@@ -14,11 +14,12 @@
 
 mod far_holds;
 mod holds;
+mod runs;
 
 use super::role::Context;
 use super::subscriptions::{Subscribe, Subscriptions};
 use crate::session::client::mqtt::agent::is_for_api_answers;
-use holds::{Burst, Holds, is_far};
+use holds::{Holds, is_far};
 use std::collections::BTreeSet;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -36,6 +37,7 @@ use trunkline_routing::router::{
 use trunkline_routing::services::is_for_jetstream;
 
 pub(super) use far_holds::{HOLDS, take_hold};
+pub(super) use runs::SinkRun;
 
 /// The end of a session without a socket in its account.
 #[derive(Debug)]
@@ -96,6 +98,17 @@ pub(super) trait Receiver {
     /// Takes a message, and charges the work beyond that of an ordinary one.
     fn take(&mut self, arrival: &Arrival<'_>, context: &mut Context<'_>);
 
+    /// Takes a message that is neither traced nor refused, and any number of those that follow it.
+    #[inline]
+    fn take_run<'a>(
+        &mut self,
+        first: &Arrival<'a>,
+        _rest: &mut SinkRun<'a>,
+        context: &mut Context<'_>,
+    ) {
+        self.take(first, context);
+    }
+
     /// Bytes of the messages of a subscription that were taken and wait in memory, for the disk or
     /// for their stream to open.
     fn waiting_bytes(&self, id: InterestId) -> u64;
@@ -131,23 +144,25 @@ impl Port {
             let Some((batch, mut index)) = self.reading.take().or_else(next) else {
                 return false;
             };
-            let mut burst: Option<Burst> = None;
+            // The subscription of the last messages, and where these begin.
+            let mut span: Option<(InterestId, usize)> = None;
             while may_go_on && let Some(message) = batch.get(index) {
                 let (id, sender) = (InterestId(message.key), message.sender);
-                if let Some(ended) = burst.take_if(|one| (one.id, one.sender) != (id, sender)) {
-                    self.holds.note(ended, receiver, context);
+                if let Some((ended, from)) = span.take_if(|(last, _)| *last != id) {
+                    self.holds
+                        .note(ended, &batch, from..index, receiver, context);
                 }
-                let bytes = 0;
-                burst.get_or_insert(Burst { id, sender, bytes }).bytes += weight_of(&message);
+                span.get_or_insert((id, index));
                 let can_be_held = sender.origin() == Origin::Client || is_far(sender, context);
                 let is_paced = can_be_held && !self.holds.is_stuck(id);
-                give(&message, is_paced, receiver, context);
-                index += 1;
-                self.read += 1;
+                let mut rest = SinkRun::behind(&message, &batch, index);
+                give(&message, &mut rest, is_paced, receiver, context);
+                index += rest.taken();
+                self.read += rest.taken() as u64;
                 may_go_on = !context.router.is_spent();
             }
-            if let Some(ended) = burst {
-                self.holds.note(ended, receiver, context);
+            if let Some((id, from)) = span {
+                self.holds.note(id, &batch, from..index, receiver, context);
             }
             if batch.get(index).is_some() {
                 self.reading = Some((batch, index));
@@ -381,10 +396,11 @@ impl Port {
     }
 }
 
-/// Gives one message to the receiver.
+/// Gives one message to the receiver, which may take more of its run.
 #[inline]
-fn give(
-    message: &SinkMessage<'_>,
+fn give<'a>(
+    message: &SinkMessage<'a>,
+    rest: &mut SinkRun<'a>,
     is_paced: bool,
     receiver: &mut impl Receiver,
     context: &mut Context<'_>,
@@ -417,14 +433,11 @@ fn give(
         trace: message.trace,
         is_refused: message.is_refused,
     };
-    receiver.take(&arrival, context);
-}
-
-/// About the bytes that a message takes while it waits.
-#[inline]
-fn weight_of(message: &SinkMessage<'_>) -> usize {
-    const RECORD_BYTES: usize = 32;
-    RECORD_BYTES + message.subject.len() + message.headers.len() + message.payload.len()
+    if arrival.trace.is_some() || arrival.is_refused {
+        return receiver.take(&arrival, context);
+    }
+    receiver.take_run(&arrival, rest, context);
+    context.router.charge(rest.price());
 }
 
 /// Whether JetStream takes the subject for a request, an ack or an answer to flow control. Clients

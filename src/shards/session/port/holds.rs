@@ -1,5 +1,5 @@
 //! Backpressure from streams: a client that publishes faster than the disk writes is not read until
-//! the stream has caught up. *Hot path: one look for each burst of messages.*
+//! the stream has caught up. *Hot path: one look for the consecutive messages of a stream.*
 //!
 //! A stream takes each message at once, so the order of messages and requests stays. Between the
 //! mark at which clients are held and the limit at which a stream refuses, there is room for what
@@ -16,13 +16,14 @@ use super::Receiver;
 use super::far_holds::Due;
 use crate::session::role::Context;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::capacity::Capacity;
 use trunkline_jetstream::interest::InterestId;
 use trunkline_routing::lanes::Pause;
-use trunkline_routing::router::{Feeders, Origin, Sender};
+use trunkline_routing::router::{Feeders, Origin, Sender, SinkBatch, SinkMessage};
 
 /// Bytes that wait in one stream before its publishers are held, where memory is plentiful.
 const MARK_BYTES: u64 = 16 << 20;
@@ -47,10 +48,10 @@ const FAR_LIFT_AFTER: Duration = Duration::from_millis(100);
 
 /// Consecutive messages of one publisher for one subscription.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Burst {
-    pub(super) id: InterestId,
-    pub(super) sender: Sender,
-    pub(super) bytes: usize,
+struct Burst {
+    id: InterestId,
+    sender: Sender,
+    bytes: usize,
 }
 
 /// The subscriptions whose streams are behind.
@@ -93,17 +94,31 @@ impl Holds {
         self.behind.get(&id).is_some_and(|behind| behind.is_stuck)
     }
 
-    /// The receiver has taken a burst. Holds its publisher if the stream is behind.
+    /// The receiver has taken these messages of a batch, which are all for one subscription. Holds
+    /// their publishers if the stream is behind.
     #[inline]
     pub(super) fn note(
         &mut self,
-        burst: Burst,
+        id: InterestId,
+        batch: &SinkBatch,
+        taken: Range<usize>,
         receiver: &impl Receiver,
         context: &mut Context<'_>,
     ) {
-        let waiting = receiver.waiting_bytes(burst.id);
-        if waiting > 0 && waiting > mark_of(&context.settings.capacity) {
-            self.hold(burst, waiting, context);
+        let waiting = receiver.waiting_bytes(id);
+        if waiting == 0 || waiting <= mark_of(&context.settings.capacity) {
+            return;
+        }
+        let mut burst: Option<Burst> = None;
+        for message in taken.filter_map(|index| batch.get(index)) {
+            let (sender, bytes) = (message.sender, 0);
+            if let Some(ended) = burst.take_if(|one| one.sender != sender) {
+                self.hold(ended, waiting, context);
+            }
+            burst.get_or_insert(Burst { id, sender, bytes }).bytes += weight_of(&message);
+        }
+        if let Some(ended) = burst {
+            self.hold(ended, waiting, context);
         }
     }
 
@@ -208,6 +223,12 @@ impl Behind {
         }
         self.is_stuck = now.since(self.drained_at) >= STUCK_AFTER;
     }
+}
+
+/// About the bytes that a message takes while it waits.
+fn weight_of(message: &SinkMessage<'_>) -> usize {
+    const RECORD_BYTES: usize = 32;
+    RECORD_BYTES + message.subject.len() + message.headers.len() + message.payload.len()
 }
 
 /// Bytes that may wait in a stream before it holds its publishers.

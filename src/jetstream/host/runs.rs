@@ -1,0 +1,97 @@
+//! Runs: consecutive messages for one subscription, about which the host decides once. *Hot path.*
+//!
+//! The first message of a run is always taken. Of the others, a stream takes as many as it can
+//! handle in the same way, and the rest begins the next run.
+//!
+//! Invariant: the result is that of taking the messages one by one, in their order.
+
+use super::interests::Role;
+use super::stream_host::StreamHost;
+use super::{FIRST_OF_HOST, JetStreamAccount};
+use crate::consumer::{Interest, Moment};
+use crate::interest::InterestId;
+use crate::stream::{Publication, Run};
+
+impl JetStreamAccount {
+    /// Takes `first`, and any number of the messages that follow it for the same subscription.
+    /// Those may have other publishers of the same kind, so `clients` names only that of the first.
+    ///
+    /// The caller charges `price::IN_RUN` for each further message that is taken, and its bytes.
+    /// Work beyond that is in [`JetStreamAccount::take_steps`].
+    #[inline]
+    pub fn take_run<'a>(
+        &mut self,
+        id: InterestId,
+        first: &Publication<'a>,
+        rest: &mut impl Run<'a>,
+        time: Moment,
+        clients: &mut dyn Interest,
+    ) {
+        if id < FIRST_OF_HOST {
+            return self.take(id, first, time, clients);
+        }
+        self.host.context.responder.time = time;
+        self.host.take_run(id, first, rest, clients);
+    }
+}
+
+impl StreamHost {
+    #[inline]
+    fn take_run<'a>(
+        &mut self,
+        id: InterestId,
+        first: &Publication<'a>,
+        rest: &mut impl Run<'a>,
+        clients: &mut dyn Interest,
+    ) {
+        let known = self.context.interests.get(id);
+        let is_open =
+            |&(key, role): &(u32, Role)| !role.is_of_cluster() && self.streams[key].is_open();
+        let Some((key, role)) = known.filter(is_open) else {
+            return self.take(id, first, clients);
+        };
+        match role {
+            Role::Messages => self.take_publishes(key, first, rest, clients),
+            Role::Acks | Role::NewerAcks => self.take_acks(key, role, first, rest, clients),
+            Role::DirectGets => self.take_gets(key, first, rest, clients),
+            _ => self.handle(key, role, first, clients),
+        }
+    }
+
+    /// Gives an open stream messages for its subjects.
+    #[inline]
+    fn take_publishes<'a>(
+        &mut self,
+        key: u32,
+        first: &Publication<'a>,
+        _rest: &mut impl Run<'a>,
+        clients: &mut dyn Interest,
+    ) {
+        self.handle(key, Role::Messages, first, clients);
+    }
+
+    /// Gives an open stream acks for its consumers.
+    #[inline]
+    fn take_acks<'a>(
+        &mut self,
+        key: u32,
+        role: Role,
+        first: &Publication<'a>,
+        _rest: &mut impl Run<'a>,
+        clients: &mut dyn Interest,
+    ) {
+        self.handle(key, role, first, clients);
+    }
+
+    /// Gives an open stream direct gets.
+    #[inline]
+    fn take_gets<'a>(
+        &mut self,
+        key: u32,
+        first: &Publication<'a>,
+        _rest: &mut impl Run<'a>,
+        clients: &mut dyn Interest,
+    ) {
+        self.handle(key, Role::DirectGets, first, clients);
+    }
+}

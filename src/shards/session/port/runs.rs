@@ -1,0 +1,96 @@
+//! Runs in a sink: the messages that follow one for the same subscription. *Hot path.*
+//!
+//! A run ends before a message that is traced or refused, and before one whose publisher is of
+//! another kind. Several clients share a run, so those that wait for each answer gain too.
+
+use trunkline_base::budget::price;
+use trunkline_base::subject::Subject;
+use trunkline_jetstream::stream::{Publication, Run};
+use trunkline_routing::router::{Origin, SinkBatch, SinkMessage};
+
+/// Messages of one run. They take some 30 µs, by which a budget may be overdrawn.
+const RUN_MESSAGES_MAX: usize = 256;
+
+/// The messages of a batch that may follow the first one of a run.
+#[derive(Debug)]
+pub(in crate::session) struct SinkRun<'a> {
+    batch: &'a SinkBatch,
+    key: u64,
+    origin: Origin,
+    is_imported: bool,
+    /// The indexes of the first message, of the next one, and behind the last one that may follow.
+    first: usize,
+    next: usize,
+    end: usize,
+    /// Bytes of the headers and payloads that were read.
+    bytes: usize,
+}
+
+impl<'a> SinkRun<'a> {
+    /// The run that begins with `message`, which has this index in the batch.
+    #[inline]
+    pub(super) fn behind(
+        message: &SinkMessage<'_>,
+        batch: &'a SinkBatch,
+        index: usize,
+    ) -> SinkRun<'a> {
+        SinkRun {
+            batch,
+            key: message.key,
+            origin: message.sender.origin(),
+            is_imported: message.is_imported,
+            first: index,
+            next: index + 1,
+            end: index + RUN_MESSAGES_MAX,
+            bytes: 0,
+        }
+    }
+
+    /// How many messages are taken, with the first one.
+    #[inline]
+    pub(super) fn taken(&self) -> usize {
+        self.next - self.first
+    }
+
+    /// The steps for those behind the first one.
+    #[inline]
+    pub(super) fn price(&self) -> usize {
+        (self.taken() - 1) * price::IN_RUN + self.bytes / price::COPIED
+    }
+}
+
+impl<'a> Iterator for SinkRun<'a> {
+    type Item = Publication<'a>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Publication<'a>> {
+        let message = self.batch.get(self.next)?;
+        let belongs = self.next < self.end
+            && message.key == self.key
+            && message.sender.origin() == self.origin
+            && message.is_imported == self.is_imported
+            && message.trace.is_none()
+            && !message.is_refused;
+        if !belongs {
+            return None;
+        }
+        let subject = Subject::new(message.subject)?;
+        self.next += 1;
+        self.bytes += message.headers.len() + message.payload.len();
+        Some(Publication {
+            subject,
+            reply: message.reply,
+            headers: message.headers,
+            payload: message.payload,
+        })
+    }
+}
+
+impl<'a> Run<'a> for SinkRun<'a> {
+    #[inline]
+    fn put_back(&mut self) {
+        assert!(self.taken() > 1, "the first message of a run is taken");
+        self.next -= 1;
+        self.end = self.next;
+    }
+}
