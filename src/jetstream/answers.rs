@@ -207,13 +207,6 @@ impl Answers {
         next.is_some_and(|next| next.waits_for <= durable)
     }
 
-    /// Where the next answer goes, if it may leave.
-    pub fn next_to(&self, durable: Position) -> Option<&[u8]> {
-        let next = self.waiting.front()?;
-        let to = || &self.bytes[self.left..self.left + next.to];
-        self.is_ready(durable).then(to)
-    }
-
     /// The next answer that may leave, if the log is durable up to `durable`.
     #[inline]
     pub fn pop(&mut self, durable: Position) -> Option<Answer<'_>> {

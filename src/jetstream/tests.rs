@@ -121,7 +121,7 @@ impl Account {
     /// Lets the account's JetStream do all its work, and takes what it says.
     fn collect(&mut self, answers: &mut Vec<String>) {
         loop {
-            let mut messages = self.jetstream.poll_outputs(|output| match output {
+            let messages = self.jetstream.poll_outputs(|output| match output {
                 Output::Interest(
                     InterestChange::Add { id, pattern }
                     | InterestChange::AddForDeliveries { id, pattern },
@@ -132,7 +132,7 @@ impl Account {
                 Output::Interest(other) => unreachable!("it is in no cluster: {other:?}"),
                 _ => {}
             });
-            while let Some(message) = messages.poll() {
+            messages.drain(&mut |message: &crate::stream::Outgoing<'_>| {
                 let answer = match message.shown {
                     Some(subject) => {
                         self.last = String::from_utf8_lossy(message.reply).into_owned();
@@ -143,7 +143,8 @@ impl Account {
                 };
                 assert!(is_answer(&String::from_utf8_lossy(message.to)));
                 answers.push(answer);
-            }
+                true
+            });
             while let Some((stream, order)) = self.jetstream.poll_file_op() {
                 // All that is written stays in memory, so there are no reads.
                 self.jetstream

@@ -127,7 +127,7 @@ impl World {
         }
         let mut said: Vec<Sent> = Vec::new();
         let subscriptions = &mut self.network.subscriptions;
-        let mut messages = self.jetstream.poll_outputs(|output| match output {
+        let messages = self.jetstream.poll_outputs(|output| match output {
             Output::Interest(
                 InterestChange::Add { id, pattern }
                 | InterestChange::AddForDeliveries { id, pattern },
@@ -143,10 +143,11 @@ impl World {
             ]),
             _ => {}
         });
-        while let Some(it) = messages.poll() {
+        messages.drain(&mut |it: &trunkline_jetstream::stream::Outgoing<'_>| {
             let shown = it.shown.unwrap_or(it.to);
             said.push([it.to, shown, it.reply, it.headers, it.payload].map(Vec::from));
-        }
+            true
+        });
         for sent in said {
             match self.loss > 0
                 && !sent[0].starts_with(b"in.")

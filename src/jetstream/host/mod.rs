@@ -13,7 +13,7 @@
 //! | `responder` | answers that wait for no disk, and advisories |
 //! | `audit` | reports of API requests, for clients that listen |
 //! | `backlog` | messages that wait in order, for the front or for a stream that loads |
-//! | `outputs` | all that the shard must do for the account, in order |
+//! | `outputs`, `speaking` | all that the shard must do for the account, in order |
 //!
 //! | the main parts of a host | |
 //! |---|---|
@@ -103,6 +103,7 @@ mod runs;
 mod scheduler;
 mod services;
 mod slot;
+mod speaking;
 mod stream_host;
 mod subscriptions;
 mod survey;

@@ -9,7 +9,7 @@ use super::moving::Gate;
 use crate::cluster::ToCoordinator;
 use crate::host::messages::{Content, HostMessage};
 use crate::interest::InterestChange;
-use crate::stream::{OutboundMessage, Outgoing};
+use crate::stream::{OutboundMessage, Outlet};
 use trunkline_base::ids::ShardId;
 
 /// One thing that the shard does for an account. They come in the order of the variants.
@@ -110,20 +110,12 @@ impl Messages<'_> {
         has_any && context.relay().ask_leaders(send)
     }
 
-    /// The next message.
-    pub fn poll(&mut self) -> Option<Outgoing<'_>> {
-        let JetStreamAccount { front, host, .. } = self.account;
-        if let Some(front) = front
-            && front.responder.prepare_message()
-        {
-            host.context.scheduler.last_speaker = None;
-            return front.responder.next_message();
+    /// Sends all messages that may leave.
+    #[inline]
+    pub fn drain(self, outlet: &mut impl Outlet) {
+        if let Some(front) = &mut self.account.front {
+            front.responder.drain(outlet);
         }
-        host.next_message()
-    }
-
-    /// The last message has reached no client.
-    pub fn undelivered(&mut self) {
-        self.account.host.undelivered();
+        self.account.host.drain(outlet);
     }
 }

@@ -8,7 +8,7 @@ use crate::api::{ApiCounts, Call, Kind, Server};
 use crate::consumer::{Interest, Moment};
 use crate::errors::ApiError;
 use crate::json::Time;
-use crate::stream::{Outgoing, Publication, refusal};
+use crate::stream::{Outlet, Publication, refusal};
 use std::borrow::Cow;
 use std::sync::Arc;
 use trunkline_base::budget::Meter;
@@ -147,16 +147,12 @@ impl Responder {
         self.troubles.push(text);
     }
 
-    /// Whether [`Responder::next_message`] has one. If not, its buffer shrinks.
+    /// Sends all its answers.
     #[inline]
-    pub(super) fn prepare_message(&mut self) -> bool {
-        self.answers.is_ready(Position::default()) || {
-            self.answers.shrink();
-            false
+    pub(super) fn drain(&mut self, outlet: &mut impl Outlet) {
+        while let Some(answer) = self.answers.pop(Position::default()) {
+            outlet.send(&answer.into());
         }
-    }
-
-    pub(super) fn next_message(&mut self) -> Option<Outgoing<'_>> {
-        self.answers.pop(Position::default()).map(Outgoing::from)
+        self.answers.shrink();
     }
 }

@@ -29,8 +29,6 @@ pub(super) struct Scheduler {
     pub(super) is_closing: bool,
     /// The server stops, so no change waits for more to write with it.
     pub(super) is_stopping: bool,
-    /// The stream that has sent the last message.
-    pub(super) last_speaker: Option<u32>,
 }
 
 impl Scheduler {
@@ -76,6 +74,5 @@ impl Scheduler {
         ] {
             queue.remove(key);
         }
-        self.last_speaker.take_if(|last| *last == key);
     }
 }

@@ -9,7 +9,6 @@ use crate::api::{Call, Kind, Server};
 use crate::config::AccountLimits;
 use crate::consumer::{Interest, read_ack};
 use crate::file_work::{WalNews, WalRequest};
-use crate::host::audit;
 use crate::host::backlog::{BACKLOG_BYTES_MAX, QueuedMessage};
 use crate::host::context::HostContext;
 use crate::host::interests::Role;
@@ -20,7 +19,7 @@ use crate::host::table::StreamTable;
 use crate::host::view::StreamView;
 use crate::ids::{LogId, StreamId};
 use crate::interest::InterestId;
-use crate::stream::{NO_RESPONDERS, Outgoing, Publication};
+use crate::stream::{NO_RESPONDERS, Publication};
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -345,49 +344,6 @@ impl StreamHost {
                     .min(self.moves.next_time())
                     .min(of_cluster)
             }
-        }
-    }
-
-    /// The next message for clients of the account.
-    #[inline]
-    pub(super) fn next_message(&mut self) -> Option<Outgoing<'_>> {
-        self.context.scheduler.last_speaker = None;
-        loop {
-            if self.context.responder.prepare_message() {
-                return self.context.responder.next_message();
-            }
-            let key = self.context.scheduler.speaking.first()?;
-            if let Some(open) = self.streams[key].as_open_mut() {
-                let stream = &mut open.stream;
-                if self.context.responder.audits.have_begun()
-                    && let Some([ticket, headers, payload]) = stream.next_answer(audit::is_ticket)
-                {
-                    self.context
-                        .responder
-                        .end_audit(&ticket, &headers, &payload);
-                    continue;
-                }
-                if stream.prepare_message() {
-                    self.streams[key].steps += price::STORED as u64;
-                    self.context.scheduler.last_speaker = Some(key);
-                    return self.streams[key].as_open_mut()?.stream.next_message();
-                }
-                stream.shrink();
-                if stream.catch_up() {
-                    self.context.scheduler.busy.add(key);
-                }
-            }
-            self.context.scheduler.speaking.take();
-        }
-    }
-
-    /// The last message has reached no client.
-    pub(super) fn undelivered(&mut self) {
-        if let Some(key) = self.context.scheduler.last_speaker.take()
-            && let Some(open) = self.streams[key].as_open_mut()
-            && open.stream.undelivered()
-        {
-            self.context.scheduler.busy.add(key);
         }
     }
 

@@ -9,8 +9,8 @@ use crate::capacity::Capacity;
 use crate::config::ServerLimits;
 use crate::interest::InterestChange;
 use crate::json::UnknownFields;
-use crate::stream::UnloadedStream;
 use crate::stream::service::Services;
+use crate::stream::{Outgoing, UnloadedStream};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -252,21 +252,18 @@ impl World {
     fn heard(&mut self) -> Vec<String> {
         let mut heard = Vec::new();
         loop {
-            let mut messages = poll(
+            let messages = poll(
                 &mut self.account,
                 &mut self.subscriptions,
                 &mut self.troubles,
             );
-            while let Some(message) = messages.poll() {
+            messages.drain(&mut |message: &Outgoing<'_>| {
                 let shown = message.shown.unwrap_or(message.to);
                 let parts = [shown, message.reply, message.headers, message.payload];
                 let parts = parts.map(|part| String::from_utf8_lossy(part).trim().to_owned());
-                let is_heard = self.clients.exists(message.to);
                 heard.push(parts.join("|"));
-                if !is_heard {
-                    messages.undelivered();
-                }
-            }
+                self.clients.exists(message.to)
+            });
             let mut has_news = false;
             while !self.is_disk_idle
                 && let Some((stream, order)) = self.account.poll_file_op()

@@ -8,13 +8,13 @@
 //! - [`Stream::request`] takes a request. Its answer may need several slices.
 //! - [`Stream::run`] does one slice of all work that is left. It is called after both, again while
 //!   it returns [`Rest::More`], and at [`Stream::next_time`].
-//! - [`Stream::next_message`] has what may leave.
+//! - [`Stream::drain`] gives what may leave to an [`Outlet`].
 //!
 //! Its parts, from the bottom. None of them knows [`Stream`].
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `messages`, `request`, `effects`, `headers` | the values that come in and go out |
+//! | `messages`, `request`, `effects`, `headers`, `outlet` | the values that come and go |
 //! | `scan`, `saved` | walks over the log in slices; the states beside its messages |
 //! | `replies`, `timers`, `consumers` | answers that wait; lifetimes and schedules; [`Consumers`] |
 //! | `core` | keeps the log, the consumers and the timers consistent |
@@ -50,6 +50,7 @@ mod jobs;
 mod messages;
 mod offline;
 mod outgoing;
+mod outlet;
 mod readers;
 mod recovery;
 mod replica;
@@ -104,6 +105,7 @@ pub use effects::{OutboundMessage, StreamEffect, StreamSubscription};
 pub use intake::Intake;
 pub use messages::{Outgoing, Publication, Run};
 pub use offline::{RepairedStates, States, UnloadedStream, is_readable};
+pub use outlet::Outlet;
 pub use replica::UnloggedState;
 pub(crate) use replies::{REVIEWS_MAX, error_in_place_of, outcome_unknown};
 pub use request::{NO_RESPONDERS, Request, refusal};

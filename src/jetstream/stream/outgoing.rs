@@ -1,21 +1,52 @@
 //! The messages, events and effects that a stream has for its host. *Hot path.*
 
 use super::messages::Outgoing;
-use super::{Stream, StreamEffect};
+use super::{Outlet, Stream, StreamEffect};
 use crate::consumer::Event;
 use std::sync::Arc;
 use trunkline_log::Filter;
 
 impl Stream {
-    /// Finds the message for [`Stream::next_message`]. Returns whether there is one.
+    /// Sends all messages that may leave: the answers, then those of the consumers. They come
+    /// before the next change of the stream. Returns whether the stream must run, because a
+    /// consumer has heard that one has reached no client.
     #[inline]
-    pub fn prepare_message(&mut self) -> bool {
-        self.core.replies.is_ready(self.core.log.durable())
-            || self.core.consumers.outputs.prepare(&mut self.core.log)
+    pub fn drain(&mut self, outlet: &mut impl Outlet) -> bool {
+        self.drain_answers(outlet);
+        self.drain_consumers(outlet)
+    }
+
+    #[inline]
+    fn drain_answers(&mut self, outlet: &mut impl Outlet) {
+        let (durable, replies) = (self.core.log.durable(), &mut self.core.replies);
+        while let Some((answer, reply, is_of_service)) =
+            replies.next_queue(durable).pop_with_reply(durable)
+        {
+            outlet.send(&Outgoing {
+                reply,
+                is_of_service,
+                ..answer.into()
+            });
+        }
+    }
+
+    /// Returns whether a consumer has heard that a message has reached no client.
+    #[inline]
+    fn drain_consumers(&mut self, outlet: &mut impl Outlet) -> bool {
+        let mut must_run = false;
+        loop {
+            let (outputs, log) = (&mut self.core.consumers.outputs, &mut self.core.log);
+            let Some(message) = outputs.next_message(&self.core.ack_tokens, log) else {
+                return must_run;
+            };
+            if !outlet.send(&message) {
+                must_run |= self.undelivered();
+            }
+        }
     }
 
     /// Does what has waited for deliveries that have left now, and returns whether there was any
-    /// such work. To be called when [`Stream::prepare_message`] says no. Then the stream must run.
+    /// such work. To be called after [`Stream::drain`]. Then the stream must run.
     pub fn catch_up(&mut self) -> bool {
         let Some((delivered, was_behind)) = self.core.consumers.outputs.catch_up() else {
             return false;
@@ -26,8 +57,7 @@ impl Stream {
         was_behind || delivered.ranges().len() > 0
     }
 
-    /// Gives back the memory of buffers that are empty. To be called when
-    /// [`Stream::prepare_message`] says no.
+    /// Gives back the memory of buffers that are empty. To be called after [`Stream::drain`].
     pub fn shrink(&mut self) {
         self.core.replies.shrink();
         self.core.consumers.shrink();
@@ -36,35 +66,8 @@ impl Stream {
         self.admission.shrink();
     }
 
-    /// The next message that may leave, if it is an answer for such a reply subject: that subject,
-    /// the headers and the payload.
-    pub fn next_answer(&mut self, is_wanted: impl Fn(&[u8]) -> bool) -> Option<[Vec<u8>; 3]> {
-        let durable = self.core.log.durable();
-        let answers = self.core.replies.next_queue(durable);
-        is_wanted(answers.next_to(durable)?).then_some(())?;
-        let answer = answers.pop(durable)?;
-        Some([answer.to, answer.headers, answer.payload].map(<[u8]>::to_vec))
-    }
-
-    /// The next message that may leave. It comes before the next change of the stream.
-    #[inline]
-    pub fn next_message(&mut self) -> Option<Outgoing<'_>> {
-        let (durable, outputs) = (self.core.log.durable(), &mut self.core.consumers.outputs);
-        if self.core.replies.is_ready(durable) {
-            outputs.forget_last();
-            let answers = self.core.replies.next_queue(durable);
-            let (answer, reply, is_of_service) = answers.pop_with_reply(durable)?;
-            return Some(Outgoing {
-                reply,
-                is_of_service,
-                ..answer.into()
-            });
-        }
-        outputs.next_message(&self.core.ack_tokens, &mut self.core.log)
-    }
-
     /// The last message has not reached any client. Returns whether a consumer has sent it.
-    pub fn undelivered(&mut self) -> bool {
+    fn undelivered(&mut self) -> bool {
         let Some((name, to, sequence)) = self.core.consumers.outputs.take_last() else {
             return false;
         };

@@ -38,10 +38,17 @@ fn stream_in(log: Log, storage: &str, fields: &str) -> Stream {
     Stream::new(server, config, Time::default(), log, 2)
 }
 
+/// The headers and the payload of the next answer.
+fn next_answer(stream: &mut Stream) -> Option<[String; 2]> {
+    let durable = stream.core.log.durable();
+    let (answer, ..) = (stream.core.replies.next_queue(durable)).pop_with_reply(durable)?;
+    Some([answer.headers, answer.payload].map(|part| String::from_utf8_lossy(part).into_owned()))
+}
+
 /// The next answer. There is one.
 fn answer(stream: &mut Stream) -> String {
-    let answer = stream.next_message().expect("an answer");
-    String::from_utf8_lossy(answer.payload).into_owned()
+    let [_, payload] = next_answer(stream).expect("an answer");
+    payload
 }
 
 fn at(wall: u64) -> Moment {
@@ -133,7 +140,7 @@ fn a_large_purge_takes_several_slices_and_spares_new_messages() {
         body: br#"{"keep":1000}"#,
     };
     stream.request(&request, at(1), &mut Everybody);
-    assert_eq!(stream.next_message(), None, "it is not over");
+    assert_eq!(next_answer(&mut stream), None, "it is not over");
     stream.intake().publish(
         &Publication {
             subject: Subject::new(b"a.y").expect("a subject"),
@@ -207,11 +214,11 @@ fn busy_streams_say_so_in_both_ways() {
         payload: b"",
     };
     stream.intake().refuse_busy(&message);
-    let answer = stream.next_message().expect("an answer");
-    assert!(answer.headers.starts_with(b"NATS/1.0 429 "));
+    let [headers, answer] = next_answer(&mut stream).expect("an answer");
+    assert!(headers.starts_with("NATS/1.0 429 "));
     let error = r#"{"code":429,"err_code":10167,"description":"too many requests"}"#;
     let payload = format!(r#"{{"error":{error},"stream":"S","seq":0}}"#);
-    assert_eq!(answer.payload, payload.as_bytes());
+    assert_eq!(answer, payload);
     assert_eq!(stream.core.state().last, 0);
 }
 
@@ -281,12 +288,13 @@ fn pull(stream: &mut Stream, name: &str, count: usize) -> Vec<DeliveryNumbers> {
     );
     while stream.dispatcher().run_consumers(at(1), &mut Everybody) != Rest::Idle {}
     let mut deliveries = Vec::new();
-    while let Some(message) = stream.next_message() {
+    stream.drain(&mut |message: &Outgoing<'_>| {
         if let Some((address, numbers)) = read_ack(message.reply) {
             assert_eq!(address.consumer, name.as_bytes());
             deliveries.push(numbers);
         }
-    }
+        true
+    });
     assert_eq!(deliveries.len(), count);
     deliveries
 }

@@ -35,8 +35,7 @@ impl World {
         let mut slices = vec![self.account.take_steps()];
         while self.account.poll_timeout() <= self.time.now {
             self.account.run(self.time, &mut self.clients);
-            let mut messages = self.messages_out();
-            while messages.poll().is_some() {}
+            self.messages_out().drain(&mut |_: &Outgoing<'_>| true);
             slices.push(self.account.take_steps());
         }
         let longest = slices.iter().copied().max().unwrap_or(0);
@@ -750,11 +749,16 @@ fn a_batch_ends_although_messages_come_in_each_slice() {
     for _ in 0..100 {
         (0..10).for_each(|_| world.send("a.1", "", ""));
         world.account.run(world.time, &mut world.clients);
-        let mut messages = world.messages_out();
-        while let Some(message) = messages.poll() {
+        let mut has_ended = false;
+        world.messages_out().drain(&mut |message: &Outgoing<'_>| {
             if message.headers.starts_with(b"NATS/1.0 204") {
-                return assert!(message.headers.ends_with(b"Sequence: 2000\r\n\r\n"));
+                assert!(message.headers.ends_with(b"Sequence: 2000\r\n\r\n"));
+                has_ended = true;
             }
+            true
+        });
+        if has_ended {
+            return;
         }
     }
     panic!("the batch has no end");

@@ -112,7 +112,7 @@ impl Outputs {
 
     /// Whether [`Outputs::next_message`] has a message.
     #[inline]
-    pub(in crate::stream) fn prepare(&mut self, log: &mut Log) -> bool {
+    fn prepare(&mut self, log: &mut Log) -> bool {
         self.was_last = false;
         let durable = log.durable();
         while self
@@ -242,12 +242,6 @@ impl Outputs {
         };
         let sequence = delivery.numbers_at(self.left - 1)?.stream_sequence;
         Some((Arc::clone(&last.consumer), delivery.to.clone(), sequence))
-    }
-
-    /// Another message has left since the last one from here.
-    #[inline]
-    pub(in crate::stream) fn forget_last(&mut self) {
-        self.was_last = false;
     }
 
     /// If all deliveries have left: the messages that no ack will release, and whether the

@@ -53,11 +53,12 @@ impl World {
             has_more |= stream.run(&Quota::UNLIMITED, at(now)) == Rest::More;
             has_more |= stream.dispatcher().run_consumers(at(now), &mut Everybody) == Rest::More;
             has_more |= stream.can_go_on_with_change();
-            while let Some(message) = stream.next_message() {
+            stream.drain(&mut |message: &Outgoing<'_>| {
                 let body = [message.headers, message.payload].concat();
                 let parts = [message.to, message.reply, &body];
                 heard.push(parts.map(|part| String::from_utf8_lossy(part).into_owned()));
-            }
+                true
+            });
             has_more |= stream.catch_up();
             let (is_amid_change, mut orders) = (stream.is_amid_change(), Vec::new());
             stream.core.log.hold_back_commit_batches(is_amid_change);

@@ -1,0 +1,62 @@
+//! Gives the messages of a host's streams to an outlet, one stream after the other. *Hot path.*
+
+use super::audit::is_ticket;
+use super::responder::Responder;
+use super::stream_host::StreamHost;
+use crate::stream::{Outgoing, Outlet};
+use trunkline_base::budget::price;
+
+/// The outlet of one stream. It counts the messages, and takes out the answers that are reported.
+struct Speaker<'a, O> {
+    outlet: &'a mut O,
+    responder: &'a mut Responder,
+    has_audits: bool,
+    messages: u64,
+}
+
+impl<O: Outlet> Speaker<'_, O> {
+    #[cold]
+    fn end_audit(&mut self, ticket: &[u8], headers: &[u8], payload: &[u8]) {
+        self.responder.end_audit(ticket, headers, payload);
+        self.responder.drain(self.outlet);
+    }
+}
+
+impl<O: Outlet> Outlet for Speaker<'_, O> {
+    #[inline]
+    fn send(&mut self, message: &Outgoing<'_>) -> bool {
+        if self.has_audits && is_ticket(message.to) {
+            self.end_audit(message.to, message.headers, message.payload);
+            return true;
+        }
+        self.messages += 1;
+        self.outlet.send(message)
+    }
+}
+
+impl StreamHost {
+    /// Sends all messages for clients of the account that may leave.
+    #[inline]
+    pub(super) fn drain(&mut self, outlet: &mut impl Outlet) {
+        let (responder, scheduler) = (&mut self.context.responder, &mut self.context.scheduler);
+        responder.drain(outlet);
+        while let Some(key) = scheduler.speaking.take() {
+            let slot = &mut self.streams[key];
+            let Some(open) = slot.as_open_mut() else {
+                continue;
+            };
+            let mut speaker = Speaker {
+                has_audits: responder.audits.have_begun(),
+                outlet: &mut *outlet,
+                responder: &mut *responder,
+                messages: 0,
+            };
+            let must_run = open.stream.drain(&mut speaker);
+            open.stream.shrink();
+            if open.stream.catch_up() || must_run {
+                scheduler.busy.add(key);
+            }
+            slot.steps += speaker.messages * price::STORED as u64;
+        }
+    }
+}
