@@ -21,6 +21,10 @@ impl ReadyQueue {
         }
     }
 
+    pub(super) fn first(&self) -> Option<u32> {
+        self.keys.front().copied()
+    }
+
     /// Takes the first one out.
     pub(super) fn take(&mut self) -> Option<u32> {
         let key = self.keys.pop_front()?;
