@@ -2,12 +2,17 @@
 //! path.*
 //!
 //! Answers leave in the order in which they were made, and positions ascend. So a single queue
-//! holds them, in one buffer: an acknowledgement costs no allocation.
+//! holds them, in one buffer: an acknowledgement costs no allocation. Those of a run share one
+//! entry (`acks`).
+
+mod acks;
 
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_log::Position;
 use trunkline_log::buffers::{KEPT_BYTES, shrink};
+
+pub(crate) use acks::AckWriter;
 
 /// The answers of one stream that have not left yet.
 #[derive(Debug, Default)]
@@ -86,6 +91,34 @@ struct Waiting {
     reviews_left: u8,
     /// It promises nothing, so it needs no error in its place.
     is_report: bool,
+    form: Form,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Form {
+    Single,
+    /// Acknowledgements, whose subjects together take the place of `to`.
+    Series,
+    /// The payload is that of the one that has left last.
+    BegunSeries,
+}
+
+impl Waiting {
+    /// A reply without any bytes.
+    #[inline]
+    fn empty(waits_for: Position) -> Waiting {
+        Waiting {
+            waits_for,
+            to: 0,
+            headers: 0,
+            payload: 0,
+            reply: 0,
+            topic: Topic::Reply,
+            reviews_left: 0,
+            is_report: false,
+            form: Form::Single,
+        }
+    }
 }
 
 impl Answers {
@@ -177,11 +210,7 @@ impl Answers {
         headers: &[u8],
         write: impl FnOnce(&mut Vec<u8>),
     ) {
-        if self.left > 0 {
-            self.free();
-        } else if self.bytes.capacity() == 0 {
-            self.bytes.reserve(self.last_size);
-        }
+        self.make_space();
         self.bytes.extend_from_slice(to);
         if !headers.is_empty() {
             self.bytes.extend_from_slice(headers);
@@ -189,15 +218,21 @@ impl Answers {
         let before = self.bytes.len();
         write(&mut self.bytes);
         self.waiting.push_back(Waiting {
-            waits_for,
             to: to.len(),
             headers: headers.len(),
             payload: self.bytes.len() - before,
-            reply: 0,
-            topic: Topic::Reply,
-            reviews_left: 0,
-            is_report: false,
+            ..Waiting::empty(waits_for)
         });
+    }
+
+    /// Prepares the buffer for a further answer.
+    #[inline]
+    fn make_space(&mut self) {
+        if self.left > 0 {
+            self.free();
+        } else if self.bytes.capacity() == 0 {
+            self.bytes.reserve(self.last_size);
+        }
     }
 
     /// Whether an answer may leave, if the log is durable up to `durable`.
@@ -227,6 +262,9 @@ impl Answers {
     /// Takes the next answer, whether it may leave or not.
     #[inline]
     pub fn pop_held(&mut self) -> Option<Held<'_>> {
+        if self.waiting.front()?.form != Form::Single {
+            return self.pop_of_series();
+        }
         let next = self.waiting.pop_front()?;
         let start = self.left;
         self.left += next.to + next.headers + next.payload + next.reply as usize;

@@ -38,6 +38,28 @@ struct Node {
     next: HashMap<Box<[u8]>, u32, Keyed>,
     /// Of the pattern that ends here.
     owners: Vec<u32>,
+    /// The children for `*` and `>` again, which each search needs.
+    any: Option<u32>,
+    open: Option<u32>,
+}
+
+impl Node {
+    /// Follows a change of the child for a token.
+    fn note_child(&mut self, token: &[u8], child: Option<u32>) {
+        match token {
+            b"*" => self.any = child,
+            b">" => self.open = child,
+            _ => {}
+        }
+    }
+}
+
+/// The buffers of a search for the patterns that match a subject.
+#[derive(Debug, Default)]
+pub(crate) struct Search {
+    /// Nodes that are still to be visited, each with the place of its token in the subject.
+    branches: Vec<(u32, usize)>,
+    owners: Vec<u32>,
 }
 
 /// The searches for overlapping patterns that one configuration needs.
@@ -124,6 +146,7 @@ impl Patterns {
             at = nodes[at].next.get(token).copied().unwrap_or_else(|| {
                 let child = nodes.insert(Node::default());
                 nodes[at].next.insert(token.into(), child);
+                nodes[at].note_child(token, Some(child));
                 child
             });
         }
@@ -151,6 +174,7 @@ impl Patterns {
                 return;
             };
             self.nodes.remove(at);
+            self.nodes[parent].note_child(token, None);
             let next = &mut self.nodes[parent].next;
             next.remove(token);
             if is_oversized(next.len(), next.capacity()) {
@@ -162,24 +186,51 @@ impl Patterns {
 
     /// The owners of the patterns that match `subject`, each once.
     pub fn matching(&self, subject: &[u8], meter: &Meter) -> Vec<u32> {
-        let mut owners = Vec::new();
-        let mut level: Vec<u32> = self.top.into_iter().collect();
-        let mut below = Vec::new();
-        for token in tokens(subject) {
-            meter.count(level.len() * price_of_node(token));
-            for next in level.drain(..).map(|at| &self.nodes[at].next) {
-                if let Some(open) = next.get(&b">"[..]) {
-                    owners.extend(&self.nodes[*open].owners);
-                }
-                below.extend(next.get(&b"*"[..]));
-                // A subject may have `*` and `>` as ordinary tokens.
-                below.extend(next.get(token).filter(|_| !matches!(token, b"*" | b">")));
+        let mut search = Search::default();
+        self.search(subject, &mut search, meter);
+        search.owners
+    }
+
+    /// [`Patterns::matching`] in buffers that are used again.
+    pub(crate) fn search<'a>(
+        &self,
+        subject: &[u8],
+        search: &'a mut Search,
+        meter: &Meter,
+    ) -> &'a [u32] {
+        let Search { branches, owners } = search;
+        owners.clear();
+        let mut next = self.top.map(|top| (top, 0));
+        while let Some((at, from)) = next.take().or_else(|| branches.pop()) {
+            let node = &self.nodes[at];
+            let Some(rest) = subject.get(from..) else {
+                owners.extend(node.owners.iter().copied());
+                continue;
+            };
+            meter.count(price::NODE);
+            if let Some(open) = node.open {
+                owners.extend(self.nodes[open].owners.iter().copied());
             }
-            std::mem::swap(&mut level, &mut below);
+            let others = node.next.len() - usize::from(node.open.is_some());
+            if others == 0 {
+                continue;
+            }
+            let token = tokens(rest).next().unwrap_or_default();
+            meter.count(token.len() / price::SUBJECT_BYTES);
+            let behind = from + token.len() + 1;
+            next = node.any.map(|any| (any, behind));
+            // A subject may have `*` and `>` as ordinary tokens.
+            if others > usize::from(node.any.is_some())
+                && !matches!(token, b"*" | b">")
+                && let Some(child) = node.next.get(token)
+            {
+                branches.extend(next.replace((*child, behind)));
+            }
         }
-        owners.extend(level.iter().flat_map(|at| &self.nodes[*at].owners));
-        owners.sort_unstable();
-        owners.dedup();
+        if owners.len() > 1 {
+            owners.sort_unstable();
+            owners.dedup();
+        }
         owners
     }
 
@@ -200,7 +251,7 @@ impl Patterns {
         // Nodes, each with the number of tokens of `pattern` that lead to it.
         let mut waiting: Vec<(u32, usize)> = self.top.map(|top| (top, 0)).into_iter().collect();
         while let Some((at, depth)) = waiting.pop() {
-            let Node { next, owners } = &self.nodes[at];
+            let Node { next, owners, .. } = &self.nodes[at];
             let token = wanted.get(depth).copied();
             comparison.look_at(token.unwrap_or_default())?;
             if token.is_none() {

@@ -40,7 +40,13 @@ impl Consumer {
     /// A message was appended that matches the filter.
     #[inline]
     pub fn appended(&mut self, sequence: Sequence) {
-        self.cursor.appended(sequence);
+        self.appended_run(sequence, 1);
+    }
+
+    /// So many messages with consecutive sequences were appended, and all match the filter.
+    #[inline]
+    pub fn appended_run(&mut self, first: Sequence, count: u64) {
+        self.cursor.appended(first, count);
     }
 
     /// A message was removed that matches the filter.

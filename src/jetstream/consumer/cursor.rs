@@ -258,11 +258,12 @@ impl Cursor {
         }
     }
 
-    /// A message that matches was appended.
-    pub(super) fn appended(&mut self, sequence: Sequence) {
-        // A count that is under way will find it.
-        if matches!(self.work, Work::Done) && sequence >= self.next {
-            self.left += 1;
+    /// So many messages that match were appended, with consecutive sequences.
+    #[inline]
+    pub(super) fn appended(&mut self, first: Sequence, count: u64) {
+        // A count that is under way will find them.
+        if matches!(self.work, Work::Done) {
+            self.left += count.saturating_sub(self.next.saturating_sub(first));
         }
     }
 

@@ -38,7 +38,7 @@ pub(super) struct Displaced {
 }
 
 /// A consumer with more messages left than this does not keep up.
-const LEFT_MAX: u64 = 16_384;
+pub(crate) const KEEPING_UP_LEFT_MAX: u64 = 16_384;
 /// The same for the bytes of its copies.
 const BYTES_MAX: usize = 4 << 20;
 /// What a copy takes beside its content, with its place in the tree.
@@ -108,7 +108,7 @@ impl Consumer {
             && !is_held_up
             && !self.displaced.was_full
             && has_memory
-            && self.cursor.left() <= LEFT_MAX
+            && self.cursor.left() <= KEEPING_UP_LEFT_MAX
             && sequence >= self.cursor.next()
             && self.cursor.lasts_end() == 0
             && self.cursor.is_prepared()

@@ -98,6 +98,7 @@ pub use bulk::{BULK_CLIENT_PREFIX, Bulk};
 pub use changes::Removal;
 pub use dead_letters::{DeadLetter, UNANSWERED_LETTERS};
 pub use deliver::Rest;
+pub(crate) use displaced::KEEPING_UP_LEFT_MAX;
 pub use displaced::MessageCopy;
 pub use output::{Action, Delivery, Event, Output, ReplySubject};
 pub use portable::{PortablePending, PortableProgress};

@@ -39,6 +39,7 @@
 //! | the traffic of a host | |
 //! |---|---|
 //! | `runs` | consecutive messages for one subscription, about which it decides once |
+//! | `publishes` | messages for the subjects of a stream |
 //! | `requests` | requests that the front has forwarded, pulls, and direct gets |
 //! | `clients` | acks, and answers to flow control |
 //! | `effects` | the subscriptions and messages of mirrors, sources, backups and services |
@@ -95,6 +96,7 @@ mod messages;
 mod moving;
 mod open_stream;
 mod outputs;
+mod publishes;
 mod ready_queue;
 mod replica;
 mod requests;

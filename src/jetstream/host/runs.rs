@@ -58,18 +58,6 @@ impl StreamHost {
         }
     }
 
-    /// Gives an open stream messages for its subjects.
-    #[inline]
-    fn take_publishes<'a>(
-        &mut self,
-        key: u32,
-        first: &Publication<'a>,
-        _rest: &mut impl Run<'a>,
-        clients: &mut dyn Interest,
-    ) {
-        self.handle(key, Role::Messages, first, clients);
-    }
-
     /// Gives an open stream acks for its consumers.
     #[inline]
     fn take_acks<'a>(

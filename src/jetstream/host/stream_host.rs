@@ -176,12 +176,7 @@ impl StreamHost {
     ) {
         let mut view = self.streams.view(key, &mut self.context);
         match role {
-            Role::Messages => {
-                view.publish(message, clients);
-                if let Some(replicas) = &mut self.replicas {
-                    replicas[key].end_full_entry(&mut view);
-                }
-            }
+            Role::Messages => self.take_publishes(key, message, &mut std::iter::empty(), clients),
             Role::Requested(subscription) => {
                 view.take_on_subscription(subscription, message, clients)
             }

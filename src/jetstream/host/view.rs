@@ -8,7 +8,6 @@
 use super::context::HostContext;
 use super::slot::{State, StreamSlot};
 use crate::consumer::Interest;
-use crate::stream::Publication;
 use trunkline_base::budget::price;
 
 #[derive(Debug)]
@@ -19,20 +18,6 @@ pub(super) struct StreamView<'a> {
 }
 
 impl StreamView<'_> {
-    /// Gives the stream a message for its subjects, or refuses it if the stream is offline.
-    #[inline]
-    pub(super) fn publish(&mut self, message: &Publication<'_>, clients: &mut dyn Interest) {
-        let Some(open) = self.slot.as_open_mut() else {
-            return self.refuse_offline_message(message);
-        };
-        let mut room = self.context.room(open, Some(message));
-        room.is_paced = clients.is_publisher_paced();
-        open.stream
-            .intake()
-            .publish(message, &room, self.context.responder.time);
-        self.touch();
-    }
-
     /// Something has happened to an open stream.
     #[inline]
     pub(super) fn touch(&mut self) {

@@ -112,6 +112,34 @@ impl<'a> PublishHeaders<'a> {
     }
 }
 
+/// The id in a block that asks the stream of this name for nothing else, and is stored as it is.
+/// It is empty if the message has none.
+#[inline]
+pub(super) fn id_if_plain<'a>(block: &'a [u8], stream: &str) -> Option<&'a [u8]> {
+    let (mut rest, mut id) = (block.strip_prefix(b"NATS/1.0\r\n")?, None);
+    while rest != b"\r\n"
+        && let Some(line) = next_line(&mut rest)
+    {
+        if !line.starts_with(b"Nats-") {
+            continue;
+        }
+        if let Some(value) = value_of(line, NAMES[Name::Id as usize]) {
+            id.get_or_insert(value);
+        } else if let Some(value) = value_of(line, NAMES[Name::ExpectedStream as usize]) {
+            (value == stream.as_bytes()).then_some(())?;
+        } else if is_named(line, OWN) || NAMES.iter().any(|name| is_named(line, name)) {
+            return None;
+        }
+    }
+    Some(id.unwrap_or_default())
+}
+
+/// The value in a line, if that has this name.
+#[inline(always)]
+fn value_of<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+    Some(without_blanks(line.strip_prefix(name)?.strip_prefix(b":")?))
+}
+
 /// The headers as they are stored: without a status, and without what the server itself has added
 /// for services.
 #[inline]
@@ -214,12 +242,14 @@ fn without(block: &[u8], name: &[u8]) -> Vec<u8> {
 /// The lines of a block, without their ends. After the last line end there is none.
 fn lines(block: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = block;
-    std::iter::from_fn(move || {
-        let end = memchr::memchr(b'\n', rest)?;
-        let (line, after) = rest.split_at(end);
-        rest = &after[1..];
-        Some(line.strip_suffix(b"\r").unwrap_or(line))
-    })
+    std::iter::from_fn(move || next_line(&mut rest))
+}
+
+#[inline]
+fn next_line<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let (line, after) = rest.split_at(memchr::memchr(b'\n', rest)?);
+    *rest = &after[1..];
+    Some(line.strip_suffix(b"\r").unwrap_or(line))
 }
 
 fn without_blanks(value: &[u8]) -> &[u8] {

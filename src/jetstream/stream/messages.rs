@@ -31,6 +31,13 @@ pub trait Run<'a>: Iterator<Item = Publication<'a>> {
     fn put_back(&mut self);
 }
 
+/// The rest of a run of one.
+impl<'a> Run<'a> for std::iter::Empty<Publication<'a>> {
+    fn put_back(&mut self) {
+        unreachable!("no message was read");
+    }
+}
+
 /// A message for the clients of an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outgoing<'a> {

@@ -5,7 +5,7 @@
 //! error takes the place of an answer of the API after some seconds. Acks never get one: clients
 //! take any answer for a confirmation.
 
-use crate::answers::{Answer, Answers, Held, Topic};
+use crate::answers::{AckWriter, Answer, Answers, Held, Topic};
 use crate::errors::{ApiError, STREAM_GENERAL};
 use crate::json;
 use trunkline_log::{Log, Position, Sequence};
@@ -131,6 +131,12 @@ impl Replies {
         }
     }
 
+    /// See [`Answers::acks`].
+    #[inline]
+    pub(super) fn acks<'a>(&'a mut self, start: &'a [u8]) -> AckWriter<'a> {
+        self.ordered.acks(start)
+    }
+
     /// Holds back a reply whose payload `write` appends. `end` is the end of the log.
     #[inline]
     pub(super) fn write(
@@ -143,7 +149,7 @@ impl Replies {
         self.ordered.write(end, to, headers, write);
     }
 
-    /// The same for a reply that overtakes.
+    /// [`Replies::write`] for a reply that overtakes.
     pub(super) fn write_early(
         &mut self,
         to: &[u8],

@@ -60,6 +60,12 @@ impl PublishAcks {
         }
     }
 
+    /// The payload of an acknowledgement, up to its sequence.
+    #[inline]
+    pub(in crate::stream) fn start(&self) -> &[u8] {
+        &self.start
+    }
+
     /// Appends the payload of an acknowledgement. It is empty while a batch is open.
     #[inline]
     pub(in crate::stream) fn write(&self, accepted: &Accepted, bytes: &mut Vec<u8>) {

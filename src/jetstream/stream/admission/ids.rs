@@ -92,8 +92,7 @@ impl MessageIds {
 
     /// The message with this id, if it is not older than the window.
     pub(in crate::stream) fn find(&self, id: &[u8], window: Nanos, now: u64) -> Option<Sequence> {
-        let (run, known) = self.at(self.key_of(self.short(id))?);
-        (!is_old(run.time_of(known), window, now)).then_some(run.sequence_of(known))
+        self.within(self.key_of(self.short(id))?, window, now)
     }
 
     /// Messages come in order.
@@ -101,8 +100,42 @@ impl MessageIds {
         self.insert_short(self.short(id), sequence, time);
     }
 
+    /// [`MessageIds::find`], and [`MessageIds::insert`] if it finds nothing, with one search.
+    #[inline]
+    pub(in crate::stream) fn claim(
+        &mut self,
+        id: &[u8],
+        window: Nanos,
+        now: u64,
+        sequence: Sequence,
+        time: u64,
+    ) -> Option<Sequence> {
+        if window == Nanos::ZERO {
+            return None;
+        }
+        let short = self.short(id);
+        let earlier = self.key_of(short);
+        let original = earlier.and_then(|key| self.within(key, window, now));
+        if original.is_none() {
+            self.replace(earlier, short, sequence, time);
+        }
+        original
+    }
+
+    /// The message of a key, if it is not older than the window.
+    fn within(&self, key: u32, window: Nanos, now: u64) -> Option<Sequence> {
+        let (run, known) = self.at(key);
+        (!is_old(run.time_of(known), window, now)).then_some(run.sequence_of(known))
+    }
+
     fn insert_short(&mut self, short: Short, sequence: Sequence, time: u64) {
-        if let Some(earlier) = self.key_of(short) {
+        self.replace(self.key_of(short), short, sequence, time);
+    }
+
+    /// Adds an id, whose latest entry so far is `earlier`.
+    #[inline]
+    fn replace(&mut self, earlier: Option<u32>, short: Short, sequence: Sequence, time: u64) {
+        if let Some(earlier) = earlier {
             self.latest.remove(hash_of(short), earlier);
         }
         let last = self.runs.back();

@@ -16,6 +16,7 @@
 //!
 //! | several messages | |
 //! |---|---|
+//! | `headroom` | how many plain messages surely fit, so that a run needs no other checks |
 //! | `batches` | atomic batches, which are stored together or not at all |
 //! | `view` | the stream as a message of a batch sees it, with the messages before it |
 //! | `fast` | fast batches, whose client does not wait for each answer |
@@ -28,6 +29,7 @@ mod checked;
 mod checks;
 mod counters;
 mod fast;
+mod headroom;
 mod ids;
 mod quota;
 mod rewrites;
@@ -64,6 +66,7 @@ pub(super) use batches::{Batch, BatchPosition, End};
 pub(super) use checked::Checked;
 pub(super) use checks::{Origin, Rollup};
 pub(super) use fast::{Next, Notifier, reply_of};
+pub(super) use headroom::{Headroom, Plain};
 pub(super) use ids::MessageIds;
 pub use quota::{BATCHES_BYTES_MAX, Quota};
 pub(super) use rewrites::below;
@@ -116,6 +119,9 @@ pub(super) enum Declined {
     /// Nothing has happened yet: what the checks need is on its way into memory.
     Unread,
 }
+
+/// Tokens of a stored subject. Each may take a node of 64 bytes. nats-server has no limit.
+pub(super) const STORED_TOKENS_MAX: usize = 256;
 
 /// Bytes of a message in a file: nats-server's limit.
 const FILE_RECORD_BYTES_MAX: usize = 32 << 20;
@@ -236,11 +242,7 @@ impl Admission {
         publish_headers: &'a PublishHeaders<'a>,
         origin: Origin,
     ) -> Result<Verdict<'a>, Declined> {
-        let bytes_max = match target.config.storage {
-            config::Storage::File => FILE_RECORD_BYTES_MAX,
-            config::Storage::Memory => MESSAGE_BYTES_MAX,
-        };
-        if message.headers.len() + message.payload.len() > bytes_max {
+        if message.headers.len() + message.payload.len() > target.content_bytes_max() {
             return Err(errors::STREAM_STORE_FAILED.with("message too large").into());
         }
         if target.config.sealed {
@@ -464,6 +466,15 @@ impl<'a> Target<'a> {
 
     fn storage(&self) -> Storage {
         Storage::from(self.config.storage)
+    }
+
+    /// The bytes of headers and payload that the storage takes in one message.
+    #[inline]
+    fn content_bytes_max(&self) -> usize {
+        match self.config.storage {
+            config::Storage::File => FILE_RECORD_BYTES_MAX,
+            config::Storage::Memory => MESSAGE_BYTES_MAX,
+        }
     }
 
     /// Refuses a message with too many bytes of headers and payload.

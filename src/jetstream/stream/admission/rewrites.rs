@@ -44,6 +44,12 @@ impl Rewrites {
         }
     }
 
+    /// Whether no subject is changed, and no message published again.
+    #[inline]
+    pub(in crate::stream) fn is_empty(&self) -> bool {
+        self.stored.is_none() && self.published.is_none()
+    }
+
     /// The subject that a message is stored under, if it is another one. Counts the most steps
     /// that both transforms take.
     #[inline]

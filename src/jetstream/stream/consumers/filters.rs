@@ -2,8 +2,9 @@
 //!
 //! Most consumers want all subjects or a single one. Only patterns with wildcards need a trie.
 
-use crate::patterns::Patterns;
+use crate::patterns::{Patterns, Search};
 use hashbrown::HashMap;
+use std::cell::RefCell;
 use trunkline_base::budget::Meter;
 use trunkline_base::keyed::Keyed;
 use trunkline_base::subject::Pattern;
@@ -15,7 +16,14 @@ use trunkline_log::buffers::is_oversized;
 pub(super) struct Filters {
     of_all: Vec<u32>,
     of_one: HashMap<Box<[u8]>, Vec<u32>, Keyed>,
+    /// `None` without such patterns.
+    wildcards: Option<Box<Wildcards>>,
+}
+
+#[derive(Debug, Default)]
+struct Wildcards {
     patterns: Patterns,
+    search: RefCell<Search>,
 }
 
 impl Filters {
@@ -27,7 +35,10 @@ impl Filters {
         for pattern in filter.patterns() {
             match Pattern::new(pattern).is_some_and(Pattern::is_literal) {
                 true => self.of_one.entry(pattern.into()).or_default().push(reader),
-                false => self.patterns.insert(pattern, reader),
+                false => {
+                    let own = self.wildcards.get_or_insert_default();
+                    own.patterns.insert(pattern, reader);
+                }
             }
         }
     }
@@ -39,7 +50,11 @@ impl Filters {
         }
         for pattern in filter.patterns() {
             let Some(readers) = self.of_one.get_mut(pattern) else {
-                self.patterns.remove(pattern, reader);
+                if let Some(own) = &mut self.wildcards {
+                    own.patterns.remove(pattern, reader);
+                    // Its buffers follow the number of patterns.
+                    own.search.take();
+                }
                 continue;
             };
             readers.retain(|other| *other != reader);
@@ -47,6 +62,7 @@ impl Filters {
                 self.of_one.remove(pattern);
             }
         }
+        self.wildcards.take_if(|own| own.patterns.is_empty());
         if is_oversized(self.of_one.len(), self.of_one.capacity()) {
             self.of_one.shrink_to(self.of_one.len() * 2);
         }
@@ -54,19 +70,33 @@ impl Filters {
 
     /// Memory that was needed for filters that are gone, and is kept by others.
     pub(super) fn unused_bytes(&self) -> usize {
-        self.patterns.unused_bytes()
+        self.wildcards
+            .as_ref()
+            .map_or(0, |own| own.patterns.unused_bytes())
     }
 
     /// Whether the subject of a message decides which consumers want it.
     #[inline]
     pub(super) fn need_subjects(&self) -> bool {
-        !self.of_one.is_empty() || !self.patterns.is_empty()
+        !self.of_one.is_empty() || self.wildcards.is_some()
+    }
+
+    /// Whether a consumer wants all subjects.
+    #[inline]
+    pub(super) fn has_unfiltered(&self) -> bool {
+        !self.of_all.is_empty()
+    }
+
+    /// Calls `visit` for each of these.
+    #[inline]
+    pub(super) fn visit_unfiltered(&self, meter: &Meter, visit: impl FnMut(u32)) {
+        visit_all(&self.of_all, meter, visit);
     }
 
     /// Calls `visit` for each consumer that wants `subject`, once. Counts the work in `meter`.
     #[inline]
     pub(super) fn visit(&self, subject: &[u8], meter: &Meter, mut visit: impl FnMut(u32)) {
-        visit_all(&self.of_all, meter, &mut visit);
+        self.visit_unfiltered(meter, &mut visit);
         self.visit_filtered(subject, meter, visit);
     }
 
@@ -76,8 +106,13 @@ impl Filters {
         if let Some(readers) = self.of_one.get(subject) {
             visit_all(readers, meter, &mut visit);
         }
-        if !self.patterns.is_empty() {
-            visit_all(&self.patterns.matching(subject, meter), meter, visit);
+        if let Some(own) = &self.wildcards {
+            let mut search = own.search.borrow_mut();
+            visit_all(
+                own.patterns.search(subject, &mut search, meter),
+                meter,
+                visit,
+            );
         }
     }
 }
@@ -119,7 +154,7 @@ mod tests {
             assert_eq!(visited(&readers), (reader..3).collect::<Vec<_>>());
             readers.remove(reader, filter);
         }
-        assert!(readers.of_one.is_empty() && readers.patterns.is_empty());
+        assert!(readers.of_one.is_empty() && readers.wildcards.is_none());
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //! - Only consumers with something to do are run.
 //! - A message that only consumers keep is removed when the last of them has released it.
 
+mod arrivals;
 mod checks;
 mod filters;
 mod outputs;

@@ -19,6 +19,14 @@ const WAITING_BYTES_MIN: u64 = 64 << 10;
 /// times. The crowds of all servers meet here, and those of other servers are held a moment later.
 const REPLICATED_EXCESS: u64 = 3;
 
+#[inline]
+fn waiting_max(is_paced: bool) -> u64 {
+    match is_paced {
+        true => PACED_WAITING_BYTES_MAX,
+        false => WAITING_BYTES_MAX,
+    }
+}
+
 impl Core {
     /// Whether the stream has files, and these are on a full disk.
     pub(in crate::stream) fn is_disk_full(&self) -> bool {
@@ -28,17 +36,23 @@ impl Core {
     /// Whether so much waits to be written that nothing more is taken.
     #[inline]
     pub(in crate::stream) fn is_disk_behind(&self, is_paced: bool) -> bool {
-        let max = match is_paced {
-            true => PACED_WAITING_BYTES_MAX,
-            false => WAITING_BYTES_MAX,
-        };
         let waiting = self.log.waiting_bytes();
         let disk = &self.server.capacity.disk;
         let are_all_behind = || match is_paced && self.log.is_replicated() {
             true => disk.waiting() / REPLICATED_EXCESS > disk.waiting_max(),
             false => disk.is_behind(),
         };
-        waiting > WAITING_BYTES_MIN && (waiting > max || are_all_behind())
+        waiting > WAITING_BYTES_MIN && (waiting > waiting_max(is_paced) || are_all_behind())
+    }
+
+    /// So many further bytes may wait without [`Core::is_disk_behind`].
+    #[inline]
+    pub(in crate::stream) fn room_for_waiting(&self, is_paced: bool) -> u64 {
+        let (waiting, disk) = (self.log.waiting_bytes(), &self.server.capacity.disk);
+        let of_all = disk.waiting_max().saturating_sub(disk.waiting());
+        let own = waiting_max(is_paced).saturating_sub(waiting);
+        own.min(of_all)
+            .max(WAITING_BYTES_MIN.saturating_sub(waiting))
     }
 
     /// Refuses a new consumer that could not be written. Its client would wait without an answer.

@@ -7,6 +7,7 @@
 //! | `observed` | adds or removes one message, for the stream and for its service |
 //! | `removals` | removes messages, and makes room for a new one |
 //! | `limits` | what the limits of the configuration allow |
+//! | `ceiling` | how far a run may go beyond them before room is made |
 //! | `purge` | removes many messages in slices |
 //! | `atomic` | the removals that must be in the commit batch of their cause |
 //! | `consuming` | calls into consumers |
@@ -16,11 +17,13 @@
 //! Invariants
 //! - Timers and consumers hear of each message that comes or goes in the same call. So a leader
 //!   adds messages with [`Core::append`], and removes them with [`Core::remove`],
-//!   [`Core::drop_segments`] and [`Core::drop_all`]. A service has a `ServiceLog` for that. Only a
-//!   message that no consumer wants may come and go within one call, unheard.
+//!   [`Core::drop_segments`] and [`Core::drop_all`]. A service has a `ServiceLog` for that, and a
+//!   run of publishes has `Arrivals`. Only a message that no consumer wants may come and go within
+//!   one call, unheard.
 //! - The messages that a consumer releases are removed, or have their job, when its call returns.
 
 mod atomic;
+mod ceiling;
 mod consuming;
 mod disk;
 mod limits;

@@ -102,7 +102,7 @@ impl Core {
     }
 
     /// The messages that one slice may remove. Each consumer may have to hear of each of them.
-    fn removed_at_once(&self) -> usize {
+    pub(super) fn removed_at_once(&self) -> usize {
         REMOVED_AT_ONCE / (1 + self.consumers.len() / 8).min(REMOVED_AT_ONCE)
     }
 

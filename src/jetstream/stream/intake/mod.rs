@@ -1,33 +1,31 @@
 //! The way of a message into a stream: admission checks it, the log stores it, timers and consumers
 //! hear of it, and its client gets the acknowledgement. *Hot path.*
 //!
-//! A publish goes through [`Intake::publish`], `publish_now`, `accept` and `store` to
-//! `Core::append`, and ends in `acknowledge`. The other files have the side ways: `batches`,
-//! `traced`, `scheduled` and `markers`.
+//! Most publishes are stored by `runs`. Any other goes through [`Intake::publish_checked`],
+//! `publish_now`, `accept` and `store` to `Core::append`, and ends in `acknowledge`. The other
+//! files have the side ways: `batches`, `traced`, `scheduled` and `markers`.
 //!
 //! Invariant: messages are stored in the order in which they come. While one waits for a read, the
 //! later ones wait behind it.
 
 mod batches;
 mod markers;
+mod runs;
 mod scheduled;
 mod traced;
 
 use super::admission::{
-    Accepted, Admission, Checked, Declined, Origin, Quota, Rollup, Target, Verdict, reply_of,
+    Accepted, Admission, Checked, Declined, Origin, Quota, Rollup, STORED_TOKENS_MAX, Target,
+    Verdict, reply_of,
 };
 use super::core::{AtomicJob, Core, Purge};
 use super::headers::{Name, PublishHeaders};
 use super::request::TOO_MANY_REQUESTS;
 use super::{Publication, Rest};
-use crate::consumer::Moment;
 use crate::errors::{self, ApiError};
 use std::fmt::Debug;
 use trunkline_base::subject::Subject;
-use trunkline_log::{Filter, Removal, Sequence};
-
-/// Tokens of a stored subject. Each may take a node of 64 bytes. nats-server has no limit.
-pub(super) const STORED_TOKENS_MAX: usize = 256;
+use trunkline_log::{Filter, Log, NewMessage, Removal, Sequence};
 
 /// Messages of the backlog that one slice publishes.
 const PUBLISHED_AT_ONCE: usize = 256;
@@ -55,10 +53,8 @@ impl Intake<'_> {
         }
     }
 
-    /// Stores a message, and answers the client. What the stream must remove for it may go on in
-    /// `Stream::run`.
-    pub fn publish(&mut self, message: &Publication<'_>, quota: &Quota, time: Moment) {
-        self.core.time = time;
+    /// [`Intake::publish`] with all checks.
+    pub(super) fn publish_checked(&mut self, message: &Publication<'_>, quota: &Quota) {
         if self.is_overloaded(quota) {
             return self.refuse_busy(message);
         }
@@ -270,14 +266,10 @@ impl Intake<'_> {
                 let copy = rewrites.republished(new.subject, &mut self.core.random, &self.core.log);
                 (copy, self.core.append(&new, checked.lifetime))
             }
-            // Followers learn an id only from its message.
-            false if self.core.log.is_replicated() && publish_headers.has(Name::Id) => {
-                let sequence = self.core.log.append(&new);
-                self.core.log.remove(sequence, Removal::Plain);
-                (None, sequence)
+            false => {
+                let has_id = publish_headers.has(Name::Id);
+                (None, pass_over(&mut self.core.log, &new, has_id))
             }
-            // The client is answered as if it were stored, and removed at once.
-            false => (None, self.core.log.skip_at(new.time)),
         };
         let window = self.core.config.duplicate_window;
         self.admission.note_stored(checked, sequence, window);
@@ -316,4 +308,16 @@ impl Intake<'_> {
         }
         sequence
     }
+}
+
+/// Uses up a sequence for a message that no consumer wants. Its client is answered as if it were
+/// stored, and removed at once.
+fn pass_over(log: &mut Log, new: &NewMessage<'_>, has_id: bool) -> Sequence {
+    if !(has_id && log.is_replicated()) {
+        return log.skip_at(new.time);
+    }
+    // Followers learn an id only from its message.
+    let sequence = log.append(new);
+    log.remove(sequence, Removal::Plain);
+    sequence
 }

@@ -127,6 +127,11 @@ impl Schedules {
         Some(self.times.contains(state.last))
     }
 
+    #[inline]
+    pub(in crate::stream) fn is_empty(&self) -> bool {
+        self.known.is_empty()
+    }
+
     /// The messages up to `last` that have a schedule.
     pub(super) fn up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
         self.known.range(..=last).map(|(sequence, _)| *sequence)

@@ -1,0 +1,186 @@
+//! The acknowledgements of messages with consecutive sequences, as one waiting answer. *Hot path.*
+//!
+//! Such a *series* has the reply subjects, each behind its length, and then the payload of the
+//! first acknowledgement. That payload is counted up in place as they leave.
+//!
+//! Invariant: all sequences of a series have the same number of digits.
+
+use super::{Answer, Answers, Form, Held, Waiting};
+use trunkline_base::bytes::write_decimal;
+use trunkline_log::{Position, Sequence};
+
+const LENGTH_BYTES: usize = size_of::<u32>();
+
+/// Writes the acknowledgements of a run. They wait in their queue after [`AckWriter::finish`].
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct AckWriter<'a> {
+    answers: &'a mut Answers,
+    /// The payload up to the sequence.
+    start: &'a [u8],
+    /// The sequences of the open series. Without one they are equal.
+    first: Sequence,
+    end: Sequence,
+    /// Where it begins in the bytes of the queue.
+    at: usize,
+}
+
+impl Answers {
+    /// Begins acknowledgements whose payloads are `start`, a sequence and a closing brace.
+    #[inline]
+    pub(crate) fn acks<'a>(&'a mut self, start: &'a [u8]) -> AckWriter<'a> {
+        AckWriter {
+            answers: self,
+            start,
+            first: 0,
+            end: 0,
+            at: 0,
+        }
+    }
+
+    /// Takes the next acknowledgement of the series at the front.
+    #[inline]
+    pub(super) fn pop_of_series(&mut self) -> Option<Held<'_>> {
+        let series = self.waiting.front_mut()?;
+        let own = &mut self.bytes[self.left..self.left + series.to + series.payload];
+        let (subjects, payload) = own.split_at_mut(series.to);
+        let (length, subjects) = subjects.split_first_chunk().expect("it has a subject");
+        let to = &subjects[..u32::from_ne_bytes(*length) as usize];
+        if std::mem::replace(&mut series.form, Form::BegunSeries) == Form::BegunSeries {
+            count_up(payload);
+        }
+        let waiting = Waiting {
+            to: to.len(),
+            form: Form::Single,
+            ..*series
+        };
+        series.to -= LENGTH_BYTES + to.len();
+        self.left += LENGTH_BYTES + to.len();
+        if series.to == 0 {
+            self.left += payload.len();
+            self.waiting.pop_front();
+        }
+        Some(Held {
+            answer: Answer {
+                to,
+                headers: b"",
+                payload,
+            },
+            reply: b"",
+            waiting,
+        })
+    }
+}
+
+/// Adds one to the number before the last byte.
+#[inline]
+fn count_up(payload: &mut [u8]) {
+    for digit in payload.iter_mut().rev().skip(1) {
+        if *digit != b'9' {
+            *digit += 1;
+            return;
+        }
+        *digit = b'0';
+    }
+}
+
+impl AckWriter<'_> {
+    /// Acknowledges the message with this sequence. `log_end` gives the end of the log.
+    #[inline]
+    pub(crate) fn add(&mut self, to: &[u8], sequence: Sequence, log_end: impl Fn() -> Position) {
+        let gains_digit = || sequence.is_multiple_of(10) && sequence.ilog10() > self.first.ilog10();
+        if self.first == self.end || sequence != self.end || gains_digit() {
+            self.close(log_end());
+            self.answers.make_space();
+            (self.first, self.at) = (sequence, self.answers.bytes.len());
+        }
+        self.end = sequence + 1;
+        let length = u32::try_from(to.len()).expect("it has come in a message");
+        self.answers.bytes.extend_from_slice(&length.to_ne_bytes());
+        self.answers.bytes.extend_from_slice(to);
+    }
+
+    /// Holds back another answer between them, whose payload `write` appends.
+    pub(crate) fn write_other(
+        &mut self,
+        waits_for: Position,
+        to: &[u8],
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
+        self.close(waits_for);
+        self.answers.write(waits_for, to, b"", write);
+    }
+
+    /// The last ones wait until the log is durable up to `waits_for`.
+    #[inline]
+    pub(crate) fn finish(mut self, waits_for: Position) {
+        self.close(waits_for);
+    }
+
+    #[inline]
+    fn close(&mut self, waits_for: Position) {
+        if self.first == self.end {
+            return;
+        }
+        let bytes = &mut self.answers.bytes;
+        let payload_at = bytes.len();
+        bytes.extend_from_slice(self.start);
+        write_decimal(self.first, bytes);
+        bytes.push(b'}');
+        self.answers.waiting.push_back(Waiting {
+            to: payload_at - self.at,
+            payload: bytes.len() - payload_at,
+            form: Form::Series,
+            ..Waiting::empty(waits_for)
+        });
+        self.first = self.end;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::VecDeque;
+    use trunkline_base::rng::Rng;
+    use trunkline_log::Log;
+
+    /// With gaps, further digits, and all that is done to a queue while a series has begun to leave.
+    #[test]
+    fn a_series_leaves_as_its_single_acknowledgements() {
+        for seed in 0..50 {
+            let (mut rng, mut log) = (Rng::from_seed(seed), Log::in_memory(1, 1));
+            let (mut answers, mut plain) = (Answers::default(), VecDeque::new());
+            log.skip_to([1, 90, 9_950, 999_999_900][rng.below(4) as usize]);
+            for _ in 0..40 {
+                let mut acks = answers.acks(b"{\"seq\":");
+                for _ in 0..rng.below(30) {
+                    let (sequence, to) = (log.skip(), "r".repeat(1 + rng.below(40) as usize));
+                    match rng.below(20) {
+                        0 => {}
+                        1 => {
+                            acks.write_other(log.end(), to.as_bytes(), |bytes| bytes.push(b'x'));
+                            plain.push_back((to, "x".to_owned()));
+                        }
+                        _ => {
+                            acks.add(to.as_bytes(), sequence, || log.end());
+                            plain.push_back((to, format!("{{\"seq\":{sequence}}}")));
+                        }
+                    }
+                }
+                acks.finish(log.end());
+                assert_eq!(answers.pop(Position::default()), None);
+                for (to, payload) in plain.drain(..plain.len().min(rng.below(35) as usize)) {
+                    let answer = answers.pop(log.end()).expect("it may leave");
+                    assert_eq!(answer.to, to.as_bytes(), "{seed}");
+                    assert_eq!(answer.payload, payload.as_bytes(), "{seed}");
+                }
+                match rng.below(6) {
+                    0 => answers.take_out(Position::default(), |_| false),
+                    1 => answers.review(Position::default(), |_, _| panic!("acks wait")),
+                    _ => answers.shrink(),
+                }
+                assert_eq!(answers.bytes() == 0, plain.is_empty());
+            }
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Admission for a run: how many plain messages a stream surely takes, so that each needs only a
+//! few comparisons. *Hot path.*
+//!
+//! A message is *plain* if its headers ask the stream for nothing but a look at its id and at the
+//! stream's name, and if it belongs to no batch.
+//!
+//! Invariant: [`Admission::check`](super::Admission::check) would refuse no message that a
+//! [`Headroom`] admits, and would change none. So nothing is refused here: a message that is not
+//! admitted goes through those checks.
+
+use super::{HEADERS_BYTES_MAX, STORED_TOKENS_MAX, Target, reply_of};
+use crate::config::{Discard, StreamConfig};
+use crate::stream::Publication;
+use crate::stream::headers::{self, PublishHeaders};
+use trunkline_log::{NewMessage, Storage};
+
+/// The room that a stream surely has for plain messages. It does not count on those that they
+/// displace.
+#[derive(Debug)]
+pub(in crate::stream) struct Headroom {
+    messages: u64,
+    /// As limits count them.
+    bytes: u64,
+    /// Of the headers and the payload of one message.
+    size_max: usize,
+    storage: Storage,
+    /// The time at which the messages are stored.
+    time: u64,
+}
+
+/// A plain message that is admitted, unless it is a duplicate.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::stream) struct Plain<'a> {
+    pub(in crate::stream) new: NewMessage<'a>,
+    pub(in crate::stream) reply: &'a [u8],
+    /// Empty: none.
+    pub(in crate::stream) id: &'a [u8],
+}
+
+impl Target<'_> {
+    /// `None` if each message needs all checks.
+    #[inline]
+    pub(in crate::stream) fn headroom(&self) -> Option<Headroom> {
+        let (config, quota) = (self.config, self.quota);
+        if config.sealed
+            || config.allow_msg_counter
+            || config.discard_new_per_subject
+            || !quota.has_index
+            || self.log.fault().is_some()
+        {
+            return None;
+        }
+        let storage = self.storage();
+        let (mut messages, mut bytes) = (u64::MAX, quota.account.min(quota.server));
+        if storage == Storage::File {
+            let disk = self.server.capacity.disk.room();
+            bytes = bytes.min(disk.saturating_sub(self.log.files().room_for_copies()));
+        }
+        if config.discard == Discard::New {
+            let left = |limit: i64, used: u64| {
+                StreamConfig::limit(limit).map_or(u64::MAX, |max| max.saturating_sub(used))
+            };
+            bytes = bytes.min(left(config.max_bytes, self.log.bytes()));
+            if StreamConfig::limit(config.max_msgs).is_some() {
+                messages = left(config.max_msgs, self.log.state().messages);
+            }
+        }
+        let size_max = usize::try_from(config.max_msg_size).unwrap_or(usize::MAX);
+        Some(Headroom {
+            messages,
+            bytes: bytes.min(quota.disks),
+            size_max: size_max.min(self.content_bytes_max()),
+            storage,
+            time: self.now.max(self.log.last_time()),
+        })
+    }
+}
+
+impl Headroom {
+    /// Admits no more than so many further bytes.
+    #[inline]
+    pub(in crate::stream) fn limit(&mut self, bytes: u64) {
+        self.bytes = self.bytes.min(bytes);
+    }
+
+    /// Takes the room for a message to the stream of this name, if it is plain and fits.
+    #[inline(always)]
+    pub(in crate::stream) fn admit<'a>(
+        &mut self,
+        message: &Publication<'a>,
+        stream: &str,
+    ) -> Option<Plain<'a>> {
+        let new = NewMessage {
+            subject: message.subject,
+            headers: message.headers,
+            payload: message.payload,
+            time: self.time,
+        };
+        let bytes = self.storage.message_bytes(&new);
+        let fits = self.messages > 0
+            && bytes <= self.bytes
+            && new.headers.len() + new.payload.len() <= self.size_max
+            && new.subject.as_bytes().len() <= STORED_TOKENS_MAX;
+        if !fits || reply_of(message, &PublishHeaders::NONE).is_some() {
+            return None;
+        }
+        let id = match new.headers.len() {
+            0 => &[],
+            1..=HEADERS_BYTES_MAX => headers::id_if_plain(new.headers, stream)?,
+            _ => return None,
+        };
+        self.messages -= 1;
+        self.bytes -= bytes;
+        Some(Plain {
+            new,
+            reply: message.reply,
+            id,
+        })
+    }
+}

@@ -1,0 +1,107 @@
+//! Tells consumers of a run of new messages. *Hot path.*
+//!
+//! Those without a filter hear of the whole run at once. The others are looked up when the subject
+//! changes, and hear of its repetitions at once.
+
+use super::Consumers;
+use trunkline_base::budget::Meter;
+use trunkline_base::bytes::same;
+use trunkline_log::Sequence;
+
+/// Messages with consecutive sequences, of which the consumers have not heard in full before
+/// [`Arrivals::finish`].
+#[derive(Debug)]
+#[must_use]
+pub(in crate::stream) struct Arrivals<'a, 'm> {
+    consumers: &'a mut Consumers,
+    first: Sequence,
+    has_filters: bool,
+    has_unfiltered: bool,
+    /// The last subject, whether a filter lets it through, and how often it has come again.
+    subject: &'m [u8],
+    is_matched: bool,
+    repeats: u64,
+}
+
+impl Consumers {
+    /// Begins a run, whose first message gets the sequence `first`.
+    #[inline]
+    pub(in crate::stream) fn arrivals<'m>(&mut self, first: Sequence) -> Arrivals<'_, 'm> {
+        Arrivals {
+            first,
+            has_filters: self.filters.need_subjects(),
+            has_unfiltered: self.filters.has_unfiltered(),
+            subject: b"",
+            is_matched: false,
+            repeats: 0,
+            consumers: self,
+        }
+    }
+
+    /// Tells those whose filters let a subject through of `count` messages from `first` on. Returns
+    /// whether there are any.
+    fn tell_filtered(
+        &mut self,
+        subject: &[u8],
+        first: Sequence,
+        count: u64,
+        meter: &Meter,
+    ) -> bool {
+        let mut is_matched = false;
+        self.filters.visit_filtered(subject, meter, |key| {
+            let entry = &mut self.entries[key];
+            entry.consumer.appended_run(first, count);
+            entry.make_ready(key, &mut self.ready);
+            is_matched = true;
+        });
+        is_matched
+    }
+}
+
+impl<'m> Arrivals<'_, 'm> {
+    /// Notes the message that gets the next sequence. Returns whether a consumer wants it: then it
+    /// must be stored.
+    #[inline]
+    pub(in crate::stream) fn note(
+        &mut self,
+        subject: &'m [u8],
+        sequence: Sequence,
+        meter: &Meter,
+    ) -> bool {
+        if !self.has_filters {
+            return self.has_unfiltered;
+        }
+        if same(subject, self.subject) {
+            self.repeats += 1;
+        } else {
+            self.tell_repeats(sequence, meter);
+            self.subject = subject;
+            self.is_matched = self.consumers.tell_filtered(subject, sequence, 1, meter);
+        }
+        self.is_matched || self.has_unfiltered
+    }
+
+    /// `end` is the sequence behind the repetitions.
+    #[inline]
+    fn tell_repeats(&mut self, end: Sequence, meter: &Meter) {
+        let count = std::mem::take(&mut self.repeats);
+        if count > 0 && self.is_matched {
+            self.consumers
+                .tell_filtered(self.subject, end - count, count, meter);
+        }
+    }
+
+    /// Ends the run. `end` is the sequence behind its last message.
+    #[inline]
+    pub(in crate::stream) fn finish(mut self, end: Sequence, meter: &Meter) {
+        self.tell_repeats(end, meter);
+        let (all, first) = (self.consumers, self.first);
+        if self.has_unfiltered && end > first {
+            all.filters.visit_unfiltered(meter, |key| {
+                let entry = &mut all.entries[key];
+                entry.consumer.appended_run(first, end - first);
+                entry.make_ready(key, &mut all.ready);
+            });
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! The usual way into a stream: plain messages, in runs. *Hot path.*
+//!
+//! The stream is looked at once, for its `Headroom`. The messages that fit are then stored in
+//! *stretches*: within one, only the log and the window for duplicates hear of each message. At its
+//! end the consumers are told, the acknowledgements get their position, and room is made. Most runs
+//! are one stretch. With a limit for each subject, each message is one.
+//!
+//! Invariant: clients cannot tell a run from its messages going through
+//! [`Intake::publish_checked`] one by one.
+
+use super::{Intake, pass_over};
+use crate::config::Retention;
+use crate::consumer::Moment;
+use crate::stream::admission::{Accepted, Headroom, Plain, Quota};
+use crate::stream::{Publication, Run};
+use trunkline_base::budget::{Mark, Meter, price};
+
+impl Intake<'_> {
+    /// Stores a message, and answers the client. The removals for it may go on in `Stream::run`.
+    pub fn publish(&mut self, message: &Publication<'_>, quota: &Quota, time: Moment) {
+        self.publish_run(message, &mut std::iter::empty(), 0, quota, time);
+    }
+
+    /// Does [`Intake::publish`] for `first`, and for as many of the messages behind it as are
+    /// plain, surely fit, and count `bytes_max` at most. Returns how many of these it has taken.
+    #[inline]
+    pub fn publish_run<'m>(
+        &mut self,
+        first: &Publication<'m>,
+        rest: &mut impl Run<'m>,
+        bytes_max: u64,
+        quota: &Quota,
+        time: Moment,
+    ) -> usize {
+        self.core.time = time;
+        let admitted = self.headroom(quota).and_then(|mut room| {
+            let message = room.admit(first, &self.core.config.name)?;
+            Some((message, room))
+        });
+        let Some((mut message, mut room)) = admitted else {
+            self.publish_checked(first, quota);
+            return 0;
+        };
+        room.limit(bytes_max);
+        let mut rest = Admitted {
+            run: rest,
+            room,
+            slice: self.core.log.slice(),
+            count: 0,
+        };
+        while self.store_stretch(message, &mut rest)
+            && !self.core.atomic.awaits_read()
+            && let Some(next) = rest.next(&self.core.config.name, &self.core.log.meter)
+        {
+            message = next;
+        }
+        rest.count
+    }
+
+    /// `None` if each message needs all checks, or more than the log.
+    #[inline]
+    fn headroom(&self, quota: &Quota) -> Option<Headroom> {
+        let (core, admission) = (&*self.core, &*self.admission);
+        if !admission.backlog.is_empty()
+            || core.atomic.awaits_read()
+            || !admission.rewrites.is_empty()
+            || !core.timers.schedules.is_empty()
+        {
+            return None;
+        }
+        let mut room = self.target(quota).headroom()?;
+        // While it waits, a message takes less than twice what it counts.
+        room.limit(core.room_for_waiting(quota.is_paced) / 2);
+        Some(room)
+    }
+
+    /// Stores `message` and those that follow it, until room must be made, and makes it. Returns
+    /// whether the run may go on.
+    #[inline]
+    fn store_stretch<'m>(
+        &mut self,
+        mut message: Plain<'m>,
+        rest: &mut Admitted<'_, impl Run<'m>>,
+    ) -> bool {
+        let (core, admission) = (&mut *self.core, &mut *self.admission);
+        let (ceiling, config, now) = (core.ceiling(), &core.config, core.time.wall);
+        let keeps_all = config.retention != Retention::Interest || core.damage.needs_user();
+        let (mut added, mut last_added, mut last_id) = (0, None, None);
+        let goes_on = {
+            let mut log = core.log.appender();
+            let mut arrivals = core.consumers.arrivals(log.next_sequence());
+            let mut acks = core.replies.acks(admission.acks.start());
+            let goes_on = loop {
+                let Plain { new, reply, id } = message;
+                let sequence = log.next_sequence();
+                let is_answered = !reply.is_empty() && !config.no_ack;
+                let mut original = None;
+                if !id.is_empty() {
+                    log.meter.count(price::NODE);
+                    let window = config.duplicate_window;
+                    original = admission.ids.claim(id, window, now, sequence, new.time);
+                }
+                if let Some(original) = original {
+                    if is_answered {
+                        acks.write_other(log.end(), reply, |bytes| {
+                            admission.acks.write(&Accepted::Duplicate(original), bytes);
+                        });
+                    }
+                } else {
+                    if arrivals.note(new.subject.as_bytes(), sequence, &log.meter) || keeps_all {
+                        last_added = Some(log.append(&new));
+                        added += 1;
+                    } else {
+                        pass_over(log.log_mut(), &new, !id.is_empty());
+                    }
+                    last_id = Some(id);
+                    if is_answered {
+                        acks.add(reply, sequence, || log.end());
+                    }
+                }
+                if added > ceiling.added || log.bytes() > ceiling.bytes {
+                    break true;
+                }
+                match rest.next(&config.name, &log.meter) {
+                    Some(next) => message = next,
+                    None => break false,
+                }
+            };
+            arrivals.finish(log.next_sequence(), &log.meter);
+            // No commit batch and no entry ends before the removals that follow.
+            acks.finish(log.end());
+            goes_on
+        };
+        if let Some(id) = last_id {
+            id.clone_into(&mut admission.last_id);
+        }
+        if let Some(sequence) = last_added {
+            core.make_room(sequence);
+        }
+        goes_on
+    }
+}
+
+/// The messages of a run, as far as the stream admits them.
+struct Admitted<'a, R> {
+    run: &'a mut R,
+    room: Headroom,
+    /// Expensive messages end the run here.
+    slice: Mark,
+    count: usize,
+}
+
+impl<'m, R: Run<'m>> Admitted<'_, R> {
+    #[inline(always)]
+    fn next(&mut self, stream: &str, meter: &Meter) -> Option<Plain<'m>> {
+        if meter.has_reached(self.slice) {
+            return None;
+        }
+        let admitted = self.room.admit(&self.run.next()?, stream);
+        match admitted {
+            Some(_) => self.count += 1,
+            None => self.run.put_back(),
+        }
+        admitted
+    }
+}
