@@ -144,7 +144,7 @@ mod tests {
     use trunkline_base::rng::Rng;
     use trunkline_log::Log;
 
-    /// With gaps, further digits, and all that is done to a queue while a series has begun to leave.
+    /// With gaps, further digits, and each change of a queue whose series has begun to leave.
     #[test]
     fn a_series_leaves_as_its_single_acknowledgements() {
         for seed in 0..50 {
