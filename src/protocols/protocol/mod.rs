@@ -7,6 +7,7 @@
 //! | [`parser`] | from bytes to operations |
 //! | [`refused`] | descriptions of invalid bytes for the log |
 //! | [`message`] | a message between its publisher and its subscribers |
+//! | [`tail`] | the end of a message, written straight to its destination |
 //! | [`dialect`] | deliveries: `MSG` and `HMSG` |
 //! | [`connect`] | the JSON of `CONNECT` |
 //! | [`info`] | the JSON of `INFO` |
@@ -26,3 +27,4 @@ pub mod parser;
 pub mod refused;
 pub mod reply;
 pub mod route;
+pub mod tail;

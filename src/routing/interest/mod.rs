@@ -17,7 +17,7 @@
 //! | `detours` | replies that go to one gateway alone |
 //! | `tallies`, `popularity` | counts of deliveries and of equal subscriptions |
 //! | `answering`, `fanout` | from a subject to its recipients |
-//! | `cache`, `epochs`, `sketch`, `lookahead`, `once` | answers that are used again |
+//! | `cache`, `epochs`, `sketch`, `lookahead`, `once`, `stems` | answers that are used again |
 //! | `listing` | descriptions for the monitor |
 //! | `watches` | accounts whose changes are noted |
 //!
@@ -45,6 +45,7 @@ mod remote;
 mod shadows;
 mod sketch;
 mod space;
+mod stems;
 mod subscribers;
 mod tallies;
 mod trie;
@@ -257,6 +258,22 @@ impl Interest {
     /// The importing account and the import that has made a shadow. `None` for other subscriptions.
     pub fn import_of(&self, id: SubscriptionId) -> Option<(AccountId, &StreamImport)> {
         self.own.import_of(id)
+    }
+
+    /// Whether a delivery must not show this subject to a subscription. Pays for the search.
+    #[inline]
+    pub fn withholds(&mut self, id: SubscriptionId, shown: &[u8]) -> bool {
+        self.own.hides_some() && {
+            let is_hidden = self.own.is_shown_hidden(id, shown);
+            self.pay_for_hiding();
+            is_hidden
+        }
+    }
+
+    /// Counts a delivery to a subscription that has no last one.
+    #[inline]
+    pub fn count_delivery(&mut self, id: SubscriptionId) {
+        self.tallies.count_run(id, 1);
     }
 
     /// How many messages a subscription has got. Those that stream imports bring are not counted,

@@ -94,7 +94,7 @@ impl Interest {
     }
 
     /// Whether a literal pattern is equal to a subject.
-    fn has_literal(&self, scope: Scope, subject: &[u8], hash: u64) -> bool {
+    pub(super) fn has_literal(&self, scope: Scope, subject: &[u8], hash: u64) -> bool {
         let account = scope.account();
         let links = Layer::links(account);
         let is_in = |layer| self.patterns.find_literal(layer, subject, hash).is_some();

@@ -88,6 +88,7 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, ShardSet};
 use trunkline_base::limits::{LANE_PARCELS, PARCEL_BYTES};
 use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::tail::Tail;
 
 pub use drain::Fed;
 pub use parcel::{Carried, Item, Items, Left, Move, Parcel, Pause, Report, Routing, Ticket};
@@ -324,6 +325,18 @@ impl Lanes {
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
         self.open(to).put_shown(shown, run, shared, routing, picks);
+    }
+
+    /// Packs a message of a series, with its subject and the one that it shows.
+    #[inline]
+    pub fn send_in_series(
+        &mut self,
+        to: ShardId,
+        subjects: (&[u8], Option<&[u8]>),
+        tail: &impl Tail,
+        routing: Routing,
+    ) {
+        self.open(to).put_in_series(subjects, tail, routing);
     }
 
     /// Reports to the publisher's shard what became of a traced message here.

@@ -13,6 +13,7 @@
 //! | `Move` | later messages for this connection are for its new shard | see below |
 //! | `HostMessage` | a value for the streams of an account | see below |
 //! | `Shown` | a message that shows another subject | see below |
+//! | `InSeries` | a message that probably goes where the one before it has gone | see below |
 //!
 //! A parcel can be lost only with its shard, and a dead shard ends the process.
 //!
@@ -23,6 +24,7 @@
 
 mod head;
 mod packing;
+mod series;
 mod unpacking;
 
 use super::Sender;
@@ -71,6 +73,8 @@ pub enum Item<'a> {
     HostMessage(AccountId, usize),
     /// A message, and the subject that subscribers see.
     Shown(&'a [u8], Carried<'a>),
+    /// One message for plain subscriptions, and the subject that they see if it is another one.
+    InSeries(Option<&'a [u8]>, Carried<'a>),
 }
 
 /// What the publisher's shard wants to know about a traced message. It travels with the message.
@@ -179,6 +183,7 @@ const PAUSE_HELD: u8 = 11;
 const PAUSE_LIFTED: u8 = 12;
 const HOST_MESSAGE: u8 = 13;
 const PAUSE_STALL: u8 = 14;
+const IN_SERIES: u8 = 15;
 
 impl Parcel {
     /// An empty parcel with the buffer of an old one.

@@ -9,6 +9,7 @@
 //! | `receiving` | messages that other shards send |
 //! | `delivering` | the way to each kind of recipient |
 //! | `sharing` | runs of messages for a queue group |
+//! | `series` | consecutive messages of streams for one recipient |
 //! | `links`, `forwarding` | interest and messages between this server and others |
 //! | `far_holds` | holds publishers for the streams of other servers |
 //! | `terms` | which subjects may pass a link |
@@ -48,6 +49,7 @@ mod publishing;
 mod receivers;
 mod receiving;
 mod relay;
+mod series;
 mod sharing;
 mod shown;
 mod strays;
@@ -91,6 +93,7 @@ pub use outbox::{
 pub use publishing::{Published, Publisher};
 pub use receivers::{OtherResponders, PULL_MARK};
 pub use relay::{API_GROUP_PREFIX, ApiTurn, Edge, LOOP_PREFIX, Passing, RelayCursor, Relayed};
+pub use series::Series;
 pub use terms::{Border, LinkTerms, SystemApi};
 pub use watch::{Miss, Onward, Shown, Unwatched, Watch};
 

@@ -76,6 +76,11 @@ impl Observed {
         observed.take_if(is_idle);
     }
 
+    /// Whether the deliveries to a connection are noted.
+    pub(super) fn observes(&self, slot: Slot) -> bool {
+        self.traces || self.answerers.get(slot.index()) == Some(&true)
+    }
+
     /// Notes one message, or a run of messages with the same reply.
     #[cold]
     pub(super) fn note_reply(&mut self, slot: Slot, reply: &[u8]) {

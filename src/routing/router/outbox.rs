@@ -12,6 +12,7 @@
 
 mod backlog;
 mod borrowing;
+mod direct;
 mod filling;
 mod moving;
 mod paced;
@@ -43,6 +44,7 @@ use trunkline_protocols::protocol::dialect::Dialect;
 use windows::Windows;
 
 pub use backlog::Filler;
+pub(super) use direct::Lengths;
 pub use moving::MovedOutbox;
 pub(super) use moving::Passage;
 pub use pressure::BacklogLimits;

@@ -177,7 +177,8 @@ impl Routers {
                 | Item::Pause(..)
                 | Item::Resume(_)
                 | Item::Move(_)
-                | Item::Shown(..) => {}
+                | Item::Shown(..)
+                | Item::InSeries(..) => {}
             }
         }
     }

@@ -40,7 +40,6 @@ use trunkline_jetstream::file_work::WalNews;
 use trunkline_jetstream::host::{HostMessage, Inherited, JetStreamAccount, Output, Purging};
 use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::InterestId;
-use trunkline_jetstream::stream::Outgoing;
 use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_routing::interest::{Scope, SubscriptionId};
 use trunkline_routing::router::{Origin, Router};
@@ -358,7 +357,7 @@ impl JetStreamSession {
                 .jetstream
                 .poll_outputs(|output| carry_out(output, port, own, context));
         }
-        messages.drain(&mut |outgoing: &Outgoing<'_>| port.publish(outgoing, context));
+        messages.drain(&mut port.outlet(context));
         self.send_frames(context);
     }
 

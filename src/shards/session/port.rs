@@ -14,11 +14,11 @@
 
 mod far_holds;
 mod holds;
+mod outlet;
 mod runs;
 
 use super::role::Context;
 use super::subscriptions::{Subscribe, Subscriptions};
-use crate::session::client::mqtt::agent::is_for_api_answers;
 use holds::{Holds, is_far};
 use std::collections::BTreeSet;
 use trunkline_base::budget::price;
@@ -28,11 +28,11 @@ use trunkline_base::log::Level;
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, is_copy};
 use trunkline_jetstream::interest::{InterestChange, InterestId};
-use trunkline_jetstream::stream::{OutboundMessage, Outgoing, Publication};
+use trunkline_jetstream::stream::{OutboundMessage, Outgoing, Outlet, Publication};
 use trunkline_protocols::protocol::message::Message;
-use trunkline_routing::interest::{Memo, SYSTEM_QUEUE, Scope, SubscriptionId};
+use trunkline_routing::interest::{Memo, SYSTEM_QUEUE, SubscriptionId};
 use trunkline_routing::router::{
-    Origin, Published, Publisher, SINK_SEES_SHOWN, Sender, SinkBatch, SinkMessage, StreamTicket,
+    Origin, SINK_SEES_SHOWN, Sender, SinkBatch, SinkMessage, StreamTicket,
 };
 use trunkline_routing::services::is_for_jetstream;
 
@@ -192,60 +192,18 @@ impl Port {
         next
     }
 
-    /// Publishes what a stream says. Returns whether a subscription has got it.
-    #[inline]
-    pub(super) fn publish(&mut self, outgoing: &Outgoing<'_>, context: &mut Context<'_>) -> bool {
-        let (router, services) = (&mut *context.router, &mut *context.services);
-        let &Outgoing {
-            to,
-            shown,
-            reply,
-            headers,
-            payload,
-            is_of_service,
-        } = outgoing;
-        if is_for_session_stores(to) && !is_of_service && !is_for_api_answers(to) {
-            router.counters.dropped_no_interest += 1;
-            return false;
-        }
-        let own = (self.account, self.id.slot);
-        if is_reserved(to) || services.takes_refusal(router, own, to, headers) {
-            return false;
-        }
-        self.tail.clear();
-        let message = Message::write(to, reply, headers, payload, &mut self.tail);
-        router.charge(price::OPERATION + message.tail.len() / price::COPIED);
-        let sender = Sender::stream(router.lanes.shard(), self.id);
-        let publisher = Publisher {
-            sender,
-            scope: Scope::published(self.account),
-            echo: true,
-            memo: &mut self.memo,
-        };
-        match router.publish_unasked(publisher, message, shown) {
-            Published::Delivered => true,
-            Published::Undelivered => false,
-            Published::Imported => {
-                services.publish_shown(router, self.account, sender, &message, shown)
-            }
-        }
-    }
-
     /// Publishes a message of a feed or a transfer. It is the server that asks an origin.
     pub(super) fn ask(&mut self, ask: &OutboundMessage, context: &mut Context<'_>) {
         let (reply, headers) = (ask.reply.as_bytes(), ask.headers.as_bytes());
         if !ask.is_for_origin || is_for_session_stores(&ask.to) {
-            self.publish(
-                &Outgoing {
-                    to: &ask.to,
-                    shown: None,
-                    reply,
-                    headers,
-                    payload: &ask.payload,
-                    is_of_service: false,
-                },
-                context,
-            );
+            self.outlet(context).send(&Outgoing {
+                to: &ask.to,
+                shown: None,
+                reply,
+                headers,
+                payload: &ask.payload,
+                is_of_service: false,
+            });
             return;
         }
         let router = &mut *context.router;

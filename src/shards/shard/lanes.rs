@@ -172,6 +172,10 @@ impl Shard {
                     } = &mut self.sessions;
                     services.receive_shown(router, shown, &carried, &mut memo);
                 }
+                Item::InSeries(shown, carried) => {
+                    let first = (shown, carried);
+                    items = self.sessions.receive_series(first, items, &mut memo);
+                }
                 Item::Report(report) => self.sessions.hear_report(report),
                 Item::Responder {
                     account,

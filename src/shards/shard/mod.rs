@@ -31,7 +31,7 @@
 //! | `sessions` | steps of sessions, and what follows from them |
 //! | `slots`, `members` | which connection has which slot, and which account |
 //! | `timers`, `waiting` | sessions that have something to do later |
-//! | `lanes`, `sends` | parcels of other shards; bytes for the kernel |
+//! | `lanes`, `series`, `sends` | parcels of other shards; bytes for the kernel |
 //! | `moving` | connections that move to another shard |
 //! | `jetstream` | the accounts whose streams live here, and the write-ahead log |
 //! | `agents` | between MQTT clients and their session stores |
@@ -56,6 +56,7 @@ pub mod moving;
 mod reload;
 mod routes;
 mod sends;
+mod series;
 mod sessions;
 mod slots;
 mod slow;

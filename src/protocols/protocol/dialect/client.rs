@@ -20,6 +20,26 @@ pub fn write_head(subject: &[u8], sid: &[u8], into: &mut Vec<u8>) {
     into.push(b' ');
 }
 
+/// Writes the head of one delivery, in the form that [`head_for`] gives.
+#[inline(always)]
+pub fn write_head_for(has_headers: bool, subject: &[u8], sid: &[u8], into: &mut Vec<u8>) {
+    if has_headers {
+        into.extend_from_slice(VERB);
+    } else {
+        into.extend_from_slice(without_headers(VERB));
+    }
+    into.extend_from_slice(subject);
+    match *sid {
+        [only] => into.extend_from_slice(&[b' ', only, b' ']),
+        [first, second] => into.extend_from_slice(&[b' ', first, second, b' ']),
+        _ => {
+            into.push(b' ');
+            into.extend_from_slice(sid);
+            into.push(b' ');
+        }
+    }
+}
+
 /// The subject in a head. The subject has `len` bytes.
 #[inline(always)]
 pub fn subject_of(head: &[u8], len: usize) -> &[u8] {

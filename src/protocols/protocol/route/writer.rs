@@ -6,6 +6,7 @@ use super::WEIGHT_MAX;
 use super::greeting::{GATEWAY_LIST_BEGINS, GATEWAY_LIST_ENDS};
 use crate::protocol::message::Message;
 use crate::protocol::parser::is_white;
+use crate::protocol::tail::Tail;
 use data_encoding::BASE64;
 use std::io::Write as _;
 
@@ -37,7 +38,31 @@ pub fn write_leaf_head(message: &Message<'_>, keeps_headers: bool, into: &mut Ve
     write_word(message.subject, into);
 }
 
-/// The same for a message of a leaf node on a route. [`write_origin_line_end`] follows.
+/// Writes a whole message for a route that takes headers. A delivery has the subject that it shows
+/// behind its reply subject ([`super::delivery`]).
+#[inline]
+pub fn write_whole(
+    account: &[u8],
+    subject: &[u8],
+    shown: Option<&[u8]>,
+    tail: &impl Tail,
+    into: &mut Vec<u8>,
+) {
+    let has_headers = tail.header_len().is_some();
+    into.extend_from_slice(if has_headers { b"HMSG " } else { b"RMSG " });
+    write_word(account, into);
+    write_word(subject, into);
+    let Some(shown) = shown else {
+        return tail.write_to(into);
+    };
+    into.extend_from_slice(tail.reply());
+    into.push(b'@');
+    into.extend_from_slice(shown);
+    into.push(b' ');
+    tail.write_behind_reply(into);
+}
+
+/// As [`write_head`], for a message of a leaf node on a route. [`write_origin_line_end`] follows.
 pub fn write_origin_head(origin: &[u8], account: &[u8], message: &Message<'_>, into: &mut Vec<u8>) {
     for word in [b"LMSG", origin, account, message.subject] {
         write_word(word, into);

@@ -2,8 +2,9 @@
 
 use super::head::{ECHO, MessageHead, PLAIN, SHARED};
 use super::{
-    Carried, HOST_MESSAGE, Item, MESSAGES, MOVE, Move, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG,
-    PAUSE_STALL, Parcel, Pause, REPORT, RESPONDER, RESUME, Report, SHOWN, TRACED, Ticket, WANTS,
+    Carried, HOST_MESSAGE, IN_SERIES, Item, MESSAGES, MOVE, Move, PAUSE, PAUSE_HELD, PAUSE_LIFTED,
+    PAUSE_LONG, PAUSE_STALL, Parcel, Pause, REPORT, RESPONDER, RESUME, Report, SHOWN, TRACED,
+    Ticket, WANTS,
 };
 use crate::interest::{Layer, Scope, Wants};
 use bytes::Bytes;
@@ -117,6 +118,10 @@ impl<'a> Iterator for Items<'a> {
                 let [_kind] = self.take_array();
                 Item::Shown(shown, self.take_special_message())
             }
+            IN_SERIES => {
+                let shown = self.take_shown();
+                Item::InSeries(shown, self.take_special_message())
+            }
             REPORT => Item::Report(Report {
                 number: self.take_number(),
                 weight: self.take_number(),
@@ -160,8 +165,24 @@ impl<'a> Items<'a> {
             | Item::Report(_)
             | Item::Move(_)
             | Item::HostMessage(..)
-            | Item::Shown(..) => None,
+            | Item::Shown(..)
+            | Item::InSeries(..) => None,
         })
+    }
+
+    /// The next item, if it is an [`Item::InSeries`].
+    #[inline(always)]
+    pub fn next_in_series(&mut self) -> Option<(Option<&'a [u8]>, Carried<'a>)> {
+        self.left = self.left.strip_prefix(&[IN_SERIES])?;
+        Some((self.take_shown(), self.take_messages()))
+    }
+
+    /// Takes the subject that a message of a series shows, and the kind of the item behind it.
+    #[inline(always)]
+    fn take_shown(&mut self) -> Option<&'a [u8]> {
+        let shown = self.take_bytes();
+        let [_kind] = self.take_array();
+        Some(shown).filter(|shown| !shown.is_empty())
     }
 
     #[inline(never)]

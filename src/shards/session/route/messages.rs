@@ -1,5 +1,6 @@
 //! The messages of a link, from their lines to the router. *Hot path.*
 
+use super::series::is_small_reply;
 use super::{Route, traces};
 use crate::session::role::Context;
 use bytes::Bytes;
@@ -12,6 +13,7 @@ use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::reply::quoted;
 use trunkline_protocols::protocol::route::marks::{Mark, may_be_marked};
 use trunkline_protocols::protocol::route::{Groups, delivery};
+use trunkline_protocols::protocol::tail::Parts;
 use trunkline_routing::interest::{Audience, Memo, Scope};
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::{Published, Publisher, Router, Sender, Shown, Unwatched};
@@ -329,6 +331,15 @@ impl Route {
         } else if run.first.header_len.is_some() && traces::may_ask_for_trace(account, run, context)
         {
             self.route_perhaps_traced(account, run, shared, groups, context)
+        } else if is_small_reply(run)
+            && self.route_in_series(
+                (account, groups),
+                (run.first.subject, None),
+                &run.first,
+                context.router,
+            )
+        {
+            1
         } else {
             self.route(account, run, shared, groups, context)
         }
@@ -373,10 +384,23 @@ impl Route {
         context: &mut Context<'_>,
     ) {
         let router = &mut *context.router;
-        let mut tail = Vec::with_capacity(message.tail.len());
-        let (headers, payload) = (message.headers(), message.payload());
-        let message = Message::write(message.subject, reply, headers, payload, &mut tail);
         router.charge(message.tail.len() / price::COPIED);
+        let (headers, payload) = (message.headers(), message.payload());
+        let parts = Parts {
+            reply,
+            headers,
+            payload,
+        };
+        if self.route_in_series(
+            (account, groups),
+            (message.subject, Some(shown)),
+            &parts,
+            router,
+        ) {
+            return;
+        }
+        let mut tail = Vec::with_capacity(message.tail.len());
+        let message = Message::write(message.subject, reply, headers, payload, &mut tail);
         let (run, plain) = (Run::of_one(message), self.is_plain(groups));
         let publisher = self.publisher(account, router);
         let routed = router.publish_routed(publisher, &run, None, groups, plain, Shown(shown));

@@ -13,6 +13,7 @@
 //! | `listing` | the list of this server's subscriptions, while it is being sent |
 //! | `remote_interest` | the subscriptions that the other server has announced |
 //! | `messages`, `traces` | messages from their lines to the router, and those that are traced |
+//! | `series` | consecutive deliveries and replies for one client |
 //! | `pings` | finds a server that has gone silent |
 //! | `watch` | signs of life for the failure detector of JetStream |
 //! | `lost_requests` | errors for the requests that a lost server has taken with it |
@@ -37,6 +38,7 @@ mod opening;
 mod pings;
 mod remote_interest;
 mod role;
+mod series;
 mod showing;
 mod sizes;
 mod system_api;
@@ -73,7 +75,7 @@ use trunkline_routing::interest::{Memo, SYSTEM_QUEUE, led_subject};
 use trunkline_routing::links::{Dismissal, LinkFacts, LinkNews, LinkOrder};
 use trunkline_routing::links::{Family, LinkKind};
 use trunkline_routing::router::FOREIGN_VOTES;
-use trunkline_routing::router::{Router, Traffic};
+use trunkline_routing::router::{Router, Series, Traffic};
 use watch::Watch;
 
 /// Bytes of `INFO` that a server may send between two pings. Another thread reads them.
@@ -104,6 +106,8 @@ pub struct Route {
     /// The account of the last line, by its name there.
     account: Option<(Vec<u8>, AccountId)>,
     memo: Memo,
+    /// Where the last delivery or reply among the bytes that it handles has gone.
+    series: Option<Series>,
     /// For the tails of loose messages.
     tail: Vec<u8>,
     received: Traffic,
@@ -605,6 +609,7 @@ impl Ingest for Route {
             takes_runs: whole.is_none() && !context.log.trace,
         };
         let (mut taken, received_before) = (0, self.received.messages);
+        self.series = None;
         while taken < bytes.len() {
             let (op, len) = match parser::parse_as(&bytes[taken..], &limits, self.kind.is_leaf()) {
                 Ok(RouteStep::Op(op, len)) => (op, len),
@@ -628,6 +633,7 @@ impl Ingest for Route {
                 };
             } else {
                 self.handle(op, context)?;
+                self.series = None;
                 taken += len;
             }
             self.check()?;

@@ -73,6 +73,7 @@ impl Route {
             pongs_owed: 0,
             account: None,
             memo: Memo::default(),
+            series: None,
             tail: Vec::new(),
             received: Traffic::default(),
             active_at: now,

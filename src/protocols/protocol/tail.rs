@@ -1,0 +1,168 @@
+//! The tail of a message, for writing it straight to its destination. *Hot path* of the messages of
+//! streams.
+//!
+//! A stream has the [`Parts`] of a message. Another shard or server sends a whole [`Message`].
+
+use super::message::{Message, narrow};
+use trunkline_base::bytes::write_decimal;
+
+/// The most bytes of a tail beside its reply subject, headers and payload.
+pub const FRAME_BYTES_MAX: usize = 32;
+
+/// A reply subject, headers and a payload that can be written as [`Message::tail`].
+pub trait Tail {
+    /// Empty without a reply subject.
+    fn reply(&self) -> &[u8];
+
+    fn header_len(&self) -> Option<u32>;
+
+    /// The bytes of the headers and the payload.
+    fn size(&self) -> usize;
+
+    /// Appends all that follows the reply subject and its blank.
+    fn write_behind_reply(&self, into: &mut Vec<u8>);
+
+    /// Appends the tail.
+    #[inline(always)]
+    fn write_to(&self, into: &mut Vec<u8>) {
+        if !self.reply().is_empty() {
+            into.extend_from_slice(self.reply());
+            into.push(b' ');
+        }
+        self.write_behind_reply(into);
+    }
+
+    /// The tail is not longer than this.
+    #[inline(always)]
+    fn len_max(&self) -> usize {
+        self.reply().len() + self.size() + FRAME_BYTES_MAX
+    }
+
+    /// The message whose tail [`Tail::write_to`] has written as `tail`.
+    #[inline(always)]
+    fn written<'m>(&self, subject: &'m [u8], tail: &'m [u8]) -> Message<'m> {
+        Message {
+            subject,
+            tail,
+            line_len: narrow(tail.len() - self.size() - b"\r\n".len()),
+            reply_len: narrow(self.reply().len()),
+            header_len: self.header_len(),
+        }
+    }
+}
+
+/// A tail that has not been written yet. The message has no part that is empty here.
+#[derive(Clone, Copy, Debug)]
+pub struct Parts<'a> {
+    pub reply: &'a [u8],
+    pub headers: &'a [u8],
+    pub payload: &'a [u8],
+}
+
+impl Tail for Parts<'_> {
+    #[inline(always)]
+    fn reply(&self) -> &[u8] {
+        self.reply
+    }
+
+    #[inline(always)]
+    fn header_len(&self) -> Option<u32> {
+        (!self.headers.is_empty()).then(|| narrow(self.headers.len()))
+    }
+
+    #[inline(always)]
+    fn size(&self) -> usize {
+        self.headers.len() + self.payload.len()
+    }
+
+    #[inline(always)]
+    fn write_behind_reply(&self, into: &mut Vec<u8>) {
+        if self.headers.is_empty() {
+            end_line(self.payload.len(), into);
+        } else {
+            write_decimal(self.headers.len() as u64, into);
+            into.push(b' ');
+            end_line(self.size(), into);
+            into.extend_from_slice(self.headers);
+        }
+        into.extend_from_slice(self.payload);
+        into.extend_from_slice(b"\r\n");
+    }
+}
+
+impl Tail for Message<'_> {
+    #[inline(always)]
+    fn reply(&self) -> &[u8] {
+        Message::reply(self)
+    }
+
+    #[inline(always)]
+    fn header_len(&self) -> Option<u32> {
+        self.header_len
+    }
+
+    #[inline(always)]
+    fn size(&self) -> usize {
+        Message::size(self)
+    }
+
+    #[inline(always)]
+    fn write_behind_reply(&self, into: &mut Vec<u8>) {
+        let start = self.reply_len as usize + usize::from(self.reply_len > 0);
+        into.extend_from_slice(&self.tail[start..]);
+    }
+
+    #[inline(always)]
+    fn write_to(&self, into: &mut Vec<u8>) {
+        into.extend_from_slice(self.tail);
+    }
+
+    #[inline(always)]
+    fn len_max(&self) -> usize {
+        self.tail.len()
+    }
+}
+
+/// Appends a length and a CRLF. The usual lengths are pieces of a constant size, which are copied
+/// without a function call.
+#[inline(always)]
+fn end_line(len: usize, into: &mut Vec<u8>) {
+    let digit = |unit: usize| b"0123456789"[len / unit % 10];
+    match len {
+        10..100 => into.extend_from_slice(&[digit(10), digit(1), b'\r', b'\n']),
+        100..1000 => into.extend_from_slice(&[digit(100), digit(10), digit(1), b'\r', b'\n']),
+        _ => {
+            write_decimal(len as u64, into);
+            into.extend_from_slice(b"\r\n");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_and_messages_write_the_same_tail() {
+        let bytes = [b'x'; 1100];
+        for len in 0..bytes.len() {
+            for (reply, headers) in [("", ""), ("r", ""), ("", "head"), ("r.s", "head")] {
+                let (reply, headers) = (reply.as_bytes(), headers.as_bytes());
+                let (payload, mut expected) = (&bytes[..len], Vec::new());
+                let message = Message::write(b"a", reply, headers, payload, &mut expected);
+                let parts = Parts {
+                    reply,
+                    headers,
+                    payload,
+                };
+                let [mut tail, mut rest, mut other_rest] = [Vec::new(), Vec::new(), Vec::new()];
+                parts.write_to(&mut tail);
+                assert_eq!(parts.written(b"a", &tail), message);
+                assert!(tail.len() <= parts.len_max());
+                parts.write_behind_reply(&mut rest);
+                message.write_behind_reply(&mut other_rest);
+                assert_eq!(rest, other_rest);
+            }
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! The recipients of all subjects that differ in their last token only, for a sender that keeps
+//! them from one message to the next. *Hot path of the answers of streams.*
+//!
+//! The *stem* of a subject ends with its last dot. [`super::once`] explains when the answer for the
+//! stem with a `*` behind it is that of the subject.
+
+use super::answering::hops;
+use super::cache::Found;
+use super::fanout::{AnswerKind, Recipients};
+use super::space::Scope;
+use super::{Interest, Memo};
+use trunkline_base::budget::price;
+use trunkline_base::subject::Subject;
+
+impl Interest {
+    /// Whether permissions hide some subjects from some connection. No stem stands for its subjects
+    /// then.
+    #[inline]
+    pub fn hides_subjects(&self) -> bool {
+        self.own.hides_some()
+    }
+
+    /// Whether a subject may have other recipients than its stem.
+    #[inline]
+    pub fn names(&mut self, scope: Scope, subject: &[u8]) -> bool {
+        self.budget.charge(price::NODE);
+        self.has_literal(scope, subject, self.hasher.hash_bytes(subject))
+            || hops(&self.own.accounts, &self.responses, scope, subject).is_some()
+            || self.detours.of(scope, subject).is_some()
+    }
+
+    /// The recipients of the subjects with this stem, except those that [`Interest::names`]. `None`
+    /// if they differ, or if the cache does not have them. A full cache is asked to take them only
+    /// if the stem `is_repeated`.
+    pub fn recipients_below(
+        &mut self,
+        scope: Scope,
+        stem: &[u8],
+        is_repeated: bool,
+    ) -> Option<&Recipients> {
+        self.budget.charge(price::NODE);
+        let mut general = std::mem::take(&mut self.scratch.general);
+        general.clear();
+        general.extend_from_slice(stem);
+        general.push(b'*');
+        let last = self.scratch.general_memo;
+        let memo = match self.cache.look_up(scope, &general, last, &self.epochs) {
+            Found::Current(memo) => Some(memo),
+            Found::Absent if !is_repeated && self.cache.is_selective() => None,
+            missed => self.remember_stem(scope, &general, missed),
+        };
+        self.scratch.general = general;
+        let memo = memo?;
+        self.scratch.general_memo = memo;
+        let answer = self.cache.answer(memo);
+        matches!(answer.kind, AnswerKind::General | AnswerKind::OpenEnded)
+            .then(|| answer.recipients())
+    }
+
+    #[inline(never)]
+    fn remember_stem(&mut self, scope: Scope, general: &[u8], missed: Found) -> Option<Memo> {
+        self.budget.charge(general.len() / price::SUBJECT_BYTES);
+        let hash = self.hasher.hash_bytes(general);
+        self.make_remembered(scope, Subject::new(general)?, hash, missed)?
+            .ok()
+    }
+}

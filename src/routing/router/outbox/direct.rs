@@ -1,0 +1,39 @@
+//! Deliveries that are written straight into an outbox. *Hot path* of the messages of streams.
+
+use super::{Delivered, Outboxes};
+use trunkline_base::ids::Slot;
+
+/// The lengths of a delivery.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::router) struct Lengths {
+    /// The bytes that the counts show for it.
+    pub(in crate::router) size: usize,
+    /// It takes no more bytes than these in the outbox.
+    pub(in crate::router) written_max: usize,
+}
+
+impl Outboxes {
+    /// Appends the delivery that `write` writes. It is not called if the outbox takes nothing.
+    #[inline(always)]
+    pub(in crate::router) fn deliver_written(
+        &mut self,
+        slot: Slot,
+        lengths: Lengths,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) -> Delivered {
+        let outbox = &mut self.boxes[slot.index()];
+        if !outbox.accepts {
+            return Delivered::No;
+        }
+        outbox.traffic.count(lengths.size);
+        let copied = outbox.room(&mut self.spare, &mut self.pressure);
+        // Otherwise the last bytes behind a large payload would double the buffer.
+        copied.reserve(lengths.written_max);
+        let before = copied.len();
+        write(copied);
+        let added = copied.len() - before;
+        debug_assert!(added <= lengths.written_max);
+        outbox.added(added, slot, &mut self.waiting, self.limits.pending);
+        outbox.load(self.share)
+    }
+}

@@ -1,0 +1,281 @@
+//! Two servers get the same subscriptions and messages. One uses series, and the other does not.
+
+use super::*;
+use crate::account::Accounts;
+use crate::interest::{LinkInterest, RemoteWish, Wish};
+use crate::lanes::{self, Item, Pause};
+use crate::links::{RouteSlot, Share};
+use crate::router::{
+    Counters, LinkTerms, OpenLink, OutboxLimits, Published, Publisher, Shown, Traffic, Unwatched,
+};
+use std::sync::Arc;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_base::rng::Rng;
+use trunkline_base::secrets::Secrets;
+use trunkline_base::subject::Pattern;
+use trunkline_configuration::model::predefined;
+use trunkline_protocols::protocol::dialect::Dialect;
+use trunkline_protocols::protocol::message::Message;
+use trunkline_protocols::protocol::tail::Parts;
+
+/// The clients have the slots below it.
+const ROUTE: Slot = Slot(3);
+const STREAMS: Slot = Slot(4);
+const PATTERNS: [&str; 10] = [
+    "_INBOX.a.*",
+    "_INBOX.a.*",
+    "_INBOX.b.>",
+    "_INBOX.b.*",
+    "_INBOX.a.1",
+    "_INBOX.*.2",
+    "_INBOX.c",
+    "own.inbox.*",
+    "own.inbox.3",
+    "push",
+];
+const STEMS: [&str; 5] = ["_INBOX.a.", "_INBOX.b.", "_INBOX.", "own.inbox.", ""];
+const LAST_TOKENS: [&str; 9] = ["1", "2", "3", "44", "c", "push", "", "1.2", "x\ry"];
+
+/// Two shards. The first one has a route.
+struct Server {
+    shards: Vec<Router>,
+    of_route: LinkInterest,
+    subscriptions: Vec<(usize, SubscriptionId)>,
+    uses_series: bool,
+    /// How many messages have taken the way of a series.
+    in_series: usize,
+}
+
+/// What the clients, the other server and the monitor can see of a shard.
+#[derive(Debug, PartialEq, Eq)]
+struct Effects {
+    sent: Vec<(String, Traffic)>,
+    counters: Counters,
+    pauses: Vec<(Sender, Pause)>,
+    overflowed: Vec<Slot>,
+}
+
+fn pick<T: Copy>(all: &[T], rng: &mut Rng) -> T {
+    all[rng.below(u32::try_from(all.len()).unwrap()) as usize]
+}
+
+fn connection(slot: Slot) -> ConnectionId {
+    ConnectionId { slot, reuse: 0 }
+}
+
+fn route(pending_max: usize) -> OpenLink {
+    OpenLink {
+        id: connection(ROUTE),
+        number: ClientNumber(1),
+        kind: LinkKind::Route,
+        edge: None,
+        hash: Default::default(),
+        share: Share {
+            slot: RouteSlot::Pooled(0),
+            pool_size: 1,
+            pinned: Arc::default(),
+        },
+        has_headers: true,
+        is_trunkline: true,
+        has_traces: false,
+        terms: LinkTerms {
+            permissions: None,
+            replicates_in: None,
+            pending_max,
+            border: None,
+        },
+        dropped: 0,
+    }
+}
+
+impl Server {
+    fn new(uses_series: bool, pending: usize) -> Server {
+        let accounts = Arc::new(Accounts::compile(&predefined(), AccountId::SYSTEM).unwrap());
+        let limits = OutboxLimits {
+            pending,
+            stall: true,
+        };
+        let router = |lanes| {
+            let (accounts, secrets) = (Arc::clone(&accounts), Secrets::from_seed(7));
+            let mut router = Router::new(lanes, accounts, limits, false, secrets);
+            (0..=ROUTE.0).for_each(|slot| router.outboxes.open(Slot(slot)));
+            (0..2).for_each(|slot| router.outboxes.set_dialect(Slot(slot), Dialect::Hmsg));
+            router
+        };
+        let mut shards: Vec<Router> = lanes::build(2, 4).into_iter().map(router).collect();
+        shards[0].links.add(route(pending));
+        Server {
+            shards,
+            of_route: LinkInterest::new(ROUTE),
+            subscriptions: Vec::new(),
+            uses_series,
+            in_series: 0,
+        }
+    }
+
+    fn change_interest(&mut self, rng: &mut Rng) {
+        let (account, shard) = (AccountId::GLOBAL, pick(&[0, 1], rng));
+        let pattern = Pattern::new(pick(&PATTERNS, rng).as_bytes()).unwrap();
+        let queue = pick(&["", "", "", "", "", "q"], rng).as_bytes();
+        match rng.below(8) {
+            0..3 if !self.subscriptions.is_empty() => {
+                let (shard, id) = self.subscriptions.remove(0);
+                self.shards[shard].unsubscribe(id);
+            }
+            3 | 4 => {
+                let wish = RemoteWish {
+                    account,
+                    pattern,
+                    queue,
+                };
+                let weight = rng.below(2);
+                let set = self.shards[0].set_link_interest(&mut self.of_route, &wish, weight);
+                set.unwrap();
+            }
+            _ => {
+                let wish = Wish {
+                    account,
+                    slot: Slot(rng.below(ROUTE.0)),
+                    pattern,
+                    queue,
+                    sid: pick(&["1", "22", "333"], rng).as_bytes(),
+                };
+                let id = self.shards[shard].subscribe(&wish).unwrap();
+                if rng.below(8) == 0 {
+                    self.shards[shard].limit_deliveries(id, 5);
+                }
+                self.subscriptions.push((shard, id));
+            }
+        }
+    }
+
+    /// The streams of a shard send some messages. Returns whether each had a recipient.
+    fn speak(&mut self, rng: &mut Rng) -> Vec<bool> {
+        let router = &mut self.shards[pick(&[0, 1], rng)];
+        let sender = Sender::stream(router.lanes.shard(), connection(STREAMS));
+        let scope = Scope::published(AccountId::GLOBAL);
+        let (mut series, mut memo) = (Series::new(scope, sender), Memo::default());
+        let (mut stem, mut last, mut results) = (STEMS[0], LAST_TOKENS[0], Vec::new());
+        for _ in 0..rng.below(40) {
+            match rng.below(8) {
+                0 => stem = pick(&STEMS, rng),
+                1..4 => last = pick(&LAST_TOKENS, rng),
+                _ => {}
+            }
+            let subject = [stem, last].concat().into_bytes();
+            let shown = pick(&[None, Some(&b"orders.new"[..])], rng);
+            let payload = vec![b'x'; pick(&[0, 9, 10, 99, 128, 128, 1000, 5000], rng)];
+            let parts = Parts {
+                reply: pick(&["", "reply", "$JS.ACK.S.C.1.2.3.4.5"], rng).as_bytes(),
+                headers: pick(&["", "", "NATS/1.0\r\nA: b\r\n\r\n"], rng).as_bytes(),
+                payload: &payload,
+            };
+            if self.uses_series
+                && let Some(is_delivered) =
+                    router.publish_in_series(&mut series, (&subject[..], shown), &parts, &mut memo)
+            {
+                self.in_series += usize::from(is_delivered);
+                results.push(is_delivered);
+                continue;
+            }
+            let mut tail = Vec::new();
+            let message = Message::write(&subject, parts.reply, parts.headers, &payload, &mut tail);
+            let publisher = Publisher {
+                sender,
+                scope,
+                echo: true,
+                memo: &mut memo,
+            };
+            results.push(router.publish_unasked(publisher, message, shown) == Published::Delivered);
+        }
+        results
+    }
+
+    /// Each shard takes in what the other has packed.
+    fn exchange(&mut self) {
+        for from in [0, 1] {
+            self.shards[from].lanes.push(|| Now::ZERO);
+            let router = &mut self.shards[1 - from];
+            router.lanes.begin_drain(|| Now::NEVER);
+            while let Some((peer, parcel)) = router.lanes.next_arrival() {
+                let (mut series, mut memo) = (None, Memo::default());
+                for item in parcel.items() {
+                    let (shown, carried) = match item {
+                        Item::Wants(wants) => {
+                            router.peer_wants(peer, &wants);
+                            continue;
+                        }
+                        Item::Messages(carried) => (None, carried),
+                        Item::Shown(shown, carried) => (Some(shown), carried),
+                        Item::InSeries(shown, carried) => {
+                            let new = || Series::new(carried.scope, carried.publisher);
+                            let (series, message) =
+                                (series.get_or_insert_with(new), carried.run.first);
+                            if router.receive_in_series(series, shown, &message, &mut memo) {
+                                continue;
+                            }
+                            (shown, carried)
+                        }
+                        other => panic!("{other:?} is never packed here"),
+                    };
+                    match shown {
+                        Some(shown) => router.receive_here(&carried, &mut memo, Shown(shown)),
+                        None => router.receive_here(&carried, &mut memo, Unwatched),
+                    };
+                }
+            }
+        }
+    }
+
+    fn effects(&mut self) -> Vec<Effects> {
+        let of_shard = |router: &mut Router| {
+            let outboxes = &mut router.outboxes;
+            let mut sent_to = |slot| {
+                let mut bytes = Vec::new();
+                while let Some(batch) = outboxes.take(slot) {
+                    bytes.extend(batch.slices(0).flatten());
+                    outboxes.sent(slot, batch.len());
+                    outboxes.finished(slot, batch);
+                }
+                (String::from_utf8(bytes).unwrap(), outboxes.traffic(slot))
+            };
+            Effects {
+                sent: (0..=ROUTE.0).map(|slot| sent_to(Slot(slot))).collect(),
+                counters: router.counters,
+                pauses: std::iter::from_fn(|| outboxes.next_pause()).collect(),
+                overflowed: std::iter::from_fn(|| outboxes.next_overflowed()).collect(),
+            }
+        };
+        self.shards.iter_mut().map(of_shard).collect()
+    }
+
+    /// Interest may change while messages are on their way to the other shard.
+    fn turn(&mut self, seed: u64) -> (Vec<bool>, Vec<Effects>) {
+        let rng = &mut Rng::from_seed(seed);
+        self.change_interest(rng);
+        self.exchange();
+        let results = self.speak(rng);
+        if rng.below(4) == 0 {
+            self.change_interest(rng);
+        }
+        // A message for a queue group may be handed on.
+        (0..3).for_each(|_| self.exchange());
+        (results, self.effects())
+    }
+}
+
+#[test]
+fn a_series_has_the_effects_of_the_general_way() {
+    let (mut in_series, mut to_route) = (0, 0);
+    for seed in 0..300 {
+        let pending = [4000, 20_000, 1 << 20][usize::try_from(seed % 3).unwrap()];
+        let [mut short, mut general] = [true, false].map(|uses| Server::new(uses, pending));
+        for turn in seed * 12..(seed + 1) * 12 {
+            assert_eq!(short.turn(turn), general.turn(turn), "turn {turn}");
+        }
+        in_series += short.in_series;
+        to_route += short.shards[0].counters.to_links.messages;
+    }
+    assert!(in_series > 1000 && to_route > 100, "{in_series} {to_route}");
+}

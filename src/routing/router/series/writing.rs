@@ -1,0 +1,199 @@
+//! Writes a message of a series for its recipient. *Hot path* of the messages of streams.
+//!
+//! Invariant: a function that does not take a message has had no effect.
+
+use super::{Series, Way};
+use crate::interest::{Memo, SubscriptionId};
+use crate::lanes::Routing;
+use crate::router::Router;
+use crate::router::outbox::{Delivered, Lengths};
+use bytes::Bytes;
+use trunkline_base::ids::{ShardId, Slot};
+use trunkline_base::limits::SHARED_TAIL_BYTES;
+use trunkline_protocols::protocol::dialect::{Dialect, client};
+use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, delivery, writer};
+use trunkline_protocols::protocol::tail::{FRAME_BYTES_MAX, Tail};
+
+/// The verb of a line for a route, its blanks, and the mark before the subject that it shows.
+const ROUTE_FRAME_BYTES: usize = 8;
+
+/// A message of a series.
+struct Next<'a, T> {
+    subject: &'a [u8],
+    shown: Option<&'a [u8]>,
+    tail: &'a T,
+}
+
+impl Router {
+    /// Routes a message for plain subscriptions, which see `shown` if there is one. Returns whether
+    /// it has a recipient, without counting it as dropped. `None`: the caller must route it.
+    #[inline]
+    pub fn publish_in_series(
+        &mut self,
+        series: &mut Series,
+        (subject, shown): (&[u8], Option<&[u8]>),
+        tail: &impl Tail,
+        memo: &mut Memo,
+    ) -> Option<bool> {
+        let next = Next {
+            subject,
+            shown,
+            tail,
+        };
+        match self.way_in(series, subject, memo) {
+            Way::Unknown | Way::General => None,
+            Way::Nobody => Some(false),
+            Way::Client(slot, id) => self
+                .write_to_client(series, slot, id, &next)
+                .then_some(true),
+            Way::Route(slot) => self.write_to_route(series, slot, &next).then_some(true),
+            Way::Shard(shard) => {
+                self.write_to_shard(series, shard, &next);
+                Some(true)
+            }
+        }
+    }
+
+    /// Delivers a message that another shard has packed in a series. Returns whether it has.
+    /// Otherwise the caller must give it to [`Router::receive`].
+    #[inline]
+    pub fn receive_in_series(
+        &mut self,
+        series: &mut Series,
+        shown: Option<&[u8]>,
+        message: &Message<'_>,
+        memo: &mut Memo,
+    ) -> bool {
+        let next = Next::of(message, shown);
+        match self.way_in(series, message.subject, memo) {
+            Way::Client(slot, id) => self.write_to_client(series, slot, id, &next),
+            Way::Route(slot) => self.write_to_route(series, slot, &next),
+            Way::Unknown | Way::General | Way::Nobody | Way::Shard(_) => false,
+        }
+    }
+
+    #[inline(always)]
+    fn write_to_client(
+        &mut self,
+        series: &Series,
+        slot: Slot,
+        id: SubscriptionId,
+        next: &Next<'_, impl Tail>,
+    ) -> bool {
+        let has_headers = match (self.outboxes.dialect(slot), next.tail.header_len()) {
+            (Dialect::Msg | Dialect::Hmsg, None) => false,
+            (Dialect::Hmsg, Some(_)) => true,
+            (Dialect::Msg | Dialect::Mqtt | Dialect::Internal, _) => return false,
+        };
+        if (next.shown).is_some_and(|shown| self.interest.withholds(id, shown)) {
+            return false;
+        }
+        let subject = next.shown.unwrap_or(next.subject);
+        let sid = self.interest.subscription(id).sid.as_slice();
+        let lengths = Lengths {
+            size: next.tail.size(),
+            written_max: client::head_len(subject, sid) + next.tail.len_max(),
+        };
+        let delivered = self.outboxes.deliver_written(slot, lengths, |into| {
+            client::write_head_for(has_headers, subject, sid, into);
+            next.tail.write_to(into);
+        });
+        if delivered == Delivered::No {
+            return false;
+        }
+        self.interest.count_delivery(id);
+        self.counters.delivered.count(lengths.size);
+        if delivered == Delivered::OverShare {
+            self.outboxes.over_share(slot, series.sender);
+        }
+        true
+    }
+
+    #[inline(always)]
+    fn write_to_shard(&mut self, series: &Series, shard: ShardId, next: &Next<'_, impl Tail>) {
+        let routing = Routing {
+            scope: series.scope,
+            publisher: series.sender,
+            plain: true,
+            echo: true,
+            hops: 0,
+        };
+        match next.tail.size() < SHARED_TAIL_BYTES {
+            true => {
+                let subjects = (next.subject, next.shown);
+                (self.lanes).send_in_series(shard, subjects, next.tail, routing);
+            }
+            false => self.share_with_shard(shard, next, routing),
+        }
+    }
+
+    /// Writes a large message into a buffer of its own, which the outbox on that shard will share.
+    #[inline(never)]
+    fn share_with_shard(&mut self, shard: ShardId, next: &Next<'_, impl Tail>, routing: Routing) {
+        let mut tail = Vec::with_capacity(next.tail.len_max());
+        next.tail.write_to(&mut tail);
+        let tail = Bytes::from(tail);
+        let run = Run::of_one(next.tail.written(next.subject, &tail));
+        let (shared, picks) = (Some(&tail), std::iter::empty());
+        match next.shown {
+            Some(shown) => (self.lanes).send_shown(shard, shown, &run, shared, routing, picks),
+            None => self.lanes.send(shard, &run, shared, routing, picks),
+        }
+    }
+
+    #[inline(never)]
+    fn write_to_route(&mut self, series: &Series, slot: Slot, next: &Next<'_, impl Tail>) -> bool {
+        let Some(link) = self.links.get(slot) else {
+            return false;
+        };
+        let (account, tail) = (series.scope.account(), next.tail);
+        let name = link.name_of(account, self.interest.accounts());
+        let shown = next.shown.filter(|_| delivery::is_ack(tail.reply()));
+        let words = [next.subject, tail.reply(), shown.unwrap_or_default()];
+        let head_max = ROUTE_FRAME_BYTES + name.len() + words[0].len() + words[2].len();
+        let lengths = Lengths {
+            size: tail.size(),
+            written_max: head_max + tail.len_max(),
+        };
+        let pending = self.outboxes.pending(slot);
+        if head_max + tail.reply().len() + FRAME_BYTES_MAX > LINE_BYTES_MAX
+            || pending + lengths.written_max > link.terms.pending_max
+            || !writer::are_words(words)
+            || !name.is_empty() && !writer::are_words([name, b"", b""])
+        {
+            return false;
+        }
+        let delivered = link.fill(&mut self.outboxes, |outboxes| {
+            outboxes.deliver_written(slot, lengths, |into| {
+                writer::write_whole(name, next.subject, shown, tail, into);
+            })
+        });
+        if delivered == Delivered::No {
+            return false;
+        }
+        let family = link.kind.family();
+        self.counters.to_links.count(lengths.size);
+        let of_account = self.links.traffic_mut(account, family);
+        of_account.sent.count(lengths.size);
+        if !self.links.holds.is_empty() {
+            let from = (series.sender, self.outboxes.pending(slot) - pending);
+            (self.links.holds).note((account, next.subject), from, &mut self.outboxes);
+        }
+        if delivered == Delivered::OverShare {
+            self.outboxes.over_share(slot, series.sender);
+        }
+        true
+    }
+}
+
+impl<'a, 'm> Next<'a, Message<'m>> {
+    #[inline(always)]
+    fn of(message: &'a Message<'m>, shown: Option<&'a [u8]>) -> Next<'a, Message<'m>> {
+        Next {
+            subject: message.subject,
+            shown,
+            tail: message,
+        }
+    }
+}

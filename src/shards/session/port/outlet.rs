@@ -1,0 +1,93 @@
+//! Publishes what the streams behind a port say. *Hot path.*
+
+use super::{Port, is_for_session_stores, is_reserved};
+use crate::session::client::mqtt::agent::is_for_api_answers;
+use crate::session::role::Context;
+use trunkline_base::budget::price;
+use trunkline_jetstream::stream::{Outgoing, Outlet};
+use trunkline_protocols::protocol::message::Message;
+use trunkline_protocols::protocol::tail::Parts;
+use trunkline_routing::interest::Scope;
+use trunkline_routing::router::{Published, Publisher, Sender, Series};
+
+/// Sends consecutive messages of a port. It has the context, so no subscription changes meanwhile.
+pub(in crate::session) struct PortOutlet<'a, 'c> {
+    port: &'a mut Port,
+    context: &'a mut Context<'c>,
+    series: Series,
+}
+
+impl Port {
+    #[inline]
+    pub(in crate::session) fn outlet<'a, 'c>(
+        &'a mut self,
+        context: &'a mut Context<'c>,
+    ) -> PortOutlet<'a, 'c> {
+        let sender = Sender::stream(context.router.lanes.shard(), self.id);
+        PortOutlet {
+            series: Series::new(Scope::published(self.account), sender),
+            port: self,
+            context,
+        }
+    }
+}
+
+impl Outlet for PortOutlet<'_, '_> {
+    fn send(&mut self, message: &Outgoing<'_>) -> bool {
+        let (router, services) = (&mut *self.context.router, &mut *self.context.services);
+        let (port, to) = (&mut *self.port, message.to);
+        if is_for_session_stores(to) && !message.is_of_service && !is_for_api_answers(to) {
+            router.counters.dropped_no_interest += 1;
+            return false;
+        }
+        let own = (port.account, port.id.slot);
+        if is_reserved(to) || services.takes_refusal(router, own, to, message.headers) {
+            return false;
+        }
+        let tail = Parts {
+            reply: message.reply,
+            headers: message.headers,
+            payload: message.payload,
+        };
+        router.charge(price::OPERATION + (tail.headers.len() + tail.payload.len()) / price::COPIED);
+        let subjects = (to, message.shown);
+        match router.publish_in_series(&mut self.series, subjects, &tail, &mut port.memo) {
+            Some(is_delivered) => is_delivered,
+            None => self.publish(message),
+        }
+    }
+}
+
+impl PortOutlet<'_, '_> {
+    /// Publishes a message for any recipients. Returns whether a subscription has got it.
+    #[inline(never)]
+    fn publish(&mut self, outgoing: &Outgoing<'_>) -> bool {
+        let (router, services) = (&mut *self.context.router, &mut *self.context.services);
+        let port = &mut *self.port;
+        let &Outgoing {
+            to,
+            shown,
+            reply,
+            headers,
+            payload,
+            ..
+        } = outgoing;
+        port.tail.clear();
+        let message = Message::write(to, reply, headers, payload, &mut port.tail);
+        let sender = Sender::stream(router.lanes.shard(), port.id);
+        let publisher = Publisher {
+            sender,
+            scope: Scope::published(port.account),
+            echo: true,
+            memo: &mut port.memo,
+        };
+        match router.publish_unasked(publisher, message, shown) {
+            Published::Delivered => true,
+            Published::Undelivered => false,
+            Published::Imported => {
+                self.series.forget();
+                services.publish_shown(router, port.account, sender, &message, shown)
+            }
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! Consecutive messages of a route for one client: deliveries of JetStream, and replies. *Hot
+//! path* in a cluster.
+//!
+//! Invariant: the series of a route ends with the bytes that it handles, and with each operation
+//! that is no message. Interest may change then.
+
+use super::Route;
+use trunkline_base::ids::AccountId;
+use trunkline_base::limits::SHARED_TAIL_BYTES;
+use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::route::Groups;
+use trunkline_protocols::protocol::tail::Tail;
+use trunkline_routing::interest::{Audience, Scope};
+use trunkline_routing::links::LinkKind;
+use trunkline_routing::router::{Router, Sender, Series};
+
+impl Route {
+    /// Routes a message in the series of the route. Returns whether it has, and to a recipient.
+    #[inline(never)]
+    pub(super) fn route_in_series(
+        &mut self,
+        (account, groups): (AccountId, Groups<'_>),
+        subjects: (&[u8], Option<&[u8]>),
+        tail: &impl Tail,
+        router: &mut Router,
+    ) -> bool {
+        if self.kind != LinkKind::Route || !groups.is_empty() {
+            return false;
+        }
+        let scope = Scope::new(account, Audience::ROUTED);
+        let sender = Sender::link(router.lanes.shard(), self.endpoint.id);
+        if (self.series.as_ref()).is_some_and(|series| !series.is_of(scope, sender)) {
+            self.series = None;
+        }
+        let series = self
+            .series
+            .get_or_insert_with(|| Series::new(scope, sender));
+        router.publish_in_series(series, subjects, tail, &mut self.memo) == Some(true)
+    }
+}
+
+/// Whether a run is one small reply. A large one is better sent from its receive buffer.
+#[inline]
+pub(super) fn is_small_reply(run: &Run<'_>) -> bool {
+    let first = &run.first;
+    first.subject.starts_with(b"_INBOX.") && run.count == 1 && first.tail.len() < SHARED_TAIL_BYTES
+}
