@@ -180,12 +180,6 @@ impl Replies {
         self.ordered.bytes()
     }
 
-    /// Whether a reply may leave.
-    #[inline]
-    pub(super) fn is_ready(&self, durable: Position) -> bool {
-        self.early.is_ready(durable) || self.ordered.is_ready(durable)
-    }
-
     /// The queue whose turn it is.
     #[inline]
     pub(super) fn next_queue(&mut self, durable: Position) -> &mut Answers {

@@ -51,7 +51,7 @@ pub trait Tail {
     }
 }
 
-/// A tail that has not been written yet. The message has no part that is empty here.
+/// A tail that has not been written yet. An empty part is left out.
 #[derive(Clone, Copy, Debug)]
 pub struct Parts<'a> {
     pub reply: &'a [u8],

@@ -47,7 +47,7 @@ struct Server {
     in_series: usize,
 }
 
-/// What the clients, the other server and the monitor can see of a shard.
+/// All that the clients, the other server and the monitor can see of a shard.
 #[derive(Debug, PartialEq, Eq)]
 struct Effects {
     sent: Vec<(String, Traffic)>,
