@@ -1,16 +1,24 @@
 //! Delivered messages that wait for an ack, and when each is delivered again. *Hot path.*
 //!
+//! A first delivery only gets a place in a [`Ring`]. A message moves to an entry, which is in a
+//! hash table and in lists, when anything but its ack happens to it, or when the ring is crowded.
+//!
 //! Invariants
+//! - The entries without a place in the ring are in `order`, and lie before all that have one.
 //! - Messages are in stream order, and the first one marks the ack floor.
 //! - Each message waits in one place: for its ack, for the end of a delay, or for its next
 //!   delivery. An ack takes it out of there at once, so nothing is left behind for messages that
 //!   are gone.
-//! - No operation looks at messages that it does not return.
+//! - Apart from short passes over the ring, no operation looks at messages that it does not return.
+
+mod ring;
 
 use super::chain::{Chain, Linked, Links};
+use ring::{Holds, Place, Ring};
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::time::Duration;
+use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::Keyed;
@@ -36,6 +44,23 @@ pub(super) struct Unacked {
 }
 
 impl Unacked {
+    /// The message of a fresh place. `is_noted`: the log knows of its delivery.
+    #[inline]
+    fn fresh(place: &Place, is_noted: bool) -> Unacked {
+        Unacked {
+            sequence: place.sequence,
+            consumer_sequence: place.consumer_sequence,
+            deliveries: 1,
+            awaiting: Awaiting::FirstAck,
+            is_known: is_noted,
+            is_noted,
+            wait: Wait::Since(place.since),
+            order: Links::UNLINKED,
+            turn: Links::UNLINKED,
+            news: Links::UNLINKED,
+        }
+    }
+
     /// Whether it is about to be delivered again.
     pub(super) fn is_due(&self) -> bool {
         self.awaiting == Awaiting::Delivery
@@ -55,6 +80,8 @@ pub(super) enum Wait {
 /// What a message waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Awaiting {
+    /// The ack of its first delivery, as it has done in the ring.
+    FirstAck,
     /// Its ack. The number is that of the wait.
     Ack(u8),
     Delay,
@@ -74,11 +101,14 @@ pub(super) struct AckWaits {
 /// All unacknowledged messages of a consumer.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
+    ring: Ring,
     entries: Slab<Unacked>,
     slots: KeyTable,
     hasher: Keyed,
-    /// All messages, in stream order.
+    /// The entries before the ring, in stream order.
     order: Chain<ORDER>,
+    /// Those that a crowded ring has given up, oldest first. None is newer than a fresh message.
+    first_acks: Chain<TURN>,
     /// Those that wait for their ack: a list for each step of the waits, oldest delivery first.
     acks: Vec<Chain<TURN>>,
     delays: BTreeSet<(Now, u32)>,
@@ -89,14 +119,20 @@ pub(super) struct Pending {
     news: Chain<NEWS>,
     news_len: usize,
     redelivered: usize,
+    /// The most messages at a time since there was none.
+    most: usize,
 }
 
 const ORDER: usize = 0;
 const TURN: usize = 1;
 const NEWS: usize = 2;
 
-/// What a message takes, with its places in the table and among the delays.
+/// An entry takes this, with its places in the table and among the delays. A fresh message counts
+/// as much, because a timeout can move all of them to entries.
 const UNACKED_BYTES: usize = 136;
+
+/// Memory is counted for so many messages at a time, as a slab takes it.
+const CHUNK: usize = 128;
 
 /// Steps with a list of their own. Deliveries beyond have a deadline each.
 const STEPS_MAX: u32 = 32;
@@ -154,22 +190,31 @@ impl AckWaits {
 }
 
 impl Pending {
+    #[inline]
     pub(super) fn len(&self) -> usize {
-        self.entries.len()
+        self.entries.len() + self.ring.fresh()
     }
 
     /// About the memory that they take beyond that of a few.
     pub(super) fn bytes(&self) -> usize {
-        self.entries.further_capacity() * UNACKED_BYTES
+        let further = self.entries.further_capacity();
+        let kept = further + self.entries.len().min(CHUNK) + self.ring.places().len();
+        let counted = kept.min(self.most).saturating_sub(1) / CHUNK * CHUNK;
+        (counted * UNACKED_BYTES).max(further * UNACKED_BYTES + self.ring.further_bytes())
     }
 
+    #[inline]
     pub(super) fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.len() == 0
     }
 
     /// The steps that a delivery costs now, beyond its usual price.
+    #[inline]
     pub(super) fn price_of_growth(&self) -> usize {
-        self.slots.price_of_growth()
+        match self.ring.is_crowded(1) {
+            true => price::OPERATION + self.slots.price_of_growth(),
+            false => 0,
+        }
     }
 
     /// Messages that were delivered more than once.
@@ -178,17 +223,29 @@ impl Pending {
     }
 
     /// The first message in stream order.
-    pub(super) fn first(&self) -> Option<&Unacked> {
-        self.entries.get(self.order.first()?)
+    #[inline]
+    pub(super) fn first(&self) -> Option<Unacked> {
+        match self.order.first() {
+            Some(slot) => Some(self.entries[slot]),
+            None => Some(Unacked::fresh(
+                self.ring.places().front()?,
+                self.ring.is_noted(0),
+            )),
+        }
     }
 
-    pub(super) fn get(&self, sequence: Sequence) -> Option<&Unacked> {
-        self.entries.get(self.slot(sequence)?)
+    #[inline]
+    pub(super) fn get(&self, sequence: Sequence) -> Option<Unacked> {
+        match self.ring.covers(sequence) {
+            true => self.in_ring(self.ring.find(sequence)?),
+            false => Some(self.entries[self.slot(sequence)?]),
+        }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Unacked> {
-        let keys = self.order.iter(&self.entries);
-        keys.filter_map(|key| self.entries.get(key))
+    /// All messages in stream order.
+    pub(super) fn iter(&self) -> impl Iterator<Item = Unacked> {
+        let before = (self.order.iter(&self.entries)).map(|slot| self.entries[slot]);
+        before.chain((0..self.ring.places().len()).filter_map(|at| self.in_ring(at)))
     }
 
     /// Notes the first deliveries of `count` messages, whose sequences follow each other in the
@@ -200,11 +257,18 @@ impl Pending {
         consumer_sequence: u64,
         count: u64,
         now: Now,
-        waits: &AckWaits,
+        _waits: &AckWaits,
     ) {
-        for at in 0..count {
-            self.delivered(first + at, consumer_sequence + at, 1, now, waits);
+        let count = usize::try_from(count).expect("a run is short");
+        if self.ring.is_crowded(count) {
+            self.make_room(count);
         }
+        debug_assert!(
+            self.order.last().map(|last| self.entries[last].sequence) < Some(first),
+            "first deliveries are in stream order"
+        );
+        self.count_new(count);
+        self.ring.push(first, consumer_sequence, count, nanos(now));
     }
 
     /// Notes a delivery. The first ones of messages come in stream order.
@@ -216,9 +280,12 @@ impl Pending {
         now: Now,
         waits: &AckWaits,
     ) {
-        let last = self.order.last().map(|last| self.entries[last].sequence);
-        let known = (last >= Some(sequence)).then(|| self.slot(sequence));
-        let slot = match known.flatten() {
+        let last = self.ring.places().back().map(|last| last.sequence);
+        let last = last.or_else(|| Some(self.entries[self.order.last()?].sequence));
+        if deliveries == 1 && last < Some(sequence) {
+            return self.delivered_run(sequence, consumer_sequence, 1, now, waits);
+        }
+        let slot = match self.entry_of(sequence) {
             Some(slot) => {
                 self.leave(slot);
                 slot
@@ -265,14 +332,19 @@ impl Pending {
     }
 
     /// Takes a message out.
+    #[inline]
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<Unacked> {
-        let slot = self.slot(sequence)?;
-        self.leave(slot);
-        self.set_noted(slot);
-        self.order.remove(&mut self.entries, slot);
-        self.slots.remove(self.hasher.hash_one(sequence), slot);
-        let entry = self.entries.remove(slot)?;
-        self.redelivered -= usize::from(entry.deliveries > 1);
+        if !self.ring.covers(sequence) {
+            return self.remove_before_ring(sequence);
+        }
+        let at = self.ring.find(sequence)?;
+        let place = &self.ring.places()[at];
+        let entry = match place.holds() {
+            Holds::Fresh => Unacked::fresh(place, self.ring.is_noted(at)),
+            Holds::Moved(slot) => self.remove_entry(slot),
+            Holds::Gone => return None,
+        };
+        self.vacate(at, None);
         Some(entry)
     }
 
@@ -292,7 +364,7 @@ impl Pending {
 
     /// Lets a message be delivered again, after those that wait for this already.
     pub(super) fn deliver_again(&mut self, sequence: Sequence) {
-        let slot = self.slot(sequence);
+        let slot = self.entry_of(sequence);
         if let Some(slot) = slot.filter(|slot| self.entries[*slot].awaiting != Awaiting::Delivery) {
             self.await_delivery(slot);
         }
@@ -300,14 +372,16 @@ impl Pending {
 
     /// Lets the first `max` messages be delivered again, in stream order.
     pub(super) fn deliver_first_again(&mut self, max: usize) {
-        for slot in self.order.iter(&self.entries).take(max).collect::<Vec<_>>() {
+        let first: Vec<_> = self.iter().take(max).map(|entry| entry.sequence).collect();
+        for sequence in first {
+            let slot = self.entry_of(sequence).expect("it is pending");
             self.await_delivery(slot);
         }
     }
 
     /// Lets a message be delivered again, but not before `until`.
     pub(super) fn delay(&mut self, sequence: Sequence, until: Now) {
-        if let Some(slot) = self.slot(sequence) {
+        if let Some(slot) = self.entry_of(sequence) {
             self.leave(slot);
             self.add_to_news(slot);
             self.wait_until(slot, nanos(until));
@@ -324,7 +398,7 @@ impl Pending {
     /// The client still works on a message: its wait begins anew. A message that is about to be
     /// delivered again will be. Returns whether anything has changed.
     pub(super) fn progress(&mut self, sequence: Sequence, now: Now, waits: &AckWaits) -> bool {
-        let slot = self.slot(sequence);
+        let slot = self.entry_of(sequence);
         let slot = slot.filter(|slot| self.entries[*slot].awaiting != Awaiting::Delivery);
         if let Some(slot) = slot {
             self.leave(slot);
@@ -337,7 +411,7 @@ impl Pending {
     /// A delivery has not reached its client. It does not count, and the message is the next one to
     /// be delivered again, after those that wait for this already.
     pub(super) fn undelivered(&mut self, sequence: Sequence) {
-        if let Some(slot) = self.slot(sequence) {
+        if let Some(slot) = self.entry_of(sequence) {
             let deliveries = &mut self.entries[slot].deliveries;
             self.redelivered -= usize::from(*deliveries == 2);
             *deliveries = deliveries.saturating_sub(1);
@@ -347,14 +421,12 @@ impl Pending {
 
     /// Adds messages whose wait or delay is over to `due`, in stream order and at most about `max`.
     pub(super) fn due(&self, now: Now, waits: &AckWaits, max: usize, due: &mut Vec<Sequence>) {
-        for acks in &self.acks {
-            for slot in acks.iter(&self.entries) {
-                let entry = &self.entries[slot];
-                if due.len() >= max || deadline(entry, waits) > now {
-                    break;
-                }
-                due.push(entry.sequence);
-            }
+        self.first_due(now, waits, max, due);
+        for acks in self.acks.iter().skip(1) {
+            let entries = acks.iter(&self.entries).map(|slot| &self.entries[slot]);
+            let over = entries.take_while(|entry| deadline(entry, waits) <= now);
+            let room = max.saturating_sub(due.len());
+            due.extend(over.take(room).map(|entry| entry.sequence));
         }
         let delays = self.delays.range(..=(now, u32::MAX));
         let room = max.saturating_sub(due.len());
@@ -368,23 +440,29 @@ impl Pending {
 
     /// When the next wait or delay is over.
     pub(super) fn next_due(&self, waits: &AckWaits) -> Now {
-        let firsts = self.acks.iter().filter_map(Chain::first);
+        let lists = self.acks.iter().chain([&self.first_acks]);
+        let firsts = lists.filter_map(Chain::first);
         let deadlines = firsts.map(|slot| deadline(&self.entries[slot], waits));
+        let fresh = self.ring.places().front();
+        let deadlines = deadlines.chain(fresh.map(|place| first_deadline(place.since, waits)));
         let delay = self.delays.first().map(|(until, _)| *until);
         deadlines.chain(delay).min().unwrap_or(Now::NEVER)
     }
 
     /// When the last wait or delay is over that has an end.
     pub(super) fn last_due(&self, waits: &AckWaits) -> Option<Now> {
-        let lasts = self.acks.iter().filter_map(Chain::last);
+        let lists = self.acks.iter().chain([&self.first_acks]);
+        let lasts = lists.filter_map(Chain::last);
         let deadlines = lasts.map(|slot| deadline(&self.entries[slot], waits));
+        let fresh = self.ring.last_fresh();
+        let deadlines = deadlines.chain(fresh.map(|place| first_deadline(place.since, waits)));
         let delay = self.delays.last().map(|(until, _)| *until);
         deadlines.chain(delay).filter(|end| *end < Now::NEVER).max()
     }
 
     /// How many messages have deliveries or waits that the log does not know of.
     pub(super) fn news_len(&self) -> usize {
-        self.news_len
+        self.news_len + self.ring.news()
     }
 
     /// Gives each message with such deliveries to `note`, after which the log knows of them.
@@ -393,6 +471,9 @@ impl Pending {
             note(&self.entries[slot]);
             self.entries[slot].is_known = true;
             self.set_noted(slot);
+        }
+        for place in self.ring.take_news() {
+            note(&Unacked::fresh(place, false));
         }
     }
 
@@ -410,12 +491,110 @@ impl Pending {
         }
     }
 
+    /// Adds the oldest of the messages to `due` whose wait is the first step, and is over.
+    fn first_due(&self, now: Now, waits: &AckWaits, max: usize, due: &mut Vec<Sequence>) {
+        let is_over = |since| first_deadline(since, waits) <= now;
+        let listed = |list: &Chain<TURN>| {
+            let entries = list.iter(&self.entries).map(|slot| &self.entries[slot]);
+            let over = entries.take_while(|entry| deadline(entry, waits) <= now);
+            over.map(|entry| (entry.wait, entry.sequence))
+        };
+        let places = (self.ring.places().iter()).take_while(|place| is_over(place.since));
+        let fresh = places.filter(|place| place.is_fresh());
+        let fresh = fresh.map(|place| (Wait::Since(place.since), place.sequence));
+        let room = max.saturating_sub(due.len());
+        let mut over: Vec<_> = listed(&self.first_acks).chain(fresh).take(room).collect();
+        over.extend(self.acks.first().into_iter().flat_map(listed).take(room));
+        over.sort_by_key(|(wait, _)| *wait);
+        due.extend(over.into_iter().take(room).map(|(_, sequence)| sequence));
+    }
+
+    /// The message of the place at this index, unless it is gone.
+    #[inline]
+    fn in_ring(&self, at: usize) -> Option<Unacked> {
+        let place = &self.ring.places()[at];
+        match place.holds() {
+            Holds::Fresh => Some(Unacked::fresh(place, self.ring.is_noted(at))),
+            Holds::Moved(slot) => Some(self.entries[slot]),
+            Holds::Gone => None,
+        }
+    }
+
+    /// The slot of a message. A fresh one moves to an entry for that.
+    fn entry_of(&mut self, sequence: Sequence) -> Option<u32> {
+        if !self.ring.covers(sequence) {
+            return self.slot(sequence);
+        }
+        let at = self.ring.find(sequence)?;
+        match self.ring.places()[at].holds() {
+            Holds::Fresh => Some(self.move_to_entry(at, Awaiting::Delay)),
+            Holds::Moved(slot) => Some(slot),
+            Holds::Gone => None,
+        }
+    }
+
+    /// Gives a fresh message an entry, which is in no list of waits. With [`Awaiting::Delay`] it
+    /// waits nowhere, and the caller finds its place.
+    fn move_to_entry(&mut self, at: usize, awaiting: Awaiting) -> u32 {
+        let fresh = Unacked::fresh(&self.ring.places()[at], self.ring.is_noted(at));
+        let slot = self.entries.insert(Unacked {
+            awaiting,
+            is_noted: true,
+            ..fresh
+        });
+        self.slots
+            .insert(self.hasher.hash_one(fresh.sequence), slot);
+        if !fresh.is_noted {
+            self.add_to_news(slot);
+        }
+        self.vacate(at, Some(slot));
+        slot
+    }
+
+    #[inline]
+    fn vacate(&mut self, at: usize, slot: Option<u32>) {
+        self.ring.vacate(at, slot);
+        if at == 0 {
+            (self.ring).trim(|slot| self.order.push(&mut self.entries, slot));
+        }
+    }
+
+    /// Moves the oldest messages of a crowded ring to entries, two for each one that is added.
+    #[cold]
+    fn make_room(&mut self, added: usize) {
+        for _ in 0..2 * added {
+            if !self.ring.is_crowded(added) {
+                break;
+            }
+            self.move_oldest();
+        }
+    }
+
+    fn move_oldest(&mut self) {
+        let slot = self.move_to_entry(0, Awaiting::FirstAck);
+        self.first_acks.push(&mut self.entries, slot);
+    }
+
+    /// So many messages are about to be added.
+    #[inline]
+    fn count_new(&mut self, count: usize) {
+        self.most = match self.len() {
+            0 => count,
+            len => self.most.max(len + count),
+        };
+    }
+
+    /// Adds an entry for a message that has no place in the ring. It waits nowhere.
     fn insert(&mut self, sequence: Sequence, consumer_sequence: u64) -> u32 {
+        while self.ring.fresh() > 0 {
+            self.move_oldest();
+        }
         let last = self.order.last().map(|last| self.entries[last].sequence);
         debug_assert!(
             last < Some(sequence),
             "first deliveries are in stream order"
         );
+        self.count_new(1);
         let slot = self.entries.insert(Unacked {
             sequence,
             consumer_sequence,
@@ -431,6 +610,23 @@ impl Pending {
         self.slots.insert(self.hasher.hash_one(sequence), slot);
         self.order.push(&mut self.entries, slot);
         slot
+    }
+
+    fn remove_before_ring(&mut self, sequence: Sequence) -> Option<Unacked> {
+        let slot = self.slot(sequence)?;
+        self.order.remove(&mut self.entries, slot);
+        Some(self.remove_entry(slot))
+    }
+
+    /// Frees an entry that is not in `order`.
+    fn remove_entry(&mut self, slot: u32) -> Unacked {
+        self.leave(slot);
+        self.set_noted(slot);
+        let entry = self.entries.remove(slot).expect("a slot has its entry");
+        self.slots
+            .remove(self.hasher.hash_one(entry.sequence), slot);
+        self.redelivered -= usize::from(entry.deliveries > 1);
+        entry
     }
 
     fn await_ack(&mut self, slot: u32, since: i64, waits: &AckWaits) {
@@ -475,6 +671,7 @@ impl Pending {
     fn leave(&mut self, slot: u32) {
         let entry = &self.entries[slot];
         match entry.awaiting {
+            Awaiting::FirstAck => self.first_acks.remove(&mut self.entries, slot),
             Awaiting::Ack(step) => self.acks[usize::from(step)].remove(&mut self.entries, slot),
             Awaiting::Delay => {
                 if let Wait::Until(until) = entry.wait {
@@ -488,6 +685,7 @@ impl Pending {
         }
     }
 
+    /// The slot of a message that lies before the ring.
     #[inline]
     fn slot(&self, sequence: Sequence) -> Option<u32> {
         let is_it = |slot: u32| self.entries[slot].sequence == sequence;
@@ -506,8 +704,14 @@ fn deadline(entry: &Unacked, waits: &AckWaits) -> Now {
         (Awaiting::Ack(step), Wait::Since(since)) => {
             point(end_of(since, waits.after(u32::from(step) + 1)))
         }
+        (Awaiting::FirstAck, Wait::Since(since)) => first_deadline(since, waits),
         _ => Now::NEVER,
     }
+}
+
+/// When the wait for the ack of a first delivery is over.
+fn first_deadline(since: i64, waits: &AckWaits) -> Now {
+    point(end_of(since, waits.after(1)))
 }
 
 fn end_of(since: i64, wait: Option<Duration>) -> i64 {

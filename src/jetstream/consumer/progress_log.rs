@@ -49,14 +49,22 @@ impl Origin {
         i64::try_from(nanos).unwrap_or(if nanos < 0 { i64::MIN } else { i64::MAX })
     }
 
-    fn noted(self, entry: &Unacked) -> Delivered {
-        Delivered {
-            consumer_sequence: entry.consumer_sequence,
-            deliveries: entry.deliveries,
-            wait: match entry.wait {
-                Wait::Since(since) => NotedWait::Since(self.date(since)),
-                Wait::Until(until) => NotedWait::Until(self.date(until)),
-            },
+    /// Tells how a record has each message. Those of one slice share their date.
+    fn noting(self) -> impl FnMut(&Unacked) -> Delivered {
+        let mut last = (None, NotedWait::Unknown);
+        move |entry| {
+            if last.0 != Some(entry.wait) {
+                let noted = match entry.wait {
+                    Wait::Since(since) => NotedWait::Since(self.date(since)),
+                    Wait::Until(until) => NotedWait::Until(self.date(until)),
+                };
+                last = (Some(entry.wait), noted);
+            }
+            Delivered {
+                consumer_sequence: entry.consumer_sequence,
+                deliveries: entry.deliveries,
+                wait: last.1,
+            }
         }
     }
 }
@@ -187,9 +195,10 @@ impl Consumer {
             given_up: self.given_up.clone(),
             ..Changes::default()
         };
+        let mut noted = self.progress_log.origin.noting();
         state::write(&self.marks(), &whole, self.pending.len(), |note| {
             for entry in self.pending.iter() {
-                note(entry.sequence, self.progress_log.origin.noted(entry));
+                note(entry.sequence, noted(&entry));
             }
         })
     }
@@ -197,9 +206,9 @@ impl Consumer {
     fn change(&mut self) -> Vec<u8> {
         let marks = self.marks();
         let changes = std::mem::take(&mut self.progress_log.changes);
-        let (pending, origin) = (&mut self.pending, self.progress_log.origin);
+        let (pending, mut noted) = (&mut self.pending, self.progress_log.origin.noting());
         state::write(&marks, &changes, pending.news_len(), |note| {
-            pending.take_news(|entry| note(entry.sequence, origin.noted(entry)));
+            pending.take_news(|entry| note(entry.sequence, noted(entry)));
         })
     }
 
