@@ -5,6 +5,11 @@
 //! we. The newer one (`js_ack_fc_v2`) also names the domain and the account, and may get further
 //! tokens at its end. Both are always read.
 
+mod template;
+
+pub(super) use template::AckLength;
+pub use template::AckTemplate;
+
 use trunkline_base::bytes::write_decimal;
 use trunkline_log::Sequence;
 use trunkline_protocols::events::server_hash;

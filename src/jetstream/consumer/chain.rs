@@ -31,6 +31,12 @@ impl Links {
         before: NONE,
         after: NONE,
     };
+
+    /// The next entry of the list.
+    #[inline]
+    pub(super) fn after(&self) -> Option<u32> {
+        (self.after != NONE).then_some(self.after)
+    }
 }
 
 impl<const LIST: usize> Default for Chain<LIST> {
@@ -86,10 +92,7 @@ impl<const LIST: usize> Chain<LIST> {
         &self,
         entries: &'a Slab<T>,
     ) -> impl Iterator<Item = u32> + use<'a, T, LIST> {
-        let key_after = |key: &u32| {
-            let after = entries.get(*key)?.links().after;
-            (after != NONE).then_some(after)
-        };
+        let key_after = |key: &u32| entries.get(*key)?.links().after();
         std::iter::successors(self.first(), key_after)
     }
 }

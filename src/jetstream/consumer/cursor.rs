@@ -6,6 +6,10 @@
 //! - With the policy "last per subject", the cursor has a list of the last messages at the time of
 //!   its creation. After these it goes on like any other.
 
+mod ahead;
+
+pub(super) use ahead::Ahead;
+
 use super::Rest;
 use super::config::DeliverPolicy;
 use trunkline_log::{Count, Filter, Found, Leading, Log, Sequence, SubjectId};

@@ -1,16 +1,19 @@
 //! The work of a consumer, in slices: above all, delivering. *Hot path.*
 //!
-//! Messages to deliver again come first, and need no room among the pending ones.
+//! Messages to deliver again come first, and need no room among the pending ones. New ones go in
+//! `runs`. Where a run cannot go on, this file delivers one message, or finds out why none can go.
 
 use super::config::AckPolicy;
 use super::cursor::Next;
+use super::delivery::{Delivery, Recipients, Sequences};
 use super::displaced::MessageCopy;
-use super::output::{Delivery, Output, ReplySubject};
+use super::output::{Output, ReplySubject};
 use super::progress_log::Origin;
 use super::{
     Action, Consumer, DeliveryNumbers, FEW, Interest, Moment, Progress, Side, Status, ack_subject,
     say, say_ended,
 };
+use std::ops::AddAssign;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Lookup, Sequence};
@@ -38,12 +41,35 @@ impl Rest {
     }
 }
 
-/// One slice of work: the messages and their bytes.
-const MESSAGES_A_SLICE: usize = 256;
-const BYTES_A_SLICE: u64 = 64 * 1024;
+/// Messages, and their bytes as clients see them.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Amount {
+    pub(super) messages: u64,
+    pub(super) bytes: u64,
+}
 
-/// A run of deliveries that outgrows this length gets the memory for a whole slice.
-const RUN_SHORT: usize = 4;
+impl Amount {
+    pub(super) fn one(bytes: u64) -> Amount {
+        Amount { messages: 1, bytes }
+    }
+
+    pub(super) fn reaches(self, limit: Amount) -> bool {
+        self.messages >= limit.messages || self.bytes >= limit.bytes
+    }
+}
+
+impl AddAssign for Amount {
+    fn add_assign(&mut self, more: Amount) {
+        self.messages += more.messages;
+        self.bytes += more.bytes;
+    }
+}
+
+/// One slice of work.
+const SLICE: Amount = Amount {
+    messages: 256,
+    bytes: 64 * 1024,
+};
 
 /// Requests that one slice looks at.
 const REQUESTS_A_SLICE: usize = 2048;
@@ -60,38 +86,38 @@ struct Candidate {
 
 /// What all deliveries of a slice have in common.
 #[derive(Clone, Copy)]
-struct Manner {
-    headers_only: bool,
-    releases: bool,
+pub(super) struct Manner {
+    pub(super) headers_only: bool,
+    pub(super) releases: bool,
 }
 
 impl Manner {
-    /// Adds a delivery to the outputs of the slice, if possible as a part of the last one.
+    /// Subject, headers and payload as the client gets them.
     #[inline]
+    pub(super) fn shown_size(self, parts: [&[u8]; 3]) -> usize {
+        let [subject, headers, payload] = parts.map(<[u8]>::len);
+        let shown = match self.headers_only {
+            true => headers_with_size(headers, payload),
+            false => headers + payload,
+        };
+        subject + shown
+    }
+
     fn say(
         self,
-        new: &Candidate,
+        message: &Candidate,
         to: &ReplySubject,
         pin: Option<Arc<str>>,
         outputs: &mut Vec<Output>,
     ) {
-        if let Some(Action::Deliver(last)) = outputs.last_mut().map(|output| &mut output.action)
-            && (last.copy.is_none() && new.copy.is_none() && last.pin == pin)
-            && (Arc::ptr_eq(&last.to, to) || last.to == *to)
-        {
-            if last.further.len() == RUN_SHORT {
-                last.further.reserve_exact(MESSAGES_A_SLICE - RUN_SHORT);
-            }
-            return last.further.push(new.numbers);
-        }
         let delivery = Delivery {
-            to: ReplySubject::clone(to),
-            numbers: new.numbers,
-            further: Vec::new(),
+            to: Recipients::only(to),
+            numbers: message.numbers,
+            sequences: Sequences::only(message.numbers.stream_sequence),
             headers_only: self.headers_only,
             pin,
             releases: self.releases,
-            copy: new.copy.clone(),
+            copy: message.copy.clone(),
         };
         say(outputs, Action::Deliver(delivery));
     }
@@ -182,18 +208,12 @@ impl Consumer {
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
     ) -> Stop {
-        let mut bytes = 0;
-        let mut steps = REQUESTS_A_SLICE;
-        let mut ended = Vec::new();
+        let (mut done, mut steps) = (Amount::default(), REQUESTS_A_SLICE);
         let slice = log.slice();
-        let manner = Manner {
-            headers_only: self.config.headers_only,
-            releases: self.terms.releases && !self.awaits_acks(),
-        };
         if let Side::Pull(requests) = &mut self.side {
             requests.begin_slice();
         }
-        for _ in 0..MESSAGES_A_SLICE {
+        loop {
             let has_receiver = match &self.side {
                 Side::Pull(requests) => !requests.is_empty(),
                 Side::Push(receiver) => receiver.has_room(),
@@ -201,43 +221,69 @@ impl Consumer {
             if !has_receiver || self.paused_until.is_some() {
                 return Stop::End;
             }
-            let candidate = match self.candidate(time, log, outputs) {
-                Ok(candidate) => candidate,
-                Err(stop) => return stop,
+            let limit = Amount {
+                messages: SLICE.messages - done.messages,
+                bytes: SLICE.bytes - done.bytes,
             };
-            let size = candidate.size;
-            let ack_pending = self.pending.len();
-            match &mut self.side {
-                Side::Push(receiver) => manner.say(&candidate, &receiver.subject, None, outputs),
-                Side::Pull(requests) => {
-                    let size = i64::try_from(size).unwrap_or(i64::MAX);
-                    let has = (candidate.numbers.pending + 1, ack_pending);
-                    let chosen =
-                        requests.choose(size, has, time.now, interest, &mut steps, &mut ended);
-                    say_ended(&mut ended, outputs);
-                    let request = match chosen {
-                        Ok(request) => request,
-                        Err(Rest::More) => return Stop::Rest(Rest::More),
-                        Err(_) => return Stop::End,
-                    };
-                    if let Some(pinned) = requests.pin(request, time) {
-                        say(outputs, Action::Event(pinned));
-                    }
-                    let pin = requests.pins.as_ref().and_then(|pins| pins.id());
-                    manner.say(&candidate, requests.reply(request), pin, outputs);
-                    requests.serve(request, size, time.now, &mut ended);
+            let before = self.cursor.next();
+            done += self.deliver_run(limit, time.now, log, interest, outputs);
+            if self.cursor.next() == before {
+                match self.deliver_one(time, log, interest, &mut steps, outputs) {
+                    Ok(size) => done += Amount::one(size),
+                    Err(stop) => return stop,
                 }
             }
-            self.note_delivery(&candidate, time.now);
-            log.meter.count(self.pending.price_of_growth());
-            say_ended(&mut ended, outputs);
-            self.ask_if_half_full(size, time.now, outputs);
-            bytes += size;
-            if bytes >= BYTES_A_SLICE || log.meter.has_reached(slice) {
-                break;
+            if done.reaches(SLICE) || log.meter.has_reached(slice) {
+                return Stop::Rest(Rest::More);
             }
         }
-        Stop::Rest(Rest::More)
+    }
+
+    pub(super) fn manner(&self) -> Manner {
+        Manner {
+            headers_only: self.config.headers_only,
+            releases: self.terms.releases && !self.awaits_acks(),
+        }
+    }
+
+    /// Delivers the next message of any kind, and returns its size. `steps` are the requests that
+    /// this slice may still look at.
+    fn deliver_one(
+        &mut self,
+        time: Moment,
+        log: &mut Log,
+        interest: &mut dyn Interest,
+        steps: &mut usize,
+        outputs: &mut Vec<Output>,
+    ) -> Result<u64, Stop> {
+        let candidate = self.candidate(time, log, outputs)?;
+        let (manner, ack_pending) = (self.manner(), self.pending.len());
+        let mut ended = Vec::new();
+        match &mut self.side {
+            Side::Push(receiver) => manner.say(&candidate, &receiver.subject, None, outputs),
+            Side::Pull(requests) => {
+                let size = i64::try_from(candidate.size).unwrap_or(i64::MAX);
+                let has = (candidate.numbers.pending + 1, ack_pending);
+                let chosen = requests.choose(size, has, time.now, interest, steps, &mut ended);
+                say_ended(&mut ended, outputs);
+                let request = match chosen {
+                    Ok(request) => request,
+                    Err(Rest::More) => return Err(Stop::Rest(Rest::More)),
+                    Err(_) => return Err(Stop::End),
+                };
+                if let Some(pinned) = requests.pin(request, time) {
+                    say(outputs, Action::Event(pinned));
+                }
+                let pin = requests.pins.as_ref().and_then(|pins| pins.id());
+                manner.say(&candidate, requests.reply(request), pin, outputs);
+                requests.serve(request, size, time.now, &mut ended);
+            }
+        }
+        self.note_delivery(&candidate, time.now);
+        log.meter.count(self.pending.price_of_growth());
+        say_ended(&mut ended, outputs);
+        self.ask_if_half_full(candidate.size, time.now, outputs);
+        Ok(candidate.size)
     }
 
     /// The next message, if it can be delivered now.
@@ -271,14 +317,14 @@ impl Consumer {
             };
             let copy = self.displaced.first().filter(|(at, _)| *at == sequence);
             if let Some((_, copy)) = copy {
-                let (numbers, body) = (numbers(copy.time), self.shown_size(copy.parts()));
+                let (numbers, body) = (numbers(copy.time), self.manner().shown_size(copy.parts()));
                 let copy = Some(Arc::clone(copy));
                 return self.when_ready(numbers, body, copy, time.now);
             }
             let (numbers, body) = match log.get(sequence) {
                 Lookup::Ready(message) => {
                     let parts = [message.subject, message.headers(), message.payload()];
-                    (numbers(message.time), self.shown_size(parts))
+                    (numbers(message.time), self.manner().shown_size(parts))
                 }
                 Lookup::Reading => return Err(Stop::Rest(Rest::Reading)),
                 Lookup::Gone | Lookup::Damaged if is_again => {
@@ -325,10 +371,23 @@ impl Consumer {
 
     /// Whether the clients have as many messages as allowed.
     pub(super) fn is_full(&self) -> bool {
-        let room = usize::try_from(self.config.max_ack_pending).unwrap_or(0);
-        let is_at_limit = room > 0 && self.pending.len() >= room;
-        let is_short = self.terms.is_short_of_memory && self.pending.len() >= FEW;
-        self.awaits_acks() && (is_at_limit || is_short)
+        self.room_for_pending() == 0
+    }
+
+    /// How many new messages the clients may get before they acknowledge one.
+    #[inline]
+    pub(super) fn room_for_pending(&self) -> u64 {
+        if !self.awaits_acks() {
+            return u64::MAX;
+        }
+        let mut limit = match self.config.max_ack_pending {
+            ..=0 => u64::MAX,
+            limit => limit.unsigned_abs(),
+        };
+        if self.terms.is_short_of_memory {
+            limit = limit.min(FEW as u64);
+        }
+        limit.saturating_sub(self.pending.len() as u64)
     }
 
     /// The next message that was not delivered yet.
@@ -353,16 +412,6 @@ impl Consumer {
             Next::Searching => Err(Stop::Rest(Rest::of_search(log))),
             Next::End => Err(Stop::End),
         }
-    }
-
-    /// Subject, headers and payload as the client gets them.
-    fn shown_size(&self, parts: [&[u8]; 3]) -> usize {
-        let [subject, headers, payload] = parts.map(<[u8]>::len);
-        let shown = match self.config.headers_only {
-            true => headers_with_size(headers, payload),
-            false => headers + payload,
-        };
-        subject + shown
     }
 
     fn note_delivery(&mut self, candidate: &Candidate, now: Now) {
@@ -395,7 +444,7 @@ impl Consumer {
     }
 
     /// Counts what is on its way to a receiver with flow control, and asks it for an answer.
-    fn ask_if_half_full(&mut self, size: u64, now: Now, outputs: &mut Vec<Output>) {
+    pub(super) fn ask_if_half_full(&mut self, size: u64, now: Now, outputs: &mut Vec<Output>) {
         if let Side::Push(receiver) = &mut self.side
             && let Some(question) = receiver.sent(size, now)
         {

@@ -7,6 +7,7 @@
 //! | deliveries | |
 //! |---|---|
 //! | `deliver` | the work of a consumer, in slices |
+//! | `runs`, `delivery` | first deliveries as runs; a run on its way to the clients |
 //! | `cursor` | the next message to deliver for the first time, and how many are left |
 //! | `displaced` | messages that newer ones have displaced before their delivery |
 //! | `replay` | replay with the pauses of the original |
@@ -74,6 +75,7 @@ pub mod config;
 mod cursor;
 mod dead_letters;
 mod deliver;
+mod delivery;
 mod displaced;
 mod due;
 mod output;
@@ -87,20 +89,24 @@ mod ranges;
 mod replay;
 mod requests;
 mod restart;
+mod runs;
 mod stall;
 mod state;
 mod status;
 
-pub use ack_subject::{AckForm, ConsumerAddress, DeliveryNumbers, read_ack, read_flow_control};
+pub use ack_subject::{
+    AckForm, AckTemplate, ConsumerAddress, DeliveryNumbers, read_ack, read_flow_control,
+};
 pub use activity::{LOOK_EVERY_MIN, LastActive};
 pub use archived::ArchivedProgress;
 pub use bulk::{BULK_CLIENT_PREFIX, Bulk};
 pub use changes::Removal;
 pub use dead_letters::{DeadLetter, UNANSWERED_LETTERS};
 pub use deliver::Rest;
+pub use delivery::{Delivery, Recipients, Sequences};
 pub(crate) use displaced::KEEPING_UP_LEFT_MAX;
 pub use displaced::MessageCopy;
-pub use output::{Action, Delivery, Event, Output, ReplySubject};
+pub use output::{Action, Event, Output, ReplySubject};
 pub use portable::{PortablePending, PortableProgress};
 pub use ranges::SequenceSet;
 pub use requests::Interest;

@@ -1,7 +1,6 @@
 //! What a consumer wants to have done. *Hot path.*
 
-use super::ack_subject::DeliveryNumbers;
-use super::displaced::MessageCopy;
+use super::delivery::Delivery;
 use super::status::Status;
 use std::sync::Arc;
 use trunkline_log::{Position, Sequence};
@@ -42,40 +41,6 @@ pub enum Action {
     ReleaseIfMatching(Sequence),
     /// No client has used the consumer for a long time: it is to be deleted.
     DeleteInactive,
-}
-
-/// Messages for one client. The subject of each is its own, and its reply subject is that of its
-/// numbers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Delivery {
-    pub to: ReplySubject,
-    pub numbers: DeliveryNumbers,
-    /// Those of the messages that follow the first one. Most deliveries are a part of such a run.
-    pub further: Vec<DeliveryNumbers>,
-    /// Send the headers only, and the size of the payload as one of them.
-    pub headers_only: bool,
-    /// The pin that the client shall name in its next request.
-    pub pin: Option<Arc<str>>,
-    /// The only message, if it is no longer in the log.
-    pub copy: Option<Arc<MessageCopy>>,
-    /// No ack follows: the messages are released when they have left.
-    pub releases: bool,
-}
-
-impl Delivery {
-    /// The numbers of its messages, in order.
-    pub fn all_numbers(&self) -> impl Iterator<Item = &DeliveryNumbers> {
-        std::iter::once(&self.numbers).chain(&self.further)
-    }
-
-    /// The numbers of one of its messages.
-    #[inline]
-    pub fn numbers_at(&self, index: usize) -> Option<&DeliveryNumbers> {
-        match index.checked_sub(1) {
-            None => Some(&self.numbers),
-            Some(further) => self.further.get(further),
-        }
-    }
 }
 
 /// What other clients may want to know.

@@ -85,6 +85,13 @@ impl Receiver {
         self.is_listening && self.window.as_ref().is_none_or(Window::is_open)
     }
 
+    /// The bytes at which a run must end, because a question is due or the window is full. `None`
+    /// with a rate limit, which lets messages go one by one.
+    pub(super) fn bytes_of_run(&self) -> Option<u64> {
+        let bytes = self.window.as_ref().map_or(u64::MAX, Window::bytes_of_run);
+        self.rate.is_none().then_some(bytes)
+    }
+
     /// When the next message of this size may leave.
     pub(super) fn ready_at(&self, size: u64, now: Now) -> Now {
         self.rate
@@ -92,7 +99,7 @@ impl Receiver {
             .map_or(now, |rate| rate.ready_at(size, now))
     }
 
-    /// Notes that a message was sent. Returns the number of a new question for the client.
+    /// Notes that `size` bytes were sent. Returns the number of a new question for the client.
     pub(super) fn sent(&mut self, size: u64, now: Now) -> Option<u32> {
         self.next_heartbeat = after(now, self.heartbeat);
         if let Some(rate) = &mut self.rate {
@@ -115,6 +122,14 @@ impl Receiver {
 impl Window {
     fn is_open(&self) -> bool {
         self.sent <= self.bytes_max
+    }
+
+    fn bytes_of_run(&self) -> u64 {
+        let mark = match self.question {
+            None => self.bytes_max / 2,
+            Some(_) => self.bytes_max,
+        };
+        mark.saturating_sub(self.sent) + 1
     }
 
     fn sent(&mut self, size: u64) -> Option<u32> {

@@ -33,7 +33,7 @@ impl SequenceSet {
     }
 
     /// Adds all sequences from `first` to `last`, which is not the highest of all.
-    pub(super) fn insert_range(&mut self, first: Sequence, last: Sequence) {
+    pub fn insert_range(&mut self, first: Sequence, last: Sequence) {
         let (mut first, mut last) = (first, last);
         while let Some((start, end)) = self.last_range_up_to(last + 1)
             && end + 1 >= first

@@ -21,9 +21,14 @@ impl Replay {
         Replay { until, last: None }
     }
 
+    /// Whether a message may have to wait for its pause.
+    pub(super) fn paces(&self, sequence: Sequence) -> bool {
+        sequence < self.until
+    }
+
     /// When a message may be delivered that was stored at `time`.
     pub(super) fn ready_at(&self, sequence: Sequence, time: u64, now: Now) -> Now {
-        let Some((last_time, delivered)) = self.last.filter(|_| sequence < self.until) else {
+        let Some((last_time, delivered)) = self.last.filter(|_| self.paces(sequence)) else {
             return now;
         };
         let pause = Duration::from_nanos(time.saturating_sub(last_time));
@@ -35,7 +40,7 @@ impl Replay {
     }
 
     pub(super) fn delivered(&mut self, sequence: Sequence, time: u64, now: Now) {
-        if sequence < self.until {
+        if self.paces(sequence) {
             self.last = Some((time, now));
         }
     }

@@ -10,6 +10,8 @@
 //! - Requests have a limit in number and in bytes, whatever `max_waiting` says. A loop over all of
 //!   them is short.
 
+mod round;
+
 use super::chain::{Chain, Linked, Links};
 use super::config::{ConsumerConfig, PriorityPolicy};
 use super::output::{Event, ReplySubject};
@@ -180,11 +182,19 @@ impl Request {
         self.expires.min(self.next_heartbeat).min(checked)
     }
 
+    fn is_too_small_for(&self, size: i64) -> bool {
+        self.bytes > 0 && size > self.bytes
+    }
+
+    fn has_conditions(&self) -> bool {
+        self.min_pending > 0 || self.min_ack_pending > 0
+    }
+
     /// Whether it takes part while the consumer has so many messages: one of its conditions must be
     /// met.
     fn wants_now(&self, pending: u64, ack_pending: usize) -> bool {
         let is_met = |least: i64, number: u64| least > 0 && least.unsigned_abs() <= number;
-        (self.min_pending <= 0 && self.min_ack_pending <= 0)
+        !self.has_conditions()
             || is_met(self.min_pending, pending)
             || is_met(self.min_ack_pending, ack_pending as u64)
     }
@@ -366,7 +376,7 @@ impl Requests {
                     self.passed_over = 0;
                     return Err(Rest::Idle);
                 }
-            } else if request.bytes > 0 && size > request.bytes {
+            } else if request.is_too_small_for(size) {
                 let status = Status::MessageTooLarge(request.unfilled());
                 self.end(key, status, ended);
             } else if request.heard_in != self.slice && !interest.exists(&request.reply) {
@@ -402,8 +412,26 @@ impl Requests {
 
     /// Notes that a request got a message.
     pub(super) fn serve(&mut self, key: u32, size: i64, now: Now, ended: &mut Vec<Ended>) {
+        self.note_served(key, now);
+        self.count_message(key, size, ended);
+    }
+
+    /// The part of [`Requests::serve`] that is the same for any number of messages.
+    fn note_served(&mut self, key: u32, now: Now) {
         let request = &mut self.entries[key];
         let was_impatient = request.is_impatient();
+        request.has_got_some = true;
+        if request.heartbeat > Duration::ZERO {
+            request.next_heartbeat = now.after(request.heartbeat);
+        }
+        if !was_impatient && request.is_impatient() {
+            self.impatient.push(&mut self.entries, key);
+        }
+    }
+
+    /// Takes a message off what a request wants. It then ends, or goes to the end of its line.
+    fn count_message(&mut self, key: u32, size: i64, ended: &mut Vec<Ended>) {
+        let request = &mut self.entries[key];
         let wanted = request.wanted();
         let has_limit = request.bytes > 0;
         request.bytes -= if has_limit { size } else { 0 };
@@ -411,15 +439,8 @@ impl Requests {
             request.messages = 1;
         }
         request.messages = request.messages.saturating_sub(1);
-        request.has_got_some = true;
-        if request.heartbeat > Duration::ZERO {
-            request.next_heartbeat = now.after(request.heartbeat);
-        }
         let (left, unfilled) = (request.wanted(), request.unfilled());
         self.wanted -= wanted - left;
-        if !was_impatient && self.entries[key].is_impatient() {
-            self.impatient.push(&mut self.entries, key);
-        }
         if left > 0 {
             if self.len() > 1 {
                 self.requeue(key);

@@ -281,7 +281,6 @@ impl Stream {
 
     /// For file orders, their results, and the store's own work.
     pub fn log_mut(&mut self) -> &mut Log {
-        self.core.consumers.outputs.unprepare();
         &mut self.core.log
     }
 

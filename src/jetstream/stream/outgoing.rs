@@ -36,12 +36,13 @@ impl Stream {
         let mut must_run = false;
         loop {
             let (outputs, log) = (&mut self.core.consumers.outputs, &mut self.core.log);
-            let Some(message) = outputs.next_message(&self.core.ack_tokens, log) else {
+            let Some(missed) = outputs.drain(&self.core.ack_tokens, log, outlet) else {
                 return must_run;
             };
-            if !outlet.send(&message) {
-                must_run |= self.undelivered();
-            }
+            must_run |=
+                (self.core).tell_consumer(&missed.consumer, self.core.time, |consumer, _, _| {
+                    consumer.undelivered(&missed.to, missed.sequence);
+                });
         }
     }
 
@@ -64,17 +65,6 @@ impl Stream {
         self.core.atomic.shrink();
         self.jobs.shrink();
         self.admission.shrink();
-    }
-
-    /// The last message has not reached any client. Returns whether a consumer has sent it.
-    fn undelivered(&mut self) -> bool {
-        let Some((name, to, sequence)) = self.core.consumers.outputs.take_last() else {
-            return false;
-        };
-        self.core
-            .tell_consumer(&name, self.core.time, |consumer, _, _| {
-                consumer.undelivered(&to, sequence);
-            })
     }
 
     /// The next event of a consumer, with its name.

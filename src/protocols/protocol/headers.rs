@@ -9,8 +9,15 @@ const CRLF: &[u8] = b"\r\n";
 /// Adds a header at the end of a block, and removes others of the same name. An empty `block` means
 /// that there were no headers.
 pub fn with(block: &[u8], name: &str, value: &[u8]) -> Vec<u8> {
-    let kept = block.strip_suffix(CRLF).filter(|kept| !kept.is_empty());
     let mut whole = Vec::with_capacity(block.len() + VERSION.len() + name.len() + value.len() + 6);
+    write_with(block, name, value, &mut whole);
+    whole
+}
+
+/// Writes the result of [`with`] over `whole`.
+pub fn write_with(block: &[u8], name: &str, value: &[u8], whole: &mut Vec<u8>) {
+    let kept = block.strip_suffix(CRLF).filter(|kept| !kept.is_empty());
+    whole.clear();
     match kept {
         None => whole.extend_from_slice(VERSION),
         Some(kept) => {
@@ -29,7 +36,6 @@ pub fn with(block: &[u8], name: &str, value: &[u8]) -> Vec<u8> {
     for part in [name.as_bytes(), b": ", value, CRLF, CRLF] {
         whole.extend_from_slice(part);
     }
-    whole
 }
 
 /// Whether a block has a header that [`with`] would replace.

@@ -5,6 +5,7 @@ mod clients;
 mod dead_letters;
 mod restarts;
 mod retention;
+mod runs;
 mod updates;
 mod watchers;
 

@@ -1,6 +1,7 @@
 //! A consumer and its naive model get the same random operations, and must say and count the same.
 
 mod model;
+mod runs;
 mod texts;
 
 use super::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
@@ -160,7 +161,7 @@ impl World {
     fn hear(&mut self, action: Action) {
         match action {
             Action::Deliver(delivery) => {
-                for numbers in delivery.all_numbers().copied() {
+                for (to, numbers) in delivery.messages(&self.log) {
                     let sequence = numbers.stream_sequence;
                     // J5 and J6.
                     assert!(
@@ -172,7 +173,7 @@ impl World {
                         "{sequence} was acknowledged"
                     );
                     self.seen.push((
-                        number_of(&delivery.to),
+                        number_of(&to),
                         sequence,
                         numbers.consumer_sequence,
                         numbers.deliveries,

@@ -79,18 +79,13 @@ impl Client {
         {}
         let texts = outputs.drain(..).filter_map(|output| match output.action {
             Action::Deliver(delivery) => {
-                let line = |numbers: &DeliveryNumbers| {
+                let line = |(to, numbers): (ReplySubject, DeliveryNumbers)| {
                     let mut subject = Vec::new();
                     numbers.write("S", "c", &mut subject);
-                    format!("{} {}", text(&delivery.to), text(&subject))
+                    format!("{} {}", text(&to), text(&subject))
                 };
-                Some(
-                    delivery
-                        .all_numbers()
-                        .map(line)
-                        .collect::<Vec<_>>()
-                        .join("\n"),
-                )
+                let lines = delivery.messages(&self.log).into_iter().map(line);
+                Some(lines.collect::<Vec<_>>().join("\n"))
             }
             Action::DeadLetter(letter) => Some(format!("{} letter", text(&letter.to))),
             Action::Status { to, reply, status } => {

@@ -13,6 +13,7 @@ mod filters;
 mod outputs;
 mod release;
 mod removals;
+mod sending;
 mod turns;
 mod unanswered;
 

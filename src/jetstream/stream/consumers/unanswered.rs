@@ -33,7 +33,7 @@ impl Consumers {
                     ..
                 } => {}
                 Action::Status { to, .. } if !is_push => pulls.push(to),
-                Action::Deliver(delivery) if !is_push => pulls.push(delivery.to),
+                Action::Deliver(delivery) if !is_push => pulls.extend(delivery.to.iter().cloned()),
                 _ => {}
             }
         }

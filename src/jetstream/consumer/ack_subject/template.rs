@@ -1,0 +1,198 @@
+//! The ack subjects of consecutive deliveries, which differ in a few digits. *Hot path.*
+
+use super::{ACK, DeliveryNumbers, NUMBERS, PAIRS, digits};
+
+/// Writes the first ack subject of a run, and changes its digits in place for the further ones.
+#[derive(Debug)]
+pub struct AckTemplate<'a> {
+    stream: &'a str,
+    consumer: &'a str,
+    /// Empty before the first subject.
+    text: &'a mut Vec<u8>,
+    fields: [Field; NUMBERS],
+}
+
+/// A number in the text.
+#[derive(Clone, Copy, Debug, Default)]
+struct Field {
+    number: u64,
+    /// The place of its last digit.
+    last: usize,
+}
+
+impl<'a> AckTemplate<'a> {
+    /// `stream` is from [`AckForm::stream_tokens`](super::AckForm::stream_tokens).
+    #[inline]
+    pub fn new(stream: &'a str, consumer: &'a str, buffer: &'a mut Vec<u8>) -> AckTemplate<'a> {
+        buffer.clear();
+        AckTemplate {
+            stream,
+            consumer,
+            text: buffer,
+            fields: [Field::default(); NUMBERS],
+        }
+    }
+
+    /// The subject with these numbers.
+    #[inline]
+    pub fn subject(&mut self, numbers: &DeliveryNumbers) -> &[u8] {
+        let text = &mut self.text[..];
+        let mut fields = self.fields.iter_mut().zip(numbers.in_order());
+        if text.is_empty() || !fields.all(|(field, number)| field.change(number, text)) {
+            self.write(numbers);
+        }
+        self.text
+    }
+
+    fn write(&mut self, numbers: &DeliveryNumbers) {
+        self.text.clear();
+        numbers.write(self.stream, self.consumer, self.text);
+        let mut last = self.text.len() - 1;
+        for (field, number) in self.fields.iter_mut().zip(numbers.in_order()).rev() {
+            *field = Field { number, last };
+            last -= 1 + digits(number);
+        }
+    }
+}
+
+impl Field {
+    /// Returns `false` if the new number has another length. Then the text must be written anew.
+    #[inline]
+    fn change(&mut self, new: u64, text: &mut [u8]) -> bool {
+        let old = std::mem::replace(&mut self.number, new);
+        if old == new {
+            return true;
+        }
+        let tens = old - u64::from(text[self.last] - b'0');
+        match new.checked_sub(tens).map(u8::try_from) {
+            Some(Ok(digit @ 0..=9)) => {
+                text[self.last] = b'0' + digit;
+                true
+            }
+            _ => overwrite(old, new, &mut text[..=self.last]),
+        }
+    }
+}
+
+/// Turns the number `old` at the end of `text` into `new`, from the last digit up to the highest
+/// one that differs. Returns whether both have the same length.
+fn overwrite(mut old: u64, mut new: u64, text: &mut [u8]) -> bool {
+    let mut end = text.len();
+    while old != new {
+        let pair = PAIRS[(new % 100) as usize];
+        if old < 10 || new < 10 {
+            let are_digits = (1..10).contains(&old) && (1..10).contains(&new);
+            if are_digits {
+                text[end - 1] = pair[1];
+            }
+            return are_digits;
+        }
+        text[end - 2..end].copy_from_slice(&pair);
+        (old, new, end) = (old / 100, new / 100, end - 2);
+    }
+    true
+}
+
+/// Tells the length of ack subjects. It counts digits only when a number has got another length.
+#[derive(Debug)]
+pub(in crate::consumer) struct AckLength {
+    total: usize,
+    widths: [Width; NUMBERS],
+}
+
+/// All numbers with so many digits.
+#[derive(Clone, Copy, Debug, Default)]
+struct Width {
+    digits: usize,
+    lowest: u64,
+    count: u64,
+}
+
+/// The widths of 1 to 20 digits.
+const WIDTHS: [Width; 20] = {
+    let mut widths = [Width {
+        digits: 1,
+        lowest: 0,
+        count: 10,
+    }; 20];
+    let (mut index, mut lowest) = (1, 1_u64);
+    while index < widths.len() {
+        lowest *= 10;
+        widths[index] = Width {
+            digits: index + 1,
+            lowest,
+            count: lowest.saturating_mul(10) - lowest,
+        };
+        index += 1;
+    }
+    widths
+};
+
+impl AckLength {
+    #[inline]
+    pub(in crate::consumer) fn new(stream: &str, consumer: &str) -> AckLength {
+        AckLength {
+            total: ACK.len() + stream.len() + 1 + consumer.len() + NUMBERS,
+            widths: [Width::default(); NUMBERS],
+        }
+    }
+
+    /// The length of the subject with these numbers.
+    #[inline]
+    pub(in crate::consumer) fn of(&mut self, numbers: &DeliveryNumbers) -> usize {
+        for (width, number) in self.widths.iter_mut().zip(numbers.in_order()) {
+            if number.wrapping_sub(width.lowest) >= width.count {
+                let before = std::mem::replace(width, WIDTHS[digits(number) - 1]);
+                self.total = self.total - before.digits + width.digits;
+            }
+        }
+        self.total
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    /// A number of any length, often near a power of ten or the highest one.
+    fn number() -> impl Strategy<Value = u64> {
+        prop_oneof![
+            (any::<u64>(), 0..64).prop_map(|(number, shift)| number >> shift),
+            (0..20_u32, -12..12_i64)
+                .prop_map(|(power, near)| 10_u64.pow(power).wrapping_add_signed(near)),
+        ]
+    }
+
+    fn step() -> impl Strategy<Value = u64> {
+        prop_oneof![
+            4 => (-3..4_i64).prop_map(i64::cast_unsigned),
+            2 => (-2000..2000_i64).prop_map(i64::cast_unsigned),
+            1 => number(),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn changed_subjects_are_those_that_are_written_anew(
+            mut values in prop::array::uniform5(number()),
+            steps in prop::collection::vec(prop::array::uniform5(step()), 1..40),
+        ) {
+            let mut buffer = b"left over".to_vec();
+            let mut template = AckTemplate::new("S", "c", &mut buffer);
+            let mut length = AckLength::new("S", "c");
+            for step in steps {
+                let [deliveries, stream_sequence, consumer_sequence, time, pending] = values;
+                let numbers =
+                    DeliveryNumbers { deliveries, stream_sequence, consumer_sequence, time, pending };
+                let mut expected = Vec::new();
+                numbers.write("S", "c", &mut expected);
+                prop_assert_eq!(template.subject(&numbers), &expected[..]);
+                prop_assert_eq!(length.of(&numbers), expected.len());
+                for (value, step) in values.iter_mut().zip(step) {
+                    *value = value.wrapping_add(step);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! A run of messages on its way to the clients of a consumer. It names the messages, which are read
+//! when they leave. *Hot path.*
+
+use super::ack_subject::DeliveryNumbers;
+use super::displaced::MessageCopy;
+use super::output::ReplySubject;
+use std::ops::Range;
+use std::sync::Arc;
+use trunkline_log::Sequence;
+
+/// Messages in stream order. The subject of each is its own, and its reply subject is that of its
+/// numbers. Only first deliveries come in runs of more than one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Delivery {
+    pub to: Recipients,
+    /// Those of the first message.
+    pub numbers: DeliveryNumbers,
+    pub sequences: Sequences,
+    /// Send the headers only, and the size of the payload as one of them.
+    pub headers_only: bool,
+    /// The pin that the client shall name in its next request.
+    pub pin: Option<Arc<str>>,
+    /// The only message, if it is no longer in the log.
+    pub copy: Option<Arc<MessageCopy>>,
+    /// No ack follows: the messages are released when they have left.
+    pub releases: bool,
+}
+
+/// The subjects that get the messages of a run, each one in turn.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Recipients {
+    pub(super) first: ReplySubject,
+    pub(super) others: Box<[ReplySubject]>,
+}
+
+/// Ascending sequences, at least one. Without a gap they need no allocation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Sequences {
+    earlier: Vec<Range<Sequence>>,
+    last: Range<Sequence>,
+}
+
+impl DeliveryNumbers {
+    /// The numbers of the message at `index` in a run that begins with these.
+    #[inline]
+    #[must_use]
+    pub fn in_run(&self, index: u64, sequence: Sequence, time: u64) -> DeliveryNumbers {
+        DeliveryNumbers {
+            deliveries: self.deliveries,
+            stream_sequence: sequence,
+            consumer_sequence: self.consumer_sequence + index,
+            time,
+            pending: self.pending - index,
+        }
+    }
+}
+
+impl Recipients {
+    pub(super) fn only(subject: &ReplySubject) -> Recipients {
+        Recipients {
+            first: ReplySubject::clone(subject),
+            others: Box::default(),
+        }
+    }
+
+    /// The subject that gets the message at `index`.
+    #[inline]
+    pub fn at(&self, index: u64) -> &ReplySubject {
+        if self.others.is_empty() {
+            return &self.first;
+        }
+        let index = usize::try_from(index).expect("a run is short");
+        let other = (index % (1 + self.others.len())).checked_sub(1);
+        other.map_or(&self.first, |other| &self.others[other])
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &ReplySubject> {
+        std::iter::once(&self.first).chain(&self.others)
+    }
+}
+
+impl Sequences {
+    #[inline]
+    pub(super) fn only(sequence: Sequence) -> Sequences {
+        Sequences {
+            earlier: Vec::new(),
+            last: sequence..sequence + 1,
+        }
+    }
+
+    /// Adds a higher sequence. At most `further` ones follow it, so one allocation serves all gaps.
+    #[inline]
+    pub(super) fn push(&mut self, sequence: Sequence, further: u64) {
+        if sequence != self.last.end {
+            debug_assert!(sequence > self.last.end, "sequences ascend");
+            if self.earlier.is_empty() {
+                let gaps = usize::try_from(1 + further).expect("a run is short");
+                self.earlier.reserve_exact(gaps);
+            }
+            self.earlier.push(self.last.clone());
+            self.last.start = sequence;
+        }
+        self.last.end = sequence + 1;
+    }
+
+    pub(super) fn last(&self) -> Sequence {
+        self.last.end - 1
+    }
+
+    /// The ranges without a gap, ascending. None is empty.
+    #[inline]
+    pub fn ranges(&self) -> impl Iterator<Item = Range<Sequence>> {
+        self.earlier.iter().chain([&self.last]).cloned()
+    }
+}
+
+#[cfg(test)]
+impl Delivery {
+    /// The recipient and the numbers of each message. They must be in the log, except the first.
+    pub(super) fn messages(
+        &self,
+        log: &trunkline_log::Log,
+    ) -> Vec<(ReplySubject, DeliveryNumbers)> {
+        let message = |(index, sequence)| {
+            let time = match index {
+                0 => self.numbers.time,
+                _ => log.time_of(sequence).expect("it is stored"),
+            };
+            let to = ReplySubject::clone(self.to.at(index));
+            (to, self.numbers.in_run(index, sequence, time))
+        };
+        let sequences = self.sequences.ranges().flatten();
+        (0..).zip(sequences).map(message).collect()
+    }
+}

@@ -1,0 +1,208 @@
+//! First deliveries, as runs: the limits are looked at once, and the outcome is noted once. A
+//! single message is a run of one. *Hot path.*
+//!
+//! A run has the result that its messages would have one by one. It stops before anything unusual,
+//! and `deliver` deals with that: a message to deliver again, a copy, a pause, a read, a request
+//! that ends without a message.
+
+use super::ack_subject::AckLength;
+use super::cursor::Ahead;
+use super::deliver::{Amount, Manner};
+use super::delivery::{Delivery, Recipients, Sequences};
+use super::{Action, Consumer, DeliveryNumbers, Interest, Output, Progress, Side, say, say_ended};
+use trunkline_base::clock::Now;
+use trunkline_log::{Log, Sequence};
+
+/// Whether a recipient takes a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Taken {
+    No,
+    Yes,
+    /// Yes, and the run ends with it.
+    AsLast,
+}
+
+/// Chooses the messages of a run.
+struct Gatherer<'a> {
+    log: &'a Log,
+    ahead: Ahead<'a>,
+    manner: Manner,
+    /// The numbers of the first message, without its sequence and its time.
+    numbers: DeliveryNumbers,
+    ack_length: AckLength,
+    /// The run ends with the message that reaches one of the two.
+    limit: Amount,
+    /// It also ends before this sequence.
+    end: Sequence,
+    /// Where the search has stopped, if it has run out of messages.
+    searched_to: Option<Sequence>,
+}
+
+/// The chosen messages.
+struct Run {
+    /// Those of the first one.
+    numbers: DeliveryNumbers,
+    sequences: Sequences,
+    amount: Amount,
+}
+
+impl Gatherer<'_> {
+    /// Offers the messages with their sizes, until a limit is reached. `None` if none is taken.
+    #[inline]
+    fn gather(&mut self, mut offer: impl FnMut(u64) -> Taken) -> Option<Run> {
+        let (mut run, mut amount) = (None::<Run>, Amount::default());
+        let durable = self.log.durable();
+        while !amount.reaches(self.limit) {
+            let Some(message) = self.ahead.next() else {
+                self.searched_to = self.ahead.searched_to();
+                break;
+            };
+            let sequence = message.sequence;
+            if sequence >= self.end || self.log.position_of(sequence) > durable {
+                break;
+            }
+            let numbers = self.numbers.in_run(amount.messages, sequence, message.time);
+            let parts = [message.subject, message.headers(), message.payload()];
+            let size = (self.manner.shown_size(parts) + self.ack_length.of(&numbers)) as u64;
+            let taken = offer(size);
+            if taken == Taken::No {
+                break;
+            }
+            amount += Amount::one(size);
+            match &mut run {
+                Some(run) => (run.sequences).push(sequence, self.limit.messages - amount.messages),
+                None => {
+                    run = Some(Run {
+                        numbers,
+                        sequences: Sequences::only(sequence),
+                        amount,
+                    });
+                }
+            }
+            if taken == Taken::AsLast {
+                break;
+            }
+        }
+        run.map(|run| Run { amount, ..run })
+    }
+}
+
+impl Consumer {
+    /// Delivers new messages within `limit`, and returns how much that was. If it neither delivers
+    /// nor searches, the cursor stays where it is.
+    pub(super) fn deliver_run(
+        &mut self,
+        limit: Amount,
+        now: Now,
+        log: &Log,
+        interest: &mut dyn Interest,
+        outputs: &mut Vec<Output>,
+    ) -> Amount {
+        let Some((limit, end)) = self.limits_of_run(limit, log) else {
+            return Amount::default();
+        };
+        let manner = self.manner();
+        let mut gatherer = Gatherer {
+            log,
+            ahead: self.cursor.ahead(log),
+            manner,
+            numbers: DeliveryNumbers {
+                deliveries: 1,
+                stream_sequence: 0,
+                consumer_sequence: self.delivered.consumer_sequence + 1,
+                time: 0,
+                pending: self.cursor.left() + self.displaced.len() - 1,
+            },
+            ack_length: AckLength::new(&self.ack_tokens, &self.name),
+            limit,
+            end,
+            searched_to: None,
+        };
+        let (mut ended, mut pin) = (Vec::new(), None);
+        let gathered = match &mut self.side {
+            Side::Push(receiver) => {
+                let run = gatherer.gather(|_| Taken::Yes);
+                run.map(|run| (run, Recipients::only(&receiver.subject)))
+            }
+            Side::Pull(requests) => {
+                pin = requests.pins.as_ref().and_then(|pins| pins.id());
+                requests.round(now).and_then(|mut round| {
+                    let run = gatherer.gather(|size| round.offer(size, interest));
+                    run.zip(round.finish(&mut ended))
+                })
+            }
+        };
+        let searched_to = gatherer.searched_to;
+        let mut amount = Amount::default();
+        if let Some((run, to)) = gathered {
+            amount = run.amount;
+            self.note_run(&run, now);
+            let count = usize::try_from(amount.messages).expect("a run is short");
+            log.meter.count(count * self.pending.price_of_growth());
+            let delivery = Delivery {
+                to,
+                numbers: run.numbers,
+                sequences: run.sequences,
+                headers_only: manner.headers_only,
+                pin,
+                copy: None,
+                releases: manner.releases,
+            };
+            say(outputs, Action::Deliver(delivery));
+            say_ended(&mut ended, outputs);
+            self.ask_if_half_full(amount.bytes, now, outputs);
+        }
+        if let Some(sequence) = searched_to {
+            self.cursor.skip_to(sequence);
+        }
+        amount
+    }
+
+    /// How long a run may become within `limit`, and the sequence before which it ends. `None` if
+    /// the next delivery cannot be part of one.
+    #[inline]
+    fn limits_of_run(&self, limit: Amount, log: &Log) -> Option<(Amount, Sequence)> {
+        let messages = (limit.messages.min(self.cursor.left())).min(self.room_for_pending());
+        let next = self.cursor.next();
+        if messages == 0 || self.pending.has_again() || self.replay.paces(next) {
+            return None;
+        }
+        // A copy leaves in stream order among the stored messages.
+        let end = self.displaced.first().map_or(Sequence::MAX, |(at, _)| at);
+        if next >= end || log.position_of(next) > log.durable() {
+            return None;
+        }
+        let bytes = match &self.side {
+            Side::Push(receiver) => limit.bytes.min(receiver.bytes_of_run()?),
+            Side::Pull(_) => limit.bytes,
+        };
+        Some((Amount { messages, bytes }, end))
+    }
+
+    fn note_run(&mut self, run: &Run, now: Now) {
+        let (count, last) = (run.amount.messages, run.sequences.last());
+        self.cursor.pass_run(count, last);
+        self.delivered = Progress {
+            consumer_sequence: self.delivered.consumer_sequence + count,
+            stream_sequence: self.delivered.stream_sequence.max(last),
+        };
+        if self.awaits_acks() {
+            let mut consumer_sequence = run.numbers.consumer_sequence;
+            for range in run.sequences.ranges() {
+                let length = range.end - range.start;
+                (self.pending).delivered_run(
+                    range.start,
+                    consumer_sequence,
+                    length,
+                    now,
+                    &self.waits,
+                );
+                consumer_sequence += length;
+            }
+        } else if self.pending.is_empty() {
+            self.floor = self.delivered;
+        }
+        self.activity.delivered(now);
+        self.progress_log.changed(now);
+    }
+}

@@ -1,0 +1,211 @@
+//! Turns the outputs of consumers into messages. A delivery reads its range of the log as it
+//! leaves. *Hot path.*
+
+use crate::consumer::{AckTemplate, Action, Delivery, ReplySubject};
+use crate::stream::{Outgoing, Outlet};
+use trunkline_base::bytes::write_decimal;
+use trunkline_log::buffers::KEPT_BYTES;
+use trunkline_log::{Log, Lookup, Sequence, Stored};
+use trunkline_protocols::protocol::headers;
+
+/// Why a delivery has stopped.
+#[derive(Debug)]
+pub(super) enum Halt {
+    /// Its next message is being read from a file.
+    Reading,
+    /// This message has reached no subscriber of this subject. The delivery goes on behind it.
+    Unheard(ReplySubject, Sequence),
+}
+
+/// Buffers for the message that leaves.
+#[derive(Debug, Default)]
+pub(super) struct Buffers {
+    reply: Vec<u8>,
+    headers: HeaderBuffers,
+}
+
+#[derive(Debug, Default)]
+struct HeaderBuffers {
+    block: Vec<u8>,
+    size: Vec<u8>,
+}
+
+/// One delivery while its messages leave.
+pub(super) struct Sender<'a> {
+    delivery: &'a Delivery,
+    subjects: AckTemplate<'a>,
+    headers: &'a mut HeaderBuffers,
+    /// How many of its messages have left or are gone.
+    pub(super) done: u64,
+}
+
+impl Buffers {
+    /// Prepares to send a delivery, of whose messages the first `done` have left.
+    #[inline]
+    pub(super) fn sender<'a>(
+        &'a mut self,
+        delivery: &'a Delivery,
+        [stream, consumer]: [&'a str; 2],
+        done: u64,
+    ) -> Sender<'a> {
+        Sender {
+            delivery,
+            subjects: AckTemplate::new(stream, consumer, &mut self.reply),
+            headers: &mut self.headers,
+            done,
+        }
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.headers.block.clear();
+        self.headers.block.shrink_to(KEPT_BYTES);
+    }
+}
+
+impl Sender<'_> {
+    /// Sends the rest of the messages.
+    #[inline]
+    pub(super) fn send_all(&mut self, log: &mut Log, outlet: &mut impl Outlet) -> Result<(), Halt> {
+        let delivery = self.delivery;
+        if let Some(copy) = &delivery.copy {
+            let (sequence, time) = (delivery.numbers.stream_sequence, delivery.numbers.time);
+            return match self.done {
+                0 => self.send(sequence, time, copy.parts(), outlet),
+                _ => Ok(()),
+            };
+        }
+        let mut skipped = self.done;
+        let mut left = delivery.sequences.ranges().flat_map(|range| {
+            let here = skipped.min(range.end - range.start);
+            skipped -= here;
+            range.start + here..range.end
+        });
+        let mut next = left.next();
+        while let Some(first) = next {
+            let mut stored = log.read_from(first);
+            while let Some(sequence) = next {
+                if stored.next_sequence() != sequence {
+                    stored = log.read_from(sequence);
+                }
+                match stored.next() {
+                    Some(message) if message.sequence == sequence => {
+                        self.send_stored(&message, outlet)?;
+                    }
+                    _ => break,
+                }
+                next = left.next();
+            }
+            if let Some(sequence) = next {
+                self.send_missed(sequence, log, outlet)?;
+                next = left.next();
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a message that the cursor of the log has not given, or orders its read.
+    #[cold]
+    fn send_missed(
+        &mut self,
+        sequence: Sequence,
+        log: &mut Log,
+        outlet: &mut impl Outlet,
+    ) -> Result<(), Halt> {
+        match log.get_again(sequence) {
+            Lookup::Ready(message) => return self.send_stored(&message, outlet),
+            Lookup::Reading => return Err(Halt::Reading),
+            // The consumer has heard of its removal.
+            Lookup::Gone | Lookup::Damaged => self.done += 1,
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn send_stored(&mut self, message: &Stored<'_>, outlet: &mut impl Outlet) -> Result<(), Halt> {
+        let parts = [message.subject, message.headers(), message.payload()];
+        self.send(message.sequence, message.time, parts, outlet)
+    }
+
+    #[inline]
+    fn send(
+        &mut self,
+        sequence: Sequence,
+        time: u64,
+        [subject, mut headers, mut payload]: [&[u8]; 3],
+        outlet: &mut impl Outlet,
+    ) -> Result<(), Halt> {
+        let (delivery, index) = (self.delivery, self.done);
+        self.done += 1;
+        let to = delivery.to.at(index);
+        let numbers = delivery.numbers.in_run(index, sequence, time);
+        if delivery.headers_only || delivery.pin.is_some() {
+            headers = self.headers.changed(delivery, headers, payload.len());
+            if delivery.headers_only {
+                payload = b"";
+            }
+        }
+        let message = Outgoing {
+            to,
+            shown: Some(subject),
+            reply: self.subjects.subject(&numbers),
+            headers,
+            payload,
+            is_of_service: false,
+        };
+        match outlet.send(&message) {
+            true => Ok(()),
+            false => Err(Halt::Unheard(ReplySubject::clone(to), sequence)),
+        }
+    }
+}
+
+impl HeaderBuffers {
+    /// The headers of a delivery that tell the client something of its own.
+    fn changed(&mut self, delivery: &Delivery, stored: &[u8], payload_bytes: usize) -> &[u8] {
+        const PIN: &str = "Nats-Pin-Id";
+        if delivery.headers_only {
+            self.size.clear();
+            write_decimal(payload_bytes as u64, &mut self.size);
+            headers::write_with(stored, "Nats-Msg-Size", &self.size, &mut self.block);
+        }
+        match &delivery.pin {
+            Some(pin) if delivery.headers_only => {
+                self.block = headers::with(&self.block, PIN, pin.as_bytes());
+            }
+            Some(pin) => headers::write_with(stored, PIN, pin.as_bytes(), &mut self.block),
+            None => {}
+        }
+        &self.block
+    }
+}
+
+/// Sends an output that is no delivery. It makes no difference whether it reaches a client.
+pub(super) fn send_other(action: &Action, outlet: &mut impl Outlet) {
+    let text;
+    let [to, reply, headers, payload]: [&[u8]; 4] = match action {
+        Action::Status { to, reply, status } => {
+            text = status.to_string();
+            [to, reply, text.as_bytes(), b""]
+        }
+        Action::AnswerAck { to } => [to, b"", b"", b""],
+        Action::DeadLetter(letter) => [
+            &letter.to,
+            letter.reply.as_bytes(),
+            &letter.headers,
+            &letter.payload,
+        ],
+        Action::Deliver(_)
+        | Action::Event(_)
+        | Action::Release(..)
+        | Action::ReleaseIfMatching(_)
+        | Action::DeleteInactive => unreachable!("it is a single message for a client"),
+    };
+    outlet.send(&Outgoing {
+        to,
+        shown: None,
+        reply,
+        headers,
+        payload,
+        is_of_service: false,
+    });
+}
