@@ -10,6 +10,7 @@
 //! - A message has the same effects in a series as on the general way.
 //! - No subscription or link begins or ends while a series is in use.
 
+mod turns;
 mod writing;
 
 #[cfg(test)]
@@ -39,6 +40,8 @@ pub struct Series {
     way: Way,
     /// The way of the subjects with that stem that nothing names in particular.
     way_of_stem: Way,
+    /// Earlier subjects of deliveries.
+    turns: Vec<turns::Turn>,
 }
 
 /// Where the messages of a subject go.
@@ -66,6 +69,7 @@ impl Series {
             stem_len: 0,
             way: Way::General,
             way_of_stem: Way::Unknown,
+            turns: Vec::new(),
         }
     }
 
@@ -79,6 +83,7 @@ impl Series {
     #[inline]
     pub fn forget(&mut self) {
         (self.len, self.stem_len, self.way) = (0, 0, Way::General);
+        self.turns.clear();
     }
 
     /// Makes `subject` the last one. Returns whether it has the stem of the one before.
@@ -104,8 +109,19 @@ impl Series {
 impl Router {
     /// The way of the next message of a series.
     #[inline(always)]
-    fn way_in(&mut self, series: &mut Series, subject: &[u8], memo: &mut Memo) -> Way {
+    fn way_in(
+        &mut self,
+        series: &mut Series,
+        (subject, shown): (&[u8], Option<&[u8]>),
+        memo: &mut Memo,
+    ) -> Way {
         if !same(subject, &series.subject[..series.len]) {
+            if shown.is_some()
+                && series.len > 0
+                && let Some(way) = self.way_in_turn(series, subject, memo)
+            {
+                return way;
+            }
             series.way = self.way_of_new(series, subject, memo);
         } else if series.way == Way::Unknown {
             series.way = self.way_of(series.scope, subject, memo);

@@ -41,7 +41,7 @@ impl Router {
             shown,
             tail,
         };
-        match self.way_in(series, subject, memo) {
+        match self.way_in(series, (subject, shown), memo) {
             Way::Unknown | Way::General => None,
             Way::Nobody => Some(false),
             Way::Client(slot, id) => self
@@ -66,7 +66,7 @@ impl Router {
         memo: &mut Memo,
     ) -> bool {
         let next = Next::of(message, shown);
-        match self.way_in(series, message.subject, memo) {
+        match self.way_in(series, (message.subject, shown), memo) {
             Way::Client(slot, id) => self.write_to_client(series, slot, id, &next),
             Way::Route(slot) => self.write_to_route(series, slot, &next),
             Way::Unknown | Way::General | Way::Nobody | Way::Shard(_) => false,
