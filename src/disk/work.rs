@@ -11,11 +11,12 @@ use super::removal;
 use super::reserve::{Reserve, is_lack_of_space};
 use super::unsynced::Unsynced;
 use bytes::Bytes;
+use rustix::buffer::spare_capacity;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 use trunkline_log::{FileError, FileNumber, FileOp, FileResult, Ticket, Work};
@@ -342,16 +343,15 @@ pub(super) fn allocate(file: &File, bytes: u32) -> io::Result<()> {
 }
 
 pub(super) fn read(file: &File, offset: u32, bytes: u32) -> io::Result<Bytes> {
-    let mut content = vec![0; bytes as usize];
-    let mut filled = 0;
-    while filled < content.len() {
-        match file.read_at(&mut content[filled..], u64::from(offset) + filled as u64) {
+    let mut content = Vec::with_capacity(bytes as usize);
+    while content.len() < bytes as usize {
+        let place = u64::from(offset) + content.len() as u64;
+        match rustix::io::pread(file, spare_capacity(&mut content), place) {
             Ok(0) => break,
-            Ok(count) => filled += count,
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
         }
     }
-    content.truncate(filled);
+    content.truncate(bytes as usize);
     Ok(content.into())
 }

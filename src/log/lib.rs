@@ -26,6 +26,8 @@
 //!   [`Log::remove`].
 //! - [`Messages::next`] finds messages by filter, [`Log::get`] reads one. The bytes may not be in
 //!   memory: then the answer is [`Lookup::Reading`], and the caller asks again in a later turn.
+//! - [`Log::read_from`] and [`Log::read_matching`] give a range of the messages in memory, with one
+//!   look-up for all of them.
 //! - Whatever the stream says to the outside rests on a [`Position`]: the end of the log after the
 //!   change that it states. It leaves when [`Log::durable`] has reached this position.
 //! - Long work is done in slices. [`Found::More`], or `None` where it says so, means: call again in
@@ -81,12 +83,12 @@ pub use files::upkeep::Upkeep;
 pub use files::views::{InView, LogViews, ViewId};
 pub use format::changes::Change;
 pub use format::checkpoint::{Checkpoint, Fit, SavedState};
+pub use format::checksum::{Crc32c, lend_crc32c};
 pub use format::file_op::{
     FileError, FileNumber, FileOp, FileResult, StreamDirectory, Ticket, Work,
 };
 pub use format::record::refill_erased;
 pub use log::Log;
-pub use log::appending::Appender;
 pub use log::copying::Copied;
 pub use log::cursor::Cursor;
 pub use log::dropping::Forgotten;

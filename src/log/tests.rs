@@ -3,6 +3,7 @@
 mod checkpoints;
 mod compaction;
 mod crashes;
+mod cursors;
 mod erasures;
 mod eviction;
 mod reading;

@@ -7,7 +7,7 @@ use trunkline::commands::{doctor, explain, health, jwt, migrate, signal, store, 
 use trunkline::config::{
     Action, CommandLineError, FileRequest, Identity, Options, parse_command_line,
 };
-use trunkline::os::machine::memory;
+use trunkline::os::machine::{checksum, memory};
 use trunkline::supervisor::config_file::ProcessSurroundings;
 use trunkline::supervisor::signals::Inbox;
 use trunkline::supervisor::{self, config_file};
@@ -21,6 +21,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     memory::save_address_space();
+    if let Some(function) = checksum::crc32c() {
+        trunkline_log::lend_crc32c(function);
+    }
     let words: Vec<OsString> = std::env::args_os().collect();
     let (identity, arguments) = Identity::from_command_line(&words);
     let action = match parse_command_line(&identity, arguments, &ProcessSurroundings) {

@@ -19,11 +19,13 @@
 use super::Files;
 use super::indexing::Pinned;
 use super::orders::{Orders, Purpose};
+use super::read_ahead::Replays;
 use crate::Sequence;
 use crate::format::file_op::FileNumber;
 use crate::messages::Messages;
 use crate::messages::content::{PIECE_BYTES, Shortage};
 use crate::messages::segments::Segments;
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -38,15 +40,16 @@ pub(crate) struct Cache {
     /// What the next reads may take together, beyond the messages that are asked for.
     pub(crate) room: usize,
     /// Reads that have ended, and whose messages were not looked up again.
-    misses: u64,
-    hits: u64,
+    misses: Cell<u64>,
+    hits: Cell<u64>,
     /// The newest pieces that were written, and their bytes. Some may be gone.
     written: VecDeque<(FileNumber, Range<u32>)>,
     written_bytes: u64,
     /// Bytes that were written since a message was looked up.
-    unread_bytes: u64,
+    unread_bytes: Cell<u64>,
     /// A message was looked up at some time.
-    was_read: bool,
+    was_read: Cell<bool>,
+    pub(super) replays: Option<Box<Replays>>,
 }
 
 /// Written bytes that stay in memory while messages are read, and while none is.
@@ -68,12 +71,13 @@ impl Default for Cache {
             unvisited: 0,
             is_round: false,
             room: PIECE_BYTES,
-            misses: 0,
-            hits: 0,
+            misses: Cell::new(0),
+            hits: Cell::new(0),
             written: VecDeque::new(),
             written_bytes: 0,
-            unread_bytes: 0,
-            was_read: false,
+            unread_bytes: Cell::new(0),
+            was_read: Cell::new(false),
+            replays: None,
         }
     }
 }
@@ -86,7 +90,7 @@ impl Cache {
     /// Notes a piece that was written.
     pub(crate) fn add(&mut self, file: FileNumber, range: Range<u32>) {
         self.written_bytes += bytes_of(&range);
-        self.unread_bytes += bytes_of(&range);
+        *self.unread_bytes.get_mut() += bytes_of(&range);
         self.written.push_back((file, range.clone()));
         self.add_read(file, range);
     }
@@ -119,16 +123,44 @@ impl Cache {
 
     /// A read has ended. Its client looks the message up again, which is no hit.
     pub(super) fn note_miss(&mut self) {
-        self.misses += 1;
+        *self.misses.get_mut() += 1;
     }
 
     /// A message was looked up, and is in memory.
     #[inline]
-    pub(super) fn note_found(&mut self) {
-        (self.unread_bytes, self.was_read) = (0, true);
-        match self.misses {
-            0 => self.hits += 1,
-            _ => self.misses -= 1,
+    pub(crate) fn note_found(&self) {
+        self.unread_bytes.set(0);
+        self.was_read.set(true);
+        match self.misses.get() {
+            0 => self.hits.set(self.hits.get() + 1),
+            misses => self.misses.set(misses - 1),
+        }
+    }
+
+    /// Gives back the memory of its lists if it has no piece.
+    fn shrink(&mut self) {
+        if self.pieces.is_empty() {
+            self.pieces = VecDeque::new();
+            (self.written, self.written_bytes) = (VecDeque::new(), 0);
+            self.replays.take_if(|replays| !replays.has_reads_out());
+        }
+    }
+
+    /// Frees a durable piece, if it is there and was not needed since it was last visited.
+    pub(super) fn free_if_unused(
+        &mut self,
+        piece: &(FileNumber, Range<u32>),
+        segments: &mut Segments,
+    ) {
+        let (number, range) = piece;
+        let newest = self.pieces.iter().enumerate().rev();
+        let found = newest
+            .take(VISITS_A_SLICE)
+            .find(|(_, other)| *other == piece);
+        if let (Some((place, _)), Some(index)) = (found, segments.with_file(*number))
+            && (segments[index].content).free(range.start, Shortage::Bytes(1))
+        {
+            self.remove(place);
         }
     }
 
@@ -160,10 +192,7 @@ impl Cache {
                 self.pieces.push_back((file, range));
             }
         }
-        if self.pieces.is_empty() {
-            self.pieces = VecDeque::new();
-            (self.written, self.written_bytes) = (VecDeque::new(), 0);
-        }
+        self.shrink();
         self.unvisited == 0
     }
 
@@ -178,7 +207,7 @@ impl Cache {
 
     /// Frees the durable pieces that the end of the log has left behind.
     pub(super) fn free_written(&mut self, segments: &mut Segments) {
-        let kept = match self.unread_bytes > WRITTEN_FOR_READERS {
+        let kept = match self.unread_bytes.get() > WRITTEN_FOR_READERS {
             true => WRITTEN_WITHOUT_READERS,
             false => WRITTEN_FOR_READERS,
         };
@@ -187,7 +216,7 @@ impl Cache {
 
     /// Frees all that a follower has written durably, unless it has readers.
     pub(crate) fn free_unread(&mut self, segments: &mut Segments) {
-        if self.was_read && self.unread_bytes <= WRITTEN_FOR_READERS {
+        if self.was_read.get() && self.unread_bytes.get() <= WRITTEN_FOR_READERS {
             return;
         }
         if let Some(open) = segments.back_mut()
@@ -198,10 +227,7 @@ impl Cache {
             self.add(file.number, closed);
         }
         self.keep_written(0, segments);
-        if self.pieces.is_empty() {
-            self.pieces = VecDeque::new();
-            (self.written, self.written_bytes) = (VecDeque::new(), 0);
-        }
+        self.shrink();
     }
 
     /// Frees durable pieces, the oldest first, until at most so many written bytes are left.
@@ -267,7 +293,7 @@ impl LogCache<'_> {
     /// How often a message was found in memory since the last call.
     pub fn take_hits(&mut self) -> u64 {
         let files = self.files.as_mut();
-        files.map_or(0, |files| std::mem::take(&mut files.cache.hits))
+        files.map_or(0, |files| files.cache.hits.take())
     }
 
     /// Frees the piece of a message, which was read for a reader that will not come back. So a

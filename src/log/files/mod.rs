@@ -6,7 +6,7 @@
 //! | `orders.rs` | knows the work that is out |
 //! | `names.rs` | numbers new files |
 //! | `writer.rs`, `committing.rs` | write what has happened to the log, in commit batches |
-//! | `reading.rs` | reads messages |
+//! | `reading.rs`, `read_ahead.rs` | read messages: those that are asked for, and the next ones |
 //! | `cache.rs` | keeps some of them in memory |
 //! | `views.rs` | reads the messages of one moment |
 //! | `indexing.rs` | moves the entries of closed segments to files and back |
@@ -39,6 +39,7 @@ mod manifests;
 mod names;
 mod orders;
 mod packing;
+mod read_ahead;
 pub(crate) mod reading;
 mod rewriting;
 pub(crate) mod space;

@@ -10,7 +10,7 @@ use super::orders::{Orders, Purpose};
 use crate::format::file_op::{FileNumber, FileResult, Work};
 use crate::format::record;
 use crate::messages::Messages;
-use crate::messages::content::{Need, PIECE_BYTES};
+use crate::messages::content::{Need, Origin, PIECE_BYTES};
 use crate::messages::segment::{Entry, Segment};
 use crate::messages::segments::Segments;
 use crate::messages::wanted::Part;
@@ -125,10 +125,10 @@ impl Files {
 impl Reader<'_> {
     /// How much to read from `offset` on: a whole piece if a reader seems to go through the file.
     /// It does if it comes from a piece in memory, or has skipped little since the last read.
-    fn read_ahead(&self, segment: &Segment, offset: u32) -> usize {
+    fn extent(&self, segment: &Segment, offset: u32) -> (usize, Origin) {
         if self.reads.failures(segment.number(), offset) > 0 {
             // A bad block may lie behind the message.
-            return 0;
+            return (0, Origin::Random);
         }
         let last = self
             .reads
@@ -137,8 +137,11 @@ impl Reader<'_> {
         let skipped = last.and_then(|(_, end)| offset.checked_sub(end));
         let is_near = skipped.is_some_and(|bytes| (bytes as usize) < PIECE_BYTES / 4);
         match is_near || segment.content.has_piece_before(offset) {
-            true => self.cache.room.clamp(RANDOM_READ_BYTES, PIECE_BYTES),
-            false => RANDOM_READ_BYTES,
+            true => (
+                self.cache.room.clamp(RANDOM_READ_BYTES, PIECE_BYTES),
+                Origin::Replay,
+            ),
+            false => (RANDOM_READ_BYTES, Origin::Random),
         }
     }
 
@@ -163,17 +166,38 @@ impl Reader<'_> {
         if self.reads.damaged.contains(&sequence) {
             return Lookup::Damaged;
         }
-        let number = segment.number();
-        if self.compactor.is_replacing(number) || self.reads.has_given_up(number, offset) {
-            return Lookup::Reading;
+        let (bytes_max, origin) = self.extent(segment, offset);
+        self.order(segment, segment.to_read(offset, bytes_max), origin);
+        Lookup::Reading
+    }
+
+    /// Orders the read of a range, or of its beginning, unless one is out that has its first
+    /// record. Returns the range of that read. `None` if there can be none at the moment.
+    pub(super) fn order(
+        &mut self,
+        segment: &Segment,
+        mut range: Range<u32>,
+        origin: Origin,
+    ) -> Option<Range<u32>> {
+        let (number, offset) = (segment.number(), range.start);
+        let has_failed = match origin {
+            Origin::Ahead => self.reads.failures(number, offset) > 0,
+            Origin::Random | Origin::Replay => self.reads.has_given_up(number, offset),
+        };
+        if has_failed || self.compactor.is_replacing(number) {
+            return None;
         }
-        let mut range = segment.to_read(offset, self.read_ahead(segment, offset));
         for purpose in self.orders.purposes() {
             if let Purpose::Read(file, out) = purpose
                 && *file == number
             {
                 if out.contains(&offset) {
-                    return Lookup::Reading;
+                    if let (Some(replays), false) =
+                        (&mut self.cache.replays, origin == Origin::Ahead)
+                    {
+                        replays.note_awaited(number, out.start);
+                    }
+                    return Some(out.clone());
                 }
                 if out.start > offset {
                     range.end = range.end.min(out.start);
@@ -181,14 +205,18 @@ impl Reader<'_> {
             }
         }
         let work = Work::Read {
-            offset: range.start,
-            bytes: range.end - range.start,
+            offset,
+            bytes: range.end - offset,
         };
         self.cache.room = self.cache.room.saturating_sub(range.len());
         self.reads.last = Some((number, range.end));
-        let purpose = Purpose::Read(number, range);
+        if origin != Origin::Random {
+            let replays = self.cache.replays.get_or_insert_default();
+            replays.note_read(number, offset, origin);
+        }
+        let purpose = Purpose::Read(number, range.clone());
         self.orders.add(purpose, vec![(number, work)]);
-        Lookup::Reading
+        Some(range)
     }
 
     pub(super) fn finish_read(
@@ -198,6 +226,9 @@ impl Reader<'_> {
         range: Range<u32>,
         result: FileResult,
     ) {
+        let replays = self.cache.replays.as_mut();
+        let origin = replays.and_then(|replays| replays.finish_read(number, range.start));
+        let origin = origin.unwrap_or(Origin::Random);
         let index = segments.with_file(number);
         let Some(segment) = index.and_then(|index| segments.get_mut(index)) else {
             return;
@@ -206,7 +237,9 @@ impl Reader<'_> {
         let messages = segment.messages_in(range.start, wanted);
         let Ok(bytes) = result else {
             // The caller asks again.
-            *self.reads.failed.entry((number, range.start)).or_default() += 1;
+            if origin != Origin::Ahead {
+                *self.reads.failed.entry((number, range.start)).or_default() += 1;
+            }
             return;
         };
         self.reads.failed.remove(&(number, range.start));
@@ -224,10 +257,12 @@ impl Reader<'_> {
                 self.note_damage(number, sequence, entry.record_bytes());
             }
         }
-        segment.content.insert(range.start, bytes.into());
-        segment.need.set(Need::Awaited);
+        segment.content.insert(range.start, bytes.into(), origin);
         self.cache.add_read(number, range);
-        self.cache.note_miss();
+        if origin != Origin::Ahead {
+            segment.need.set(Need::Awaited);
+            self.cache.note_miss();
+        }
     }
 
     fn note_damage(&mut self, file: FileNumber, sequence: Sequence, bytes: usize) {

@@ -168,6 +168,7 @@ impl CommitWriter {
             last_time,
         }));
         let end = segment.content.end();
+        segment.content.seal();
         let mut pieces = segment.content.from(start);
         let base = segment.base;
         let file = segment.file.as_mut().expect("a segment of a log in files");

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `file_op.rs` | the names of files, and work on files as values |
 //! | `head.rs` | the first bytes of a segment |
-//! | `record.rs` | the records that follow |
+//! | `record.rs`, `checksum.rs` | the records that follow, and their CRC-32C |
 //! | `ranges.rs`, `manifest.rs` | the records about removed messages, and about files |
 //! | `scan.rs` | the search for the valid records of a segment |
 //! | `checkpoint.rs`, `body.rs` | the head and the body of a checkpoint |
@@ -14,6 +14,7 @@
 pub(crate) mod body;
 pub(crate) mod changes;
 pub(crate) mod checkpoint;
+pub(crate) mod checksum;
 pub(crate) mod file_op;
 pub(crate) mod head;
 pub(crate) mod manifest;

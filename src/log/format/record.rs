@@ -93,21 +93,27 @@ pub(crate) struct Commit {
 pub(crate) struct Salt(pub(crate) u32);
 
 /// The record's length.
+#[inline]
 pub(crate) fn message_bytes(message: &NewMessage<'_>) -> usize {
     let subject = message.subject.as_bytes().len();
     MESSAGE_EXTRA_BYTES + subject + message.headers.len() + message.payload.len()
 }
 
 /// Appends a message, without its checksum.
+#[inline]
 pub(crate) fn write_message(out: &mut Vec<u8>, message: &NewMessage<'_>, sequence: Sequence) {
     let subject = message.subject.as_bytes();
     let mut head = head(MESSAGE, subject, message_bytes(message));
     head[12..16].copy_from_slice(&length(message.headers.len()).to_le_bytes());
     head[16..24].copy_from_slice(&sequence.to_le_bytes());
     head[24..].copy_from_slice(&message.time.to_le_bytes());
-    for part in [&head, subject, message.headers, message.payload, LINE_END] {
-        out.extend_from_slice(part);
+    out.extend_from_slice(&head);
+    out.extend_from_slice(subject);
+    if !message.headers.is_empty() {
+        out.extend_from_slice(message.headers);
     }
+    out.extend_from_slice(message.payload);
+    out.extend_from_slice(LINE_END);
 }
 
 /// Appends a record that is no message, without its checksum.
@@ -174,6 +180,16 @@ pub(crate) fn seal(record: &mut [u8], salt: Salt, offset: u32) {
     }
 }
 
+/// Sets the checksums of records that follow each other from `offset` on.
+pub(crate) fn seal_all(mut records: &mut [u8], salt: Salt, mut offset: u32) {
+    while !records.is_empty() {
+        let bytes = first(records).expect("records are whole").len();
+        let (record, later) = records.split_at_mut(bytes);
+        seal(record, salt, offset);
+        (records, offset) = (later, offset + length(bytes));
+    }
+}
+
 /// The first record of `bytes`, which stands at `offset` of its segment. `None` if there is none,
 /// or if a byte of it is not what was written.
 pub(crate) fn verified(bytes: &[u8], salt: Salt, offset: u32) -> Option<&[u8]> {
@@ -208,7 +224,7 @@ pub(crate) fn is_without_state(record: &[u8]) -> bool {
 
 fn checksum(record: &[u8], salt: Salt, offset: u32) -> u32 {
     let start = salt.0 ^ place(record, offset);
-    crc32c::crc32c_append(start, record.get(8..).unwrap_or_default())
+    super::checksum::append(start, record.get(8..).unwrap_or_default())
 }
 
 fn place(record: &[u8], offset: u32) -> u32 {
@@ -290,6 +306,16 @@ pub(crate) fn parse(record: &[u8]) -> Option<Record<'_>> {
     })
 }
 
+/// The message in a record. `None` if it is another kind.
+#[inline]
+pub(crate) fn parse_message(record: &[u8]) -> Option<Stored<'_>> {
+    let (head, content) = record.split_first_chunk::<HEAD_BYTES>()?;
+    let name_length = u16::from_le_bytes([head[10], head[11]]);
+    let (name, content) = content.split_at_checked(usize::from(name_length))?;
+    message(head, name, content).filter(|_| head[8] == MESSAGE)
+}
+
+#[inline]
 fn message<'a>(head: &[u8; HEAD_BYTES], subject: &'a [u8], body: &'a [u8]) -> Option<Stored<'a>> {
     let headers_length = u32_at(head, 12)? as usize;
     let is_whole = headers_length.checked_add(LINE_END.len())? <= body.len();

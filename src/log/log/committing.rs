@@ -123,6 +123,7 @@ impl Log {
                     .write(segments, &files.writer, &mut files.orders);
                 files.compact(&self.messages, self.segment_bytes_max);
                 files.pack(segments);
+                files.read_ahead(&mut self.messages);
                 files.indexer(&mut self.messages).order_work();
             }
         }

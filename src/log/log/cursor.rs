@@ -1,6 +1,14 @@
 //! Reads a range of messages, as far as they are in memory. *Hot path.*
+//!
+//! A cursor looks a segment up once and a piece once. From there it steps from entry to entry.
 
 use super::Log;
+use crate::files::Files;
+use crate::format::record;
+use crate::messages::Messages;
+use crate::messages::content::{Need, Window};
+use crate::messages::segment::{Entry, Segment};
+use crate::messages::sieve::Sieve;
 use crate::{Filter, Found, Sequence, Stored};
 
 /// Gives messages in the order of their sequences, and passes over those that are gone.
@@ -8,11 +16,23 @@ use crate::{Filter, Found, Sequence, Stored};
 /// It ends at the end of the log, at a message that is damaged or not in memory, or where a search
 /// has used up its slice. Then `Messages::next` from [`Cursor::next_sequence`] and [`Log::get`]
 /// tell which it was, and order the read. It also gives messages that are not durable.
+///
+/// Each message that it gives is a hit of the cache. If it goes through a file, the log reads ahead
+/// with its next orders.
 #[derive(Debug)]
 pub struct Cursor<'a> {
-    log: &'a Log,
-    filter: Option<&'a Filter>,
+    messages: &'a Messages,
+    files: Option<&'a Files>,
+    sieve: Option<Sieve<'a>>,
     next: Sequence,
+    /// No later message matches.
+    last: Sequence,
+    /// The segment that it is in, and the entries there that it has not looked at.
+    segment: Option<&'a Segment>,
+    entries: &'a [Entry],
+    window: Window<'a>,
+    /// Its messages were looked up just before.
+    is_again: bool,
 }
 
 impl Log {
@@ -20,28 +40,105 @@ impl Log {
     #[inline]
     pub fn read_from(&self, sequence: Sequence) -> Cursor<'_> {
         Cursor {
-            log: self,
-            filter: None,
+            messages: &self.messages,
+            files: self.files.as_deref(),
+            sieve: None,
             next: sequence,
+            last: self.messages.next - 1,
+            segment: None,
+            entries: &[],
+            window: Window::default(),
+            is_again: false,
+        }
+    }
+
+    /// As [`Log::read_from`], for messages that were looked up just before. They are no further
+    /// hits of the cache, and no further use of their pieces.
+    #[inline]
+    pub fn read_again(&self, sequence: Sequence) -> Cursor<'_> {
+        Cursor {
+            is_again: true,
+            ..self.read_from(sequence)
         }
     }
 
     /// The messages at or after `sequence` whose subjects match.
     #[inline]
     pub fn read_matching<'a>(&'a self, sequence: Sequence, filter: &'a Filter) -> Cursor<'a> {
-        Cursor {
-            log: self,
-            filter: Some(filter),
-            next: sequence,
+        let mut cursor = self.read_from(sequence);
+        if !filter.is_all() {
+            let (sieve, span) = Sieve::new(&self.messages, filter);
+            cursor.sieve = Some(sieve);
+            cursor.next = sequence.max(*span.start());
+            cursor.last = cursor.last.min(*span.end());
         }
+        cursor
     }
 }
 
-impl Cursor<'_> {
+impl<'a> Cursor<'a> {
     /// Where to go on. Each matching message between the start and this sequence has been given.
     #[inline]
     pub fn next_sequence(&self) -> Sequence {
         self.next
+    }
+
+    /// Goes on at this sequence. A short step forward needs no look-up.
+    #[inline]
+    pub fn seek(&mut self, sequence: Sequence) {
+        let step = usize::try_from(sequence.wrapping_sub(self.next)).unwrap_or(usize::MAX);
+        let later = self.entries.get(step..).unwrap_or_default();
+        let first = self.segment.zip(later.first());
+        let is_there = first.is_some_and(|(segment, entry)| segment.sequence_of(entry) == sequence);
+        (self.next, self.entries) = (sequence, if is_there { later } else { &[] });
+    }
+
+    /// Finds the next entries. Of an evicted segment it takes one at a time, because the block with
+    /// the next one may be missing, and because they have no subjects.
+    fn find_entries(&mut self) -> Option<()> {
+        let (messages, from) = (self.messages, self.next);
+        let mut segments = messages.segments.from(from);
+        let mut segment = segments.find(|segment| segment.may_have_from(from))?;
+        self.entries = if segment.is_evicted() {
+            let found = (self.sieve.as_ref()).map(|sieve| messages.next(from, sieve.filter));
+            self.next = match found {
+                None => segment.first_from(from)?,
+                Some(Found::Message(sequence)) => sequence,
+                Some(Found::More(_) | Found::End) => return None,
+            };
+            segment = &messages.segments[messages.segments.index_of(self.next)?];
+            std::slice::from_ref(segment.entry(self.next)?)
+        } else {
+            segment.entries_from(from)
+        };
+        segment.need.set(Need::Used);
+        if !self.segment.is_some_and(|own| std::ptr::eq(own, segment)) {
+            (self.segment, self.window) = (Some(segment), Window::default());
+        }
+        Some(())
+    }
+
+    /// Moves the window to the piece with the record of an entry, if that is in memory.
+    fn enter(&mut self, segment: &'a Segment, entry: &Entry) -> Option<&'a [u8]> {
+        let (window, is_first) = segment.content.enter(entry.offset, self.is_again)?;
+        if let Some(files) = self.files.filter(|_| is_first) {
+            files.note_entered(segment.number(), window.start);
+        }
+        self.window = window;
+        window.get(entry.offset, entry.record_bytes())
+    }
+
+    /// Whether the message of an entry is one to give.
+    #[inline]
+    fn wants(&mut self, segment: &'a Segment, entry: &Entry) -> bool {
+        let in_record = || {
+            let message = segment.read(entry).filter(|_| !entry.is_lost());
+            message.map(|message| message.subject)
+        };
+        entry.is_alive()
+            && self.sieve.as_mut().is_none_or(|sieve| {
+                segment.is_evicted() || sieve.includes(entry.subject(), in_record)
+            })
     }
 }
 
@@ -50,16 +147,33 @@ impl<'a> Iterator for Cursor<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Stored<'a>> {
-        let messages = &self.log.messages;
-        self.next = match self.filter.map(|filter| messages.next(self.next, filter)) {
-            None => messages.segments.first_from(self.next)?,
-            Some(Found::Message(sequence)) => sequence,
-            Some(Found::More(_) | Found::End) => return None,
-        };
-        let segment = &messages.segments[messages.segments.index_of(self.next)?];
-        let entry = segment.entry(self.next).filter(|entry| !entry.is_lost())?;
-        let message = segment.read(entry)?;
-        self.next += 1;
-        Some(message)
+        while self.next <= self.last {
+            let (Some(segment), [entry, later @ ..]) = (self.segment, self.entries) else {
+                self.find_entries()?;
+                continue;
+            };
+            if !self.wants(segment, entry) {
+                (self.next, self.entries) = (segment.sequence_of(entry) + 1, later);
+                if self.sieve.as_ref().is_some_and(Sieve::is_over) {
+                    break;
+                }
+                continue;
+            }
+            let record = match self.window.get(entry.offset, entry.record_bytes()) {
+                _ if entry.is_lost() => None,
+                None => self.enter(segment, entry),
+                record => record,
+            };
+            let Some(message) = record.and_then(record::parse_message) else {
+                self.next = segment.sequence_of(entry);
+                break;
+            };
+            (self.next, self.entries) = (segment.sequence_of(entry) + 1, later);
+            if let Some(files) = self.files.filter(|_| !self.is_again) {
+                files.cache.note_found();
+            }
+            return Some(message);
+        }
+        None
     }
 }

@@ -4,7 +4,7 @@
 //! | file | what it does |
 //! |---|---|
 //! | `mod.rs` | appends, removes and reads messages, and gives access to the parts |
-//! | `appending.rs`, `cursor.rs` | store a run of messages, and read a range |
+//! | `cursor.rs` | reads a range of messages |
 //! | `states.rs` | changes the states |
 //! | `dropping.rs` | removes many messages at once |
 //! | `segmenting.rs` | closes segments |
@@ -15,7 +15,6 @@
 //! | `rollback.rs` | takes back the changes of a deposed leader in memory |
 //! | `rest.rs` | says why a slice of work has ended |
 
-pub(crate) mod appending;
 mod applying;
 mod committing;
 pub(crate) mod copying;
@@ -109,10 +108,14 @@ impl Log {
     /// Stores a message.
     pub fn append(&mut self, message: &NewMessage<'_>) -> Sequence {
         let sequence = self.messages.next;
-        self.record(&Change::Append(sequence, *message));
-        let number = self.open_segment(record::message_bytes(message)).number();
-        let closed = self.messages.push(message);
-        self.note_closed(number, closed);
+        if self.is_leading() {
+            self.record_message(sequence, message);
+        }
+        self.open_segment(record::message_bytes(message));
+        if let Some(closed) = self.messages.push(message) {
+            let open = self.messages.segments.back().expect("one segment is open");
+            self.note_closed(open.number(), Some(closed));
+        }
         self.changes += 1;
         sequence
     }

@@ -4,6 +4,7 @@
 use super::Log;
 use crate::format::changes::Change;
 use crate::replication::{Applied, Replication};
+use crate::{NewMessage, Sequence};
 
 impl Log {
     /// Makes the log a replica that follows. `stored` is what its files say, if anything.
@@ -56,6 +57,7 @@ impl Log {
     }
 
     /// Whether it is a replica that records its changes.
+    #[inline]
     pub fn is_leading(&self) -> bool {
         self.replication().is_some_and(|own| own.lead.is_some())
     }
@@ -86,6 +88,13 @@ impl Log {
         if self.is_leading() {
             self.record_now(change);
         }
+    }
+
+    /// Notes a message that a leader is about to store. A rollback needs nothing to take it back.
+    #[inline(never)]
+    pub(super) fn record_message(&mut self, sequence: Sequence, message: &NewMessage<'_>) {
+        let own = self.replication.as_mut().expect("it is a replica");
+        own.record(&Change::Append(sequence, *message), None);
     }
 
     #[inline(never)]

@@ -54,6 +54,7 @@ impl Log {
     }
 
     /// The segment for the next message. Closes the open one if that is full.
+    #[inline]
     pub(super) fn open_segment(&mut self, record_bytes: usize) -> &mut Segment {
         let segment = &self.messages.segments[self.messages.segments.len() - 1];
         let is_full = || !segment.has_room(self.messages.next, record_bytes, self.closing_bytes());
@@ -78,6 +79,7 @@ impl Log {
     }
 
     /// Closes the open segment, and begins the next one.
+    #[cold]
     pub(super) fn close_segment(&mut self) {
         let last = self.messages.segments.len() - 1;
         let number = self.messages.segments[last].number();

@@ -5,6 +5,9 @@
 //!
 //! A place is an offset in the segment. A piece keeps its first place for good, also when the
 //! records of removed messages are taken out of it.
+//!
+//! Records for a file get their checksums together: when the tail is closed, or before a batch
+//! takes them. One after the other they cost half as much as each behind its own copy.
 
 use crate::format::record::{self, Salt, length};
 use bytes::Bytes;
@@ -26,7 +29,11 @@ pub(crate) struct Content {
     tail: Vec<u8>,
     /// The place of the tail.
     tail_start: u32,
-    tail_removed: usize,
+    tail_removed: u32,
+    /// Bytes at the beginning of the tail that have their checksums.
+    tail_sealed: u32,
+    /// For the checksums of the others. `None` in a log in memory.
+    salt: Option<Salt>,
     /// The last result of a search among the pieces. Readers stay in a piece for long.
     last_found: Cell<usize>,
 }
@@ -40,6 +47,34 @@ struct Piece {
     /// Bytes of removed messages in it.
     removed: usize,
     need: Cell<Need>,
+    /// It was read for a replay. `Some(true)` once a cursor has entered it.
+    is_entered: Cell<Option<bool>>,
+}
+
+/// Why a piece is read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// A reader waits for a message at a random place.
+    Random,
+    /// A reader waits that seems to go through the file.
+    Replay,
+    /// Such a reader will soon come there.
+    Ahead,
+}
+
+/// The records of one piece, or of the tail.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Window<'a> {
+    pub(crate) start: u32,
+    bytes: &'a [u8],
+}
+
+impl<'a> Window<'a> {
+    #[inline]
+    pub(crate) fn get(self, offset: u32, size: usize) -> Option<&'a [u8]> {
+        let start = offset.checked_sub(self.start)? as usize;
+        self.bytes.get(start..start + size)
+    }
 }
 
 /// What has happened to a piece since the cache last looked at it.
@@ -75,18 +110,28 @@ impl Content {
         self.tail_start + length(self.tail.len())
     }
 
-    /// Where to write the next record, of `size` bytes, and its place. If the tail is full, it is
-    /// closed first: its range goes to `closed`. `is_cached`: a cache counts the memory of the
-    /// tail, and closes one that is not used.
+    /// Where to write the next record, of `size` bytes. With a salt, it gets a checksum later. If
+    /// the tail is full, it is closed first: its range goes to `closed`.
+    #[inline]
     pub(crate) fn room(
         &mut self,
         size: usize,
-        is_cached: bool,
+        salt: Option<Salt>,
         closed: &mut Option<Range<u32>>,
     ) -> &mut Vec<u8> {
+        self.salt = salt;
+        if self.tail.len() + size > self.tail.capacity().min(PIECE_BYTES) {
+            *closed = self.make_room(size);
+        }
+        &mut self.tail
+    }
+
+    #[cold]
+    fn make_room(&mut self, size: usize) -> Option<Range<u32>> {
+        let mut closed = None;
         if self.tail.len() + size > PIECE_BYTES {
-            *closed = self.close();
-            if is_cached && size <= PIECE_BYTES / 4 {
+            closed = self.close();
+            if size <= PIECE_BYTES / 4 {
                 // A tail that grew again step by step would copy each record once more.
                 self.tail.reserve_exact(PIECE_BYTES);
             }
@@ -97,32 +142,76 @@ impl Content {
             let wanted = wanted.max(self.tail.len() + size);
             self.tail.reserve_exact(wanted - self.tail.len());
         }
-        &mut self.tail
+        closed
     }
 
-    /// Ends a record that was written to the tail from `start` on. With a salt, it gets its
-    /// checksum. Returns its place.
-    pub(crate) fn seal(&mut self, start: usize, salt: Option<Salt>) -> u32 {
-        let offset = self.tail_start + length(start);
-        if let (Some(salt), Some(record)) = (salt, self.tail.get_mut(start..)) {
-            record::seal(record, salt, offset);
+    /// Gives all records their checksums.
+    pub(crate) fn seal(&mut self) {
+        let from = std::mem::replace(&mut self.tail_sealed, length(self.tail.len()));
+        if let Some(salt) = self.salt {
+            record::seal_all(
+                &mut self.tail[from as usize..],
+                salt,
+                self.tail_start + from,
+            );
         }
-        offset
+    }
+
+    /// A record. It may lack its checksum.
+    #[inline]
+    pub(crate) fn get(&self, offset: u32, size: usize) -> Option<&[u8]> {
+        if offset >= self.tail_start {
+            return self.tail().get(offset, size);
+        }
+        let piece = &self.pieces[self.piece_at(offset)?];
+        piece.need.set(Need::Used);
+        piece.window().get(offset, size)
     }
 
     #[inline]
-    pub(crate) fn get(&self, offset: u32, size: usize) -> Option<&[u8]> {
-        let (start, bytes) = if offset >= self.tail_start {
-            (self.tail_start, &self.tail[..])
-        } else {
-            let piece = self.pieces.get(self.piece_at(offset)?)?;
-            piece.need.set(Need::Used);
-            (piece.start, &piece.bytes[..])
-        };
-        bytes.get((offset - start) as usize..)?.get(..size)
+    pub(super) fn tail(&self) -> Window<'_> {
+        Window {
+            start: self.tail_start,
+            bytes: &self.tail,
+        }
     }
 
-    /// All records from a place on. `from` is the place of a record.
+    /// The records around `offset` for a cursor, and whether it is the first in a piece of a
+    /// replay. If the cursor `is_again` there, only a piece that is awaited counts as used.
+    pub(crate) fn enter(&self, offset: u32, is_again: bool) -> Option<(Window<'_>, bool)> {
+        if offset >= self.tail_start {
+            return Some((self.tail(), false));
+        }
+        let piece = &self.pieces[self.piece_at(offset)?];
+        let was_entered = piece.is_entered.get();
+        piece.is_entered.set(was_entered.map(|_| true));
+        if !is_again || piece.need.get() == Need::Awaited {
+            piece.need.set(Need::Used);
+        }
+        Some((piece.window(), was_entered == Some(false)))
+    }
+
+    /// A replay has come to the piece at `start`. If it has come from the piece before, that counts
+    /// as unused from now on, and its range is returned.
+    pub(crate) fn pass_before(&self, start: u32) -> Option<Range<u32>> {
+        let before = &self.pieces[self.piece_at(start)?.checked_sub(1)?];
+        let is_near = ((start - before.end) as usize) < PIECE_BYTES / 4;
+        (is_near && before.is_entered.get() == Some(true)).then(|| {
+            before.need.set(Need::Unused);
+            before.start..before.end
+        })
+    }
+
+    /// The end of the piece or the tail that has the record at `offset`.
+    pub(crate) fn end_of_piece(&self, offset: u32) -> Option<u32> {
+        match offset >= self.tail_start {
+            true => Some(self.end()),
+            false => Some(self.pieces[self.piece_at(offset)?].end),
+        }
+    }
+
+    /// All records from a place on. `from` is the place of a record. They have their checksums
+    /// after [`Content::seal`].
     pub(crate) fn from(&self, from: u32) -> Vec<Bytes> {
         let later = self.pieces.iter().filter(|piece| piece.end > from);
         let cut = |piece: &Piece| {
@@ -148,14 +237,15 @@ impl Content {
         self.tail
             .truncate(from.saturating_sub(self.tail_start) as usize);
         self.tail_start = self.tail_start.min(from);
+        self.tail_sealed = self.tail_sealed.min(length(self.tail.len()));
     }
 
     /// Notes that a record is not needed any more. Returns the range of a piece of which less than
     /// half is needed: [`Content::replace`] frees the rest.
     pub(super) fn release(&mut self, offset: u32, size: usize) -> Option<Range<u32>> {
         if offset >= self.tail_start {
-            self.tail_removed += size;
-            let is_sparse = self.tail_removed > TAIL_REMOVED_KEPT.max(self.tail.len() / 2);
+            self.tail_removed += length(size);
+            let is_sparse = self.tail_removed as usize > TAIL_REMOVED_KEPT.max(self.tail.len() / 2);
             return is_sparse.then(|| self.close())?;
         }
         let index = self.piece_at(offset)?;
@@ -176,19 +266,27 @@ impl Content {
         };
         if records.is_empty() {
             self.pieces.remove(index);
-            return;
+        } else {
+            let piece = &mut self.pieces[index];
+            piece.bytes = records.into();
+            piece.removed = 0;
         }
-        let piece = &mut self.pieces[index];
-        piece.bytes = records.into();
-        piece.removed = 0;
+        // No limit counts the room of the tail, so only a long piece before it justifies much.
+        let before = self.pieces.last().map_or(0, |piece| piece.bytes.len());
+        if before < PIECE_BYTES / 4 {
+            self.tail.shrink_to(2 * self.tail.len().max(TAIL_BYTES_MIN));
+        }
     }
 
     /// Adds a piece that was read. None of it may be in memory.
-    pub(crate) fn insert(&mut self, start: u32, bytes: Bytes) {
+    pub(crate) fn insert(&mut self, start: u32, bytes: Bytes, origin: Origin) {
         let index = self.pieces.partition_point(|piece| piece.start < start);
         let end = start + length(bytes.len());
         let piece = Piece::new(start..end, bytes, 0);
-        piece.need.set(Need::Awaited);
+        if origin != Origin::Ahead {
+            piece.need.set(Need::Awaited);
+        }
+        (piece.is_entered).set((origin != Origin::Random).then_some(false));
         self.pieces.insert(index, piece);
     }
 
@@ -233,15 +331,16 @@ impl Content {
         if self.tail.is_empty() {
             return None;
         }
+        self.seal();
         let range = self.tail_start..self.end();
         if self.tail.capacity() > 2 * self.tail.len().max(TAIL_BYTES_MIN) {
             // Only the records of a piece are counted.
             self.tail = self.tail.to_vec();
         }
         let bytes = std::mem::take(&mut self.tail).into();
-        let removed = std::mem::take(&mut self.tail_removed);
+        let removed = std::mem::take(&mut self.tail_removed) as usize;
         self.pieces.push(Piece::new(range.clone(), bytes, removed));
-        self.tail_start = range.end;
+        (self.tail_start, self.tail_sealed) = (range.end, 0);
         Some(range)
     }
 
@@ -284,6 +383,15 @@ impl Piece {
             bytes,
             removed,
             need: Cell::new(Need::Used),
+            is_entered: Cell::new(None),
+        }
+    }
+
+    #[inline]
+    fn window(&self) -> Window<'_> {
+        Window {
+            start: self.start,
+            bytes: &self.bytes,
         }
     }
 }
@@ -296,21 +404,21 @@ mod tests {
     fn a_tail_is_closed_when_much_of_it_is_removed() {
         let mut content = Content::new(0);
         let size = TAIL_REMOVED_KEPT + 2;
-        content.room(size, false, &mut None).resize(size, 0);
+        content.room(size, None, &mut None).resize(size, 0);
         assert_eq!(content.release(2, TAIL_REMOVED_KEPT), None);
         assert_eq!(content.release(1, 1), Some(0..length(size)));
         assert_eq!(content.tail_bytes(), 0);
     }
 
     #[test]
-    fn only_a_cached_tail_follows_a_full_one_at_full_size() {
-        for (is_cached, expected) in [(true, PIECE_BYTES), (false, 1024)] {
-            let mut content = Content::new(0);
-            for _ in 0..=PIECE_BYTES / 1024 {
-                content.room(1024, is_cached, &mut None).extend([0; 1024]);
-            }
-            assert_eq!(content.pieces().count(), 1);
-            assert_eq!(content.tail_bytes(), expected);
+    fn a_tail_has_its_full_size_only_behind_a_long_piece() {
+        let mut content = Content::new(0);
+        for _ in 0..=PIECE_BYTES / 1024 {
+            content.room(1024, None, &mut None).extend([0; 1024]);
         }
+        assert_eq!(content.pieces().count(), 1);
+        assert_eq!(content.tail_bytes(), PIECE_BYTES);
+        content.replace(0, vec![0; 1024]);
+        assert_eq!(content.tail_bytes(), 2048);
     }
 }

@@ -1,5 +1,7 @@
 //! The subjects that a reader of a log wants. *Both paths.*
 
+use crate::format::record::length;
+use trunkline_base::bytes::same;
 use trunkline_base::subject::{self, Pattern};
 
 /// All subjects, or those that match one of some patterns.
@@ -8,6 +10,8 @@ pub struct Filter {
     /// None: all subjects.
     patterns: Vec<Box<[u8]>>,
     is_literal: bool,
+    /// If there is one pattern: the bytes before its first wildcard, or 0 if it has none.
+    prefix: u32,
     bytes: usize,
 }
 
@@ -25,6 +29,10 @@ impl Filter {
                 return Filter::all();
             }
             filter.is_literal = filter.is_all() && pattern.is_literal();
+            filter.prefix = match filter.is_all() && !pattern.is_literal() {
+                true => literal_prefix(pattern),
+                false => 0,
+            };
             filter.patterns.push(pattern.as_bytes().into());
             filter.bytes += pattern.as_bytes().len();
         }
@@ -36,6 +44,7 @@ impl Filter {
         Filter {
             patterns: vec![subject.into()],
             is_literal: true,
+            prefix: 0,
             bytes: subject.len(),
         }
     }
@@ -60,12 +69,25 @@ impl Filter {
     }
 
     pub fn matches(&self, subject: &[u8]) -> bool {
-        let matches = |pattern| subject::matches(pattern, subject);
+        let Some((prefix, rest)) = subject.split_at_checked(self.prefix as usize) else {
+            return false;
+        };
+        let matches = |pattern: &[u8]| {
+            let (wanted, pattern) = pattern.split_at(prefix.len());
+            same(wanted, prefix) && subject::matches(pattern, rest)
+        };
         match self.literal() {
             Some(only) => only == subject,
             None => self.is_all() || self.patterns().any(matches),
         }
     }
+}
+
+/// The bytes of the tokens before the first wildcard, with their dots.
+fn literal_prefix(pattern: Pattern<'_>) -> u32 {
+    let tokens = subject::tokens(pattern.as_bytes());
+    let literal = tokens.take_while(|token| !matches!(*token, b"*" | b">"));
+    literal.map(|token| length(token.len() + 1)).sum()
 }
 
 #[cfg(test)]

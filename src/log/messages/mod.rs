@@ -6,6 +6,7 @@
 //! | `content.rs` | keeps the records that are in memory |
 //! | `subjects.rs`, `tally.rs` | count the messages of each subject, in the log and in a segment |
 //! | `finding.rs`, `search.rs`, `filter.rs` | search by filter and by time |
+//! | `sieve.rs` | applies a filter to a range that is read |
 //! | `wanted.rs` | notes the entries that a search must wait for |
 //! | `removing.rs` | removes one message, a segment's, or all |
 //! | `saving.rs` | writes the entries into a checkpoint, and reads them back |
@@ -25,6 +26,7 @@ pub(crate) mod saving;
 pub(crate) mod search;
 pub(crate) mod segment;
 pub(crate) mod segments;
+pub(crate) mod sieve;
 pub(crate) mod subjects;
 mod tally;
 mod walking;
@@ -171,9 +173,13 @@ impl Messages {
     /// Adds the next message to the open segment. Returns the piece that this has closed.
     #[inline]
     pub(crate) fn push(&mut self, message: &NewMessage<'_>) -> Option<Range<u32>> {
-        let id = self.subjects.add(message.subject, self.next);
-        self.meter.count(self.subjects.take_steps());
         let segment = self.segments.back_mut().expect("one segment is open");
+        let id = match segment.newest_subject() {
+            Some(known) => self.subjects.number_near(known, message.subject),
+            None => self.subjects.number(message.subject),
+        };
+        self.subjects.add_to(id, self.next);
+        self.meter.count(self.subjects.take_steps());
         let closed = segment.append(message, self.next, id);
         self.next += 1;
         self.last_time = message.time;

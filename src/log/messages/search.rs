@@ -116,10 +116,10 @@ pub(crate) const VISITS_A_STEP: usize = 4;
 
 /// What it costs to compare a name with one pattern, beside the bytes of the name. A remembered
 /// answer costs 1.
-const NAME_WORK: usize = 16;
+pub(super) const NAME_WORK: usize = 16;
 
 /// The work of one slice.
-const SLICE_WORK: usize = price::SLICE * VISITS_A_STEP;
+pub(super) const SLICE_WORK: usize = price::SLICE * VISITS_A_STEP;
 
 impl<'a> Matches<'a> {
     pub(crate) fn new(subjects: &'a Subjects, filter: &'a Filter, meter: &'a Meter) -> Matches<'a> {

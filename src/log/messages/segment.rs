@@ -229,6 +229,7 @@ impl Segment {
 
     /// Whether it must stay the open segment: a batch is in one segment, and the head of the next
     /// one could not name a file that no batch has made.
+    #[inline]
     pub(crate) fn must_stay_open(&self) -> bool {
         let end = self.content.end();
         let file = self.file.as_ref();
@@ -256,6 +257,7 @@ impl Segment {
     }
 
     /// Adds a message. Returns the range of a piece that was closed for it.
+    #[inline]
     pub(crate) fn append(
         &mut self,
         message: &NewMessage<'_>,
@@ -268,6 +270,17 @@ impl Segment {
         let has_headers = !message.headers.is_empty();
         self.add(sequence, message.time, id, offset, bytes, has_headers);
         closed
+    }
+
+    /// The subject of the newest message, unless that is removed or its record has left the tail.
+    #[inline]
+    pub(super) fn newest_subject(&self) -> Option<(&[u8], SubjectId)> {
+        let entry = (self.entries.last()).filter(|it| it.is_alive() && !it.is_lost())?;
+        let record = self
+            .content
+            .tail()
+            .get(entry.offset, entry.record_bytes())?;
+        Some((record::parse_message(record)?.subject, entry.subject()))
     }
 
     /// Adds a record that is no message.
@@ -302,18 +315,15 @@ impl Segment {
         );
     }
 
+    #[inline]
     fn write(
         &mut self,
         bytes: usize,
         write: impl FnOnce(&mut Vec<u8>),
     ) -> (u32, Option<Range<u32>>) {
-        let mut closed = None;
-        let tail = self.content.room(bytes, self.file.is_some(), &mut closed);
-        let start = tail.len();
-        write(tail);
-        let offset = self
-            .content
-            .seal(start, self.file.as_ref().map(|file| file.salt));
+        let (offset, mut closed) = (self.content.end(), None);
+        let salt = self.file.as_ref().map(|file| file.salt);
+        write(self.content.room(bytes, salt, &mut closed));
         if self.file.is_none()
             && let Some(closed) = &closed
             && let Some(sparse) = self.content.if_sparse(closed.start)
@@ -323,6 +333,7 @@ impl Segment {
         (offset, closed)
     }
 
+    #[inline]
     fn add(
         &mut self,
         sequence: Sequence,
@@ -477,11 +488,7 @@ impl Segment {
     /// The message, if its record is in memory.
     #[inline]
     pub(crate) fn read(&self, entry: &Entry) -> Option<Stored<'_>> {
-        let record = self.content.get(entry.offset, entry.record_bytes())?;
-        match record::parse(record)? {
-            Record::Message(message) => Some(message),
-            _ => None,
-        }
+        record::parse_message(self.content.get(entry.offset, entry.record_bytes())?)
     }
 
     /// Removes a message. In a log in memory, its record goes too.
@@ -534,6 +541,32 @@ impl Segment {
         assert!(!self.is_evicted, "its entries are in memory");
         let start = self.lower_bound(from).max(self.first);
         self.iterate(start..self.entries.len())
+    }
+
+    /// The entries at or after `from`, also those of removed messages.
+    #[inline]
+    pub(crate) fn entries_from(&self, from: Sequence) -> &[Entry] {
+        assert!(!self.is_evicted, "its entries are in memory");
+        &self.entries[self.lower_bound(from).max(self.first)..]
+    }
+
+    /// Whether it has a message at or after `from`, or the entry of a removed one among others.
+    #[inline]
+    pub(crate) fn may_have_from(&self, from: Sequence) -> bool {
+        match self.is_evicted {
+            true => self.first_from(from).is_some(),
+            false => {
+                let last = self.entries.last();
+                self.alive > 0 && last.is_some_and(|last| self.sequence_of(last) >= from)
+            }
+        }
+    }
+
+    /// The place of the first record of a message at or after `place`.
+    pub(crate) fn first_record_from(&self, place: u32) -> Option<u32> {
+        let rest = self.content.end().saturating_sub(place) as usize;
+        let (_, entry) = self.messages_in(place, rest).next()?;
+        Some(entry.offset)
     }
 
     /// The messages before `before`, descending.
@@ -615,7 +648,7 @@ impl Segment {
     }
 
     #[inline]
-    fn sequence_of(&self, entry: &Entry) -> Sequence {
+    pub(crate) fn sequence_of(&self, entry: &Entry) -> Sequence {
         self.sequence_at(entry.distance)
     }
 
@@ -651,6 +684,7 @@ impl Segment {
     }
 
     /// Writes the records of a piece anew that are still needed.
+    #[inline(never)]
     fn compact(&mut self, piece: Range<u32>) {
         let start = self
             .entries

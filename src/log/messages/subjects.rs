@@ -24,6 +24,7 @@ use node::{Details, Holds, Node};
 use std::collections::VecDeque;
 use tokens::Tokens;
 use trunkline_base::budget::price;
+use trunkline_base::bytes::same;
 use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::Keyed;
 use trunkline_base::slab::Slab;
@@ -190,8 +191,36 @@ impl Subjects {
     /// Finds the number of a subject, or gives it one. A message of it must be added next.
     #[inline]
     pub(crate) fn number(&mut self, subject: Subject<'_>) -> SubjectId {
-        let mut at = NONE;
-        for token in subject.tokens() {
+        self.number_below(NONE, subject.as_bytes())
+    }
+
+    /// As [`Subjects::number`], with the name and the number of a subject that has messages.
+    /// Subjects that follow each other are often equal, or differ only in their last tokens.
+    #[inline]
+    pub(super) fn number_near(
+        &mut self,
+        (known, id): (&[u8], SubjectId),
+        subject: Subject<'_>,
+    ) -> SubjectId {
+        match same(known, subject.as_bytes()) {
+            true => id,
+            false => self.number_beside(known, id, subject.as_bytes()),
+        }
+    }
+
+    /// Goes up from a known subject to the last token that both have, and down from there.
+    fn number_beside(&mut self, known: &[u8], id: SubjectId, name: &[u8]) -> SubjectId {
+        let shared = &name[..shared_bytes(known, name)];
+        let Some(dot) = shared.iter().rposition(|byte| *byte == b'.') else {
+            return self.number_below(NONE, name);
+        };
+        let dots = known[dot..].iter().filter(|byte| **byte == b'.');
+        let parent = dots.fold(id.0, |at, _| self.nodes[at].parent);
+        self.number_below(parent, &name[dot + 1..])
+    }
+
+    fn number_below(&mut self, mut at: u32, tokens: &[u8]) -> SubjectId {
+        for token in subject::tokens(tokens) {
             let hash = self.hasher.hash_bytes(token);
             at = match self.child(at, token, hash) {
                 Some(child) => child,
@@ -328,9 +357,16 @@ impl Subjects {
     /// Gives a node details if it has none. [`Subjects::shrink`] takes them back.
     #[inline]
     fn details_of(&mut self, at: u32) -> &mut Details {
+        match self.nodes[at].holds() {
+            Holds::Details(key) => &mut self.details[key],
+            _ => self.new_details(at),
+        }
+    }
+
+    fn new_details(&mut self, at: u32) -> &mut Details {
         let node = &mut self.nodes[at];
         let (state, child) = match node.holds() {
-            Holds::Details(key) => return &mut self.details[key],
+            Holds::Details(_) => unreachable!("the caller has looked"),
             Holds::Nothing => (NO_MESSAGES, NONE),
             Holds::Message(sequence) => (SubjectState::of_one(sequence), NONE),
             Holds::Children(first) => (NO_MESSAGES, first),
@@ -487,6 +523,15 @@ impl Subjects {
             at = node.parent;
         }
     }
+}
+
+/// The length of the beginning that two names share.
+#[inline]
+fn shared_bytes(one: &[u8], other: &[u8]) -> usize {
+    let words = one.as_chunks::<8>().0.iter().zip(other.as_chunks::<8>().0);
+    let start = 8 * words.take_while(|(one, other)| one == other).count();
+    let bytes = one[start..].iter().zip(&other[start..]);
+    start + bytes.take_while(|(one, other)| one == other).count()
 }
 
 /// A node with its edge and its token.

@@ -9,10 +9,12 @@
 //! | `memory`, `locked_memory` | the memory that the process may have, and that io_uring locks |
 //! | `capacity` | how much disk there is for streams |
 //! | `cgroup` | the limits that control groups put on the process |
+//! | `checksum` | the processor's instruction for CRC-32C |
 //! | `usage` | the use of the machine by the process, as the kernel counts it |
 
 pub mod capacity;
 pub mod cgroup;
+pub mod checksum;
 pub mod cores;
 pub mod idle_times;
 pub mod locked_memory;

@@ -87,7 +87,7 @@ impl Intake<'_> {
         let keeps_all = config.retention != Retention::Interest || core.damage.needs_user();
         let (mut added, mut last_added, mut last_id) = (0, None, None);
         let goes_on = {
-            let mut log = core.log.appender();
+            let log = &mut core.log;
             let mut arrivals = core.consumers.arrivals(log.next_sequence());
             let mut acks = core.replies.acks(admission.acks.start());
             let goes_on = loop {
@@ -111,7 +111,7 @@ impl Intake<'_> {
                         last_added = Some(log.append(&new));
                         added += 1;
                     } else {
-                        pass_over(log.log_mut(), &new, !id.is_empty());
+                        pass_over(log, &new, !id.is_empty());
                     }
                     last_id = Some(id);
                     if is_answered {

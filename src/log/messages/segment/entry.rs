@@ -98,7 +98,7 @@ impl Entry {
         self.offset + length(self.record_bytes())
     }
 
-    pub(super) fn is_alive(&self) -> bool {
+    pub(crate) fn is_alive(&self) -> bool {
         self.subject != REMOVED
     }
 }

@@ -1,0 +1,90 @@
+//! Tells which messages of a range match a filter. *Hot path.*
+//!
+//! Unlike a search, its user has the records at hand. So it compares the subject in a record, and
+//! seldom puts one together from the trie.
+
+use super::Messages;
+use super::filter::Filter;
+use super::search::{NAME_WORK, SLICE_WORK, VISITS_A_STEP};
+use super::subjects::SubjectId;
+use crate::Sequence;
+use std::ops::RangeInclusive;
+
+#[derive(Debug)]
+pub(crate) struct Sieve<'a> {
+    messages: &'a Messages,
+    pub(crate) filter: &'a Filter,
+    /// The only subject that can match.
+    literal: Option<SubjectId>,
+    /// Subjects with their answers.
+    known: [(SubjectId, bool); KNOWN],
+    name: Vec<u8>,
+    /// In visits of a message.
+    work: usize,
+}
+
+const KNOWN: usize = 16;
+
+impl<'a> Sieve<'a> {
+    /// Also returns the sequences outside which no message matches.
+    pub(crate) fn new(
+        messages: &'a Messages,
+        filter: &'a Filter,
+    ) -> (Sieve<'a>, RangeInclusive<Sequence>) {
+        let (literal, span) = match filter.literal().map(|name| messages.subject(name)) {
+            None => (None, 0..=Sequence::MAX),
+            Some(None) => (Some(SubjectId::NONE), 0..=0),
+            Some(Some((id, state))) => (Some(id), state.first..=state.last),
+        };
+        let mut sieve = Sieve {
+            messages,
+            filter,
+            literal,
+            known: [(SubjectId::NONE, false); KNOWN],
+            name: Vec::new(),
+            work: 0,
+        };
+        sieve.count(filter.literal().map_or(0, <[u8]>::len));
+        (sieve, span)
+    }
+
+    /// Whether it has done the work of a slice.
+    #[inline]
+    pub(crate) fn is_over(&self) -> bool {
+        self.work > SLICE_WORK
+    }
+
+    /// Whether a subject matches. `in_record` gives its name, if that is at hand.
+    #[inline]
+    pub(crate) fn includes(
+        &mut self,
+        id: SubjectId,
+        in_record: impl FnOnce() -> Option<&'a [u8]>,
+    ) -> bool {
+        self.count(1);
+        if let Some(literal) = self.literal {
+            return literal == id;
+        }
+        let place = id.0 as usize % KNOWN;
+        if self.known[place].0 != id {
+            let name = match in_record() {
+                Some(name) => name,
+                None => {
+                    self.messages.subject_name(id, &mut self.name);
+                    &self.name
+                }
+            };
+            let work = self.filter.patterns().len() * (NAME_WORK + name.len());
+            self.known[place] = (id, self.filter.matches(name));
+            self.count(work);
+        }
+        self.known[place].1
+    }
+
+    #[inline]
+    fn count(&mut self, work: usize) {
+        let paid = self.work / VISITS_A_STEP;
+        self.work += work;
+        self.messages.meter.count(self.work / VISITS_A_STEP - paid);
+    }
+}

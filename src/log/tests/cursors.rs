@@ -1,0 +1,143 @@
+//! A cursor gives the messages that single look-ups give, and the log reads ahead of it.
+
+use crate::testing::model::{self, Message, Model};
+use crate::testing::operations::change;
+use crate::testing::run::Run;
+use crate::{Filter, Found, Log, Lookup, Pinned, Removal, Sequence};
+use trunkline_base::rng::Rng;
+use trunkline_base::subject;
+
+const PATTERNS: [&str; 8] = [">", "a.*", "a.1", "*.*.x", "b.>", "a.2.*", "*.2", "none"];
+
+fn expected(model: &Model, from: Sequence, pattern: &str) -> Vec<Message> {
+    let later = model.messages.iter().filter(|it| it.sequence >= from);
+    let matching = later.filter(|it| subject::matches(pattern.as_bytes(), &it.subject));
+    matching.map(|it| Message::clone(it)).collect()
+}
+
+/// Reads to the end as a consumer does, `count` messages a turn. Returns how often it has waited.
+fn replay(
+    run: &mut Run,
+    (mut from, count): (Sequence, usize),
+    filter: &Filter,
+    mut each: impl FnMut(Message),
+) -> usize {
+    let mut waits = 0;
+    for _ in 0..100_000 {
+        let mut cursor = run.log.read_matching(from, filter);
+        let mut given = 0;
+        for stored in cursor.by_ref().take(count) {
+            each(Message::of(stored));
+            given += 1;
+        }
+        from = cursor.next_sequence();
+        if given == 0 {
+            match run.log.next(from, filter) {
+                Found::End => return waits,
+                Found::More(next) => from = next,
+                Found::Message(sequence) => {
+                    from = sequence;
+                    waits += usize::from(run.log.get_again(sequence) == Lookup::Reading);
+                }
+            }
+        }
+        if run.log.wants_retry() {
+            run.log.retry();
+        }
+        run.settle();
+    }
+    panic!("the reader makes no progress");
+}
+
+#[test]
+fn a_cursor_in_memory_gives_all_that_match() {
+    for seed in 0..20 {
+        let mut rng = Rng::from_seed(seed);
+        let (mut log, mut model) = (Log::in_memory(1, seed), Model::default());
+        log.set_segment_bytes_max(5000);
+        for _ in 0..300 {
+            change(&mut log, &mut model, &mut rng, 4, Removal::Plain, 500);
+            let pattern = PATTERNS[rng.below(8) as usize];
+            let (from, filter) = (rng.next_u64() % (model.last + 2), model::filter(pattern));
+            let given: Vec<_> = log.read_matching(from, &filter).map(Message::of).collect();
+            assert_eq!(given, expected(&model, from, pattern), "seed {seed}");
+            let mut again = log.read_again(1);
+            for message in given.iter().chain(given.first()) {
+                again.seek(message.sequence);
+                assert_eq!(again.next().map(Message::of).as_ref(), Some(message));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_cursor_in_files_gives_all_that_match_in_runs_of_any_length() {
+    for seed in 0..20 {
+        let mut run = Run::new(seed);
+        for _ in 0..200 {
+            run.change(4);
+            run.log.flush();
+            run.settle();
+        }
+        run.log.cache().pin_index(Pinned::Nothing);
+        run.settle();
+        for pattern in PATTERNS {
+            run.cache_bytes_max = [10_000, u64::MAX][run.rng.below(2) as usize];
+            let from = run.rng.next_u64() % (run.model.last + 2);
+            let (count, mut given) = (1 + run.rng.below(20) as usize, Vec::new());
+            replay(&mut run, (from, count), &model::filter(pattern), |it| {
+                given.push(it)
+            });
+            assert_eq!(given, expected(&run.model, from, pattern), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn a_long_replay_seldom_waits_and_keeps_little() {
+    let mut run = Run::new(0);
+    run.log.set_segment_bytes_max(4 << 20);
+    run.log.cache().pin_index(Pinned::Nothing);
+    run.cache_bytes_max = 0;
+    let message = Message::random(&mut run.rng, 1, 8000);
+    for _ in 0..30 {
+        for _ in 0..100 {
+            run.log.append(&message.as_new());
+        }
+        run.log.flush();
+        run.settle();
+    }
+    run.cache_bytes_max = u64::MAX;
+    run.log.cache().set_room(u64::MAX);
+    let mut last = 0;
+    let waits = replay(&mut run, (1, 20), &Filter::all(), |it| {
+        assert_eq!((it.sequence, &it.payload), (last + 1, &message.payload));
+        last += 1;
+    });
+    let bytes = run.log.files().cache_bytes();
+    assert_eq!(last, 3000);
+    assert!(
+        waits <= 10 && bytes < 14 << 20,
+        "{waits} waits, {bytes} bytes"
+    );
+}
+
+#[test]
+fn subjects_that_share_a_beginning_stay_apart() {
+    const TOKENS: [&str; 5] = ["a", "ab", "abcdefgh", "abcdefghi", "b"];
+    let (mut rng, mut log) = (Rng::from_seed(1), Log::in_memory(1, 1));
+    let mut message = Message::random(&mut rng, 1, 0);
+    for _ in 0..20_000 {
+        let tokens: Vec<_> = (0..=rng.below(4))
+            .map(|_| TOKENS[rng.below(5) as usize])
+            .collect();
+        message.subject = tokens.join(".").into_bytes();
+        let sequence = log.append(&message.as_new());
+        let (id, state) = log.subject(&message.subject).expect("it has a message");
+        assert_eq!((log.subject_of(sequence), state.last), (Some(id), sequence));
+        log.remove(
+            sequence - u64::from(rng.below(3)).min(sequence),
+            Removal::Plain,
+        );
+    }
+}
