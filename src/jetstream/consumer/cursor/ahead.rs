@@ -7,7 +7,6 @@ use trunkline_log::{Log, Sequence, Stored};
 /// that needs a read or a longer search, and behind the last messages of subjects.
 #[derive(Debug)]
 pub(in crate::consumer) struct Ahead<'a> {
-    log: &'a Log,
     stored: trunkline_log::Cursor<'a>,
     /// The last messages of subjects, with the place of the next one.
     lasts: Option<(&'a Lasts, usize)>,
@@ -21,7 +20,7 @@ impl Cursor {
             true => log.read_from(self.next),
             false => log.read_matching(self.next, &self.filter),
         };
-        Ahead { log, stored, lasts }
+        Ahead { stored, lasts }
     }
 
     /// Goes on behind the first `count` messages ahead, of which `last` is the last one.
@@ -60,7 +59,7 @@ impl<'a> Iterator for Ahead<'a> {
             let sequence = lasts.sequences[*at];
             *at += 1;
             if self.stored.next_sequence() != sequence {
-                self.stored = self.log.read_from(sequence);
+                self.stored.seek(sequence);
             }
             wanted = Some(sequence);
         }

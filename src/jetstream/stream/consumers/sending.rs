@@ -82,10 +82,10 @@ impl Sender<'_> {
         });
         let mut next = left.next();
         while let Some(first) = next {
-            let mut stored = log.read_from(first);
+            let mut stored = log.read_again(first);
             while let Some(sequence) = next {
                 if stored.next_sequence() != sequence {
-                    stored = log.read_from(sequence);
+                    stored.seek(sequence);
                 }
                 match stored.next() {
                     Some(message) if message.sequence == sequence => {
