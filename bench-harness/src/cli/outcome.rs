@@ -97,7 +97,7 @@ fn latencies(record: &Record, latency: &Latency) -> String {
             Work::Publish | Work::Put => "until ack",
             Work::Get => "round trip",
             Work::Fetch => "for a batch",
-            Work::Consume | Work::Queue => "latency",
+            Work::Consume | Work::Live | Work::Queue => "latency",
         },
     };
     let line = |name: &str, of: &Distribution| -> Row {

@@ -222,6 +222,7 @@ mod tests {
             comparison.note(&Stored {
                 sequence: *place,
                 subject: b"",
+                header: &[],
                 payload: &payload,
             });
         }

@@ -342,7 +342,7 @@ fn check_protocol<W: Wire>(scenario: &Scenario, target: &Target) -> Result<(), L
     match (scenario.exchange, scenario.sharing) {
         (Exchange::Request { .. }, _) if !W::HAS_REQUESTS => lacks("requests"),
         (_, Sharing::Groups(_)) if !W::HAS_QUEUE_GROUPS => lacks("queue groups"),
-        _ if scenario.header_share > 0.0 && !W::HAS_HEADERS => lacks("NATS headers"),
+        _ if scenario.has_headers() && !W::HAS_HEADERS => lacks("NATS headers"),
         _ if scenario.reply_share > 0.0 && !W::HAS_REQUESTS => lacks("reply subjects"),
         _ => Ok(()),
     }
@@ -364,7 +364,7 @@ fn check_payloads(
     target: &Target,
     greeting: &Greeting,
 ) -> Result<(), LoadError> {
-    let header_bytes = u64::from(scenario.header_share > 0.0) * HEADER_BYTES_MAX;
+    let header_bytes = u64::from(scenario.has_headers()) * HEADER_BYTES_MAX;
     let bytes = u64::from(scenario.size.greatest()) + header_bytes;
     match greeting.payload_bytes_max {
         Some(bytes_max) if bytes > bytes_max => Err(LoadError::PayloadTooLong {

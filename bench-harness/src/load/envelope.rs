@@ -1,4 +1,4 @@
-//! The headers and reply subjects of one-way messages. *Hot path.*
+//! The headers and reply subjects of one-way messages, and the ids of stored ones. *Hot path.*
 //!
 //! Both depend only on the publisher, the class and the sequence of a message. So a subscriber can
 //! make them again from the stamp, and notices one that is changed, missing or added.
@@ -21,6 +21,9 @@ pub(super) struct Envelopes {
     /// The shares, as parts of 2^32.
     header_share: u64,
     reply_share: u64,
+    id_share: u64,
+    /// The headers of a stored message. The id is overwritten for each message.
+    id: Vec<u8>,
     /// One for each content type. Their ids are overwritten for each message.
     headers: [Vec<u8>; 2],
     /// Its publisher and token are overwritten for each message.
@@ -37,10 +40,12 @@ impl Envelopes {
         let envelopes = || Envelopes {
             header_share: parts(scenario.header_share),
             reply_share: parts(scenario.reply_share),
+            id_share: parts(scenario.id_share()),
+            id: format!("{ID_FRONT}{}\r\n\r\n", "0".repeat(ID_LENGTH)).into_bytes(),
             headers: ["application/json", "application/x-protobuf"].map(header),
             reply: format!("{}0000.00000000", names.unanswered_inbox()).into_bytes(),
         };
-        (scenario.header_share > 0.0 || scenario.reply_share > 0.0).then(|| Box::new(envelopes()))
+        (scenario.has_headers() || scenario.reply_share > 0.0).then(|| Box::new(envelopes()))
     }
 
     #[inline]
@@ -56,6 +61,14 @@ impl Envelopes {
                 spell::<4>(&mut ids[place..place + 16], rng.number());
             }
             envelope.header = header;
+        }
+        if lot >> 32 < self.id_share {
+            // The first part makes ids look random, and the others make them differ.
+            let id = &mut self.id[ID_FRONT.len()..][..ID_LENGTH];
+            spell::<6>(&mut id[..8], lot);
+            spell::<6>(&mut id[8..11], publisher.into());
+            spell::<6>(&mut id[11..], message);
+            envelope.header = &self.id;
         }
         if lot & u64::from(u32::MAX) < self.reply_share {
             let front = self.reply.len() - "0000.00000000".len();
@@ -91,12 +104,16 @@ fn parts(share: f64) -> u64 {
 
 /// The trace id follows, in the form of W3C Trace Context.
 const HEADER_FRONT: &str = "NATS/1.0\r\ntraceparent: 00-";
+const ID_FRONT: &str = "NATS/1.0\r\nNats-Msg-Id: ";
+/// As long as the NUIDs of client libraries.
+const ID_LENGTH: usize = 22;
 /// The length of the longest headers. They count toward a server's limit for payloads.
 pub(super) const HEADER_BYTES_MAX: u64 = 120;
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::scenario::JetStream;
     use std::collections::BTreeSet;
 
     fn envelopes(header_share: f64, reply_share: f64) -> Option<Box<Envelopes>> {
@@ -122,6 +139,28 @@ mod tests {
         assert!((2800..3200).contains(&headers), "{headers}");
         assert!((1800..2200).contains(&replies), "{replies}");
         assert!((500..700).contains(&both), "{both}");
+    }
+
+    #[test]
+    fn a_share_of_stored_messages_has_ids_that_all_differ() {
+        let jetstream = JetStream {
+            id_share: 0.5,
+            ..JetStream::default()
+        };
+        let scenario = Scenario {
+            jetstream: Some(jetstream),
+            ..Scenario::default()
+        };
+        let mut envelopes = Envelopes::new(&scenario, &Names::new(&scenario, "tag")).unwrap();
+        let mut ids = Vec::new();
+        for number in 0..1000_u16 {
+            let (class, sequence) = (u32::from(number / 10 % 10), u32::from(number / 100));
+            let Envelope { header, reply } = envelopes.of(number % 10, class, sequence);
+            assert_eq!(reply, None);
+            ids.extend(header.strip_prefix(ID_FRONT.as_bytes()).map(<[u8]>::to_vec));
+        }
+        assert!((430..570).contains(&ids.len()), "{}", ids.len());
+        assert_eq!(BTreeSet::from_iter(&ids).len(), ids.len());
     }
 
     #[test]

@@ -17,8 +17,7 @@ use crate::scenario::subjects::{self, Names, Picker};
 use crate::scenario::{Exchange, JetStream, Rate, Scenario, Size, Work};
 use crate::stamp::Stamp;
 use crate::verification::OpenRequests;
-use crate::wire::{Message, Protocol, Wire};
-use std::io::Write;
+use crate::wire::{Message, Protocol, Wire, decimal};
 use std::sync::Arc;
 
 #[derive(Debug)]
@@ -223,10 +222,11 @@ impl Publisher {
             Answers::Subscriber(requests) => Some(requests.ask()),
             Answers::Stream(asks) => Some(asks.reply()),
         };
-        let envelope = match &mut self.envelopes {
+        let mut envelope = match &mut self.envelopes {
             Some(envelopes) => envelopes.of(self.id, class, sequence),
-            None => Envelope { header: &[], reply },
+            None => Envelope::default(),
         };
+        envelope.reply = reply.or(envelope.reply);
         let place = self.frames.append(wire, out, subject, envelope, length);
         if let Answers::Server(window) = &mut self.answers {
             wire.number(&mut out[..place], window.sent);
@@ -370,7 +370,7 @@ impl Requests {
     fn ask(&mut self) -> &[u8] {
         self.reply.truncate(self.fixed_length);
         let number = (self.in_flight + self.answered) % REPLY_SUBJECTS;
-        write!(self.reply, "{number}").expect("a Vec takes every byte");
+        decimal::write(&mut self.reply, number);
         self.in_flight += 1;
         if self.is_verified {
             self.open.ask();

@@ -27,6 +27,8 @@ struct Verifier {
     /// The highest subscription id.
     subscriptions: u64,
     envelopes: Option<Box<Envelopes>>,
+    /// Then the reply subject of a delivery is the server's.
+    is_stored: bool,
     tracks: Tracks,
     damaged: u64,
     unexpected: u64,
@@ -71,6 +73,7 @@ impl Subscriber {
                 prefix: W::spelled(names.prefix(class)),
                 subscriptions,
                 envelopes: Envelopes::new(scenario, names),
+                is_stored: scenario.jetstream.is_some(),
                 tracks: tracks(),
                 damaged: 0,
                 unexpected: 0,
@@ -131,7 +134,7 @@ impl Verifier {
             return None;
         };
         if let Some(envelopes) = &mut self.envelopes {
-            let Message { header, reply, .. } = *message;
+            let (header, reply) = (message.header, message.reply.filter(|_| !self.is_stored));
             if envelopes.of(stamp.publisher, class, stamp.sequence) != (Envelope { header, reply })
             {
                 self.damaged += 1;

@@ -128,10 +128,13 @@ impl Scenario {
         within("window", jetstream.window, 1, IN_FLIGHT_MAX)?;
         within("stored", jetstream.stored, 1, STORED_MAX)?;
         within("batch", jetstream.batch, 1, BATCH_MAX)?;
+        within("filters", jetstream.filters, 0, FILTERS_MAX)?;
+        range("id_share", jetstream.id_share, 0.0, 1.0)?;
         if self.exchange != jetstream.exchange() {
             return fault("jetstream", "does not fit `exchange`");
         }
         self.check_roles(jetstream)?;
+        self.check_filters(jetstream)?;
         if self.sharing != Sharing::All {
             return fault("sharing", "has no meaning for streams; leave it out");
         }
@@ -156,7 +159,33 @@ impl Scenario {
         }
     }
 
+    fn check_filters(&self, jetstream: &JetStream) -> Result<(), ScenarioError> {
+        let (filters, classes) = (jetstream.filters, jetstream.classes());
+        let lack = match filters {
+            0 => return Ok(()),
+            _ if jetstream.work.is_answered() => {
+                "this work has no consumers; leave it out".to_owned()
+            }
+            _ if self.subjects.name.is_some() => {
+                "there is only one `subject`; use `subjects`".to_owned()
+            }
+            _ if self.subjects.count < classes => format!(
+                "there are only {} `subjects`; each filter of each stream needs one",
+                self.subjects.count
+            ),
+            _ if !self.subscribers.is_multiple_of(classes) => format!(
+                "there are {} `subscribers`; each filter of each stream needs the same number",
+                self.subscribers
+            ),
+            _ => return Ok(()),
+        };
+        fault("filters", format!("is {filters}, but {lack}"))
+    }
+
     fn check_keys(&self, jetstream: &JetStream) -> Result<(), ScenarioError> {
+        if jetstream.id_share > 0.0 {
+            return fault("id_share", "has no meaning for keys; leave it out");
+        }
         if self.subjects.name.is_some() {
             return fault("subjects.name", "has no meaning for keys; use `subjects`");
         }
@@ -432,6 +461,7 @@ const PUBLISHERS_MAX: u32 = 65_535;
 const CONNECTIONS_MAX: u32 = 1_000_000;
 const IN_FLIGHT_MAX: u32 = 100_000;
 const STREAMS_MAX: u32 = 1000;
+const FILTERS_MAX: u32 = 1000;
 const STORED_MAX: u32 = 1_000_000_000;
 const BATCH_MAX: u32 = 100_000;
 const SUBJECTS_MAX: u32 = 10_000_000;
@@ -589,6 +619,46 @@ mod tests {
         assert_eq!(reading(&|s| s.publishers = 1), "publishers");
         assert_eq!(reading(&|s| s.subscribers = 0), "subscribers");
         assert_eq!(reading(&|s| s.rate = Rate::PerSecond(5.0)), "rate");
+    }
+
+    #[test]
+    fn filters_and_ids_need_work_that_uses_them() {
+        let fine = JetStream {
+            work: Work::Live,
+            streams: 2,
+            filters: 3,
+            id_share: 1.0,
+            ..JetStream::default()
+        };
+        let with = |jetstream: JetStream, subscribers, subjects| {
+            let mut scenario = Scenario {
+                jetstream: Some(jetstream),
+                exchange: jetstream.exchange(),
+                subscribers,
+                ..Scenario::default()
+            };
+            scenario.subjects.count = subjects;
+            scenario.check().map_err(|error| error.field)
+        };
+        assert_eq!(with(fine, 12, 6), Ok(()));
+        assert_eq!(with(fine, 8, 6), Err("filters"));
+        assert_eq!(with(fine, 12, 5), Err("filters"));
+        let (work, id_share) = (Work::Publish, 2.0);
+        assert_eq!(with(JetStream { work, ..fine }, 0, 6), Err("filters"));
+        assert_eq!(with(JetStream { id_share, ..fine }, 12, 6), Err("id_share"));
+        let (work, filters) = (Work::Put, 0);
+        assert_eq!(
+            with(
+                JetStream {
+                    work,
+                    filters,
+                    ..fine
+                },
+                0,
+                6
+            ),
+            Err("id_share")
+        );
     }
 
     #[test]

@@ -348,6 +348,12 @@ mod tests {
             "stream-queue-4",
             "kv-put",
             "kv-get",
+            "stream-many-subjects",
+            "stream-mixed-sizes",
+            "stream-message-ids",
+            "stream-filtered",
+            "stream-consumers-10",
+            "stream-mixed",
         ];
         assert_eq!(names, published);
         for scenario in file.scenarios() {

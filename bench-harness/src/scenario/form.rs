@@ -33,7 +33,7 @@ pub struct Form {
     /// Requests that each publisher sends without waiting for the answers (implies --request)
     #[arg(long, value_name = "COUNT", help_heading = LOAD)]
     pub in_flight: Option<Written<Count>>,
-    /// Use streams [publish, fetch, consume, queue; for key-value buckets: put, get]
+    /// Use streams [publish, fetch, consume, live, queue; for key-value buckets: put, get]
     #[arg(long, value_name = "WORK", help_heading = STREAMS, conflicts_with_all = ["in_flight", "queue_groups", "sharing"])]
     pub jetstream: Option<Written<Work>>,
     /// Where the streams keep their messages [file, memory]
@@ -58,6 +58,12 @@ pub struct Form {
     /// Whether subscribers acknowledge each message [none, explicit]
     #[arg(long, value_name = "HOW", help_heading = STREAMS)]
     pub ack: Option<Written<Ack>>,
+    /// Deal the subjects of each stream out to so many filters; each consumer has one of them
+    #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
+    pub filters: Option<Written<Count>>,
+    /// Share of messages with a Nats-Msg-Id header, 0 to 1; no two have the same id
+    #[arg(long, value_name = "SHARE", help_heading = STREAMS)]
+    pub message_ids: Option<Written<Number>>,
     /// Quality of service of publishers and subscribers: 0, 1 or 2
     #[arg(long, value_name = "LEVEL", help_heading = MQTT)]
     pub qos: Option<u8>,
@@ -130,7 +136,7 @@ const MQTT: &str = "MQTT";
 
 impl Form {
     /// All names in files, to find the nearest one after a typo.
-    pub(crate) const NAMES: [&str; 37] = [
+    pub(crate) const NAMES: [&str; 39] = [
         "about",
         "publishers",
         "subscribers",
@@ -146,6 +152,8 @@ impl Form {
         "stored",
         "batch",
         "ack",
+        "filters",
+        "message-ids",
         "qos",
         "mqtt-version",
         "session",
@@ -183,6 +191,7 @@ impl Form {
             "subjects.pick.exponent" => "zipf",
             "size.weight" => "size",
             "header_share" => "headers",
+            "id_share" => "message-ids",
             "reply_share" => "reply-subjects",
             "idle_connections" => "idle",
             "warm_up_s" => "warm-up",
@@ -326,6 +335,8 @@ impl Form {
                 ("stored", self.stored.is_some()),
                 ("batch", self.batch.is_some()),
                 ("ack", self.ack.is_some()),
+                ("filters", self.filters.is_some()),
+                ("message-ids", self.message_ids.is_some()),
             ];
             return match options.iter().find(|(_, is_given)| *is_given) {
                 Some((name, _)) => Err(format!("`{name}` needs `jetstream`, such as publish")),
@@ -339,6 +350,9 @@ impl Form {
         set_count(&mut jetstream.stored, "stored", &self.stored)?;
         set_count(&mut jetstream.batch, "batch", &self.batch)?;
         set(&mut jetstream.ack, written(&self.ack));
+        set_count(&mut jetstream.filters, "filters", &self.filters)?;
+        let id_share = written(&self.message_ids).map(|Number(share)| share);
+        set(&mut jetstream.id_share, id_share);
         scenario.exchange = jetstream.exchange();
         Ok(())
     }

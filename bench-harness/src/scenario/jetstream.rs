@@ -1,6 +1,6 @@
 //! What a scenario does with JetStream, and the names of its streams.
 
-use super::{Exchange, Scenario};
+use super::{Exchange, Scenario, is_zero};
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 
@@ -25,6 +25,13 @@ pub struct JetStream {
     /// Messages that a subscriber asks for at once.
     pub batch: u32,
     pub ack: Ack,
+    /// The subjects of each stream are dealt out to so many filters, and each consumer has one of
+    /// them. 0: consumers have no filter.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub filters: u32,
+    /// The share of messages with a `Nats-Msg-Id` of their own, 0 to 1.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub id_share: f64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +43,8 @@ pub enum Work {
     Fetch,
     /// Subscribers read stored messages. The server always has a request from them.
     Consume,
+    /// Subscribers read messages while they are published. The stream keeps them.
+    Live,
     /// Subscribers share published messages, and acknowledge each one. The stream removes it then.
     Queue,
     /// Values are put into key-value buckets. The keys are the subjects.
@@ -71,6 +80,8 @@ impl Default for JetStream {
             stored: 1_000_000,
             batch: 500,
             ack: Ack::None,
+            filters: 0,
+            id_share: 0.0,
         }
     }
 }
@@ -86,6 +97,11 @@ impl JetStream {
         }
     }
 
+    /// The sets of subjects that have the same subscribers: one for each filter of each stream.
+    pub fn classes(&self) -> u32 {
+        self.streams * self.filters.max(1)
+    }
+
     pub fn is_acknowledged(&self) -> bool {
         self.ack == Ack::Explicit || self.work == Work::Queue
     }
@@ -96,6 +112,16 @@ impl Scenario {
     pub fn replicas(&self) -> u16 {
         let replicas = self.jetstream.map_or(1, |jetstream| jetstream.replicas);
         u16::try_from(replicas).unwrap_or(u16::MAX)
+    }
+
+    /// The share of messages with a `Nats-Msg-Id`.
+    pub fn id_share(&self) -> f64 {
+        self.jetstream.map_or(0.0, |jetstream| jetstream.id_share)
+    }
+
+    /// Whether any message has NATS headers.
+    pub fn has_headers(&self) -> bool {
+        self.header_share > 0.0 || self.id_share() > 0.0
     }
 
     /// Its name, with the replicas if there are several: `kv-put, 3 replicas`.
@@ -138,6 +164,7 @@ impl Storage {
 #[derive(Debug, Clone)]
 pub struct StreamNames {
     streams: Vec<StreamName>,
+    filters: u32,
 }
 
 #[derive(Debug, Clone)]
@@ -145,7 +172,7 @@ pub struct StreamName {
     pub stream: String,
     /// Matches all subjects of this stream.
     pub pattern: String,
-    /// The beginning of its subjects. A number follows.
+    /// The beginning of its subjects. A number follows, or with filters two.
     pub front: Vec<u8>,
     /// The beginning of the subjects that publishers use. To get a value, they ask the API.
     asked: Vec<u8>,
@@ -161,12 +188,14 @@ impl StreamNames {
                 Some(only) => StreamName::new(stream, only.clone(), only.clone()),
                 None => {
                     let front = format!("{root}.{number}.");
-                    StreamName::new(stream, format!("{front}*"), front)
+                    let wildcard = if jetstream.filters > 0 { '>' } else { '*' };
+                    StreamName::new(stream, format!("{front}{wildcard}"), front)
                 }
             }
         };
         StreamNames {
             streams: (0..jetstream.streams).map(name).collect(),
+            filters: jetstream.filters,
         }
     }
 
@@ -179,14 +208,37 @@ impl StreamNames {
     pub(super) fn write(&self, subject: u32, out: &mut Vec<u8>) {
         let (stream, number) = self.place(subject);
         out.extend_from_slice(&stream.asked);
-        write!(out, "{number}").expect("a Vec takes every byte");
+        self.write_number(number, out);
     }
 
     /// Appends the subject of a stored message.
     pub(super) fn write_stored(&self, subject: u32, out: &mut Vec<u8>) {
         let (stream, number) = self.place(subject);
         out.extend_from_slice(&stream.front);
-        write!(out, "{number}").expect("a Vec takes every byte");
+        self.write_number(number, out);
+    }
+
+    /// The stream of a class of subjects.
+    pub(super) fn of_class(&self, class: u32) -> &StreamName {
+        self.place(class).0
+    }
+
+    /// The beginning of the subjects of a class.
+    pub(super) fn prefix(&self, class: u32) -> Vec<u8> {
+        let (stream, filter) = self.place(class);
+        match self.filters {
+            0 => stream.front.clone(),
+            _ => [&stream.front, format!("{filter}.").as_bytes()].concat(),
+        }
+    }
+
+    /// The subjects of a stream are dealt out to its filters in turn.
+    fn write_number(&self, number: u32, out: &mut Vec<u8>) {
+        let written = match self.filters {
+            0 => write!(out, "{number}"),
+            filters => write!(out, "{}.{}", number % filters, number / filters),
+        };
+        written.expect("a Vec takes every byte");
     }
 
     fn place(&self, subject: u32) -> (&StreamName, u32) {

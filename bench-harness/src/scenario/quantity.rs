@@ -165,11 +165,12 @@ impl FromStr for Work {
             "publish" => Ok(Work::Publish),
             "fetch" => Ok(Work::Fetch),
             "consume" => Ok(Work::Consume),
+            "live" => Ok(Work::Live),
             "queue" => Ok(Work::Queue),
             "put" => Ok(Work::Put),
             "get" => Ok(Work::Get),
             _ => Err(format!(
-                "`{text}` is no work for streams: write publish, fetch, consume, queue, put or get"
+                "`{text}` is no work for streams: write publish, fetch, consume, live, queue, put or get"
             )),
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! - A *class* is a set of subjects with the same subscribers. With [`Sharing::Dealt`], the
 //!   subjects `c`, `c + n` and so on are class `c`. Otherwise there is one class.
-//! - With [`Scenario::jetstream`], a class is a stream.
+//! - With [`Scenario::jetstream`], a class is a stream, or a filter of a stream.
 //! - A class is divided into *blocks*, whose subjects differ only in the last token, so that one
 //!   wildcard matches a block. Each subject matches exactly one subscription of a subscriber: a
 //!   server must not deliver it twice.
@@ -63,6 +63,12 @@ impl Names {
     /// The streams of the run. Empty without JetStream.
     pub fn streams(&self) -> &[StreamName] {
         self.streams.as_ref().map_or(&[], StreamNames::streams)
+    }
+
+    /// The stream of a class. Only with JetStream.
+    pub fn stream_of(&self, class: u32) -> &StreamName {
+        let streams = self.streams.as_ref();
+        streams.expect("the scenario has streams").of_class(class)
     }
 
     /// The beginning of the reply subjects of a publisher.
@@ -125,7 +131,7 @@ impl Names {
             return only.clone().into_bytes();
         }
         if let Some(streams) = &self.streams {
-            return streams.streams()[class as usize].front.clone();
+            return streams.prefix(class);
         }
         let mut prefix = Vec::new();
         self.write_prefix(class, false, &mut prefix);
@@ -198,7 +204,7 @@ impl Names {
 /// The class of subjects that a subscriber gets.
 pub fn class_of_subscriber(scenario: &Scenario, subscriber: u32) -> u32 {
     if let Some(jetstream) = &scenario.jetstream {
-        return subscriber % jetstream.streams;
+        return subscriber % jetstream.classes();
     }
     match scenario.sharing {
         Sharing::Dealt => subscriber,
@@ -206,10 +212,10 @@ pub fn class_of_subscriber(scenario: &Scenario, subscriber: u32) -> u32 {
     }
 }
 
-/// The queue group of a subscriber. The workers of a stream are one, too.
+/// The queue group of a subscriber. The workers of a consumer are one, too.
 pub fn group_of_subscriber(scenario: &Scenario, subscriber: u32) -> Option<u32> {
     if let Some(jetstream) = &scenario.jetstream {
-        return (jetstream.work == Work::Queue).then_some(subscriber % jetstream.streams);
+        return (jetstream.work == Work::Queue).then_some(subscriber % jetstream.classes());
     }
     match scenario.sharing {
         Sharing::Groups(groups) => Some(subscriber % groups),
@@ -220,7 +226,7 @@ pub fn group_of_subscriber(scenario: &Scenario, subscriber: u32) -> Option<u32> 
 /// The number of classes.
 pub fn classes(scenario: &Scenario) -> u32 {
     if let Some(jetstream) = &scenario.jetstream {
-        return jetstream.streams;
+        return jetstream.classes();
     }
     match scenario.sharing {
         Sharing::Dealt => scenario.subscribers.max(1),
@@ -233,7 +239,7 @@ pub fn deliveries(scenario: &Scenario) -> u64 {
     if let Some(jetstream) = &scenario.jetstream {
         return match jetstream.work {
             Work::Queue => 1,
-            _ => u64::from(scenario.subscribers / jetstream.streams),
+            _ => u64::from(scenario.subscribers / jetstream.classes()),
         };
     }
     u64::from(match scenario.sharing {

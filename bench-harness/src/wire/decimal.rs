@@ -3,7 +3,8 @@
 //! Only digits, and at most 18 of them, so a number cannot overflow.
 
 /// `None` if these are not only digits.
-pub(super) fn read(digits: &[u8]) -> Option<u64> {
+#[inline]
+pub(crate) fn read(digits: &[u8]) -> Option<u64> {
     if digits.is_empty() || digits.len() > 18 {
         return None;
     }
@@ -14,18 +15,9 @@ pub(super) fn read(digits: &[u8]) -> Option<u64> {
     })
 }
 
-pub(super) fn write(out: &mut Vec<u8>, mut number: u64) {
-    let mut digits = [0; 20];
-    let mut begin = digits.len();
-    loop {
-        begin -= 1;
-        digits[begin] = b"0123456789"[usize::try_from(number % 10).unwrap_or(0)];
-        number /= 10;
-        if number == 0 {
-            break;
-        }
-    }
-    out.extend_from_slice(&digits[begin..]);
+#[inline]
+pub(crate) fn write(out: &mut Vec<u8>, number: u64) {
+    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 //! - A server answers a flush after everything that was sent before. So the answer means that all
 //!   subscriptions and publishes have been handled.
 
-mod decimal;
+pub(crate) mod decimal;
 pub mod mqtt;
 pub mod nats;
 pub mod resp;

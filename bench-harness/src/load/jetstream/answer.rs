@@ -1,5 +1,6 @@
 //! The answer to a publish. *Hot path.*
 
+use crate::wire::decimal;
 use serde_json::Value;
 
 /// What the server says about a published message.
@@ -19,7 +20,7 @@ impl Answer {
     /// Finds the sequence without parsing the JSON, which would take most of the generator's time.
     #[inline]
     pub(crate) fn read(payload: &[u8]) -> Answer {
-        match sequence(payload) {
+        match last_sequence(payload).or_else(|| sequence(payload)) {
             Some((sequence, rest)) if sequence > 0 => Answer::Stored {
                 sequence,
                 is_duplicate: rest.len() > 1 && contains(rest, b"\"duplicate\":true"),
@@ -29,8 +30,18 @@ impl Answer {
     }
 }
 
-/// The sequence, and what follows it.
+/// Like [`sequence`] for the usual answer, which ends with its sequence. This needs no search.
 #[inline]
+fn last_sequence(payload: &[u8]) -> Option<(u64, &[u8])> {
+    let fields = payload.strip_suffix(b"}")?;
+    let colon = fields.iter().rposition(|byte| !byte.is_ascii_digit())?;
+    let (front, digits) = fields.split_at(colon + 1);
+    front
+        .ends_with(SEQUENCE)
+        .then_some((decimal::read(digits)?, b"}"))
+}
+
+/// The sequence, and what follows it.
 fn sequence(payload: &[u8]) -> Option<(u64, &[u8])> {
     let begin = memchr::memmem::find(payload, SEQUENCE)? + SEQUENCE.len();
     let digits = payload[begin..].trim_ascii_start();
@@ -78,6 +89,7 @@ mod tests {
         assert_eq!(read(duplicate), stored(3, true));
         let domain = r#"{"stream":"S","seq":3,"domain":"hub"}"#;
         assert_eq!(read(domain), stored(3, false));
+        assert_eq!(read(r#"{"seq":3,"count":9}"#), stored(3, false));
     }
 
     #[test]

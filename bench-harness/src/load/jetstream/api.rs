@@ -2,8 +2,8 @@
 //! the answer.
 
 use crate::load::{Address, LoadError, SingleClient, Target, tag};
-use crate::wire::Message;
 use crate::wire::nats::Nats;
+use crate::wire::{Message, Wire};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -83,6 +83,18 @@ impl Api {
     /// Publishes with the next [`turn`](Self::turn).
     pub(crate) fn publish(&mut self, subject: &[u8], reply: &str, payload: &[u8]) {
         self.client.publish(subject, Some(reply), payload);
+    }
+
+    /// Like [`publish`](Self::publish), with a whole block of headers.
+    pub(super) fn publish_with_header(
+        &mut self,
+        subject: &[u8],
+        reply: &str,
+        header: &[u8],
+        payload: &[u8],
+    ) {
+        let out = self.client.outbox();
+        Nats::publish_with_header(out, subject, Some(reply.as_bytes()), header, payload);
     }
 
     /// Publishes a message with a number, and perhaps an id. [`turn_numbered`](Self::turn_numbered)

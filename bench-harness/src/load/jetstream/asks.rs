@@ -10,10 +10,9 @@ use crate::load::counters::Counters;
 use crate::record::Verdict;
 use crate::scenario::{JetStream, Scenario, Work};
 use crate::stamp::Stamp;
-use crate::wire::Message;
 use crate::wire::resp_streams::id_as_number;
+use crate::wire::{Message, decimal};
 use std::collections::VecDeque;
-use std::io::Write;
 
 #[derive(Debug)]
 pub(in crate::load) struct Asks {
@@ -107,7 +106,7 @@ impl Asks {
     pub(in crate::load) fn reply(&mut self) -> &[u8] {
         self.reply.truncate(self.fixed_length);
         let number = self.first + self.open.len() as u64;
-        write!(self.reply, "{number}").expect("a Vec takes every byte");
+        decimal::write(&mut self.reply, number);
         &self.reply
     }
 
@@ -132,8 +131,8 @@ impl Asks {
             self.answered.verdict.unanswered += 1;
             return;
         }
-        // The workers of a queue count the messages.
-        if self.work != Work::Queue {
+        // Where there are subscribers, they count the messages.
+        if self.work.is_answered() {
             question.count_answer(message.payload, now_ns, counters);
         }
         match self.work {
@@ -192,7 +191,7 @@ impl Asks {
                     *last = (question.sequence + 1).max(*last);
                 }
             }
-            // Our messages have no ids, so none can be a duplicate.
+            // No two of our messages have the same id, so none can be a duplicate.
             Answer::Stored { .. } => self.answered.verdict.unexpected += 1,
             Answer::Refused(reason) => {
                 self.answered.verdict.unanswered += 1;
@@ -205,8 +204,7 @@ impl Asks {
     #[inline]
     fn question(&mut self, subject: &[u8]) -> Option<Question> {
         let digits = subject.get(self.fixed_length..).unwrap_or_default();
-        let number = std::str::from_utf8(digits).ok()?.parse::<u64>();
-        let Ok(number) = number else {
+        let Some(number) = decimal::read(digits) else {
             self.answered.verdict.unexpected += 1;
             return None;
         };

@@ -1,12 +1,13 @@
 //! Compares the stored messages with those that were sent and acknowledged.
 //!
-//! - Each message is stored once, in the order of its publisher ([`Track`]).
+//! - Each message is stored once, in the order of its publisher ([`Track`]), and with its id.
 //! - Each acknowledgement names the sequence that its message really has. For this, both sides add
 //!   up a hash of sequence and message ([`bond`]), and the sums must be equal. So millions of
 //!   messages need no memory.
 
 use super::Findings;
 use super::reading::Stored;
+use crate::load::envelope::Envelopes;
 use crate::load::publisher::Sent;
 use crate::rng::Rng;
 use crate::stamp::Stamp;
@@ -14,6 +15,7 @@ use crate::verification::{self, Track};
 
 pub(super) struct Audit<'a> {
     sent: &'a [&'a Sent],
+    envelopes: Option<Box<Envelopes>>,
     stream: usize,
     /// Of each publisher at each stream.
     tracks: Vec<Vec<Track>>,
@@ -23,9 +25,10 @@ pub(super) struct Audit<'a> {
 }
 
 impl Audit<'_> {
-    pub(super) fn new<'a>(sent: &'a [&'a Sent]) -> Audit<'a> {
+    pub(super) fn new<'a>(sent: &'a [&'a Sent], envelopes: Option<Box<Envelopes>>) -> Audit<'a> {
         Audit {
             sent,
+            envelopes,
             stream: 0,
             tracks: Vec::new(),
             bonds: 0,
@@ -47,6 +50,13 @@ impl Audit<'_> {
             self.damaged += 1;
             return;
         };
+        let stream = u32::try_from(self.stream).unwrap_or(u32::MAX);
+        if let Some(envelopes) = &mut self.envelopes
+            && envelopes.of(stamp.publisher, stream, stamp.sequence).header != stored.header
+        {
+            self.damaged += 1;
+            return;
+        }
         let tracks = self.tracks.last_mut();
         let track = tracks.and_then(|tracks| tracks.get_mut(usize::from(stamp.publisher)));
         let Some(track) = track else {
@@ -54,7 +64,6 @@ impl Audit<'_> {
             return;
         };
         track.note(stamp.sequence);
-        let stream = u32::try_from(self.stream).unwrap_or(u32::MAX);
         let bond = bond(stream, stored.sequence, stamp.publisher, stamp.sequence);
         self.bonds = self.bonds.wrapping_add(bond);
     }
@@ -106,6 +115,8 @@ mod tests {
     use super::super::Answered;
     use super::*;
     use crate::record::Verdict;
+    use crate::scenario::subjects::Names;
+    use crate::scenario::{JetStream, Scenario};
 
     /// Two publishers with three messages each, which are stored in turn.
     fn sent() -> Vec<Sent> {
@@ -144,7 +155,7 @@ mod tests {
     fn findings(messages: &[(u16, u32)], damage: Option<usize>) -> Findings {
         let (sent, mut findings) = (sent(), Findings::default());
         let sent: Vec<&Sent> = sent.iter().collect();
-        let mut audit = Audit::new(&sent);
+        let mut audit = Audit::new(&sent, None);
         audit.begin(0);
         for (place, (publisher, sequence)) in messages.iter().enumerate() {
             let mut payload = payload(*publisher, *sequence);
@@ -154,6 +165,7 @@ mod tests {
             let stored = Stored {
                 sequence: place as u64 + 1,
                 subject: b"",
+                header: &[],
                 payload: &payload,
             };
             audit.note(&stored);
@@ -191,6 +203,34 @@ mod tests {
         assert_eq!(verdict(&SOUND, Some(3)), damaged);
         let foreign = [&SOUND[..], &[(7, 0)]].concat();
         assert_eq!(verdict(&foreign, None).unexpected, 1);
+    }
+
+    #[test]
+    fn a_message_without_its_id_is_damaged() {
+        let jetstream = JetStream {
+            id_share: 1.0,
+            ..JetStream::default()
+        };
+        let scenario = Scenario {
+            jetstream: Some(jetstream),
+            ..Scenario::default()
+        };
+        let mut envelopes = Envelopes::new(&scenario, &Names::new(&scenario, "tag")).unwrap();
+        let sent = sent();
+        let sent: Vec<&Sent> = sent.iter().collect();
+        let mut audit = Audit::new(&sent, Some(envelopes.clone()));
+        audit.begin(0);
+        let first = envelopes.of(0, 0, 0).header;
+        for (sequence, header, damaged) in [(0, first, 0), (1, first, 1), (2, &[], 2)] {
+            let payload = &payload(0, sequence);
+            audit.note(&Stored {
+                sequence: 1,
+                subject: b"",
+                header,
+                payload,
+            });
+            assert_eq!(audit.damaged, damaged);
+        }
     }
 
     #[test]

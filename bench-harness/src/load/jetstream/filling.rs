@@ -3,21 +3,23 @@
 use super::answer::Answer;
 use super::api::Api;
 use crate::load::LoadError;
+use crate::load::envelope::Envelopes;
 use crate::scenario::Scenario;
 use crate::scenario::size::Sizes;
-use crate::scenario::subjects::Names;
+use crate::scenario::subjects::{Names, classes};
 use crate::stamp::Stamp;
 use std::time::{Duration, Instant};
 
 /// Stores `count` messages with the subjects in turn. Their stamps are from a publisher with the
-/// number after the last one. Returns how many each stream got.
+/// number after the last one. Returns how many each class of subjects got.
 pub(super) fn fill(
     api: &mut Api,
     scenario: &Scenario,
     names: &Names,
     count: u64,
 ) -> Result<Vec<u64>, LoadError> {
-    let mut of_stream = vec![0; names.streams().len()];
+    let mut of_class = vec![0; classes(scenario) as usize];
+    let mut envelopes = Envelopes::new(scenario, names);
     let mut sizes = Sizes::new(&scenario.size, 0);
     let mut payload = vec![b'x'; scenario.size.greatest() as usize];
     let inbox = api.inbox();
@@ -31,7 +33,8 @@ pub(super) fn fill(
             let number = u32::try_from(sent % u64::from(scenario.subjects.count)).unwrap_or(0);
             subject.clear();
             names.write_stored(number, &mut subject);
-            let stored = &mut of_stream[names.class_of(number) as usize];
+            let class = names.class_of(number);
+            let stored = &mut of_class[class as usize];
             let payload = &mut payload[..sizes.next_length() as usize];
             let stamp = Stamp {
                 publisher: u16::try_from(scenario.publishers).unwrap_or(u16::MAX),
@@ -43,7 +46,13 @@ pub(super) fn fill(
             if payload.len() >= crate::stamp::LENGTH {
                 stamp.write(payload);
             }
-            api.publish(&subject, &inbox, payload);
+            let header = envelopes
+                .as_mut()
+                .map(|envelopes| envelopes.of(stamp.publisher, class, stamp.sequence).header);
+            match header.unwrap_or_default() {
+                [] => api.publish(&subject, &inbox, payload),
+                header => api.publish_with_header(&subject, &inbox, header, payload),
+            }
             *stored += 1;
             sent += 1;
         }
@@ -64,7 +73,7 @@ pub(super) fn fill(
             return Err(api.refused("to store messages before the run", &refusal));
         }
     }
-    Ok(of_stream)
+    Ok(of_class)
 }
 
 const WINDOW: u64 = 8192;

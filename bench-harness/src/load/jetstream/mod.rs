@@ -26,11 +26,12 @@ mod redis;
 pub(crate) mod replicas;
 mod values;
 
+use super::envelope::Envelopes;
 use super::publisher::Sent;
 use super::{LoadError, Protocol, Target, propagation};
 use crate::record::Verdict;
 use crate::scenario::jetstream::StreamName;
-use crate::scenario::subjects::Names;
+use crate::scenario::subjects::{Names, class_of_subscriber};
 use crate::scenario::{JetStream, Scenario, Work};
 pub(crate) use answer::Answer;
 pub(crate) use api::Api;
@@ -51,7 +52,7 @@ pub(super) struct Streams<'a> {
     jetstream: &'a JetStream,
     target: &'a Target,
     names: Names,
-    /// Messages that were stored before the run, for each stream.
+    /// Messages that were stored before the run, for each class of subjects.
     filled: Vec<u64>,
 }
 
@@ -106,9 +107,13 @@ impl Streams<'_> {
             let count = u64::from(jetstream.stored);
             streams.filled = filling::fill(&mut api, scenario, names, count)?;
         }
-        for (stream, consumer) in streams.consumers() {
+        for (stream, consumer, class) in streams.consumers() {
             let create = format!("CONSUMER.CREATE.{stream}.{consumer}");
-            let config = consumer_config(jetstream, &stream, &consumer);
+            let mut config = consumer_config(jetstream, &stream, &consumer);
+            if jetstream.filters > 0 {
+                let filter = format!("{}*", String::from_utf8_lossy(&names.prefix(class)));
+                config["config"]["filter_subject"] = filter.into();
+            }
             api.request(&create, &config)?;
         }
         Ok(streams)
@@ -140,14 +145,15 @@ impl Streams<'_> {
         })
     }
 
-    /// Each consumer and its stream.
-    fn consumers(&self) -> Vec<(String, String)> {
+    /// The stream, the name and the class of subjects of each consumer.
+    fn consumers(&self) -> Vec<(String, String, u32)> {
         let mut consumers = Vec::new();
         for subscriber in 0..self.scenario.subscribers {
-            let stream = &self.names.streams()[(subscriber % self.jetstream.streams) as usize];
+            let class = class_of_subscriber(self.scenario, subscriber);
             let consumer = (
-                stream.stream.clone(),
+                self.names.stream_of(class).stream.clone(),
                 consumer_name(self.jetstream, subscriber),
+                class,
             );
             if !consumers.contains(&consumer) {
                 consumers.push(consumer);
@@ -171,7 +177,7 @@ impl Streams<'_> {
         match self.jetstream.work {
             Work::Publish => self.audit_messages(sent, is_complete, &mut findings)?,
             Work::Put => self.audit_values(sent, is_complete, &mut findings)?,
-            Work::Fetch | Work::Consume | Work::Queue => {
+            Work::Fetch | Work::Consume | Work::Live | Work::Queue => {
                 if is_complete && self.jetstream.is_acknowledged() {
                     self.audit_acks(&mut Api::open(self.target)?, &mut findings)?;
                 }
@@ -203,7 +209,7 @@ impl Streams<'_> {
         is_complete: bool,
         findings: &mut Findings,
     ) -> Result<(), LoadError> {
-        let mut audit = Audit::new(sent);
+        let mut audit = Audit::new(sent, Envelopes::new(self.scenario, &self.names));
         let mut keeper = Keeper::open(self.target)?;
         for (stream, name) in self.names.streams().iter().enumerate() {
             audit.begin(stream);
@@ -234,7 +240,7 @@ impl Streams<'_> {
     /// Messages that are not done, as the server sees it.
     fn left(&self, api: &mut Api) -> Result<u64, LoadError> {
         let mut left = 0;
-        for (stream, consumer) in self.consumers() {
+        for (stream, consumer, _) in self.consumers() {
             let info = api.request(&format!("CONSUMER.INFO.{stream}.{consumer}"), &json!({}))?;
             let count = |field: &str| info[field].as_u64().unwrap_or(0);
             left += count("num_ack_pending") + count("num_pending");
@@ -295,9 +301,13 @@ impl Keeper {
     }
 }
 
-/// The workers of a queue share a consumer. Every other subscriber has its own.
+/// The workers of a queue share a consumer, or one for each filter. Every other subscriber has
+/// its own.
 fn consumer_name(jetstream: &JetStream, subscriber: u32) -> String {
     match jetstream.work {
+        Work::Queue if jetstream.filters > 0 => {
+            format!("workers-{}", subscriber % jetstream.classes())
+        }
         Work::Queue => "workers".to_owned(),
         _ => format!("reader-{subscriber}"),
     }

@@ -37,7 +37,7 @@ impl Puller {
         index: u32,
         names: &Names,
     ) -> Puller {
-        let stream = &names.streams()[class_of_subscriber(scenario, index) as usize].stream;
+        let stream = &names.stream_of(class_of_subscriber(scenario, index)).stream;
         let consumer = consumer_name(jetstream, index);
         Puller {
             subscriber: Subscriber::new::<W>(scenario, index, names, 1),

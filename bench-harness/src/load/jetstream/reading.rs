@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 pub(crate) struct Stored<'a> {
     pub(crate) sequence: u64,
     pub(crate) subject: &'a [u8],
+    pub(crate) header: &'a [u8],
     pub(crate) payload: &'a [u8],
 }
 
@@ -57,6 +58,7 @@ pub(crate) fn read(
                 each(&Stored {
                     sequence,
                     subject: message.subject,
+                    header: message.header,
                     payload: message.payload,
                 });
             }

@@ -36,6 +36,7 @@ impl Redis {
                 each(&Stored {
                     sequence: id_as_number(id).unwrap_or(0),
                     subject: entry.subject,
+                    header: &[],
                     payload: entry.payload,
                 });
             })?;

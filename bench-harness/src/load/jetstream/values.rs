@@ -145,6 +145,7 @@ mod tests {
             audit.note(&Stored {
                 sequence: 1,
                 subject: format!("front.{key}").as_bytes(),
+                header: &[],
                 payload: &payload,
             });
         }

@@ -64,6 +64,7 @@ impl Case<'_> {
         for (name, share) in [
             ("Headers", scenario.header_share),
             ("Reply subjects", scenario.reply_share),
+            ("Message ids", scenario.id_share()),
         ] {
             if share > 0.0 {
                 list.push((
@@ -71,6 +72,9 @@ impl Case<'_> {
                     format!("{} % of messages", (share * 1e4).round() / 100.0),
                 ));
             }
+        }
+        if let Some(filters @ 1..) = scenario.jetstream.map(|jetstream| jetstream.filters) {
+            list.push(("Filters per stream", count(filters.into())));
         }
         if scenario.churn_per_s > 0.0 {
             list.push(("Subscription changes", rate(scenario.churn_per_s)));
