@@ -111,6 +111,8 @@ pub struct Ready {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Ability {
+    /// Loads without streams.
+    CoreMessages,
     Requests,
     QueueGroups,
     Headers,
@@ -333,6 +335,7 @@ impl Server {
     pub fn lacks(&self, scenario: &Scenario) -> Option<Ability> {
         let streams = |need: fn(&JetStream) -> bool| scenario.jetstream.as_ref().is_some_and(need);
         let wanted = [
+            (Ability::CoreMessages, scenario.jetstream.is_none()),
             (
                 Ability::Requests,
                 matches!(scenario.exchange, Exchange::Request { .. })
@@ -342,7 +345,7 @@ impl Server {
                 Ability::QueueGroups,
                 matches!(scenario.sharing, Sharing::Groups(_)),
             ),
-            (Ability::Headers, scenario.header_share > 0.0),
+            (Ability::Headers, scenario.has_headers()),
             (Ability::Requests, scenario.reply_share > 0.0),
             (Ability::Streams, scenario.jetstream.is_some()),
             (
@@ -384,6 +387,7 @@ impl Default for Ready {
 impl fmt::Display for Ability {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
+            Ability::CoreMessages => "core messages",
             Ability::Requests => "requests",
             Ability::QueueGroups => "queue groups",
             Ability::Headers => "headers",
@@ -417,6 +421,7 @@ mod tests {
             "redis-always",
             "simplest-broker",
             "simplest-broker-eager",
+            "simplest-streams",
             "trunkline",
             "trunkline-epoll",
             "trunkline-mqtt",

@@ -1,6 +1,6 @@
 //! Scenarios on streams against real servers, with short runs.
 
-use crate::command::{bench, ran, trunkline};
+use crate::command::{bench, example, ran, trunkline};
 use bench_harness::Comparison;
 use bench_harness::server::{ServerTable, Started};
 use std::fs;
@@ -41,6 +41,38 @@ subscribers = 4
 streams = 2
 subjects = 2
 window = 100
+[scenario.publish-ids]
+jetstream = 'publish'
+publishers = 2
+streams = 2
+subjects = 50
+window = 100
+message-ids = 0.7
+[scenario.consume-filtered]
+jetstream = 'consume'
+stored = 3001
+streams = 2
+filters = 3
+subjects = 20
+subscribers = 12
+message-ids = 0.5
+[scenario.live]
+jetstream = 'live'
+publishers = 2
+window = 50
+filters = 2
+subjects = 20
+zipf = 1
+subscribers = 4
+size = '16..300'
+message-ids = 1
+ack = 'explicit'
+[scenario.queue-filtered]
+jetstream = 'queue'
+window = 50
+filters = 2
+subjects = 4
+subscribers = 4
 [scenario.put]
 jetstream = 'put'
 publishers = 5
@@ -54,20 +86,30 @@ streams = 2
 pick = 'uniform'
 ";
 
-/// There are ratios only if both servers passed verification.
 #[test]
 fn both_servers_pass_every_kind_of_work() {
+    pass_every_kind_of_work(&["--trunkline", trunkline()]);
+}
+
+#[test]
+fn the_yardstick_passes_every_kind_of_work() {
+    let program = format!("simplest-streams={}", example("simplest_streams"));
+    pass_every_kind_of_work(&["--first", "simplest-streams", "--bin", &program]);
+}
+
+/// Compares the server of these arguments with nats-server. There are ratios only if both passed
+/// verification.
+fn pass_every_kind_of_work(first: &[&str]) {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("scenarios.toml");
     fs::write(&file, SCENARIOS).unwrap();
-    let ran = ran(&[
+    let file = file.display().to_string();
+    let arguments = [
         "compare",
         "--against",
         "nats-server",
-        "--trunkline",
-        trunkline(),
         "--file",
-        &file.display().to_string(),
+        &file,
         "--at",
         "saturation",
         "--pairs",
@@ -78,7 +120,8 @@ fn both_servers_pass_every_kind_of_work() {
         "20ms",
         "--json",
         "-",
-    ]);
+    ];
+    let ran = ran(&[&arguments, first].concat());
     assert_eq!(ran.code, Some(0), "{ran:?}");
     let comparison: Comparison = serde_json::from_str(&ran.out).unwrap();
     assert_eq!(
@@ -97,7 +140,7 @@ fn both_servers_pass_every_kind_of_work() {
             assert_eq!(record.disk.is_some(), name != "publish-memory");
             let jetstream = record.scenario.jetstream.unwrap();
             if jetstream.work.is_reading() {
-                let each = record.scenario.subscribers / jetstream.streams;
+                let each = record.scenario.subscribers / jetstream.classes();
                 let expected = u64::from(jetstream.stored * each);
                 assert_eq!(record.delivered.messages, expected, "{name}");
             }

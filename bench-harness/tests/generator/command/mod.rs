@@ -53,25 +53,37 @@ pub(crate) fn finished(child: std::process::Child) -> Ran {
 /// The broker. Builds it if needed, because a test of this package alone does not.
 pub(crate) fn trunkline() -> &'static str {
     static PATH: OnceLock<String> = OnceLock::new();
-    PATH.get_or_init(|| {
-        let directory = PathBuf::from(env!("CARGO_BIN_EXE_trunkline-bench"))
-            .parent()
-            .unwrap()
-            .to_owned();
-        let path = directory.join("trunkline");
-        if !path.is_file() {
-            let built = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
-                .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
-                .args(["build", "--quiet", "--locked", "--package", "trunkline"])
-                .arg("--target-dir")
-                .arg(directory.parent().unwrap())
-                .args((directory.ends_with("release")).then_some("--release"))
-                .status()
-                .unwrap();
-            assert!(built.success());
-        }
-        path.into_os_string().into_string().unwrap()
-    })
+    PATH.get_or_init(|| built("trunkline", &["--package", "trunkline"]))
+}
+
+/// An example of this package. Builds it if needed, because a command for one test does not.
+pub(crate) fn example(name: &str) -> String {
+    built(
+        &format!("examples/{name}"),
+        &["--workspace", "--example", name],
+    )
+}
+
+/// The path of a program beside the load generator. `selection` makes cargo build it.
+fn built(program: &str, selection: &[&str]) -> String {
+    let directory = PathBuf::from(env!("CARGO_BIN_EXE_trunkline-bench"))
+        .parent()
+        .unwrap()
+        .to_owned();
+    let path = directory.join(program);
+    if !path.is_file() {
+        let built = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+            .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+            .args(["build", "--quiet", "--locked"])
+            .args(selection)
+            .arg("--target-dir")
+            .arg(directory.parent().unwrap())
+            .args((directory.ends_with("release")).then_some("--release"))
+            .status()
+            .unwrap();
+        assert!(built.success());
+    }
+    path.into_os_string().into_string().unwrap()
 }
 
 /// Runs the words of the line as a command, with JSON on standard output.

@@ -1,0 +1,95 @@
+//! The JetStream API, as far as the load generator uses it. Answers have only the fields that it
+//! reads.
+
+use crate::consumer::Consumer;
+use crate::simplest::decimal;
+use crate::stream::Stream;
+use crate::{Reply, Streams};
+use serde_json::{Value, json};
+
+impl Streams {
+    /// `request` is the subject after `$JS.API.`.
+    pub(crate) fn request(
+        &mut self,
+        connection: usize,
+        request: &[u8],
+        body: &[u8],
+        reply: &[u8],
+        out: &mut Vec<u8>,
+    ) {
+        if let Some(name) = request.strip_prefix(b"CONSUMER.MSG.NEXT.") {
+            let batch = body.strip_prefix(b"{\"batch\":").unwrap_or(b"1");
+            let digits = batch
+                .iter()
+                .take_while(|byte| byte.is_ascii_digit())
+                .count();
+            if let Some(consumer) = self.consumers.iter_mut().find(|known| known.name == name) {
+                consumer.pull(connection, decimal(&batch[..digits]));
+            }
+        } else if let Some(rest) = request.strip_prefix(b"DIRECT.GET.") {
+            let subject = &rest[memchr::memchr(b'.', rest).map_or(0, |dot| dot + 1)..];
+            if let Some(number) = self.stream_of(subject) {
+                let stream = &mut self.streams[number];
+                let reply = Reply {
+                    subject: reply,
+                    id: &self.ids[connection],
+                    out,
+                };
+                stream.get(&self.logs[stream.log], subject, reply);
+            }
+        } else {
+            let body = serde_json::from_slice(body).unwrap_or_default();
+            let answer = self.manage(&String::from_utf8_lossy(request), &body);
+            let refusal =
+                || json!({ "error": { "description": "the simplest server cannot do this" } });
+            let reply = Reply {
+                subject: reply,
+                id: &self.ids[connection],
+                out,
+            };
+            reply.send(&[answer.unwrap_or_else(refusal).to_string().as_bytes()]);
+        }
+    }
+
+    fn manage(&mut self, request: &str, body: &Value) -> Option<Value> {
+        let (kind, rest) = request.split_once('.')?;
+        let (verb, name) = rest.split_once('.')?;
+        let stream_name = name.split('.').next()?;
+        let stream = self
+            .streams
+            .iter()
+            .position(|known| known.name == stream_name);
+        let consumer = self
+            .consumers
+            .iter()
+            .position(|known| known.name == name.as_bytes());
+        match (kind, verb) {
+            ("STREAM", "CREATE") if body["num_replicas"] == 1 => {
+                let stream = Stream::new(name, body);
+                self.fronts.insert(stream.front.clone(), self.streams.len());
+                self.last_stream = self.streams.len();
+                self.streams.push(stream);
+            }
+            ("STREAM", "INFO") => {
+                return Some(json!({ "state": { "messages": self.streams[stream?].count() } }));
+            }
+            ("STREAM", "DELETE") => {
+                let stream = stream?;
+                self.consumers.retain(|consumer| consumer.stream != stream);
+            }
+            ("CONSUMER", "CREATE") => {
+                self.consumers
+                    .push(Consumer::new(name, stream?, &body["config"]))
+            }
+            ("CONSUMER", "INFO") => {
+                let (undelivered, unacknowledged) = self.consumers[consumer?].pending();
+                return Some(
+                    json!({ "num_pending": undelivered, "num_ack_pending": unacknowledged }),
+                );
+            }
+            ("CONSUMER", "DELETE") => drop(self.consumers.remove(consumer?)),
+            _ => return None,
+        }
+        Some(json!({}))
+    }
+}

@@ -1,0 +1,134 @@
+//! A pull consumer. It delivers each message once, and its pull requests never expire.
+
+use crate::log::Log;
+use crate::simplest::{decimal, matches};
+use crate::stream::Stream;
+use crate::{put, put_number};
+use serde_json::Value;
+use std::collections::VecDeque;
+
+pub(crate) struct Consumer {
+    /// The names of stream and consumer, with a dot between them.
+    pub(crate) name: Vec<u8>,
+    pub(crate) stream: usize,
+    /// The reply subject of a delivery up to its stream sequence.
+    pub(crate) ack_front: Vec<u8>,
+    filter: Option<Vec<u8>>,
+    /// The sequences that it has yet to deliver, up to the stream's sequence `seen`.
+    backlog: VecDeque<usize>,
+    seen: usize,
+    delivered: usize,
+    wants_acks: bool,
+    /// Whether each of the last deliveries waits for its acknowledgement.
+    waits: VecDeque<bool>,
+    /// The connection of each pull request, and the number of messages that it still wants.
+    requests: VecDeque<(usize, usize)>,
+    /// The time of the last delivered message, and its digits between two dots.
+    time: (u64, Vec<u8>),
+}
+
+impl Consumer {
+    pub(crate) fn new(name: &str, stream: usize, config: &Value) -> Consumer {
+        Consumer {
+            name: name.into(),
+            stream,
+            ack_front: format!("$JS.ACK.{name}.1.").into_bytes(),
+            filter: config["filter_subject"].as_str().map(Vec::from),
+            backlog: VecDeque::new(),
+            seen: 0,
+            delivered: 0,
+            wants_acks: config["ack_policy"] != "none",
+            waits: VecDeque::new(),
+            requests: VecDeque::new(),
+            time: (0, Vec::new()),
+        }
+    }
+
+    /// The messages that are not delivered, and those that are not acknowledged.
+    pub(crate) fn pending(&self) -> (usize, usize) {
+        (
+            self.backlog.len(),
+            self.waits.iter().filter(|waits| **waits).count(),
+        )
+    }
+
+    pub(crate) fn pull(&mut self, connection: usize, batch: usize) {
+        self.requests.push_back((connection, batch));
+    }
+
+    /// Notes the stream's new messages, and serves the pull requests in their order.
+    pub(crate) fn deliver(
+        &mut self,
+        stream: &Stream,
+        log: &Log,
+        ids: &[Vec<u8>],
+        outgoing: &mut [Vec<u8>],
+    ) {
+        let new = self.seen + 1..stream.last_sequence() + 1;
+        self.seen = stream.last_sequence();
+        match &self.filter {
+            None => self.backlog.extend(new),
+            Some(filter) => self.backlog.extend(new.filter(|sequence| {
+                let message = stream.message(log, *sequence);
+                message.is_some_and(|message| matches(filter, message.subject))
+            })),
+        }
+        while let Some((connection, wanted)) = self.requests.front_mut() {
+            let (id, out) = (&ids[*connection], &mut outgoing[*connection]);
+            while *wanted > 0 {
+                let Some(sequence) = self.backlog.pop_front() else {
+                    return;
+                };
+                let Some(message) = stream.message(log, sequence) else {
+                    continue;
+                };
+                *wanted -= 1;
+                self.delivered += 1;
+                if self.wants_acks {
+                    self.waits.push_back(true);
+                }
+                let (time_ns, time) = &mut self.time;
+                if *time_ns != message.time_ns {
+                    *time_ns = message.time_ns;
+                    time.clear();
+                    put(
+                        time,
+                        &[b".", itoa::Buffer::new().format(*time_ns).as_bytes(), b"."],
+                    );
+                }
+                if message.header_length > 0 {
+                    out.push(b'H');
+                }
+                put(out, &[b"MSG ", message.subject, id, &self.ack_front]);
+                put_number(out, sequence, b".");
+                put_number(out, self.delivered, time);
+                put_number(out, self.backlog.len(), b" ");
+                if message.header_length > 0 {
+                    put_number(out, message.header_length, b" ");
+                }
+                put_number(out, message.body.len() - 2, b"\r\n");
+                out.extend_from_slice(message.body);
+            }
+            self.requests.pop_front();
+        }
+    }
+
+    /// `subject` is the reply subject of a delivery.
+    #[inline]
+    pub(crate) fn acknowledge(&mut self, subject: &[u8], stream: &mut Stream) {
+        let mut numbers = subject[self.ack_front.len()..]
+            .split(|byte| *byte == b'.')
+            .map(decimal);
+        let (Some(sequence), Some(delivery)) = (numbers.next(), numbers.next()) else {
+            return;
+        };
+        let place = (delivery + self.waits.len()).checked_sub(self.delivered + 1);
+        let waits = place.and_then(|place| self.waits.get_mut(place));
+        if waits.is_some_and(std::mem::take) && stream.is_work_queue {
+            stream.remove(sequence);
+        }
+        while self.waits.front() == Some(&false) {
+            self.waits.pop_front();
+        }
+    }
+}

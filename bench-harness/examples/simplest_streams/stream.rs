@@ -1,0 +1,130 @@
+//! A stream: the positions of its messages in the log, their ids, and the values of a bucket.
+
+use crate::log::{Log, Message};
+use crate::{Map, Reply, put, put_number};
+use jiff::Timestamp;
+use jiff::fmt::temporal::DateTimePrinter;
+use serde_json::Value;
+use std::hash::BuildHasher;
+
+/// The position of a message that is removed.
+const REMOVED: usize = usize::MAX;
+/// The load generator has no other header before this one.
+const ID_FRONT: &[u8] = b"NATS/1.0\r\nNats-Msg-Id: ";
+
+pub(crate) struct Stream {
+    pub(crate) name: String,
+    /// The beginning of its subjects.
+    pub(crate) front: Vec<u8>,
+    /// 0 in memory, 1 with a file.
+    pub(crate) log: usize,
+    pub(crate) is_work_queue: bool,
+    /// The position of each message, by its sequence minus one.
+    positions: Vec<usize>,
+    removed: usize,
+    /// Only for a bucket: the sequence of each key's value.
+    values: Option<Map<Box<[u8]>, usize>>,
+    /// The sequence of each message with an id, by a hash of its headers.
+    ids: Map<u64, usize>,
+    /// An acknowledgement up to its sequence.
+    ack_front: Vec<u8>,
+    /// Room for the headers of a value.
+    header: Vec<u8>,
+}
+
+impl Stream {
+    pub(crate) fn new(name: &str, config: &Value) -> Stream {
+        let pattern = config["subjects"][0].as_str().unwrap_or(name);
+        Stream {
+            name: name.to_owned(),
+            front: pattern.trim_end_matches(['*', '>']).into(),
+            log: usize::from(config["storage"] != "memory"),
+            is_work_queue: config["retention"] == "workqueue",
+            positions: Vec::new(),
+            removed: 0,
+            values: (config["max_msgs_per_subject"] == 1).then(Map::default),
+            ids: Map::default(),
+            ack_front: format!("{{\"stream\":\"{name}\",\"seq\":").into_bytes(),
+            header: Vec::new(),
+        }
+    }
+
+    pub(crate) fn last_sequence(&self) -> usize {
+        self.positions.len()
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.positions.len() - self.removed
+    }
+
+    #[inline]
+    pub(crate) fn message<'a>(&self, log: &'a Log, sequence: usize) -> Option<Message<'a>> {
+        let position = self.positions[sequence - 1];
+        (position != REMOVED).then(|| log.read(position))
+    }
+
+    #[inline]
+    pub(crate) fn remove(&mut self, sequence: usize) {
+        self.positions[sequence - 1] = REMOVED;
+        self.removed += 1;
+    }
+
+    /// Appends the message and its acknowledgement, which leaves after the round's flush.
+    #[inline]
+    pub(crate) fn store(&mut self, log: &mut Log, message: &Message<'_>, reply: Reply<'_>) {
+        let sequence = self.positions.len() + 1;
+        let mut digits = itoa::Buffer::new();
+        let header = &message.body[..message.header_length];
+        if header.starts_with(ID_FRONT) {
+            let hash = self.ids.hasher().hash_one(header);
+            let first = *self.ids.entry(hash).or_insert(sequence);
+            let is_equal = |earlier: Message<'_>| earlier.body.starts_with(header);
+            if first != sequence && self.message(log, first).is_none_or(is_equal) {
+                let first = digits.format(first).as_bytes();
+                return reply.send(&[&self.ack_front, first, b",\"duplicate\":true}"]);
+            }
+        }
+        self.positions.push(log.append(message));
+        if let Some(values) = &mut self.values {
+            match values.get_mut(message.subject) {
+                Some(value) => {
+                    let old = std::mem::replace(value, sequence);
+                    self.remove(old);
+                }
+                None => drop(values.insert(message.subject.into(), sequence)),
+            }
+        }
+        reply.send(&[&self.ack_front, digits.format(sequence).as_bytes(), b"}"]);
+    }
+
+    /// Answers a direct get of a key's value.
+    pub(crate) fn get(&mut self, log: &Log, subject: &[u8], reply: Reply<'_>) {
+        let sequence = self.values.as_ref().and_then(|values| values.get(subject));
+        let found = sequence.and_then(|sequence| Some((*sequence, self.message(log, *sequence)?)));
+        let header = &mut self.header;
+        header.clear();
+        let mut payload: &[u8] = b"\r\n";
+        if let Some((sequence, message)) = found {
+            put(
+                header,
+                &[b"NATS/1.0\r\nNats-Stream: ", self.name.as_bytes()],
+            );
+            put(
+                header,
+                &[b"\r\nNats-Subject: ", subject, b"\r\nNats-Sequence: "],
+            );
+            put_number(header, sequence, b"\r\nNats-Time-Stamp: ");
+            let time = Timestamp::from_nanosecond(message.time_ns.into()).unwrap_or_default();
+            // A Vec takes every byte.
+            let _ = DateTimePrinter::new().print_timestamp(&time, &mut *header);
+            payload = &message.body[message.header_length..];
+        } else {
+            header.extend_from_slice(b"NATS/1.0 404 Message Not Found");
+        }
+        header.extend_from_slice(b"\r\n\r\n");
+        put(reply.out, &[b"HMSG ", reply.subject, reply.id]);
+        put_number(reply.out, header.len(), b" ");
+        put_number(reply.out, header.len() + payload.len() - 2, b"\r\n");
+        put(reply.out, &[header, payload]);
+    }
+}
