@@ -6,6 +6,7 @@ mod crashes;
 mod cursors;
 mod erasures;
 mod eviction;
+mod ranges;
 mod reading;
 mod replicas;
 mod views;

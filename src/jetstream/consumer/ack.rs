@@ -22,9 +22,15 @@ pub(super) enum Ack<'a> {
 }
 
 impl<'a> Ack<'a> {
+    /// Whether a body is that of [`Ack::Done`].
+    #[inline]
+    pub(super) fn is_plain(body: &[u8]) -> bool {
+        matches!(body, b"" | b"+ACK" | b"+OK")
+    }
+
     pub(super) fn read(body: &'a [u8]) -> Ack<'a> {
         match body {
-            b"" | b"+ACK" | b"+OK" => Ack::Done,
+            _ if Ack::is_plain(body) => Ack::Done,
             b"+WPI" => Ack::Progress,
             _ => {
                 if let Some(request) = body.strip_prefix(b"+NXT") {

@@ -137,16 +137,25 @@ impl DeliveryNumbers {
 /// Clients may send anything. A token that is no number, or too large a one, becomes the highest
 /// number: no message has it.
 pub fn read_ack(subject: &[u8]) -> Option<(ConsumerAddress<'_>, DeliveryNumbers)> {
-    let (address, mut rest) = read_address(subject.strip_prefix(ACK)?, NUMBERS, true)?;
+    let (address, numbers) = split_ack(subject)?;
+    Some((address, read_numbers(numbers)))
+}
+
+/// The consumer of an ack subject, and the tokens behind its name.
+pub(super) fn split_ack(subject: &[u8]) -> Option<(ConsumerAddress<'_>, &[u8])> {
+    read_address(subject.strip_prefix(ACK)?, NUMBERS, true)
+}
+
+/// Reads the tokens behind the name of a consumer.
+pub(super) fn read_numbers(mut rest: &[u8]) -> DeliveryNumbers {
     let mut number = || take_decimal(&mut rest);
-    let numbers = DeliveryNumbers {
+    DeliveryNumbers {
         deliveries: number(),
         stream_sequence: number(),
         consumer_sequence: number(),
         time: number(),
         pending: number(),
-    };
-    Some((address, numbers))
+    }
 }
 
 /// Reads the subject of an answer to flow control: the consumer, and the number of the question.
@@ -195,7 +204,7 @@ fn read_address(
 
 /// Takes the next token off, with its dot, and reads it as a number.
 #[inline]
-fn take_decimal(rest: &mut &[u8]) -> u64 {
+pub(super) fn take_decimal(rest: &mut &[u8]) -> u64 {
     let (mut number, mut length) = (0_u64, 0);
     while let Some(digit @ 0..=9) = rest.get(length).map(|byte| byte.wrapping_sub(b'0')) {
         number = number.wrapping_mul(10).wrapping_add(digit.into());

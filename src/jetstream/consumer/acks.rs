@@ -192,12 +192,23 @@ impl Consumer {
 
     /// Keeps the ack floor and the log right after a message has left the pending ones.
     pub(super) fn removed_from_pending(&mut self, entry: &Unacked, now: Now) {
-        let first = self.pending.first().map(|first| first.sequence);
-        if first.is_none_or(|first| entry.sequence < first) {
+        self.range_left_pending(entry.sequence, entry.sequence, entry.is_known, now);
+    }
+
+    /// Does that for all sequences from `first` to `last`. `are_known`: the log has them.
+    #[inline]
+    pub(super) fn range_left_pending(
+        &mut self,
+        first: Sequence,
+        last: Sequence,
+        are_known: bool,
+        now: Now,
+    ) {
+        if (self.pending.first()).is_none_or(|oldest| first < oldest.sequence) {
             self.move_floor();
         }
-        if entry.is_known && entry.sequence > self.floor.stream_sequence {
-            self.progress_log.changes.settled.insert(entry.sequence);
+        if are_known && last > self.floor.stream_sequence {
+            self.progress_log.changes.settled.insert_range(first, last);
         }
         self.progress_log.changed(now);
     }
@@ -288,7 +299,7 @@ impl Consumer {
     }
 
     /// Tells others about some of the acks.
-    fn sample(&mut self, entry: &Unacked, now: Now, outputs: &mut Vec<Output>) {
+    pub(super) fn sample(&mut self, entry: &Unacked, now: Now, outputs: &mut Vec<Output>) {
         let (percent, progress) = &mut self.sampling;
         *progress += (*percent).min(100);
         if *progress >= 100 {

@@ -27,8 +27,10 @@
 //! |---|---|
 //! | `ack`, `ack_subject` | the body of an ack; the reply subjects of deliveries |
 //! | `acks` | the handling of acks of all kinds |
+//! | `plain_ack`, `ack_runs` | plain acks that come as a run: their reading, and their handling |
 //! | `bulk` | acks for many messages at once, for NATS Streaming |
 //! | `pending` | delivered messages that wait for an ack, and when each is delivered again |
+//! | `claims` | which messages of a range the consumer still needs |
 //! | `dead_letters` | messages that were terminated or delivered too often, for another stream |
 //!
 //! | saved progress | |
@@ -47,8 +49,9 @@
 //! How to use a [`Consumer`]
 //! - The stream tells it what happens to messages that [`Consumer::filter`] lets through, with
 //!   [`Consumer::appended`] and [`Consumer::removed`].
-//! - Clients talk to it through [`Consumer::handle_ack`], [`Consumer::request`] and
-//!   [`Consumer::flow_control_answered`]; subscriptions through [`Consumer::set_listening`].
+//! - Clients talk to it through [`Consumer::handle_ack`], [`Consumer::handle_plain_acks`],
+//!   [`Consumer::request`] and [`Consumer::flow_control_answered`]; subscriptions through
+//!   [`Consumer::set_listening`].
 //! - [`Consumer::run`] does one slice of all other work: it delivers, and does what is due. It is
 //!   called after each of these events, again while it returns [`Rest::More`], and at
 //!   [`Consumer::next_time`].
@@ -63,6 +66,7 @@
 //! - An ack that asks for an answer gets it when the ack is durable.
 
 mod ack;
+mod ack_runs;
 mod ack_subject;
 mod acks;
 mod activity;
@@ -70,6 +74,7 @@ mod archived;
 mod bulk;
 mod chain;
 mod changes;
+mod claims;
 mod clients;
 pub mod config;
 mod cursor;
@@ -81,6 +86,7 @@ mod due;
 mod output;
 mod pending;
 mod pin;
+mod plain_ack;
 mod portable;
 mod progress_log;
 mod pull_request;
@@ -101,12 +107,14 @@ pub use activity::{LOOK_EVERY_MIN, LastActive};
 pub use archived::ArchivedProgress;
 pub use bulk::{BULK_CLIENT_PREFIX, Bulk};
 pub use changes::Removal;
+pub use claims::{Claim, Claims};
 pub use dead_letters::{DeadLetter, UNANSWERED_LETTERS};
 pub use deliver::Rest;
 pub use delivery::{Delivery, Recipients, Sequences};
 pub(crate) use displaced::KEEPING_UP_LEFT_MAX;
 pub use displaced::MessageCopy;
 pub use output::{Action, Event, Output, ReplySubject};
+pub use plain_ack::{AckPrefix, PlainAck};
 pub use portable::{PortablePending, PortableProgress};
 pub use ranges::SequenceSet;
 pub use requests::Interest;

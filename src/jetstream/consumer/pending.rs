@@ -257,7 +257,6 @@ impl Pending {
         consumer_sequence: u64,
         count: u64,
         now: Now,
-        _waits: &AckWaits,
     ) {
         let count = usize::try_from(count).expect("a run is short");
         if self.ring.is_crowded(count) {
@@ -283,7 +282,7 @@ impl Pending {
         let last = self.ring.places().back().map(|last| last.sequence);
         let last = last.or_else(|| Some(self.entries[self.order.last()?].sequence));
         if deliveries == 1 && last < Some(sequence) {
-            return self.delivered_run(sequence, consumer_sequence, 1, now, waits);
+            return self.delivered_run(sequence, consumer_sequence, 1, now);
         }
         let slot = match self.entry_of(sequence) {
             Some(slot) => {

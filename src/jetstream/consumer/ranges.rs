@@ -28,6 +28,12 @@ impl SequenceSet {
         self.range_at(sequence).is_some()
     }
 
+    /// Whether it has any sequence from `first` to `last`.
+    #[inline]
+    pub fn overlaps(&self, first: Sequence, last: Sequence) -> bool {
+        self.len > 0 && (self.last_range_up_to(last)).is_some_and(|(_, end)| end >= first)
+    }
+
     pub fn insert(&mut self, sequence: Sequence) {
         self.insert_range(sequence, sequence);
     }

@@ -190,13 +190,7 @@ impl Consumer {
             let mut consumer_sequence = run.numbers.consumer_sequence;
             for range in run.sequences.ranges() {
                 let length = range.end - range.start;
-                (self.pending).delivered_run(
-                    range.start,
-                    consumer_sequence,
-                    length,
-                    now,
-                    &self.waits,
-                );
+                (self.pending).delivered_run(range.start, consumer_sequence, length, now);
                 consumer_sequence += length;
             }
         } else if self.pending.is_empty() {

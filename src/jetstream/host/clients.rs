@@ -5,9 +5,9 @@
 
 use super::requests::REQUEST_BYTES_MAX;
 use super::view::StreamView;
-use crate::consumer::{ClientAck, Interest, read_ack, read_flow_control};
+use crate::consumer::{AckPrefix, ClientAck, Interest, read_ack, read_flow_control};
 use crate::host::stream_host::StreamHost;
-use crate::stream::Publication;
+use crate::stream::{Publication, Run};
 use trunkline_base::budget::price;
 use trunkline_protocols::protocol::headers;
 
@@ -15,6 +15,47 @@ use trunkline_protocols::protocol::headers;
 const LAST_STREAM: &[u8] = b"Nats-Last-Stream";
 
 impl StreamView<'_> {
+    /// Gives an ack to its consumer. If it is a plain one, the plain acks for that consumer which
+    /// follow it go with it.
+    #[inline]
+    pub(super) fn ack_run<'a>(
+        &mut self,
+        first: &Publication<'a>,
+        rest: &mut impl Run<'a>,
+        is_newer: bool,
+        clients: &mut dyn Interest,
+    ) {
+        let time = self.context.responder.time;
+        let read = |prefix: AckPrefix<'_>, message: &Publication<'a>| {
+            prefix.read(message.subject.as_bytes(), message.payload, message.reply)
+        };
+        if let Some((prefix, address)) = AckPrefix::of(first.subject.as_bytes())
+            && address.account_hash.is_some() == is_newer
+            && let Some(ack) = read(prefix, first)
+            && let Ok(name) = std::str::from_utf8(address.consumer)
+            && let Some(open) = self.slot.as_open_mut()
+        {
+            let mut unread = Some(ack);
+            let acks = std::iter::from_fn(|| {
+                if unread.is_some() {
+                    return unread.take();
+                }
+                let ack = read(prefix, &rest.next()?);
+                if ack.is_none() {
+                    rest.put_back();
+                }
+                ack
+            });
+            let is_taken = (open.stream.dispatcher()).plain_acks(name, acks, time, clients);
+            self.touch();
+            if !is_taken {
+                self.no_responders(first);
+            }
+        } else {
+            self.ack(first, is_newer, clients);
+        }
+    }
+
     /// Gives an ack to its consumer. If none takes it, it has no responder.
     pub(super) fn ack(
         &mut self,

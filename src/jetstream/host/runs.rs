@@ -65,10 +65,11 @@ impl StreamHost {
         key: u32,
         role: Role,
         first: &Publication<'a>,
-        _rest: &mut impl Run<'a>,
+        rest: &mut impl Run<'a>,
         clients: &mut dyn Interest,
     ) {
-        self.handle(key, role, first, clients);
+        let is_newer = role == Role::NewerAcks;
+        self.view(key).ack_run(first, rest, is_newer, clients);
     }
 
     /// Gives an open stream direct gets.

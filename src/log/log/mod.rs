@@ -6,6 +6,7 @@
 //! | `mod.rs` | appends, removes and reads messages, and gives access to the parts |
 //! | `cursor.rs` | reads a range of messages |
 //! | `states.rs` | changes the states |
+//! | `removing.rs` | removes the messages of a range |
 //! | `dropping.rs` | removes many messages at once |
 //! | `segmenting.rs` | closes segments |
 //! | `committing.rs` | makes changes durable |
@@ -20,6 +21,7 @@ mod committing;
 pub(crate) mod copying;
 pub(crate) mod cursor;
 pub(crate) mod dropping;
+mod removing;
 mod replicating;
 pub(crate) mod rest;
 mod retiring;

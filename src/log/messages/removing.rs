@@ -1,4 +1,4 @@
-//! Takes messages out of the index: one, all of a segment, or all. *Both paths.*
+//! Takes messages out of the index: one, a range, all of a segment, or all. *Both paths.*
 //!
 //! For a whole segment, the work grows with its subjects and not with its messages.
 
@@ -50,7 +50,7 @@ impl Messages {
         let entry = self.segments[index].remove(sequence)?;
         let id = entry.subject();
         let bytes = entry.counted_bytes(self.storage());
-        self.fetch_ahead(index);
+        self.fetch_ahead(index, 1);
         self.count -= 1;
         self.bytes -= bytes;
         if let Some(end) = self.subjects.remove(id, sequence) {
@@ -62,6 +62,39 @@ impl Messages {
             subject: id,
             bytes,
         })
+    }
+
+    /// Removes the messages from `first` to `last` that the segment at `index` has. `first` is one
+    /// of them. Returns the last one.
+    pub(crate) fn remove_range_at(
+        &mut self,
+        index: usize,
+        first: Sequence,
+        last: Sequence,
+    ) -> Sequence {
+        let (storage, segment) = (self.storage(), &self.segments[index]);
+        let (alive, bytes) = (segment.alive(), segment.counted_bytes(storage));
+        let mut next = first;
+        while let Some((id, gone)) = self.segments[index].remove_alike(next, last) {
+            let end = match gone.count {
+                1 => self.subjects.remove(id, gone.first),
+                _ => self.subjects.remove_many(id, gone),
+            };
+            match end {
+                Some(Unknown::First) => self.find_end(id, Unknown::First, gone.last),
+                Some(Unknown::Last) => self.find_end(id, Unknown::Last, gone.first),
+                None => {}
+            }
+            next = gone.last + 1;
+        }
+        let segment = &self.segments[index];
+        let removed = alive - segment.alive();
+        assert!(removed > 0, "the first message is there");
+        self.count -= removed as u64;
+        self.bytes -= bytes - segment.counted_bytes(storage);
+        self.fetch_ahead(index, removed);
+        self.meter.count(self.subjects.take_steps());
+        next - 1
     }
 
     /// The oldest segment with messages, if it is closed.

@@ -89,10 +89,11 @@ impl Messages {
         !segment.is_evicted()
     }
 
-    /// A message of this segment was removed. Limits, expiry and work queues go on with the next.
+    /// So many messages of a segment were removed. Limits, expiry and work queues go on behind it.
     #[inline]
-    pub(super) fn fetch_ahead(&self, index: usize) {
-        if self.segments[index].alive() == FETCH_AHEAD_AT
+    pub(super) fn fetch_ahead(&self, index: usize, removed: usize) {
+        let alive = self.segments[index].alive();
+        if (alive..alive + removed).contains(&FETCH_AHEAD_AT)
             && let Some(next) = self.segments.get(index + 1)
             && next.is_evicted()
             && self.leading_index() == Some(index)

@@ -1,5 +1,6 @@
 //! What consumers deliver, and what they remember.
 
+mod ack_runs;
 mod activity;
 mod clients;
 mod dead_letters;

@@ -1,8 +1,10 @@
 //! A consumer and its naive model get the same random operations, and must say and count the same.
 
 mod model;
+mod plain_acks;
 mod runs;
 mod texts;
+mod waits;
 
 use super::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use super::progress_log::Record;

@@ -8,7 +8,7 @@
 //!   has become.
 
 use super::{Consumers, Entry};
-use crate::consumer::{Action, Event, MessageCopy, Moment, Output, Removal as Why};
+use crate::consumer::{Action, Claims, Event, MessageCopy, Moment, Output, Removal as Why};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use trunkline_base::budget::{Meter, price};
@@ -17,6 +17,9 @@ use trunkline_log::{Filter, Found, Leading, Log, Lookup, Sequence};
 
 /// A message that is displaced at a greater age has waited for its consumers, not for the disk.
 const RECENT_NANOS: u64 = 5_000_000_000;
+
+/// Consumers that are asked for their claims, for each message of a range.
+const ASKED_FOR_A_MESSAGE: usize = 2;
 
 /// Whether consumers that keep up get a copy of a message from `stored` that is removed.
 fn is_copied(why: Why, stored: u64, time: Moment) -> bool {
@@ -167,6 +170,34 @@ impl Consumers {
             is_needed |= consumer.needs(sequence) && !(is_done && consumer.config().is_worker());
         });
         is_needed
+    }
+
+    /// Their claims on the first messages of a range. If there are more consumers than these
+    /// messages are worth, their filters find the right ones sooner.
+    pub(in crate::stream) fn claims(
+        &self,
+        log: &Log,
+        first: Sequence,
+        last: Sequence,
+        is_done: bool,
+    ) -> Claims {
+        let mut claims = Claims::none(first, last);
+        let leaving = self.outputs.leaving.first();
+        if leaving.is_some_and(|at| at <= claims.last()) {
+            claims.doubt_all();
+        }
+        if self.len() > ASKED_FOR_A_MESSAGE * claims.span() {
+            claims.doubt_all();
+            return claims;
+        }
+        for consumer in self.iter() {
+            log.meter
+                .count(price::NODE + consumer.claim(&mut claims, is_done));
+            if claims.are_all_needed() {
+                break;
+            }
+        }
+        claims
     }
 
     /// Whether all of them are past the messages up to `last`, whatever their subjects.

@@ -19,7 +19,7 @@
 //!   adds messages with [`Core::append`], and removes them with [`Core::remove`],
 //!   [`Core::drop_segments`] and [`Core::drop_all`]. A service has a `ServiceLog` for that, and a
 //!   run of publishes has `Arrivals`. Only a message that no consumer wants may come and go within
-//!   one call, unheard.
+//!   one call, unheard. A released one on which no consumer has a claim goes unheard by them.
 //! - The messages that a consumer releases are removed, or have their job, when its call returns.
 
 mod atomic;

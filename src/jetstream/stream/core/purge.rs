@@ -3,7 +3,7 @@
 use super::Core;
 use crate::api::{self, Purged};
 use crate::config::Retention;
-use crate::consumer::Removal as Why;
+use crate::consumer::{Claim, Claims, Removal as Why};
 use crate::stream::Rest;
 use crate::stream::consumers::Release;
 use crate::stream::scan::{Unread, need_entry};
@@ -148,6 +148,7 @@ impl Release {
         }
         let is_done = self.is_of_worker && stream.config.retention == Retention::WorkQueue;
         let mut slice = stream.slice_of_removals();
+        let mut claims: Option<Claims> = None;
         while self.next <= self.last {
             if !slice.goes_on(&stream.log) {
                 return Ok(Rest::More);
@@ -155,11 +156,17 @@ impl Release {
             match stream.log.next(self.next, &self.filter) {
                 Found::Message(sequence) if sequence <= self.last => {
                     self.next = sequence;
-                    need_entry(&stream.log, sequence)?;
-                    if !stream.consumers.need(&stream.log, sequence, is_done) {
-                        stream.remove(sequence, Removal::Plain, Why::Purge)?;
-                    }
-                    self.next = sequence + 1;
+                    // The messages between two that a filter finds are not released.
+                    let last = if self.filter.is_all() {
+                        self.last
+                    } else {
+                        sequence
+                    };
+                    claims.take_if(|claims| claims.last() < sequence);
+                    let claims = claims.get_or_insert_with(|| {
+                        (stream.consumers).claims(&stream.log, sequence, last, is_done)
+                    });
+                    self.next = release_alike(stream, sequence, claims, is_done)? + 1;
                 }
                 Found::More(next) if next <= self.last => {
                     self.next = next;
@@ -169,5 +176,26 @@ impl Release {
             }
         }
         Ok(Rest::Idle)
+    }
+}
+
+/// Removes a message unless a consumer needs it, and does the same with some of those behind it
+/// that have the same claim. Returns the last sequence that is dealt with.
+fn release_alike(
+    stream: &mut Core,
+    sequence: Sequence,
+    claims: &Claims,
+    is_done: bool,
+) -> Result<Sequence, Unread> {
+    match claims.at(sequence) {
+        (Claim::Needed, last) => Ok(last),
+        (Claim::Free, last) => stream.remove_unclaimed(sequence, last),
+        (Claim::Unsure, _) => {
+            need_entry(&stream.log, sequence)?;
+            if !stream.consumers.need(&stream.log, sequence, is_done) {
+                stream.remove(sequence, Removal::Plain, Why::Purge)?;
+            }
+            Ok(sequence)
+        }
     }
 }

@@ -8,6 +8,7 @@ use crate::config::Retention;
 use crate::consumer::Removal as Why;
 use crate::stream::Rest;
 use crate::stream::scan::{Slice, Unread, need_entry};
+use trunkline_base::budget::price;
 use trunkline_log::{Leading, Removal, Sequence, SubjectId};
 
 /// Messages that one slice removes one by one: some 100 µs.
@@ -28,6 +29,22 @@ impl Core {
         need_entry(&self.log, sequence)?;
         let time = self.time;
         Ok(self.observed_log().remove(sequence, how, why, time))
+    }
+
+    /// Removes the message `first`, and any number of those behind it up to `last`. No consumer
+    /// has a claim on them, so only timers hear of it. Returns the last sequence that is gone.
+    pub(super) fn remove_unclaimed(
+        &mut self,
+        first: Sequence,
+        last: Sequence,
+    ) -> Result<Sequence, Unread> {
+        need_entry(&self.log, first)?;
+        let end = self.log.remove_range(first, last);
+        for sequence in first..=end {
+            self.timers.removed(sequence);
+            self.log.meter.count(price::OPERATION);
+        }
+        Ok(end)
     }
 
     /// Removes whole segments from the start of the log, for one slice and as long as `is_over`

@@ -6,7 +6,7 @@ use super::consumer_api::{Definitions, Watch};
 use super::core::Core;
 use super::{Request, Rest, Role};
 use crate::api::needs_higher_level;
-use crate::consumer::{ClientAck, Interest, Moment, Status};
+use crate::consumer::{ClientAck, Interest, Moment, PlainAck, Status};
 use std::fmt::Debug;
 
 pub(super) use dead_letters::LetterInbox;
@@ -94,6 +94,26 @@ impl<'a> Dispatcher<'a> {
                 }
             });
         is_taken
+    }
+
+    /// Does that for a run of plain acks. Without such a consumer, none of them is read.
+    #[inline]
+    pub fn plain_acks<'b>(
+        &mut self,
+        name: &str,
+        acks: impl Iterator<Item = PlainAck<'b>>,
+        time: Moment,
+        interest: &mut dyn Interest,
+    ) -> bool {
+        let mut are_taken = false;
+        self.core
+            .tell_consumer(name, time, |consumer, log, outputs| {
+                are_taken = consumer.takes_acks();
+                if are_taken {
+                    consumer.handle_plain_acks(acks, log, time, interest, outputs);
+                }
+            });
+        are_taken
     }
 
     /// The account has new subscriptions: push consumers without a subscriber look again.

@@ -1,0 +1,111 @@
+//! Which messages of a short range a consumer still needs, told by their sequences alone. A stream
+//! that keeps messages for its consumers asks once for the range. *Hot path.*
+
+use super::Consumer;
+use trunkline_log::Sequence;
+
+/// The claims of consumers on up to [`Claims::SPAN`] sequences. Each mask has a bit for each of
+/// them, the lowest for the first.
+#[derive(Clone, Copy, Debug)]
+pub struct Claims {
+    first: Sequence,
+    last: Sequence,
+    needed: u64,
+    unsure: u64,
+}
+
+/// The claim on one message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Claim {
+    /// A consumer needs it.
+    Needed,
+    /// No consumer needs it, or would notice its removal.
+    Free,
+    /// The consumers must be asked with its subject, and must hear of its removal.
+    Unsure,
+}
+
+impl Claims {
+    pub const SPAN: u64 = u64::BITS as u64;
+
+    /// No claims on the sequences from `first` on, up to `last` at most.
+    pub fn none(first: Sequence, last: Sequence) -> Claims {
+        Claims {
+            first,
+            last: last.min(first + (Claims::SPAN - 1)),
+            needed: 0,
+            unsure: 0,
+        }
+    }
+
+    pub fn last(&self) -> Sequence {
+        self.last
+    }
+
+    /// The number of sequences.
+    pub fn span(&self) -> usize {
+        usize::try_from(self.last - self.first + 1).unwrap_or(usize::MAX)
+    }
+
+    /// Whether no further claim can change anything.
+    pub fn are_all_needed(&self) -> bool {
+        self.needed == self.mask_from(self.first)
+    }
+
+    /// No message is free.
+    pub fn doubt_all(&mut self) {
+        self.unsure = u64::MAX;
+    }
+
+    /// The claim on one of the messages, and the last of those behind it that have the same.
+    pub fn at(&self, sequence: Sequence) -> (Claim, Sequence) {
+        let shift = sequence - self.first;
+        let (needed, unsure) = (self.needed >> shift, self.unsure >> shift);
+        let (claim, alike) = match (needed & 1, unsure & 1) {
+            (1, _) => (Claim::Needed, needed),
+            (_, 1) => (Claim::Unsure, unsure & !needed),
+            _ => (Claim::Free, !(needed | unsure)),
+        };
+        let last = sequence + u64::from(alike.trailing_ones()) - 1;
+        (claim, last.min(self.last))
+    }
+
+    /// The bits of the sequences from this one on.
+    fn mask_from(&self, sequence: Sequence) -> u64 {
+        if sequence > self.last {
+            return 0;
+        }
+        let all = u64::MAX >> (Claims::SPAN - 1 - (self.last - self.first));
+        all & (u64::MAX << sequence.saturating_sub(self.first))
+    }
+}
+
+impl Consumer {
+    /// Adds its claims. If it is a worker, it needs no message whose work `is_done`. Returns how
+    /// many sequences it has looked up.
+    pub fn claim(&self, claims: &mut Claims, is_done: bool) -> usize {
+        let (first, last) = (claims.first, claims.last);
+        let is_plain = self.cursor.is_prepared() && self.cursor.lasts_end() == 0;
+        if !is_plain || self.given_up.overlaps(first, last) {
+            claims.doubt_all();
+            return 0;
+        }
+        let ahead = claims.mask_from(self.cursor.next());
+        let oldest = (self.pending.first()).map_or(Sequence::MAX, |entry| entry.sequence);
+        let (mut pending, mut looked_up) = (0, 0);
+        for sequence in oldest.max(first)..self.cursor.next().min(last + 1) {
+            pending |= u64::from(self.pending.get(sequence).is_some()) << (sequence - first);
+            looked_up += 1;
+        }
+        claims.unsure |= ahead | pending;
+        if !(is_done && self.config.is_worker()) {
+            if self.filter().is_all() {
+                claims.needed |= ahead;
+            }
+            if self.filter().is_all() || oldest >= self.filtered_since {
+                claims.needed |= pending & claims.mask_from(self.floor.stream_sequence + 1);
+            }
+        }
+        looked_up
+    }
+}

@@ -1,0 +1,121 @@
+//! Reads plain acks for one consumer: of each subject only the sequence in the stream. *Hot path.*
+//!
+//! Invariant: it reads only subjects that [`read_ack`](super::read_ack) reads, with the same
+//! consumer and the same numbers.
+
+use super::ack::Ack;
+use super::ack_subject::{ConsumerAddress, DeliveryNumbers, read_numbers, split_ack, take_decimal};
+use trunkline_log::Sequence;
+
+/// The start that the ack subjects of one consumer share, up to their first number.
+#[derive(Clone, Copy, Debug)]
+pub struct AckPrefix<'a>(&'a [u8]);
+
+/// An ack which says no more than that a message is done.
+#[derive(Clone, Copy, Debug)]
+pub struct PlainAck<'a> {
+    pub(super) sequence: Sequence,
+    /// The end of its subject.
+    numbers: &'a [u8],
+    /// Empty unless the client wants an answer.
+    pub(super) reply: &'a [u8],
+}
+
+/// The dots between the five numbers.
+const DOTS: u64 = 4;
+
+impl<'a> AckPrefix<'a> {
+    /// The start of an ack subject, with the consumer that it names.
+    #[inline]
+    pub fn of(subject: &'a [u8]) -> Option<(AckPrefix<'a>, ConsumerAddress<'a>)> {
+        let (address, numbers) = split_ack(subject)?;
+        let prefix = &subject[..subject.len() - numbers.len()];
+        Some((AckPrefix(prefix), address))
+    }
+
+    /// Reads a message, if it is a plain ack for this consumer with no token behind its numbers.
+    #[inline]
+    pub fn read<'b>(self, subject: &'b [u8], body: &[u8], reply: &'b [u8]) -> Option<PlainAck<'b>> {
+        let numbers = subject.strip_prefix(self.0)?;
+        if !Ack::is_plain(body) || count_dots(numbers) != DOTS {
+            return None;
+        }
+        let mut rest = match numbers {
+            [b'1', b'.', rest @ ..] => rest,
+            _ => &numbers[memchr::memchr(b'.', numbers)? + 1..],
+        };
+        Some(PlainAck {
+            sequence: take_decimal(&mut rest),
+            numbers,
+            reply,
+        })
+    }
+}
+
+impl PlainAck<'_> {
+    pub(super) fn numbers(&self) -> DeliveryNumbers {
+        read_numbers(self.numbers)
+    }
+}
+
+/// Counts eight bytes at a time. A text that is shorter, or longer than any five numbers, has none.
+#[inline]
+fn count_dots(text: &[u8]) -> u64 {
+    const EACH: u64 = u64::from_le_bytes([1; 8]);
+    const LOW_BITS: u64 = EACH * 0x7f;
+    // The result has 1 in each byte that is a dot.
+    let dots_in = |word: &[u8; 8]| {
+        let other = u64::from_le_bytes(*word) ^ (EACH * u64::from(b'.'));
+        !(((other & LOW_BITS) + LOW_BITS) | other | LOW_BITS) >> 7
+    };
+    let Some(end) = text.last_chunk::<8>().filter(|_| text.len() < 128) else {
+        return 0;
+    };
+    let (words, rest) = text.as_chunks::<8>();
+    let of_rest = (dots_in(end) >> 8) >> (56 - 8 * rest.len());
+    let sums = words.iter().fold(of_rest, |sums, it| sums + dots_in(it));
+    sums.wrapping_mul(EACH) >> 56
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consumer::read_ack;
+    use proptest::prelude::*;
+
+    #[test]
+    fn only_plain_acks_of_the_same_consumer_are_read() {
+        let first = "$JS.ACK.S.c.1.7.3.1797990197630062714.0";
+        let (prefix, _) = AckPrefix::of(first.as_bytes()).expect("an ack subject");
+        for (subject, body, sequence) in [
+            (first, "", Some(7)),
+            ("$JS.ACK.S.c.12.8.3.4.5", "+ACK", Some(8)),
+            (first, "-NAK", None),
+            ("$JS.ACK.S.cc.1.7.3.4.5", "", None),
+            ("$JS.ACK.S.c.1.7.3.4444", "", None),
+            ("$JS.ACK.S.c.T.d.1.7.3.4.5", "", None),
+        ] {
+            let ack = prefix.read(subject.as_bytes(), body.as_bytes(), b"");
+            assert_eq!(ack.map(|ack| ack.sequence), sequence, "{subject} {body}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn dots_are_counted(text in prop::collection::vec(prop_oneof![Just(b'.'), any::<u8>()], 8..128)) {
+            let dots = memchr::memchr_iter(b'.', &text).count();
+            prop_assert_eq!(count_dots(&text), dots as u64);
+        }
+
+        #[test]
+        fn it_reads_as_the_general_way_does(is_newer: bool, end in "([0-9x]{0,21}\\.){3,6}[0-9]{1,3}") {
+            let start = if is_newer { "$JS.ACK._.hash.S.c." } else { "$JS.ACK.S.c." };
+            let (first, subject) = (format!("{start}1.2.3.4.5"), format!("{start}{end}"));
+            let (prefix, address) = AckPrefix::of(first.as_bytes()).expect("an ack subject");
+            if let Some(ack) = prefix.read(subject.as_bytes(), b"", b"") {
+                prop_assert_eq!(read_ack(subject.as_bytes()), Some((address, ack.numbers())));
+                prop_assert_eq!(ack.sequence, ack.numbers().stream_sequence);
+            }
+        }
+    }
+}
