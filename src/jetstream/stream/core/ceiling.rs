@@ -1,10 +1,12 @@
-//! How far a run of messages may go beyond the limits of a stream before room is made. *Hot path.*
+//! How far a run of messages may go beyond the limits of a stream, and how room is made for it
+//! then. *Hot path.*
 //!
 //! Invariant: room is made within the call that stores the run, and the messages that go are those
 //! that would go if it were made after each one. So no client sees the excess.
 
 use super::Core;
-use crate::consumer::KEEPING_UP_LEFT_MAX;
+use crate::consumer::{Claim, Claims, KEEPING_UP_LEFT_MAX};
+use trunkline_log::Sequence;
 
 /// [`Core::make_room`] is due when one of these is passed.
 #[derive(Clone, Copy, Debug)]
@@ -17,6 +19,9 @@ pub(in crate::stream) struct Ceiling {
 
 /// A run changes the number of messages by less than this.
 const RUN_MARGIN: u64 = 1024;
+
+/// Ranges that are removed after a run. Together they are half a slice.
+const RANGES_MAX: usize = 8;
 
 impl Core {
     /// The ceiling for the messages that are stored from now on.
@@ -46,5 +51,43 @@ impl Core {
             added: (messages_max.saturating_add(removals / 8)).saturating_sub(messages),
             bytes: bytes_max.saturating_add(removals * 8),
         }
+    }
+
+    /// Removes in ranges what a run up to `newest` has displaced, as long as no consumer has a
+    /// claim on it. The stream has no limit for each subject.
+    #[inline]
+    pub(super) fn displace_ranges(&mut self, newest: Sequence) {
+        for _ in 0..RANGES_MAX {
+            let Some((first, last)) = self.oldest_excess(newest) else {
+                break;
+            };
+            let claims = self.consumers.claims(&self.log, first, last, false);
+            let (claim, last) = claims.at(first);
+            if claim != Claim::Free || self.remove_unclaimed(first, last).is_err() {
+                break;
+            }
+        }
+    }
+
+    /// The first range of the messages before `newest` that `max_msgs` and `max_bytes` displace.
+    /// `None` also if these are about as few as one message displaces.
+    #[inline]
+    fn oldest_excess(&self, newest: Sequence) -> Option<(Sequence, Sequence)> {
+        let (messages_max, bytes_max) = self.limits().totals()?;
+        let state = self.state();
+        let (mut messages, mut bytes) = (state.messages, state.bytes);
+        let are_few = messages.saturating_sub(messages_max) <= 1
+            && bytes.saturating_sub(bytes_max) <= 2 * bytes / messages.max(1);
+        if are_few || self.atomic.has_displacement() {
+            return None;
+        }
+        let (end, mut last) = (newest.min(state.first + Claims::SPAN), None);
+        for (sequence, _, size) in self.log.sizes(state.first) {
+            if sequence >= end || messages <= messages_max && bytes <= bytes_max {
+                break;
+            }
+            (messages, bytes, last) = (messages - 1, bytes - size, Some(sequence));
+        }
+        Some((state.first, last?))
     }
 }

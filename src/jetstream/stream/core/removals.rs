@@ -147,6 +147,9 @@ impl Core {
         if limits.per_subject().is_none() && limits.totals().is_none() {
             return;
         }
+        if limits.per_subject().is_none() {
+            self.displace_ranges(sequence);
+        }
         let subject = self.log.subject_of(sequence).expect("it was just stored");
         if self.displace(Some(subject)).is_err() {
             // Its number may go to another subject meanwhile.
