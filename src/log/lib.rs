@@ -98,7 +98,7 @@ pub use messages::Messages;
 pub use messages::content::Shortage;
 pub use messages::filter::Filter;
 pub use messages::removing::{Dropped, Leading};
-pub use messages::search::Count;
+pub use messages::search::{Count, Verdicts};
 pub use messages::subjects::{SubjectId, SubjectState};
 pub use recovery::opening::{Opened, Opening, Step};
 pub use recovery::salvage::Salvage;

@@ -12,7 +12,7 @@ pub(super) use ahead::Ahead;
 
 use super::Rest;
 use super::config::DeliverPolicy;
-use trunkline_log::{Count, Filter, Found, Leading, Log, Sequence, SubjectId};
+use trunkline_log::{Count, Filter, Found, Leading, Log, Sequence, SubjectId, Verdicts};
 
 #[derive(Debug)]
 pub(super) struct Cursor {
@@ -24,6 +24,8 @@ pub(super) struct Cursor {
     left: u64,
     /// The last messages of subjects that are still to come.
     lasts: Option<Box<Lasts>>,
+    /// Which subjects match, while it is far behind.
+    verdicts: Option<Box<Verdicts>>,
 }
 
 /// What is left to do before the first delivery.
@@ -113,6 +115,7 @@ impl Cursor {
             work: Work::Count(Count::new(next)),
             left: 0,
             lasts: None,
+            verdicts: None,
         }
     }
 
@@ -130,12 +133,12 @@ impl Cursor {
         cursor
     }
 
-    /// About the memory for the last messages of subjects, also for those that are not found yet.
+    /// About the memory for its verdicts and the last messages of subjects, found or not.
     pub(super) fn bytes(&self) -> usize {
-        let lasts = self.lasts.as_ref();
-        lasts.map_or(0, |lasts| {
+        let lasts = self.lasts.as_ref().map_or(0, |lasts| {
             lasts.sequences.len().max(lasts.len_max) * (size_of::<Sequence>() + 1)
-        })
+        });
+        lasts + self.verdicts.as_deref().map_or(0, Verdicts::bytes)
     }
 
     pub(super) fn filter(&self) -> &Filter {

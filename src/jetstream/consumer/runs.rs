@@ -104,7 +104,6 @@ impl Consumer {
         let manner = self.manner();
         let mut gatherer = Gatherer {
             log,
-            ahead: self.cursor.ahead(log),
             manner,
             numbers: DeliveryNumbers {
                 deliveries: 1,
@@ -113,6 +112,7 @@ impl Consumer {
                 time: 0,
                 pending: self.cursor.left() + self.displaced.len() - 1,
             },
+            ahead: self.cursor.ahead(log),
             ack_length: AckLength::new(&self.ack_tokens, &self.name),
             limit,
             end,

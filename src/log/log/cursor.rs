@@ -9,7 +9,7 @@ use crate::messages::Messages;
 use crate::messages::content::{Need, Window};
 use crate::messages::segment::{Entry, Segment};
 use crate::messages::sieve::Sieve;
-use crate::{Filter, Found, Sequence, Stored};
+use crate::{Filter, Found, Sequence, Stored, Verdicts};
 
 /// Gives messages in the order of their sequences, and passes over those that are gone.
 ///
@@ -93,6 +93,14 @@ impl<'a> Cursor<'a> {
         (self.next, self.entries) = (sequence, if is_there { later } else { &[] });
     }
 
+    /// Lets it compare each subject once, also across cursors. `verdicts` must be of its filter.
+    #[inline]
+    pub fn remember_in(&mut self, verdicts: &'a mut Verdicts) {
+        if let Some(sieve) = &mut self.sieve {
+            sieve.verdicts = Some(verdicts);
+        }
+    }
+
     /// Finds the next entries. Of an evicted segment it takes one at a time, because the block with
     /// the next one may be missing, and because they have no subjects.
     fn find_entries(&mut self) -> Option<()> {
@@ -137,7 +145,8 @@ impl<'a> Cursor<'a> {
         };
         entry.is_alive()
             && self.sieve.as_mut().is_none_or(|sieve| {
-                segment.is_evicted() || sieve.includes(entry.subject(), in_record)
+                segment.is_evicted()
+                    || sieve.includes(segment.sequence_of(entry), entry.subject(), in_record)
             })
     }
 }

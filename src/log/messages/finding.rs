@@ -204,7 +204,7 @@ impl Messages {
                     return None;
                 }
                 count.found += u64::from(match &mut count.verdicts {
-                    Some(verdicts) => verdicts.include(sequence, entry.subject(), &mut matches),
+                    Some(verdicts) => matches.includes_by(verdicts, sequence, entry.subject()),
                     None => matches.includes(entry.subject()),
                 });
             }

@@ -20,10 +20,10 @@ pub struct Count {
     pub(super) verdicts: Option<Box<Verdicts>>,
 }
 
-/// Which subjects match the filter of a long count. So each name is compared once, and not for
-/// each message.
+/// Which subjects match the filter of a long count or a long read. So each name is compared once,
+/// and not for each message.
 #[derive(Debug)]
-pub(crate) struct Verdicts {
+pub struct Verdicts {
     /// They hold for messages before this sequence. A later message may have a new subject with the
     /// number of one that is gone.
     end: Sequence,
@@ -36,22 +36,33 @@ const VERDICTS_MAX: usize = 1 << 18;
 
 impl Verdicts {
     /// `end` is the sequence of the log's next message.
-    pub(crate) fn before(end: Sequence) -> Box<Verdicts> {
+    pub fn before(end: Sequence) -> Box<Verdicts> {
         let bits = Vec::new();
         Box::new(Verdicts { end, bits })
     }
 
-    /// Whether the subject of a message matches.
+    /// Whether they hold for a message.
+    #[inline]
+    pub fn hold_for(&self, sequence: Sequence) -> bool {
+        sequence < self.end
+    }
+
+    /// The memory that they take.
+    pub fn bytes(&self) -> usize {
+        self.bits.capacity()
+    }
+
+    /// Whether the subject of a message matches. If they do not know, `compare` tells.
     #[inline]
     pub(super) fn include(
         &mut self,
         sequence: Sequence,
         id: SubjectId,
-        matches: &mut Matches<'_>,
+        compare: impl FnOnce() -> bool,
     ) -> bool {
         let number = id.0 as usize;
-        if sequence >= self.end || number >= VERDICTS_MAX {
-            return matches.includes(id);
+        if !self.hold_for(sequence) || number >= VERDICTS_MAX {
+            return compare();
         }
         let (index, shift) = (number / 4, number % 4 * 2);
         if index >= self.bits.len() {
@@ -59,9 +70,8 @@ impl Verdicts {
         }
         let bits = &mut self.bits[index];
         if *bits >> shift & 1 == 0 {
-            *bits |= (1 | u8::from(matches.includes(id)) << 1) << shift;
+            *bits |= (1 | u8::from(compare()) << 1) << shift;
         }
-        matches.work += 1;
         *bits >> shift & 2 != 0
     }
 }
@@ -175,6 +185,18 @@ impl<'a> Matches<'a> {
             }
         }
         Some(())
+    }
+
+    /// As [`Matches::includes`], for a subject that `verdicts` may know.
+    #[inline]
+    pub(super) fn includes_by(
+        &mut self,
+        verdicts: &mut Verdicts,
+        sequence: Sequence,
+        id: SubjectId,
+    ) -> bool {
+        self.work += 1;
+        verdicts.include(sequence, id, || self.includes(id))
     }
 
     pub(super) fn includes(&mut self, id: SubjectId) -> bool {

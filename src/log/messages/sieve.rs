@@ -5,7 +5,7 @@
 
 use super::Messages;
 use super::filter::Filter;
-use super::search::{NAME_WORK, SLICE_WORK, VISITS_A_STEP};
+use super::search::{NAME_WORK, SLICE_WORK, VISITS_A_STEP, Verdicts};
 use super::subjects::SubjectId;
 use crate::Sequence;
 use std::ops::RangeInclusive;
@@ -18,6 +18,8 @@ pub(crate) struct Sieve<'a> {
     literal: Option<SubjectId>,
     /// Subjects with their answers.
     known: [(SubjectId, bool); KNOWN],
+    /// Those that its user keeps from one range to the next.
+    pub(crate) verdicts: Option<&'a mut Verdicts>,
     name: Vec<u8>,
     /// In visits of a message.
     work: usize,
@@ -41,6 +43,7 @@ impl<'a> Sieve<'a> {
             filter,
             literal,
             known: [(SubjectId::NONE, false); KNOWN],
+            verdicts: None,
             name: Vec::new(),
             work: 0,
         };
@@ -54,10 +57,11 @@ impl<'a> Sieve<'a> {
         self.work > SLICE_WORK
     }
 
-    /// Whether a subject matches. `in_record` gives its name, if that is at hand.
+    /// Whether the subject of a message matches. `in_record` gives its name, if that is at hand.
     #[inline]
     pub(crate) fn includes(
         &mut self,
+        sequence: Sequence,
         id: SubjectId,
         in_record: impl FnOnce() -> Option<&'a [u8]>,
     ) -> bool {
@@ -65,6 +69,16 @@ impl<'a> Sieve<'a> {
         if let Some(literal) = self.literal {
             return literal == id;
         }
+        let Some(verdicts) = self.verdicts.take() else {
+            return self.compare(id, in_record);
+        };
+        let is_included = verdicts.include(sequence, id, || self.compare(id, in_record));
+        self.verdicts = Some(verdicts);
+        is_included
+    }
+
+    #[inline]
+    fn compare(&mut self, id: SubjectId, in_record: impl FnOnce() -> Option<&'a [u8]>) -> bool {
         let place = id.0 as usize % KNOWN;
         if self.known[place].0 != id {
             let name = match in_record() {

@@ -1,7 +1,10 @@
 //! The messages ahead of a cursor, as far as they can be read at once. *Hot path.*
 
 use super::{Cursor, Lasts};
-use trunkline_log::{Log, Sequence, Stored};
+use trunkline_log::{Log, Sequence, Stored, Verdicts};
+
+/// A consumer with wildcards that is so many sequences behind remembers which subjects match.
+const FAR_BEHIND: u64 = 1024;
 
 /// Gives the messages that [`Cursor::peek`] would name one after the other. It ends early where
 /// that needs a read or a longer search, and behind the last messages of subjects.
@@ -14,13 +17,29 @@ pub(in crate::consumer) struct Ahead<'a> {
 
 impl Cursor {
     #[inline]
-    pub(in crate::consumer) fn ahead<'a>(&'a self, log: &'a Log) -> Ahead<'a> {
-        let lasts = self.lasts.as_deref().map(|lasts| (lasts, lasts.at));
-        let stored = match lasts.is_some() || self.filter.is_all() {
-            true => log.read_from(self.next),
-            false => log.read_matching(self.next, &self.filter),
+    pub(in crate::consumer) fn ahead<'a>(&'a mut self, log: &'a Log) -> Ahead<'a> {
+        let stored = if self.lasts.is_some() || self.filter.is_all() {
+            log.read_from(self.next)
+        } else {
+            self.renew_verdicts(log);
+            let mut stored = log.read_matching(self.next, &self.filter);
+            if let Some(verdicts) = &mut self.verdicts {
+                stored.remember_in(verdicts);
+            }
+            stored
         };
+        let lasts = self.lasts.as_deref().map(|lasts| (lasts, lasts.at));
         Ahead { stored, lasts }
+    }
+
+    fn renew_verdicts(&mut self, log: &Log) {
+        if (self.verdicts.as_ref()).is_some_and(|verdicts| verdicts.hold_for(self.next)) {
+            return;
+        }
+        let end = log.next_sequence();
+        let is_far_behind = end.saturating_sub(self.next) >= FAR_BEHIND;
+        let are_useful = is_far_behind && self.filter.literal().is_none();
+        self.verdicts = are_useful.then(|| Verdicts::before(end));
     }
 
     /// Goes on behind the first `count` messages ahead, of which `last` is the last one.
@@ -35,6 +54,9 @@ impl Cursor {
                 self.leave_lasts_if_over();
             }
             None => self.left = self.left.saturating_sub(count),
+        }
+        if self.left == 0 {
+            self.verdicts = None;
         }
     }
 }
