@@ -6,7 +6,9 @@ use super::replica_links::{ReplicaLinks, Route};
 use super::server::Server;
 use super::wiretap::{self, Wiretap};
 use crate::chance::{Rngs, chance};
+use std::cmp::Ordering;
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::base::ids::{ClientNumber, ShardId};
@@ -15,6 +17,7 @@ use trunkline::links::{Link, LinkFacts, RouteSlot, Share};
 
 #[derive(Debug)]
 pub(super) struct Links {
+    /// In the order that [`cables_between`] relies on.
     cables: Vec<Cable>,
     replica_links: ReplicaLinks,
     made: u64,
@@ -48,6 +51,17 @@ struct End {
 
 const SYSTEM: &str = "$SYS";
 
+/// The places of the cables that join two servers. A server has none to itself.
+fn cables_between(one: usize, other: usize) -> Range<usize> {
+    let (high, low) = match one.cmp(&other) {
+        Ordering::Less => (other, one),
+        Ordering::Equal => return 0..0,
+        Ordering::Greater => (one, other),
+    };
+    let first = high * (high - 1) + 2 * low;
+    first..first + 2
+}
+
 impl Links {
     pub(super) fn new(servers: usize, mutant: Mutant) -> Links {
         let pairs = (0..servers).flat_map(|one| (0..one).map(move |other| [one, other]));
@@ -73,7 +87,7 @@ impl Links {
 
     /// Holds up what `from` sends to `to`.
     pub(super) fn stall(&mut self, from: usize, to: usize, until: Now) {
-        for cable in self.cables.iter_mut().filter(|it| it.joins(from, to)) {
+        for cable in &mut self.cables[cables_between(from, to)] {
             let end = cable
                 .ends
                 .iter_mut()
@@ -86,7 +100,7 @@ impl Links {
     /// Breaks one or both links of two servers.
     pub(super) fn cut(&mut self, one: usize, other: usize, until: Now, rngs: &mut Rngs) {
         self.replica_links.cut(one, other, rngs);
-        for cable in self.cables.iter_mut().filter(|it| it.joins(one, other)) {
+        for cable in &mut self.cables[cables_between(one, other)] {
             if chance(&mut rngs.faults, 80) {
                 (cable.is_cut, cable.cut_until) = (true, until);
             }
@@ -134,7 +148,7 @@ impl Links {
         // These mutants change the bytes of routes, so all their frames stay there.
         let is_routed = matches!(self.mutant, Mutant::UncommittedCopy | Mutant::NoReadIndex);
         let route = |from: usize, to: usize| {
-            let mut all = self.cables.iter().filter(|it| it.joins(from, to));
+            let mut all = self.cables[cables_between(from, to)].iter();
             let is_plugged = |it: &&Cable| !it.is_cut && it.ends.iter().any(|it| it.plug.is_some());
             let is_stalled = |end: &End| end.server == from && end.stalled_until > now;
             match all.find(is_plugged).filter(|_| !is_routed) {
@@ -162,8 +176,11 @@ impl Links {
         else {
             return Ok(());
         };
-        end.partial
-            .append(&mut server.host.sockets[socket].to_client);
+        let new = &mut server.host.sockets[socket].to_client;
+        if new.is_empty() {
+            return Ok(());
+        }
+        end.partial.append(new);
         while let Some(length) = wiretap::whole(&end.partial) {
             let mut sent: Vec<u8> = end.partial.drain(..length).collect();
             self.wiretap.hear(&sent, (end.server, boot), now)?;
@@ -182,11 +199,6 @@ impl Links {
 }
 
 impl Cable {
-    fn joins(&self, one: usize, other: usize) -> bool {
-        let ends = [self.ends[0].server, self.ends[1].server];
-        ends == [one, other] || ends == [other, one]
-    }
-
     /// Answers for the kernel of one side. That of a paused process still acknowledges packets.
     fn measure(&mut self, side: usize, servers: &mut [Server], now: Now) {
         let other = &self.ends[1 - side];

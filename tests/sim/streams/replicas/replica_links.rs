@@ -84,13 +84,14 @@ impl ReplicaLinks {
             }
         }
         for link in &mut self.open {
+            let (one, other) = (link.ends[0].server, link.ends[1].server);
+            let routes = [route(one, other), route(other, one)];
             for side in 0..2 {
-                let (from, to) = (link.ends[side].server, link.ends[1 - side].server);
-                link.is_cut |= route(from, to) == Route::Down;
+                link.is_cut |= routes[side] == Route::Down;
                 link.take_sent(side, servers, wiretap, now)?;
-                let passes =
-                    |from: usize, to: usize| route(from, to) == Route::Open && !link.is_forgotten;
-                let (sends, hears) = (passes(from, to), passes(to, from) && !servers[to].is_dark);
+                let passes = |side: usize| routes[side] == Route::Open && !link.is_forgotten;
+                let is_dark = servers[link.ends[1 - side].server].is_dark;
+                let (sends, hears) = (passes(side), passes(1 - side) && !is_dark);
                 link.ends[side].measure((sends, hears), servers, now);
                 if link.is_cut || sends {
                     is_busy |= link.carry(side, servers, rngs);
@@ -170,11 +171,16 @@ impl Connection {
         tap: &mut Wiretap,
         now: Now,
     ) -> Checked {
-        let receiver = Peer::named(&servers[self.ends[1 - side].server].name);
+        let other = self.ends[1 - side].server;
         let end = &mut self.ends[side];
-        if !end.is_open(servers) {
+        if !end.is_open(servers)
+            || servers[end.server].host.sockets[end.socket]
+                .to_client
+                .is_empty()
+        {
             return Ok(());
         }
+        let receiver = Peer::named(&servers[other].name);
         let sent = std::mem::take(&mut servers[end.server].host.sockets[end.socket].to_client);
         let mut rest = &sent[..];
         while let Some((to, frame)) = end.tap.next_frame(&mut rest).expect("well formed") {
