@@ -26,10 +26,10 @@ const SLOW_BYTES_A_SECOND: usize = 16 << 10;
 const AGAIN_AFTER_MAX: Duration = Duration::from_secs(64);
 /// Why letters are not stored, if no answer says why.
 pub const UNANSWERED_LETTERS: &str = "no stream has acknowledged them";
-/// The wait of its pending message, which matters only after a crash or a change of the leader: at
-/// first, and when a whole wait has passed without an acknowledgement.
-const FIRST_HOLD: Duration = Duration::from_secs(5);
-const HOLD: Duration = Duration::from_secs(60);
+/// The wait of a letter's pending message, which matters only after a crash or a change of the
+/// leader. It is renewed until the letter is stored.
+const HOLD: Duration = Duration::from_secs(5);
+const HOLD_MAX: Duration = Duration::from_secs(60);
 /// Letters on their way at a time, and their bytes.
 const OUT_MAX: usize = 256;
 const OUT_BYTES_MAX: usize = 4 << 20;
@@ -103,6 +103,14 @@ impl DeadLetters {
         self.out.len() < OUT_MAX && self.out_bytes() < OUT_BYTES_MAX
     }
 
+    /// The next wait of a message whose letter is overdue. The stall that delays a letter often
+    /// costs the lead too, and the next leader sits the wait out. So it grows only with the number
+    /// of letters, which keeps their renewals cheaper than their repetitions.
+    fn renewed_hold(&self) -> Duration {
+        let rounds = u32::try_from(self.waiting.len().div_ceil(OUT_MAX)).unwrap_or(u32::MAX);
+        HOLD.saturating_mul(rounds).min(HOLD_MAX)
+    }
+
     /// Notes that a letter is on its way.
     fn note_sent(&mut self, sequence: Sequence, bytes: usize, now: Now) {
         let on_slow_link = (self.out_bytes() + bytes) / SLOW_BYTES_A_SECOND;
@@ -161,8 +169,11 @@ impl Consumer {
         };
         let is_overdue = self.is_dead(sequence)
             && matches!(entry.wait, Wait::Until(until) if until <= nanos(now));
-        let hold = if is_overdue { HOLD } else { FIRST_HOLD };
         let letters = self.dead_letters.get_or_insert_default();
+        let hold = match is_overdue {
+            true => letters.renewed_hold(),
+            false => HOLD,
+        };
         match (letters.waiting.get_mut(&sequence), cause) {
             (Some(_), Cause::MaxDeliver) => {}
             // Its client has lost patience, and asks again.

@@ -377,7 +377,7 @@ fn unused_consumers_end() {
 }
 
 #[test]
-fn only_an_overdue_letter_holds_its_message_for_long() {
+fn only_many_overdue_letters_hold_their_messages_for_long() {
     let mut client = Client::new(|config| {
         config.max_deliver = 1;
         config.metadata = serde_json::from_str(r#"{"trunkline.dead_letter_subject":"d"}"#)
@@ -396,5 +396,13 @@ fn only_an_overdue_letter_holds_its_message_for_long() {
     client.ack(1, "+TERM");
     assert!(is_held_until(&client, 5));
     client.wait(5000);
-    assert!(is_held_until(&client, 65));
+    assert!(is_held_until(&client, 10));
+    for time in 2000..2300 {
+        let sequence = store(&mut client.log, 'a', time);
+        client.consumer.appended(sequence);
+    }
+    client.pull("t", "300");
+    (2..=301).for_each(|sequence| drop(client.ack(sequence, "+TERM")));
+    client.wait(5000);
+    assert!(is_held_until(&client, 20));
 }
