@@ -15,6 +15,9 @@
 //! Stored entries are *awaited* while a follower that lacks them goes on taking entries. A copy for
 //! it would cost more memory and work than they do.
 //!
+//! On a disk with little room, entries that wait for segments are bounded by that room too. Streams
+//! write their files at once, and a follower stores its entries before it takes more.
+//!
 //! Invariants
 //! - A follower refuses entries only while followers hold much that this server's disk alone will
 //!   free. So two servers that lead for each other never wait for each other.
@@ -207,6 +210,19 @@ impl Share {
         self.of_all(Use::Unstored) > limit / 4 && self.needed() > limit
     }
 
+    /// Whether the write-ahead logs are about to take the space that segments need.
+    fn is_disk_tight(&self) -> bool {
+        self.budget.as_deref().is_some_and(|all| {
+            all.of(Use::Shared) + all.of(Use::Unstored) > all.disk.room_for_entries()
+        })
+    }
+
+    /// Whether a follower must store its entries before it takes more. It must need no other server
+    /// for that, so those that are written and not committed do not count.
+    fn must_store_first(&self) -> bool {
+        self.held[Use::Unstored as usize] > QUIET_BYTES && self.is_disk_tight()
+    }
+
     /// The bytes that the window may have with its stored entries.
     pub(super) fn window_max(&self, is_lacked: bool, is_resting: bool) -> usize {
         let limit = self.limit();
@@ -317,7 +333,7 @@ impl Group {
         let crowded = limit / if self.is_resting() { 8 } else { 2 };
         let mark = match share.needed() {
             needed if needed > limit => 1,
-            needed if needed > crowded => CROWDED_FLUSH_BYTES,
+            needed if needed > crowded || share.is_disk_tight() => CROWDED_FLUSH_BYTES,
             _ => u64::MAX,
         };
         waiting.max(entries) >= mark.min(limit / 32).max(1)
@@ -360,7 +376,7 @@ impl Group {
         let has_memory = || match share.has_fault {
             // Its bytes may stay for long, and must leave room for the other streams.
             true => share.of_all(Use::Unstored) <= share.limit() / 8,
-            false => self.raft_log.is_none() || !share.is_used_up(),
+            false => self.raft_log.is_none() || !(share.is_used_up() || share.must_store_first()),
         };
         let is_amid_proposal = || {
             let unstable = self.node.raft.raft_log.unstable_entries().last();
@@ -469,6 +485,20 @@ mod tests {
         assert!(follower.is_used_up());
         drop(leader);
         assert!(!follower.is_used_up());
+    }
+
+    #[test]
+    fn on_a_tight_disk_a_follower_waits_only_for_its_own_files() {
+        let (budget, [mut follower, mut other]) = shares();
+        follower.set(Use::Unstored, 1 << 20);
+        assert!(!follower.must_store_first());
+        budget.disk.set_free(5 << 20);
+        assert!(!follower.must_store_first());
+        other.set(Use::Shared, 2 << 20);
+        assert!(follower.must_store_first() && !other.must_store_first());
+        follower.set(Use::Unstored, 0);
+        budget.disk.set_free(0);
+        assert!(!follower.must_store_first());
     }
 
     #[test]

@@ -45,6 +45,8 @@ pub struct Rooms {
     pub(crate) reserve: [AtomicI64; 2],
     /// The disk has room for all that the followers here lack, whatever `max_file_store` says.
     pub(crate) does_disk_suffice: AtomicBool,
+    /// The room for entries on the disk, as the last report has it.
+    pub(crate) reported_disk: AtomicU64,
 }
 
 /// Another server.
@@ -59,7 +61,7 @@ pub(crate) struct PeerRoom {
     /// Its limits are reached when [`Tally::grown`] of `led` reaches these.
     pub(crate) ceiling: [AtomicI64; 2],
     pub(crate) disk_ceiling: AtomicI64,
-    /// The room on its disk. Removals add to it only when their files are gone.
+    /// The room for entries on its disk. Removals add to it only when their files are gone.
     pub(crate) disk: AtomicI64,
     /// Its own [`Rooms::slack`].
     pub(crate) slack: [AtomicI64; 2],
@@ -132,6 +134,17 @@ impl Rooms {
         })
     }
 
+    /// The disk has this room for entries now. Returns whether the other servers should hear of it
+    /// before the next beat: entries give room back when they are stored, and no stream shrinks.
+    pub(crate) fn note_disk_room(&self, bytes: u64) -> bool {
+        let reported = self.reported_disk.load(Relaxed);
+        let is_news = bytes.saturating_sub(reported) > (reported / 8).max(STEP);
+        if is_news {
+            self.reported_disk.store(bytes, Relaxed);
+        }
+        is_news
+    }
+
     pub(crate) fn of(&self, peer: Peer) -> Option<&PeerRoom> {
         Some(&self.table()[self.place_of(peer)?])
     }
@@ -155,7 +168,7 @@ impl PeerRoom {
     }
 
     /// Its room when it has all that the leaders here have, and `untold` bytes more.
-    fn room(&self, kind: usize, untold: i64) -> MajorityRoom {
+    pub(crate) fn room(&self, kind: usize, untold: i64) -> MajorityRoom {
         if !self.has_reported.load(Relaxed) {
             return MajorityRoom::UNLIMITED;
         }

@@ -41,7 +41,7 @@ const ERASURE_PAUSE_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct Ring {
     /// The name of its files, but for slot and length.
     name: FileName,
-    bytes_max: u64,
+    pub(crate) bytes_max: u64,
     file_bytes_min: u64,
     /// The length that files should have at the present rate of writes.
     pace: u64,
@@ -154,6 +154,12 @@ impl Ring {
     /// The bytes of all its files.
     pub(crate) fn bytes(&self) -> u64 {
         self.all().map(|file| file.name.bytes()).sum()
+    }
+
+    /// The bytes that it has beyond its limit, and beyond the two files that it always keeps.
+    pub(crate) fn surplus_bytes(&self) -> u64 {
+        let kept = self.bytes_max.max(2 * self.pace);
+        self.bytes().saturating_sub(kept)
     }
 
     fn staying_bytes(&self) -> u64 {

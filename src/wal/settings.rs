@@ -21,6 +21,8 @@ pub struct Settings {
     /// The files of this WAL stay within so many bytes, unless it has only two, or entries that no
     /// stream has stored need more.
     pub bytes_max: u64,
+    /// So many WALs share the disk.
+    pub wals: u8,
     /// The length of the first files, in whole blocks.
     pub file_bytes_min: u64,
     /// Small commit batches go through the WAL after so many in ten seconds. With `None` they
@@ -40,6 +42,8 @@ pub struct Figures {
     /// Bytes of entries that were written again to free a file.
     pub rewritten_bytes: u64,
     pub file_bytes: u64,
+    /// The part of these beyond its limit, which goes when segments have the entries.
+    pub surplus_bytes: u64,
     /// Bytes of commit batches that wait in memory for their segments.
     pub behind_bytes: u64,
 }
@@ -52,6 +56,7 @@ impl Settings {
             run,
             id,
             bytes_max: 128 << 20,
+            wals: 1,
             file_bytes_min: 256 << 10,
             busy_commit_batches: Some(100),
             cipher: None,

@@ -194,15 +194,39 @@ fn a_leader_near_its_limit_hands_over() {
     assert_eq!(publish(&mut client, "S.a", 4, 1), 4 * A_MEGABYTE);
 }
 
+fn start_on_disks(megabytes: [u64; 3]) -> Cluster {
+    assert_root();
+    Cluster::start_with(trunkline(), 3, |index, member| {
+        let bytes = megabytes[index] << 20;
+        member.launch = member.launch.clone().small_disk(member.store(), bytes);
+        member.jetstream = Some("max_file_store: 1GB".to_owned());
+    })
+}
+
+/// The burst fits on each disk once, but not in the write-ahead log and in segments together.
+#[test]
+#[ignore = "needs root"]
+fn a_burst_leaves_space_for_its_segments() {
+    for disks in [[128, 32, 32], [32, 128, 128]] {
+        let cluster = start_on_disks(disks);
+        let mut client = cluster[0].client();
+        add_stream(&cluster, "S", json!({}));
+        let stored = publish(&mut client, "S.a", 22, 22);
+        assert!(stored >= 6 * A_MEGABYTE, "{stored}");
+        client.must("STREAM.PURGE.S", EMPTY);
+        await_room(&mut client, "S.a");
+        cluster.await_health();
+        for index in 0..3 {
+            let log = cluster[index].log();
+            assert!(!log.contains("No space left"), "{log}");
+        }
+    }
+}
+
 #[test]
 #[ignore = "needs root"]
 fn small_disks_of_a_majority_refuse_in_time() {
-    assert_root();
-    let cluster = Cluster::start_with(trunkline(), 3, |index, member| {
-        let bytes = if index == 0 { 128 << 20 } else { 32 << 20 };
-        member.launch = member.launch.clone().small_disk(member.store(), bytes);
-        member.jetstream = Some("max_file_store: 1GB".to_owned());
-    });
+    let cluster = start_on_disks([128, 32, 32]);
     let mut client = cluster[0].client();
     add_queue(&cluster, &mut client);
     add_stream(&cluster, "S", json!({}));

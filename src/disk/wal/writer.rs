@@ -121,11 +121,20 @@ impl WalWriter {
         (done.id, result)
     }
 
-    /// Lets the monitor show the present state of the WAL.
+    /// The room on the disk of a member of a cluster. A single server needs no such limit: on a
+    /// disk with little room, its commit batches do not go through the WAL.
+    pub fn disk_room(&self) -> Option<u64> {
+        let disk = &self.shared.disk;
+        disk.store.is_replicated().then(|| disk.space.room())
+    }
+
+    /// Lets the monitor and the streams see the present state of the WAL.
     pub fn show(&mut self, figures: trunkline_wal::Figures, fault: Option<FileError>) {
         let shown = &self.shared.disk.figures;
         if figures != self.figures {
             shown.recount_wal(&self.figures, &figures);
+            let space = &self.shared.disk.space;
+            space.recount_wal_surplus(self.figures.surplus_bytes, figures.surplus_bytes);
             self.figures = figures;
         }
         if std::mem::replace(&mut self.fault, fault) != fault {

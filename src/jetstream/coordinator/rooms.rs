@@ -5,7 +5,8 @@
 //! have and it has not. Two sums are compared only if they are of the same streams, which they are
 //! not for a moment when a leader changes.
 //!
-//! A server reports early when its streams have grown or shrunk by an eighth of the smallest room.
+//! A server reports early when its streams have grown or shrunk by an eighth of the smallest room,
+//! and when the room for entries on its disk has grown by an eighth.
 
 use crate::capacity::{Capacity, Pool};
 use crate::room::{FILES, PeerRoom, Tally, UNLIMITED, signed};
@@ -22,6 +23,7 @@ use trunkline_consensus::{Peer, Peers, majority};
 pub(super) struct RoomReport {
     /// Within `max_memory_store` and `max_file_store`. It is negative beyond them.
     free: [i64; 2],
+    /// The bytes of entries that its disk takes at one time.
     disk: i64,
     /// The least of these when its followers have caught up.
     slack: [i64; 2],
@@ -50,8 +52,8 @@ const DISAGREEMENT_MAX: Duration = Duration::from_secs(2);
 /// While each server has more room, leaders look at no single message.
 const AMPLE_BYTES: i64 = 256 << 20;
 const REPORT_STEP_MIN: u64 = 32 << 10;
-/// A quarter of the room on a disk, and at most this, is not promised: files grow in steps.
-const DISK_MARGIN_MAX: u64 = 8 << 20;
+/// A follower that catches up beyond its limit leaves this much on its disk: files grow in steps.
+const DISK_MARGIN: u64 = 8 << 20;
 const RESERVE_MIN: i64 = 4 << 20;
 
 fn sum_of(tally: &Tally) -> Sum {
@@ -65,6 +67,14 @@ fn find(sums: &[(Peer, [Sum; 2])], peer: Peer, kind: usize) -> Sum {
 
 fn pools(capacity: &Capacity) -> [&Pool; 2] {
     [&capacity.memory, &capacity.storage]
+}
+
+/// Whether this server or one that is up has little room for further entries on its disk.
+fn is_any_disk_short(capacity: &Capacity) -> bool {
+    let up = (capacity.rooms.all()).filter(|(_, it)| !it.is_down.load(Relaxed));
+    let others = up.map(|(_, it)| it.room(FILES, 0).disk);
+    let mut all = others.chain([capacity.disk.room_for_entries()]);
+    all.any(|it| signed(it) < AMPLE_BYTES)
 }
 
 impl RoomReport {
@@ -133,7 +143,7 @@ impl RoomReports {
             let slack = pool.left().min(disk.unwrap_or(UNLIMITED)) - self.owed[kind].0;
             let before = rooms.slack[kind].swap(slack, Relaxed);
             if let Some(disk) = disk {
-                let does_suffice = disk - self.owed[kind].0 > signed(DISK_MARGIN_MAX);
+                let does_suffice = disk - self.owed[kind].0 > signed(DISK_MARGIN);
                 rooms.does_disk_suffice.store(does_suffice, Relaxed);
             }
             let max = signed(pool.max());
@@ -142,7 +152,8 @@ impl RoomReports {
             let up = self.heard.iter().filter(|(it, _)| known_peers.is_up(**it));
             let others = up.map(|(_, (report, _))| report.slack[kind]);
             let all = others.clone().chain([slack]);
-            let is_short = all.clone().any(|it| it < AMPLE_BYTES);
+            let is_short = all.clone().any(|it| it < AMPLE_BYTES)
+                || kind == FILES && is_any_disk_short(capacity);
             if rooms.is_short[kind].load(Relaxed) != is_short {
                 rooms.is_short[kind].store(is_short, Relaxed);
             }
@@ -226,10 +237,11 @@ impl RoomReports {
             let all = (rooms.all()).map(|(peer, room)| (peer, of(room).each_ref().map(sum_of)));
             all.filter(|(_, sums)| *sums != [(0, 0); 2]).collect()
         };
-        let disk = capacity.disk.room();
+        let disk = capacity.disk.room_for_entries();
+        rooms.reported_disk.store(disk, Relaxed);
         RoomReport {
             free: pools(capacity).map(Pool::left),
-            disk: signed(disk - (disk / 4).min(DISK_MARGIN_MAX)),
+            disk: signed(disk),
             slack: rooms.slack.each_ref().map(|it| it.load(Relaxed)),
             led: sums(|room| &room.led),
             followed: sums(|room| &room.followed),
@@ -331,6 +343,37 @@ mod tests {
         assert_eq!(room(&one[1]), 95, "the large server completes a majority");
         set_leader(&mut one, 0);
         assert_eq!(room(&one[0]), 3);
+    }
+
+    #[test]
+    fn a_burst_leaves_space_for_the_wal_of_a_follower() {
+        let mut servers = cluster([10_000; 3]);
+        let mut one = stream(&servers, 1, 0);
+        let set_free = |servers: &[Server; 3], megabytes: u64| {
+            (servers[1..].iter()).for_each(|it| it.capacity.disk.set_free(megabytes * MB));
+        };
+        let disk = |leader: &Replica| leader.0.majority_room(leader.1).disk / MB;
+        set_free(&servers, 500);
+        exchange(&mut servers);
+        assert_eq!(disk(&one[0]), 200);
+        store(&servers, &mut one, [200, 0, 0]);
+        assert_eq!(disk(&one[0]), 0);
+
+        store(&servers, &mut one, [200; 3]);
+        servers[1].capacity.disk.recount_waiting(0, 200 * MB);
+        servers[2].capacity.disk.recount_waiting(0, 200 * MB);
+        exchange(&mut servers);
+        assert_eq!(disk(&one[0]), 0, "segments have nothing yet");
+
+        set_free(&servers, 300);
+        let Capacity {
+            disk: own, rooms, ..
+        } = &servers[1].capacity;
+        own.recount_waiting(200 * MB, 0);
+        assert!(rooms.note_disk_room(own.room_for_entries()));
+        assert!(!rooms.note_disk_room(own.room_for_entries()));
+        exchange(&mut servers);
+        assert_eq!(disk(&one[0]), 120);
     }
 
     #[test]

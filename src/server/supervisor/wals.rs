@@ -22,6 +22,7 @@ pub(super) fn of_shards(
         let flushes_at_once = options.sync_interval == SyncInterval::Always;
         let settings = Settings {
             bytes_max: Settings::share_of(room, memory, count.into()),
+            wals: count,
             busy_commit_batches: usual.busy_commit_batches.filter(|_| flushes_at_once),
             cipher: store.wal_cipher(),
             ..usual

@@ -409,6 +409,19 @@ fn files_grow_with_the_count_of_streams_that_they_hurry() {
 }
 
 #[test]
+fn files_do_not_grow_into_the_last_room_of_a_disk() {
+    let mut world = World::new(1, 1, |settings| {
+        (settings.bytes_max, settings.wals) = (128 << 20, 16);
+    });
+    world.wals[0].set_disk_room(64 << 20);
+    for round in 0..1500 {
+        trickle(&mut world, 4, round);
+        world.settle();
+        assert!(world.disk.bytes() <= 1 << 20, "round {round}");
+    }
+}
+
+#[test]
 fn batches_do_not_wait_for_a_larger_file() {
     let mut world = World::new(1, 1, |settings| settings.bytes_max = 128 << 20);
     world.append(0, 100);

@@ -246,6 +246,13 @@ impl<O: Copy + Ord> Wal<O> {
         }
     }
 
+    /// Lowers the limit of its files on a disk with little room. Files that are only nice to have
+    /// must not take the space of segments, so all WALs together keep to a quarter of it.
+    pub fn set_disk_room(&mut self, bytes: u64) {
+        let share = bytes / (4 * u64::from(self.settings.wals.max(1)));
+        self.ring.bytes_max = self.settings.bytes_max.min(share);
+    }
+
     /// Why it cannot write at present.
     pub fn fault(&self) -> Option<FileError> {
         self.fault
@@ -256,6 +263,7 @@ impl<O: Copy + Ord> Wal<O> {
             commit_batches: self.behind.commit_batches,
             rewritten_bytes: self.members.rewritten_bytes,
             file_bytes: self.ring.bytes(),
+            surplus_bytes: self.ring.surplus_bytes(),
             behind_bytes: self.behind.bytes,
             ..self.figures
         }

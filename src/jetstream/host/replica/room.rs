@@ -36,7 +36,10 @@ impl StreamReplica {
             Box::new(Claim::new(&capacity.rooms, number, kind, log.bytes()))
         });
         let is_resting = group.as_ref().is_some_and(|it| it.is_resting());
-        let is_news = claim.resize(log.bytes(), is_resting || claim.is_short());
+        let mut is_news = claim.resize(log.bytes(), is_resting || claim.is_short());
+        if storage == Storage::File && claim.is_short() {
+            is_news |= (capacity.rooms).note_disk_room(capacity.disk.room_for_entries());
+        }
         if let Some(group) = group {
             claim.set_group(me, group.leader(), group.members());
             group.set_full_peers(claim.full_peers());

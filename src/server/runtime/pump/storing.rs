@@ -87,6 +87,9 @@ impl Pump {
     }
 
     fn show_wal(&mut self) {
+        if let Some(room) = existing(&mut self.store).wal.disk_room() {
+            self.io.shard.set_wal_disk_room(room);
+        }
         let (figures, fault) = (self.io.shard.wal_figures(), self.io.shard.wal_fault());
         existing(&mut self.store).wal.show(figures, fault);
     }

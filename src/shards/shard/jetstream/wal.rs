@@ -120,6 +120,11 @@ impl Shard {
         self.sessions.settle();
     }
 
+    /// Tells the WAL of the room on its disk.
+    pub fn set_wal_disk_room(&mut self, bytes: u64) {
+        self.sessions.wal().wal.set_disk_room(bytes);
+    }
+
     pub fn wal_figures(&self) -> Figures {
         let own = &self.sessions.members.jetstream_accounts.wal;
         own.wal.figures()
