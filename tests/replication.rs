@@ -78,6 +78,7 @@ mod cases {
     mod slow_members;
     mod stepdown;
     mod streaming;
+    mod trains;
     mod voters;
     mod way_back;
     mod write_ahead_log;

@@ -58,6 +58,13 @@ impl<'a> Subject<'a> {
         (has_no_empty_token(bytes) && is_short_enough(bytes)).then_some(Subject(bytes))
     }
 
+    /// For bytes that [`Subject::new`] has accepted before.
+    #[inline]
+    pub fn already_checked(bytes: &'a [u8]) -> Subject<'a> {
+        debug_assert!(Subject::new(bytes).is_some());
+        Subject(bytes)
+    }
+
     pub fn as_bytes(self) -> &'a [u8] {
         self.0
     }

@@ -8,6 +8,7 @@
 //! | [`refused`] | descriptions of invalid bytes for the log |
 //! | [`message`] | a message between its publisher and its subscribers |
 //! | [`tail`] | the end of a message, written straight to its destination |
+//! | [`train`] | consecutive messages that stay in the bytes in which they came |
 //! | [`dialect`] | deliveries: `MSG` and `HMSG` |
 //! | [`connect`] | the JSON of `CONNECT` |
 //! | [`info`] | the JSON of `INFO` |
@@ -28,3 +29,4 @@ pub mod refused;
 pub mod reply;
 pub mod route;
 pub mod tail;
+pub mod train;

@@ -86,10 +86,7 @@ pub fn next_publish<'a>(
             b"HPUB" if limits.headers && bytes.get(4) == Some(&b' ') => Line::find(bytes, 5, true)?,
             _ => return None,
         };
-        let is_allowed = line.body - 2 - line.subject <= limits.control_line
-            && line.size <= limits.payload
-            && line.header_len <= line.size;
-        if !is_allowed {
+        if !line.is_allowed(limits) {
             return None;
         }
         *memo = LineMemo {
@@ -198,20 +195,27 @@ impl LineMemo<'_> {
 
 /// The control line of a message in the usual form. Positions are offsets in the operation.
 #[derive(Clone, Copy, Debug, Default)]
-struct Line {
-    subject: usize,
-    subject_end: usize,
-    reply_len: usize,
+pub(super) struct Line {
+    pub(super) subject: usize,
+    pub(super) subject_end: usize,
+    pub(super) reply_len: usize,
     /// 0 for `PUB`.
-    header_len: usize,
-    size: usize,
-    body: usize,
+    pub(super) header_len: usize,
+    pub(super) size: usize,
+    pub(super) body: usize,
 }
 
 impl Line {
+    #[inline(always)]
+    pub(super) fn is_allowed(&self, limits: &Limits) -> bool {
+        self.body - 2 - self.subject <= limits.control_line
+            && self.size <= limits.payload
+            && self.header_len <= self.size
+    }
+
     /// `None` if the line is unfinished, invalid, or in another form.
     #[inline(always)]
-    fn find(bytes: &[u8], subject: usize, with_headers: bool) -> Option<Line> {
+    pub(super) fn find(bytes: &[u8], subject: usize, with_headers: bool) -> Option<Line> {
         let subject_end = blank_from(bytes, subject)?;
         let mut reply_end = subject_end;
         let mut header_len = 0;

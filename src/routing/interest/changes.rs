@@ -201,6 +201,7 @@ impl Interest {
     }
 
     fn hashes_changed(&mut self, key: Key<'_>) {
+        self.hashed_depths.note(key, &self.hasher);
         self.budget
             .charge(price::LOOK_UP + key.bytes().len() / price::SUBJECT_BYTES);
         self.watches.note(key.layer.account());
@@ -391,6 +392,7 @@ impl Interest {
             self.own.shadows.pattern_added(key.layer.account());
         }
         self.remote.patterns += usize::from(key.layer.is_links());
+        self.hashed_depths.note(key, &self.hasher);
         self.patterns.add(key)
     }
 

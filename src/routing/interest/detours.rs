@@ -24,6 +24,10 @@ pub enum Detour {
 pub(super) struct Detours(BTreeMap<AccountId, BTreeMap<Box<[u8]>, Detour>>);
 
 impl Detours {
+    pub(super) fn has_any(&self, account: AccountId) -> bool {
+        self.0.contains_key(&account)
+    }
+
     #[inline]
     pub(super) fn of(&self, scope: Scope, subject: &[u8]) -> Option<Detour> {
         let detour = self.0.get(&scope.account())?.get(subject)?;

@@ -287,6 +287,12 @@ impl Fanout {
         }
     }
 
+    /// The link, if there is one and no other recipient.
+    pub fn only_link(&self) -> Option<Slot> {
+        let is_alone = self.width() == 1 && self.shards.is_empty() && self.hops.is_none();
+        self.links.first().copied().filter(|_| is_alone)
+    }
+
     /// The price of a message for its publisher: the deliveries on this shard, and what the message
     /// costs the busiest other shard if that is much.
     #[inline]

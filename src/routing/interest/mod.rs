@@ -18,12 +18,14 @@
 //! | `tallies`, `popularity` | counts of deliveries and of equal subscriptions |
 //! | `answering`, `fanout` | from a subject to its recipients |
 //! | `cache`, `epochs`, `sketch`, `lookahead`, `once`, `stems` | answers that are used again |
+//! | `branches` | subjects that have the same recipients |
 //! | `listing` | descriptions for the monitor |
 //! | `watches` | accounts whose changes are noted |
 //!
 //! Invariant: it knows no sockets, sessions or messages.
 
 mod answering;
+mod branches;
 mod cache;
 mod changes;
 mod detours;
@@ -56,6 +58,7 @@ mod tests;
 
 use crate::account::{Accounts, StreamImport};
 use answering::Scratch;
+use branches::HashedDepths;
 use cache::Cache;
 use detours::Detours;
 use epochs::Epochs;
@@ -71,6 +74,7 @@ use trunkline_base::keyed::Keyed;
 use trunkline_base::subject::PatternSet;
 
 pub use answering::Known;
+pub use branches::{Branch, is_for_train};
 pub use cache::Memo;
 pub use changes::{TooMuch, Wants, Wish};
 pub use detours::Detour;
@@ -102,6 +106,7 @@ pub struct Interest {
     patterns: Patterns,
     /// On a shard that never has a link.
     nameless: Option<Nameless>,
+    hashed_depths: HashedDepths,
     own: Subscribers,
     remote: Remote,
     detours: Detours,
@@ -132,6 +137,7 @@ impl Interest {
         Interest {
             patterns: Patterns::new(hasher.clone(), seed),
             nameless: None,
+            hashed_depths: HashedDepths::new(),
             own: Subscribers::new(accounts, seed),
             remote: Remote::new(hasher.clone()),
             detours: Detours::default(),
@@ -270,10 +276,10 @@ impl Interest {
         }
     }
 
-    /// Counts a delivery to a subscription that has no last one.
+    /// Counts deliveries to a subscription that has no last one.
     #[inline]
-    pub fn count_delivery(&mut self, id: SubscriptionId) {
-        self.tallies.count_run(id, 1);
+    pub fn count_deliveries(&mut self, id: SubscriptionId, count: usize) {
+        self.tallies.count_run(id, count);
     }
 
     /// How many messages a subscription has got. Those that stream imports bring are not counted,

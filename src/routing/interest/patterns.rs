@@ -3,6 +3,7 @@
 //!
 //! Invariant: a pattern is here exactly as long as it has a subscription.
 
+use super::branches::Depth;
 use super::prefixed::{Depths, Prefixed};
 use super::space::Layer;
 use super::trie::{Trie, Walk};
@@ -223,6 +224,11 @@ impl Patterns {
         found: &mut Vec<PatternId>,
     ) {
         self.wildcards.matches(layer, subject, walk, found);
+    }
+
+    /// See [`Trie::depth`].
+    pub(super) fn depth(&self, layer: Layer, subject: Subject<'_>, walk: &mut Walk) -> Depth {
+        self.wildcards.depth(layer, subject, walk)
     }
 
     /// Finds the wildcard patterns of links that a subject matches, and that are not in the trie.

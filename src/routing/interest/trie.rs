@@ -18,6 +18,7 @@
 //! - One more pattern adds at most as many visits as it has tokens.
 
 use super::PatternId;
+use super::branches::Depth;
 use super::space::{LAYERS, Layer};
 use std::collections::BTreeMap;
 use trunkline_base::key_table::KeyTable;
@@ -331,6 +332,37 @@ impl Trie {
         walk.visited += walk.now.len() as u64;
         let here = walk.now.iter().map(|at| self.nodes[*at].here);
         found.extend(here.filter(|id| *id != NONE));
+    }
+
+    /// How far the patterns of a layer look into a subject.
+    pub(super) fn depth(&self, layer: Layer, subject: Subject<'_>, walk: &mut Walk) -> Depth {
+        let mut depth = Depth::default();
+        walk.now.clear();
+        walk.now
+            .extend(Some(self.root(layer)).filter(|at| *at != NONE));
+        let mut tokens = subject.tokens();
+        while !walk.now.is_empty() {
+            let Some(token) = tokens.next() else {
+                depth.open_from = usize::MAX;
+                break;
+            };
+            depth.open_from += 1;
+            let hash = self.token_hash(token);
+            walk.next.clear();
+            walk.visited += walk.now.len() as u64;
+            for at in &walk.now {
+                let node = &self.nodes[*at];
+                let mut children = [node.star, NONE];
+                if !node.literals.is_none() {
+                    depth.named = depth.open_from;
+                    children[1] = self.child(*at, token, hash);
+                }
+                walk.next
+                    .extend(children.into_iter().filter(|at| *at != NONE));
+            }
+            std::mem::swap(&mut walk.now, &mut walk.next);
+        }
+        depth
     }
 
     fn root(&self, layer: Layer) -> u32 {

@@ -89,9 +89,12 @@ use trunkline_base::ids::{AccountId, ConnectionId, ShardId, ShardSet};
 use trunkline_base::limits::{LANE_PARCELS, PARCEL_BYTES};
 use trunkline_protocols::protocol::message::Run;
 use trunkline_protocols::protocol::tail::Tail;
+use trunkline_protocols::protocol::train::Train;
 
 pub use drain::Fed;
-pub use parcel::{Carried, Item, Items, Left, Move, Parcel, Pause, Report, Routing, Ticket};
+pub use parcel::{
+    Carried, CarriedTrain, Item, Items, Left, Move, Parcel, Pause, Report, Routing, Ticket,
+};
 pub use sender::{Origin, Sender};
 
 /// A server's lane of announcements has room for so many pushes while they are small. A shard
@@ -290,6 +293,11 @@ impl Lanes {
         picks: impl Iterator<Item = &'p [u8]>,
     ) {
         self.open(to).put_messages(run, shared, routing, picks);
+    }
+
+    /// Packs a train for the plain subscriptions of one other shard.
+    pub fn send_train(&mut self, to: ShardId, train: Train<'_>, routing: Routing) {
+        self.open(to).put_train(train, routing);
     }
 
     /// Notes how much work a message causes on another shard, if that is much for its size.

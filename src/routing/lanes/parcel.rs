@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | `Wants` | how many subscriptions the sender has for a pattern and group | see below |
 //! | `Messages` | a run of messages for its subscriptions | see below |
+//! | `Train` | messages that differ, and went the same way on their shard | see below |
 //! | `Pause` | one of its publishers fills an outbox or a stream | the publisher is not slowed |
 //! | `Resume` | that outbox has drained | a pause ends by itself |
 //! | `Responder` | who publishes the response that comes next | a measurement lacks a name |
@@ -25,6 +26,7 @@
 mod head;
 mod packing;
 mod series;
+mod train;
 mod unpacking;
 
 use super::Sender;
@@ -37,6 +39,7 @@ use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_base::limits;
 use trunkline_protocols::protocol::message::Run;
 
+pub use train::CarriedTrain;
 pub use unpacking::{Items, Left};
 
 /// A run of items for one shard.
@@ -56,6 +59,7 @@ pub struct Parcel {
 pub enum Item<'a> {
     Wants(Wants<'a>),
     Messages(Carried<'a>),
+    Train(CarriedTrain<'a>),
     /// Who publishes the next item, the response to a measured request. Or that the JetStream of
     /// the account does not respond to a request.
     Responder {
@@ -183,6 +187,7 @@ const PAUSE_HELD: u8 = 11;
 const PAUSE_LIFTED: u8 = 12;
 const HOST_MESSAGE: u8 = 13;
 const PAUSE_STALL: u8 = 14;
+const TRAIN: u8 = 16;
 const IN_SERIES: u8 = 15;
 
 impl Parcel {

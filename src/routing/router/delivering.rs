@@ -7,7 +7,7 @@
 //! Invariant: a delivery is counted once, whether it is observed or not.
 
 use super::observed::Observed;
-use super::outbox::{Delivered, Incoming, Passage, StreamTicket};
+use super::outbox::{Delivered, Incoming, Passage, StreamTicket, sink_key};
 use super::relay::{NotedTail, imports_copy};
 use super::sharing::Shares;
 use super::watch::{Miss, Watch};
@@ -593,13 +593,12 @@ impl<W: Watch> Delivering<'_, W> {
 /// this in front.
 pub const SINK_SEES_SHOWN: &str = "00";
 
-/// A message for a sink. The ids of the subscriptions of a sink are decimal numbers.
+/// A message for a sink.
 #[inline]
 fn incoming<'a>(copy: &Copy<'a>, head: &'a [u8], trace: Option<StreamTicket>) -> Incoming<'a> {
     let (subject, sid) = client::split_head(head);
-    let add = |key: u64, digit: &u8| key * 10 + u64::from(digit - b'0');
     Incoming {
-        key: sid.iter().fold(0, add),
+        key: sink_key(sid),
         subject,
         message: &copy.run.first,
         shared: copy.shared,

@@ -8,6 +8,7 @@
 //! | `publishing` | messages that are published on this shard |
 //! | `receiving` | messages that other shards send |
 //! | `delivering` | the way to each kind of recipient |
+//! | `train` | messages that differ and go the same way: windows of publishes, and acks |
 //! | `sharing` | runs of messages for a queue group |
 //! | `series` | consecutive messages of streams for one recipient |
 //! | `links`, `forwarding` | interest and messages between this server and others |
@@ -54,6 +55,7 @@ mod sharing;
 mod shown;
 mod strays;
 mod terms;
+mod train;
 mod watch;
 
 #[cfg(test)]
@@ -77,6 +79,7 @@ use trunkline_base::limits::GIVE_BACK_EVERY;
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::PatternSet;
+use trunkline_protocols::protocol::train::Place;
 
 pub use crate::lanes::{Origin, Sender};
 pub use awaited::{LostRequest, RequestKind};
@@ -88,13 +91,14 @@ pub use links::{FOREIGN_VOTES, LinkTraffic, Links, OpenLink, Oversized};
 pub use observed::{Asked, Delivery};
 pub use outbox::{
     BacklogLimits, Feeders, Filler, MovedOutbox, OutboxLimits, Outboxes, Shelved, SinkBatch,
-    SinkGate, SinkMessage, StreamTicket, Traffic,
+    SinkGate, SinkMessage, SinkParts, StreamTicket, Traffic,
 };
 pub use publishing::{Published, Publisher};
 pub use receivers::{OtherResponders, PULL_MARK};
 pub use relay::{API_GROUP_PREFIX, ApiTurn, Edge, LOOP_PREFIX, Passing, RelayCursor, Relayed};
 pub use series::Series;
 pub use terms::{Border, LinkTerms, SystemApi};
+pub use train::{TrainTaken, TrainTries};
 pub use watch::{Miss, Onward, Shown, Unwatched, Watch};
 
 /// Routing for one shard.
@@ -111,6 +115,8 @@ pub struct Router {
     /// `None` unless deliveries are logged, or a client may answer what it gets.
     observed: Option<Observed>,
     scratch: Scratch,
+    /// For the train that is being read. It is kept because it has memory.
+    places: Vec<Place>,
     pulls: Pulls,
     unheard: Unheard,
     /// How many messages at the end of the last run were not published, because the budget was
@@ -178,6 +184,7 @@ impl Router {
             spent: Vec::new(),
             observed: Observed::traces(trace),
             scratch: Scratch::default(),
+            places: Vec::new(),
             pulls: Pulls::new(),
             unheard: Unheard::default(),
             held_back: 0,

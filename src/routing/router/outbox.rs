@@ -49,8 +49,8 @@ pub use moving::MovedOutbox;
 pub(super) use moving::Passage;
 pub use pressure::BacklogLimits;
 pub use shelf::Shelved;
-pub(super) use sink::Incoming;
-pub use sink::{Feeders, SinkBatch, SinkGate, SinkMessage, StreamTicket};
+pub use sink::{Feeders, SinkBatch, SinkGate, SinkMessage, SinkParts, StreamTicket};
+pub(super) use sink::{Incoming, sink_key};
 pub use traffic::Traffic;
 
 /// The highest credit for pauses, in the bytes that earn it.

@@ -177,6 +177,7 @@ impl Routers {
                 | Item::Pause(..)
                 | Item::Resume(_)
                 | Item::Move(_)
+                | Item::Train(_)
                 | Item::Shown(..)
                 | Item::InSeries(..) => {}
             }

@@ -48,7 +48,7 @@ use trunkline_protocols::protocol::reply::{self, ErrorReply};
 use trunkline_protocols::protocol::route::LINE_BYTES_MAX;
 use trunkline_protocols::wire::listener::TlsOffer;
 use trunkline_routing::interest::{Lookahead, Scope};
-use trunkline_routing::router::Traffic;
+use trunkline_routing::router::{Traffic, TrainTries};
 
 #[derive(Debug)]
 pub struct Client {
@@ -153,6 +153,7 @@ impl Client {
         let mut limits = self.parse_limits(context);
         let mut memo = LineMemo::default();
         let mut lookahead = Lookahead::default();
+        let mut tries = TrainTries::default();
         let mut taken = 0;
         let mut takes_runs = whole.is_none() && self.takes_runs(context);
         while taken < bytes.len() {
@@ -165,6 +166,18 @@ impl Client {
                 limits = self.parse_limits(context);
             }
             if let Some((run, len)) = parser::next_run(left, &limits, &mut memo, takes_runs) {
+                if tries.is_due(&run, (taken, len, bytes.len())) && takes_runs {
+                    let start = (left, run.first.subject);
+                    let train = self.user.publish_train(start, limits, context);
+                    tries.note(&train, (taken, len));
+                    published.add(train.traffic);
+                    taken += train.len;
+                    match train.len {
+                        0 => {}
+                        _ if context.router.is_spent() => break,
+                        _ => continue,
+                    }
+                }
                 let shared = whole.map(|whole| whole.slice_ref(run.first.tail));
                 if context.log.trace {
                     trace::publish(&self.user.endpoint, "PUB", &run.first, context);

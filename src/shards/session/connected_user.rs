@@ -8,6 +8,7 @@ mod message_trace;
 mod publish;
 mod stream_requests;
 mod subscribe;
+mod train;
 
 use super::close::CloseReason;
 use super::endpoint::Endpoint;

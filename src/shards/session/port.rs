@@ -155,7 +155,7 @@ impl Port {
                 span.get_or_insert((id, index));
                 let can_be_held = sender.origin() == Origin::Client || is_far(sender, context);
                 let is_paced = can_be_held && !self.holds.is_stuck(id);
-                let mut rest = SinkRun::behind(&message, &batch, index);
+                let mut rest = SinkRun::behind(&batch, index);
                 give(&message, &mut rest, is_paced, receiver, context);
                 index += rest.taken();
                 self.read += rest.taken() as u64;

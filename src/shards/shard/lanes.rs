@@ -160,6 +160,16 @@ impl Shard {
                     lookahead
                         .look_ahead(self.sessions.router.interest(), memo, || items.subjects());
                 }
+                Item::Train(carried) => {
+                    let rest = carried.behind(delivered);
+                    let count = self.sessions.receive_train(rest, &mut memo);
+                    runs += count as u64;
+                    if count < rest.train.places.len() {
+                        delivered += count;
+                        break left;
+                    }
+                    delivered = 0;
+                }
                 Item::Wants(wants) => self.sessions.router.peer_wants(peer, &wants),
                 Item::Traced(ticket, mut carried) => {
                     allow_echo_if_publisher_left(&self.sessions, &mut carried);

@@ -31,7 +31,7 @@
 //! | `sessions` | steps of sessions, and what follows from them |
 //! | `slots`, `members` | which connection has which slot, and which account |
 //! | `timers`, `waiting` | sessions that have something to do later |
-//! | `lanes`, `series`, `sends` | parcels of other shards; bytes for the kernel |
+//! | `lanes`, `series`, `train`, `sends` | parcels of other shards; bytes for the kernel |
 //! | `moving` | connections that move to another shard |
 //! | `jetstream` | the accounts whose streams live here, and the write-ahead log |
 //! | `agents` | between MQTT clients and their session stores |
@@ -63,6 +63,7 @@ mod slow;
 mod surplus;
 pub mod survey;
 mod timers;
+mod train;
 mod waiting;
 
 use crate::session::Session;

@@ -3,13 +3,14 @@
 use super::head::{COUNT_MAX, HEAD, MessageHead, PICKS_AT, PICKS_MAX};
 use super::{
     HOST_MESSAGE, MOVE, Move, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG, PAUSE_STALL, Parcel,
-    Pause, REPORT, RESPONDER, RESUME, Report, Routing, SHOWN, TRACED, Ticket, WANTS, narrow,
+    Pause, REPORT, RESPONDER, RESUME, Report, Routing, SHOWN, TRACED, TRAIN, Ticket, WANTS, narrow,
 };
 use crate::interest::{Layer, Wants};
 use bytes::Bytes;
 use std::any::Any;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_protocols::protocol::message::Run;
+use trunkline_protocols::protocol::train::Train;
 
 impl Parcel {
     /// Packs an announcement, and returns its place in the buffer.
@@ -105,6 +106,17 @@ impl Parcel {
         for part in run.parts(COUNT_MAX) {
             self.put_messages(&part, None, routing, picks.iter().copied());
         }
+    }
+
+    pub fn put_train(&mut self, train: Train<'_>, routing: Routing) {
+        let (scope, publisher) = (routing.scope, routing.publisher);
+        let (audience, echo) = (scope.audience().bits(), u8::from(routing.echo));
+        self.packed
+            .extend_from_slice(&[TRAIN, audience, echo, publisher.shard.0]);
+        self.put_number(scope.account().0);
+        self.put_connection(publisher.connection);
+        self.put_bytes(train.places.as_flattened());
+        self.put_bytes(train.bytes);
     }
 
     pub fn put_responder(&mut self, account: AccountId, subject: &[u8], info: &[u8]) {

@@ -2,14 +2,15 @@
 
 use super::head::{ECHO, MessageHead, PLAIN, SHARED};
 use super::{
-    Carried, HOST_MESSAGE, IN_SERIES, Item, MESSAGES, MOVE, Move, PAUSE, PAUSE_HELD, PAUSE_LIFTED,
-    PAUSE_LONG, PAUSE_STALL, Parcel, Pause, REPORT, RESPONDER, RESUME, Report, SHOWN, TRACED,
-    Ticket, WANTS,
+    Carried, CarriedTrain, HOST_MESSAGE, IN_SERIES, Item, MESSAGES, MOVE, Move, PAUSE, PAUSE_HELD,
+    PAUSE_LIFTED, PAUSE_LONG, PAUSE_STALL, Parcel, Pause, REPORT, RESPONDER, RESUME, Report, SHOWN,
+    Sender, TRACED, TRAIN, Ticket, WANTS,
 };
-use crate::interest::{Layer, Scope, Wants};
+use crate::interest::{Audience, Layer, Scope, Wants};
 use bytes::Bytes;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::train::Train;
 
 /// The items of a parcel, in order.
 #[derive(Clone, Debug)]
@@ -79,6 +80,7 @@ impl<'a> Iterator for Items<'a> {
         self.left = left;
         Some(match *kind {
             MESSAGES => Item::Messages(self.take_messages()),
+            TRAIN => Item::Train(self.take_train()),
             WANTS => {
                 let layer = Layer::from_number(self.take_number());
                 let weight = self.take_number();
@@ -162,6 +164,7 @@ impl<'a> Items<'a> {
             Item::Pause(..)
             | Item::Resume(_)
             | Item::Traced(..)
+            | Item::Train(_)
             | Item::Report(_)
             | Item::Move(_)
             | Item::HostMessage(..)
@@ -183,6 +186,19 @@ impl<'a> Items<'a> {
         let shown = self.take_bytes();
         let [_kind] = self.take_array();
         Some(shown).filter(|shown| !shown.is_empty())
+    }
+
+    #[inline]
+    fn take_train(&mut self) -> CarriedTrain<'a> {
+        let [audience, echo, shard] = *self.take_array();
+        let (account, connection) = (AccountId(self.take_number()), self.take_connection());
+        let (places, bytes) = (self.take_bytes().as_chunks().0, self.take_bytes());
+        CarriedTrain {
+            train: Train { bytes, places },
+            scope: Scope::new(account, Audience::from_bits(audience)),
+            publisher: Sender::new(ShardId(shard), connection),
+            echo: echo != 0,
+        }
     }
 
     #[inline(never)]

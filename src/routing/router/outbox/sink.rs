@@ -25,11 +25,12 @@ use trunkline_base::ids::Slot;
 use trunkline_base::limits::{BATCH_BYTES, OUTBOX_SHARE_BYTES};
 use trunkline_base::subject::strays;
 use trunkline_protocols::protocol::dialect::Dialect;
+use trunkline_protocols::protocol::train::{TRAIN_BYTES_MAX, Train};
 
 pub use feeders::Feeders;
 pub use gate::SinkGate;
 pub(in crate::router) use messages::Incoming;
-pub use messages::{SinkBatch, SinkMessage, StreamTicket};
+pub use messages::{SinkBatch, SinkMessage, SinkParts, StreamTicket};
 
 /// Bytes of a sink beyond which messages are refused.
 const BYTES_MAX: usize = 32 << 20;
@@ -73,6 +74,18 @@ impl Sinks {
         sink.expect("the slot has a sink")
     }
 
+    /// The batch into which new messages go.
+    #[inline]
+    fn open_batch(&mut self, slot: Slot) -> &mut SinkBatch {
+        let sink = self.by_slot[slot.index()].as_deref_mut();
+        let batches = &mut sink.expect("the slot has a sink").batches;
+        let is_full = |batch: &SinkBatch| batch.bytes() >= BATCH_BYTES;
+        if batches.back().is_none_or(is_full) {
+            batches.push_back(self.spare.pop().unwrap_or_default());
+        }
+        batches.back_mut().expect("there is an open batch")
+    }
+
     /// Drops the sink of a slot, if it has one. The clients that it has paused go on.
     pub(super) fn close(&mut self, slot: Slot, resumes: &mut Vec<Sender>) {
         if let Some(mut sink) = self.by_slot.get_mut(slot.index()).and_then(Option::take) {
@@ -105,13 +118,7 @@ impl Outboxes {
     /// Puts a message into a sink. Returns whether the sink has taken it.
     #[inline]
     pub(in crate::router) fn deliver_to_sink(&mut self, slot: Slot, message: Incoming<'_>) -> bool {
-        let Sinks {
-            by_slot,
-            unread,
-            spare,
-        } = &mut self.sinks;
-        let sink = by_slot[slot.index()].as_deref_mut();
-        let sink = sink.expect("the slot has a sink");
+        let sink = self.sinks.of(slot);
         if !sink.gates.is_empty()
             && let Some(has_copy) = gate::keeps_out(&sink.gates, message.key, self.source)
         {
@@ -121,16 +128,43 @@ impl Outboxes {
         if before > 2 * BYTES_MAX {
             return false;
         }
-        let is_full = |batch: &SinkBatch| batch.bytes() >= BATCH_BYTES;
-        if sink.batches.back().is_none_or(is_full) {
-            sink.batches.push_back(spare.pop().unwrap_or_default());
-        }
-        let batch = sink.batches.back_mut().expect("there is an open batch");
         let is_refused = before > BYTES_MAX && !has_reply_in_payload(message.subject);
-        let bytes = batch.push(message, is_refused);
+        let bytes = self.sinks.open_batch(slot).push(message, is_refused);
+        self.note_arrivals(slot, sender, (1, bytes));
+        true
+    }
+
+    /// Whether the slot has a sink that takes any train whole.
+    #[inline]
+    pub(in crate::router) fn takes_train(&self, slot: Slot) -> bool {
+        // With its entries, a train of the smallest messages takes some times its bytes.
+        let has_room = |sink: &Sink| sink.pending + 4 * TRAIN_BYTES_MAX <= BYTES_MAX;
+        (self.sinks.get(slot)).is_some_and(|sink| sink.gates.is_empty() && has_room(sink))
+    }
+
+    /// Puts messages for the subscription `key` into a sink that [`Outboxes::takes_train`].
+    pub(in crate::router) fn deliver_train_to_sink(
+        &mut self,
+        slot: Slot,
+        (key, sender): (u64, Sender),
+        train: Train<'_>,
+    ) {
+        let bytes = self.sinks.open_batch(slot).extend(key, sender, train);
+        self.note_arrivals(slot, sender, (train.places.len(), bytes));
+    }
+
+    /// Counts messages that were put into a sink, and announces them.
+    #[inline]
+    fn note_arrivals(&mut self, slot: Slot, sender: Sender, (count, bytes): (usize, usize)) {
+        let Sinks {
+            by_slot, unread, ..
+        } = &mut self.sinks;
+        let sink = by_slot[slot.index()].as_deref_mut();
+        let sink = sink.expect("the slot has a sink");
+        let before = sink.pending;
         sink.pending += bytes;
-        sink.arrived += 1;
-        sink.credit += 2 * (price::STORED + bytes / price::COPIED);
+        sink.arrived += count as u64;
+        sink.credit += 2 * (count * price::STORED + bytes / price::COPIED);
         if !std::mem::replace(&mut sink.is_announced, true) {
             unread.push(slot);
         }
@@ -140,7 +174,6 @@ impl Outboxes {
         if before > OUTBOX_SHARE_BYTES && sink.feeders.add(sender, bytes) {
             self.pause(sender, Pause::Long);
         }
-        true
     }
 
     /// A sink with messages. Its session reads them, and goes on by itself until
@@ -191,6 +224,13 @@ impl Outboxes {
             self.sinks.spare.push(batch);
         }
     }
+}
+
+/// The number of a subscription of a sink. Its id is that number in decimal digits.
+#[inline]
+pub(in crate::router) fn sink_key(sid: &[u8]) -> u64 {
+    let add = |key: u64, digit: &u8| key * 10 + u64::from(digit - b'0');
+    sid.iter().fold(0, add)
 }
 
 /// Whether a message is a client's request inside one of a server, which no error could reach.

@@ -102,7 +102,7 @@ impl Router {
         if delivered == Delivered::No {
             return false;
         }
-        self.interest.count_delivery(id);
+        self.interest.count_deliveries(id, 1);
         self.counters.delivered.count(lengths.size);
         if delivered == Delivered::OverShare {
             self.outboxes.over_share(slot, series.sender);

@@ -4,9 +4,8 @@
 //! another kind. Several clients share a run, so those that wait for each answer gain too.
 
 use trunkline_base::budget::price;
-use trunkline_base::subject::Subject;
 use trunkline_jetstream::stream::{Publication, Run};
-use trunkline_routing::router::{Origin, SinkBatch, SinkMessage};
+use trunkline_routing::router::SinkBatch;
 
 /// Messages of one run. They take some 30 µs, by which a budget may be overdrawn.
 const RUN_MESSAGES_MAX: usize = 256;
@@ -15,9 +14,6 @@ const RUN_MESSAGES_MAX: usize = 256;
 #[derive(Debug)]
 pub(in crate::session) struct SinkRun<'a> {
     batch: &'a SinkBatch,
-    key: u64,
-    origin: Origin,
-    is_imported: bool,
     /// The indexes of the first message, of the next one, and behind the last one that may follow.
     first: usize,
     next: usize,
@@ -27,21 +23,14 @@ pub(in crate::session) struct SinkRun<'a> {
 }
 
 impl<'a> SinkRun<'a> {
-    /// The run that begins with `message`, which has this index in the batch.
+    /// The run that begins with the message at this index of the batch.
     #[inline]
-    pub(super) fn behind(
-        message: &SinkMessage<'_>,
-        batch: &'a SinkBatch,
-        index: usize,
-    ) -> SinkRun<'a> {
+    pub(super) fn behind(batch: &'a SinkBatch, index: usize) -> SinkRun<'a> {
         SinkRun {
             batch,
-            key: message.key,
-            origin: message.sender.origin(),
-            is_imported: message.is_imported,
             first: index,
             next: index + 1,
-            end: index + RUN_MESSAGES_MAX,
+            end: batch.end_of_run(index).min(index + RUN_MESSAGES_MAX),
             bytes: 0,
         }
     }
@@ -64,21 +53,14 @@ impl<'a> Iterator for SinkRun<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Publication<'a>> {
-        let message = self.batch.get(self.next)?;
-        let belongs = self.next < self.end
-            && message.key == self.key
-            && message.sender.origin() == self.origin
-            && message.is_imported == self.is_imported
-            && message.trace.is_none()
-            && !message.is_refused;
-        if !belongs {
+        if self.next >= self.end {
             return None;
         }
-        let subject = Subject::new(message.subject)?;
+        let message = self.batch.parts(self.next)?;
         self.next += 1;
         self.bytes += message.headers.len() + message.payload.len();
         Some(Publication {
-            subject,
+            subject: message.subject,
             reply: message.reply,
             headers: message.headers,
             payload: message.payload,

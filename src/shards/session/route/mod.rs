@@ -14,6 +14,7 @@
 //! | `remote_interest` | the subscriptions that the other server has announced |
 //! | `messages`, `traces` | messages from their lines to the router, and those that are traced |
 //! | `series` | consecutive deliveries and replies for one client |
+//! | `train` | publishes and acks that go to a stream together |
 //! | `pings` | finds a server that has gone silent |
 //! | `watch` | signs of life for the failure detector of JetStream |
 //! | `lost_requests` | errors for the requests that a lost server has taken with it |
@@ -43,6 +44,7 @@ mod showing;
 mod sizes;
 mod system_api;
 mod traces;
+mod train;
 mod watch;
 
 use super::carry::{Carry, Ingest};
@@ -75,7 +77,7 @@ use trunkline_routing::interest::{Memo, SYSTEM_QUEUE, led_subject};
 use trunkline_routing::links::{Dismissal, LinkFacts, LinkNews, LinkOrder};
 use trunkline_routing::links::{Family, LinkKind};
 use trunkline_routing::router::FOREIGN_VOTES;
-use trunkline_routing::router::{Router, Series, Traffic};
+use trunkline_routing::router::{Router, Series, Traffic, TrainTries};
 use watch::Watch;
 
 /// Bytes of `INFO` that a server may send between two pings. Another thread reads them.
@@ -608,6 +610,7 @@ impl Ingest for Route {
             },
             takes_runs: whole.is_none() && !context.log.trace,
         };
+        let mut tries = TrainTries::default();
         let (mut taken, received_before) = (0, self.received.messages);
         self.series = None;
         while taken < bytes.len() {
@@ -623,6 +626,17 @@ impl Ingest for Route {
                 self.trace(&bytes[taken..], context);
             }
             if let RouteOp::Messages { account, run } = op {
+                if tries.is_due(&run, (taken, len, bytes.len())) && limits.takes_runs {
+                    let start = (&bytes[taken..], account, run.first.subject);
+                    let train = self.publish_train(start, limits.payload, context);
+                    tries.note(&train, (taken, len));
+                    taken += train.len;
+                    match train.len {
+                        0 => {}
+                        _ if context.router.is_spent() => break,
+                        _ => continue,
+                    }
+                }
                 let shared = whole.map(|whole| whole.slice_ref(run.first.tail));
                 let count =
                     self.publish(account, &run, shared.as_ref(), Groups::default(), context);

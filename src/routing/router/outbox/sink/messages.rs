@@ -1,10 +1,12 @@
 //! Messages in a sink. *Hot path* of streams.
 
-use crate::lanes::{Sender, Ticket};
+use crate::lanes::{Origin, Sender, Ticket};
 use bytes::Bytes;
 use trunkline_base::ids::ShardId;
 use trunkline_base::limits::BATCH_BYTES;
+use trunkline_base::subject::Subject;
 use trunkline_protocols::protocol::message::Message;
+use trunkline_protocols::protocol::train::{Train, offsets};
 
 /// Says that a message for a sink is traced. Only the session knows what becomes of the message, in
 /// a later step. So the delivery takes a share of the trace's weight along, as a copy for another
@@ -56,30 +58,57 @@ pub struct SinkMessage<'a> {
     pub is_refused: bool,
 }
 
+/// The parts of a message in which it differs from the others of its run.
+#[derive(Clone, Copy, Debug)]
+pub struct SinkParts<'a> {
+    pub subject: Subject<'a>,
+    pub reply: &'a [u8],
+    pub headers: &'a [u8],
+    pub payload: &'a [u8],
+}
+
 /// Consecutive messages of a sink.
 #[derive(Debug, Default)]
 pub struct SinkBatch {
     entries: Vec<Entry>,
-    /// Subjects and tails.
+    runs: Vec<Run>,
+    rare: Vec<Rare>,
+    /// Subjects and tails, with one byte between them as on the wire.
     copied: Vec<u8>,
     /// The memory that the messages take.
     bytes: usize,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 struct Entry {
-    key: u64,
     sender: Sender,
-    is_imported: bool,
     /// Where the subject and the tail begin in the copied bytes.
     subject_at: u32,
     tail_at: u32,
+    /// Where the reply subject ends in the tail, where the headers and the payload begin, and where
+    /// the payload ends.
     reply_len: u32,
-    /// Where the headers and the payload begin in the tail, and where the payload ends.
     headers_at: u32,
     payload_at: u32,
     end: u32,
-    rare: Option<Box<Rare>>,
+    /// Its indexes in the other lists of the batch. `rare` may be [`NOT_RARE`].
+    run: u16,
+    rare: u16,
+    /// The router has found the subject valid. One that a delivery shows may not be.
+    is_checked: bool,
+}
+
+const NOT_RARE: u16 = u16::MAX;
+
+/// Consecutive messages for one subscription, from one kind of publisher. Only the first one may be
+/// traced or refused.
+#[derive(Debug)]
+struct Run {
+    key: u64,
+    origin: Origin,
+    is_imported: bool,
+    /// The index behind its last message.
+    end: usize,
 }
 
 /// What few messages have.
@@ -108,68 +137,173 @@ impl SinkBatch {
                 (message.tail, message.line_len, header_len, message.size())
             }
         };
+        let before = self.bytes;
         let subject_at = narrow(self.copied.len());
         self.copied.extend_from_slice(incoming.subject);
+        self.copied.push(b' ');
         let tail_at = narrow(self.copied.len());
         if shared.is_none() {
             self.copied.extend_from_slice(tail);
         }
-        let is_rare = shared.is_some() || trace.is_some() || is_refused;
-        let rare = || Rare {
-            shared: shared.cloned(),
-            trace,
-            is_refused,
-        };
+        let (is_ordinary, mut rare) = (trace.is_none() && !is_refused, NOT_RARE);
+        if shared.is_some() || !is_ordinary {
+            rare = short(self.rare.len());
+            self.rare.push(Rare {
+                shared: shared.cloned(),
+                trace,
+                is_refused,
+            });
+            self.bytes += size_of::<Rare>();
+        }
+        let alike = (incoming.key, incoming.sender.origin(), incoming.is_imported);
+        let run = self.join_run(alike, is_ordinary, 1);
         self.entries.push(Entry {
-            key: incoming.key,
             sender: incoming.sender,
-            is_imported: incoming.is_imported,
             subject_at,
             tail_at,
             reply_len: message.reply_len,
             headers_at,
             payload_at: headers_at + header_len,
             end: headers_at + narrow(size),
-            rare: is_rare.then(|| Box::new(rare())),
+            run,
+            rare,
+            is_checked: false,
         });
-        let own = size_of::<Entry>() + usize::from(is_rare) * size_of::<Rare>();
-        let bytes = own + incoming.subject.len() + tail.len();
-        self.bytes += bytes;
-        bytes
+        self.bytes += size_of::<Entry>() + incoming.subject.len() + 1 + tail.len();
+        self.bytes - before
+    }
+
+    /// Appends messages with valid subjects, and returns the memory that they take.
+    pub(super) fn extend(&mut self, key: u64, sender: Sender, train: Train<'_>) -> usize {
+        let (Some(first), Some(last)) = (train.places.first(), train.places.last()) else {
+            return 0;
+        };
+        let (from, to) = (offsets(first)[0], offsets(last)[5]);
+        let (before, base) = (self.bytes, narrow(self.copied.len()));
+        let wire = &train.bytes[from as usize..to as usize];
+        self.copied.extend_from_slice(wire);
+        let run = self.join_run((key, sender.origin(), false), true, train.places.len());
+        self.entries.extend(train.places.iter().map(|place| {
+            let [subject, tail, reply_end, headers, payload, end] = offsets(place);
+            Entry {
+                sender,
+                subject_at: base + (subject - from),
+                tail_at: base + (tail - from),
+                reply_len: reply_end - tail,
+                headers_at: headers - tail,
+                payload_at: payload - tail,
+                end: end - tail,
+                run,
+                rare: NOT_RARE,
+                is_checked: true,
+            }
+        }));
+        self.bytes += wire.len() + train.places.len() * size_of::<Entry>();
+        self.bytes - before
+    }
+
+    /// The run of the next `count` entries.
+    #[inline]
+    fn join_run(&mut self, alike: (u64, Origin, bool), may_follow: bool, count: usize) -> u16 {
+        let end = self.entries.len() + count;
+        match self.runs.last_mut() {
+            Some(run) if may_follow && (run.key, run.origin, run.is_imported) == alike => {
+                run.end = end;
+            }
+            _ => {
+                let (key, origin, is_imported) = alike;
+                self.runs.push(Run {
+                    key,
+                    origin,
+                    is_imported,
+                    end,
+                });
+                self.bytes += size_of::<Run>();
+            }
+        }
+        short(self.runs.len() - 1)
     }
 
     /// The message with this index. `None` behind the last one.
     #[inline]
     pub fn get(&self, index: usize) -> Option<SinkMessage<'_>> {
         let entry = self.entries.get(index)?;
-        let (subject, copied) = self.copied.split_at(entry.tail_at as usize);
-        let rare = entry.rare.as_deref();
-        let shared = rare.and_then(|rare| rare.shared.as_deref());
-        let tail = &shared.unwrap_or(copied)[..entry.end as usize];
-        let (before, payload) = tail.split_at(entry.payload_at as usize);
+        let run = &self.runs[usize::from(entry.run)];
+        let rare = self.rare.get(usize::from(entry.rare));
+        let [subject, reply, headers, payload] = self.slices(entry);
         Some(SinkMessage {
-            key: entry.key,
-            subject: &subject[entry.subject_at as usize..],
-            reply: &before[..entry.reply_len as usize],
-            headers: &before[entry.headers_at as usize..],
+            key: run.key,
+            subject,
+            reply,
+            headers,
             payload,
             sender: entry.sender,
-            is_imported: entry.is_imported,
+            is_imported: run.is_imported,
             trace: rare.and_then(|rare| rare.trace),
             is_refused: rare.is_some_and(|rare| rare.is_refused),
         })
+    }
+
+    /// The index behind the messages that follow the one with this index, are for the same
+    /// subscription, come from the same kind of publisher, and are neither traced nor refused.
+    #[inline]
+    pub fn end_of_run(&self, index: usize) -> usize {
+        self.runs[usize::from(self.entries[index].run)].end
+    }
+
+    /// The parts of the message with this index, if there is one and its subject is valid.
+    #[inline(always)]
+    pub fn parts(&self, index: usize) -> Option<SinkParts<'_>> {
+        let entry = self.entries.get(index)?;
+        let [subject, reply, headers, payload] = self.slices(entry);
+        let subject = match entry.is_checked {
+            true => Subject::already_checked(subject),
+            false => Subject::new(subject)?,
+        };
+        Some(SinkParts {
+            subject,
+            reply,
+            headers,
+            payload,
+        })
+    }
+
+    /// The subject, the reply subject, the headers and the payload.
+    #[inline(always)]
+    fn slices(&self, entry: &Entry) -> [&[u8]; 4] {
+        let (start, copied) = self.copied.split_at(entry.tail_at as usize);
+        let rare = self.rare.get(usize::from(entry.rare));
+        let shared = rare.and_then(|rare| rare.shared.as_deref());
+        let tail = &shared.unwrap_or(copied)[..entry.end as usize];
+        let (before, payload) = tail.split_at(entry.payload_at as usize);
+        [
+            &start[entry.subject_at as usize..start.len() - 1],
+            &before[..entry.reply_len as usize],
+            &before[entry.headers_at as usize..],
+            payload,
+        ]
     }
 
     /// Drops all messages. Returns whether the batch is worth keeping: a large message has not made
     /// it large.
     pub(super) fn clear(&mut self) -> bool {
         self.entries.clear();
+        self.runs.clear();
+        self.rare.clear();
         self.copied.clear();
         self.bytes = 0;
         self.copied.capacity() <= BATCH_BYTES * 4
     }
 }
 
+const IS_BOUNDED: &str = "a batch ends with the messages that fill it";
+
+#[inline]
 fn narrow(len: usize) -> u32 {
-    u32::try_from(len).expect("a batch ends with the message that fills it")
+    u32::try_from(len).expect(IS_BOUNDED)
+}
+
+#[inline]
+fn short(len: usize) -> u16 {
+    u16::try_from(len).expect(IS_BOUNDED)
 }

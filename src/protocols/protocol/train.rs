@@ -1,0 +1,273 @@
+//! A train: consecutive messages of one connection that stay in the bytes in which they came.
+//! *Hot path* of streams.
+//!
+//! Unlike the messages of a run, they may differ in subject, reply subject, headers and size. Their
+//! bytes are copied in one piece, with a [`Place`] for each message.
+
+use super::message::{Message, narrow};
+use super::parser::{Limits, Line};
+use trunkline_base::bytes::same;
+use trunkline_base::limits::SHARED_TAIL_BYTES;
+
+/// The most bytes of a train. Each offset in it fits two bytes.
+pub const TRAIN_BYTES_MAX: usize = 32 << 10;
+
+/// Six offsets in the bytes of a train ([`offsets`]). They are bytes, so parcels can carry them.
+pub type Place = [u8; 12];
+
+/// Where the subject and the tail begin, where the reply subject ends, where the headers and the
+/// payload begin, and where the payload ends. One blank is between the subject and the tail.
+#[inline(always)]
+pub fn offsets(place: &Place) -> [u32; 6] {
+    let at = |at: usize| u32::from(u16::from_le_bytes([place[at], place[at + 1]]));
+    [at(0), at(2), at(4), at(6), at(8), at(10)]
+}
+
+/// Some messages, in their order.
+#[derive(Clone, Copy, Debug)]
+pub struct Train<'a> {
+    pub bytes: &'a [u8],
+    pub places: &'a [Place],
+}
+
+impl<'a> Train<'a> {
+    /// The messages after the first `count`.
+    pub fn behind(self, count: usize) -> Train<'a> {
+        let places = &self.places[count..];
+        Train { places, ..self }
+    }
+
+    /// The first `count` messages.
+    pub fn beginning(self, count: usize) -> Train<'a> {
+        let places = &self.places[..count];
+        Train { places, ..self }
+    }
+
+    /// The subject and the size of each message.
+    #[inline]
+    pub fn subjects(self) -> impl Iterator<Item = (&'a [u8], usize)> {
+        self.places.iter().map(move |place| {
+            let [subject, tail, _, headers, _, end] = offsets(place);
+            let subject = &self.bytes[subject as usize..tail as usize - 1];
+            (subject, (end - headers) as usize)
+        })
+    }
+
+    #[inline]
+    pub fn messages(self) -> impl Iterator<Item = Message<'a>> {
+        self.places.iter().map(move |place| {
+            let [subject, tail, reply_end, headers, payload, end] = offsets(place);
+            Message {
+                subject: &self.bytes[subject as usize..tail as usize - 1],
+                tail: &self.bytes[tail as usize..end as usize + 2],
+                line_len: headers - tail,
+                reply_len: reply_end - tail,
+                header_len: (payload > headers).then_some(payload - headers),
+            }
+        })
+    }
+}
+
+/// The words before the subject of a message.
+pub trait Verbs {
+    /// Where the subject of the operation in `bytes` begins, and whether it has headers.
+    fn subject_at(&self, bytes: &[u8]) -> Option<(usize, bool)>;
+}
+
+/// `PUB` and `HPUB`.
+#[derive(Clone, Copy, Debug)]
+pub struct OfClient;
+
+impl Verbs for OfClient {
+    #[inline(always)]
+    fn subject_at(&self, bytes: &[u8]) -> Option<(usize, bool)> {
+        match bytes.first_chunk::<5>()? {
+            [b'P', b'U', b'B', b' ', _] => Some((4, false)),
+            b"HPUB " => Some((5, true)),
+            _ => None,
+        }
+    }
+}
+
+/// `RMSG` and `HMSG` in the account with this name. It is empty on the route of a pinned account.
+#[derive(Clone, Copy, Debug)]
+pub struct OfRoute<'a>(pub &'a [u8]);
+
+impl Verbs for OfRoute<'_> {
+    #[inline(always)]
+    fn subject_at(&self, bytes: &[u8]) -> Option<(usize, bool)> {
+        let (verb, rest) = bytes.split_first_chunk::<5>()?;
+        let has_headers = match verb {
+            b"RMSG " => false,
+            b"HMSG " => true,
+            _ => return None,
+        };
+        if self.0.is_empty() {
+            return Some((verb.len(), has_headers));
+        }
+        let (blank, name) = rest.get(..=self.0.len())?.split_last()?;
+        (*blank == b' ' && same(name, self.0)).then_some((verb.len() + name.len() + 1, has_headers))
+    }
+}
+
+/// Reads messages up to the first operation that is something else, is not in the usual form, is
+/// not allowed, or is large enough to be shared. The parser of the connection judges that one.
+#[derive(Debug)]
+pub struct TrainReader<'a, V> {
+    bytes: &'a [u8],
+    at: usize,
+    verbs: V,
+    limits: Limits,
+}
+
+impl<'a, V: Verbs> TrainReader<'a, V> {
+    pub fn new(bytes: &'a [u8], verbs: V, limits: Limits) -> TrainReader<'a, V> {
+        TrainReader {
+            bytes: &bytes[..bytes.len().min(TRAIN_BYTES_MAX)],
+            at: 0,
+            verbs,
+            limits,
+        }
+    }
+
+    /// The train of the first messages that were read. It has only their bytes.
+    pub fn train<'p>(&self, places: &'p [Place]) -> Train<'p>
+    where
+        'a: 'p,
+    {
+        let end = places.last().map_or(0, |last| offsets(last)[5] + 2);
+        let bytes = &self.bytes[..end as usize];
+        Train { bytes, places }
+    }
+}
+
+impl<'a, V: Verbs> Iterator for TrainReader<'a, V> {
+    type Item = (Message<'a>, Place);
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<(Message<'a>, Place)> {
+        let (bytes, limits) = (self.bytes, &self.limits);
+        let (subject, has_headers) = self.verbs.subject_at(&bytes[self.at..])?;
+        let line = Line::find(bytes, self.at + subject, has_headers)?;
+        let (tail, end) = (line.subject_end + 1, line.body + line.size);
+        let is_usual = line.is_allowed(limits)
+            && (limits.headers || !has_headers)
+            && end + 2 - tail < SHARED_TAIL_BYTES
+            && bytes.get(end..end + 2)? == b"\r\n";
+        if !is_usual {
+            return None;
+        }
+        self.at = end + 2;
+        let message = Message {
+            subject: &bytes[line.subject..line.subject_end],
+            tail: &bytes[tail..end + 2],
+            line_len: narrow(line.body - tail),
+            reply_len: narrow(line.reply_len),
+            header_len: has_headers.then_some(narrow(line.header_len)),
+        };
+        let (reply_end, payload) = (tail + line.reply_len, line.body + line.header_len);
+        let all = [line.subject, tail, reply_end, line.body, payload, end];
+        let mut place = Place::default();
+        for (two, offset) in place.as_chunks_mut::<2>().0.iter_mut().zip(all) {
+            let [low, high, ..] = offset.to_le_bytes();
+            *two = [low, high];
+        }
+        Some((message, place))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::parser::{LineMemo, next_publish};
+    use crate::protocol::route::RouteOp;
+    use crate::protocol::route::parser::{RouteLimits, RouteStep, parse};
+    use trunkline_base::rng::Rng;
+
+    const LIMITS: Limits = Limits {
+        control_line: 40,
+        payload: 5000,
+        headers: true,
+    };
+
+    /// Messages behind these two verbs. With `is_damaged`, one byte is another one.
+    fn wire(rng: &mut Rng, verbs: [&str; 2], is_damaged: bool) -> Vec<u8> {
+        let mut text = String::new();
+        for number in 0..=rng.below(40) {
+            let reply = ["", "r ", "_INBOX.abcdefghi.7 ", "| "][rng.below(4) as usize];
+            let payload = "x".repeat(rng.below(200) as usize);
+            let (verb, headers, header_len) = match rng.below(2) {
+                0 => (verbs[0], "", ""),
+                _ => (verbs[1], "NATS/1.0\r\n\r\n", "12 "),
+            };
+            let size = headers.len() + payload.len();
+            text += &format!("{verb}a.{number} {reply}{header_len}{size}\r\n");
+            text += &format!("{headers}{payload}\r\n");
+        }
+        let mut bytes = text.into_bytes();
+        if is_damaged {
+            let at = rng.below(60) as usize % bytes.len();
+            bytes[at] = b" \t\r\n09|+"[rng.below(8) as usize];
+        }
+        bytes
+    }
+
+    fn compare(
+        verbs: impl Verbs + Copy,
+        words: [&str; 2],
+        parse: impl Fn(&[u8]) -> Option<(Message<'_>, usize)>,
+    ) {
+        for seed in 0..600 {
+            let is_damaged = seed % 4 > 0;
+            let bytes = wire(&mut Rng::from_seed(seed), words, is_damaged);
+            let mut reader = TrainReader::new(&bytes, verbs, LIMITS);
+            let (read, places): (Vec<_>, Vec<_>) = reader.by_ref().unzip();
+            let (train, mut at) = (reader.train(&places), 0);
+            for message in &read {
+                let (expected, len) = parse(&bytes[at..]).expect("it is in the usual form");
+                assert_eq!(*message, expected, "seed {seed}");
+                at += len;
+            }
+            assert_eq!(train.bytes.len(), at);
+            assert!(is_damaged || at == bytes.len());
+            assert!(train.messages().eq(read.iter().copied()));
+            let subjects = read.iter().map(|one| (one.subject, one.size()));
+            assert!(train.subjects().eq(subjects));
+        }
+    }
+
+    #[test]
+    fn it_reads_what_the_parser_of_clients_reads() {
+        compare(OfClient, ["PUB ", "HPUB "], |bytes| {
+            next_publish(bytes, &LIMITS, &mut LineMemo::default())
+        });
+    }
+
+    #[test]
+    fn it_reads_what_the_parser_of_routes_reads() {
+        for (name, words) in [("", ["RMSG ", "HMSG "]), ("$G", ["RMSG $G ", "HMSG $G "])] {
+            let limits = RouteLimits {
+                names_accounts: !name.is_empty(),
+                payload: LIMITS.payload,
+                takes_runs: false,
+            };
+            compare(OfRoute(name.as_bytes()), words, |bytes| {
+                match parse(bytes, &limits) {
+                    Ok(RouteStep::Op(RouteOp::Messages { account, run }, len)) => {
+                        (account == name.as_bytes()).then_some((run.first, len))
+                    }
+                    _ => None,
+                }
+            });
+        }
+    }
+
+    #[test]
+    fn it_ends_before_a_large_message_and_at_its_limit() {
+        let one = |size: usize| format!("PUB a r {size}\r\n{}\r\n", "x".repeat(size));
+        let count = |text: String| TrainReader::new(text.as_bytes(), OfClient, LIMITS).count();
+        assert_eq!(count(one(1) + &one(SHARED_TAIL_BYTES) + &one(1)), 1);
+        let fitting = TRAIN_BYTES_MAX / one(100).len();
+        assert_eq!(count(one(100).repeat(1000)), fitting);
+    }
+}

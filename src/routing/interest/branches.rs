@@ -1,0 +1,177 @@
+//! Branches: subjects that share their first tokens, and so all their recipients. *Hot path:
+//! [`Branch::covers`].* A branch is found once for a train of messages.
+//!
+//! The subjects of a stream, and those of a consumer's acks, differ in tokens that no pattern
+//! names. A walk of the trie shows which these are. Patterns that are found by hash cannot be
+//! walked, so [`HashedDepths`] knows how far they reach.
+//!
+//! Invariant: a branch may be narrower than necessary, but never too wide. It holds only until
+//! the interest changes, so no one keeps it beyond one call of the router.
+
+use super::Interest;
+use super::patterns::{Key, Text};
+use super::prefixed::Prefixed;
+use super::space::{Layer, Scope};
+use trunkline_base::budget::price;
+use trunkline_base::bytes::same;
+use trunkline_base::ids::AccountId;
+use trunkline_base::keyed::Keyed;
+use trunkline_base::subject::{Subject, tokens};
+
+const ACK: &[u8] = b"$JS.ACK.";
+const CELLS: usize = 1 << 10;
+/// An account with more service imports has no branches, because each one must be compared.
+const IMPORTS_MAX: usize = 256;
+
+/// The subjects that have the same recipients as a certain one.
+#[derive(Clone, Copy, Debug)]
+pub struct Branch<'a> {
+    /// With the dot behind it.
+    prefix: &'a [u8],
+    /// How many dots may follow.
+    dots_min: usize,
+    dots_max: usize,
+}
+
+/// How far the patterns look into a subject.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Depth {
+    /// No pattern names a token behind so many.
+    pub(super) named: usize,
+    /// With so many tokens, further ones change nothing.
+    pub(super) open_from: usize,
+}
+
+/// The greatest [`Depth`] that a pattern found by hash has ever had, by the hash of its account and
+/// its first token. Patterns that have ended, or share a cell, only make branches narrower.
+#[derive(Debug)]
+pub(super) struct HashedDepths(Box<[[u16; 2]]>);
+
+/// Whether messages of a subject may be in a train. The server acts on other subjects with `$` and
+/// `_`, and no branch covers both kinds.
+#[inline]
+pub fn is_for_train(subject: &[u8]) -> bool {
+    match subject.first() {
+        None | Some(b'_') => false,
+        Some(b'$') => {
+            subject.starts_with(ACK) || subject.starts_with(b"$KV.") || subject.starts_with(b"$O.")
+        }
+        Some(_) => true,
+    }
+}
+
+impl Branch<'_> {
+    #[inline(always)]
+    pub fn covers(&self, subject: &[u8]) -> bool {
+        let Some((start, rest)) = subject.split_at_checked(self.prefix.len()) else {
+            return false;
+        };
+        let dots = || rest.iter().filter(|byte| **byte == b'.').count();
+        let is_open = self.dots_min == 0 && self.dots_max == usize::MAX;
+        same(start, self.prefix)
+            && Subject::new(subject).is_some()
+            && (is_open || (self.dots_min..=self.dots_max).contains(&dots()))
+    }
+}
+
+impl Depth {
+    fn with(self, other: Depth) -> Depth {
+        Depth {
+            named: self.named.max(other.named),
+            open_from: self.open_from.max(other.open_from),
+        }
+    }
+}
+
+impl HashedDepths {
+    pub(super) fn new() -> HashedDepths {
+        HashedDepths(vec![[0; 2]; CELLS].into())
+    }
+
+    /// Notes a pattern that begins, wherever it is kept.
+    #[inline]
+    pub(super) fn note(&mut self, key: Key<'_>, hasher: &Keyed) {
+        let text = key.bytes();
+        if !is_for_train(text) {
+            return;
+        }
+        let count = text.iter().filter(|byte| **byte == b'.').count() + 1;
+        let depths = match key.text {
+            Text::Literal { .. } => [count, 0],
+            Text::Wildcard(_) if !key.layer.is_links() => return,
+            Text::Wildcard(pattern) if Prefixed::new(pattern).is_none() => return,
+            Text::Wildcard(pattern) if pattern.is_open_ended() => [count - 1, 0],
+            Text::Wildcard(_) => [count - 1, count + 1],
+        };
+        let cell = &mut self.0[cell_of(key.layer.account(), text, hasher)];
+        for (known, depth) in cell.iter_mut().zip(depths) {
+            *known = u16::try_from(depth).unwrap_or(u16::MAX).max(*known);
+        }
+    }
+
+    fn of(&self, account: AccountId, subject: &[u8], hasher: &Keyed) -> Depth {
+        let [named, open_from] = self.0[cell_of(account, subject, hasher)].map(usize::from);
+        Depth {
+            named: named.max(1 + usize::from(subject.starts_with(ACK))),
+            open_from,
+        }
+    }
+}
+
+/// Acks have a cell of their own, because the patterns of the API begin with the same token.
+fn cell_of(account: AccountId, text: &[u8], hasher: &Keyed) -> usize {
+    let first = match text.starts_with(ACK) {
+        true => ACK,
+        false => tokens(text).next().unwrap_or(text),
+    };
+    let hash = hasher.hash_bytes(first) ^ Scope::published(account).salt();
+    usize::from((hash >> 48) as u16) % CELLS
+}
+
+impl Interest {
+    /// The branch of a subject that [`is_for_train`]. `None` if its last token may matter. Denied
+    /// subjects are not considered, so the branch is of no use for an answer that is filtered.
+    pub fn branch<'s>(&mut self, scope: Scope, subject: &'s [u8]) -> Option<Branch<'s>> {
+        let (account, checked) = (scope.account(), Subject::new(subject)?);
+        let mut depth = self.hashed_depths.of(account, subject, &self.hasher);
+        let walk = &mut self.scratch.walk;
+        let before = walk.visited;
+        for layer in [Layer::own, Layer::importers, Layer::links] {
+            depth = depth.with(self.patterns.depth(layer(account), checked, walk));
+        }
+        let visited = usize::try_from(walk.visited - before).unwrap_or(usize::MAX);
+        self.budget
+            .charge(price::LOOK_UP + price::LOOK_UP_EACH * visited);
+        let mut dots = memchr::memchr_iter(b'.', subject);
+        let prefix = &subject[..=dots.nth(depth.named - 1)?];
+        if self.detours.has_any(account) || self.may_import(account, prefix) {
+            return None;
+        }
+        let (own, open_from) = (
+            dots.count(),
+            depth.open_from.saturating_sub(depth.named + 1),
+        );
+        let (dots_min, dots_max) = match own >= open_from {
+            true => (open_from, usize::MAX),
+            false => (own, own),
+        };
+        Some(Branch {
+            prefix,
+            dots_min,
+            dots_max,
+        })
+    }
+
+    /// Whether a service import may match a subject that begins with `prefix`.
+    fn may_import(&mut self, account: AccountId, prefix: &[u8]) -> bool {
+        let Some(account) = self.own.accounts.get(account) else {
+            return false;
+        };
+        let start = &prefix[..prefix.len() - 1];
+        account.services.iter().zip(0..).any(|(import, index)| {
+            self.budget.charge(price::DELIVERY);
+            let mut pairs = tokens(import.here()).zip(tokens(start));
+            index >= IMPORTS_MAX || pairs.all(|(its, own)| its == own || matches!(its, b"*" | b">"))
+        })
+    }
+}

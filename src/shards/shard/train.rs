@@ -1,0 +1,36 @@
+//! Takes in a train of messages from another shard. *Hot path* of streams.
+
+use super::sessions::Sessions;
+use trunkline_base::budget::price;
+use trunkline_routing::interest::Memo;
+use trunkline_routing::lanes::CarriedTrain;
+use trunkline_routing::router::TrainTries;
+
+impl Sessions {
+    /// Delivers the messages together where they go one way, and else one by one. Returns how many
+    /// the budget sufficed for, which is at least one.
+    #[inline(never)]
+    pub(super) fn receive_train(&mut self, all: CarriedTrain<'_>, memo: &mut Memo) -> usize {
+        let Sessions {
+            router, services, ..
+        } = self;
+        let (mut tries, mut done) = (TrainTries::default(), 0);
+        loop {
+            let together = router.receive_train(&all.behind(done), memo);
+            done += together;
+            for one in all.behind(done).singly().take(tries.to_skip(together)) {
+                if done > 0 && router.is_spent() {
+                    break;
+                }
+                if router.receive(&one, memo).is_none() {
+                    services.receive(router, &one, memo);
+                }
+                router.charge(price::OPERATION);
+                done += 1;
+            }
+            if done == all.train.places.len() || router.is_spent() {
+                return done;
+            }
+        }
+    }
+}
