@@ -226,8 +226,10 @@ impl Consumer {
                 bytes: SLICE.bytes - done.bytes,
             };
             let before = self.cursor.next();
-            done += self.deliver_run(limit, time.now, log, interest, outputs);
-            if self.cursor.next() == before {
+            let run = self.deliver_run(limit, time.now, log, interest, outputs);
+            done += run;
+            let has_searched_enough = self.cursor.next() != before && log.meter.has_reached(slice);
+            if run.messages == 0 && !has_searched_enough {
                 match self.deliver_one(time, log, interest, &mut steps, outputs) {
                     Ok(size) => done += Amount::one(size),
                     Err(stop) => return stop,

@@ -13,9 +13,10 @@ use crate::{Filter, Found, Sequence, Stored, Verdicts};
 
 /// Gives messages in the order of their sequences, and passes over those that are gone.
 ///
-/// It ends at the end of the log, at a message that is damaged or not in memory, or where a search
-/// has used up its slice. Then `Messages::next` from [`Cursor::next_sequence`] and [`Log::get`]
-/// tell which it was, and order the read. It also gives messages that are not durable.
+/// It ends at the end of the log, at a message that is damaged or not in memory, where a search has
+/// used up its slice, or where matches are rare among many subjects. Then `Messages::next` from
+/// [`Cursor::next_sequence`] and [`Log::get`] tell which it was, and order the read. It also gives
+/// messages that are not durable.
 ///
 /// Each message that it gives is a hit of the cache. If it goes through a file, the log reads ahead
 /// with its next orders.
@@ -112,7 +113,11 @@ impl<'a> Cursor<'a> {
             self.next = match found {
                 None => segment.first_from(from)?,
                 Some(Found::Message(sequence)) => sequence,
-                Some(Found::More(_) | Found::End) => return None,
+                Some(Found::More(next)) => {
+                    self.next = next;
+                    return None;
+                }
+                Some(Found::End) => return None,
             };
             segment = &messages.segments[messages.segments.index_of(self.next)?];
             std::slice::from_ref(segment.entry(self.next)?)

@@ -23,9 +23,14 @@ pub(crate) struct Sieve<'a> {
     name: Vec<u8>,
     /// In visits of a message.
     work: usize,
+    /// Names that were compared since the last one that has matched.
+    in_vain: usize,
 }
 
 const KNOWN: usize = 16;
+
+/// After so many names in vain, a search is cheaper: it asks the trie for the few that match.
+const IN_VAIN_MAX: usize = 512;
 
 impl<'a> Sieve<'a> {
     /// Also returns the sequences outside which no message matches.
@@ -46,15 +51,16 @@ impl<'a> Sieve<'a> {
             verdicts: None,
             name: Vec::new(),
             work: 0,
+            in_vain: 0,
         };
         sieve.count(filter.literal().map_or(0, <[u8]>::len));
         (sieve, span)
     }
 
-    /// Whether it has done the work of a slice.
+    /// Whether it has done the work of a slice, or should leave the next match to a search.
     #[inline]
     pub(crate) fn is_over(&self) -> bool {
-        self.work > SLICE_WORK
+        self.work > SLICE_WORK || self.in_vain >= IN_VAIN_MAX
     }
 
     /// Whether the subject of a message matches. `in_record` gives its name, if that is at hand.
@@ -89,7 +95,9 @@ impl<'a> Sieve<'a> {
                 }
             };
             let work = self.filter.patterns().len() * (NAME_WORK + name.len());
-            self.known[place] = (id, self.filter.matches(name));
+            let is_match = self.filter.matches(name);
+            self.known[place] = (id, is_match);
+            self.in_vain = if is_match { 0 } else { self.in_vain + 1 };
             self.count(work);
         }
         self.known[place].1

@@ -141,3 +141,21 @@ fn subjects_that_share_a_beginning_stay_apart() {
         );
     }
 }
+
+#[test]
+fn a_cursor_leaves_a_rare_match_among_many_subjects_to_a_search() {
+    let (mut rng, mut log) = (Rng::from_seed(1), Log::in_memory(1, 1));
+    let mut message = Message::random(&mut rng, 1, 0);
+    for number in 0..10_000 {
+        message.subject = format!("a.{number}").into_bytes();
+        log.append(&message.as_new());
+    }
+    message.subject = b"b.1".to_vec();
+    let wanted = log.append(&message.as_new());
+    let filter = model::filter("b.>");
+    let mut cursor = log.read_matching(1, &filter);
+    assert!(cursor.next().is_none());
+    let from = cursor.next_sequence();
+    assert!((2..1000).contains(&from), "it has stopped at {from}");
+    assert!(matches!(log.next(from, &filter), Found::Message(found) if found == wanted));
+}
