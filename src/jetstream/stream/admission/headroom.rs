@@ -53,8 +53,7 @@ impl Target<'_> {
         let storage = self.storage();
         let (mut messages, mut bytes) = (u64::MAX, quota.account.min(quota.server));
         if storage == Storage::File {
-            let disk = self.server.capacity.disk.room();
-            bytes = bytes.min(disk.saturating_sub(self.log.files().room_for_copies()));
+            bytes = bytes.min(self.server.capacity.disk.room_for(self.log));
         }
         if config.discard == Discard::New {
             let left = |limit: i64, used: u64| {
