@@ -70,7 +70,7 @@ impl Core {
     }
 
     /// The first range of the messages before `newest` that `max_msgs` and `max_bytes` displace.
-    /// `None` also if these are about as few as one message displaces.
+    /// `None` also if these are about as few as one message displaces, or must go one by one.
     #[inline]
     fn oldest_excess(&self, newest: Sequence) -> Option<(Sequence, Sequence)> {
         let (messages_max, bytes_max) = self.limits().totals()?;
@@ -78,7 +78,7 @@ impl Core {
         let (mut messages, mut bytes) = (state.messages, state.bytes);
         let are_few = messages.saturating_sub(messages_max) <= 1
             && bytes.saturating_sub(bytes_max) <= 2 * bytes / messages.max(1);
-        if are_few || self.atomic.has_displacement() {
+        if are_few || self.atomic.has_displacement() || self.log.needs_single_removals() {
             return None;
         }
         let (end, mut last) = (newest.min(state.first + Claims::SPAN), None);
