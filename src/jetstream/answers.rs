@@ -225,6 +225,28 @@ impl Answers {
         });
     }
 
+    /// As [`Answers::push`], for headers that `write` appends.
+    #[inline]
+    pub(crate) fn write_headers(
+        &mut self,
+        waits_for: Position,
+        to: &[u8],
+        write: impl FnOnce(&mut Vec<u8>),
+        payload: &[u8],
+    ) {
+        self.make_space();
+        self.bytes.extend_from_slice(to);
+        let before = self.bytes.len();
+        write(&mut self.bytes);
+        self.waiting.push_back(Waiting {
+            to: to.len(),
+            headers: self.bytes.len() - before,
+            payload: payload.len(),
+            ..Waiting::empty(waits_for)
+        });
+        self.bytes.extend_from_slice(payload);
+    }
+
     /// Prepares the buffer for a further answer.
     #[inline]
     fn make_space(&mut self) {

@@ -40,7 +40,8 @@
 //! |---|---|
 //! | `runs` | consecutive messages for one subscription, about which it decides once |
 //! | `publishes` | messages for the subjects of a stream |
-//! | `requests` | requests that the front has forwarded, pulls, and direct gets |
+//! | `gets` | direct gets |
+//! | `requests` | requests that the front has forwarded, pulls, and gets that are not plain |
 //! | `clients` | acks, and answers to flow control |
 //! | `effects` | the subscriptions and messages of mirrors, sources, backups and services |
 //! | `services` | registers the services of an account, and runs their founder |
@@ -88,6 +89,7 @@ mod effects;
 mod failed;
 mod front;
 mod full;
+mod gets;
 mod inheriting;
 mod interests;
 mod late_flush;

@@ -71,16 +71,4 @@ impl StreamHost {
         let is_newer = role == Role::NewerAcks;
         self.view(key).ack_run(first, rest, is_newer, clients);
     }
-
-    /// Gives an open stream direct gets.
-    #[inline]
-    fn take_gets<'a>(
-        &mut self,
-        key: u32,
-        first: &Publication<'a>,
-        _rest: &mut impl Run<'a>,
-        clients: &mut dyn Interest,
-    ) {
-        self.handle(key, Role::DirectGets, first, clients);
-    }
 }

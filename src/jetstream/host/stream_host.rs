@@ -180,16 +180,14 @@ impl StreamHost {
             Role::Requested(subscription) => {
                 view.take_on_subscription(subscription, message, clients)
             }
-            Role::DirectGets
-                if (self.replicas.as_mut())
-                    .is_some_and(|all| all[key].put_off_read(&mut view, message)) => {}
+            Role::DirectGets => self.take_gets(key, message, &mut std::iter::empty(), clients),
             Role::Pulls => {
                 if let Some(replicas) = &mut self.replicas {
                     replicas[key].note_pull(message, view.context.responder.time.now);
                 }
                 view.request(message, None, clients);
             }
-            Role::DirectGets | Role::GetsOfOrigin => view.request(message, None, clients),
+            Role::GetsOfOrigin => view.request(message, None, clients),
             Role::Acks | Role::NewerAcks => view.ack(message, role == Role::NewerAcks, clients),
             Role::FlowControl => view.flow_control_answered(message, false),
             Role::NewerFlowControl => view.flow_control_answered(message, true),

@@ -5,6 +5,7 @@
 //! them, [`write()`] those of its encoder.
 
 mod read;
+mod stamp;
 mod values;
 
 use serde::Serialize;
@@ -13,6 +14,7 @@ use trunkline_base::go_text::escape_html;
 use trunkline_base::json_errors;
 
 pub use read::{UnknownFields, read};
+pub(crate) use stamp::write_time;
 pub use values::{Nanos, Time, base64, is_default, read_time};
 
 /// The JSON of an answer.

@@ -26,8 +26,8 @@
 //! | `consumer_api`, `dispatcher` | creates, changes and shows consumers; runs them |
 //! | [`service`], `offline` | the interface for other crates; a stream that does not run |
 //!
-//! [`Stream`] owns the parts, and does the work that spans them in `api`, `jobs`, `update`,
-//! `outgoing`, `disk`, `replica`, `unanswered`, `restart` and `transfers`.
+//! [`Stream`] owns the parts, and does the work that spans them in `api`, `gets`, `jobs`,
+//! `update`, `outgoing`, `disk`, `replica`, `unanswered`, `restart` and `transfers`.
 //!
 //! Invariants
 //! - Nothing is said to a client before the log is durable up to what it states. Only while the
@@ -44,6 +44,7 @@ mod disk;
 mod dispatcher;
 mod effects;
 mod follower;
+mod gets;
 mod headers;
 mod intake;
 mod jobs;

@@ -112,10 +112,24 @@ impl Replies {
         self.ordered.mark(Topic::Republished);
     }
 
-    /// The last reply that leaves in order is a stored message.
+    /// Holds back a stored message, whose headers `write` appends. It overtakes if it waits for
+    /// nothing.
     #[inline]
-    pub(super) fn mark_as_copy(&mut self) {
-        self.ordered.mark(Topic::Copy);
+    pub(super) fn copy(
+        &mut self,
+        waits_for: Option<Position>,
+        to: &[u8],
+        write: impl FnOnce(&mut Vec<u8>),
+        payload: &[u8],
+    ) {
+        let queue = match waits_for {
+            Some(_) => &mut self.ordered,
+            None => &mut self.early,
+        };
+        queue.write_headers(waits_for.unwrap_or_default(), to, write, payload);
+        if waits_for.is_some() {
+            queue.mark(Topic::Copy);
+        }
     }
 
     /// See [`Answers::take_out`].

@@ -28,6 +28,9 @@ impl FileStatus<'_> {
 
     /// Whether reads of this message have failed just now, and the next one is some time away.
     pub fn is_unreadable(self, sequence: Sequence) -> bool {
+        if !self.has_failed_reads() {
+            return false;
+        }
         let segment = self
             .segments
             .index_of(sequence)

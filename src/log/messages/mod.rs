@@ -7,6 +7,7 @@
 //! | `subjects.rs`, `tally.rs` | count the messages of each subject, in the log and in a segment |
 //! | `finding.rs`, `search.rs`, `filter.rs` | search by filter and by time |
 //! | `sieve.rs` | applies a filter to a range that is read |
+//! | `prefetch.rs` | brings the index of some subjects into the processor's cache |
 //! | `wanted.rs` | notes the entries that a search must wait for |
 //! | `removing.rs` | removes one message, a segment's, or all |
 //! | `saving.rs` | writes the entries into a checkpoint, and reads them back |
@@ -21,6 +22,7 @@ mod audit;
 pub(crate) mod content;
 pub(crate) mod filter;
 mod finding;
+mod prefetch;
 pub(crate) mod removing;
 pub(crate) mod saving;
 pub(crate) mod search;

@@ -16,6 +16,7 @@
 //!   after the removal of its last message.
 
 mod node;
+mod prefetch;
 mod tokens;
 
 use crate::Sequence;

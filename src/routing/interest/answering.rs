@@ -120,7 +120,11 @@ impl Interest {
         self.budget.charge(subject.len() / price::SUBJECT_BYTES);
         let subject = Subject::new(subject)?;
         let hash = self.hasher.hash_bytes(subject.as_bytes());
-        let is_once = matches!(missed, Found::Absent) && self.is_used_once(subject.as_bytes());
+        let is_absent = matches!(missed, Found::Absent);
+        if is_absent && self.answer_for_key(scope, subject.as_bytes(), hash) {
+            return Some(Made::Once);
+        }
+        let is_once = is_absent && self.is_used_once(subject.as_bytes());
         if !is_once && let Some(made) = self.make_remembered(scope, subject, hash, missed) {
             match made {
                 Ok(memo) => return Some(Made::Remembered(memo)),

@@ -13,6 +13,9 @@
 //!
 //! The subjects of a stream's acks differ in many tokens. The answer for `$JS.ACK.<stream>.*`
 //! serves them all, unless a wildcard pattern looks at these tokens ([`AnswerKind::OpenEnded`]).
+//!
+//! The keys of a large bucket are served in that way too, for puts and for direct gets. They do
+//! come again, but an entry for each would be far from the processor's cache when it is needed.
 
 use super::answering::hops;
 use super::cache::Found;
@@ -23,6 +26,8 @@ use trunkline_base::budget::price;
 use trunkline_base::subject::Subject;
 
 const ACK: &[u8] = b"$JS.ACK.";
+/// The name of a bucket or of its stream follows these, and then a key.
+const BEFORE_KEYS: [&[u8]; 2] = [b"$KV.", b"$JS.API.DIRECT.GET."];
 pub(super) const INBOX: &[u8] = b"_INBOX.";
 
 /// Of so many replies, the cache considers one. An inbox that gets many messages is soon in it.
@@ -47,6 +52,59 @@ impl Interest {
         let Some(recipients) = self.general_recipients(scope, bytes, hash) else {
             return false;
         };
+        self.set_once(bytes, recipients);
+        true
+    }
+
+    /// [`Interest::answer_once`] for a put or a get of a key, if the cache has many entries and the
+    /// bucket's answer is as cheap to use as one of them.
+    #[inline]
+    pub(super) fn answer_for_key(&mut self, scope: Scope, subject: &[u8], hash: u64) -> bool {
+        // Some patterns of links are not in the trie, and no walk has seen how far they reach.
+        if !subject.starts_with(b"$") || !self.cache.is_selective() || self.remote.patterns > 0 {
+            return false;
+        }
+        let Some(recipients) = self.recipients_of_bucket(scope, subject, hash) else {
+            return false;
+        };
+        self.set_once(subject, recipients);
+        true
+    }
+
+    fn recipients_of_bucket(
+        &mut self,
+        scope: Scope,
+        subject: &[u8],
+        hash: u64,
+    ) -> Option<Recipients> {
+        let named = (BEFORE_KEYS.iter()).find_map(|start| subject.strip_prefix(*start))?;
+        let dot = subject.len() - named.len() + named.iter().position(|byte| *byte == b'.')?;
+        if self.may_be_named(scope, subject, hash) || self.detours.of(scope, subject).is_some() {
+            return None;
+        }
+        let memo = self.general_answer(scope, &subject[..=dot])?;
+        let general = self.cache.answer(memo);
+        match (general.kind, general.recipients()) {
+            (AnswerKind::OpenEnded, &Recipients::Shards(shards)) => {
+                Some(Recipients::Shards(shards))
+            }
+            (AnswerKind::OpenEnded, &Recipients::One { slot, subscription }) => {
+                Some(Recipients::One { slot, subscription })
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether a literal pattern, a permission or a service import may name the subject.
+    #[inline]
+    fn may_be_named(&self, scope: Scope, subject: &[u8], hash: u64) -> bool {
+        !self.own.hidden.is_empty()
+            || self.has_literal(scope, subject, hash)
+            || hops(&self.own.accounts, &self.responses, scope, subject).is_some()
+    }
+
+    #[inline]
+    fn set_once(&mut self, subject: &[u8], recipients: Recipients) {
         let sid = match &recipients {
             Recipients::One { subscription, .. } => {
                 self.own.subscriptions[*subscription].sid.as_slice()
@@ -54,8 +112,7 @@ impl Interest {
             _ => b"",
         };
         self.budget.charge(price::LOOK_UP / 4);
-        self.once.replace(bytes, sid, recipients);
-        true
+        self.once.replace(subject, sid, recipients);
     }
 
     #[inline]
@@ -65,11 +122,7 @@ impl Interest {
         subject: &[u8],
         hash: u64,
     ) -> Option<Recipients> {
-        // Permissions and service imports may name the last token, too.
-        if !self.own.hidden.is_empty() || self.has_literal(scope, subject, hash) {
-            return None;
-        }
-        if hops(&self.own.accounts, &self.responses, scope, subject).is_some() {
+        if self.may_be_named(scope, subject, hash) {
             return None;
         }
         // Some patterns of links are not in the trie, and no walk has seen how far they reach.

@@ -540,6 +540,38 @@ fn one_answer_serves_the_acks_of_a_stream_until_a_pattern_tells_them_apart() {
 }
 
 #[test]
+fn one_answer_serves_the_keys_of_a_bucket_until_a_pattern_tells_them_apart() {
+    let (layer, scope) = (Layer::own(AccountId(0)), Scope::published(AccountId(0)));
+    for bucket in ["$KV.B", "$JS.API.DIRECT.GET.KV_B"] {
+        let mut interest = Interest::new(accounts(), 11);
+        let all = format!("{bucket}.>");
+        interest.peer_wants(shard_id(1), &Wants::new(layer, all.as_bytes(), b"", 1));
+        let check = |interest: &mut Interest, key: &str| {
+            let text = format!("{bucket}.{key}");
+            let known = interest.answer(scope, text.as_bytes(), &mut Memo::default());
+            let answer = known.expect("valid").answer;
+            assert_eq!(answer.subject(), text.as_bytes());
+            let found = format!("{:?}", answer.recipients());
+            let subject = Subject::new(text.as_bytes()).expect("valid");
+            let own = interest.resolve(scope, subject, interest.hash(text.as_bytes()));
+            assert_eq!(found, format!("{:?}", own.recipients()), "{text}");
+        };
+        for number in (0..8000).flat_map(|number| [number; 3]) {
+            check(&mut interest, &format!("user.{number}.name"));
+        }
+        assert!(interest.cache.len() < 5000);
+        for (number, rest) in ["a.b", "c.*", "*", "*.e.>"].into_iter().enumerate() {
+            let pattern = format!("{bucket}.{rest}");
+            let wants = Wants::new(layer, pattern.as_bytes(), b"", 1);
+            interest.peer_wants(shard_id(2), &wants);
+            for key in ["a.b", "c.#", "#", "d.e.#", "f.#.g"] {
+                check(&mut interest, &key.replace('#', &number.to_string()));
+            }
+        }
+    }
+}
+
+#[test]
 fn an_inbox_that_gets_many_messages_is_remembered() {
     let (mut interest, scope) = (
         Interest::new(accounts(), 11),

@@ -14,6 +14,8 @@ use crate::consumer::Moment;
 use crate::stream::admission::{Accepted, Headroom, Plain, Quota};
 use crate::stream::{Publication, Run};
 use trunkline_base::budget::{Mark, Meter, price};
+use trunkline_base::subject::Subject;
+use trunkline_log::Messages;
 
 impl Intake<'_> {
     /// Stores a message, and answers the client. The removals for it may go on in `Stream::run`.
@@ -53,8 +55,23 @@ impl Intake<'_> {
             && let Some(next) = rest.next(&self.core.config.name, &self.core.log.meter)
         {
             message = next;
+            if rest.count % Messages::PREFETCH_GROUP == 1 {
+                self.prefetch_displaced(&message, &*rest.run);
+            }
         }
         rest.count
+    }
+
+    /// Prepares the index for `message` and those behind it, if each displaces one of its subject.
+    fn prefetch_displaced<'m>(&self, message: &Plain<'m>, rest: &impl Run<'m>) {
+        if self.core.limits().per_subject().is_some() {
+            // One with headers often ends the run.
+            let later = rest.ahead().take_while(|next| next.headers.is_empty());
+            let subjects = std::iter::once(message.new.subject).chain(later.map(|it| it.subject));
+            self.core
+                .log
+                .prefetch_firsts(subjects.map(Subject::as_bytes));
+        }
     }
 
     /// `None` if each message needs all checks, or more than the log.

@@ -3,12 +3,12 @@
 use super::Reader;
 use super::get::{Search, filter, nanos};
 use crate::api::MessageRequest;
-use crate::json::Time;
+use crate::json::write_time;
 use crate::stream::Rest;
 use crate::stream::scan::{Slice, SubjectWalk, Walked};
 use std::collections::VecDeque;
-use std::io::Write as _;
 use trunkline_base::budget::price;
+use trunkline_base::bytes::write_decimal;
 use trunkline_base::subject::Pattern;
 use trunkline_log::{Count, Filter, Found, Log, Lookup, Sequence, Stored, SubjectId, SubjectState};
 
@@ -126,6 +126,15 @@ impl DirectGet {
         }
     }
 
+    /// The get for the last message of a subject without wildcards.
+    pub(in crate::stream) fn of_last(to: &[u8], subject: &[u8]) -> DirectGet {
+        DirectGet {
+            to: to.into(),
+            no_headers: false,
+            wanted: Wanted::One(Search::last(Filter::only(subject))),
+        }
+    }
+
     pub(in crate::stream) fn run(&mut self, stream: &mut Reader<'_>) -> Rest {
         let DirectGet {
             to,
@@ -140,18 +149,8 @@ impl DirectGet {
                     Found::End => 0,
                     Found::Message(sequence) => sequence,
                 };
-                if stream.replies.has_no_room_for(stream.log, sequence) {
-                    return Rest::Reading;
-                }
-                match stream.send(to, sequence, *no_headers, None) {
-                    Outcome::Reading => return Rest::Reading,
-                    Outcome::Unreadable => stream.inform(to, UNREADABLE, b""),
-                    Outcome::Damaged => stream.inform(to, DAMAGED, b""),
-                    Outcome::Gone if sequence > 0 && search.pass(sequence) => return Rest::More,
-                    Outcome::Gone => stream.inform(to, NOT_FOUND, b""),
-                    Outcome::Sent(_) => {}
-                }
-                Rest::Idle
+                let may_pass = || sequence > 0 && search.pass(sequence);
+                stream.send_found(to, sequence, *no_headers, may_pass)
             }
             Wanted::Batch(batch) => batch.run(stream, to, *no_headers),
             Wanted::Lasts(lasts) => lasts.run(stream, to, *no_headers),
@@ -171,6 +170,39 @@ enum Outcome {
 }
 
 impl Reader<'_> {
+    /// Does what the first slice of [`DirectGet::of_last`] would do.
+    #[inline]
+    pub(in crate::stream) fn send_last(&mut self, to: &[u8], subject: &[u8]) -> Rest {
+        let sequence = self.log.subject(subject).map_or(0, |(_, state)| state.last);
+        self.send_found(to, sequence, false, || false)
+    }
+
+    /// Answers a get for one message with the result of its search, which is 0 for none. If the
+    /// message is gone, `may_pass` says whether the search goes on.
+    #[inline]
+    fn send_found(
+        &mut self,
+        to: &[u8],
+        sequence: Sequence,
+        no_headers: bool,
+        may_pass: impl FnOnce() -> bool,
+    ) -> Rest {
+        if self.replies.has_no_room_for(self.log, sequence) {
+            return Rest::Reading;
+        }
+        match self.send(to, sequence, no_headers, None) {
+            Outcome::Reading => return Rest::Reading,
+            Outcome::Unreadable => self.inform(to, UNREADABLE, b""),
+            Outcome::Damaged => self.inform(to, DAMAGED, b""),
+            Outcome::Gone => match may_pass() {
+                true => return Rest::More,
+                false => self.inform(to, NOT_FOUND, b""),
+            },
+            Outcome::Sent(_) => {}
+        }
+        Rest::Idle
+    }
+
     /// Rests in a search of the index, or ends the request if the index cannot be read.
     fn pause(&mut self, to: &[u8]) -> Rest {
         self.rest_of_search().unwrap_or_else(|| {
@@ -204,19 +236,14 @@ impl Reader<'_> {
             self.log.meter.count(price::LOOK_UP);
             return Outcome::Gone;
         }
-        let headers = match no_headers {
-            true => Vec::new(),
-            false => describe(self.name, &stored, batch),
-        };
         let size = stored.subject.len() + stored.headers().len() + stored.payload().len();
-        let write = |bytes: &mut Vec<u8>| bytes.extend_from_slice(stored.payload());
-        match is_alone {
-            true => self.replies.write_early(to, &headers, write),
-            false => {
-                self.replies.write(end, to, &headers, write);
-                self.replies.mark_as_copy();
+        let write = |bytes: &mut Vec<u8>| {
+            if !no_headers {
+                describe(self.name, &stored, batch, bytes);
             }
-        }
+        };
+        let waits_for = (!is_alone).then_some(end);
+        self.replies.copy(waits_for, to, write, stored.payload());
         if !is_alone && batch.is_none() {
             self.replies.note_copy(size);
         }
@@ -225,27 +252,27 @@ impl Reader<'_> {
     }
 }
 
-/// The headers of a message, with its origin behind its own.
-fn describe(stream: &str, stored: &Stored<'_>, batch: Option<(u64, Sequence)>) -> Vec<u8> {
-    let own = stored.headers().strip_suffix(b"\r\n");
-    let mut headers = own.unwrap_or(b"NATS/1.0\r\n").to_vec();
-    // Writing into memory does not fail.
-    let _ = write!(headers, "Nats-Stream: {stream}\r\nNats-Subject: ");
-    headers.extend_from_slice(stored.subject);
-    let time = Time::since_epoch(stored.time);
-    let _ = write!(
-        headers,
-        "\r\nNats-Sequence: {}\r\nNats-Time-Stamp: {time}\r\n",
-        stored.sequence
-    );
-    if let Some((pending, last)) = batch {
-        let _ = write!(
-            headers,
-            "Nats-Num-Pending: {pending}\r\nNats-Last-Sequence: {last}\r\n"
-        );
+/// Appends the headers of a message, with its origin behind its own.
+fn describe(stream: &str, stored: &Stored<'_>, batch: Option<(u64, Sequence)>, into: &mut Vec<u8>) {
+    match stored.headers().strip_suffix(b"\r\n") {
+        Some(own) => into.extend_from_slice(own),
+        None => into.extend_from_slice(b"NATS/1.0\r\n"),
     }
-    headers.extend_from_slice(b"\r\n");
-    headers
+    into.extend_from_slice(b"Nats-Stream: ");
+    into.extend_from_slice(stream.as_bytes());
+    into.extend_from_slice(b"\r\nNats-Subject: ");
+    into.extend_from_slice(stored.subject);
+    into.extend_from_slice(b"\r\nNats-Sequence: ");
+    write_decimal(stored.sequence, into);
+    into.extend_from_slice(b"\r\nNats-Time-Stamp: ");
+    write_time(stored.time, into);
+    if let Some((pending, last)) = batch {
+        into.extend_from_slice(b"\r\nNats-Num-Pending: ");
+        write_decimal(pending, into);
+        into.extend_from_slice(b"\r\nNats-Last-Sequence: ");
+        write_decimal(last, into);
+    }
+    into.extend_from_slice(b"\r\n\r\n");
 }
 
 impl Sent {

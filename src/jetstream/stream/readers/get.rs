@@ -47,14 +47,15 @@ impl Search {
             (None, None) if request.sequence > 0 => return Search::Exactly(request.sequence),
             (None, None) => {}
         }
-        match filter(&request.last) {
-            Some(filter) => Search::Last {
-                filter,
-                at: 0,
-                subjects: Vec::new(),
-                restarts: 3,
-            },
-            None => Search::Nothing,
+        filter(&request.last).map_or(Search::Nothing, Search::last)
+    }
+
+    pub(super) fn last(filter: Filter) -> Search {
+        Search::Last {
+            filter,
+            at: 0,
+            subjects: Vec::new(),
+            restarts: 3,
         }
     }
 

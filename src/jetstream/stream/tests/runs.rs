@@ -1,6 +1,8 @@
 //! Clients cannot tell runs from single messages. The same random publishes go to one stream in
 //! runs, and to another one by one through all checks.
 
+mod gets;
+
 use super::*;
 use trunkline_base::rng::Rng;
 use trunkline_log::StreamDirectory;
@@ -41,6 +43,7 @@ fn publication(message: &Message) -> Publication<'_> {
     }
 }
 
+#[derive(Clone)]
 struct Listed<'a> {
     all: &'a [Message],
     next: usize,
@@ -57,6 +60,10 @@ impl<'a> Iterator for Listed<'a> {
 }
 
 impl<'a> Run<'a> for Listed<'a> {
+    fn ahead(&self) -> impl Iterator<Item = Publication<'a>> {
+        self.clone()
+    }
+
     fn put_back(&mut self) {
         self.next -= 1;
         self.all = &self.all[..self.next];

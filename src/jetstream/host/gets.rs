@@ -1,0 +1,38 @@
+//! Gives a stream its direct gets, a run at a time. *Hot path.*
+
+use super::stream_host::StreamHost;
+use crate::consumer::Interest;
+use crate::stream::{Publication, Run};
+use trunkline_base::budget::price;
+
+impl StreamHost {
+    /// Gives a stream `first` and as much of its run as it takes, or refuses `first` if the stream
+    /// is offline.
+    #[inline]
+    pub(super) fn take_gets<'a>(
+        &mut self,
+        key: u32,
+        first: &Publication<'a>,
+        rest: &mut impl Run<'a>,
+        clients: &mut dyn Interest,
+    ) {
+        let mut view = self.streams.view(key, &mut self.context);
+        // If the first get need not wait for entries, the others need not either.
+        if (self.replicas.as_mut()).is_some_and(|all| all[key].put_off_read(&mut view, first)) {
+            return;
+        }
+        let time = view.context.responder.time;
+        let taken = view.slot.as_open_mut().and_then(|open| {
+            let further = open.stream.get_run(first, rest, time)?;
+            Some((further, open.stream.has_open_requests()))
+        });
+        let Some((further, must_run)) = taken else {
+            return view.request(first, None, clients);
+        };
+        view.slot.steps += (further * price::IN_RUN) as u64;
+        match must_run {
+            true => view.touch(),
+            false => view.count(),
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! The usual direct get: the last message of one subject, which the request has in its own
+//! subject. This is how clients read a key of a bucket. *Hot path.*
+//!
+//! Such a get is *plain*. It needs no parsed request and no filter, and it becomes a job only if it
+//! must wait.
+//!
+//! Invariant: clients cannot tell a run from its gets going through [`Stream::request`] one by one.
+
+use super::jobs::Job;
+use super::readers::{DirectGet, Reader};
+use super::request::TOO_MANY_REQUESTS;
+use super::{Publication, Rest, Run, Stream};
+use crate::api::needs_higher_level;
+use crate::consumer::Moment;
+use trunkline_log::Messages;
+
+impl Stream {
+    /// Answers `first` and as many of the direct gets behind it as are plain, for one slice.
+    /// Returns how many of these it has taken, or `None` if it has not even taken `first`.
+    #[inline]
+    pub fn get_run<'m>(
+        &mut self,
+        first: &Publication<'m>,
+        rest: &mut impl Run<'m>,
+        time: Moment,
+    ) -> Option<usize> {
+        if !self.core.config.allow_direct || self.core.is_restoring {
+            return None;
+        }
+        let prefix = self.prefix_of(first.subject.as_bytes())?;
+        let (mut key, mut to) = (key_of(first, prefix)?, first.reply);
+        self.core.time = time;
+        let (slice, mut further) = (self.core.log.slice(), 0);
+        loop {
+            if further % Messages::PREFETCH_GROUP == 0 {
+                let later = rest.ahead().map_while(|get| key_of(&get, prefix));
+                (self.core.log).prefetch_lasts(std::iter::once(key).chain(later));
+            }
+            self.get_last(key, to);
+            if self.core.log.meter.has_reached(slice) {
+                return Some(further);
+            }
+            let Some(next) = rest.next() else {
+                return Some(further);
+            };
+            let Some(next_key) = key_of(&next, prefix) else {
+                rest.put_back();
+                return Some(further);
+            };
+            (key, to, further) = (next_key, next.reply, further + 1);
+        }
+    }
+
+    /// Whether a get may have left something for [`Stream::run`], or an answer that waits.
+    #[inline]
+    pub fn has_open_requests(&self) -> bool {
+        self.jobs.len() > 0 || self.core.replies.bytes() > 0
+    }
+
+    /// The part of a direct get's subject before its key.
+    #[inline]
+    fn prefix_of<'m>(&self, subject: &'m [u8]) -> Option<&'m [u8]> {
+        const CALL: &[u8] = b"API.DIRECT.GET.";
+        let rest = subject.strip_prefix(b"$JS.")?;
+        let in_domain = || {
+            let rest = rest.strip_prefix(self.core.server.domain.as_bytes())?;
+            rest.strip_prefix(b".")?.strip_prefix(CALL)
+        };
+        let named = rest.strip_prefix(CALL).or_else(in_domain)?;
+        let rest = named.strip_prefix(self.core.config.name.as_bytes())?;
+        let key = rest.strip_prefix(b".")?;
+        Some(&subject[..subject.len() - key.len()])
+    }
+
+    fn get_last(&mut self, key: &[u8], to: &[u8]) {
+        if self.core.is_too_busy_for(self.jobs.len(), to.len()) {
+            return self.core.inform(to, TOO_MANY_REQUESTS, b"");
+        }
+        if Reader::of(&mut self.core).send_last(to, key) != Rest::Idle {
+            let job = Job::DirectGet(Box::new(DirectGet::of_last(to, key)));
+            self.jobs.push(&mut self.core, job);
+        }
+    }
+}
+
+/// The subject that a direct get asks for, if the get is plain.
+#[inline]
+fn key_of<'m>(get: &Publication<'m>, prefix: &[u8]) -> Option<&'m [u8]> {
+    let key = get.subject.as_bytes().strip_prefix(prefix)?;
+    let is_ordinary = |byte: &u8| byte.is_ascii() & (*byte != b'*') & (*byte != b'>');
+    let is_plain = get.payload.is_empty()
+        && !get.reply.is_empty()
+        && key.iter().all(is_ordinary)
+        && (get.headers.is_empty() || !needs_higher_level(get.headers));
+    is_plain.then_some(key)
+}

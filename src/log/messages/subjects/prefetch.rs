@@ -1,0 +1,51 @@
+//! Walks the trie for several subjects side by side. *Hot path.*
+
+use super::{NONE, SubjectId, Subjects, edge_hash, tokens};
+use std::hint::black_box;
+
+/// Deeper tokens are left to the search itself.
+const DEPTH_MAX: usize = 12;
+
+impl Subjects {
+    /// Reads the edges and nodes of some subjects, level by level. Returns their likely numbers:
+    /// only hashes are compared.
+    pub(in crate::messages) fn prefetch<const N: usize>(
+        &self,
+        mut names: [&[u8]; N],
+    ) -> [SubjectId; N] {
+        let mut at = [NONE; N];
+        for _ in 0..DEPTH_MAX {
+            if names.iter().all(|name| name.is_empty()) {
+                break;
+            }
+            // For each name that goes on: the hash of its edge, and whether its token is long.
+            let mut steps = [None; N];
+            for ((step, name), parent) in steps.iter_mut().zip(&mut names).zip(at) {
+                if !name.is_empty() {
+                    let end = name.iter().position(|byte| *byte == b'.');
+                    let (token, rest) = name.split_at(end.unwrap_or(name.len()));
+                    let hash = edge_hash(parent, self.hasher.hash_bytes(token));
+                    *step = Some((hash, tokens::extra_bytes(token) > 0));
+                    *name = rest.get(1..).unwrap_or_default();
+                }
+            }
+            for (step, at) in steps.iter().zip(&mut at) {
+                if let Some((hash, _)) = step {
+                    *at = self.edges.find(*hash, |_| true).unwrap_or(NONE);
+                }
+            }
+            for ((step, name), at) in steps.iter().zip(&mut names).zip(at) {
+                match (step, self.nodes.get(at)) {
+                    (Some((_, true)), Some(node)) => {
+                        black_box(self.tokens.bytes(&node.token).last().copied());
+                    }
+                    (_, Some(node)) => {
+                        black_box(node.parent);
+                    }
+                    (_, None) => *name = &[],
+                }
+            }
+        }
+        at.map(SubjectId)
+    }
+}
