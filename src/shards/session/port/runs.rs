@@ -11,7 +11,7 @@ use trunkline_routing::router::SinkBatch;
 const RUN_MESSAGES_MAX: usize = 256;
 
 /// The messages of a batch that may follow the first one of a run.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(in crate::session) struct SinkRun<'a> {
     batch: &'a SinkBatch,
     /// The indexes of the first message, of the next one, and behind the last one that may follow.
@@ -69,6 +69,11 @@ impl<'a> Iterator for SinkRun<'a> {
 }
 
 impl<'a> Run<'a> for SinkRun<'a> {
+    #[inline]
+    fn ahead(&self) -> impl Iterator<Item = Publication<'a>> {
+        self.clone()
+    }
+
     #[inline]
     fn put_back(&mut self) {
         assert!(self.taken() > 1, "the first message of a run is taken");
