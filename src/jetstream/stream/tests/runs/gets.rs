@@ -7,9 +7,9 @@ use trunkline_log::Shortage;
 const PREFIX: &str = "$JS.API.DIRECT.GET.S";
 
 /// They are enough for prefetches.
-const KEYS: u64 = 1500;
+const KEYS: u32 = 1500;
 
-fn key(number: u64) -> String {
+fn key(number: u32) -> String {
     match number % 3 {
         0 => format!("a.{number}"),
         1 => format!("a.{}.{number}.name", number % 7),
@@ -17,7 +17,7 @@ fn key(number: u64) -> String {
     }
 }
 
-fn put(number: u64, rng: &mut Rng) -> Message {
+fn put(number: u32, rng: &mut Rng) -> Message {
     let headers = match rng.below(8) {
         0 => "NATS/1.0\r\nKV-Operation: DEL\r\n\r\n",
         _ => "",
@@ -81,9 +81,9 @@ fn runs_of_gets_change_no_answer() {
         let fields = format!(r#","allow_direct":true,"max_msgs_per_subject":{history}"#);
         let worlds = [(); 2].map(|()| World::new((&fields, u64::MAX), seed.is_multiple_of(2)));
         let [mut single, mut in_runs] = worlds;
-        let mut keys: Vec<u64> = (0..KEYS).collect();
+        let mut keys: Vec<u32> = (0..KEYS).collect();
         for round in 1..=ROUNDS {
-            let now = round * 30 * MILLISECOND + rng.below(1000);
+            let now = round * 30 * MILLISECOND + u64::from(rng.below(1000));
             // In files, these values are not durable when the gets come.
             let puts: Vec<Message> = keys.iter().map(|key| put(*key, &mut rng)).collect();
             single.publish_singly(&puts, now);
