@@ -7,7 +7,6 @@
 //! A replica's message needs space twice for a while: the write-ahead log (WAL) lets go of it only
 //! when its segment has it. A WAL that had taken the space of those segments would never shrink.
 
-use crate::Log;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Shared by all hosts and the threads that work on files.
@@ -72,16 +71,6 @@ impl DiskSpace {
         of_segments.saturating_sub(self.waiting.load(Relaxed))
     }
 
-    /// The bytes of new messages that this log may take.
-    #[inline]
-    pub fn room_for(&self, log: &Log) -> u64 {
-        let room = self.room().saturating_sub(log.files().room_for_copies());
-        match log.is_replicated() {
-            true => room.min(self.room_for_entries()),
-            false => room,
-        }
-    }
-
     /// A WAL that had a surplus of `before` bytes has one of `now` bytes.
     pub fn recount_wal_surplus(&self, before: u64, now: u64) {
         if before != now {
@@ -115,11 +104,6 @@ impl DiskSpace {
     #[inline]
     pub fn waiting(&self) -> u64 {
         self.waiting.load(Relaxed)
-    }
-
-    /// Whether what waits in all logs takes more memory than it may.
-    pub fn is_behind(&self) -> bool {
-        self.waiting.load(Relaxed) > self.waiting_max()
     }
 
     /// A log in which `before` bytes waited has `now` bytes waiting.

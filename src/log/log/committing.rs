@@ -3,6 +3,7 @@
 
 use super::Log;
 use crate::files::checkpointing::CheckpointSource;
+use crate::files::space::DiskSpace;
 use crate::format::file_op::{FileError, FileOp, FileResult, Ticket};
 use crate::format::head::HEAD_BYTES;
 use crate::format::record::Record;
@@ -51,6 +52,16 @@ impl Log {
         };
         let changes = files.writer.changes_for(sequence, &files.orders);
         changes.map_or_else(|| self.end(), Position)
+    }
+
+    /// The bytes of new messages that it may take on this disk.
+    #[inline]
+    pub fn room_on(&self, disk: &DiskSpace) -> u64 {
+        let room = disk.room().saturating_sub(self.files().room_for_copies());
+        match self.is_replicated() {
+            true => room.min(disk.room_for_entries()),
+            false => room,
+        }
     }
 
     /// Bytes of changes that are not durable. The stream slows its publishers down if there are

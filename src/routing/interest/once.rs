@@ -82,7 +82,7 @@ impl Interest {
         if self.may_be_named(scope, subject, hash) || self.detours.of(scope, subject).is_some() {
             return None;
         }
-        let memo = self.general_answer(scope, &subject[..=dot])?;
+        let memo = self.general_answer(scope, &subject[..=dot], true)?;
         let general = self.cache.answer(memo);
         match (general.kind, general.recipients()) {
             (AnswerKind::OpenEnded, &Recipients::Shards(shards)) => {
@@ -131,7 +131,7 @@ impl Interest {
             true => ACK.len() + subject[ACK.len()..].iter().position(|byte| *byte == b'.')?,
             false => memchr::memrchr(b'.', subject)?,
         };
-        let memo = self.general_answer(scope, &subject[..=dot])?;
+        let memo = self.general_answer(scope, &subject[..=dot], true)?;
         let general = self.cache.answer(memo);
         match general.kind {
             AnswerKind::OpenEnded => {}
@@ -158,26 +158,35 @@ impl Interest {
                 && (is_in(links) || self.remote.digest.has_literal(links, subject))
     }
 
-    /// Where the answer is for `stem` with a `*` behind it. `None` when it is not remembered.
-    fn general_answer(&mut self, scope: Scope, stem: &[u8]) -> Option<Memo> {
+    /// Where the answer is for `stem` with a `*` behind it. `None` when it is not remembered. Unless
+    /// it `may_be_new`, the cache is not asked to take it.
+    #[inline]
+    pub(super) fn general_answer(
+        &mut self,
+        scope: Scope,
+        stem: &[u8],
+        may_be_new: bool,
+    ) -> Option<Memo> {
         let mut general = std::mem::take(&mut self.scratch.general);
         general.clear();
         general.extend_from_slice(stem);
         general.push(b'*');
-        let memo = self.remembered_answer(scope, &general);
+        let last = self.scratch.general_memo;
+        let memo = match self.cache.look_up(scope, &general, last, &self.epochs) {
+            Found::Current(memo) => Some(memo),
+            Found::Absent if !may_be_new => None,
+            missed => self.remember_general(scope, &general, missed),
+        };
         self.scratch.general = general;
-        self.scratch.general_memo = memo.unwrap_or_default();
+        self.scratch.general_memo = memo.unwrap_or(last);
         memo
     }
 
-    fn remembered_answer(&mut self, scope: Scope, subject: &[u8]) -> Option<Memo> {
-        let memo = self.scratch.general_memo;
-        let found = self.cache.look_up(scope, subject, memo, &self.epochs);
-        if let Found::Current(memo) = found {
-            return Some(memo);
-        }
-        let hash = self.hasher.hash_bytes(subject);
-        self.make_remembered(scope, Subject::new(subject)?, hash, found)?
+    #[inline(never)]
+    fn remember_general(&mut self, scope: Scope, general: &[u8], missed: Found) -> Option<Memo> {
+        self.budget.charge(general.len() / price::SUBJECT_BYTES);
+        let hash = self.hasher.hash_bytes(general);
+        self.make_remembered(scope, Subject::new(general)?, hash, missed)?
             .ok()
     }
 }

@@ -4,13 +4,11 @@
 //! The *stem* of a subject ends with its last dot. [`super::once`] explains when the answer for the
 //! stem with a `*` behind it is that of the subject.
 
+use super::Interest;
 use super::answering::hops;
-use super::cache::Found;
 use super::fanout::{AnswerKind, Recipients};
 use super::space::Scope;
-use super::{Interest, Memo};
 use trunkline_base::budget::price;
-use trunkline_base::subject::Subject;
 
 impl Interest {
     /// Whether permissions hide some subjects from some connection. No stem stands for its subjects
@@ -39,29 +37,9 @@ impl Interest {
         is_repeated: bool,
     ) -> Option<&Recipients> {
         self.budget.charge(price::NODE);
-        let mut general = std::mem::take(&mut self.scratch.general);
-        general.clear();
-        general.extend_from_slice(stem);
-        general.push(b'*');
-        let last = self.scratch.general_memo;
-        let memo = match self.cache.look_up(scope, &general, last, &self.epochs) {
-            Found::Current(memo) => Some(memo),
-            Found::Absent if !is_repeated && self.cache.is_selective() => None,
-            missed => self.remember_stem(scope, &general, missed),
-        };
-        self.scratch.general = general;
-        let memo = memo?;
-        self.scratch.general_memo = memo;
+        let memo = self.general_answer(scope, stem, is_repeated || !self.cache.is_selective())?;
         let answer = self.cache.answer(memo);
         matches!(answer.kind, AnswerKind::General | AnswerKind::OpenEnded)
             .then(|| answer.recipients())
-    }
-
-    #[inline(never)]
-    fn remember_stem(&mut self, scope: Scope, general: &[u8], missed: Found) -> Option<Memo> {
-        self.budget.charge(general.len() / price::SUBJECT_BYTES);
-        let hash = self.hasher.hash_bytes(general);
-        self.make_remembered(scope, Subject::new(general)?, hash, missed)?
-            .ok()
     }
 }

@@ -53,7 +53,7 @@ impl Target<'_> {
         let storage = self.storage();
         let (mut messages, mut bytes) = (u64::MAX, quota.account.min(quota.server));
         if storage == Storage::File {
-            bytes = bytes.min(self.server.capacity.disk.room_for(self.log));
+            bytes = bytes.min(self.log.room_on(&self.server.capacity.disk));
         }
         if config.discard == Discard::New {
             let left = |limit: i64, used: u64| {

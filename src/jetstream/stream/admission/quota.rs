@@ -104,7 +104,7 @@ impl Target<'_> {
     fn check_server(&self, bytes: u64) -> Result<(), ApiError> {
         let has_disk = || {
             self.log.storage() == Storage::Memory
-                || bytes <= self.server.capacity.disk.room_for(self.log)
+                || bytes <= self.log.room_on(&self.server.capacity.disk)
         };
         match self.log.fault() {
             Some(FileError::Failed | FileError::Closed) => {

@@ -38,10 +38,7 @@ impl Core {
     pub(in crate::stream) fn is_disk_behind(&self, is_paced: bool) -> bool {
         let waiting = self.log.waiting_bytes();
         let disk = &self.server.capacity.disk;
-        let are_all_behind = || match is_paced && self.log.is_replicated() {
-            true => disk.waiting() / REPLICATED_EXCESS > disk.waiting_max(),
-            false => disk.is_behind(),
-        };
+        let are_all_behind = || disk.waiting() > self.waiting_max_of_all(is_paced);
         waiting > WAITING_BYTES_MIN && (waiting > waiting_max(is_paced) || are_all_behind())
     }
 
@@ -49,10 +46,20 @@ impl Core {
     #[inline]
     pub(in crate::stream) fn room_for_waiting(&self, is_paced: bool) -> u64 {
         let (waiting, disk) = (self.log.waiting_bytes(), &self.server.capacity.disk);
-        let of_all = disk.waiting_max().saturating_sub(disk.waiting());
+        let of_all = (self.waiting_max_of_all(is_paced)).saturating_sub(disk.waiting());
         let own = waiting_max(is_paced).saturating_sub(waiting);
         own.min(of_all)
             .max(WAITING_BYTES_MIN.saturating_sub(waiting))
+    }
+
+    /// The bytes that may wait in all streams together, for a publisher of this one.
+    #[inline]
+    fn waiting_max_of_all(&self, is_paced: bool) -> u64 {
+        let max = self.server.capacity.disk.waiting_max();
+        match is_paced && self.log.is_replicated() {
+            true => max.saturating_mul(REPLICATED_EXCESS),
+            false => max,
+        }
     }
 
     /// Refuses a new consumer that could not be written. Its client would wait without an answer.

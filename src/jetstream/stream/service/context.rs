@@ -36,7 +36,7 @@ impl ServiceContext<'_> {
     #[inline]
     pub fn room(&self) -> u64 {
         let (log, quota) = (&self.log, self.quota);
-        let disk = self.server.capacity.disk.room_for(log);
+        let disk = log.room_on(&self.server.capacity.disk);
         let has_room = quota.has_index && log.fault().is_none() && !self.is_disk_full;
         match log.storage() {
             _ if !has_room || self.is_sealed => 0,
