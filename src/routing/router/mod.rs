@@ -73,6 +73,7 @@ use receivers::Pulls;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use strays::Unheard;
+use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
 use trunkline_base::limits::GIVE_BACK_EVERY;
@@ -294,6 +295,16 @@ impl Router {
         // A subscription may have ended meanwhile, and another one may have its number now.
         let is_spent = |id: &SubscriptionId| self.interest.is_spent(*id);
         std::iter::from_fn(|| self.spent.pop()).find(is_spent)
+    }
+
+    /// The subscriptions of one connection that [`Router::next_spent`] has yet to return. One may
+    /// be there twice.
+    pub fn spent_of(&mut self, slot: Slot) -> Vec<SubscriptionId> {
+        self.charge(price::LOOK_UP_EACH * self.spent.len());
+        let interest = &self.interest;
+        let is_own =
+            |id: &SubscriptionId| interest.is_spent(*id) && interest.subscription(*id).slot == slot;
+        self.spent.iter().copied().filter(is_own).collect()
     }
 
     /// Whether [`Router::next_spent`] may have one.

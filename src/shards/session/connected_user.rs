@@ -128,9 +128,12 @@ impl ConnectedUser {
             events::report_account_change(self, false, context);
             return Err(self.refuse_for_account(context));
         }
-        let subscriptions = self.member.subscriptions.len();
-        let is_above = |max| subscriptions > max;
-        if self.member.rules.subscriptions_max.is_some_and(is_above) {
+        let max = self.member.rules.subscriptions_max.unwrap_or(usize::MAX);
+        let subscriptions = &mut self.member.subscriptions;
+        if subscriptions.len() > max {
+            subscriptions.end_all_spent(&self.endpoint, context);
+        }
+        if subscriptions.len() > max {
             return Err(self.refuse_subscriptions(context));
         }
         Ok(())

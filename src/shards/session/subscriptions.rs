@@ -1,4 +1,8 @@
 //! The subscriptions of a session, by the identifiers that the peer gives them.
+//!
+//! A subscription that has had its last delivery is spent. The shard ends it a little later, off
+//! the path of the message. For the peer it has ended already, so an operation that meets a spent
+//! subscription ends it first. The shard then skips it.
 
 use super::endpoint::Endpoint;
 use super::role::Context;
@@ -99,11 +103,35 @@ impl Subscriptions {
         let Some(id) = self.find(sid, context.router) else {
             return;
         };
-        let delivered = context.router.interest().delivered(id);
+        let interest = context.router.interest();
+        let (delivered, is_spent) = (interest.delivered(id), interest.is_spent(id));
         match max {
-            Some(max) if max > delivered => context.router.limit_deliveries(id, max),
+            Some(max) if max > delivered && !is_spent => context.router.limit_deliveries(id, max),
             _ => self.end(id, traced, context),
         }
+    }
+
+    /// Frees an identifier, if its subscription is spent.
+    pub(super) fn end_if_spent(&mut self, sid: &[u8], peer: &Endpoint, context: &mut Context<'_>) {
+        if context.router.has_spent()
+            && let Some(id) = self.find(sid, context.router)
+            && context.router.interest().is_spent(id)
+        {
+            self.end(id, Some(peer), context);
+        }
+    }
+
+    /// Ends the spent subscriptions, so that they count against no limit. Returns whether there
+    /// were any.
+    #[cold]
+    pub(super) fn end_all_spent(&mut self, peer: &Endpoint, context: &mut Context<'_>) -> bool {
+        let before = self.len();
+        for id in context.router.spent_of(peer.id.slot) {
+            if context.router.interest().is_spent(id) {
+                self.end(id, Some(peer), context);
+            }
+        }
+        self.len() < before
     }
 
     /// Ends one subscription.

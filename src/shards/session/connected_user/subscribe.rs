@@ -26,7 +26,14 @@ impl ConnectedUser {
         {
             return self.refuse_subscription(subscribe, context);
         }
-        if let Err(error) = self.try_subscribe(subscribe, context) {
+        let subscriptions = &mut self.member.subscriptions;
+        subscriptions.end_if_spent(subscribe.sid, &self.endpoint, context);
+        let mut added = self.try_subscribe(subscribe, context);
+        let subscriptions = &mut self.member.subscriptions;
+        if added.is_err() && subscriptions.end_all_spent(&self.endpoint, context) {
+            added = self.try_subscribe(subscribe, context);
+        }
+        if let Err(error) = added {
             self.log_refused_subscription(&error, subscribe, context);
             return self.endpoint.send_error(&error, context);
         }
