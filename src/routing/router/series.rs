@@ -51,7 +51,7 @@ enum Way {
     Unknown,
     General,
     Nobody,
-    /// A subscription without a last delivery, of a NATS client that nobody observes.
+    /// A subscription without a last delivery, of a NATS client that is not observed.
     Client(Slot, SubscriptionId),
     Shard(ShardId),
     /// A route without permissions that takes headers.

@@ -5,7 +5,8 @@ use super::delivering::pick_shard;
 use super::*;
 use crate::interest::GroupFanout;
 use crate::lanes;
-use trunkline_base::ids::ConnectionId;
+use crate::links::{LinkKind, RouteSlot, Share};
+use trunkline_base::ids::{ClientNumber, ConnectionId};
 use trunkline_base::limits::{GROUP_MEMBERS_LISTED, QUEUE_HOPS_MAX};
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::Pattern;
@@ -14,6 +15,32 @@ use trunkline_protocols::protocol::message::{Message, Run, write_tail};
 
 /// The connection that publishes, on shard 0.
 const SELF: Slot = Slot(0);
+
+/// A route to another Trunkline server.
+pub(super) fn route(slot: Slot, pending_max: usize) -> OpenLink {
+    OpenLink {
+        id: ConnectionId { slot, reuse: 0 },
+        number: ClientNumber(1),
+        kind: LinkKind::Route,
+        edge: None,
+        hash: Default::default(),
+        share: Share {
+            slot: RouteSlot::Pooled(0),
+            pool_size: 1,
+            pinned: Arc::default(),
+        },
+        has_headers: true,
+        is_trunkline: true,
+        has_traces: false,
+        terms: LinkTerms {
+            permissions: None,
+            replicates_in: None,
+            pending_max,
+            border: None,
+        },
+        dropped: 0,
+    }
+}
 /// A connection that subscribes.
 const OTHER: Slot = Slot(1);
 

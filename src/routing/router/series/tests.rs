@@ -4,13 +4,11 @@ use super::*;
 use crate::account::Accounts;
 use crate::interest::{LinkInterest, RemoteWish, Wish};
 use crate::lanes::{self, Item, Pause};
-use crate::links::{RouteSlot, Share};
-use crate::router::{
-    Counters, LinkTerms, OpenLink, OutboxLimits, Published, Publisher, Shown, Traffic, Unwatched,
-};
+use crate::router::tests::route;
+use crate::router::{Counters, OutboxLimits, Published, Publisher, Shown, Traffic, Unwatched};
 use std::sync::Arc;
 use trunkline_base::clock::Now;
-use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
+use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::Pattern;
@@ -64,31 +62,6 @@ fn connection(slot: Slot) -> ConnectionId {
     ConnectionId { slot, reuse: 0 }
 }
 
-fn route(pending_max: usize) -> OpenLink {
-    OpenLink {
-        id: connection(ROUTE),
-        number: ClientNumber(1),
-        kind: LinkKind::Route,
-        edge: None,
-        hash: Default::default(),
-        share: Share {
-            slot: RouteSlot::Pooled(0),
-            pool_size: 1,
-            pinned: Arc::default(),
-        },
-        has_headers: true,
-        is_trunkline: true,
-        has_traces: false,
-        terms: LinkTerms {
-            permissions: None,
-            replicates_in: None,
-            pending_max,
-            border: None,
-        },
-        dropped: 0,
-    }
-}
-
 impl Server {
     fn new(uses_series: bool, pending: usize) -> Server {
         let accounts = Arc::new(Accounts::compile(&predefined(), AccountId::SYSTEM).unwrap());
@@ -104,7 +77,7 @@ impl Server {
             router
         };
         let mut shards: Vec<Router> = lanes::build(2, 4).into_iter().map(router).collect();
-        shards[0].links.add(route(pending));
+        shards[0].links.add(route(ROUTE, pending));
         Server {
             shards,
             of_route: LinkInterest::new(ROUTE),

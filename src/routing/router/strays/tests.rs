@@ -4,10 +4,9 @@ use super::*;
 use crate::account::Accounts;
 use crate::interest::{Layer, Wants, Wish};
 use crate::lanes::{self, Item};
-use crate::links::{LinkKind, RouteSlot, Share};
-use crate::router::{LinkTerms, OpenLink, OutboxLimits};
+use crate::router::{OpenLink, OutboxLimits};
 use std::sync::Arc;
-use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
+use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::Pattern;
 use trunkline_configuration::model::predefined;
@@ -18,31 +17,9 @@ const LISTENER: Slot = Slot(1);
 const ROUTE: Slot = Slot(2);
 
 fn route() -> OpenLink {
-    OpenLink {
-        id: ConnectionId {
-            slot: ROUTE,
-            reuse: 0,
-        },
-        number: ClientNumber(1),
-        kind: LinkKind::Route,
-        edge: None,
-        hash: Default::default(),
-        share: Share {
-            slot: RouteSlot::Pooled(0),
-            pool_size: 1,
-            pinned: Arc::default(),
-        },
-        has_headers: true,
-        is_trunkline: true,
-        has_traces: false,
-        terms: LinkTerms {
-            permissions: None,
-            replicates_in: Some(AccountId::SYSTEM),
-            pending_max: 1 << 20,
-            border: None,
-        },
-        dropped: 0,
-    }
+    let mut link = crate::router::tests::route(ROUTE, 1 << 20);
+    link.terms.replicates_in = Some(AccountId::SYSTEM);
+    link
 }
 
 /// The shard with the route, after it has got `count` requests of another shard in vain.

@@ -4,12 +4,12 @@ use super::*;
 use crate::account::Accounts;
 use crate::interest::{LinkInterest, RemoteWish, Wish};
 use crate::lanes::{self, Item, Sender};
-use crate::links::{LinkKind, RouteSlot, Share};
-use crate::router::{Counters, LinkTerms, LostRequest, OutboxLimits, SinkGate};
+use crate::router::tests::route;
+use crate::router::{Counters, LostRequest, OutboxLimits, SinkGate};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
+use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_base::rng::Rng;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::Pattern;
@@ -88,28 +88,7 @@ impl Server {
     fn add_route(&mut self, shard: usize, patterns: &[&str], pending_max: usize) {
         let (router, slot, account) = (&mut self.routers[shard], ROUTE, AccountId::GLOBAL);
         router.outboxes.open(slot);
-        router.links.add(OpenLink {
-            id: ConnectionId { slot, reuse: 0 },
-            number: ClientNumber(1),
-            kind: LinkKind::Route,
-            edge: None,
-            hash: Default::default(),
-            share: Share {
-                slot: RouteSlot::Pooled(0),
-                pool_size: 1,
-                pinned: Arc::default(),
-            },
-            has_headers: true,
-            is_trunkline: true,
-            has_traces: false,
-            terms: LinkTerms {
-                permissions: None,
-                replicates_in: None,
-                pending_max,
-                border: None,
-            },
-            dropped: 0,
-        });
+        router.links.add(route(slot, pending_max));
         let mut wanted = LinkInterest::new(slot);
         for (text, index) in patterns.iter().zip(0..) {
             let wish = RemoteWish {
