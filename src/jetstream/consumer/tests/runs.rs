@@ -73,7 +73,9 @@ impl Twin {
             }
             Step::Remove(index, why) => self.remove(*index, *why),
             Step::Pull(fields) => {
-                let pin = consumer.pinned().filter(|_| self.requests % 3 > 0);
+                let pin = consumer
+                    .pinned()
+                    .filter(|_| !self.requests.is_multiple_of(3));
                 let pin = pin.map_or_else(String::new, |(id, _)| format!(r#","id":"{id}""#));
                 let group = consumer.config().priority_groups.first();
                 let group = group.map_or("", |_| r#","group":"g""#);
