@@ -158,8 +158,8 @@ impl Interest {
                 && (is_in(links) || self.remote.digest.has_literal(links, subject))
     }
 
-    /// Where the answer is for `stem` with a `*` behind it. `None` when it is not remembered. Unless
-    /// it `may_be_new`, the cache is not asked to take it.
+    /// Where the answer is for `stem` with a `*` behind it. `None` when it is not remembered.
+    /// Unless it `may_be_new`, the cache is not asked to take it.
     #[inline]
     pub(super) fn general_answer(
         &mut self,
