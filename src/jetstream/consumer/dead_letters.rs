@@ -63,8 +63,9 @@ pub(super) struct DeadLetters {
     credit: usize,
     /// Why the last letter was not stored.
     refusal: Option<String>,
-    /// How often letters had to be sent again.
+    /// How often letters had to be sent again, and when the last of these rounds ends.
     silences: u32,
+    round_ends_at: Now,
 }
 
 /// Why a message is dead.
@@ -111,11 +112,23 @@ impl DeadLetters {
         HOLD.saturating_mul(rounds).min(HOLD_MAX)
     }
 
+    fn doubled_wait(&self) -> Duration {
+        (AGAIN_AFTER * (1 << self.silences.min(8))).min(AGAIN_AFTER_MAX)
+    }
+
+    /// Notes that a letter is overdue. Letters that left one after another are overdue one after
+    /// another, which is one silence: the wait doubles again only after it has passed.
+    fn note_silence(&mut self, now: Now) {
+        if self.round_ends_at <= now {
+            self.silences = self.silences.saturating_add(1);
+            self.round_ends_at = now.after(self.doubled_wait());
+        }
+    }
+
     /// Notes that a letter is on its way.
     fn note_sent(&mut self, sequence: Sequence, bytes: usize, now: Now) {
         let on_slow_link = (self.out_bytes() + bytes) / SLOW_BYTES_A_SECOND;
-        let doubled = (AGAIN_AFTER * (1 << self.silences.min(8))).min(AGAIN_AFTER_MAX);
-        let wait = Duration::from_secs(on_slow_link as u64).clamp(AGAIN_AFTER, doubled);
+        let wait = Duration::from_secs(on_slow_link as u64).clamp(AGAIN_AFTER, self.doubled_wait());
         self.send_again_at(now.after(wait), sequence, bytes);
     }
 
@@ -209,7 +222,7 @@ impl Consumer {
             return Rest::Idle;
         };
         if letters.next_time() <= now {
-            letters.silences = letters.silences.saturating_add(1);
+            letters.note_silence(now);
         }
         while letters.next_time() <= now
             && let Some((_, sequence, _)) = letters.out.pop_front()

@@ -401,3 +401,32 @@ fn only_many_overdue_letters_hold_their_messages_for_long() {
     client.wait(5000);
     assert!(is_held_until(&client, 20));
 }
+
+#[test]
+fn letters_that_are_overdue_one_after_another_double_their_wait_once() {
+    let mut client = Client::new(|config| {
+        config.max_deliver = 1;
+        config.metadata = serde_json::from_str(r#"{"trunkline.dead_letter_subject":"d"}"#)
+            .expect("valid metadata");
+    });
+    // A narrow link takes 6 s for it.
+    let payload = vec![0; 100_000];
+    let large = client.log.append(&NewMessage {
+        subject: Subject::new(b"a").expect("a subject"),
+        headers: b"",
+        payload: &payload,
+        time: 2000,
+    });
+    client.consumer.appended(large);
+    client.pull("r", "7");
+    let letters = |heard: Vec<String>| heard.iter().filter(|it| *it == "d letter").count();
+    assert_eq!(letters(client.ack(large, "+TERM")), 1);
+    client.wait(100);
+    assert_eq!(letters(client.ack(1, "+TERM")), 1);
+    // Each leaves again after 2 s, then after 4 s, and then after the time of the link.
+    for seconds in [2, 4, 6] {
+        assert_eq!(letters(client.wait(seconds * 1000 - 101)), 0);
+        assert_eq!(letters(client.wait(1)), 1, "the first after {seconds} s");
+        assert_eq!(letters(client.wait(100)), 1, "the second after {seconds} s");
+    }
+}
