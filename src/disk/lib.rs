@@ -13,6 +13,7 @@
 //! | `removal` | removes the directory of a stream, or sets it aside |
 //! | [`faults`] | the streams whose files cannot be written |
 //! | `work` | does orders |
+//! | `read_buffers` | uses the buffers of large reads again |
 //! | `index_files` | writes, reads and removes the indexes of segments |
 //! | `linked` | gathers linked orders into chains |
 //! | `job` | linked orders, and what their results say about the disk |
@@ -45,6 +46,7 @@ mod listing;
 pub mod names;
 pub mod offline;
 mod raft_logs;
+mod read_buffers;
 pub mod recovery;
 mod removal;
 pub mod replay;

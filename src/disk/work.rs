@@ -7,6 +7,7 @@
 use super::directory::{StoreDirectory, segments_in};
 use super::index_files;
 use super::layers::{self, LogFile, rewriting, spare_headers};
+use super::read_buffers::READ_BUFFERS;
 use super::removal;
 use super::reserve::{Reserve, is_lack_of_space};
 use super::unsynced::Unsynced;
@@ -343,7 +344,7 @@ pub(super) fn allocate(file: &File, bytes: u32) -> io::Result<()> {
 }
 
 pub(super) fn read(file: &File, offset: u32, bytes: u32) -> io::Result<Bytes> {
-    let mut content = Vec::with_capacity(bytes as usize);
+    let mut content = READ_BUFFERS.take(bytes as usize);
     while content.len() < bytes as usize {
         let place = u64::from(offset) + content.len() as u64;
         match rustix::io::pread(file, spare_capacity(&mut content), place) {

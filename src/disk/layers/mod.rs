@@ -23,6 +23,7 @@ pub(super) mod spare_headers;
 pub(super) mod sweep;
 
 use super::directory::StoreDirectory;
+use super::read_buffers::READ_BUFFERS;
 use super::work;
 use bytes::Bytes;
 use encrypted::{FileCipher, HEADER_BYTES, Header};
@@ -109,7 +110,7 @@ impl<S: Stored> LogFile<S> {
         if offset == 0 && (Header::read(&content).is_some() || packed::is_head(&content)) {
             return Err(foreign());
         }
-        Ok(content.into())
+        Ok(READ_BUFFERS.lend(content))
     }
 
     fn decrypted(&self, offset: u32, bytes: u32) -> io::Result<Vec<u8>> {

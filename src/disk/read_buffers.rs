@@ -1,0 +1,117 @@
+//! Large buffers that go from a store thread to a shard, and back to any store thread.
+//!
+//! The allocator gives freed memory back to the thread that allocated it. The threads take turns
+//! at reading, so each of them would touch fresh pages for all that a replay keeps in memory.
+#![allow(
+    clippy::disallowed_types,
+    reason = "the lock is only tried, so no shard waits for it"
+)]
+
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::sync::Mutex;
+
+/// The sizes of buffers that are used again. Small ones cause few page faults.
+const REUSED: RangeInclusive<usize> = 64 << 10..=512 << 10;
+/// Their sizes are multiples of this, so that reads of nearly equal lengths can share them.
+const STEP: usize = 8 << 10;
+const SPARE_BYTES_MAX: usize = 2 << 20;
+
+/// The buffers of this process.
+pub(super) static READ_BUFFERS: ReadBuffers = ReadBuffers::new();
+
+/// While another thread has the lock, the allocator does the work.
+#[derive(Debug)]
+pub(super) struct ReadBuffers {
+    /// Empty buffers, the oldest first.
+    spare: Mutex<VecDeque<Vec<u8>>>,
+}
+
+struct Lent {
+    content: Vec<u8>,
+    home: &'static ReadBuffers,
+}
+
+impl ReadBuffers {
+    const fn new() -> ReadBuffers {
+        ReadBuffers {
+            spare: Mutex::new(VecDeque::new()),
+        }
+    }
+
+    /// An empty buffer with room for so many bytes.
+    pub(super) fn take(&self, bytes: usize) -> Vec<u8> {
+        if !REUSED.contains(&bytes) {
+            return Vec::with_capacity(bytes);
+        }
+        let capacity = bytes.next_multiple_of(STEP);
+        let spare = self.spare.try_lock().ok().and_then(|mut spare| {
+            let index = spare.iter().rposition(|one| one.capacity() == capacity)?;
+            spare.remove(index)
+        });
+        spare.unwrap_or_else(|| Vec::with_capacity(capacity))
+    }
+
+    /// Shares the content. Its buffer comes back when the last part of it is dropped.
+    pub(super) fn lend(&'static self, content: Vec<u8>) -> Bytes {
+        if !REUSED.contains(&content.capacity()) {
+            return content.into();
+        }
+        Bytes::from_owner(Lent {
+            content,
+            home: self,
+        })
+    }
+}
+
+impl AsRef<[u8]> for Lent {
+    fn as_ref(&self) -> &[u8] {
+        &self.content
+    }
+}
+
+impl Drop for Lent {
+    fn drop(&mut self) {
+        if let Ok(mut spare) = self.home.spare.try_lock() {
+            self.content.clear();
+            spare.push_back(std::mem::take(&mut self.content));
+            while spare.iter().map(Vec::capacity).sum::<usize>() > SPARE_BYTES_MAX {
+                spare.pop_front();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_buffer_is_used_again_only_after_its_last_part_is_dropped() {
+        static BUFFERS: ReadBuffers = ReadBuffers::new();
+        let mut content = BUFFERS.take(500_000);
+        content.resize(500_000, 7);
+        let place = content.as_ptr();
+        let part = BUFFERS.lend(content).slice(10..12);
+        let other = BUFFERS.take(500_000);
+        assert_ne!(other.as_ptr(), place);
+        assert_eq!(part, [7, 7][..]);
+
+        drop(part);
+        assert_ne!(BUFFERS.take(100_000).as_ptr(), place, "far too large");
+        let again = BUFFERS.take(501_000);
+        assert_eq!((again.as_ptr(), again.len()), (place, 0));
+    }
+
+    #[test]
+    fn few_buffers_are_kept() {
+        static BUFFERS: ReadBuffers = ReadBuffers::new();
+        let lend = |bytes| BUFFERS.lend(BUFFERS.take(bytes));
+        let kept = || BUFFERS.spare.lock().expect("not poisoned").len();
+        drop([lend(1000), lend(8 << 20)]);
+        assert_eq!(kept(), 0);
+        drop([512 << 10; 9].map(lend));
+        assert_eq!(kept(), 4);
+    }
+}
