@@ -1,0 +1,90 @@
+//! Removes messages from a segment. *Hot path.*
+
+use super::entry::REMOVED;
+use super::{Entry, Segment};
+use crate::format::record::length;
+use crate::messages::content::Need;
+use crate::messages::subjects::SubjectId;
+use crate::{Sequence, SubjectState};
+
+/// Removed entries that are never worth a pass.
+const REMOVED_KEPT: usize = 64;
+
+impl Segment {
+    /// Removes a message. In a log in memory, its record goes too.
+    pub(crate) fn remove(&mut self, sequence: Sequence) -> Option<Entry> {
+        let index = self.indexed(sequence)?;
+        let removed = self.remove_at(index);
+        self.end_removals();
+        Some(removed)
+    }
+
+    /// Removes the first message from `from` to `last`, and those behind it up to `last` until one
+    /// has another subject. Returns their subject, with their ends and their number.
+    pub(crate) fn remove_alike(
+        &mut self,
+        from: Sequence,
+        last: Sequence,
+    ) -> Option<(SubjectId, SubjectState)> {
+        assert!(!self.is_evicted, "its entries are in memory");
+        let mut gone: Option<(SubjectId, SubjectState)> = None;
+        // A range mostly begins with the oldest message.
+        let oldest = self.entries.get(self.first)?;
+        let start = match self.sequence_of(oldest) >= from {
+            true => self.first,
+            false => self.lower_bound(from),
+        };
+        for index in start..self.entries.len() {
+            let entry = &self.entries[index];
+            let (sequence, id) = (self.sequence_of(entry), entry.subject());
+            match &mut gone {
+                _ if sequence > last => break,
+                _ if !entry.is_alive() => continue,
+                Some((known, _)) if *known != id => break,
+                Some((_, state)) => (state.last, state.count) = (sequence, state.count + 1),
+                None => gone = Some((id, SubjectState::of_one(sequence))),
+            }
+            self.remove_at(index);
+        }
+        if gone.is_some() {
+            self.end_removals();
+        }
+        gone
+    }
+
+    /// Removes the message of the entry at `index`. [`Segment::end_removals`] must follow.
+    #[inline]
+    fn remove_at(&mut self, index: usize) -> Entry {
+        let entry = &mut self.entries[index];
+        let removed = *entry;
+        entry.subject = REMOVED;
+        self.alive -= 1;
+        self.alive_bytes -= length(removed.record_bytes());
+        self.with_headers -= usize::from(removed.has_headers());
+        if self.file.is_none()
+            && let Some(piece) = self.content.release(removed.offset, removed.record_bytes())
+        {
+            self.compact(piece);
+        }
+        removed
+    }
+
+    /// Passes the entries of removed messages, and drops them if they are many.
+    #[inline]
+    fn end_removals(&mut self) {
+        (self.summary, self.has_new_removals) = (None, true);
+        self.need.set(Need::Used);
+        while self
+            .entries
+            .get(self.first)
+            .is_some_and(|entry| !entry.is_alive())
+        {
+            self.first += 1;
+        }
+        if self.entries.len() > 2 * self.alive + REMOVED_KEPT {
+            self.entries.retain(Entry::is_alive);
+            self.entries.shrink_to(self.alive * 2);
+            self.first = 0;
+        }
+    }
+}
