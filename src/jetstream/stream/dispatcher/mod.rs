@@ -6,8 +6,9 @@ use super::consumer_api::{Definitions, Watch};
 use super::core::Core;
 use super::{Request, Rest, Role};
 use crate::api::needs_higher_level;
-use crate::consumer::{ClientAck, Interest, Moment, PlainAck, Status};
+use crate::consumer::{ClientAck, Consumer, Interest, Moment, Output, PlainAck, Status};
 use std::fmt::Debug;
+use trunkline_log::Log;
 
 pub(super) use dead_letters::LetterInbox;
 
@@ -85,15 +86,9 @@ impl<'a> Dispatcher<'a> {
         time: Moment,
         interest: &mut dyn Interest,
     ) -> bool {
-        let mut is_taken = false;
-        self.core
-            .tell_consumer(name, time, |consumer, log, outputs| {
-                is_taken = consumer.takes_acks();
-                if is_taken {
-                    consumer.handle_ack(ack, log, time, interest, outputs);
-                }
-            });
-        is_taken
+        self.tell_acks(name, time, |consumer, log, outputs| {
+            consumer.handle_ack(ack, log, time, interest, outputs);
+        })
     }
 
     /// Does that for a run of plain acks. Without such a consumer, none of them is read.
@@ -105,12 +100,25 @@ impl<'a> Dispatcher<'a> {
         time: Moment,
         interest: &mut dyn Interest,
     ) -> bool {
+        self.tell_acks(name, time, |consumer, log, outputs| {
+            consumer.handle_plain_acks(acks, log, time, interest, outputs);
+        })
+    }
+
+    /// Calls `tell` if there is such a consumer, and it takes acks. Returns whether it did.
+    #[inline]
+    fn tell_acks(
+        &mut self,
+        name: &str,
+        time: Moment,
+        tell: impl FnOnce(&mut Consumer, &mut Log, &mut Vec<Output>),
+    ) -> bool {
         let mut are_taken = false;
         self.core
             .tell_consumer(name, time, |consumer, log, outputs| {
                 are_taken = consumer.takes_acks();
                 if are_taken {
-                    consumer.handle_plain_acks(acks, log, time, interest, outputs);
+                    tell(consumer, log, outputs);
                 }
             });
         are_taken
