@@ -24,6 +24,9 @@ pub use pattern_set::{PatternSet, SHARE_PREFIX};
 pub use relation::{covers, intersection, matches};
 pub use transform::{Reason, Transform, TransformError, numbered, unnumbered};
 
+/// Begins the reply subjects of the official clients, unless they are set to another prefix.
+pub const INBOX_PREFIX: &[u8] = b"_INBOX.";
+
 /// Begins the reply subject that the server gives to a request that passes a service import.
 pub const IMPORTED_REPLY_PREFIX: &[u8] = b"_R_.";
 

@@ -13,11 +13,11 @@
 //!   is the first. So equal hashes lose no message. They cause false hits, as in `digest`.
 
 use super::digest::Hashes;
-use super::once::INBOX;
 use super::patterns::{Key, Text};
 use super::space::Layer;
 use trunkline_base::ids::{ShardId, ShardSet};
 use trunkline_base::keyed::Keyed;
+use trunkline_base::subject::INBOX_PREFIX;
 
 #[derive(Debug)]
 pub(super) struct Nameless {
@@ -62,7 +62,7 @@ impl Nameless {
     #[inline]
     pub(super) fn shards_for(&self, layer: Layer, subject: &[u8], hash: u64) -> ShardSet {
         let shards = self.of_literal(layer, hash);
-        if self.inboxes.is_empty() || !subject.starts_with(INBOX) {
+        if self.inboxes.is_empty() || !subject.starts_with(INBOX_PREFIX) {
             return shards;
         }
         let stem = &subject[..memchr::memrchr(b'.', subject).unwrap_or(0)];
@@ -90,7 +90,7 @@ impl Nameless {
             Text::Literal { hash, .. } => (&mut self.literals, hash),
             Text::Wildcard(pattern) => {
                 let stem = pattern.as_bytes().strip_suffix(b".*")?;
-                if !stem.starts_with(INBOX) || stem.contains(&b'*') {
+                if !stem.starts_with(INBOX_PREFIX) || stem.contains(&b'*') {
                     return None;
                 }
                 (&mut self.inboxes, self.hasher.hash_bytes(stem))

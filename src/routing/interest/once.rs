@@ -23,12 +23,11 @@ use super::fanout::{AnswerKind, Recipients};
 use super::space::{Layer, Scope};
 use super::{Interest, Memo};
 use trunkline_base::budget::price;
-use trunkline_base::subject::Subject;
+use trunkline_base::subject::{INBOX_PREFIX, Subject};
 
 const ACK: &[u8] = b"$JS.ACK.";
 /// The name of a bucket or of its stream follows these, and then a key.
 const BEFORE_KEYS: [&[u8]; 2] = [b"$KV.", b"$JS.API.DIRECT.GET."];
-pub(super) const INBOX: &[u8] = b"_INBOX.";
 
 /// Of so many replies, the cache considers one. An inbox that gets many messages is soon in it.
 const REPLIES_A_SAMPLE: u8 = 31;
@@ -38,7 +37,7 @@ impl Interest {
     /// to take it: its sketch would cost each such subject a miss of the processor's cache.
     #[inline]
     pub(super) fn is_used_once(&mut self, subject: &[u8]) -> bool {
-        if subject.starts_with(INBOX) && self.cache.is_selective() {
+        if subject.starts_with(INBOX_PREFIX) && self.cache.is_selective() {
             self.scratch.replies = (self.scratch.replies + 1) % REPLIES_A_SAMPLE;
             return self.scratch.replies != 0;
         }

@@ -21,10 +21,10 @@ use crate::interest::{Fanout, FarStream, Memo, Recipients, Scope, SubscriptionId
 use crate::links::LinkKind;
 use trunkline_base::bytes::same;
 use trunkline_base::ids::{ShardId, Slot};
+use trunkline_base::subject::INBOX_PREFIX;
 
 /// Longer subjects take the general way.
 const SUBJECT_BYTES_MAX: usize = 128;
-const INBOX: &[u8] = b"_INBOX.";
 
 /// The publisher of consecutive messages, and where the last one has gone. It gets its own messages
 /// if it has subscribed to them.
@@ -50,7 +50,7 @@ enum Way {
     /// It has not been looked up.
     Unknown,
     General,
-    Nobody,
+    NoRecipient,
     /// A subscription without a last delivery, of a NATS client that is not observed.
     Client(Slot, SubscriptionId),
     Shard(ShardId),
@@ -137,7 +137,7 @@ impl Router {
             return Way::General;
         }
         let (scope, is_alike) = (series.scope, series.turn_to(subject));
-        let is_inbox = subject.starts_with(INBOX);
+        let is_inbox = subject.starts_with(INBOX_PREFIX);
         let has_stem = series.stem_len > 0 && (is_alike || is_inbox);
         if !has_stem || series.way_of_stem == Way::General || self.interest.hides_subjects() {
             return Way::Unknown;
@@ -186,7 +186,7 @@ impl Router {
                 let is_plain = link.kind == LinkKind::Route && link.has_headers && !has_terms;
                 is_plain && !self.links.relays() && !is_observed(slot)
             }),
-            Way::Unknown | Way::General | Way::Nobody | Way::Shard(_) => true,
+            Way::Unknown | Way::General | Way::NoRecipient | Way::Shard(_) => true,
         };
         if is_short { way } else { Way::General }
     }
@@ -196,7 +196,7 @@ impl Way {
     #[inline]
     fn to(recipients: &Recipients) -> Way {
         match recipients {
-            Recipients::None => Way::Nobody,
+            Recipients::None => Way::NoRecipient,
             Recipients::One { slot, subscription } => Way::Client(*slot, *subscription),
             Recipients::Shards(shards) => match shards.iter().next() {
                 Some(shard) if shards.len() == 1 => Way::Shard(shard),

@@ -6,7 +6,7 @@ use crate::links::SizeLimit;
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{
-    Pattern, covers, intersection, is_for_replication, is_imported_reply,
+    INBOX_PREFIX, Pattern, covers, intersection, is_for_replication, is_imported_reply,
 };
 use trunkline_configuration::model::SubjectRules;
 use trunkline_protocols::protocol::route::delivery::is_ack;
@@ -129,7 +129,7 @@ impl LinkTerms {
         self.imports(account, pattern) && !is_refused
             || pattern.starts_with(LOOP_PREFIX)
             || permissions.is_some_and(|own| allows_part(&own.written().publish, pattern))
-            || permissions.is_some_and(may_respond) && pattern.starts_with(b"_INBOX.")
+            || permissions.is_some_and(may_respond) && pattern.starts_with(INBOX_PREFIX)
     }
 
     /// The subjects that other servers may get. `None` for all.

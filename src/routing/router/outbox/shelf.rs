@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::budget::price;
 use trunkline_base::ids::Slot;
 use trunkline_base::keyed::Keyed;
+use trunkline_base::subject::INBOX_PREFIX;
 use trunkline_configuration::config::flow::SlowPolicy;
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::dialect::client::Line;
@@ -242,7 +243,7 @@ impl Shelf {
 fn is_news(message: &Line<'_>, body: &[u8]) -> bool {
     let block = &body[..message.header_len];
     message.reply.is_empty()
-        && !message.subject.starts_with(b"_INBOX.")
+        && !message.subject.starts_with(INBOX_PREFIX)
         && !block.starts_with(b"NATS/1.0 ")
         && !headers::iter(block).any(|(name, _)| name == b"Nats-Num-Pending")
 }

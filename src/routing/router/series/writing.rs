@@ -43,7 +43,7 @@ impl Router {
         };
         match self.way_in(series, (subject, shown), memo) {
             Way::Unknown | Way::General => None,
-            Way::Nobody => Some(false),
+            Way::NoRecipient => Some(false),
             Way::Client(slot, id) => self
                 .write_to_client(series, slot, id, &next)
                 .then_some(true),
@@ -69,7 +69,7 @@ impl Router {
         match self.way_in(series, (message.subject, shown), memo) {
             Way::Client(slot, id) => self.write_to_client(series, slot, id, &next),
             Way::Route(slot) => self.write_to_route(series, slot, &next),
-            Way::Unknown | Way::General | Way::Nobody | Way::Shard(_) => false,
+            Way::Unknown | Way::General | Way::NoRecipient | Way::Shard(_) => false,
         }
     }
 

@@ -7,6 +7,7 @@
 use super::Route;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
+use trunkline_base::subject::INBOX_PREFIX;
 use trunkline_protocols::protocol::message::Run;
 use trunkline_protocols::protocol::route::Groups;
 use trunkline_protocols::protocol::tail::Tail;
@@ -43,5 +44,7 @@ impl Route {
 #[inline]
 pub(super) fn is_small_reply(run: &Run<'_>) -> bool {
     let first = &run.first;
-    first.subject.starts_with(b"_INBOX.") && run.count == 1 && first.tail.len() < SHARED_TAIL_BYTES
+    first.subject.starts_with(INBOX_PREFIX)
+        && run.count == 1
+        && first.tail.len() < SHARED_TAIL_BYTES
 }
