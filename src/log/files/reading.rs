@@ -16,6 +16,7 @@ use crate::messages::segments::Segments;
 use crate::messages::wanted::Part;
 use crate::report::Report;
 use crate::{Lookup, Sequence};
+use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 
@@ -98,6 +99,17 @@ pub(crate) fn look_up<'a>(
         (None, Some(files)) => files.reader().read(segment, sequence, entry.offset),
         (None, None) => unreachable!("a log in memory has all its records"),
     }
+}
+
+/// The result of a read, with zeros for what the file lacks. A complete one is not made a `Vec`:
+/// its buffer may be lent, and would be copied.
+pub(super) fn filled_up(read: Bytes, wanted: usize) -> Bytes {
+    if read.len() == wanted {
+        return read;
+    }
+    let mut bytes = Vec::from(read);
+    bytes.resize(wanted, 0);
+    bytes.into()
 }
 
 /// The parts of the files that the read of a record concerns.
@@ -243,21 +255,23 @@ impl Reader<'_> {
             return;
         };
         self.reads.failed.remove(&(number, range.start));
-        let mut bytes = Vec::from(bytes);
-        bytes.resize(wanted, 0);
+        let (bytes, mut marked) = (filled_up(bytes, wanted), None);
         for (sequence, entry) in messages {
             let start = (entry.offset - range.start) as usize;
-            if let Some(rest) = bytes.get_mut(start..)
+            if let Some(rest) = bytes.get(start..)
                 && !segment.is_intact(entry, rest)
             {
                 // Without a head it is no record, so it is never read as one.
-                rest.iter_mut()
+                let marked = marked.get_or_insert_with(|| bytes.to_vec());
+                marked[start..]
+                    .iter_mut()
                     .take(record::HEAD_BYTES)
                     .for_each(|byte| *byte = 0);
                 self.note_damage(number, sequence, entry.record_bytes());
             }
         }
-        segment.content.insert(range.start, bytes.into(), origin);
+        let bytes = marked.map_or(bytes, Bytes::from);
+        segment.content.insert(range.start, bytes, origin);
         self.cache.add_read(number, range);
         if origin != Origin::Ahead {
             segment.need.set(Need::Awaited);

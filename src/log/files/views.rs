@@ -14,7 +14,7 @@
 
 use super::Files;
 use super::orders::Purpose;
-use super::reading::look_up;
+use super::reading::{filled_up, look_up};
 use crate::format::file_op::{FileNumber, FileResult, Work};
 use crate::format::record::{self, Record, Salt, length};
 use crate::messages::Messages;
@@ -251,9 +251,8 @@ impl Views {
         (window.is_read_out, window.has_failed) = (false, result.is_err());
         if let Ok(bytes) = result {
             // What a file lacks is damaged.
-            let mut bytes = Vec::from(bytes);
-            bytes.resize(range.len(), 0);
-            (window.file, window.start, window.bytes) = (file, range.start, bytes.into());
+            let bytes = filled_up(bytes, range.len());
+            (window.file, window.start, window.bytes) = (file, range.start, bytes);
         }
     }
 

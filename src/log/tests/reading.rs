@@ -4,6 +4,7 @@ use super::super::Lookup;
 use crate::messages::segment::Segment;
 use crate::testing::model::Message;
 use crate::testing::run::Run;
+use bytes::Bytes;
 
 /// A log of 2 MB that is not in memory.
 fn on_disk() -> Run {
@@ -38,6 +39,20 @@ fn little_is_read_at_random_places() {
         reads == 4 && bytes <= 17 << 10,
         "{reads} reads, {bytes} bytes"
     );
+}
+
+#[test]
+fn a_lent_buffer_is_cached_without_a_copy() {
+    let mut run = on_disk();
+    assert!(matches!(run.log.get(900), Lookup::Reading));
+    run.give_orders();
+    let (ticket, read) = run.disk.work().expect("a read is ordered");
+    let lent = Bytes::from_owner(read.expect("it succeeds").to_vec());
+    run.log.completed(ticket, Ok(lent.clone()));
+    let Lookup::Ready(stored) = run.log.get(900) else {
+        panic!("it was read");
+    };
+    assert!(lent.as_ptr_range().contains(&stored.body().as_ptr()));
 }
 
 #[test]
