@@ -99,7 +99,8 @@ mod tests {
         assert_eq!(part, [7, 7][..]);
 
         drop(part);
-        assert_ne!(BUFFERS.take(100_000).as_ptr(), place, "far too large");
+        let small = BUFFERS.take(100_000);
+        assert_ne!(small.as_ptr(), place, "the spare one is far too large");
         let again = BUFFERS.take(501_000);
         assert_eq!((again.as_ptr(), again.len()), (place, 0));
     }
