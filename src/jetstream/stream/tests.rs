@@ -125,7 +125,18 @@ fn times_do_not_go_back() {
     let mut stream = stream("");
     publish(&mut stream, "a.x", "", "", 10);
     publish(&mut stream, "a.x", "", "", 5);
-    assert_eq!(stream.core.state().last_time, 10);
+    assert_eq!(stream.core.state().last_time, 11);
+}
+
+#[test]
+fn messages_that_come_at_once_can_be_told_apart_by_their_times() {
+    let mut stream = stream("");
+    let checked = "NATS/1.0\r\nNats-Expected-Last-Sequence: 2\r\n\r\n";
+    for headers in ["", "", checked, ""] {
+        publish(&mut stream, "a.x", headers, "", 1000);
+    }
+    let found = [1000, 1001, 1002, 1003].map(|time| stream.core.log.find_time(time));
+    assert_eq!(found, [1, 2, 3, 4].map(Some));
 }
 
 #[test]
@@ -476,6 +487,7 @@ struct Model<'a> {
     config: &'a StreamConfig,
     kept: Vec<Kept>,
     last: u64,
+    last_time: u64,
 }
 
 impl Model<'_> {
@@ -500,11 +512,12 @@ impl Model<'_> {
             }
         }
         self.last += 1;
+        self.last_time = now.max(self.last_time + 1);
         self.kept.push(Kept {
             sequence: self.last,
             subject: subject.to_owned(),
             size,
-            time: now,
+            time: self.last_time,
         });
         while self.kept.iter().filter(own).count() as u64 > per_subject {
             let first = self.kept.iter().position(|kept| kept.subject == subject);
@@ -572,7 +585,7 @@ proptest! {
             "discard_new_per_subject":{per_subject_too}"#
         ));
         let config = stream.config().clone();
-        let mut model = Model { config: &config, kept: Vec::new(), last: 0 };
+        let mut model = Model { config: &config, kept: Vec::new(), last: 0, last_time: 0 };
         let mut now = 1;
         for step in steps {
             match step {

@@ -103,6 +103,13 @@ impl Messages {
         self.last_time
     }
 
+    /// The time of a message that is stored `now`. It is later than all before it, also within a
+    /// run or when the clock goes back, so that a client can go on behind a message by its time.
+    #[inline]
+    pub fn time_for(&self, now: u64) -> u64 {
+        now.max(self.last_time.saturating_add(1))
+    }
+
     /// Bytes of all messages, as nats-server counts them.
     pub fn bytes(&self) -> u64 {
         self.bytes

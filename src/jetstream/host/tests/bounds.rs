@@ -348,7 +348,8 @@ fn ids_of_messages_that_are_gone_count_for_the_index() {
     };
     // Seven eighths of the limit, at 36 bytes each.
     assert!((19_430..19_450).contains(&world.fill(with_id)));
-    world.wait(120_000);
+    // Each message is a nanosecond later than the one before it.
+    world.wait(120_001);
     assert!(world.account.totals().index_bytes < 1000);
     assert!(
         world

@@ -19,7 +19,7 @@ pub(in crate::stream) struct Checked<'a> {
     subject: Subject<'a>,
     headers: Cow<'a, [u8]>,
     payload: Cow<'a, [u8]>,
-    pub(super) time: u64,
+    pub(in crate::stream) time: u64,
     pub(in crate::stream) publish_headers: &'a PublishHeaders<'a>,
     /// `None`: its header cannot be read.
     pub(in crate::stream) lifetime: Option<Lifetime>,
@@ -69,7 +69,11 @@ impl<'a> Checked<'a> {
             subject: message.subject,
             headers,
             payload: Cow::Borrowed(message.payload),
-            time: target.now.max(target.log.last_time()),
+            time: match target.config.mirror {
+                // It keeps the times of its origin, where they may be equal.
+                Some(_) => target.now.max(target.log.last_time()),
+                None => target.log.time_for(target.now),
+            },
             publish_headers,
             lifetime,
             rollup,

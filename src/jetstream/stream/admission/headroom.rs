@@ -24,13 +24,12 @@ pub(in crate::stream) struct Headroom {
     /// Of the headers and the payload of one message.
     size_max: usize,
     storage: Storage,
-    /// The time at which the messages are stored.
-    time: u64,
 }
 
 /// A plain message that is admitted, unless it is a duplicate.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::stream) struct Plain<'a> {
+    /// It gets its time when it is stored.
     pub(in crate::stream) new: NewMessage<'a>,
     pub(in crate::stream) reply: &'a [u8],
     /// Empty: none.
@@ -70,7 +69,6 @@ impl Target<'_> {
             bytes: bytes.min(quota.disks),
             size_max: size_max.min(self.content_bytes_max()),
             storage,
-            time: self.now.max(self.log.last_time()),
         })
     }
 }
@@ -93,7 +91,7 @@ impl Headroom {
             subject: message.subject,
             headers: message.headers,
             payload: message.payload,
-            time: self.time,
+            time: 0,
         };
         let bytes = self.storage.message_bytes(&new);
         let fits = self.messages > 0

@@ -59,9 +59,11 @@ impl Intake<'_> {
                 .load_all(&mut self.core.log, batch)?;
         }
         let (target, headers) = (self.target(quota), batch.headers());
-        let all = self.admission.check_atomic(&target, batch, &headers)?;
+        let mut all = self.admission.check_atomic(&target, batch, &headers)?;
         let mut sequence = 0;
-        for checked in &all {
+        for checked in &mut all {
+            // All were checked before the first one is stored, so they have one time.
+            checked.time = self.core.log.time_for(checked.time);
             sequence = self.store(checked);
         }
         Ok(Accepted::Batch {

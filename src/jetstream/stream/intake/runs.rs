@@ -108,7 +108,8 @@ impl Intake<'_> {
             let mut arrivals = core.consumers.arrivals(log.next_sequence());
             let mut acks = core.replies.acks(admission.acks.start());
             let goes_on = loop {
-                let Plain { new, reply, id } = message;
+                let Plain { mut new, reply, id } = message;
+                new.time = log.time_for(now);
                 let sequence = log.next_sequence();
                 let is_answered = !reply.is_empty() && !config.no_ack;
                 let mut original = None;
