@@ -217,10 +217,14 @@ impl StreamHost {
         }
     }
 
-    /// The bytes that wait for the stream of a subscription to its subjects.
+    /// The bytes that wait for the stream of a subscription to its subjects or its direct gets.
     pub(super) fn waiting_bytes(&self, id: InterestId) -> u64 {
         let key = match self.context.interests.get(id) {
             Some((key, Role::Messages)) => key,
+            Some((key, Role::DirectGets | Role::GetsOfOrigin)) => {
+                let open = self.streams[key].as_open();
+                return open.map_or(0, |open| open.stream.awaited_read_bytes());
+            }
             Some((key, Role::Requested(StreamSubscription::Service(it))))
                 if it.traffic == Traffic::Publishes =>
             {

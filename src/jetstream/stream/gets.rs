@@ -57,6 +57,15 @@ impl Stream {
         self.jobs.len() > 0 || self.core.replies.bytes() > 0
     }
 
+    /// About what must be read for the requests that wait. The clients that send a burst of gets
+    /// are held for it, as publishers are for writes, long before their gets would be refused.
+    #[inline]
+    pub fn awaited_read_bytes(&self) -> u64 {
+        const READ_BYTES: u64 = 8 << 10;
+        const FEW_REQUESTS: usize = 512;
+        self.jobs.len().saturating_sub(FEW_REQUESTS) as u64 * READ_BYTES
+    }
+
     /// The part of a direct get's subject before its key.
     #[inline]
     fn prefix_of<'m>(&self, subject: &'m [u8]) -> Option<&'m [u8]> {

@@ -1,12 +1,14 @@
-//! A publish gets the same answer whether the messages that it depends on are cached or not.
+//! A publish or a get has the same answer whether the messages that it needs are cached or not.
 
 use super::{COMMIT, assert_refused, assert_stored, batched, last, store_with};
 use crate::support::Launch;
 use crate::support::jetstream::StoringServer;
+use std::collections::BTreeSet;
 
 on_both_servers!(
     a_key_of_a_full_bucket_is_overwritten_after_a_restart,
     batches_go_on_from_the_stored_values_of_counters,
+    a_burst_of_gets_for_values_on_the_disk_is_answered,
 );
 
 /// With so short a window, a start does not read the messages for their ids.
@@ -77,4 +79,38 @@ fn batches_go_on_from_the_stored_values_of_counters(launch: Launch) {
     for (subject, value) in [("c.a", "111"), ("c.b", "98"), ("c.fast", "107")] {
         assert_eq!(last(&mut client, "C", subject).json()["val"], value);
     }
+}
+
+/// They are far more than may wait for one stream.
+fn a_burst_of_gets_for_values_on_the_disk_is_answered(launch: Launch) {
+    const KEYS: usize = 20_000;
+    let mut server = StoringServer::start(launch);
+    let mut client = server.client();
+    let bucket = r#""max_msgs_per_subject":1,"allow_direct":true"#;
+    client.add_stream("B", &format!(r#""subjects":["b.*"],{bucket},{WINDOW}"#));
+    for key in 0..KEYS {
+        let (subject, value) = (format!("b.{key}"), format!("{key:0480}"));
+        match key % 1000 {
+            999 => assert_stored(&client.store(&subject, value.as_bytes())),
+            _ => client.send(&subject, "", &[], value.as_bytes()),
+        }
+    }
+    restart_after_the_window(&mut server);
+    let mut client = server.client();
+    client.listen("got");
+    let get = |at| {
+        format!(
+            "PUB $JS.API.DIRECT.GET.B.b.{} got 0\r\n\r\n",
+            at * 7919 % KEYS
+        )
+    };
+    let burst = (0..KEYS).map(get).collect::<Vec<_>>().concat();
+    client.raw.send(burst.as_bytes()).expect("the server reads");
+    let mut keys = BTreeSet::new();
+    for _ in 0..KEYS {
+        let answer = client.next();
+        assert_eq!(answer.status(), None, "after {} answers", keys.len());
+        keys.insert(answer.payload().to_vec());
+    }
+    assert_eq!(keys.len(), KEYS);
 }
