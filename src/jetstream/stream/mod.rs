@@ -268,6 +268,7 @@ impl Stream {
     /// the reply subjects of the pull requests that wait.
     pub fn end(mut self) -> (Log, Consumers, [Answers; 2], Vec<ReplySubject>) {
         let waiting = self.core.consumers.end();
+        self.core.log.views().close_chosen();
         (
             self.core.log,
             self.core.consumers,

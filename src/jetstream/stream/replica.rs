@@ -218,6 +218,7 @@ impl Stream {
         (self.core.role, self.core.is_recovering) = (Role::Following, false);
         self.core.abandon_work();
         (self.jobs, self.watch) = (Jobs::default(), None);
+        self.core.log.views().close_chosen();
         self.admission.forget_clients();
         self.core.damage.remains.clear();
         (std::mem::take(&mut self.core.consumers), waiting)

@@ -10,7 +10,7 @@
 //! - A file with a run is not removed, copied or overwritten. A copy that is taking its place just
 //!   then has the messages of the run.
 //! - A view that would keep more than [`KEPT_BYTES_MAX`] is lost, and says so. It never leaves out
-//!   a message.
+//!   a message. The views of chosen messages, which may be many, share one such limit.
 
 use super::Files;
 use super::orders::Purpose;
@@ -49,6 +49,8 @@ struct View {
     /// The messages before this one have had their turn.
     next: Sequence,
     last: Sequence,
+    /// If it has only these messages, in ascending order.
+    chosen: Option<Box<[Sequence]>>,
     /// Whole records.
     copies: BTreeMap<Sequence, Box<[u8]>>,
     /// By file and first sequence.
@@ -102,11 +104,25 @@ impl<'a> LogViews<'a> {
     /// Begins a view of the messages that there are now. It lasts until `Self::close`.
     pub fn open(&mut self) -> ViewId {
         let state = self.messages.state();
-        let view = View {
+        self.add(View {
             next: state.first,
             last: state.last,
             ..View::default()
-        };
+        })
+    }
+
+    /// Begins a view of some of the messages. Its user knows them, and needs no `Self::next`.
+    pub fn open_for(&mut self, mut chosen: Vec<Sequence>) -> ViewId {
+        assert!(chosen.is_sorted(), "a view goes forward");
+        chosen.retain(|sequence| self.messages.contains(*sequence));
+        self.add(View {
+            last: chosen.last().copied().unwrap_or(0),
+            chosen: Some(chosen.into()),
+            ..View::default()
+        })
+    }
+
+    fn add(&mut self, view: View) -> ViewId {
         self.views.count += 1;
         let id = ViewId(self.views.count);
         self.views.open.insert(id, view);
@@ -115,6 +131,16 @@ impl<'a> LogViews<'a> {
 
     pub fn close(&mut self, id: ViewId) {
         self.views.open.remove(&id);
+    }
+
+    /// Closes all views of chosen messages.
+    pub fn close_chosen(&mut self) {
+        self.views.open.retain(|_, view| view.chosen.is_none());
+    }
+
+    /// Whether too much was removed before its turn.
+    pub fn is_lost(&self, id: ViewId) -> bool {
+        !self.views.open.contains_key(&id)
     }
 
     /// The memory of what a view keeps.
@@ -136,7 +162,7 @@ impl<'a> LogViews<'a> {
         next.map_or(InView::End, InView::Message)
     }
 
-    /// Reads the message that `Self::next` has named.
+    /// Reads the message whose turn it is.
     pub fn get(self, id: ViewId, sequence: Sequence) -> Lookup<'a> {
         if self.messages.contains(sequence) {
             return look_up(self.messages, self.files, sequence, true);
@@ -145,8 +171,12 @@ impl<'a> LogViews<'a> {
         if view.copies.contains_key(&sequence) {
             return message_in(Some(&*view.copies[&sequence]));
         }
+        let oldest = view.runs.iter_mut().next();
+        let Some(((number, _), run)) = oldest.filter(|((_, first), _)| *first <= sequence) else {
+            assert!(view.chosen.is_some(), "the message is kept");
+            return Lookup::Gone;
+        };
         let files = self.files.expect("only files have runs");
-        let ((number, _), run) = view.runs.iter_mut().next().expect("the message is kept");
         let index = self.messages.segments.with_file(*number);
         let file = index.and_then(|index| self.messages.segments[index].file.as_ref());
         let (number, file) = (*number, file.expect("a file with a run stays"));
@@ -171,7 +201,7 @@ impl<'a> LogViews<'a> {
         }
     }
 
-    /// The message that `Self::next` has named has had its turn.
+    /// That message has had its turn.
     pub fn pass(&mut self, id: ViewId, sequence: Sequence) {
         let view = self.views.open.get_mut(&id).expect("it has a next message");
         assert!(view.next <= sequence, "a view goes forward");
@@ -209,11 +239,17 @@ impl Views {
     /// A message of this segment is about to be removed.
     #[inline(never)]
     pub(crate) fn keep(&mut self, segment: &Segment, sequence: Sequence) {
+        let mut shared = 0;
         self.open.retain(|_, view| {
-            if (view.next..=view.last).contains(&sequence) {
+            if view.awaits(sequence) {
                 view.keep(segment, sequence);
             }
-            view.kept_bytes <= KEPT_BYTES_MAX
+            if view.chosen.is_none() {
+                return view.kept_bytes <= KEPT_BYTES_MAX;
+            }
+            let fits = shared + view.kept_bytes <= KEPT_BYTES_MAX;
+            shared += if fits { view.kept_bytes } else { 0 };
+            fits
         });
     }
 
@@ -268,6 +304,12 @@ impl Views {
 }
 
 impl View {
+    /// Whether this message has yet to have its turn.
+    fn awaits(&self, sequence: Sequence) -> bool {
+        let is_chosen = |chosen: &[Sequence]| chosen.binary_search(&sequence).is_ok();
+        (self.next..=self.last).contains(&sequence) && self.chosen.as_deref().is_none_or(is_chosen)
+    }
+
     fn keep(&mut self, segment: &Segment, sequence: Sequence) {
         let Some(entry) = segment.indexed_entry(sequence) else {
             return;

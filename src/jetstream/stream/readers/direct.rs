@@ -1,16 +1,16 @@
 //! Direct gets: messages as they are, with their origin in headers.
 
+mod lasts;
+
 use super::Reader;
 use super::get::{Search, filter, nanos};
 use crate::api::MessageRequest;
 use crate::json::write_time;
 use crate::stream::Rest;
-use crate::stream::scan::{Slice, SubjectWalk, Walked};
-use std::collections::VecDeque;
+use lasts::Lasts;
 use trunkline_base::budget::price;
 use trunkline_base::bytes::write_decimal;
-use trunkline_base::subject::Pattern;
-use trunkline_log::{Count, Filter, Found, Log, Lookup, Sequence, Stored, SubjectId, SubjectState};
+use trunkline_log::{Count, Filter, Found, Log, Lookup, Sequence, Stored, ViewId};
 
 #[derive(Debug)]
 pub(in crate::stream) struct DirectGet {
@@ -23,7 +23,7 @@ pub(in crate::stream) struct DirectGet {
 enum Wanted {
     One(Search),
     Batch(Batch),
-    Lasts(Lasts),
+    Lasts(Box<Lasts>),
 }
 
 /// Matching messages from a sequence on.
@@ -44,25 +44,6 @@ struct Batch {
     sent: Sent,
 }
 
-/// The last messages of many subjects at one point of the stream.
-#[derive(Debug)]
-struct Lasts {
-    walk: SubjectWalk,
-    from: Sequence,
-    /// The time before which it ends, until `up_to` is found.
-    before_time: Option<u64>,
-    /// Inclusive.
-    up_to: Sequence,
-    batch: u64,
-    /// The last message found so far of the subject at which the walk stands, where newer ones lie
-    /// beyond `up_to`, and where the search for it goes on.
-    older: Option<(Sequence, Sequence)>,
-    /// Ascending as soon as all subjects are looked at.
-    found: VecDeque<Sequence>,
-    is_sorted: bool,
-    sent: Sent,
-}
-
 /// What the client has got.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
@@ -73,18 +54,13 @@ struct Sent {
 /// Bytes of a batch without a limit of its own: nats-server's `max_pending`.
 const BATCH_BYTES_MAX: u64 = 64 << 20;
 
-/// Subjects of one request for their last messages.
-const LASTS_MAX: usize = 1024;
-
 /// When more bytes wait for leaving, the next messages follow in a later slice.
 const WAITING_BYTES_MAX: usize = 256 << 10;
 
 const NOT_FOUND: &[u8] = b"NATS/1.0 404 Message Not Found\r\n\r\n";
-const NO_RESULTS: &[u8] = b"NATS/1.0 404 No Results\r\n\r\n";
 /// Not 503: clients take that for "no responders".
 const UNREADABLE: &[u8] = b"NATS/1.0 500 Message Cannot Be Read\r\n\r\n";
 const DAMAGED: &[u8] = b"NATS/1.0 500 Message Is Damaged\r\n\r\n";
-const TOO_MANY: &[u8] = b"NATS/1.0 413 Too Many Results\r\n\r\n";
 
 impl DirectGet {
     pub(in crate::stream) fn new(to: &[u8], request: &MessageRequest, log: &Log) -> DirectGet {
@@ -95,7 +71,7 @@ impl DirectGet {
         };
         let batch = u64::try_from(request.batch).unwrap_or(0);
         let wanted = if !request.multi_last.is_empty() {
-            Wanted::Lasts(Lasts::new(request, log, batch, sent))
+            Wanted::Lasts(Box::new(Lasts::new(request, log, batch, sent)))
         } else if batch > 0 {
             let from = request.sequence;
             let filter = match &*request.next {
@@ -190,7 +166,7 @@ impl Reader<'_> {
         if self.replies.has_no_room_for(self.log, sequence) {
             return Rest::Reading;
         }
-        match self.send(to, sequence, no_headers, None) {
+        match self.send(to, sequence, None, no_headers, None) {
             Outcome::Reading => return Rest::Reading,
             Outcome::Unreadable => self.inform(to, UNREADABLE, b""),
             Outcome::Damaged => self.inform(to, DAMAGED, b""),
@@ -211,12 +187,13 @@ impl Reader<'_> {
         })
     }
 
-    /// Sends a message. In a batch it has the number of those that follow, and the sequence of the
-    /// one before.
+    /// Sends a message, which a `view` may have kept. In a batch it has the number of those that
+    /// follow, and the sequence of the one before.
     fn send(
         &mut self,
         to: &[u8],
         sequence: Sequence,
+        view: Option<ViewId>,
         no_headers: bool,
         batch: Option<(u64, Sequence)>,
     ) -> Outcome {
@@ -226,7 +203,11 @@ impl Reader<'_> {
         // The messages of a batch leave in order, and its end says what there is.
         let is_alone = batch.is_none() && self.log.position_of(sequence) <= self.log.durable();
         let end = self.log.end();
-        let stored = match self.log.get(sequence) {
+        let found = match view {
+            Some(view) => self.log.views().get(view, sequence),
+            None => self.log.get(sequence),
+        };
+        let stored = match found {
             Lookup::Ready(stored) => stored,
             Lookup::Reading => return Outcome::Reading,
             Lookup::Damaged => return Outcome::Damaged,
@@ -325,7 +306,7 @@ impl Batch {
             self.next = sequence;
             let pending = pending.saturating_sub(1);
             let batch = Some((pending, self.sent.last));
-            match stream.send(to, sequence, no_headers, batch) {
+            match stream.send(to, sequence, None, no_headers, batch) {
                 Outcome::Reading => return Rest::Reading,
                 Outcome::Unreadable => {
                     stream.answer(to, UNREADABLE, b"");
@@ -359,134 +340,5 @@ impl Batch {
         );
         stream.answer(to, headers.as_bytes(), b"");
         Rest::Idle
-    }
-}
-
-impl Lasts {
-    fn new(request: &MessageRequest, log: &Log, batch: u64, sent: Sent) -> Lasts {
-        let patterns = request.multi_last.iter().map(String::as_bytes);
-        let patterns: Vec<Pattern<'_>> = patterns.filter_map(Pattern::new).collect();
-        let up_to = match request.up_to_seq {
-            0 => log.state().last,
-            sequence => sequence,
-        };
-        Lasts {
-            // Without a pattern, a filter would mean all subjects.
-            walk: match patterns.is_empty() {
-                true => SubjectWalk::ended(),
-                false => SubjectWalk::new(Filter::new(patterns)),
-            },
-            from: request.sequence,
-            before_time: request.up_to_time.map(nanos),
-            up_to,
-            batch: if batch == 0 { u64::MAX } else { batch },
-            older: None,
-            found: VecDeque::new(),
-            is_sorted: false,
-            sent,
-        }
-    }
-
-    fn run(&mut self, stream: &mut Reader<'_>, to: &[u8], no_headers: bool) -> Rest {
-        if let Some(time) = self.before_time {
-            let Some(end) = stream.log.find_time(time) else {
-                return stream.pause(to);
-            };
-            (self.before_time, self.up_to) = (None, end - 1);
-        }
-        if !self.is_sorted {
-            let mut slice = Slice::new(stream.log, LASTS_MAX);
-            while slice.goes_on(stream.log) {
-                match self.walk.step(stream.log) {
-                    Walked::At(subject, state) => match self.look_at(subject, state, stream.log) {
-                        Rest::Idle => self.walk.pass(),
-                        Rest::Reading => return stream.pause(to),
-                        Rest::More => {}
-                    },
-                    Walked::Searching => self.older = None,
-                    Walked::End => return self.begin(stream, to),
-                }
-                if self.found.len() > LASTS_MAX {
-                    stream.inform(to, TOO_MANY, b"");
-                    return Rest::Idle;
-                }
-            }
-            return Rest::More;
-        }
-        while let Some(sequence) = self.found.front().copied() {
-            if self.batch == 0 {
-                break;
-            }
-            if stream.replies.bytes() > WAITING_BYTES_MAX {
-                return Rest::More;
-            }
-            let pending = self.found.len() as u64 - 1;
-            let batch = Some((pending, self.sent.last));
-            match stream.send(to, sequence, no_headers, batch) {
-                Outcome::Reading => return Rest::Reading,
-                Outcome::Unreadable => {
-                    stream.answer(to, UNREADABLE, b"");
-                    return Rest::Idle;
-                }
-                Outcome::Gone | Outcome::Damaged => {}
-                Outcome::Sent(bytes) => {
-                    self.batch -= 1;
-                    if self.sent.note(sequence, bytes) {
-                        self.batch = 0;
-                    }
-                }
-            }
-            self.found.pop_front();
-        }
-        if self.sent.last == 0 {
-            stream.inform(to, NO_RESULTS, b"");
-            return Rest::Idle;
-        }
-        let headers = format!(
-            "NATS/1.0 204 EOB\r\nNats-Num-Pending: {}\r\nNats-Last-Sequence: {}\r\n\
-             Nats-UpTo-Sequence: {}\r\n\r\n",
-            self.found.len(),
-            self.sent.last,
-            self.up_to
-        );
-        stream.answer(to, headers.as_bytes(), b"");
-        Rest::Idle
-    }
-
-    /// Looks for the last message of a subject.
-    fn look_at(&mut self, subject: SubjectId, state: SubjectState, log: &Log) -> Rest {
-        let last = if state.last <= self.up_to {
-            state.last
-        } else {
-            let mut name = Vec::new();
-            log.subject_name(subject, &mut name);
-            let only = Filter::only(&name);
-            let (older, from) = self.older.take().unwrap_or((0, state.first));
-            match log.next(from, &only) {
-                Found::Message(sequence) if sequence <= self.up_to => {
-                    self.older = Some((sequence, sequence + 1));
-                    return Rest::More;
-                }
-                Found::More(next) if next <= self.up_to => {
-                    self.older = Some((older, next));
-                    return Rest::of_search(log);
-                }
-                _ => older,
-            }
-        };
-        if last > 0 && last >= self.from {
-            self.found.push_back(last);
-        }
-        Rest::Idle
-    }
-
-    fn begin(&mut self, stream: &mut Reader<'_>, to: &[u8]) -> Rest {
-        if self.found.is_empty() {
-            stream.inform(to, NO_RESULTS, b"");
-            return Rest::Idle;
-        }
-        self.found.make_contiguous().sort_unstable();
-        self.is_sorted = true;
-        Rest::More
     }
 }

@@ -42,6 +42,10 @@ impl SubjectWalk {
         }
     }
 
+    pub(in crate::stream) fn filter(&self) -> &Filter {
+        &self.filter
+    }
+
     /// Does a limited amount of work, and counts it in the meter of the log.
     pub(in crate::stream) fn step(&mut self, log: &Log) -> Walked {
         let Some(id) = self.found.last().copied() else {

@@ -475,3 +475,39 @@ fn an_ack_that_waits_for_the_index_holds_for_the_next_consumer_of_a_work_queue()
     assert!(created.contains(r#""num_pending":199"#), "{created}");
     assert!(!world.stream.core.log.contains(51));
 }
+
+/// The search takes several slices, and the old values must be read from the files.
+#[test]
+fn multi_last_gives_one_point_of_a_stream_that_is_written_to() {
+    let put =
+        |subjects: Vec<String>| Step::Publish(subjects.into_iter().map(|it| (it, "")).collect());
+    let keys = |count| (0..count).map(|key| format!("a.{key}.x")).collect();
+    for slices_between in [0, 1, 2, 3, 5, 8, 13, 100] {
+        let fields = r#","allow_direct":true,"max_msgs_per_subject":1"#;
+        let mut world = World::new(fields, true, 1);
+        world.take(&put(keys(600)), 1);
+        let others = (0..3000).map(|key| format!("a.{key}.other")).collect();
+        world.take(&put(others), 2);
+
+        let body = r#"{"multi_last":["a.*.x"]}"#.to_owned();
+        world.begin(&Step::Request("DIRECT.GET.S".to_owned(), body), 3);
+        for _ in 0..slices_between {
+            _ = world.stream.run(&Quota::UNLIMITED, at(3));
+        }
+        // Two keys are new.
+        let heard = world.take(&put(keys(602)), 4);
+
+        let answers = heard.iter().filter(|[to, ..]| to == "asked");
+        let mut answers: Vec<&String> = answers.map(|[.., body]| body).collect();
+        let end = answers.pop().expect("an answer");
+        let number = |text: &str, name: &str| -> u64 {
+            let value = text.lines().find_map(|line| line.strip_prefix(name));
+            value.and_then(|it| it.parse().ok()).expect(name)
+        };
+        let replaced = number(end, "Nats-UpTo-Sequence: ") - 3600;
+        let sequences = answers.iter().map(|it| number(it, "Nats-Sequence: "));
+        let expected = (replaced + 1..=600).chain(3601..=3600 + replaced);
+        assert!(sequences.eq(expected), "after {slices_between} slices");
+        assert!(!world.stream.core.log.needs_single_removals(), "no view");
+    }
+}

@@ -1,0 +1,265 @@
+//! `multi_last`: the last messages of many subjects, at one point of the stream. *Control path.*
+//!
+//! The stream goes on while the request looks for its subjects and reads their messages. So the
+//! point is the end of the search, and from there on a view keeps the messages that are replaced.
+//!
+//! Invariant: an answer that ends with `EOB` leaves out no subject because it was written to.
+
+use super::{Outcome, Sent, UNREADABLE, WAITING_BYTES_MAX};
+use crate::api::MessageRequest;
+use crate::stream::Rest;
+use crate::stream::readers::Reader;
+use crate::stream::readers::get::nanos;
+use crate::stream::scan::{Slice, SubjectWalk, Walked, still_matches};
+use std::collections::{BTreeSet, VecDeque};
+use trunkline_base::budget::price;
+use trunkline_base::subject::Pattern;
+use trunkline_log::{Filter, Found, Log, Position, Sequence, SubjectId, SubjectState, ViewId};
+
+/// Subjects of one request.
+const LASTS_MAX: usize = 1024;
+
+/// A search looks at so many of the messages that come meanwhile, so that it ends under any load.
+/// Subjects that begin with a later one are then newer than the request, and may be missing.
+const NEWCOMERS_MAX: u32 = 1 << 16;
+
+const NO_RESULTS: &[u8] = b"NATS/1.0 404 No Results\r\n\r\n";
+const TOO_MANY: &[u8] = b"NATS/1.0 413 Too Many Results\r\n\r\n";
+const OVERTAKEN: &[u8] = b"NATS/1.0 500 Too Many Messages Were Replaced\r\n\r\n";
+
+#[derive(Debug)]
+pub(super) struct Lasts {
+    walk: SubjectWalk,
+    from: Sequence,
+    /// The time before which it ends, until `up_to` is found.
+    before_time: Option<u64>,
+    /// Inclusive.
+    up_to: Sequence,
+    /// During the search of a request that names no point.
+    present: Option<Present>,
+    batch: u64,
+    /// The last message found so far of the subject at which the walk stands, where newer ones lie
+    /// beyond `up_to`, and where the search for it goes on.
+    older: Option<(Sequence, Sequence)>,
+    /// Ascending as soon as all subjects are looked at.
+    found: VecDeque<Sequence>,
+    is_sorted: bool,
+    /// From the first pause after the search.
+    view: Option<ViewId>,
+    sent: Sent,
+}
+
+/// The subjects whose last messages are taken when the search ends.
+#[derive(Debug)]
+struct Present {
+    subjects: BTreeSet<SubjectId>,
+    /// The end of the log at the request.
+    began_at: Position,
+    /// The messages from here on may have subjects that the walk has missed.
+    unseen: Sequence,
+    newcomers: u32,
+}
+
+impl Lasts {
+    pub(super) fn new(request: &MessageRequest, log: &Log, batch: u64, sent: Sent) -> Lasts {
+        let patterns = request.multi_last.iter().map(String::as_bytes);
+        let patterns: Vec<Pattern<'_>> = patterns.filter_map(Pattern::new).collect();
+        let names_point = request.up_to_seq > 0 || request.up_to_time.is_some();
+        Lasts {
+            present: (!names_point && !patterns.is_empty()).then(|| Present {
+                subjects: BTreeSet::new(),
+                began_at: log.end(),
+                unseen: log.next_sequence().max(request.sequence),
+                newcomers: 0,
+            }),
+            // Without a pattern, a filter would mean all subjects.
+            walk: match patterns.is_empty() {
+                true => SubjectWalk::ended(),
+                false => SubjectWalk::new(Filter::new(patterns)),
+            },
+            from: request.sequence,
+            before_time: request.up_to_time.map(nanos),
+            up_to: request.up_to_seq,
+            batch: if batch == 0 { u64::MAX } else { batch },
+            older: None,
+            found: VecDeque::new(),
+            is_sorted: false,
+            view: None,
+            sent,
+        }
+    }
+
+    pub(super) fn run(&mut self, stream: &mut Reader<'_>, to: &[u8], no_headers: bool) -> Rest {
+        if !self.is_sorted
+            && let Some(rest) = self.search(stream, to)
+        {
+            return rest;
+        }
+        let rest = self.send(stream, to, no_headers);
+        match (rest, self.view) {
+            (Rest::Idle, Some(view)) => stream.log.views().close(view),
+            (Rest::More | Rest::Reading, None) => {
+                let left = self.found.iter().copied().collect();
+                self.view = Some(stream.log.views().open_for(left));
+            }
+            (Rest::Idle, None) | (_, Some(_)) => {}
+        }
+        rest
+    }
+
+    /// Does one slice of the search. `None` if the messages can be sent now.
+    fn search(&mut self, stream: &mut Reader<'_>, to: &[u8]) -> Option<Rest> {
+        if let Some(time) = self.before_time {
+            let Some(end) = stream.log.find_time(time) else {
+                return Some(stream.pause(to));
+            };
+            (self.before_time, self.up_to) = (None, end - 1);
+        }
+        let mut slice = Slice::new(stream.log, LASTS_MAX);
+        while slice.goes_on(stream.log) {
+            let rest = match self.walk.step(stream.log) {
+                Walked::At(subject, state) => self.look_at(subject, state, stream.log),
+                Walked::Searching => {
+                    self.older = None;
+                    Rest::More
+                }
+                Walked::End => match &mut self.present {
+                    Some(present) => present.look_at_newcomer(self.walk.filter(), stream.log),
+                    None => Rest::Idle,
+                },
+            };
+            let subjects = self.present.as_ref().map_or(0, |it| it.subjects.len());
+            if self.found.len() + subjects > LASTS_MAX {
+                stream.inform(to, TOO_MANY, b"");
+                return Some(Rest::Idle);
+            }
+            match rest {
+                Rest::More => {}
+                Rest::Reading => return Some(stream.pause(to)),
+                // A view would have to keep all messages while earlier answers wait.
+                Rest::Idle if stream.replies.bytes() > WAITING_BYTES_MAX => break,
+                Rest::Idle => {
+                    self.end_search(stream.log);
+                    return None;
+                }
+            }
+        }
+        Some(Rest::More)
+    }
+
+    /// Looks for the last message of the subject at which the walk stands.
+    fn look_at(&mut self, subject: SubjectId, state: SubjectState, log: &Log) -> Rest {
+        let last = if self.present.is_some() || state.last <= self.up_to {
+            state.last
+        } else {
+            let mut name = Vec::new();
+            log.subject_name(subject, &mut name);
+            let only = Filter::only(&name);
+            let (older, from) = self.older.take().unwrap_or((0, state.first));
+            match log.next(from, &only) {
+                Found::Message(sequence) if sequence <= self.up_to => {
+                    self.older = Some((sequence, sequence + 1));
+                    return Rest::More;
+                }
+                Found::More(next) if next <= self.up_to => {
+                    self.older = Some((older, next));
+                    return Rest::of_search(log);
+                }
+                _ => older,
+            }
+        };
+        if last > 0 && last >= self.from {
+            match &mut self.present {
+                Some(present) => drop(present.subjects.insert(subject)),
+                None => self.found.push_back(last),
+            }
+        }
+        self.walk.pass();
+        Rest::More
+    }
+
+    fn end_search(&mut self, log: &Log) {
+        if let Some(present) = self.present.take() {
+            let is_unchanged = log.end() == present.began_at;
+            let last_of = |id: SubjectId| {
+                let last = log.subject_state(id)?.last;
+                let matches = || is_unchanged || still_matches(id, self.walk.filter(), log);
+                (last >= self.from && matches()).then_some(last)
+            };
+            self.found = present.subjects.into_iter().filter_map(last_of).collect();
+            self.up_to = log.state().last;
+        }
+        self.found.make_contiguous().sort_unstable();
+        self.is_sorted = true;
+    }
+
+    /// Sends as many of the messages as it can at once.
+    fn send(&mut self, stream: &mut Reader<'_>, to: &[u8], no_headers: bool) -> Rest {
+        if self.view.is_some_and(|it| stream.log.views().is_lost(it)) {
+            stream.answer(to, OVERTAKEN, b"");
+            return Rest::Idle;
+        }
+        while let Some(sequence) = self.found.front().copied().filter(|_| self.batch > 0) {
+            if stream.replies.bytes() > WAITING_BYTES_MAX {
+                return Rest::More;
+            }
+            let pending = self.found.len() as u64 - 1;
+            let batch = Some((pending, self.sent.last));
+            match stream.send(to, sequence, self.view, no_headers, batch) {
+                Outcome::Reading => return Rest::Reading,
+                Outcome::Unreadable => {
+                    stream.answer(to, UNREADABLE, b"");
+                    return Rest::Idle;
+                }
+                Outcome::Gone | Outcome::Damaged => {}
+                Outcome::Sent(bytes) => {
+                    self.batch -= 1;
+                    if self.sent.note(sequence, bytes) {
+                        self.batch = 0;
+                    }
+                }
+            }
+            if let Some(view) = self.view {
+                stream.log.views().pass(view, sequence);
+            }
+            self.found.pop_front();
+        }
+        if self.sent.last == 0 {
+            stream.inform(to, NO_RESULTS, b"");
+            return Rest::Idle;
+        }
+        let headers = format!(
+            "NATS/1.0 204 EOB\r\nNats-Num-Pending: {}\r\nNats-Last-Sequence: {}\r\n\
+             Nats-UpTo-Sequence: {}\r\n\r\n",
+            self.found.len(),
+            self.sent.last,
+            self.up_to
+        );
+        stream.answer(to, headers.as_bytes(), b"");
+        Rest::Idle
+    }
+}
+
+impl Present {
+    /// Notes the subject of the next matching message that has come during the search.
+    /// [`Rest::Idle`] if there is none.
+    fn look_at_newcomer(&mut self, filter: &Filter, log: &Log) -> Rest {
+        if self.newcomers == NEWCOMERS_MAX || self.unseen >= log.next_sequence() {
+            return Rest::Idle;
+        }
+        match log.next(self.unseen, filter) {
+            Found::End => Rest::Idle,
+            Found::More(next) => {
+                self.unseen = next;
+                Rest::of_search(log)
+            }
+            Found::Message(sequence) if !log.is_indexed(sequence) => Rest::Reading,
+            Found::Message(sequence) => {
+                log.meter.count(price::LOOK_UP);
+                self.subjects.extend(log.subject_of(sequence));
+                (self.unseen, self.newcomers) = (sequence + 1, self.newcomers + 1);
+                Rest::More
+            }
+        }
+    }
+}
