@@ -145,6 +145,9 @@ impl StreamView<'_> {
             }
             State::Open(open) | State::Recovering(open) => {
                 self.context.usage.forget(self.key, &open);
+                open.stream.refuse_waiting_gets(|to, headers, payload| {
+                    self.context.responder.answer(to, headers, payload);
+                });
                 let (log, consumers, mut answers, waiting) = open.stream.end();
                 if log.is_replicated() {
                     // They may rest on changes that are never committed.

@@ -10,6 +10,8 @@ use super::request::NO_RESPONDERS;
 use super::retention::{Delete, TrimSubjects};
 use super::scan::Slice;
 use super::{Rest, Stream};
+use crate::api::{self, MessageShown};
+use crate::errors::STREAM_NOT_FOUND;
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use trunkline_base::budget::price;
@@ -96,6 +98,20 @@ impl Jobs {
 }
 
 impl Stream {
+    /// The stream is deleted. Gives the gets that wait the answers that later ones will get.
+    pub fn refuse_waiting_gets(&self, mut say: impl FnMut(&[u8], &[u8], &[u8])) {
+        for job in &self.jobs.others {
+            match job {
+                Job::DirectGet(job) => say(&job.to, NO_RESPONDERS, b""),
+                Job::Get(job) => {
+                    let refusal = api::answer::<MessageShown>(job.answer, Err(STREAM_NOT_FOUND));
+                    say(&job.to, b"", &refusal);
+                }
+                _ => {}
+            }
+        }
+    }
+
     /// Does the first slice of a job at once. Most need no other.
     pub(super) fn begin(&mut self, mut job: Job) {
         if self.run_job(&mut job) != Rest::Idle {

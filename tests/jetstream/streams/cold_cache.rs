@@ -9,6 +9,7 @@ on_both_servers!(
     a_key_of_a_full_bucket_is_overwritten_after_a_restart,
     batches_go_on_from_the_stored_values_of_counters,
     a_burst_of_gets_for_values_on_the_disk_is_answered,
+    gets_that_wait_for_the_disk_are_answered_when_the_stream_is_deleted,
 );
 
 /// With so short a window, a start does not read the messages for their ids.
@@ -81,14 +82,13 @@ fn batches_go_on_from_the_stored_values_of_counters(launch: Launch) {
     }
 }
 
-/// They are far more than may wait for one stream.
-fn a_burst_of_gets_for_values_on_the_disk_is_answered(launch: Launch) {
-    const KEYS: usize = 20_000;
+/// Stores the keys `b.0` and so on, whose values are then only on the disk.
+fn cold_bucket(launch: Launch, keys: usize) -> StoringServer {
     let mut server = StoringServer::start(launch);
     let mut client = server.client();
     let bucket = r#""max_msgs_per_subject":1,"allow_direct":true"#;
     client.add_stream("B", &format!(r#""subjects":["b.*"],{bucket},{WINDOW}"#));
-    for key in 0..KEYS {
+    for key in 0..keys {
         let (subject, value) = (format!("b.{key}"), format!("{key:0480}"));
         match key % 1000 {
             999 => assert_stored(&client.store(&subject, value.as_bytes())),
@@ -96,21 +96,46 @@ fn a_burst_of_gets_for_values_on_the_disk_is_answered(launch: Launch) {
         }
     }
     restart_after_the_window(&mut server);
-    let mut client = server.client();
-    client.listen("got");
+    server
+}
+
+/// A get for each key, in an order that reading ahead does not help.
+fn burst_of_gets(keys: usize) -> String {
     let get = |at| {
         format!(
             "PUB $JS.API.DIRECT.GET.B.b.{} got 0\r\n\r\n",
-            at * 7919 % KEYS
+            at * 7919 % keys
         )
     };
-    let burst = (0..KEYS).map(get).collect::<Vec<_>>().concat();
+    (0..keys).map(get).collect::<Vec<_>>().concat()
+}
+
+/// They are far more than may wait for one stream.
+fn a_burst_of_gets_for_values_on_the_disk_is_answered(launch: Launch) {
+    const KEYS: usize = 20_000;
+    let server = cold_bucket(launch, KEYS);
+    let mut client = server.client();
+    client.listen("got");
+    let burst = burst_of_gets(KEYS);
     client.raw.send(burst.as_bytes()).expect("the server reads");
-    let mut keys = BTreeSet::new();
+    let mut values = BTreeSet::new();
     for _ in 0..KEYS {
         let answer = client.next();
-        assert_eq!(answer.status(), None, "after {} answers", keys.len());
-        keys.insert(answer.payload().to_vec());
+        assert_eq!(answer.status(), None, "after {} answers", values.len());
+        values.insert(answer.payload().to_vec());
     }
-    assert_eq!(keys.len(), KEYS);
+    assert_eq!(values.len(), KEYS);
+}
+
+fn gets_that_wait_for_the_disk_are_answered_when_the_stream_is_deleted(launch: Launch) {
+    const KEYS: usize = 2000;
+    let server = cold_bucket(launch, KEYS);
+    let mut client = server.client();
+    client.listen("got");
+    let burst = burst_of_gets(KEYS) + "PUB $JS.API.STREAM.DELETE.B deleted 0\r\n\r\n";
+    client.raw.send(burst.as_bytes()).expect("the server reads");
+    for _ in 0..KEYS {
+        let status = client.next().status();
+        assert!(matches!(status, None | Some(503)), "{status:?}");
+    }
 }
