@@ -131,6 +131,20 @@ impl Assignment {
         self.revision += 1;
     }
 
+    /// Wants as many of the active servers as it has replicas. After an earlier move or scaling
+    /// that is not over, `origin` does not know them. The servers that came last are preferred,
+    /// because the others may be on their way out.
+    fn fit_wanted_to_replicas(&mut self) {
+        let spare = self.active.iter().rev();
+        let spare = spare.filter(|it| !self.wanted.contains(it));
+        let mut all: Vec<Peer> = self.wanted.iter().chain(spare).copied().collect();
+        all[..self.wanted.len()].sort_by_key(|it| !self.voters.contains(it));
+        all.truncate(self.replicas());
+        if all.len() != self.wanted.len() {
+            self.wanted = all;
+        }
+    }
+
     /// The assignment after a report. `None` if that changes nothing.
     pub(crate) fn after(&self, report: &LeaderReport) -> Option<Assignment> {
         let is_current = (report.group, report.revision) == (self.group, self.revision);
@@ -149,6 +163,9 @@ impl Assignment {
                         .filter(|(_, config)| *config == previous);
                     new.wanted = origin.map_or(new.wanted, |(wanted, _)| wanted.clone());
                     (new.config, new.revision) = (previous, self.revision + 1);
+                    if origin.is_none() && new.replicas() != self.replicas() {
+                        new.fit_wanted_to_replicas();
+                    }
                 }
                 (_, None) => return None,
             }

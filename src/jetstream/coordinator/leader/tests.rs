@@ -429,3 +429,28 @@ fn a_refused_update_goes_back_with_its_scaling() {
     assert_eq!((back.revision, &back.active), (6, &updated.active));
     assert_eq!((back.after(&report), back.previous), (None, None));
 }
+
+#[test]
+fn a_refused_scaling_goes_back_to_one_that_is_not_over() {
+    let scaled = |stream: &Assignment, wanted: &[u64]| {
+        let mut new = moved(stream.clone(), wanted);
+        new.previous = Some(stream.config.clone());
+        new.config.num_replicas = wanted.len().try_into().expect("few");
+        new
+    };
+    let cases: [[&[u64]; 3]; 2] = [
+        [&[1, 2], &[1, 2, 3], &[1, 2, 3, 4, 5]],
+        [&[1, 2], &[1, 2, 3, 4, 5], &[1, 2, 3, 4]],
+    ];
+    for [first, second, refused] in cases {
+        let mut updated = scaled(&scaled(&ready(first), second), refused);
+        updated.voters = peers(first);
+        let mut report = done(&updated);
+        report.refusal = Some(CLUSTER_NOT_AVAILABLE);
+        let back = updated.after(&report).expect("it is news");
+        assert_eq!(
+            (back.replicas(), back.wanted),
+            (second.len(), peers(second))
+        );
+    }
+}
