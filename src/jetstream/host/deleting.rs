@@ -143,16 +143,13 @@ impl StreamView<'_> {
                 // This log writes nothing, so it needs no secret.
                 (Log::in_files(closed.directory, 1, 0), Default::default())
             }
-            State::Open(open) | State::Recovering(open) => {
+            State::Open(mut open) | State::Recovering(mut open) => {
                 self.context.usage.forget(self.key, &open);
-                open.stream.refuse_waiting_gets(|to, headers, payload| {
-                    self.context.responder.answer(to, headers, payload);
+                open.stream.refuse_waiting(|answer| {
+                    let responder = &mut self.context.responder;
+                    responder.answer(answer.to, answer.headers, answer.payload);
                 });
-                let (log, consumers, mut answers, waiting) = open.stream.end();
-                if log.is_replicated() {
-                    // They may rest on changes that are never committed.
-                    answers = Default::default();
-                }
+                let (log, consumers, answers, waiting) = open.stream.end();
                 self.context.deletions.consumers.push(consumers);
                 let status = Status::ConsumerDeleted.to_string();
                 for client in waiting {

@@ -10,7 +10,7 @@ use super::request::NO_RESPONDERS;
 use super::retention::{Delete, TrimSubjects};
 use super::scan::Slice;
 use super::{Rest, Stream};
-use crate::api::{self, MessageShown};
+use crate::api::{self, Success};
 use crate::errors::STREAM_NOT_FOUND;
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -75,10 +75,25 @@ impl Jobs {
         core.atomic.has_release() || self.others.iter().any(is_change)
     }
 
-    /// Tells the clients of all jobs that the stream has ceased to lead.
-    pub(super) fn give_up(&self, core: &mut Core) {
-        self.listings.iter().for_each(|show| show.give_up(core));
+    /// The stream is deleted. Gives the gets that wait the answers that later ones will get.
+    pub(super) fn refuse_gets(&self, core: &mut Core) {
         for job in &self.others {
+            match job {
+                Job::DirectGet(job) => core.inform(&job.to, NO_RESPONDERS, b""),
+                Job::Get(job) => {
+                    let refusal = api::answer::<Success>(job.answer, Err(STREAM_NOT_FOUND));
+                    core.inform(&job.to, b"", &refusal);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Ends all jobs, and tells their clients that the stream has ceased to lead.
+    pub(super) fn give_up(&mut self, core: &mut Core) {
+        let Jobs { listings, others } = std::mem::take(self);
+        listings.iter().for_each(|show| show.give_up(core));
+        for job in &others {
             match job {
                 Job::Purge(job) => job.give_up(core),
                 Job::Delete(job) => job.give_up(core),
@@ -98,20 +113,6 @@ impl Jobs {
 }
 
 impl Stream {
-    /// The stream is deleted. Gives the gets that wait the answers that later ones will get.
-    pub fn refuse_waiting_gets(&self, mut say: impl FnMut(&[u8], &[u8], &[u8])) {
-        for job in &self.jobs.others {
-            match job {
-                Job::DirectGet(job) => say(&job.to, NO_RESPONDERS, b""),
-                Job::Get(job) => {
-                    let refusal = api::answer::<MessageShown>(job.answer, Err(STREAM_NOT_FOUND));
-                    say(&job.to, b"", &refusal);
-                }
-                _ => {}
-            }
-        }
-    }
-
     /// Does the first slice of a job at once. Most need no other.
     pub(super) fn begin(&mut self, mut job: Job) {
         if self.run_job(&mut job) != Rest::Idle {

@@ -152,6 +152,16 @@ impl Stream {
         (unanswered, pulls)
     }
 
+    /// The stream is about to be deleted here, so no request goes on. The answers of a replica may
+    /// rest on changes that are never committed, and `say` gets errors in their place at once.
+    pub fn refuse_waiting(&mut self, mut say: impl FnMut(Answer<'_>)) {
+        if !self.core.log.is_replicated() {
+            return self.jobs.refuse_gets(&mut self.core);
+        }
+        let (mut answers, _) = self.take_unanswered();
+        answers.release(true, usize::MAX, &mut say);
+    }
+
     /// Whether an answer for a client waits for a commit. A stream that is only read has answers
     /// all the time, and commits nothing.
     #[inline]

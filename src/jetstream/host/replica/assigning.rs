@@ -320,11 +320,13 @@ impl Replicas {
         let replica = &mut self[key];
         replica.rebirth = rebirth;
         if !matches!(streams[key].state, State::Deleting(_) | State::Deleted) {
+            // While it is a member, so that it listens for all that is still on its way.
+            replica.set_serving(&mut streams.view(key, context), false);
             let of_member = replica
                 .member
                 .take()
                 .and_then(|mut it| it.group.raft_log.take());
-            replica.set_serving(&mut streams.view(key, context), false);
+            replica.reads.refuse_all(&mut context.responder);
             for pull in replica.keep_answers(&mut streams.view(key, context)) {
                 context.end_pull(&pull);
             }

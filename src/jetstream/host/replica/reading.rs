@@ -6,8 +6,9 @@
 use super::StreamReplica;
 use crate::consumer::Interest;
 use crate::host::backlog::QueuedMessage;
+use crate::host::responder::Responder;
 use crate::host::view::StreamView;
-use crate::stream::{Publication, Role};
+use crate::stream::{NO_RESPONDERS, Publication, Role};
 use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_base::budget::price;
@@ -30,6 +31,13 @@ impl Reads {
     pub(super) fn wait_for(&mut self, index: u64) {
         for (awaited, ..) in &mut self.waiting {
             *awaited = index.max(*awaited);
+        }
+    }
+
+    /// The replica ends. Clients take "no responders" neither for a value nor for a missing key.
+    pub(super) fn refuse_all(&mut self, responder: &mut Responder) {
+        for (.., get) in std::mem::take(self).waiting {
+            responder.answer(get.get().reply, NO_RESPONDERS, b"");
         }
     }
 

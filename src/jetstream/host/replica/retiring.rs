@@ -117,6 +117,7 @@ impl StreamReplica {
             &stream.account,
             stream.name(),
         );
+        let group = self.member.as_ref().map(|it| &it.group);
         let (mut ended, mut patterns) = (Vec::new(), vec![strays::LISTENING.to_owned()]);
         for (id, role, pattern) in context.interests.described(view.key) {
             let account = match role {
@@ -126,7 +127,10 @@ impl StreamReplica {
                 _ => continue,
             };
             ended.push((id, role));
-            patterns.push(strays::prefix(account) + pattern);
+            // A stream without a group has no successor. But the catalog answers its requests.
+            if group.is_some() || role == Role::Requests {
+                patterns.push(strays::prefix(account) + pattern);
+            }
         }
         let all = &mut context.cluster_mut().retirements;
         let known = self.retirement.filter(|key| all.all.contains_key(key));
@@ -135,7 +139,6 @@ impl StreamReplica {
             u32::MAX - 1 - all.count
         });
         self.retirement = Some(key);
-        let group = self.member.as_ref().map(|it| &it.group);
         let is_alone = group.is_none_or(|it| it.is_leader() && it.term() == self.lead.term);
         let own = all.all.entry(key).or_default();
         own.unknown = publish_refusal(stream.name(), &outcome_unknown());
@@ -147,11 +150,9 @@ impl StreamReplica {
         all.ended
             .extend(ended.into_iter().map(|(id, role)| (id, (key, role))));
         all.look_by(now.after(QUIET_PERIOD));
-        // A stream without a group has no successor, and its clients would learn nothing.
-        let patterns = group.map_or(&[][..], |_| &patterns);
         context
             .interests
-            .set_in(InterestKind::System, (key, Role::Strays), patterns);
+            .set_in(InterestKind::System, (key, Role::Strays), &patterns);
     }
 
     /// The stream has resigned, so another server may serve it. Then `pulls` are ended.
