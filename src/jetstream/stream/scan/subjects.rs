@@ -12,7 +12,7 @@ pub(in crate::stream) struct SubjectWalk {
     at: u32,
     are_all_found: bool,
     found: Vec<SubjectId>,
-    /// The end of the log when these were found.
+    /// How far the log had changed when these were found.
     found_at: Position,
 }
 
@@ -53,10 +53,10 @@ impl SubjectWalk {
                 return Walked::End;
             }
             self.are_all_found = log.subjects(&self.filter, &mut self.at, &mut self.found);
-            self.found_at = log.end();
+            self.found_at = log.changed();
             return Walked::Searching;
         };
-        let is_certain = self.filter.is_all() || log.end() == self.found_at;
+        let is_certain = self.filter.is_all() || log.changed() == self.found_at;
         match log.subject_state(id) {
             Some(state) if is_certain || still_matches(id, &self.filter, log) => {
                 Walked::At(id, state)

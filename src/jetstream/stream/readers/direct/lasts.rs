@@ -3,7 +3,8 @@
 //! The stream goes on while the request looks for its subjects and reads their messages. So the
 //! point is the end of the search, and from there on a view keeps the messages that are replaced.
 //!
-//! Invariant: an answer that ends with `EOB` leaves out no subject because it was written to.
+//! Invariant: unless the request names an earlier point, an answer that ends with `EOB` leaves out
+//! no subject because it was written to.
 
 use super::{Outcome, Sent, UNREADABLE, WAITING_BYTES_MAX};
 use crate::api::MessageRequest;
@@ -53,7 +54,7 @@ pub(super) struct Lasts {
 #[derive(Debug)]
 struct Present {
     subjects: BTreeSet<SubjectId>,
-    /// The end of the log at the request.
+    /// How far the log had changed at the request.
     began_at: Position,
     /// The messages from here on may have subjects that the walk has missed.
     unseen: Sequence,
@@ -68,7 +69,7 @@ impl Lasts {
         Lasts {
             present: (!names_point && !patterns.is_empty()).then(|| Present {
                 subjects: BTreeSet::new(),
-                began_at: log.end(),
+                began_at: log.changed(),
                 unseen: log.next_sequence().max(request.sequence),
                 newcomers: 0,
             }),
@@ -136,7 +137,7 @@ impl Lasts {
             match rest {
                 Rest::More => {}
                 Rest::Reading => return Some(stream.pause(to)),
-                // A view would have to keep all messages while earlier answers wait.
+                // Nothing can be sent yet. If the search ended now, a view would be needed.
                 Rest::Idle if stream.replies.bytes() > WAITING_BYTES_MAX => break,
                 Rest::Idle => {
                     self.end_search(stream.log);
@@ -180,7 +181,7 @@ impl Lasts {
 
     fn end_search(&mut self, log: &Log) {
         if let Some(present) = self.present.take() {
-            let is_unchanged = log.end() == present.began_at;
+            let is_unchanged = log.changed() == present.began_at;
             let last_of = |id: SubjectId| {
                 let last = log.subject_state(id)?.last;
                 let matches = || is_unchanged || still_matches(id, self.walk.filter(), log);
