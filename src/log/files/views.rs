@@ -143,6 +143,13 @@ impl<'a> LogViews<'a> {
         !self.views.open.contains_key(&id)
     }
 
+    /// Whether the view has kept this message in a file, and reads of that fail.
+    pub fn is_unreadable(&self, id: ViewId, sequence: Sequence) -> bool {
+        let view = self.views.open.get(&id);
+        view.is_some_and(|view| view.window.has_failed && !view.copies.contains_key(&sequence))
+            && !self.messages.contains(sequence)
+    }
+
     /// The memory of what a view keeps.
     pub fn kept_bytes(&self, id: ViewId) -> usize {
         self.views.open.get(&id).map_or(0, |view| view.kept_bytes)
@@ -228,6 +235,10 @@ impl Views {
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.open.is_empty()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.open.len()
     }
 
     /// The memory of what all views keep.

@@ -45,6 +45,7 @@ use crate::replication::{Replication, Replicator};
 use crate::{LogMemory, Lookup, NewMessage, Removal, Removed, Sequence};
 use std::ops::Deref;
 use std::sync::Arc;
+use trunkline_base::budget::price;
 
 /// The messages of one stream. It dereferences to its [`Messages`], which answer searches and
 /// counts.
@@ -179,6 +180,7 @@ impl Log {
     pub(crate) fn forget(&mut self, sequence: Sequence) -> Option<Removed> {
         let index = self.messages.segments.index_of(sequence)?;
         if !self.views.is_empty() {
+            self.messages.meter.count(self.views.len() * price::NODE);
             self.views.keep(&self.messages.segments[index], sequence);
         }
         let removed = self.messages.remove_at(index, sequence)?;

@@ -197,7 +197,9 @@ impl Reader<'_> {
         no_headers: bool,
         batch: Option<(u64, Sequence)>,
     ) -> Outcome {
-        if self.log.files().is_unreadable(sequence) {
+        if self.log.files().is_unreadable(sequence)
+            || view.is_some_and(|view| self.log.views().is_unreadable(view, sequence))
+        {
             return Outcome::Unreadable;
         }
         // The messages of a batch leave in order, and its end says what there is.
