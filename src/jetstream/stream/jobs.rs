@@ -10,8 +10,6 @@ use super::request::NO_RESPONDERS;
 use super::retention::{Delete, TrimSubjects};
 use super::scan::Slice;
 use super::{Rest, Stream};
-use crate::api::{self, Success};
-use crate::errors::STREAM_NOT_FOUND;
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use trunkline_base::budget::price;
@@ -75,21 +73,7 @@ impl Jobs {
         core.atomic.has_release() || self.others.iter().any(is_change)
     }
 
-    /// The stream is deleted. Gives the gets that wait the answers that later ones will get.
-    pub(super) fn refuse_gets(&self, core: &mut Core) {
-        for job in &self.others {
-            match job {
-                Job::DirectGet(job) => core.inform(&job.to, NO_RESPONDERS, b""),
-                Job::Get(job) => {
-                    let refusal = api::answer::<Success>(job.answer, Err(STREAM_NOT_FOUND));
-                    core.inform(&job.to, b"", &refusal);
-                }
-                _ => {}
-            }
-        }
-    }
-
-    /// Ends all jobs, and tells their clients that the stream has ceased to lead.
+    /// Ends all jobs, and tells their clients: the stream has ceased to lead, or is deleted.
     pub(super) fn give_up(&mut self, core: &mut Core) {
         let Jobs { listings, others } = std::mem::take(self);
         listings.iter().for_each(|show| show.give_up(core));

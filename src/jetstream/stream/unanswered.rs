@@ -156,7 +156,7 @@ impl Stream {
     /// rest on changes that are never committed, and `say` gets errors in their place at once.
     pub fn refuse_waiting(&mut self, mut say: impl FnMut(Answer<'_>)) {
         if !self.core.log.is_replicated() {
-            return self.jobs.refuse_gets(&mut self.core);
+            return self.jobs.give_up(&mut self.core);
         }
         let (mut answers, _) = self.take_unanswered();
         answers.release(true, usize::MAX, &mut say);

@@ -32,6 +32,8 @@ use trunkline_base::subject::{Subject, strays};
 pub(super) struct Retirements {
     /// By the key of their subscriptions for strays, which no stream has.
     all: BTreeMap<u32, Retirement>,
+    /// Those keys, by the subject of the leader. A name has one, so a stray is answered once.
+    keys: BTreeMap<String, u32>,
     count: u32,
     /// Their ended subscriptions, with those keys.
     ended: BTreeMap<InterestId, (u32, Role)>,
@@ -133,8 +135,7 @@ impl StreamReplica {
             }
         }
         let all = &mut context.cluster_mut().retirements;
-        let known = self.retirement.filter(|key| all.all.contains_key(key));
-        let key = known.unwrap_or_else(|| {
+        let key = *all.keys.entry(leader.clone()).or_insert_with(|| {
             all.count = (all.count + 1) % (1 << 30);
             u32::MAX - 1 - all.count
         });
@@ -319,6 +320,7 @@ impl HostContext {
             all.errors = VecDeque::new();
         }
         for own in over.iter().filter_map(|key| all.all.remove(key)) {
+            all.keys.remove(&own.leader);
             for id in own.ended {
                 all.ended.remove(&id);
             }
