@@ -125,8 +125,8 @@ use crate::file_work::{WalNews, WalRequest};
 use crate::ids::{LogId, StreamId};
 use crate::interest::InterestId;
 use crate::restored::Restored;
-use crate::stream::Publication;
 use crate::stream::StreamSubscription;
+use crate::stream::{GET_WEIGHT, Publication};
 use front::Front;
 use inheriting::Part;
 use interests::Role;
@@ -363,6 +363,14 @@ impl JetStreamAccount {
         match &self.front {
             Some(front) if id < FIRST_OF_HOST => front.waiting_bytes() as u64,
             _ => self.host.waiting_bytes(id),
+        }
+    }
+
+    /// How many of those bytes each byte of a message for this subscription adds.
+    pub fn weight(&self, id: InterestId) -> u64 {
+        match self.host.context.interests.get(id) {
+            Some((_, Role::DirectGets | Role::GetsOfOrigin)) => GET_WEIGHT,
+            _ => 1,
         }
     }
 

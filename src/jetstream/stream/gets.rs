@@ -14,6 +14,11 @@ use crate::api::needs_higher_level;
 use crate::consumer::Moment;
 use trunkline_log::Messages;
 
+/// A direct get that waits counts so many times its own bytes, because a read follows from it.
+pub(crate) const GET_WEIGHT: u64 = 128;
+/// About the bytes of a direct get.
+const GET_BYTES: u64 = 64;
+
 impl Stream {
     /// Answers `first` and as many of the direct gets behind it as are plain, for one slice.
     /// Returns how many of these it has taken, or `None` if it has not even taken `first`.
@@ -61,9 +66,8 @@ impl Stream {
     /// are held for it, as publishers are for writes, long before their gets would be refused.
     #[inline]
     pub fn awaited_read_bytes(&self) -> u64 {
-        const READ_BYTES: u64 = 8 << 10;
         const FEW_REQUESTS: usize = 512;
-        self.jobs.len().saturating_sub(FEW_REQUESTS) as u64 * READ_BYTES
+        self.jobs.len().saturating_sub(FEW_REQUESTS) as u64 * GET_BYTES * GET_WEIGHT
     }
 
     /// The part of a direct get's subject before its key.

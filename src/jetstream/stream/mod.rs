@@ -103,6 +103,7 @@ pub use consumers::Consumers;
 pub(crate) use disk::error_of_unwritten;
 pub use dispatcher::Dispatcher;
 pub use effects::{OutboundMessage, StreamEffect, StreamSubscription};
+pub(crate) use gets::GET_WEIGHT;
 pub use intake::Intake;
 pub use messages::{Outgoing, Publication, Run};
 pub use offline::{RepairedStates, States, UnloadedStream, is_readable};

@@ -125,6 +125,10 @@ impl Receiver for Streams<'_> {
     fn waiting_bytes(&self, id: InterestId) -> u64 {
         self.jetstream.waiting_bytes(id)
     }
+
+    fn weight(&self, id: InterestId) -> u64 {
+        self.jetstream.weight(id)
+    }
 }
 
 /// The clients of the account, for its consumers.

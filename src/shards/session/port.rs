@@ -112,6 +112,11 @@ pub(super) trait Receiver {
     /// Bytes of the messages of a subscription that were taken and wait in memory, for the disk or
     /// for their stream to open.
     fn waiting_bytes(&self, id: InterestId) -> u64;
+
+    /// How many of those bytes each byte of a message for this subscription adds.
+    fn weight(&self, _id: InterestId) -> u64 {
+        1
+    }
 }
 
 impl Port {

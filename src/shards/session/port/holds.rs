@@ -109,13 +109,14 @@ impl Holds {
         if waiting == 0 || waiting <= mark_of(&context.settings.capacity) {
             return;
         }
+        let weight = usize::try_from(receiver.weight(id)).unwrap_or(1);
         let mut burst: Option<Burst> = None;
         for message in taken.filter_map(|index| batch.get(index)) {
             let (sender, bytes) = (message.sender, 0);
             if let Some(ended) = burst.take_if(|one| one.sender != sender) {
                 self.hold(ended, waiting, context);
             }
-            burst.get_or_insert(Burst { id, sender, bytes }).bytes += weight_of(&message);
+            burst.get_or_insert(Burst { id, sender, bytes }).bytes += bytes_of(&message) * weight;
         }
         if let Some(ended) = burst {
             self.hold(ended, waiting, context);
@@ -164,7 +165,8 @@ impl Holds {
                 behind.feeders.release(room.max(1), lift);
                 behind.release_at = now.after(RELEASE_EVERY);
             }
-            let room = has_caught_up.then(|| mark - behind.waiting);
+            // Other servers count the bytes of the messages themselves.
+            let room = has_caught_up.then(|| (mark - behind.waiting) / receiver.weight(*id));
             next = next.min(behind.review_far(room, now, |credit| {
                 self.notices.push((*id, credit));
             }));
@@ -226,7 +228,7 @@ impl Behind {
 }
 
 /// About the bytes that a message takes while it waits.
-fn weight_of(message: &SinkMessage<'_>) -> usize {
+fn bytes_of(message: &SinkMessage<'_>) -> usize {
     const RECORD_BYTES: usize = 32;
     RECORD_BYTES + message.subject.len() + message.headers.len() + message.payload.len()
 }
