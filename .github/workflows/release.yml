@@ -44,8 +44,11 @@ jobs:
           - { arch: arm64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
     # The compiler and the C library of the Dockerfile.
-    container: rust:1.95-bookworm
-    timeout-minutes: 90
+    container:
+      image: rust:1.95-bookworm
+      # The loads for the profile need io_uring.
+      options: --security-opt seccomp=unconfined --ulimit memlock=-1
+    timeout-minutes: 150
     env:
       NAME: trunkline-${{ needs.version.outputs.version }}-linux-${{ matrix.arch }}
     steps:
@@ -54,10 +57,10 @@ jobs:
         run: |
           mkdir dist
           scripts/packaging/build-deb --output dist/
+      # The step before has built both programs.
       - name: Archive of the programs
         run: |
-          cargo build --release --locked --bin trunkline --bin trunkline-bench
-          install -D --strip --target-directory="$NAME" target/release/trunkline target/release/trunkline-bench
+          install -D --strip --target-directory="$NAME" target/pgo/trunkline target/release/trunkline-bench
           cp LICENSE README.md CHANGELOG.md target/release/third-party-notices "$NAME"
           "$NAME/trunkline" --version
           tar --create --gzip --file="dist/$NAME.tar.gz" "$NAME"
@@ -68,7 +71,7 @@ jobs:
           if-no-files-found: error
 
   images:
-    needs: version
+    needs: [version, packages]
     strategy:
       matrix:
         include:
@@ -80,8 +83,13 @@ jobs:
       ARCH: ${{ matrix.arch }}
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/download-artifact@v4
+        with:
+          name: packages-${{ matrix.arch }}
+          path: packaged
       - name: Build
         run: |
+          tar --extract --file packaged/*.tar.gz --directory packaged --strip-components 1
           docker build -f scripts/packaging/Dockerfile -t "trunkline:$ARCH" .
           docker build -f scripts/packaging/Dockerfile -t "trunkline:root-$ARCH" --target root .
       - name: The compose file becomes healthy under Docker's default profile

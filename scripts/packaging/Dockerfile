@@ -9,11 +9,16 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /source
 COPY . .
+# The release workflow puts the program that it has built with a profile into `packaged`.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/source/target \
     set -eux; \
-    cargo build --release --locked --bin trunkline; \
-    install --strip target/release/trunkline /trunkline; \
+    program=packaged/trunkline; \
+    if [ ! -f "$program" ]; then \
+      cargo build --release --locked --bin trunkline; \
+      program=target/release/trunkline; \
+    fi; \
+    install --strip "$program" /trunkline; \
     scripts/packaging/image-tree /trunkline /image; \
     scripts/packaging/notices /image/usr/share/doc/trunkline/third-party-notices
 
