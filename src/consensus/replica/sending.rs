@@ -250,10 +250,13 @@ impl Point {
     /// `None` unless the log stands between two entries, and `member` is in its group there.
     fn now(log: &Log, group: &Group, member: u64) -> Option<Point> {
         let (applied, is_leading) = (log.applied(), log.is_leading());
-        let index = if is_leading {
-            group.last().0
-        } else {
-            applied.index
+        let has_entries_out =
+            || (log.replication()).is_some_and(|own| !own.uncommitted_entries().is_empty());
+        let index = match is_leading {
+            true if has_entries_out() => group.last().0,
+            // Any later entry changes only the members, and its commit may need this very member.
+            true => group.committed(),
+            false => applied.index,
         };
         if log.replication().is_some_and(|own| own.has_open_changes())
             || !is_leading && index > group.committed()
@@ -358,7 +361,10 @@ impl Replica {
                 self.stalled_since = now;
             }
             let can_commit = group.is_majority(|voter| {
-                known_peers.is_up(voter.peer) && self.sendings.iter().all(|it| it.to != voter.id)
+                // A server that asks to join has lost its voter.
+                known_peers.is_up(voter.peer)
+                    && !group.is_joining(voter.peer)
+                    && self.sendings.iter().all(|it| it.to != voter.id)
             });
             for one in &mut self.sendings {
                 one.need = match (group.members().is_voter(one.to), can_commit) {

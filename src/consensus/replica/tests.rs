@@ -222,6 +222,23 @@ fn a_copy_erases_what_the_leader_has_erased() {
     }
 }
 
+/// As when a member is added or removed while the third one is gone.
+#[test]
+fn a_copy_ends_although_an_entry_of_the_group_waits_for_its_receiver() {
+    let mut test = Test::new(Storage::Memory, 1);
+    test.catch_up_and_compare();
+    let behind = test.leave_behind(|_| {});
+    test.trio.cut_off(Some(behind));
+    (0..20).for_each(|_| test.round(0));
+    let (leader, now) = (test.trio.leader().expect("a log leads"), test.trio.now);
+    test.trio.cut_off(Some(3 - leader - behind));
+    let group = &mut test.trio.nodes[leader].replica.group;
+    let index = group.append(vec![raft::eraftpb::Entry::default()], now);
+    test.run_until("the entry is committed", 0, |trio| {
+        trio.nodes[leader].replica.group.committed() >= index
+    });
+}
+
 #[test]
 fn a_deposed_leader_ends_with_the_log_of_the_next_one() {
     for seed in seeds(10) {

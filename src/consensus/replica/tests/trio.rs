@@ -30,7 +30,7 @@ pub(crate) struct Trio<O> {
     pub(crate) nodes: Vec<Node<O>>,
     /// Each with the place of its receiver.
     pub(crate) frames: VecDeque<(usize, Vec<u8>)>,
-    now: Now,
+    pub(super) now: Now,
 }
 
 impl<O: Owner> Trio<O> {
