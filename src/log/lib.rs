@@ -97,6 +97,7 @@ pub use log::rollback::Rollback;
 pub use messages::Messages;
 pub use messages::content::Shortage;
 pub use messages::filter::Filter;
+pub use messages::listing::Listing;
 pub use messages::removing::{Dropped, Leading};
 pub use messages::search::{Count, Verdicts};
 pub use messages::subjects::{SubjectId, SubjectState};

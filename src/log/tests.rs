@@ -160,3 +160,32 @@ fn a_rare_pattern_among_many_subjects_is_found_in_few_slices() {
     }
     panic!("the search is still at {next}");
 }
+
+/// The names that match, sorted, and the slices that it took to list them.
+fn list(log: &Log, patterns: &[&str]) -> (Vec<Vec<u8>>, usize) {
+    let pattern = |text| trunkline_base::subject::Pattern::new(str::as_bytes(text));
+    let filter = Filter::new(patterns.iter().copied().filter_map(pattern));
+    let (mut at, mut found) = (Listing::default(), Vec::new());
+    let slices = (1..).find(|_| log.subjects(&filter, &mut at, &mut found));
+    let mut names = vec![Vec::new(); found.len()];
+    for (id, name) in found.into_iter().zip(&mut names) {
+        log.subject_name(id, name);
+    }
+    names.sort();
+    (names, slices.expect("it ends"))
+}
+
+#[test]
+fn a_listing_costs_its_matches_and_the_children_at_its_wildcards() {
+    let mut log = Log::in_memory(1, 1);
+    for number in 0..150_000 {
+        store_at(&mut log, &format!("site.{}.{}", number / 30, number % 30));
+    }
+    let (all, slices) = list(&log, &["site.>"]);
+    assert!(all.len() == 150_000 && slices > 36, "{slices} slices");
+    let of_7: Vec<_> = all.into_iter().filter(|it| it.ends_with(b".7")).collect();
+    assert_eq!(list(&log, &["site.*.7"]), (of_7.clone(), 3));
+    assert_eq!(list(&log, &["*.*.7"]), (of_7.clone(), 3));
+    assert_eq!(list(&log, &["site.*.none"]), (Vec::new(), 2));
+    assert_eq!(list(&log, &["site.9.7", "site.*.7", "*.*.7"]).0, of_7);
+}

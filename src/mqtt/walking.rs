@@ -10,8 +10,11 @@ use std::cmp::Reverse;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;
 use trunkline_jetstream::stream::Rest;
-use trunkline_log::{Filter, Found, Log, Sequence, SubjectId};
+use trunkline_log::{Filter, Found, Listing, Log, Sequence, SubjectId};
 use trunkline_protocols::protocol::mqtt::topic;
+
+/// A walk in the log sorts about so many subjects at most.
+const SORTED_MAX: usize = 4096;
 
 #[derive(Debug)]
 pub(super) struct Walk {
@@ -27,10 +30,10 @@ pub(super) struct Walk {
     pub(super) is_inherited: bool,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 enum Search {
-    /// Among the subjects, from this place on.
-    Subjects(u32),
+    /// Among the subjects, from this place on. A walk in the log collects them until it has all.
+    Subjects(Listing, Vec<SubjectId>),
     /// Among the messages, if there are too many subjects to sort at once. A message that is
     /// replaced meanwhile moves behind the subscription. So `end` is chosen on arriving there.
     Messages {
@@ -49,7 +52,7 @@ impl Walk {
             pattern: subscription.pattern.into(),
             subscribed: Subscribed::of(subscription, since),
             filter: Filter::new(stored.iter().filter_map(|it| Pattern::new(it))),
-            search: Search::Subjects(0),
+            search: Search::Subjects(Listing::default(), Vec::new()),
             found: Vec::new(),
             next,
             is_inherited: false,
@@ -68,31 +71,38 @@ impl Walk {
     /// Looks for more messages, when all that were found are sent. `Idle`: there are no more.
     pub(super) fn search(&mut self, log: &Log) -> Rest {
         match self.search {
-            Search::Subjects(at) => self.search_subjects(at, log),
+            Search::Subjects(ref mut at, ref mut subjects) => {
+                let (at, subjects) = (std::mem::take(at), std::mem::take(subjects));
+                self.search_subjects(at, subjects, log);
+            }
             Search::Messages { from, end } => return self.search_messages(from, end, log),
             Search::Done => return Rest::Idle,
         }
         Rest::More
     }
 
-    fn search_subjects(&mut self, mut at: u32, log: &Log) {
-        let mut subjects = Vec::new();
+    fn search_subjects(&mut self, mut at: Listing, mut subjects: Vec<SubjectId>, log: &Log) {
         let is_all = log.subjects(&self.filter, &mut at, &mut subjects);
-        log.meter.count(subjects.len() * price::NODE);
         self.search = match self.next {
             _ if is_all => Search::Done,
-            None => Search::Subjects(at),
+            None => Search::Subjects(at, Vec::new()),
+            Some(_) if subjects.len() <= SORTED_MAX => {
+                Search::Subjects(at, std::mem::take(&mut subjects))
+            }
             Some(from) => {
                 subjects.clear();
                 Search::Messages { from, end: None }
             }
         };
+        log.meter.count(subjects.len() * price::NODE);
         let first = self.next.unwrap_or(0);
         let lasts = subjects
             .into_iter()
             .filter_map(|id| Some((log.subject_state(id)?.last, id)));
         self.found.extend(lasts.filter(|(last, _)| *last >= first));
         self.found.sort_unstable_by_key(|(last, _)| Reverse(*last));
+        // A number that was used again between two slices may have been found twice.
+        self.found.dedup();
     }
 
     fn search_messages(&mut self, from: Sequence, end: Option<Sequence>, log: &Log) -> Rest {

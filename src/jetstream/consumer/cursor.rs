@@ -12,7 +12,7 @@ pub(super) use ahead::Ahead;
 
 use super::Rest;
 use super::config::DeliverPolicy;
-use trunkline_log::{Count, Filter, Found, Leading, Log, Sequence, SubjectId, Verdicts};
+use trunkline_log::{Count, Filter, Found, Leading, Listing, Log, Sequence, SubjectId, Verdicts};
 
 #[derive(Debug)]
 pub(super) struct Cursor {
@@ -35,7 +35,7 @@ enum Work {
     Time(u64),
     /// Look at the subjects: for their last messages, or only for the last one of all.
     Subjects {
-        at: u32,
+        at: Listing,
         only_last: bool,
     },
     Count(Count),
@@ -85,7 +85,7 @@ impl Cursor {
             DeliverPolicy::Last if filter.is_all() => state.last,
             DeliverPolicy::Last | DeliverPolicy::LastPerSubject => {
                 work = Work::Subjects {
-                    at: 0,
+                    at: Listing::default(),
                     only_last: policy == DeliverPolicy::Last,
                 };
                 state.first
@@ -126,7 +126,7 @@ impl Cursor {
         if next < lasts_end {
             cursor.lasts = Some(Lasts::before(lasts_end));
             cursor.work = Work::Subjects {
-                at: 0,
+                at: Listing::default(),
                 only_last: false,
             };
         }

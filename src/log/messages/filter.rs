@@ -59,6 +59,14 @@ impl Filter {
         only.map(|subject| &**subject)
     }
 
+    /// The pattern, if there is only one and it has no `>`.
+    pub(crate) fn of_fixed_length(&self) -> Option<&[u8]> {
+        match &self.patterns[..] {
+            [only] if !only.ends_with(b">") => Some(&**only),
+            _ => None,
+        }
+    }
+
     /// The length of all patterns together.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes

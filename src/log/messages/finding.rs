@@ -6,14 +6,10 @@
 
 use super::Messages;
 use super::filter::Filter;
-use super::search::{self, Count, Matches, VISITS_A_STEP, Verdicts};
+use super::search::{Count, Matches, VISITS_A_STEP, Verdicts};
 use super::segment::{Segment, Summary};
 use super::subjects::{SubjectId, SubjectState};
 use crate::{Found, Sequence};
-use trunkline_base::budget::price;
-
-/// Nodes of the subjects that one slice visits.
-const SUBJECTS_SLICE: u32 = 4096;
 
 /// Messages that one slice visits for their headers.
 const ENTRIES_SLICE: usize = 4096;
@@ -260,41 +256,5 @@ impl Messages {
         let segments = segments.take_while(|segment| self.has_entries(segment));
         let messages = segments.flat_map(move |segment| segment.from(from));
         messages.map(move |(at, entry)| (at, entry.subject(), entry.counted_bytes(storage)))
-    }
-
-    /// Adds matching subjects to `found`. Returns whether these were all; if not, call again with
-    /// the same `at`, which is 0 at first. Subjects that come or go meanwhile may be missing.
-    pub fn subjects(&self, filter: &Filter, at: &mut u32, found: &mut Vec<SubjectId>) -> bool {
-        let before = found.len();
-        if *at == 0 && self.all_subjects(filter, found) {
-            return true;
-        }
-        found.truncate(before);
-        let (ids, end) = self.subjects.slice(*at, SUBJECTS_SLICE);
-        let mut matches = Matches::new(&self.subjects, filter, &self.meter);
-        for id in ids {
-            if matches.is_over() {
-                *at = id.0;
-                return false;
-            }
-            found.extend(matches.includes(id).then_some(id));
-        }
-        *at = end;
-        self.subjects.is_end(end)
-    }
-
-    /// The subjects that match, if few nodes must be visited for them.
-    fn all_subjects(&self, filter: &Filter, found: &mut Vec<SubjectId>) -> bool {
-        if let Some(subject) = filter.literal() {
-            self.meter.count(price::NODE + subject.len());
-            found.extend(self.subjects.find(subject));
-            return true;
-        }
-        // Enough for any number of patterns without wildcards.
-        let visits_max = SUBJECTS_SLICE as usize + filter.bytes();
-        let mut visits = visits_max;
-        let are_all = search::matching(&self.subjects, filter, &mut visits, found);
-        self.meter.count((visits_max - visits) * price::NODE);
-        are_all
     }
 }

@@ -6,6 +6,7 @@
 //! | `content.rs` | keeps the records that are in memory |
 //! | `subjects.rs`, `tally.rs` | count the messages of each subject, in the log and in a segment |
 //! | `finding.rs`, `search.rs`, `filter.rs` | search by filter and by time |
+//! | `listing.rs` | lists the subjects that match a filter |
 //! | `sieve.rs` | applies a filter to a range that is read |
 //! | `prefetch.rs` | brings the index of some subjects into the processor's cache |
 //! | `wanted.rs` | notes the entries that a search must wait for |
@@ -22,6 +23,7 @@ mod audit;
 pub(crate) mod content;
 pub(crate) mod filter;
 mod finding;
+pub(crate) mod listing;
 mod prefetch;
 pub(crate) mod removing;
 pub(crate) mod saving;

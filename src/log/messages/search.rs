@@ -212,15 +212,23 @@ impl<'a> Matches<'a> {
         }
         let place = id.0 as usize % KNOWN;
         if self.known[place].0 != id {
-            self.subjects.name(id, &mut self.name);
-            self.known[place] = (id, self.filter.matches(&self.name));
-            self.work += self.filter.patterns().len() * (NAME_WORK + self.name.len());
+            self.known[place] = (id, self.compare(id));
             self.compared += 1;
             if self.compared == NAMES_BEFORE_TRIE {
                 self.ask_trie();
             }
         }
         self.known[place].1
+    }
+
+    fn compare(&mut self, id: SubjectId) -> bool {
+        if let Some(pattern) = self.filter.of_fixed_length() {
+            self.work += NAME_WORK + pattern.len();
+            return self.subjects.matches_from_end(id, pattern);
+        }
+        self.subjects.name(id, &mut self.name);
+        self.work += self.filter.patterns().len() * (NAME_WORK + self.name.len());
+        self.filter.matches(&self.name)
     }
 
     #[cold]

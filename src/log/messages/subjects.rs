@@ -13,15 +13,18 @@
 //!   last. Subjects with more are *dense*: a search from one message to the next is short, and
 //!   `Messages` does it.
 //! - A subject without messages is forgotten with the next change. So its name can still be read
-//!   after the removal of its last message.
+//!   after the removal of its last message. Its node stays longer if a walk has paused there.
 
+mod matching;
 mod node;
+mod pins;
 mod prefetch;
 mod tokens;
 
 use crate::Sequence;
 use crate::buffers::is_oversized;
 use node::{Details, Holds, Node};
+use pins::Pins;
 use std::collections::VecDeque;
 use tokens::Tokens;
 use trunkline_base::budget::price;
@@ -30,6 +33,8 @@ use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::Keyed;
 use trunkline_base::slab::Slab;
 use trunkline_base::subject::{self, Subject};
+
+pub(super) use matching::Bookmark;
 
 /// Stands for a subject as long as the log has messages of it. Then the number may be used again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -77,6 +82,7 @@ pub(crate) struct Subjects {
     len: usize,
     /// A subject that has lost its last message, or `NONE`.
     emptied: u32,
+    pins: Pins,
     /// About the memory of the nodes.
     bytes: usize,
     /// Nodes that have come or gone, and are not paid for.
@@ -90,9 +96,6 @@ const NO_MESSAGES: SubjectState = SubjectState {
     first: 0,
     last: 0,
 };
-
-/// Bytes that take as long to hash as a node takes to visit.
-const TOKEN_BYTES_A_VISIT: usize = 128;
 
 /// Messages of a subject, beside the first and the last, that are listed. At 8 bytes each, and a
 /// removal moves half of them at most.
@@ -113,6 +116,7 @@ impl Subjects {
             top: NONE,
             len: 0,
             emptied: NONE,
+            pins: Pins::default(),
             bytes: 0,
             changes: 0,
         }
@@ -398,47 +402,13 @@ impl Subjects {
         self.details.remove(key);
     }
 
-    /// Adds the subjects that match `pattern` to `found`. Each node takes one of `visits`, and a
-    /// long token more. Returns `false` if they do not suffice.
-    pub(crate) fn matching(
-        &self,
-        pattern: &[u8],
-        visits: &mut usize,
-        found: &mut Vec<SubjectId>,
-    ) -> bool {
-        let wanted: Vec<&[u8]> = subject::tokens(pattern).collect();
-        // Nodes whose children are looked at, each with the place of their token.
-        let mut waiting = vec![(NONE, 0)];
-        while let Some((parent, depth)) = waiting.pop() {
-            let token = wanted.get(depth).copied().unwrap_or(b">");
-            let is_last = depth + 1 >= wanted.len();
-            let (is_rest, is_literal) = (token == b">", token != b">" && token != b"*");
-            let mut at = match is_literal {
-                true => {
-                    *visits = visits.saturating_sub(token.len() / TOKEN_BYTES_A_VISIT);
-                    self.child(parent, token, self.hasher.hash_bytes(token))
-                }
-                false => Some(self.first_child(parent)),
-            };
-            if *visits == 0 {
-                return false;
-            }
-            while let Some(node) = at.and_then(|at| self.nodes.get(at)) {
-                let id = at.unwrap_or(NONE);
-                let Some(left) = visits.checked_sub(1) else {
-                    return false;
-                };
-                *visits = left;
-                if is_last && self.state(SubjectId(id)).is_some() {
-                    found.push(SubjectId(id));
-                }
-                if (is_rest || !is_last) && self.first_child(id) != NONE {
-                    waiting.push((id, depth + 1));
-                }
-                at = (!is_literal).then_some(node.next);
-            }
-        }
-        true
+    /// The subjects among `count` nodes from all over the trie.
+    pub(super) fn sample(&self, count: u32) -> impl Iterator<Item = SubjectId> {
+        let bound = u64::from(self.nodes.bound());
+        // Steps of the golden ratio, because equal steps may meet a period of the names.
+        let shares = (0..count).map(|step| u64::from(step.wrapping_mul(0x9e37_79b9)));
+        let ids = shares.map(move |share| SubjectId(((share * bound) >> 32) as u32));
+        ids.filter(|id| self.state(*id).is_some())
     }
 
     /// The subjects among the nodes from `from` on, at most `count` nodes, and the node to go on
@@ -503,10 +473,24 @@ impl Subjects {
         }
     }
 
-    /// Removes the nodes of a subject without messages that no other subject needs.
+    /// Forgets the subject that has lost its last message, and one that a walk has kept.
+    #[inline]
     fn forget_emptied(&mut self) {
-        let mut at = std::mem::replace(&mut self.emptied, NONE);
-        while self.nodes.get(at).map(Node::holds) == Some(Holds::Nothing) {
+        if self.emptied != NONE {
+            let emptied = std::mem::replace(&mut self.emptied, NONE);
+            self.prune(emptied);
+        }
+        if !self.pins.is_empty()
+            && let Some(released) = self.pins.sweep(|_| true)
+        {
+            self.prune(released);
+        }
+    }
+
+    /// Removes a node and its ancestors, as far as no subject and no walk needs them.
+    fn prune(&mut self, mut at: u32) {
+        while self.nodes.get(at).map(Node::holds) == Some(Holds::Nothing) && !self.pins.contains(at)
+        {
             let node = self.nodes.remove(at).expect("it is there");
             let token = self.tokens.bytes(&node.token);
             self.changes += 1;

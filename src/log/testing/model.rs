@@ -123,7 +123,7 @@ impl Model {
             let wanted = self.matching(pattern, from).count();
             assert_eq!(count, Some(wanted as u64), "{pattern} from {from}");
             let mut ids = Vec::new();
-            assert!(log.subjects(&filter(pattern), &mut 0, &mut ids));
+            assert!(log.subjects(&filter(pattern), &mut crate::Listing::default(), &mut ids));
             let counts = ids.iter().filter_map(|id| log.subject_state(*id));
             let sum: u64 = counts.map(|state| state.count).sum();
             assert_eq!(sum, self.matching(pattern, 0).count() as u64, "{pattern}");

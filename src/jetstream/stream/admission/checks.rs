@@ -11,7 +11,7 @@ use crate::stream::timers::{Lifetime, Schedules, check_schedule};
 use trunkline_base::budget::{Mark, price};
 use trunkline_base::go_text::go_quote;
 use trunkline_base::subject::{Pattern, is_pedantic_publish};
-use trunkline_log::{Filter, Log, Sequence};
+use trunkline_log::{Filter, Listing, Log, Sequence};
 
 /// A message that is being checked, and what it is compared with.
 #[derive(Clone, Copy, Debug)]
@@ -142,7 +142,8 @@ impl PublishChecks<'_> {
         let Some(pattern) = Pattern::new(pattern).filter(|pattern| !pattern.is_literal()) else {
             return Ok(0);
         };
-        let (filter, mut at, mut subjects) = (Filter::new([pattern]), 0, Vec::new());
+        let filter = Filter::new([pattern]);
+        let (mut at, mut subjects) = (Listing::default(), Vec::new());
         let mut is_first_slice = true;
         while !self.log.meter.has_reached(self.search_end) {
             if self.log.subjects(&filter, &mut at, &mut subjects) {

@@ -8,7 +8,7 @@ use crate::stream::scan::still_matches;
 use crate::stream::{Request, Rest};
 use std::fmt::Debug;
 use trunkline_base::subject::Pattern;
-use trunkline_log::{Filter, Found, Log, Lookup, Sequence, SubjectId};
+use trunkline_log::{Filter, Found, Listing, Log, Lookup, Sequence, SubjectId};
 
 /// The search for the message that a request means.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(in crate::stream) enum Search {
     /// The last matching one.
     Last {
         filter: Filter,
-        at: u32,
+        at: Listing,
         /// Of each slice, the subject with the newest message.
         subjects: Vec<SubjectId>,
         /// How often it may still begin again, because one of these has lost its messages.
@@ -53,7 +53,7 @@ impl Search {
     pub(super) fn last(filter: Filter) -> Search {
         Search::Last {
             filter,
-            at: 0,
+            at: Listing::default(),
             subjects: Vec::new(),
             restarts: 3,
         }
@@ -111,7 +111,7 @@ impl Search {
                 let last_of =
                     |id: &SubjectId| last_of(id).filter(|_| still_matches(*id, filter, log));
                 if *restarts > 0 && subjects.iter().any(|id| last_of(id).is_none()) {
-                    (*at, *subjects, *restarts) = (0, Vec::new(), *restarts - 1);
+                    (*at, *subjects, *restarts) = (Listing::default(), Vec::new(), *restarts - 1);
                     return Found::More(0);
                 }
                 let last = subjects.iter().filter_map(last_of).max();

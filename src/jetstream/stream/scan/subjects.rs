@@ -3,13 +3,13 @@
 //! Between two slices, a subject may lose its last message, and another one may get its id.
 
 use trunkline_base::budget::price;
-use trunkline_log::{Filter, Log, Position, SubjectId, SubjectState};
+use trunkline_log::{Filter, Listing, Log, Position, SubjectId, SubjectState};
 
 /// Visits the subjects that match a filter. Those that come or go meanwhile may be missing.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct SubjectWalk {
     filter: Filter,
-    at: u32,
+    at: Listing,
     are_all_found: bool,
     found: Vec<SubjectId>,
     /// How far the log had changed when these were found.

@@ -1,0 +1,141 @@
+//! Lists the subjects that match a filter, in slices. *Hot path.*
+//!
+//! A walk over the trie costs the matches, and the children at each wildcard. If a large share of
+//! all subjects matches, a scan by number costs no more. It also finds them about in the order of
+//! their messages, which makes these cheaper to sort and to read.
+
+use super::Messages;
+use super::filter::Filter;
+use super::search::{self, Matches};
+use super::subjects::{Bookmark, SubjectId};
+use trunkline_base::budget::price;
+use trunkline_base::subject;
+
+/// Nodes of the subjects that one slice visits.
+const SUBJECTS_SLICE: u32 = 4096;
+/// The steps for a node of a long walk.
+const VISIT: usize = price::SLICE / SUBJECTS_SLICE as usize;
+
+/// Nodes that are compared to estimate the share of subjects that match.
+const SAMPLES: u32 = 128;
+/// The subjects are scanned if one in so many matches.
+const SCANNED_A_MATCH: usize = 8;
+
+/// How far [`Messages::subjects`] has come. The default is the beginning.
+#[derive(Clone, Debug, Default)]
+pub struct Listing(Progress);
+
+#[derive(Clone, Debug, Default)]
+enum Progress {
+    #[default]
+    Start,
+    /// With the number of the next node.
+    Scan(u32),
+    Walk(Box<Walk>),
+}
+
+#[derive(Clone, Debug, Default)]
+struct Walk {
+    /// Patterns of the filter that are done.
+    passed: usize,
+    /// `None` at the beginning of a pattern.
+    bookmark: Option<Bookmark>,
+}
+
+impl Messages {
+    /// Adds matching subjects to `found`. Returns whether these were all; if not, call again with
+    /// the same `at`. Subjects that come or go meanwhile may be missing.
+    pub fn subjects(&self, filter: &Filter, at: &mut Listing, found: &mut Vec<SubjectId>) -> bool {
+        match &mut at.0 {
+            Progress::Scan(from) => self.scan_subjects(filter, from, found),
+            Progress::Walk(walk) => self.walk_subjects(filter, walk, found),
+            Progress::Start => {
+                let before = found.len();
+                if self.all_subjects(filter, found) {
+                    return true;
+                }
+                found.truncate(before);
+                at.0 = match filter.is_all() || self.matches_many(filter) {
+                    true => Progress::Scan(0),
+                    false => Progress::Walk(Box::default()),
+                };
+                self.subjects(filter, at, found)
+            }
+        }
+    }
+
+    /// The subjects that match, if few nodes must be visited for them.
+    pub(super) fn all_subjects(&self, filter: &Filter, found: &mut Vec<SubjectId>) -> bool {
+        if let Some(subject) = filter.literal() {
+            self.meter.count(price::NODE + subject.len());
+            found.extend(self.subjects.find(subject));
+            return true;
+        }
+        // Enough for any number of patterns without wildcards.
+        let visits_max = SUBJECTS_SLICE as usize + filter.bytes();
+        let mut visits = visits_max;
+        let are_all = search::matching(&self.subjects, filter, &mut visits, found);
+        self.meter.count((visits_max - visits) * price::NODE);
+        are_all
+    }
+
+    /// Whether a large share of the subjects seems to match.
+    fn matches_many(&self, filter: &Filter) -> bool {
+        let mut matches = Matches::new(&self.subjects, filter, &self.meter);
+        let (mut compared, mut matched) = (0, 0);
+        for id in self.subjects.sample(SAMPLES) {
+            if matches.is_over() {
+                break;
+            }
+            compared += 1;
+            matched += usize::from(matches.includes(id));
+        }
+        matched > 0 && matched * SCANNED_A_MATCH >= compared
+    }
+
+    fn scan_subjects(&self, filter: &Filter, from: &mut u32, found: &mut Vec<SubjectId>) -> bool {
+        let (ids, end) = self.subjects.slice(*from, SUBJECTS_SLICE);
+        let mut matches = Matches::new(&self.subjects, filter, &self.meter);
+        for id in ids {
+            if matches.is_over() {
+                *from = id.0;
+                return false;
+            }
+            found.extend(matches.includes(id).then_some(id));
+        }
+        *from = end;
+        self.subjects.is_end(end)
+    }
+
+    fn walk_subjects(&self, filter: &Filter, walk: &mut Walk, found: &mut Vec<SubjectId>) -> bool {
+        let (mut visits, mut name) = (SUBJECTS_SLICE as usize, Vec::new());
+        for pattern in filter.patterns().skip(walk.passed) {
+            let passed = walk.passed;
+            // Patterns may overlap. A subject belongs to the first one that it matches.
+            let add = |id, visits: &mut usize| {
+                if passed > 0 {
+                    self.subjects.name(id, &mut name);
+                    let each = VISIT + name.len() / price::SUBJECT_BYTES;
+                    *visits = visits.saturating_sub(passed * each / VISIT);
+                }
+                let mut earlier = filter.patterns().take(passed);
+                if !earlier.any(|one| subject::matches(one, &name)) {
+                    found.push(id);
+                }
+            };
+            let from = walk.bookmark.take();
+            let from = from.and_then(|bookmark| self.subjects.resume(&bookmark));
+            if let Some(stop) = self.subjects.walk(pattern, from, &mut visits, add) {
+                walk.bookmark = Some(self.subjects.bookmark(stop));
+                break;
+            }
+            walk.passed += 1;
+            visits = visits.saturating_sub(1 + pattern.len() / price::SUBJECT_BYTES / VISIT);
+            if visits == 0 {
+                break;
+            }
+        }
+        self.meter.count((SUBJECTS_SLICE as usize - visits) * VISIT);
+        walk.passed == filter.patterns().len()
+    }
+}

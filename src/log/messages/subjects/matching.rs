@@ -1,0 +1,201 @@
+//! Compares patterns with the trie of subjects, without putting names together. *Hot path.*
+//!
+//! A walk visits all children at a wildcard, and one child at any other token. It needs no stack,
+//! because each node knows its parent and its next sibling.
+//!
+//! Invariant: siblings keep their order, and a new one comes first. So a walk that pauses finds
+//! each subject once that is there from its beginning to its end.
+
+use super::node::{Holds, Node};
+use super::pins::Pin;
+use super::{NONE, SubjectId, Subjects};
+use trunkline_base::subject;
+
+/// Bytes that take as long to hash as a node takes to visit.
+const TOKEN_BYTES_A_VISIT: usize = 128;
+
+/// The node that a walk visits next.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::messages) struct Stop {
+    node: u32,
+    depth: usize,
+}
+
+/// A [`Stop`] that outlasts changes of the trie.
+#[derive(Clone, Debug)]
+pub(in crate::messages) struct Bookmark {
+    stop: Stop,
+    pin: Pin,
+}
+
+impl Subjects {
+    /// Adds the subjects that match `pattern` to `found`. Each node takes one of `visits`, and a
+    /// long token more. Returns `false` if they do not suffice.
+    pub(crate) fn matching(
+        &self,
+        pattern: &[u8],
+        visits: &mut usize,
+        found: &mut Vec<SubjectId>,
+    ) -> bool {
+        let stop = self.walk(pattern, None, visits, |id, _| found.push(id));
+        stop.is_none() && *visits > 0
+    }
+
+    /// Calls `each` with the subjects that match, and with the visits that are left. Returns where
+    /// to go on if these do not suffice.
+    pub(in crate::messages) fn walk(
+        &self,
+        pattern: &[u8],
+        from: Option<Stop>,
+        visits: &mut usize,
+        mut each: impl FnMut(SubjectId, &mut usize),
+    ) -> Option<Stop> {
+        let wanted: Vec<&[u8]> = subject::tokens(pattern).collect();
+        let token_at = |depth: usize| wanted.get(depth).copied().unwrap_or(b">");
+        let (mut at, mut depth) = match from {
+            Some(Stop { node, depth }) => (node, depth),
+            None => (self.first_match(NONE, token_at(0), visits)?, 0),
+        };
+        while *visits > 0 {
+            *visits -= 1;
+            let is_last = depth + 1 >= wanted.len();
+            if is_last && self.state(SubjectId(at)).is_some() {
+                each(SubjectId(at), visits);
+            }
+            if (!is_last || token_at(depth) == b">")
+                && let Some(child) = self.first_match(at, token_at(depth + 1), visits)
+            {
+                (at, depth) = (child, depth + 1);
+                continue;
+            }
+            let mut node = &self.nodes[at];
+            while node.next == NONE || !is_wildcard(token_at(depth)) {
+                depth = depth.checked_sub(1)?;
+                node = &self.nodes[node.parent];
+            }
+            at = node.next;
+        }
+        Some(Stop { node: at, depth })
+    }
+
+    /// The first child of `parent` that matches a token of a pattern.
+    #[inline]
+    fn first_match(&self, parent: u32, token: &[u8], visits: &mut usize) -> Option<u32> {
+        let first = self.first_child(parent);
+        let node = self.nodes.get(first)?;
+        if is_wildcard(token) {
+            return Some(first);
+        }
+        *visits = visits.saturating_sub(token.len() / TOKEN_BYTES_A_VISIT);
+        // An only child mostly lies beside its parent, while its edge is a miss of the cache.
+        match node.next {
+            NONE => self.tokens.is(&node.token, token).then_some(first),
+            _ => self.child(parent, token, self.hasher.hash_bytes(token)),
+        }
+    }
+
+    pub(in crate::messages) fn bookmark(&self, stop: Stop) -> Bookmark {
+        // An empty node keeps its entry until a removal can take it out of the trie.
+        let is_needed = |at| self.nodes.get(at).map(Node::holds) != Some(Holds::Nothing);
+        for _ in 0..2 {
+            self.pins.sweep(is_needed);
+        }
+        let pin = self.pins.add(stop.node);
+        Bookmark { stop, pin }
+    }
+
+    /// `None` if all subjects have been replaced since.
+    pub(in crate::messages) fn resume(&self, bookmark: &Bookmark) -> Option<Stop> {
+        let Bookmark { stop, pin } = bookmark;
+        self.pins.has(stop.node, pin).then_some(*stop)
+    }
+
+    /// Whether a subject matches a pattern without `>`. It compares the last token first.
+    #[inline]
+    pub(in crate::messages) fn matches_from_end(&self, id: SubjectId, pattern: &[u8]) -> bool {
+        let mut tokens = pattern.rsplit(|byte| *byte == b'.');
+        let above = tokens.try_fold(id.0, |at, token| {
+            let node = self.nodes.get(at)?;
+            (token == b"*" || self.tokens.is(&node.token, token)).then_some(node.parent)
+        });
+        above == Some(NONE)
+    }
+}
+
+#[inline]
+fn is_wildcard(token: &[u8]) -> bool {
+    matches!(token, b"*" | b">")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::{BTreeMap, BTreeSet};
+    use trunkline_base::subject::Subject;
+
+    fn add(subjects: &mut Subjects, name: &str, sequence: u64) -> SubjectId {
+        subjects.add(Subject::new(name.as_bytes()).expect("a subject"), sequence)
+    }
+
+    #[test]
+    fn a_pinned_node_goes_after_its_walk() {
+        let mut subjects = Subjects::new(1);
+        let ids = [("a.x", 1), ("b", 2), ("c", 3)].map(|(name, at)| add(&mut subjects, name, at));
+        let stop = subjects.walk(b"a.*", None, &mut 1, |_, _| {});
+        let bookmark = subjects.bookmark(stop.expect("one visit is too few"));
+        subjects.remove(ids[0], 1);
+        subjects.remove(ids[1], 2);
+        assert_eq!((subjects.nodes.len(), subjects.find(b"a.x")), (4, None));
+        assert!(Subjects::new(1).resume(&bookmark).is_none());
+        drop(bookmark);
+        subjects.remove(ids[2], 3);
+        assert!(subjects.nodes.len() == 1 && subjects.pins.is_empty());
+    }
+
+    proptest! {
+        /// The walk pauses after each node, and then a subject comes or goes.
+        #[test]
+        fn a_walk_finds_each_lasting_subject_once(
+            names in proptest::collection::btree_set("[abc](\\.[abc]){0,2}", 0..30),
+            changes in proptest::collection::vec("[abc](\\.[abc]){0,2}", 0..60),
+            pattern in "([ab*](\\.[ab*]){0,2}(\\.>)?|>)",
+        ) {
+            let (mut subjects, pattern) = (Subjects::new(7), pattern.as_bytes());
+            let is_wanted = |name: &String| subject::matches(pattern, name.as_bytes());
+            let mut model = BTreeMap::new();
+            for (name, sequence) in names.iter().zip(1..) {
+                let id = add(&mut subjects, name, sequence);
+                model.insert(name.clone(), (id, sequence));
+                if !pattern.ends_with(b">") {
+                    prop_assert_eq!(subjects.matches_from_end(id, pattern), is_wanted(name));
+                }
+            }
+            let mut missing: BTreeSet<String> = names.into_iter().filter(is_wanted).collect();
+            let (mut changes, mut from) = (changes.into_iter().zip(100..), None);
+            let mut seen = BTreeSet::new();
+            loop {
+                let mut found = Vec::new();
+                let stop = subjects.walk(pattern, from, &mut 1, |id, _| found.push(id));
+                for id in found {
+                    let (name, _) = model.iter().find(|(_, it)| it.0 == id).expect("it exists");
+                    prop_assert!(is_wanted(name) && seen.insert(name.clone()), "{}", name);
+                    missing.remove(name);
+                }
+                let Some(stop) = stop else { break };
+                let bookmark = subjects.bookmark(stop);
+                for (name, sequence) in changes.by_ref().take(3) {
+                    missing.remove(&name);
+                    if let Some((id, sequence)) = model.remove(&name) {
+                        subjects.remove(id, sequence);
+                    } else {
+                        let id = add(&mut subjects, &name, sequence);
+                        model.insert(name, (id, sequence));
+                    }
+                }
+                from = Some(subjects.resume(&bookmark).expect("it is the same trie"));
+            }
+            prop_assert!(missing.is_empty(), "{:?}", missing);
+        }
+    }
+}

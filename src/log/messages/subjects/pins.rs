@@ -1,0 +1,59 @@
+//! The nodes at which walks over the trie have paused. *Both paths.*
+//!
+//! A pinned node stays in the trie even without messages, and so do its ancestors. So a walk can
+//! always go on from there.
+//!
+//! Invariants
+//! - Each entry names a node that exists.
+//! - A walk releases its pin by dropping it. Each new pin and each removal looks for released
+//!   ones, so their number follows that of the walks.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Keeps a node in its trie.
+#[derive(Clone, Debug)]
+pub(super) struct Pin(Arc<()>);
+
+#[derive(Debug, Default)]
+pub(super) struct Pins {
+    by_node: RefCell<BTreeMap<u32, Arc<()>>>,
+    /// The sweep goes on at this node.
+    swept: Cell<u32>,
+}
+
+impl Pins {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_node.borrow().is_empty()
+    }
+
+    #[inline]
+    pub(super) fn contains(&self, node: u32) -> bool {
+        self.by_node.borrow().contains_key(&node)
+    }
+
+    pub(super) fn add(&self, node: u32) -> Pin {
+        let mut by_node = self.by_node.borrow_mut();
+        Pin(Arc::clone(by_node.entry(node).or_default()))
+    }
+
+    /// Whether `pin` is one of these, and not of a trie that this one has replaced.
+    pub(super) fn has(&self, node: u32, pin: &Pin) -> bool {
+        let by_node = self.by_node.borrow();
+        by_node
+            .get(&node)
+            .is_some_and(|own| Arc::ptr_eq(own, &pin.0))
+    }
+
+    /// Looks at the next entry. If it is released and `may_go`, removes it and returns its node.
+    pub(super) fn sweep(&self, may_go: impl FnOnce(u32) -> bool) -> Option<u32> {
+        let mut by_node = self.by_node.borrow_mut();
+        let next = by_node.range(self.swept.get()..).next();
+        let (&node, pin) = next.or_else(|| by_node.first_key_value())?;
+        self.swept.set(node + 1);
+        let goes = Arc::strong_count(pin) == 1 && may_go(node);
+        goes.then(|| by_node.remove(&node)).map(|_| node)
+    }
+}
