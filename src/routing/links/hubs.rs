@@ -3,8 +3,10 @@
 //!
 //! Invariants
 //! - A remote has one dial or one link at a time.
-//! - The pause between dials grows with each round over the URLs, by chance, so that leaf nodes
-//!   which have lost their hub together do not come back together.
+//! - Two dials of a remote begin at least `reconnect` apart, and a random time more, so that leaf
+//!   nodes which have lost their hub together do not come back together.
+//! - While servers answer and give no lasting link, the pause grows with each round over the URLs.
+//!   While none is reached, it shrinks: such dials cost no hub any work.
 
 use super::dials::between;
 use super::link::{Dismissal, EDGE_SHARD, EdgeFacts, FIRST_HUB_NUMBER, Link, LinkFacts};
@@ -16,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::ClientNumber;
-use trunkline_base::log::Record;
+use trunkline_base::log::{Level, Record};
 use trunkline_base::rng::Rng;
 use trunkline_configuration::config::leafnodes::{LeafRemote, LeafUrl, Leafnodes};
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
@@ -24,6 +26,8 @@ use trunkline_protocols::protocol::route::greeting::RouteInfo;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// The longest pause is so many times the shortest, if that is less than [`PAUSE_MAX`].
 const GROWTH_MAX: u32 = 30;
+/// URLs that one dial tries.
+const CANDIDATES_MAX: usize = 16;
 /// Refusals that a hub will repeat until an operator acts, each with the time to wait.
 const LASTING_REFUSALS: [(&str, Duration); 3] = [
     ("Loop detected", PAUSE_MAX),
@@ -38,9 +42,22 @@ pub struct HubDial {
     /// The place of the remote in the options.
     pub index: usize,
     pub remote: Arc<LeafRemote>,
+    /// The login goes to the first of these that accepts a connection.
+    pub candidates: Vec<LeafUrl>,
+    /// The chosen candidate. At first it is the first one.
     pub url: LeafUrl,
+    /// Candidates before the chosen one.
+    passed: usize,
+    began: Now,
     /// The name of this server's cluster.
     pub cluster: String,
+}
+
+impl HubDial {
+    /// Goes on with one of the candidates.
+    pub fn choose(&mut self, index: usize) {
+        (self.url, self.passed) = (self.candidates[index].clone(), index);
+    }
 }
 
 /// All remotes of the block `leafnodes`.
@@ -61,6 +78,8 @@ struct Remote {
     options: Arc<LeafRemote>,
     /// The configured and the discovered ones. The first one is dialled next.
     urls: Vec<LeafUrl>,
+    /// URLs that dials have passed in this round.
+    tried: usize,
     retries: Retries,
 }
 
@@ -134,25 +153,24 @@ impl Hubs {
         all.filter_map(|remote| remote.retries.due_at()).min()
     }
 
-    /// A connection to open now. [`Hubs::dialled`] or [`Hubs::dial_failed`] follows.
+    /// A connection to open now. [`Hubs::dialled`], [`Hubs::dial_failed`] or
+    /// [`Hubs::dial_unanswered`] follows.
     pub fn next_dial(&mut self, now: Now) -> Option<HubDial> {
         let at = self.deadline().filter(|at| *at <= now)?;
         let mut all = self.remotes.iter_mut().enumerate();
         let (index, remote) = all.find(|(_, one)| one.retries.due_at() == Some(at))?;
         self.dials_begun += 1;
         remote.retries.phase = Phase::Dialling(self.dials_begun);
-        let mut url = remote.urls[0].clone();
-        remote.urls.rotate_left(1);
-        // The login and the scheme of one configured URL hold for all others.
-        let configured = &remote.options.urls;
-        url.is_secure |= configured.iter().any(|url| url.is_secure);
-        let login = || configured.iter().find_map(|url| url.login.clone());
-        url.login = url.login.or_else(login);
+        let candidates = remote.candidates();
+        remote.pass(1);
         Some(HubDial {
             id: self.dials_begun,
             index,
             remote: Arc::clone(&remote.options),
-            url,
+            url: candidates[0].clone(),
+            candidates,
+            passed: 0,
+            began: now,
             cluster: self.cluster.clone(),
         })
     }
@@ -165,6 +183,8 @@ impl Hubs {
             shard: EDGE_SHARD,
         };
         remote.retries.mark_up(link, now);
+        remote.pass(dial.passed);
+        remote.tried = 0;
         remote.discover(&met.info, &mut self.rng);
         let (options, info) = (&remote.options, &met.info);
         let kind = match options.is_hub {
@@ -197,6 +217,7 @@ impl Hubs {
         })
     }
 
+    /// The dial has failed, and may have cost a server work.
     pub fn dial_failed(&mut self, dial: &HubDial, why: &str, now: Now) {
         let Some(remote) = dialling(&mut self.remotes, dial) else {
             return;
@@ -204,15 +225,31 @@ impl Hubs {
         let lasting = LASTING_REFUSALS.iter().find(|(text, _)| why.contains(text));
         let wait = lasting.map_or(Duration::ZERO, |(_, wait)| *wait);
         let (level, why) = remote.retries.mark_failed(why, wait, now);
+        remote.pass(dial.passed);
+        remote.tried += dial.passed + 1;
+        if remote.tried >= remote.urls.len() {
+            remote.tried = 0;
+        }
         remote.plan(self.pause_min, &mut self.rng, now);
-        let (url, attempts) = (&dial.url, remote.retries.attempts);
-        let pause = remote.retries.due_at().unwrap_or(now).since(now);
-        let text = format!(
-            "Error trying to connect as leafnode to remote server \"{url}\" (attempt {attempts}): \
-             {why}; next attempt in {:.1}s",
-            pause.as_secs_f64()
-        );
-        self.effects.push(Effect::Log(Record::new(level, text)));
+        self.effects.push(remote.report(dial, level, &why, now));
+    }
+
+    /// The dial has reached no server.
+    pub fn dial_unanswered(&mut self, dial: &HubDial, why: &str, now: Now) {
+        let Some(remote) = dialling(&mut self.remotes, dial) else {
+            return;
+        };
+        let (level, why) = remote.retries.mark_failed(why, Duration::ZERO, now);
+        if dial.candidates.len() < remote.urls.len() {
+            remote.pass(dial.candidates.len() - 1);
+        }
+        // An overloaded hub drops connections too, so a long pause shrinks only step by step.
+        remote.retries.pause /= 2;
+        let most = remote.retries.pause.max(self.pause_min.saturating_mul(2));
+        let pause = between(&mut self.rng, self.pause_min, most);
+        // The time that the dial has waited for an answer is a part of the pause.
+        (remote.retries).plan(pause.saturating_sub(now.since(dial.began)), now);
+        self.effects.push(remote.report(dial, level, &why, now));
     }
 
     /// Takes in what the shard reports of a link.
@@ -265,6 +302,7 @@ impl Remote {
         Remote {
             options,
             urls,
+            tried: 0,
             retries: Retries::new(phase),
         }
     }
@@ -296,11 +334,46 @@ impl Remote {
         self.urls.extend(current);
     }
 
+    /// The next URLs. After a failure these are several, because most of them may be down.
+    fn candidates(&self) -> Vec<LeafUrl> {
+        let count = match self.retries.attempts {
+            0 => 1,
+            _ => CANDIDATES_MAX,
+        };
+        // The login and the scheme of one configured URL hold for all others.
+        let configured = &self.options.urls;
+        let is_secure = configured.iter().any(|url| url.is_secure);
+        let login = configured.iter().find_map(|url| url.login.as_ref());
+        let complete = |url: &LeafUrl| LeafUrl {
+            is_secure: url.is_secure || is_secure,
+            login: url.login.as_ref().or(login).cloned(),
+            ..url.clone()
+        };
+        self.urls.iter().take(count).map(complete).collect()
+    }
+
+    /// Moves the next URLs to the end.
+    fn pass(&mut self, count: usize) {
+        self.urls.rotate_left(count);
+    }
+
+    /// The line in the log for a dial that has failed.
+    fn report(&self, dial: &HubDial, level: Level, why: &str, now: Now) -> Effect {
+        let (url, attempts) = (&dial.url, self.retries.attempts);
+        let pause = self.retries.due_at().unwrap_or(now).since(now);
+        let text = format!(
+            "Error trying to connect as leafnode to remote server \"{url}\" (attempt {attempts}): \
+             {why}; next attempt in {:.1}s",
+            pause.as_secs_f64()
+        );
+        Effect::Log(Record::new(level, text))
+    }
+
+    /// Plans the next dial after a server has answered. The pause grows when a round begins.
     fn plan(&mut self, min: Duration, rng: &mut Rng, now: Now) {
         let retries = &mut self.retries;
         let max = min.saturating_mul(GROWTH_MAX).min(PAUSE_MAX).max(min);
-        let begins_round = (retries.attempts as usize).is_multiple_of(self.urls.len());
-        let pause = if begins_round {
+        let pause = if self.tried == 0 {
             let most = retries.pause.saturating_mul(3).max(min.saturating_mul(2));
             retries.pause = between(rng, min, most.min(max));
             retries.pause
@@ -373,14 +446,77 @@ mod tests {
         let mut pauses = Vec::new();
         for _ in 0..200 {
             let (dial, at) = next(&mut hubs);
-            hubs.dial_failed(&dial, "connection refused", at);
+            hubs.dial_failed(&dial, "Authorization Violation", at);
             pauses.push(hubs.deadline().unwrap().since(at));
         }
         assert!(pauses[0] <= 2 * SECOND && pauses.iter().any(|pause| *pause > 20 * SECOND));
         assert!(pauses.iter().all(|one| (SECOND..=PAUSE_MAX).contains(one)));
         let status = &hubs.status()[0];
         assert_eq!((status.attempts, status.link), (200, None));
-        assert_eq!(status.last_error.as_deref(), Some("connection refused"));
+        assert_eq!(
+            status.last_error.as_deref(),
+            Some("Authorization Violation")
+        );
+    }
+
+    /// The times between the beginnings of dials that wait so long for no answer.
+    fn outage(hubs: &mut Hubs, waited: Duration) -> Vec<Duration> {
+        let gap = |_| {
+            let (dial, at) = next(hubs);
+            hubs.dial_unanswered(&dial, "i/o timeout", at.after(waited));
+            hubs.deadline().unwrap().since(at)
+        };
+        (0..100).map(gap).collect()
+    }
+
+    #[test]
+    fn an_absent_hub_is_dialled_at_the_configured_interval() {
+        for (seconds, waited) in [(1, Duration::ZERO), (1, SECOND), (60, SECOND)] {
+            let (mut hubs, reconnect) = (hubs(&["nats://a"]), seconds * SECOND);
+            let options = Leafnodes {
+                reconnect,
+                ..block(&["nats://a"], |_| {})
+            };
+            hubs.configure(&options, Now::ZERO);
+            let gaps = outage(&mut hubs, waited);
+            assert!(
+                gaps.iter()
+                    .all(|gap| (reconnect..2 * reconnect).contains(gap))
+            );
+            assert!(gaps.iter().any(|gap| *gap != gaps[0]), "no jitter");
+        }
+    }
+
+    #[test]
+    fn a_refusing_server_beside_an_absent_one_gets_long_pauses_until_it_is_gone() {
+        let mut hubs = hubs(&["nats://absent", "nats://refusing"]);
+        outage(&mut hubs, Duration::ZERO);
+        let mut pause = Duration::ZERO;
+        for _ in 0..200 {
+            let (mut dial, at) = next(&mut hubs);
+            let place = dial
+                .candidates
+                .iter()
+                .position(|url| url.host == "refusing");
+            dial.choose(place.expect("each dial tries both"));
+            hubs.dial_failed(&dial, "maximum connections exceeded", at);
+            pause += hubs.deadline().unwrap().since(at) / 200;
+        }
+        assert!(pause > 5 * SECOND, "{pause:?} on average");
+        let gaps = outage(&mut hubs, Duration::ZERO);
+        assert!(gaps[3..].iter().all(|gap| *gap < 2 * SECOND));
+    }
+
+    #[test]
+    fn dials_get_round_to_more_urls_than_one_tries() {
+        let urls: Vec<String> = (0..20).map(|number| format!("nats://h{number}")).collect();
+        let mut hubs = hubs(&urls.iter().map(String::as_str).collect::<Vec<_>>());
+        let tried = [(); 3].map(|()| {
+            let (dial, at) = next(&mut hubs);
+            hubs.dial_unanswered(&dial, "no such host", at);
+            format!("{} from {}", dial.candidates.len(), dial.url.host)
+        });
+        assert_eq!(tried, ["1 from h0", "16 from h1", "16 from h17"]);
     }
 
     #[test]
@@ -430,7 +566,6 @@ mod tests {
 
     #[test]
     fn each_new_reason_for_a_failure_is_logged() {
-        use trunkline_base::log::Level;
         let mut hubs = hubs(&["nats://a"]);
         let logged = ["timeout", "timeout", "untrusted", "timeout"].map(|why| {
             let (dial, _) = next(&mut hubs);

@@ -38,6 +38,8 @@ const LIMITS: RouteLimits = RouteLimits {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Broken {
     Closed,
+    /// No server was reached, so the attempt has cost none any work.
+    Unreachable(String),
     /// The other server has sent `-ERR` with this text.
     Refused(String),
     /// It has sent something that has no place here.
@@ -313,6 +315,19 @@ impl Broken {
         Broken::Failed("i/o timeout".to_owned())
     }
 
+    /// Why an HTTP response is not the wanted one. With 502 to 504, a proxy or a load balancer says
+    /// that it reaches no server.
+    pub(super) fn of_response(head: &[u8], why: String) -> Broken {
+        match head.split(|byte| *byte == b' ').nth(1) {
+            Some([b'5', b'0', b'2'..=b'4', ..]) => Broken::Unreachable(why),
+            _ => Broken::Failed(why),
+        }
+    }
+
+    pub(super) fn is_unreachable(&self) -> bool {
+        matches!(self, Broken::Unreachable(_))
+    }
+
     /// A port that waits for TLS says nothing. `setting` would make this server begin with TLS.
     pub(super) fn silent(has_begun: bool, setting: &str) -> Broken {
         match has_begun {
@@ -336,7 +351,10 @@ impl std::fmt::Display for Broken {
         f.write_str(match self {
             Broken::Closed => "the other server has closed the connection",
             Broken::Unexpected => "Unknown Protocol Operation",
-            Broken::Refused(text) | Broken::Unwanted(text) | Broken::Failed(text) => text,
+            Broken::Refused(text)
+            | Broken::Unwanted(text)
+            | Broken::Failed(text)
+            | Broken::Unreachable(text) => text,
         })
     }
 }

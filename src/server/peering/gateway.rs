@@ -8,9 +8,9 @@
 //!   other clusters, RS+ … ───────►
 //! ```
 
-use super::Shared;
 use super::connection::{Broken, Connection};
 use super::handshakes::{CONNECT_WITHIN, HANDSHAKE_WITHIN, NOT_AUTHORIZED};
+use super::{Shared, attempts};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -25,6 +25,8 @@ use trunkline_routing::auth::ServerCredentials;
 use trunkline_routing::links::{DUPLICATE_NAME, GatewayDial, Introduction, LinkFacts};
 
 const WHAT: &str = "gateway";
+/// URLs whose attempts to connect may overlap.
+const CANDIDATES_MAX: usize = 16;
 
 /// Speaks with a server of another cluster that has dialled this one.
 pub(super) async fn accept(shared: Rc<Shared>, socket: TcpStream, address: SocketAddr) {
@@ -92,11 +94,21 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFac
 pub(super) async fn dial(shared: Rc<Shared>, dial: GatewayDial) {
     // A server that has answered says more than one that is down.
     let (mut failure, mut has_answer) = (String::new(), false);
-    for url in &dial.urls {
-        let text = format!("Connecting to gateway {:?} at {url}", dial.name);
-        shared.log(Level::Debug, text);
-        let connected = shared.connect(&url.host, url.port, CONNECT_WITHIN).await;
-        let is_answer = connected.is_ok();
+    let mut left: Vec<&RouteUrl> = dial.urls.iter().collect();
+    while !left.is_empty() {
+        let count = left.len().min(CANDIDATES_MAX);
+        let each = left[..count].iter().map(|url| {
+            let text = format!("Connecting to gateway {:?} at {url}", dial.name);
+            shared.log(Level::Debug, text);
+            shared.connect(&url.host, url.port, CONNECT_WITHIN)
+        });
+        let (index, connected) = attempts::first_of(each).await;
+        let (url, is_answer) = (left[index], connected.is_ok());
+        left.drain(if is_answer {
+            index..index + 1
+        } else {
+            0..count
+        });
         let joined = match connected {
             Ok(connected) => join(&shared, &dial, url, connected).await,
             Err(broken) => Err(broken),

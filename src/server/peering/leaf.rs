@@ -14,7 +14,7 @@
 use super::certificates::OfRemote;
 use super::connection::{Broken, Connection};
 use super::handshakes::{HANDSHAKE_WITHIN, stage_for};
-use super::{Shared, tunnel};
+use super::{Shared, attempts, tunnel};
 use crate::net::tls_files::{self, ThisMachine};
 use data_encoding::BASE64URL_NOPAD;
 use nkeys::KeyPair;
@@ -27,7 +27,7 @@ use trunkline_base::log::Level;
 use trunkline_configuration::claims::{seed_in, token_in};
 use trunkline_configuration::config::Tls;
 use trunkline_configuration::config::cluster::Compression;
-use trunkline_configuration::config::leafnodes::LeafProof;
+use trunkline_configuration::config::leafnodes::{LeafProof, LeafRemote, LeafUrl};
 use trunkline_configuration::config::tls::HandshakeFirst;
 use trunkline_protocols::protocol::route::greeting::{LeafConnect, PortKind, RouteInfo};
 use trunkline_protocols::wire::tls::Connector;
@@ -38,14 +38,11 @@ use trunkline_routing::auth::ServerCredentials;
 use trunkline_routing::links::{HubDial, Introduction};
 
 /// Makes the link of a remote.
-pub(super) fn dial(shared: Rc<Shared>, dial: HubDial) -> impl Future<Output = ()> {
+pub(super) fn dial(shared: Rc<Shared>, mut dial: HubDial) -> impl Future<Output = ()> {
     // A reload may give the place to another remote before the task runs.
     let tls = shared.tls.borrow().of_remotes.get(dial.index).cloned();
     async move {
-        let url = &dial.url;
-        let text = format!("Trying to connect as leafnode to remote server on \"{url}\"");
-        shared.log(Level::Debug, text);
-        let joined = join(&shared, &dial, tls.unwrap_or_default()).await;
+        let joined = join(&shared, &mut dial, tls.unwrap_or_default()).await;
         let now = shared.clock.now();
         match joined {
             Ok((connection, met)) => {
@@ -56,7 +53,10 @@ pub(super) fn dial(shared: Rc<Shared>, dial: HubDial) -> impl Future<Output = ()
             }
             Err(broken) => {
                 let why = broken.to_string();
-                shared.hubs.borrow_mut().dial_failed(&dial, &why, now);
+                match broken.is_unreachable() {
+                    true => shared.hubs.borrow_mut().dial_unanswered(&dial, &why, now),
+                    false => shared.hubs.borrow_mut().dial_failed(&dial, &why, now),
+                }
                 shared.settle();
             }
         }
@@ -65,20 +65,34 @@ pub(super) fn dial(shared: Rc<Shared>, dial: HubDial) -> impl Future<Output = ()
 
 async fn join(
     shared: &Shared,
-    dial: &HubDial,
+    dial: &mut HubDial,
     tls: OfRemote,
 ) -> Result<(Connection, Introduction), Broken> {
-    let (remote, url) = (&dial.remote, &dial.url);
-    let signer = Signer::load(remote.proof.clone()).await?;
-    let (mut connection, round_trip) = match &remote.proxy {
-        Some(proxy) => tunnel::open(shared, proxy, tls.proxy, dial).await?,
-        None => (shared.connect(&url.host, url.port, remote.dial_timeout)).await?,
-    };
+    let signer = Signer::load(dial.remote.proof.clone()).await?;
+    let each = (dial.candidates.iter()).map(|url| connect(shared, &dial.remote, url, &tls));
+    let (index, connected) = attempts::first_of(each).await;
+    dial.choose(index);
+    let (mut connection, round_trip) = connected?;
     let greeting = greet(shared, dial, tls.hub, &mut connection).await?;
     let login = log_in(shared, dial, signer, &mut connection, greeting, round_trip);
     let late = |_| Broken::Failed("the login has got no answer in time".to_owned());
     let met = timeout(HANDSHAKE_WITHIN, login).await.map_err(late)??;
     Ok((connection, met))
+}
+
+async fn connect(
+    shared: &Shared,
+    remote: &LeafRemote,
+    url: &LeafUrl,
+    tls: &OfRemote,
+) -> Result<(Connection, Duration), Broken> {
+    let text = format!("Trying to connect as leafnode to remote server on \"{url}\"");
+    shared.log(Level::Debug, text);
+    let within = remote.dial_timeout;
+    match &remote.proxy {
+        Some(proxy) => tunnel::open(shared, proxy, tls.proxy.clone(), url, within).await,
+        None => shared.connect(&url.host, url.port, within).await,
+    }
 }
 
 /// Sets up TLS and WebSocket. Returns the first `INFO`.
@@ -103,7 +117,11 @@ async fn greet(
     };
     let late = |_| Broken::silent(has_tls || url.is_websocket, "tls { handshake_first: true }");
     let within = remote.first_info_timeout;
-    let info = timeout(within, first).await.map_err(late)??;
+    let info = match timeout(within, first).await.map_err(late)? {
+        // A load balancer accepts the connection, and closes it if it reaches no server.
+        Err(closed @ Broken::Closed) if !has_tls => Err(Broken::Unreachable(closed.to_string())),
+        outcome => outcome,
+    }?;
     let port = info.port_kind();
     if port != PortKind::Leaf {
         let text = format!("attempted to connect to wrong port: this is {port}");
@@ -150,7 +168,8 @@ async fn upgrade(
     let request = UpgradeRequest::new(random.to_le_bytes(), dial.remote.ws_no_masking);
     connection.send(request.head(&dial.url).as_bytes()).await?;
     let response = connection.expect_head().await?;
-    let needs_masks = request.check(&response).map_err(Broken::Failed)?;
+    let needs_masks = request.check(&response);
+    let needs_masks = needs_masks.map_err(|why| Broken::of_response(&response, why))?;
     connection.frame(Framing::dialled(needs_masks.then_some(secrets)))
 }
 

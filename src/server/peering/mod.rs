@@ -14,6 +14,7 @@
 //! | `tunnel` | its way through an HTTP proxy |
 //! | `admission` | which servers are let in, also after a reload |
 //! | `certificates` | the `tls` blocks of all of these |
+//! | `attempts` | connects to the first of several places that answers |
 //! | `names` | look-ups of host names |
 //! | `connection` | lines over a socket, through TLS, WebSocket and S2 |
 //!
@@ -24,6 +25,7 @@
 //!   judged again, and a handshake that has begun before it makes no link.
 
 mod admission;
+mod attempts;
 mod certificates;
 mod connection;
 mod gateway;
@@ -294,14 +296,13 @@ impl Shared {
         within: Duration,
     ) -> Result<(Connection, Duration), Broken> {
         let addresses = self.names.resolve(host, port, self.clock).await;
-        let mut outcome = Err(Broken::Failed(format!("lookup {host}: no such host")));
-        for address in addresses.map_err(Broken::Failed)? {
-            outcome = self.connect_to(address, within).await;
-            if outcome.is_ok() {
-                break;
-            }
+        let addresses = addresses.map_err(Broken::Unreachable)?;
+        if addresses.is_empty() {
+            return Err(Broken::Unreachable(format!("lookup {host}: no such host")));
         }
-        outcome
+        let each = addresses.iter().map(|one| self.connect_to(*one, within));
+        let (_, connected) = attempts::first_of(each).await;
+        connected.map_err(|broken| Broken::Unreachable(broken.to_string()))
     }
 
     async fn connect_to(
@@ -309,11 +310,14 @@ impl Shared {
         address: SocketAddr,
         within: Duration,
     ) -> Result<(Connection, Duration), Broken> {
-        let began = self.clock.now();
-        let socket = timeout(within, TcpStream::connect(address)).await;
-        let socket = socket.map_err(|_| Broken::late())??;
-        let round_trip = self.clock.now().since(began);
-        Ok((Connection::new(socket, address), round_trip))
+        let attempt = || async move {
+            let began = self.clock.now();
+            let socket = TcpStream::connect(address).await?;
+            let round_trip = self.clock.now().since(began);
+            Ok((Connection::new(socket, address), round_trip))
+        };
+        let connected = timeout(within, attempts::renewing(attempt)).await;
+        connected.map_err(|_| Broken::late())?
     }
 
     /// Logs an error that any host on the network can cause.

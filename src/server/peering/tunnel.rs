@@ -15,21 +15,21 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::task::spawn_local;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
-use trunkline_configuration::config::leafnodes::HttpProxy;
+use trunkline_configuration::config::leafnodes::{HttpProxy, LeafUrl};
 use trunkline_protocols::wire::tls::Connector;
 use trunkline_protocols::wire::websocket::dial::{check_tunnel, tunnel_request};
-use trunkline_routing::links::HubDial;
 
-/// A connection to the URL of the dial, and the time that the proxy took to make it.
+/// A connection to `url`, and the time that the proxy took to make it.
 pub(super) async fn open(
     shared: &Shared,
     proxy: &HttpProxy,
     tls: Option<Arc<Connector>>,
-    dial: &HubDial,
+    url: &LeafUrl,
+    dial_timeout: Duration,
 ) -> Result<(Connection, Duration), Broken> {
-    let within = proxy.timeout.unwrap_or(dial.remote.dial_timeout);
+    let within = proxy.timeout.unwrap_or(dial_timeout);
     let connected = shared.connect(&proxy.host, proxy.port, within).await;
-    let failed = |why| Broken::Failed(format!("failed to connect to proxy: {why}"));
+    let failed = |why| Broken::Unreachable(format!("failed to connect to proxy: {why}"));
     let (mut connection, _) = connected.map_err(failed)?;
     if let Some(connector) = tls {
         let secured = timeout(
@@ -42,7 +42,7 @@ pub(super) async fn open(
         connection = secured.map_err(failed)?;
     }
     let (request, began) = (
-        tunnel_request(&dial.url, proxy.login.as_ref()),
+        tunnel_request(url, proxy.login.as_ref()),
         shared.clock.now(),
     );
     let exchange = async {
@@ -50,9 +50,11 @@ pub(super) async fn open(
         connection.expect_head().await
     };
     let response = timeout(within, exchange).await;
+    // A proxy is silent while the hub's host is.
     let response = response.unwrap_or_else(|_| Err(Broken::late()));
-    let failed = |why| Broken::Failed(format!("failed to read proxy response: {why}"));
-    check_tunnel(&response.map_err(failed)?).map_err(Broken::Failed)?;
+    let failed = |why| Broken::Unreachable(format!("failed to read proxy response: {why}"));
+    let response = response.map_err(failed)?;
+    check_tunnel(&response).map_err(|why| Broken::of_response(&response, why))?;
     Ok((connection, shared.clock.now().since(began)))
 }
 

@@ -559,7 +559,7 @@ pub static BLOCKS: &[Row] = &[
     part(LEAFNODES, &["leafnodes.max_interest"], SIZE, "Memory for the subscriptions that one leaf node announces; only Trunkline has it").default("512MB"),
     part(LEAFNODES, &["leafnodes.remotes"], LIST, "Servers to dial as a leaf node; their keys are below"),
     part(LEAFNODES, &["leafnodes.reconnect", "leafnodes.reconnect_delay", "leafnodes.reconnect_interval"], DURATION,
-        "Shortest pause between dials of a remote. While dials fail, it grows to 30 times as much, up to 30s").default("1s"),
+        "Shortest pause between dials of a remote. While the hub answers but gives no link, it grows to 30 times as much, up to 30s").default("1s"),
     part(LEAFNODES, &["leafnodes.dial_timeout"], DURATION, "Time for connecting to a remote").default("1s"),
 
     part(REMOTE, &["remote.urls", "remote.url"], TEXTS,
