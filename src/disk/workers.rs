@@ -38,11 +38,14 @@ use trunkline_configuration::config::jetstream::SyncInterval;
 use trunkline_jetstream::file_work::{FileDone, FileWork};
 use trunkline_log::{DiskSpace, FileError};
 use trunkline_os::logger::Logger;
+use trunkline_os::machine::cores;
 use trunkline_os::work_queue::WorkQueue;
 use trunkline_wal::Write;
 
-/// Flushes that are done at once.
-const THREADS: usize = 8;
+/// Flushes that are done at once. The threads also copy, compress and encrypt, so a larger machine
+/// gets one for each core.
+const THREADS_MIN: usize = 8;
+const THREADS_MAX: usize = 32;
 
 /// Threads that do work that can wait.
 const PATIENT_THREADS: usize = 2;
@@ -194,7 +197,7 @@ impl StoreWorkers {
                 unsynced.sync_every(interval, &shared.disk.logger);
             })?),
         };
-        for index in 0..THREADS {
+        for index in 0..cores::usable_at_once().clamp(THREADS_MIN, THREADS_MAX) {
             let done = done.clone();
             shared.spawn(&format!("store-{index}"), |shared| shared.work(done))?;
         }
