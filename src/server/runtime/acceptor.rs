@@ -1,14 +1,14 @@
 //! Accepts connections on all listeners and gives each to a shard. *Once per connection, on shard
 //! 0.*
 
-use super::balance::Loads;
+use super::balance::{Loads, Newcomers};
 use super::directive::{Accepted, Arrival, Directive};
 use super::doorbell::Doorbells;
 use super::driver::Driver;
 use super::peer_credentials;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use rustix::net::{acceptfrom, getpeername, sockopt};
+use rustix::net::{acceptfrom, getpeername};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
@@ -20,7 +20,6 @@ use trunkline_base::log::{Level, Record};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_os::machine::usage::descriptors_max;
 use trunkline_protocols::wire::listener::ListenerId;
-use trunkline_routing::links::EDGE_SHARD;
 
 /// How long to stop accepting after an error. It doubles up to the maximum (nats-server: 10 ms to 1
 /// s).
@@ -49,8 +48,7 @@ pub struct ListeningSocket {
 /// From so many connections on, an MQTT client goes to the shard with the fewest.
 const PACKED_DEVICES_MAX: u64 = 256;
 
-/// Who connects to a listener. Leaf nodes must be on the shard of the links, and `max_connections`
-/// is for clients.
+/// Who connects to a listener. Leaf nodes do not count for `max_connections`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Callers {
     Clients,
@@ -74,7 +72,9 @@ pub(super) struct Acceptor {
     listeners: Vec<Listener>,
     bells: Doorbells,
     /// With `placement: pack`.
-    loads: Option<Loads>,
+    newcomers: Option<Newcomers>,
+    /// With `placement: spread`: the shard for the next caller that may be a leaf node.
+    next_for_leaf: ShardId,
     connections_max: u64,
     /// Connections handed to each shard so far.
     handed: Vec<u64>,
@@ -126,7 +126,8 @@ impl Acceptor {
             listeners: sockets.into_iter().map(listener).collect(),
             handed: vec![0; bells.shards()],
             bells,
-            loads,
+            newcomers: loads.map(Newcomers::new),
+            next_for_leaf: ShardId(0),
             connections_max: u64::from(connections_max),
             next_number: 0,
             descriptors_max: descriptors_max() - (descriptors_max() / 16).min(DESCRIPTORS_RESERVED),
@@ -230,6 +231,7 @@ impl Acceptor {
         &mut self,
         id: ListenerId,
         result: Result<OwnedFd, Errno>,
+        has_tls: bool,
         now: Now,
         log: &mut Vec<Record>,
     ) -> Option<Arrival> {
@@ -249,6 +251,7 @@ impl Acceptor {
                         origin,
                         relayed: None,
                     },
+                    has_tls,
                     now,
                     log,
                 )
@@ -267,6 +270,7 @@ impl Acceptor {
     pub(super) fn take(
         &mut self,
         accepted: Accepted,
+        has_tls: bool,
         now: Now,
         log: &mut Vec<Record>,
     ) -> Option<Arrival> {
@@ -278,20 +282,22 @@ impl Acceptor {
             .listeners
             .iter()
             .any(|listener| listener.socket.is_some());
-        is_open.then(|| self.place(accepted, now, log)).flatten()
+        is_open
+            .then(|| self.place(accepted, has_tls, now, log))
+            .flatten()
     }
 
-    /// Gives a connection to the shard with the fewest, or to the first one that has room.
-    fn place(&mut self, accepted: Accepted, now: Now, log: &mut Vec<Record>) -> Option<Arrival> {
+    /// Gives a connection to a shard. `has_tls` says that the shard has to do a TLS handshake.
+    fn place(
+        &mut self,
+        accepted: Accepted,
+        has_tls: bool,
+        now: Now,
+        log: &mut Vec<Record>,
+    ) -> Option<Arrival> {
         let total: u64 = self.actives().map(|(active, _)| active).sum();
         let callers = self.listeners[usize::from(accepted.listener.0)].callers;
-        let shard = match &self.loads {
-            _ if matches!(callers, Callers::Both | Callers::Leafs) => EDGE_SHARD,
-            Some(loads) if callers == Callers::Clients || total < PACKED_DEVICES_MAX => {
-                loads.shard_for_new(now)
-            }
-            _ => self.actives().min()?.1,
-        };
+        let shard = self.choose(callers, total, has_tls, now);
         self.next_number += 1;
         let number = ClientNumber(self.next_number);
         let is_welcome = total < self.connections_max || callers == Callers::Leafs;
@@ -311,6 +317,23 @@ impl Acceptor {
             log.push(Record::new(Level::Error, text));
         }
         None
+    }
+
+    /// The shard for a new connection, beside `total` that are there.
+    fn choose(&mut self, callers: Callers, total: u64, has_tls: bool, now: Now) -> ShardId {
+        match &mut self.newcomers {
+            Some(newcomers) if callers != Callers::Devices || total < PACKED_DEVICES_MAX => {
+                newcomers.place(has_tls, now)
+            }
+            // A leaf node leaves the count at its login, so its shard would keep having the fewest.
+            None if matches!(callers, Callers::Both | Callers::Leafs) => {
+                let shard = self.next_for_leaf;
+                let is_last = shard.index() + 1 == self.handed.len();
+                self.next_for_leaf = ShardId(if is_last { 0 } else { shard.0 + 1 });
+                shard
+            }
+            _ => self.actives().min().expect("a server has a shard").1,
+        }
     }
 
     fn is_reserved(&self, socket: &OwnedFd) -> bool {
@@ -379,8 +402,6 @@ fn origin(socket: &OwnedFd, kind: ListenerKind) -> Option<PeerAddress> {
         }
         ListenerKind::Port => {
             let address: SocketAddr = getpeername(socket).ok().flatten()?.try_into().ok()?;
-            // The broker batches by itself. Nagle's algorithm would only add delay.
-            let _ = sockopt::set_tcp_nodelay(socket, true);
             Some(PeerAddress::Network(address))
         }
     }
@@ -409,6 +430,18 @@ fn open_reserve() -> Option<OwnedFd> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn leaf_nodes_take_the_shards_in_turn_with_placement_spread() {
+        let (bells, _mailboxes) = Doorbells::new(3).expect("eventfds");
+        let sockets = ListeningSockets {
+            sockets: Vec::new(),
+            connections_max: 1,
+        };
+        let mut acceptor = Acceptor::new(sockets, bells, None);
+        let shards = [(); 4].map(|()| acceptor.choose(Callers::Leafs, 0, false, Now::ZERO).0);
+        assert_eq!(shards, [0, 1, 2, 0]);
+    }
 
     #[test]
     fn the_shards_with_the_most_connections_close_the_most() {

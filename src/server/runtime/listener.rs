@@ -83,6 +83,9 @@ fn open_address(address: SocketAddr, dual: bool) -> io::Result<(OwnedFd, SocketA
     }
     // A restarted broker gets its port back, even while old connections are in `TIME_WAIT`.
     sockopt::set_socket_reuseaddr(&socket, true)?;
+    // The broker batches by itself, so Nagle's algorithm would only add delay. Accepted sockets
+    // inherit the option, which saves the acceptor a system call for each.
+    sockopt::set_tcp_nodelay(&socket, true)?;
     while_in_use(|| Ok(bind(&socket, &address)?))?;
     listen(&socket, BACKLOG)?;
     let got = SocketAddr::try_from(getsockname(&socket)?)?;
@@ -108,4 +111,20 @@ pub(super) fn while_in_use(mut attempt: impl FnMut() -> io::Result<()>) -> io::R
 
 fn is_in_use(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::AddrInUse
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::{TcpListener, TcpStream};
+
+    #[test]
+    fn accepted_sockets_send_without_delay() {
+        let (socket, address) = open("127.0.0.1", 0).unwrap();
+        let listener = TcpListener::from(socket);
+        listener.set_nonblocking(false).unwrap();
+        let _client = TcpStream::connect(address).unwrap();
+        let (accepted, _) = listener.accept().unwrap();
+        assert!(accepted.nodelay().unwrap());
+    }
 }

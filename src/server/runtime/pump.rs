@@ -234,10 +234,7 @@ impl Pump {
     /// Moves connections and streams away if this shard has too much to do, or next to nothing.
     fn rebalance(&mut self) {
         if let Some(balance) = &mut self.io.balance {
-            let mut moves = balance.turn_begins(self.io.now);
-            if !moves.is_empty() {
-                balance.add_recipients(&mut moves, |id| self.io.shard.last_recipient(id));
-            }
+            let moves = balance.turn_begins(self.io.now, &self.io.shard);
             if balance.streams.is_due() {
                 let work = self.io.shard.take_stream_work();
                 for (stream, to) in balance.streams.decide(self.io.now, work) {
@@ -281,7 +278,8 @@ impl Pump {
         let Some(acceptor) = &mut self.acceptor else {
             return;
         };
-        let arrival = acceptor.accepted(listener, result, self.io.now, &mut self.io.log);
+        let has_tls = self.io.handshakes.policy(listener).tls.is_some();
+        let arrival = acceptor.accepted(listener, result, has_tls, self.io.now, &mut self.io.log);
         if is_last {
             acceptor.ended(listener, &mut self.io.driver);
         }

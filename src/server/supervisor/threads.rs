@@ -90,7 +90,8 @@ pub(super) fn spawn(
         let _ = reporting.send(Message::Report(report));
     });
     // Before shards are pinned: a new thread inherits the cores of the thread that starts it.
-    let workers = cores::usable_at_once() / 2;
+    let usable_cores = cores::usable_at_once();
+    let workers = usable_cores / 2;
     let passwords =
         PasswordWorkers::start(workers, &bells).map_err(failed("Could not start a thread"))?;
     let memory = settings.options.memory.bytes;
@@ -134,7 +135,7 @@ pub(super) fn spawn(
         },
         account_changes: account_changes.clone(),
         listener_policies,
-        loads: (options.placement == Placement::Pack).then(|| Loads::new(count)),
+        loads: (options.placement == Placement::Pack).then(|| Loads::new(count, usable_cores)),
     };
     let (cores, unpinned) = match cores::for_shards(count, options.pin) {
         Ok(cores) => (cores, None),

@@ -7,6 +7,7 @@
 //!
 //! The work of a stream is counted in steps, and only compared with that of other streams.
 
+use super::loads::{STREAMS_FRESH, load_of};
 use super::{FULL, GAIN_MIN, Loads, successor};
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -15,8 +16,8 @@ use trunkline_base::ids::ShardId;
 
 /// How long a shard measures its streams.
 const WINDOW: Duration = Duration::from_millis(100);
-/// A shard's figure for the work of its streams counts as 0 after this time.
-const FRESH: Duration = Duration::from_millis(300);
+/// After this time, a stream has moved and its new shard has measured it.
+const MEASURED_AFTER: Duration = Duration::from_millis(200);
 /// With this load, a shard looks for one that could take some of its streams.
 const BUSY: u64 = 500;
 /// In so many windows in a row, a shard is busy before it gives streams away.
@@ -30,7 +31,8 @@ const GAIN_PART: u64 = 5;
 /// Streams that a shard gives away at once.
 const MOVES_MAX: usize = 16;
 
-/// The measurements by which one shard decides to move streams.
+/// The measurements by which one shard decides to move streams. Its times are on the clock of the
+/// loads.
 #[derive(Debug)]
 pub(in crate::runtime) struct StreamBalance {
     shard: ShardId,
@@ -41,7 +43,8 @@ pub(in crate::runtime) struct StreamBalance {
     is_due: bool,
     /// Windows in a row in which the shard was busy.
     busy: u32,
-    /// The time since another shard could last not have taken all. A sleep counts as [`FRESH`].
+    /// The time since another shard could last not have taken all. A sleep counts as
+    /// [`STREAMS_FRESH`].
     easy: Duration,
     /// Windows with work of streams, since the shard was last busy for [`BUSY_WINDOWS`].
     active: u32,
@@ -80,10 +83,10 @@ impl StreamBalance {
         now: Now,
         mut streams: Vec<(S, u64)>,
     ) -> Vec<(S, ShardId)> {
+        let now = self.loads.time(now);
         let window = now.since(self.began);
         let micros = u64::try_from(window.as_micros()).unwrap_or(u64::MAX);
-        let worked = std::mem::take(&mut self.worked).as_micros();
-        let load = u64::try_from(1000 * worked).unwrap_or(u64::MAX) / micros;
+        let load = load_of(std::mem::take(&mut self.worked), window);
         (self.began, self.is_due) = (now, false);
         let steps: u64 = streams.iter().map(|(_, steps)| steps).sum();
         // In steps for 100 µs, so that a full core has about 15,000.
@@ -91,11 +94,11 @@ impl StreamBalance {
             .streams
             .write(self.shard, steps * 100 / micros, now);
 
-        let mut loads = self.loads.read(now);
+        let mut loads: Vec<_> = self.loads.shards.read(now).collect();
         loads[self.shard.index()].1 = load;
         let successor = successor(self.shard, &loads);
         self.busy = if load < BUSY { 0 } else { self.busy + 1 };
-        self.easy = successor.map_or(Duration::ZERO, |_| self.easy + window.min(FRESH));
+        self.easy = successor.map_or(Duration::ZERO, |_| self.easy + window.min(STREAMS_FRESH));
         self.active = match self.busy < BUSY_WINDOWS {
             true => self.active.saturating_add(u32::from(steps > 0)),
             false => 0,
@@ -103,13 +106,16 @@ impl StreamBalance {
         let is_light = self.easy >= EASY_TIME && self.active >= ACTIVE_WINDOWS;
         streams.sort_by_key(|(_, steps)| Reverse(*steps));
         if let Some(to) = successor.filter(|_| is_light) {
+            if !streams.is_empty() {
+                self.loads.shards.expect(to, load, now, WINDOW);
+            }
             let moved = streams.into_iter().take(MOVES_MAX);
             return moved.map(|(stream, _)| (stream, to)).collect();
         }
         if self.busy < BUSY_WINDOWS {
             return Vec::new();
         }
-        let rates = self.loads.streams.read(now, FRESH).into_iter().zip(loads);
+        let rates = self.loads.streams.read(now).zip(loads);
         let others = rates.filter(|(_, (shard, there))| {
             *shard != self.shard && *there <= load.max(FULL) + GAIN_MIN
         });
@@ -127,6 +133,8 @@ impl StreamBalance {
         if !moves.is_empty() {
             // The next window has these streams in part.
             self.busy = 0;
+            let rate = (steps - here) * 100 / micros;
+            self.loads.streams.expect(to, rate, now, MEASURED_AFTER);
         }
         moves
     }
@@ -139,7 +147,7 @@ mod tests {
     /// Streams that cause these loads, beginning on these shards. Runs them for ten seconds, and
     /// gives the load of each shard at the end and the number of moves.
     fn run(shards: u8, streams: &[(u8, u64)]) -> (Vec<u64>, usize) {
-        let loads = Loads::new(shards);
+        let loads = Loads::new(shards, shards.into());
         let mut balances: Vec<_> = (0..shards)
             .map(|shard| StreamBalance::new(ShardId(shard), loads.clone()))
             .collect();
@@ -151,7 +159,9 @@ mod tests {
         for window in 1..=100 {
             let (now, before) = (Now::ZERO.after(WINDOW * window), streams.clone());
             for shard in 0..shards {
-                loads.write(ShardId(shard), load_of(&before, shard), now);
+                loads
+                    .shards
+                    .write(ShardId(shard), load_of(&before, shard), now);
             }
             for (shard, balance) in (0..).zip(&mut balances) {
                 balance.add_work(WINDOW.mul_f64(load_of(&before, shard) as f64 / 1000.0), now);
@@ -175,12 +185,12 @@ mod tests {
 
     #[test]
     fn a_stream_that_seldom_works_moves_between_the_bursts_of_the_first_shard() {
-        let loads = Loads::new(2);
+        let loads = Loads::new(2, 2);
         let mut balance = StreamBalance::new(ShardId(1), loads.clone());
         let moves_in = |window: &u32| {
             let now = Now::ZERO.after(WINDOW * *window);
             let load = if window % 20 == 1 { 900 } else { 50 };
-            loads.write(ShardId(0), load, now);
+            loads.shards.write(ShardId(0), load, now);
             let work = window.is_multiple_of(5).then_some(((), 100));
             !balance.decide(now, Vec::from_iter(work)).is_empty()
         };
@@ -192,8 +202,17 @@ mod tests {
         assert_eq!(run(2, &[(1, 450), (1, 450)]), (vec![450, 450], 1));
         let (loads, moves) = run(4, &[(0, 700); 4]);
         assert_eq!(loads, [700; 4]);
-        // Two shards may choose the same third one at once, so a stream may move twice.
-        assert!(moves <= 2 * 3, "{moves}");
+        assert_eq!(
+            moves, 4,
+            "two go to the second shard, and then one from each"
+        );
+    }
+
+    #[test]
+    fn shards_that_merge_at_once_do_not_fill_their_successor() {
+        let streams: Vec<_> = (0..8).map(|shard| (shard, 150)).collect();
+        let (loads, _) = run(8, &streams);
+        assert_eq!(loads, [300, 300, 300, 300, 0, 0, 0, 0]);
     }
 
     #[test]

@@ -73,8 +73,10 @@ impl Pump {
             Directive::Adopt(arrival) => self.newcomers.push_back(arrival),
             Directive::Place(accepted) => {
                 if let Some(acceptor) = &mut self.acceptor {
-                    self.newcomers
-                        .extend(acceptor.take(accepted, self.io.now, &mut self.io.log));
+                    let policy = self.io.handshakes.policy(accepted.listener);
+                    let has_tls = policy.tls.is_some() && accepted.relayed.is_none();
+                    let arrival = acceptor.take(accepted, has_tls, self.io.now, &mut self.io.log);
+                    self.newcomers.extend(arrival);
                 }
             }
             Directive::Checked(id, result) => shard.checked(id, result),

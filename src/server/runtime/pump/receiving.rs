@@ -38,7 +38,7 @@ impl ShardIo {
         let len = self.driver.bytes(&bytes).len();
         self.activity.heard(id, len);
         if let Some(balance) = &mut self.balance {
-            balance.heard(id);
+            balance.heard(id, len);
         }
         let Some(socket) = self.sockets.get(id) else {
             return self.driver.give_back(bytes);

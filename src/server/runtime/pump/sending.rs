@@ -154,6 +154,9 @@ impl ShardIo {
     #[inline]
     fn send_load(&mut self, id: ConnectionId, load: Load, may_defer: bool) {
         self.pulse.sends += 1;
+        if let Some(balance) = &mut self.balance {
+            balance.sends(id, load.len());
+        }
         let socket = socket_of(&mut self.sockets, id);
         assert!(
             socket.in_flight.is_none(),

@@ -1,0 +1,141 @@
+//! The loads of all shards, which each of them writes and all of them read. *Fifty times a second
+//! on a busy shard, and once per connection.*
+//!
+//! A load is the part of its time in which a shard works, in thousandths. Work that is on its way
+//! to a shard counts before that shard has measured it. Otherwise all shards would choose the same
+//! target at once.
+//!
+//! With more shards than cores, a shard has only its share of a core. Loads are then measured on a
+//! clock that is slower by that factor ([`Loads::time`]). So eight shards on two cores divide their
+//! work as on eight cores with a quarter of the speed.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::ShardId;
+
+/// A shard whose load is older than this sleeps.
+pub(super) const FRESH: Duration = Duration::from_millis(100);
+/// The same for the work of its streams.
+pub(super) const STREAMS_FRESH: Duration = Duration::from_millis(300);
+
+/// The loads of all shards. Clones share them.
+#[derive(Clone, Debug)]
+pub struct Loads {
+    pub(super) shards: Board,
+    /// The work of their streams.
+    pub(super) streams: Board,
+    /// Cores and shards, if the cores are fewer.
+    core_share: Option<(u32, u32)>,
+}
+
+impl Loads {
+    /// For so many shards, which can use so many cores at once.
+    pub fn new(shards: u8, cores: usize) -> Loads {
+        let cores = u8::try_from(cores).ok().filter(|cores| *cores < shards);
+        Loads {
+            shards: Board::new(shards, FRESH),
+            streams: Board::new(shards, STREAMS_FRESH),
+            core_share: cores.map(|cores| (cores.max(1).into(), shards.into())),
+        }
+    }
+
+    /// Whether there are more shards than cores.
+    pub(super) fn are_cores_shared(&self) -> bool {
+        self.core_share.is_some()
+    }
+
+    /// The time on the clock of the loads. The boards and all windows use that clock.
+    #[inline]
+    pub(super) fn time(&self, now: Now) -> Now {
+        match self.core_share {
+            None => now,
+            Some((cores, shards)) => Now::from_duration(now.since(Now::ZERO) * cores / shards),
+        }
+    }
+}
+
+/// A figure of each shard.
+#[derive(Clone, Debug)]
+pub(super) struct Board {
+    entries: Arc<[Entry]>,
+    /// How long a measured figure counts.
+    fresh: Duration,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    /// Only the shard itself writes it.
+    measured: Expiring,
+    /// The shards that give it work add to it.
+    expected: Expiring,
+}
+
+impl Board {
+    fn new(shards: u8, fresh: Duration) -> Board {
+        let entries = (0..shards).map(|_| Entry::default()).collect();
+        Board { entries, fresh }
+    }
+
+    pub(super) fn write(&self, shard: ShardId, figure: u64, now: Now) {
+        let measured = &self.entries[shard.index()].measured;
+        measured.set(figure, now.after(self.fresh));
+    }
+
+    /// Adds work that moves to a shard. That shard's own figure has it after `delay`.
+    pub(super) fn expect(&self, shard: ShardId, figure: u64, now: Now, delay: Duration) {
+        let expected = &self.entries[shard.index()].expected;
+        expected.add(figure, now, now.after(delay));
+    }
+
+    /// The figures of all shards, in their order.
+    pub(super) fn read(&self, now: Now) -> impl Iterator<Item = (ShardId, u64)> + Clone {
+        let figure = move |entry: &Entry| entry.measured.at(now) + entry.expected.at(now);
+        let shards = (0..=u8::MAX).map(ShardId);
+        shards.zip(self.entries.iter().map(figure))
+    }
+}
+
+/// A figure in the lowest 16 bits, and above them the millisecond from which it is 0.
+#[derive(Debug, Default)]
+struct Expiring(AtomicU64);
+
+impl Expiring {
+    fn set(&self, figure: u64, until: Now) {
+        self.0.store(pack(figure, millis(until)), Ordering::Relaxed);
+    }
+
+    fn add(&self, figure: u64, now: Now, until: Now) {
+        let sum = |word: u64| {
+            let until = millis(until).max(word >> 16);
+            Some(pack(unpack(word, now) + figure, until))
+        };
+        // `sum` never declines.
+        let _ = (self.0).fetch_update(Ordering::Relaxed, Ordering::Relaxed, sum);
+    }
+
+    fn at(&self, now: Now) -> u64 {
+        unpack(self.0.load(Ordering::Relaxed), now)
+    }
+}
+
+fn pack(figure: u64, until_ms: u64) -> u64 {
+    until_ms << 16 | figure.min(0xffff)
+}
+
+fn unpack(word: u64, now: Now) -> u64 {
+    match millis(now) < word >> 16 {
+        true => word & 0xffff,
+        false => 0,
+    }
+}
+
+fn millis(time: Now) -> u64 {
+    time.nanos() / 1_000_000
+}
+
+/// The load of a shard that works for `work` in `window`.
+pub(super) fn load_of(work: Duration, window: Duration) -> u64 {
+    u64::try_from(1000 * work.as_micros() / window.as_micros()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,112 @@
+//! Which connections leave a shard, and where to. *Per decision.*
+//!
+//! Loads are in millionths here, because one of many thousand connections causes less than a
+//! thousandth.
+
+use super::{Connections, EASY, FULL, GAIN_MIN};
+use trunkline_base::ids::{ConnectionId, ShardId};
+use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
+
+/// Connections that a shard gives away at once, without their recipients.
+const MOVES_MAX: usize = 128;
+/// After so many connections that cannot move, a shard tries no further ones.
+const REFUSALS_MAX: usize = 32;
+
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub(super) moves: Vec<(ConnectionId, ShardId)>,
+    targets: Vec<Target>,
+}
+
+#[derive(Debug)]
+struct Target {
+    shard: ShardId,
+    load: u64,
+    /// The load of the connections that it gets.
+    given: u64,
+}
+
+impl Plan {
+    /// For a shard that has no room. It uses as few other shards as leave room on all of them.
+    /// `parts` are its connections with their loads, the busiest first.
+    pub(super) fn relief(
+        shard: ShardId,
+        loads: &[(ShardId, u64)],
+        parts: Vec<(ConnectionId, u64)>,
+        connections: &impl Connections,
+    ) -> Plan {
+        let (_, here) = loads[shard.index()];
+        let mut others = loads.to_vec();
+        others.remove(shard.index());
+        // Shards with very little load are filled in their order. If each got a little, they would
+        // soon merge again.
+        others.sort_by_key(|(other, load)| ((*load).max(EASY / 2), *other));
+        let (mut targets, mut sum) = (Vec::new(), here);
+        for ((other, load), sharing) in others.into_iter().zip(2..) {
+            targets.push(Target::new(other, load));
+            sum += load;
+            if sum <= sharing * (FULL - GAIN_MIN) {
+                break;
+            }
+        }
+        let pays = |there: u64, given: u64| there + given + 1000 * GAIN_MIN <= 1000 * here;
+        Plan::distribute(targets, parts, connections, pays)
+    }
+
+    /// For a shard that gives all to another one.
+    pub(super) fn merge(
+        to: ShardId,
+        parts: Vec<(ConnectionId, u64)>,
+        connections: &impl Connections,
+    ) -> Plan {
+        Plan::distribute(vec![Target::new(to, 0)], parts, connections, |_, _| true)
+    }
+
+    /// The load that each target gets, in thousandths.
+    pub(super) fn given(&self) -> impl Iterator<Item = (ShardId, u64)> {
+        let targets = self.targets.iter().filter(|target| target.given > 0);
+        targets.map(|target| (target.shard, target.given / 1000))
+    }
+
+    /// Gives each connection to the least busy target. `pays` decides from the load which that
+    /// target has with the connection, and from the load which has left before.
+    fn distribute(
+        mut targets: Vec<Target>,
+        parts: Vec<(ConnectionId, u64)>,
+        connections: &impl Connections,
+        pays: impl Fn(u64, u64) -> bool,
+    ) -> Plan {
+        let mut moves = Vec::new();
+        let (mut given, mut subscriptions, mut refusals) = (0, 0, 0);
+        for (id, part) in parts {
+            let has_enough = moves.len() == MOVES_MAX || refusals == REFUSALS_MAX;
+            let emptiest = targets.iter_mut().min_by_key(|it| it.load + it.given);
+            let Some(target) = emptiest.filter(|_| !has_enough) else {
+                break;
+            };
+            if !pays(target.load + target.given + part, given) {
+                continue;
+            }
+            match connections.subscriptions_to_move(id, target.shard) {
+                Some(count) if subscriptions + count <= MOVED_SUBSCRIPTIONS_MAX => {
+                    moves.push((id, target.shard));
+                    target.given += part;
+                    given += part;
+                    subscriptions += count;
+                }
+                _ => refusals += 1,
+            }
+        }
+        Plan { moves, targets }
+    }
+}
+
+impl Target {
+    fn new(shard: ShardId, thousandths: u64) -> Target {
+        Target {
+            shard,
+            load: 1000 * thousandths,
+            given: 0,
+        }
+    }
+}

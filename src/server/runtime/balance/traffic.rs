@@ -1,0 +1,150 @@
+//! How much of a shard's work each connection has caused in the current window. *Hot path: once
+//! per receive and per send.*
+//!
+//! A receive or a send weighs 1, and 1 more for each [`WEIGHT_BYTES`]. Sends count, because a
+//! subscriber causes work although it sends next to nothing. Weights are only compared with each
+//! other.
+
+use super::Connections;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use trunkline_base::ids::{ConnectionId, ShardId};
+
+/// So many bytes cost about as much as a system call.
+pub(super) const WEIGHT_BYTES: usize = 2048;
+/// The busiest connections, among which a shard chooses those that move.
+const CANDIDATES_MAX: usize = 256;
+
+#[derive(Debug, Default)]
+pub(super) struct Traffic {
+    by_slot: Vec<Weights>,
+    /// The connections that have a weight.
+    active: Vec<ConnectionId>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Weights {
+    received: u32,
+    sent: u32,
+}
+
+impl Traffic {
+    #[inline]
+    pub(super) fn add_received(&mut self, id: ConnectionId, bytes: usize) {
+        let weights = self.activate(id);
+        weights.received = weights.received.saturating_add(weight_of(bytes));
+    }
+
+    #[inline]
+    pub(super) fn add_sent(&mut self, id: ConnectionId, bytes: usize) {
+        let weights = self.activate(id);
+        weights.sent = weights.sent.saturating_add(weight_of(bytes));
+    }
+
+    /// Begins the next window.
+    pub(super) fn clear(&mut self) {
+        for id in self.active.drain(..) {
+            self.by_slot[id.slot.index()] = Weights::default();
+        }
+    }
+
+    /// Whether there is more than a single connection, or a single publisher with its subscriber.
+    pub(super) fn is_divisible(&self) -> bool {
+        self.active.len() > 2 || self.senders().count() == 2
+    }
+
+    /// Leaves out the sends, so that a connection that only gets messages has no weight.
+    pub(super) fn forget_sends(&mut self) {
+        for id in &self.active {
+            self.by_slot[id.slot.index()].sent = 0;
+        }
+    }
+
+    /// The busiest connections, the busiest first, and the part of `load` that each causes, in
+    /// millionths. The only recipient of a publisher counts as part of that publisher, if it has
+    /// sent nothing itself. This changes the weights, so the window must be over.
+    pub(super) fn divide(
+        &mut self,
+        load: u64,
+        connections: &impl Connections,
+    ) -> Vec<(ConnectionId, u64)> {
+        for id in &self.active {
+            if self.by_slot[id.slot.index()].received > 0
+                && let Some(recipient) = connections.recipient_of(*id)
+                && let Some(theirs) = self.by_slot.get_mut(recipient.slot.index())
+                && theirs.received == 0
+            {
+                let sent = std::mem::take(&mut theirs.sent);
+                let own = &mut self.by_slot[id.slot.index()];
+                own.sent = own.sent.saturating_add(sent);
+            }
+        }
+        let weigh = |id: &ConnectionId| {
+            let Weights { received, sent } = self.by_slot[id.slot.index()];
+            let weight = u64::from(received) + u64::from(sent);
+            (weight > 0).then_some((*id, weight))
+        };
+        let mut parts: Vec<_> = self.active.iter().filter_map(weigh).collect();
+        let total: u64 = parts.iter().map(|(_, weight)| weight).sum();
+        if parts.len() > CANDIDATES_MAX {
+            parts.select_nth_unstable_by_key(CANDIDATES_MAX, |(_, weight)| Reverse(*weight));
+            parts.truncate(CANDIDATES_MAX);
+        }
+        parts.sort_by_key(|(_, weight)| Reverse(*weight));
+        for (_, weight) in &mut parts {
+            *weight = weight.saturating_mul(1000 * load) / total;
+        }
+        parts
+    }
+
+    /// Adds to `moves` the connections that get the messages of the moving ones, and talk with no
+    /// connection that stays. Otherwise each of these messages would cross a lane.
+    pub(super) fn add_recipients(
+        &self,
+        moves: &mut Vec<(ConnectionId, ShardId)>,
+        connections: &impl Connections,
+    ) {
+        let moving: BTreeSet<_> = moves.iter().map(|(id, _)| id.slot).collect();
+        let mut following = BTreeMap::new();
+        for (id, to) in &*moves {
+            if let Some(recipient) = connections.recipient_of(*id)
+                && !moving.contains(&recipient.slot)
+            {
+                following.entry(recipient.slot).or_insert((recipient, *to));
+            }
+        }
+        if following.is_empty() {
+            return;
+        }
+        for id in self.senders().filter(|id| !moving.contains(&id.slot)) {
+            following.remove(&id.slot);
+            if let Some(recipient) = connections.recipient_of(id) {
+                following.remove(&recipient.slot);
+            }
+        }
+        moves.extend(following.into_values());
+    }
+
+    /// The connections on which bytes have come.
+    fn senders(&self) -> impl Iterator<Item = ConnectionId> {
+        let active = self.active.iter().copied();
+        active.filter(|id| self.by_slot[id.slot.index()].received > 0)
+    }
+
+    #[inline]
+    fn activate(&mut self, id: ConnectionId) -> &mut Weights {
+        let index = id.slot.index();
+        if self.by_slot.len() <= index {
+            self.by_slot.resize(index + 1, Weights::default());
+        }
+        if self.by_slot[index] == Weights::default() {
+            self.active.push(id);
+        }
+        &mut self.by_slot[index]
+    }
+}
+
+#[inline]
+fn weight_of(bytes: usize) -> u32 {
+    u32::try_from(1 + bytes / WEIGHT_BYTES).unwrap_or(u32::MAX)
+}
