@@ -9,6 +9,7 @@
 mod calls;
 mod listener;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -17,7 +18,7 @@ use std::path::{Path, PathBuf};
 pub use calls::{CallCounter, Calls};
 pub use listener::process_listening_at;
 
-use crate::record::ServerCost;
+use crate::record::{ServerCost, ThreadCost};
 
 /// Measures one process.
 #[derive(Debug)]
@@ -82,6 +83,8 @@ impl Watch {
         let (begun, ended) = (self.begun.as_ref()?, self.ended.as_ref()?);
         let spent = ended.since(begun);
         let total_ns = spent.user_ns + spent.system_ns;
+        let threads = ended.thread_costs(begun).unwrap_or_default();
+        let busiest_thread = busiest_share(&threads, |_| true);
         Some(ServerCost {
             user_ns: spent.user_ns,
             system_ns: spent.system_ns,
@@ -90,8 +93,10 @@ impl Watch {
             memory_peak_bytes: self.peak_bytes,
             voluntary_switches: spent.voluntary_switches,
             involuntary_switches: spent.involuntary_switches,
-            busiest_shard: ended.busiest_share(begun, |thread| thread.is_shard),
-            busiest_thread: ended.busiest_share(begun, |_| true),
+            busiest_shard: busiest_share(&threads, is_shard),
+            busiest_thread,
+            busiest_thread_name: busiest_thread.map(|_| threads[0].name.clone()),
+            threads,
             system_calls_per_message: calls
                 .map(|calls| calls.system_calls as f64 / messages.max(1) as f64),
             bytes_per_receive: calls.and_then(Calls::bytes_per_receive),
@@ -108,6 +113,11 @@ impl ServerCost {
     }
 
     fn plus(&self, other: &ServerCost) -> ServerCost {
+        let worse = match other.busiest_thread > self.busiest_thread {
+            true => other,
+            false => self,
+        };
+        let busiest_thread = (self.busiest_thread.and(other.busiest_thread)).and(worse.busiest_thread);
         ServerCost {
             user_ns: self.user_ns + other.user_ns,
             system_ns: self.system_ns + other.system_ns,
@@ -116,8 +126,9 @@ impl ServerCost {
             memory_peak_bytes: self.memory_peak_bytes + other.memory_peak_bytes,
             voluntary_switches: self.voluntary_switches + other.voluntary_switches,
             involuntary_switches: self.involuntary_switches + other.involuntary_switches,
-            busiest_thread: (self.busiest_thread.zip(other.busiest_thread))
-                .map(|(own, other)| own.max(other)),
+            busiest_thread,
+            busiest_thread_name: busiest_thread.and_then(|_| worse.busiest_thread_name.clone()),
+            threads: worse.threads.clone(),
             // These are known only for a single server.
             busiest_shard: None,
             system_calls_per_message: None,
@@ -136,13 +147,12 @@ struct Usage {
     threads: BTreeMap<u32, Thread>,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Thread {
+    name: String,
     /// Nanoseconds on a processor, from `schedstat`. Absent on kernels without scheduler
     /// statistics.
     run_ns: Option<u64>,
-    /// Its name says that it is a shard of Trunkline.
-    is_shard: bool,
     voluntary_switches: u64,
     involuntary_switches: u64,
 }
@@ -202,17 +212,33 @@ impl Usage {
         }
     }
 
-    /// The share of the busiest one among the threads that count, since `begun`.
-    fn busiest_share(&self, begun: &Usage, counts: impl Fn(&Thread) -> bool) -> Option<f64> {
-        let spent = |(id, thread): (&u32, &Thread)| {
+    /// The time of each thread since `begun`, the busiest one first. A thread that has ended is
+    /// missing. `None` if the kernel has no clocks of threads.
+    fn thread_costs(&self, begun: &Usage) -> Option<Vec<ThreadCost>> {
+        let cost = |(id, thread): (&u32, &Thread)| {
             let before = begun.threads.get(id).map_or(Some(0), |it| it.run_ns)?;
-            Some(thread.run_ns?.saturating_sub(before))
+            Some(ThreadCost {
+                name: thread.name.clone(),
+                cpu_ns: thread.run_ns?.saturating_sub(before),
+            })
         };
-        let counted = self.threads.iter().filter(|(_, thread)| counts(thread));
-        let spent_ns: Vec<u64> = counted.map(spent).collect::<Option<_>>()?;
-        let (most_ns, sum_ns) = (*spent_ns.iter().max()?, spent_ns.iter().sum::<u64>());
-        (spent_ns.len() > 1 && sum_ns > 0).then(|| most_ns as f64 / sum_ns as f64)
+        let mut costs: Vec<_> = self.threads.iter().map(cost).collect::<Option<_>>()?;
+        costs.sort_by_key(|cost| Reverse(cost.cpu_ns));
+        Some(costs)
     }
+}
+
+/// The share of the busiest one among the threads that count.
+fn busiest_share(threads: &[ThreadCost], counts: fn(&ThreadCost) -> bool) -> Option<f64> {
+    let counted = threads.iter().filter(|thread| counts(thread));
+    let spent_ns: Vec<u64> = counted.map(|thread| thread.cpu_ns).collect();
+    let (most_ns, sum_ns) = (*spent_ns.iter().max()?, spent_ns.iter().sum::<u64>());
+    (spent_ns.len() > 1 && sum_ns > 0).then(|| most_ns as f64 / sum_ns as f64)
+}
+
+/// Its name says that it is a shard of Trunkline.
+fn is_shard(thread: &ThreadCost) -> bool {
+    thread.name.starts_with("shard-")
 }
 
 impl Thread {
@@ -223,8 +249,8 @@ impl Thread {
             .ok()
             .and_then(|text| text.split_whitespace().next()?.parse().ok());
         Ok(Thread {
+            name: field(&status, "Name").unwrap_or_default().to_owned(),
             run_ns,
-            is_shard: field(&status, "Name").is_some_and(|name| name.starts_with("shard-")),
             voluntary_switches: number("voluntary_ctxt_switches").unwrap_or(0),
             involuntary_switches: number("nonvoluntary_ctxt_switches").unwrap_or(0),
         })
@@ -296,8 +322,11 @@ mod tests {
     fn usage(ticks: (u64, u64), threads: &[(u32, u64)]) -> Usage {
         let threads = threads.iter().map(|(id, run_ns)| {
             let thread = Thread {
+                name: match id.checked_sub(FIRST_SHARD) {
+                    Some(shard) => format!("shard-{shard}"),
+                    None => format!("other-{id}"),
+                },
                 run_ns: Some(*run_ns),
-                is_shard: *id >= FIRST_SHARD,
                 voluntary_switches: *run_ns / 100,
                 involuntary_switches: 1,
             };
@@ -334,16 +363,27 @@ mod tests {
     fn only_shards_count_for_the_busiest_shard() {
         let begun = usage((0, 0), &[(1, 0), (10, 5_000), (11, 0)]);
         let ended = usage((0, 0), &[(1, 9_000), (10, 6_000), (11, 3_000)]);
-        assert_eq!(ended.busiest_share(&begun, |it| it.is_shard), Some(0.75));
+        let share = |ended: &Usage| busiest_share(&ended.thread_costs(&begun).unwrap(), is_shard);
+        assert_eq!(share(&ended), Some(0.75));
         let alone = usage((0, 0), &[(1, 9_000), (10, 6_000)]);
-        assert_eq!(alone.busiest_share(&begun, |it| it.is_shard), None);
+        assert_eq!(share(&alone), None);
     }
 
     #[test]
     fn a_thread_that_starts_during_the_run_can_be_the_busiest() {
         let begun = usage((0, 0), &[(10, 5_000)]);
         let ended = usage((0, 0), &[(2, 3_000), (10, 6_000)]);
-        assert_eq!(ended.busiest_share(&begun, |_| true), Some(0.75));
+        let threads = ended.thread_costs(&begun).unwrap();
+        assert_eq!(busiest_share(&threads, |_| true), Some(0.75));
+    }
+
+    #[test]
+    fn threads_have_their_names_and_the_busiest_comes_first() {
+        let begun = usage((0, 0), &[(1, 0), (10, 5_000), (11, 0)]);
+        let ended = usage((0, 0), &[(1, 0), (10, 6_000), (11, 3_000)]);
+        let threads = ended.thread_costs(&begun).unwrap();
+        let times: Vec<_> = threads.iter().map(|it| (&*it.name, it.cpu_ns)).collect();
+        assert_eq!(times, [("shard-1", 3_000), ("shard-0", 1_000), ("other-1", 0)]);
     }
 
     #[test]
@@ -381,11 +421,16 @@ mod tests {
             involuntary_switches: 7 * unit,
             busiest_shard: None,
             busiest_thread: Some(if unit < 100 { 0.2 } else { 0.5 }),
+            busiest_thread_name: Some(format!("shard-{}", unit / 100)),
+            threads: vec![ThreadCost {
+                name: format!("shard-{}", unit / 100),
+                cpu_ns: unit / 100,
+            }],
             system_calls_per_message: None,
             bytes_per_receive: None,
             bytes_per_send: None,
         };
-        let costs = [1, 10, 100].map(|unit| Some(cost(unit)));
+        let costs = [1, 100, 10].map(|unit| Some(cost(unit)));
         assert_eq!(ServerCost::sum(costs), Some(cost(111)));
         assert_eq!(ServerCost::sum([Some(cost(1)), None]), None);
     }

@@ -115,7 +115,7 @@ pub struct Verdict {
 }
 
 /// The server's process during the measurement. For a cluster, the sum of its servers.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ServerCost {
     pub user_ns: u64,
     pub system_ns: u64,
@@ -134,11 +134,24 @@ pub struct ServerCost {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub busiest_thread: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub busiest_thread_name: Option<String>,
+    /// The threads of the server that has the busiest one, which comes first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub threads: Vec<ThreadCost>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub system_calls_per_message: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_per_receive: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_per_send: Option<f64>,
+}
+
+/// One thread of a server during the measurement.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ThreadCost {
+    /// Several threads may have the same name.
+    pub name: String,
+    pub cpu_ns: u64,
 }
 
 /// The disk with the server's files, before the run.

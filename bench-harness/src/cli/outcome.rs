@@ -3,6 +3,7 @@
 use crate::columns::{Row, align, row};
 use crate::record::{Disk, Distribution, GeneratorCost, Latency, Record, ServerCost, Traffic};
 use crate::report::quantity::{bytes, cores, count, plain, rate, seconds, time};
+use crate::report::threads;
 use crate::scenario::{Exchange, Work};
 
 /// The whole result. `pids` are the processes of the servers.
@@ -193,12 +194,13 @@ fn server(record: &Record, cost: &ServerCost) -> String {
             share * 100.0
         );
     }
-    if let Some(share) = cost.busiest_thread {
+    if let (Some(share), Some(name)) = (cost.busiest_thread, &cost.busiest_thread_name) {
         text += &format!(
-            "              the busiest thread took {:.0} % of its server's time\n",
+            "              the busiest thread took {:.0} % of its server's time: {name}\n",
             share * 100.0
         );
     }
+    text += &threads::text(&cost.threads, "              ");
     if let Some(calls) = cost.system_calls_per_message {
         let moved = |bytes_each: Option<f64>, name: &str| {
             bytes_each.map_or_else(String::new, |each| format!(", {} a {name}", bytes(each)))

@@ -146,7 +146,7 @@ type Column = (fn(&Record) -> Option<f64>, fn(f64) -> String);
 const COLUMNS: [Column; FIGURES.len()] = [
     (throughput, quantity::rate),
     (
-        |record| Some(record.server_cost?.ns_per_message),
+        |record| Some(record.server_cost.as_ref()?.ns_per_message),
         quantity::time,
     ),
     (
@@ -158,7 +158,7 @@ const COLUMNS: [Column; FIGURES.len()] = [
         quantity::time,
     ),
     (
-        |record| Some(record.server_cost?.memory_peak_bytes as f64),
+        |record| Some(record.server_cost.as_ref()?.memory_peak_bytes as f64),
         quantity::bytes,
     ),
 ];

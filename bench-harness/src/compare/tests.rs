@@ -103,6 +103,8 @@ fn record(scenario: &Scenario, name: &str, messages_per_s: f64, ns_per_message: 
             involuntary_switches: 0,
             busiest_shard: None,
             busiest_thread: None,
+            busiest_thread_name: None,
+            threads: Vec::new(),
             system_calls_per_message: None,
             bytes_per_receive: None,
             bytes_per_send: None,

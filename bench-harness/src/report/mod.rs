@@ -20,6 +20,7 @@ mod input;
 mod markdown;
 mod plot;
 pub(crate) mod quantity;
+pub(crate) mod threads;
 
 use crate::draft::Draft;
 use std::fmt;

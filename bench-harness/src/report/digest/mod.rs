@@ -330,7 +330,7 @@ impl<'a> Series<'a> {
     }
 
     pub(super) fn server_ns_per_message(&self) -> Option<Spread> {
-        self.spread(|run| Some(run.server_cost?.ns_per_message))
+        self.spread(|run| Some(run.server_cost.as_ref()?.ns_per_message))
     }
 
     pub(super) fn p50_ns(&self) -> Option<Spread> {
@@ -344,7 +344,7 @@ impl<'a> Series<'a> {
     /// The growth of the server's memory divided by the idle connections, if there are any.
     pub(super) fn memory_per_connection_bytes(&self) -> Option<Spread> {
         self.spread(|run| {
-            let cost = run.server_cost?;
+            let cost = run.server_cost.as_ref()?;
             let connections = run.scenario.idle_connections;
             let growth = cost
                 .memory_peak_bytes

@@ -140,10 +140,10 @@ const COSTS: [Cost; 13] = [
         per_message(run, |cost| cost.system_ns)
     }),
     ("Memory before the run", bytes, |run| {
-        Some(run.server_cost?.memory_before_bytes as f64)
+        Some(run.server_cost.as_ref()?.memory_before_bytes as f64)
     }),
     ("Peak memory", bytes, |run| {
-        Some(run.server_cost?.memory_peak_bytes as f64)
+        Some(run.server_cost.as_ref()?.memory_peak_bytes as f64)
     }),
     ("Voluntary context switches", rate, |run| {
         per_second(run, |cost| cost.voluntary_switches)
@@ -152,13 +152,13 @@ const COSTS: [Cost; 13] = [
         per_second(run, |cost| cost.involuntary_switches)
     }),
     ("System calls per message", plain, |run| {
-        run.server_cost?.system_calls_per_message
+        run.server_cost.as_ref()?.system_calls_per_message
     }),
     ("Bytes per receive", bytes, |run| {
-        run.server_cost?.bytes_per_receive
+        run.server_cost.as_ref()?.bytes_per_receive
     }),
     ("Bytes per send", bytes, |run| {
-        run.server_cost?.bytes_per_send
+        run.server_cost.as_ref()?.bytes_per_send
     }),
     ("Published messages", rate, |run| {
         Some(run.published.messages_per_s)
@@ -202,10 +202,10 @@ pub(super) fn costs(case: &Case<'_>) -> String {
 
 /// The user or the system part of the server's CPU time per message.
 fn per_message(run: &Record, part: impl Fn(&ServerCost) -> u64) -> Option<f64> {
-    let cost = run.server_cost?;
+    let cost = run.server_cost.as_ref()?;
     let whole = cost.user_ns.saturating_add(cost.system_ns) as f64;
     let share = if whole > 0.0 {
-        part(&cost) as f64 / whole
+        part(cost) as f64 / whole
     } else {
         0.0
     };
@@ -213,7 +213,7 @@ fn per_message(run: &Record, part: impl Fn(&ServerCost) -> u64) -> Option<f64> {
 }
 
 fn per_second(run: &Record, number: impl Fn(&ServerCost) -> u64) -> Option<f64> {
-    let number = number(&run.server_cost?);
+    let number = number(run.server_cost.as_ref()?);
     (run.measured_s > 0.0).then(|| number as f64 / run.measured_s)
 }
 
