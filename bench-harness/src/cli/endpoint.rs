@@ -113,6 +113,7 @@ impl Endpoint {
             .into(),
             is_websocket: web_port.is_some(),
             others: Vec::new(),
+pairs: Vec::new(),
             protocol: speech.protocol(),
             credentials: self.credentials(who)?,
             tls: self.tls.wanted(is_secure, place)?,
@@ -126,6 +127,7 @@ impl Endpoint {
             credentials: self.credentials(None)?,
             is_websocket: false,
             others: Vec::new(),
+pairs: Vec::new(),
             // The name of a server in a certificate is that of its machine.
             tls: self.tls.wanted(false, "localhost")?,
         })
@@ -156,6 +158,7 @@ impl Endpoint {
             password: self.password.clone().or(password),
             token: self.token.clone().or(token),
             signer: None,
+is_leaf: false,
         })
     }
 }

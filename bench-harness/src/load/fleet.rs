@@ -1,4 +1,4 @@
-//! Many MQTT connections outside of the load threads. Their caller decides when they send and read.
+//! Many connections outside of the load threads. Their caller decides when they send and read.
 
 use super::connect::{self, Spec, machine};
 use super::connection::{Connection, Listener};
@@ -6,6 +6,7 @@ use super::counters::Counters;
 use super::socket::source_of;
 use super::{Clock, LoadError, Target};
 use crate::wire::mqtt::{Mqtt, Options};
+use crate::wire::nats::Nats;
 use crate::wire::{Message, Wire};
 use mio::{Events, Poll};
 use std::error::Error;
@@ -17,10 +18,10 @@ use std::time::{Duration, Instant};
 /// Gets each message, with the number of its device.
 type Each<'a> = &'a mut dyn FnMut(usize, &Message<'_>);
 
-pub(crate) struct Fleet<'a> {
+pub(crate) struct Fleet<'a, W = Mqtt> {
     poll: Poll,
     events: Events,
-    connections: Vec<Connection<Mqtt>>,
+    connections: Vec<Connection<W>>,
     clock: Clock,
     counters: Counters,
     buffer: Vec<u8>,
@@ -47,29 +48,7 @@ impl<'a> Fleet<'a> {
             ..Spec::single("device", Arc::new(patterns))
         };
         let specs: Vec<Spec> = devices.into_iter().zip(0..).map(spec).collect();
-        let mut poll = Poll::new().map_err(machine("make an epoll"))?;
-        let opened = connect::open_all(&mut poll, target, &specs, stop)?;
-        Ok(Fleet {
-            poll,
-            events: Events::with_capacity(1024),
-            connections: opened.ok_or(INTERRUPTED)?.connections,
-            clock: Clock::start(),
-            counters: Counters::new(false),
-            buffer: vec![0; BUFFER_BYTES],
-            acknowledged: 0,
-            stop,
-        })
-    }
-
-    /// Sends what `write` appends. If the socket is full, a [`turn`](Self::turn) sends the rest.
-    pub(crate) fn send(
-        &mut self,
-        device: usize,
-        write: impl FnOnce(&mut Mqtt, &mut Vec<u8>),
-    ) -> Result<(), LoadError> {
-        let connection = &mut self.connections[device];
-        write(&mut connection.wire, &mut connection.out.bytes);
-        connection.send().map(drop)
+        Fleet::connect(target, &specs, stop)
     }
 
     /// The first device publishes to these subjects with QoS 1 or 2, and waits for all
@@ -84,7 +63,7 @@ impl<'a> Fleet<'a> {
             let before = self.acknowledged;
             self.send(0, |wire, out| {
                 for (count, subject) in (sent..before + WINDOW).zip(&mut subjects) {
-                    let payload = format!("{subject:PAYLOAD_BYTES$}");
+                    let payload = payload(&subject);
                     let place = wire.publish(out, subject.as_bytes(), None, payload.as_bytes());
                     wire.number(&mut out[..place], count);
                     sent += 1;
@@ -101,9 +80,72 @@ impl<'a> Fleet<'a> {
         Ok(())
     }
 
+    /// All devices say goodbye and close their connections.
+    pub(crate) fn leave(mut self) -> Result<(), LoadError> {
+        (0..self.connections.len())
+            .try_for_each(|device| self.send(device, |_, out| Mqtt::disconnect(out)))
+    }
+}
+
+impl<'a> Fleet<'a, Nats> {
+    /// Connects a NATS client for each subject. Returns once the server has all subscriptions.
+    pub(crate) fn of_clients(
+        target: &Target,
+        subjects: impl IntoIterator<Item = String>,
+        stop: &'a AtomicBool,
+    ) -> Result<Self, Box<dyn Error>> {
+        let spec = |(subject, number): (String, u32)| Spec {
+            source: source_of(number, &target.address),
+            ..Spec::single("client", Arc::new(vec![subject]))
+        };
+        let specs: Vec<Spec> = subjects.into_iter().zip(0..).map(spec).collect();
+        Fleet::connect(target, &specs, stop)
+    }
+
+    /// The first client publishes to these subjects. Each payload is its subject, filled up with
+    /// spaces.
+    pub(crate) fn publish_each(
+        &mut self,
+        subjects: impl IntoIterator<Item = String>,
+    ) -> Result<(), LoadError> {
+        self.send(0, |wire, out| {
+            for subject in subjects {
+                wire.publish(out, subject.as_bytes(), None, payload(&subject).as_bytes());
+            }
+        })
+    }
+}
+
+impl<'a, W: Wire> Fleet<'a, W> {
+    fn connect(target: &Target, specs: &[Spec], stop: &'a AtomicBool) -> Result<Self, Box<dyn Error>> {
+        let mut poll = Poll::new().map_err(machine("make an epoll"))?;
+        let opened = connect::open_all(&mut poll, target, specs, stop)?;
+        Ok(Fleet {
+            poll,
+            events: Events::with_capacity(1024),
+            connections: opened.ok_or(INTERRUPTED)?.connections,
+            clock: Clock::start(),
+            counters: Counters::new(false),
+            buffer: vec![0; BUFFER_BYTES],
+            acknowledged: 0,
+            stop,
+        })
+    }
+
+    /// Sends what `write` appends. If the socket is full, a [`turn`](Self::turn) sends the rest.
+    pub(crate) fn send(
+        &mut self,
+        device: usize,
+        write: impl FnOnce(&mut W, &mut Vec<u8>),
+    ) -> Result<(), LoadError> {
+        let connection = &mut self.connections[device];
+        write(&mut connection.wire, &mut connection.out.bytes);
+        connection.send().map(drop)
+    }
+
     /// Waits for one message to each of so many numbers. `number` gives that of a message, from its
-    /// device and its subject, or `None` if it is not wanted. The messages must be those of
-    /// [`publish_all`](Self::publish_all).
+    /// device and its subject, or `None` if it is not wanted. The messages must be those of a
+    /// fleet.
     pub(crate) fn expect(
         &mut self,
         count: usize,
@@ -114,7 +156,7 @@ impl<'a> Fleet<'a> {
         while missing > 0 {
             let before = missing;
             self.turn(TICK, &mut |device, message| {
-                let found = subject_of(message).and_then(|subject| number(device, subject));
+                let found = subject_of::<W>(message).and_then(|subject| number(device, subject));
                 match found.and_then(|number| has_come.get_mut(number)) {
                     Some(has_come) if !*has_come => (*has_come, missing) = (true, missing - 1),
                     _ => wrong = Some(String::from_utf8_lossy(message.subject).into_owned()),
@@ -161,19 +203,17 @@ impl<'a> Fleet<'a> {
         }
         Ok(())
     }
+}
 
-    /// All devices say goodbye and close their connections.
-    pub(crate) fn leave(mut self) -> Result<(), LoadError> {
-        (0..self.connections.len())
-            .try_for_each(|device| self.send(device, |_, out| Mqtt::disconnect(out)))
-    }
+fn payload(subject: &str) -> String {
+    format!("{subject:PAYLOAD_BYTES$}")
 }
 
 /// The subject in the payload, if it is that of the message.
-fn subject_of<'a>(message: &Message<'a>) -> Option<&'a str> {
+fn subject_of<'a, W: Wire>(message: &Message<'a>) -> Option<&'a str> {
     let subject = str::from_utf8(message.payload).ok()?.trim_end();
     let is_whole = message.payload.len() == PAYLOAD_BYTES;
-    (is_whole && Mqtt::spelled(subject.into()) == message.subject).then_some(subject)
+    (is_whole && W::spelled(subject.into()) == message.subject).then_some(subject)
 }
 
 struct Device<'a> {
@@ -182,13 +222,13 @@ struct Device<'a> {
     acknowledged: &'a mut u64,
 }
 
-impl Listener<Mqtt> for Device<'_> {
+impl<W> Listener<W> for Device<'_> {
     fn message(
         &mut self,
         message: &Message<'_>,
         _now_ns: u64,
         _counters: &mut Counters,
-        _wire: &Mqtt,
+        _wire: &W,
         _out: &mut Vec<u8>,
     ) {
         (self.each)(self.number, message);

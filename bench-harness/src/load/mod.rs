@@ -13,7 +13,7 @@
 //! | `socket` | the address of a server, and sockets of TCP and Unix |
 //! | `connect` | opens connections |
 //! | `single` | one connection outside of the load threads |
-//! | `fleet` | many MQTT connections outside of the load threads |
+//! | `fleet` | many connections outside of the load threads |
 //! | `propagation` | waits until the servers of a cluster know each other's subscriptions |
 //! | `frames` | rendered publish operations |
 //! | `envelope` | the headers and reply subjects of one-way messages |
@@ -91,6 +91,17 @@ pub struct Target {
     /// The other servers of its cluster. If there are any, only the publishers connect to this
     /// server, so each message crosses a route.
     pub others: Vec<Target>,
+    /// If there are any, publisher `i` and subscriber `i` connect as pair `i` says, in turn. Then
+    /// the `others` may also be other accounts or ports of one server. Either all publishers are
+    /// leaf nodes, or none.
+    pub pairs: Vec<Pair>,
+}
+
+/// Where a publisher and its subscriber connect, as positions in [`Target::servers`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Pair {
+    pub from: usize,
+    pub to: usize,
 }
 
 impl Target {
@@ -107,6 +118,11 @@ impl Target {
     /// This server, then the others.
     pub fn servers(&self) -> impl Iterator<Item = &Target> {
         std::iter::once(self).chain(&self.others)
+    }
+
+    /// The pair of the publisher and the subscriber with this number.
+    fn pair(&self, number: u32) -> Option<Pair> {
+        Some(self.pairs[(number as usize).checked_rem(self.pairs.len())?])
     }
 
     /// The server at this position of [`servers`](Self::servers).

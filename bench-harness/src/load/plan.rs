@@ -4,11 +4,12 @@
 //! with two threads, one publisher and one subscriber have a thread each.
 //!
 //! In a cluster, the publishers connect to the first server. The other servers get the other
-//! connections in turn.
+//! connections in turn. [`Target::pairs`] replaces this rule.
 
 use super::connect::Spec;
 use super::socket::source_of;
 use super::{LoadError, Settings, Target, tag};
+use crate::rng::Rng;
 use crate::scenario::subjects::{self, Names};
 use crate::scenario::{Exchange, Scenario};
 use std::sync::Arc;
@@ -120,7 +121,7 @@ impl Planner<'_> {
 
     fn add_subscribers(&mut self) {
         let mut last: Option<(u32, Arc<Vec<String>>)> = None;
-        for subscriber in 0..self.scenario.subscribers {
+        for subscriber in self.subscribers_in_order() {
             if self.scenario.jetstream.is_some() {
                 let inbox = vec![self.names.inbox_of_subscriber(subscriber)];
                 let name = format!("subscriber-{subscriber}");
@@ -139,6 +140,17 @@ impl Planner<'_> {
             let name = format!("subscriber-{subscriber}");
             self.add(Purpose::Subscribe(subscriber), name, patterns, group);
         }
+    }
+
+    /// Pairs connect in a random order. Otherwise a server that deals connections out to its
+    /// threads would put both ends of each pair on one thread.
+    fn subscribers_in_order(&self) -> Vec<u32> {
+        let mut subscribers: Vec<u32> = (0..self.scenario.subscribers).collect();
+        if !self.target.pairs.is_empty() {
+            let mut rng = Rng::new(1);
+            subscribers.sort_by_cached_key(|_| rng.number());
+        }
+        subscribers
     }
 
     fn add(
@@ -166,9 +178,15 @@ impl Planner<'_> {
     }
 
     fn server_for(&self, purpose: Purpose) -> usize {
-        match (purpose, self.target.others.len()) {
-            (Purpose::Publish(_), _) | (_, 0) => 0,
-            (_, others) => 1 + (self.count - self.scenario.publishers) as usize % others,
+        let paired = match purpose {
+            Purpose::Publish(number) => self.target.pair(number.into()).map(|pair| pair.from),
+            Purpose::Subscribe(number) => self.target.pair(number).map(|pair| pair.to),
+            Purpose::Churn | Purpose::Idle => None,
+        };
+        match (paired, purpose, self.target.others.len()) {
+            (Some(server), ..) => server,
+            (_, Purpose::Publish(_), _) | (_, _, 0) => 0,
+            (_, _, others) => 1 + (self.count - self.scenario.publishers) as usize % others,
         }
     }
 }
@@ -187,7 +205,7 @@ const THREADS_MAX: u32 = 1024;
 
 #[cfg(test)]
 mod tests {
-    use super::super::Address;
+    use super::super::{Address, Pair};
     use super::*;
 
     fn scenario(publishers: u32, subscribers: u32) -> Scenario {
@@ -214,6 +232,7 @@ mod tests {
             tls: None,
             is_websocket: false,
             others: Vec::new(),
+pairs: Vec::new(),
         }
     }
 
@@ -224,6 +243,30 @@ mod tests {
         let plans = threads(&scenario, &cluster, &Names::new(&scenario, "tag"), 1);
         let servers: Vec<usize> = plans[0].specs.iter().map(|spec| spec.server).collect();
         assert_eq!(servers, [0, 0, 0, 1, 2, 1, 2, 1]);
+    }
+
+    #[test]
+    fn pairs_say_where_each_end_connects_and_subscribers_come_in_another_order() {
+        let scenario = scenario(16, 16);
+        let site = Target {
+            pairs: vec![Pair { from: 0, to: 1 }, Pair { from: 2, to: 0 }],
+            ..Target::of_cluster([target(), target(), target()]).unwrap()
+        };
+        let plan = threads(&scenario, &site, &Names::new(&scenario, "tag"), 1).remove(0);
+        let mut subscribers = Vec::new();
+        for (purpose, spec) in plan.purposes.iter().zip(&plan.specs) {
+            match *purpose {
+                Purpose::Publish(number) => assert_eq!(spec.server, [0, 2][number as usize % 2]),
+                Purpose::Subscribe(number) => {
+                    assert_eq!(spec.server, [1, 0][number as usize % 2]);
+                    subscribers.push(number);
+                }
+                Purpose::Churn | Purpose::Idle => panic!("the scenario has no {purpose:?}"),
+            }
+        }
+        assert!(!subscribers.is_sorted());
+        subscribers.sort_unstable();
+        assert!(subscribers.into_iter().eq(0..16));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! subscriptions in order. So if another server delivers to a new subscription, that server knows
 //! the older ones too.
 
-use super::{LoadError, SingleClient, Target};
+use super::{LoadError, Pair, SingleClient, Target};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
@@ -14,19 +14,38 @@ use std::time::{Duration, Instant};
 pub(crate) const WITHIN: Duration = Duration::from_secs(120);
 
 /// Returns once each server has delivered to a new subscription on each other server, or `stop` is
-/// set. The subjects of these subscriptions begin with `marker`.
+/// set. With [`Target::pairs`], only the two ends of each pair must reach each other. The subjects
+/// of these subscriptions begin with `marker`.
 pub(crate) fn wait(
     target: &Target,
     marker: &str,
     within: Duration,
     stop: &AtomicBool,
 ) -> Result<(), LoadError> {
-    if target.others.is_empty() {
+    if target.pairs.is_empty() {
+        return wait_for_all(&target.servers().collect::<Vec<_>>(), marker, within, stop);
+    }
+    let ends = |pair: &Pair| (pair.from.min(pair.to), pair.from.max(pair.to));
+    let links: BTreeSet<_> = target.pairs.iter().map(ends).collect();
+    for (one, other) in links.into_iter().filter(|(one, other)| one != other) {
+        let servers = [target.server(one), target.server(other)];
+        wait_for_all(&servers, &format!("{marker}.{one}-{other}"), within, stop)?;
+    }
+    Ok(())
+}
+
+fn wait_for_all(
+    servers: &[&Target],
+    marker: &str,
+    within: Duration,
+    stop: &AtomicBool,
+) -> Result<(), LoadError> {
+    if servers.len() == 1 {
         return Ok(());
     }
     let subject = |server: usize| format!("{marker}.{server}");
     let open = |(index, server)| SingleClient::open(server, "marker", vec![subject(index)]);
-    let clients = target.servers().enumerate().map(open);
+    let clients = servers.iter().copied().enumerate().map(open);
     let mut clients = clients.collect::<Result<Vec<_>, _>>()?;
     let count = clients.len();
     let pairs = (0..count).flat_map(|from| (0..count).map(move |to| (from, to)));

@@ -70,7 +70,8 @@ impl<W: Wire> Worker<W> {
         let Some(opened) = opened else {
             return Ok(None);
         };
-        let mut wire = W::new(&target.credentials, "");
+        let of_publishers = target.server(target.pair(0).map_or(0, |pair| pair.from));
+        let mut wire = W::new(&of_publishers.credentials, "");
         if let Some(mqtt) = context.scenario.mqtt {
             wire.configure(&mqtt.options(String::new()));
         }

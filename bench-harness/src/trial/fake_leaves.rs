@@ -4,6 +4,7 @@
 //! asks for isolation and announces no subject for loop detection: a hub would tell both kinds of
 //! subjects to every other leaf node, which makes 10^8 lines for 10,000 of them.
 
+use crate::wire::leaf;
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
 use std::error::Error;
@@ -174,12 +175,7 @@ impl Leaf {
             let mut words = line.split(' ');
             match (words.next().unwrap_or_default(), self.stage) {
                 ("INFO", Stage::Dialled) => {
-                    let name = format!("fake-{number}");
-                    let connect = serde_json::json!({
-                        "name": name, "server_id": name, "cluster": name, "remote_account": "$G",
-                        "version": "2.12.0", "headers": true, "isolate": true,
-                    });
-                    out += &format!("CONNECT {connect}\r\n");
+                    out += &leaf::connect(true);
                     self.stage = Stage::LoggingIn;
                 }
                 ("INFO", Stage::LoggingIn) => {

@@ -7,6 +7,7 @@
 //!   subscriptions and publishes have been handled.
 
 pub(crate) mod decimal;
+pub(crate) mod leaf;
 pub mod mqtt;
 pub mod nats;
 pub mod resp;
@@ -46,6 +47,9 @@ pub struct Credentials {
     pub token: Option<String>,
     /// Only for NATS.
     pub signer: Option<Signer>,
+    /// Only for NATS: the connection is a fake leaf node, without a user. It has only one-way
+    /// messages without headers, and no queue groups.
+    pub is_leaf: bool,
 }
 
 /// Without secrets, because this may be logged.
@@ -56,6 +60,7 @@ impl fmt::Debug for Credentials {
             .field("password", &self.password.as_ref().map(|_| "…"))
             .field("token", &self.token.as_ref().map(|_| "…"))
             .field("signer", &self.signer)
+            .field("is_leaf", &self.is_leaf)
             .finish()
     }
 }

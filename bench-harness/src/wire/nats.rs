@@ -4,8 +4,9 @@
 //! - `parse` compares the first line of a frame with the one before. In the usual load, all lines
 //!   are equal, and then it does not parse the line again.
 //! - It does not parse headers. It only looks for "no responders" in them.
+//! - With [`Credentials::is_leaf`], it speaks to the port for leaf nodes.
 
-use super::{Credentials, Event, Greeting, Handshake, Message, Parsed, Protocol, Wire, decimal};
+use super::{Credentials, Event, Greeting, Handshake, Message, Parsed, Protocol, Wire, decimal, leaf};
 use serde::Deserialize;
 use serde_json::Value;
 use std::ops::Range;
@@ -30,7 +31,8 @@ struct Line {
 
 #[derive(Debug, Clone, Default)]
 struct Fields {
-    subscription: u64,
+    /// The messages of a leaf node have none.
+    subscription: Option<u64>,
     subject: Range<usize>,
     reply: Option<Range<usize>>,
     header_length: usize,
@@ -69,7 +71,7 @@ impl Wire for Nats {
                         state
                     }
                 },
-                None if could_begin(rest) => return (consumed, Handshake::More),
+                None if self.could_begin(rest) => return (consumed, Handshake::More),
                 None => Handshake::WrongProtocol,
             };
             if state != Handshake::More {
@@ -79,6 +81,10 @@ impl Wire for Nats {
     }
 
     fn subscribe(&mut self, out: &mut Vec<u8>, id: u64, pattern: &str, group: Option<&str>) {
+        if self.credentials.is_leaf {
+            assert!(group.is_none(), "a fake leaf node has no queue groups");
+            return out.extend_from_slice(format!("LS+ {pattern}\r\n").as_bytes());
+        }
         out.extend_from_slice(b"SUB ");
         out.extend_from_slice(pattern.as_bytes());
         if let Some(group) = group {
@@ -90,7 +96,10 @@ impl Wire for Nats {
         out.extend_from_slice(b"\r\n");
     }
 
-    fn unsubscribe(&mut self, out: &mut Vec<u8>, id: u64, _pattern: &str) {
+    fn unsubscribe(&mut self, out: &mut Vec<u8>, id: u64, pattern: &str) {
+        if self.credentials.is_leaf {
+            return out.extend_from_slice(format!("LS- {pattern}\r\n").as_bytes());
+        }
         out.extend_from_slice(b"UNSUB ");
         decimal::write(out, id);
         out.extend_from_slice(b"\r\n");
@@ -103,7 +112,10 @@ impl Wire for Nats {
         reply: Option<&[u8]>,
         payload: &[u8],
     ) -> usize {
-        out.extend_from_slice(b"PUB ");
+        match self.credentials.is_leaf {
+            true => out.extend_from_slice(b"LMSG "),
+            false => out.extend_from_slice(b"PUB "),
+        }
         write_subjects(out, subject, reply);
         decimal::write(out, payload.len() as u64);
         out.extend_from_slice(b"\r\n");
@@ -164,7 +176,14 @@ impl Nats {
         Nats::publish_with_header(out, subject, Some(reply), header.as_bytes(), payload);
     }
 
+    fn could_begin(&self, received: &[u8]) -> bool {
+        could_begin(received) || self.credentials.is_leaf && leaf::could_begin(received)
+    }
+
     fn shake_line(&mut self, line: &[u8], out: &mut Vec<u8>) -> Handshake {
+        if self.credentials.is_leaf && leaf::is_interest(line) {
+            return Handshake::More;
+        }
         if let Some(info) = line.strip_prefix(b"INFO ") {
             return self.shake_info(info, out);
         }
@@ -189,7 +208,12 @@ impl Nats {
             let need = "requires TLS. Use --tls, and --tlsca if this machine does not trust the certificate";
             return Handshake::Unable(need.to_owned());
         }
-        if self.greeting.is_none() {
+        if self.credentials.is_leaf {
+            match self.greeting.take() {
+                Some(greeting) => return Handshake::Ready(greeting),
+                None => out.extend_from_slice(leaf::connect(false).as_bytes()),
+            }
+        } else if self.greeting.is_none() {
             let nonce = info["nonce"].as_str();
             if self.credentials.signer.is_some() && nonce.is_none() {
                 let lack = "gives nothing to sign: it knows no users with nkeys or credentials files. Leave --nkey and --creds out";
@@ -239,15 +263,24 @@ impl Nats {
 
     fn parse_line<'a>(&mut self, received: &'a [u8]) -> Parsed<'a> {
         let Some(line) = line_of(received) else {
-            return match received.len() < LINE_LENGTH_MAX && could_begin(received) {
+            return match received.len() < LINE_LENGTH_MAX && self.could_begin(received) {
                 true => Parsed::Incomplete,
                 false => Parsed::Broken,
             };
         };
         let taken = line.len() + 2;
+        let (whole, is_leaf) = (&received[..taken], self.credentials.is_leaf);
         let event = match line {
-            [b'M', b'S', b'G', b' ', ..] => return self.parse_message(received, taken, false),
-            [b'H', b'M', b'S', b'G', b' ', ..] => return self.parse_message(received, taken, true),
+            [b'M', b'S', b'G', b' ', ..] => {
+                return self.parse_message(received, taken, fields(whole, false));
+            }
+            [b'H', b'M', b'S', b'G', b' ', ..] => {
+                return self.parse_message(received, taken, fields(whole, true));
+            }
+            [b'L', b'M', b'S', b'G', b' ', ..] if is_leaf => {
+                return self.parse_message(received, taken, leaf_fields(line));
+            }
+            _ if is_leaf && leaf::is_interest(line) => Event::Other,
             b"PONG" => Event::Flushed,
             b"PING" => Event::Answer(b"PONG\r\n"),
             b"+OK" => Event::Other,
@@ -264,9 +297,9 @@ impl Nats {
         &mut self,
         received: &'a [u8],
         taken: usize,
-        has_header: bool,
+        fields: Option<Fields>,
     ) -> Parsed<'a> {
-        let Some(fields) = fields(&received[..taken], has_header) else {
+        let Some(fields) = fields else {
             return Parsed::Broken;
         };
         // Every reply subject is different, so the next line will be too.
@@ -302,7 +335,7 @@ fn message<'a>(received: &'a [u8], taken: usize, fields: &Fields) -> Parsed<'a> 
     }
     let header = &body[..fields.header_length];
     let message = Message {
-        subscription: Some(fields.subscription),
+        subscription: fields.subscription,
         subject: &received[fields.subject.clone()],
         reply: fields.reply.clone().map(|place| &received[place]),
         header,
@@ -338,11 +371,23 @@ fn fields(line: &[u8], has_header: bool) -> Option<Fields> {
     let length = usize::try_from(last).ok()?;
     let header_length = usize::try_from(header_length).ok()?;
     (header_length <= length && length <= PAYLOAD_LENGTH_MAX).then_some(Fields {
-        subscription: number(&places[2])?,
+        subscription: Some(number(&places[2])?),
         subject: places[1].clone(),
         reply,
         header_length,
         length,
+    })
+}
+
+/// Parses `LMSG subject length`, without the line's end.
+fn leaf_fields(line: &[u8]) -> Option<Fields> {
+    let mut spaces = memchr::memchr_iter(b' ', line);
+    let subject = spaces.next()? + 1..spaces.next()?;
+    let length = usize::try_from(decimal::read(&line[subject.end + 1..])?).ok()?;
+    (length <= PAYLOAD_LENGTH_MAX).then(|| Fields {
+        subject,
+        length,
+        ..Fields::default()
     })
 }
 

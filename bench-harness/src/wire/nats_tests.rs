@@ -183,3 +183,41 @@ fn delivery<'a>(
         is_no_responders: header.starts_with(b"NATS/1.0 503"),
     })
 }
+
+fn leaf_node() -> Nats {
+    let credentials = Credentials {
+        is_leaf: true,
+        ..Credentials::default()
+    };
+    Nats::new(&credentials, "test")
+}
+
+#[test]
+fn a_leaf_node_is_let_in_by_the_second_info() {
+    let (mut driver, mut out) = (leaf_node(), Vec::new());
+    let info = b"INFO {}\r\n";
+    assert_eq!(driver.handshake(info, &mut out).1, Handshake::More);
+    assert!(out.starts_with(b"CONNECT {") && out.ends_with(b"}\r\n"));
+    out.clear();
+    assert!(matches!(driver.handshake(info, &mut out).1, Handshake::Ready(_)));
+    driver.subscribe(&mut out, 1, "a.*", None);
+    driver.publish(&mut out, b"a.b", None, b"hi");
+    assert_eq!(out, b"LS+ a.*\r\nLMSG a.b 2\r\nhi\r\n");
+}
+
+#[test]
+fn only_a_leaf_node_reads_the_lines_of_a_hub() {
+    let (interest, frame) = (b"LS+ a\r\n", b"LMSG a.b 2\r\nhi\r\n");
+    assert_eq!(nats().parse(interest), Parsed::Broken);
+    assert_eq!(nats().parse(frame), Parsed::Broken);
+    let mut driver = leaf_node();
+    assert_eq!(driver.parse(interest), Parsed::Event(7, Event::Other));
+    for end in 1..frame.len() {
+        assert_eq!(driver.parse(&frame[..end]), Parsed::Incomplete);
+    }
+    let Parsed::Event(16, Event::Message(message)) = driver.parse(frame) else {
+        panic!("the frame is a message");
+    };
+    assert_eq!((message.subject, message.payload), (&b"a.b"[..], &b"hi"[..]));
+    assert_eq!(message.subscription, None);
+}

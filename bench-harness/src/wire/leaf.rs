@@ -1,0 +1,33 @@
+//! The lines in which a fake leaf node differs from a NATS client.
+//!
+//! It logs in as nats-server does, offers no compression, and announces no subject for loop
+//! detection. The hub has let it in when it sends its second `INFO`.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// The beginnings of the lines that only a leaf node gets.
+const OPERATIONS: [&[u8]; 3] = [b"LMSG ", b"LS+ ", b"LS- "];
+
+/// The answer to the hub's first `INFO`. An isolated leaf node is not told the subscriptions of the
+/// others.
+pub(crate) fn connect(is_isolated: bool) -> String {
+    // A hub keeps only one leaf node of each name.
+    static COUNT: AtomicU64 = AtomicU64::new(0);
+    let name = format!("fake-{}", COUNT.fetch_add(1, Relaxed));
+    let connect = serde_json::json!({
+        "name": name, "server_id": name, "cluster": name, "remote_account": "$G",
+        "version": "2.12.0", "headers": true, "isolate": is_isolated,
+    });
+    format!("CONNECT {connect}\r\n")
+}
+
+/// Whether the line tells of a subscription on the hub's side.
+pub(super) fn is_interest(line: &[u8]) -> bool {
+    line.starts_with(b"LS+ ") || line.starts_with(b"LS- ")
+}
+
+/// Whether this can become a line that only a leaf node gets.
+pub(super) fn could_begin(received: &[u8]) -> bool {
+    let fits = |operation: &&[u8]| received.starts_with(operation) || operation.starts_with(received);
+    OPERATIONS.iter().any(fits) && memchr::memchr(b'\n', received).is_none()
+}
