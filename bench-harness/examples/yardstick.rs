@@ -140,7 +140,7 @@ fn measure(scenario: &Scenario, sink: &Sink) -> Result<Measurement, Box<dyn Erro
         tls: None,
         is_websocket: false,
         others: Vec::new(),
-pairs: Vec::new(),
+        pairs: Vec::new(),
     };
     let settings = Settings {
         threads: Some(1),

@@ -117,7 +117,8 @@ impl ServerCost {
             true => other,
             false => self,
         };
-        let busiest_thread = (self.busiest_thread.and(other.busiest_thread)).and(worse.busiest_thread);
+        let busiest_thread =
+            (self.busiest_thread.and(other.busiest_thread)).and(worse.busiest_thread);
         ServerCost {
             user_ns: self.user_ns + other.user_ns,
             system_ns: self.system_ns + other.system_ns,
@@ -383,7 +384,10 @@ mod tests {
         let ended = usage((0, 0), &[(1, 0), (10, 6_000), (11, 3_000)]);
         let threads = ended.thread_costs(&begun).unwrap();
         let times: Vec<_> = threads.iter().map(|it| (&*it.name, it.cpu_ns)).collect();
-        assert_eq!(times, [("shard-1", 3_000), ("shard-0", 1_000), ("other-1", 0)]);
+        assert_eq!(
+            times,
+            [("shard-1", 3_000), ("shard-0", 1_000), ("other-1", 0)]
+        );
     }
 
     #[test]

@@ -10,6 +10,7 @@
 //! | `cost` | processor time and memory of the server | [`cost::Watch`] |
 //! | `crash` | kills a server again and again, and compares what it has kept |
 //! | `trial` | interest storms and failover, with clusters in turns | [`trial::run`] |
+//! | `shares` | the busiest thread's share under each kind of load | [`shares::run`] |
 //! | `server` | servers that can be started | [`server::Started`] |
 //! | `load` | the load engine | [`load::run`] |
 //! | `wire` | the client side of the protocols, without sockets | [`wire::Wire`] |
@@ -44,6 +45,7 @@ pub mod rng;
 pub mod run;
 pub mod scenario;
 pub mod server;
+pub mod shares;
 pub mod sink;
 pub mod stamp;
 mod temporary;

@@ -237,6 +237,44 @@ pub struct Trials {
     pub ratios: BTreeMap<String, BTreeMap<String, Spread>>,
 }
 
+/// The result of `shares`: each load with each number of shards.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Shares {
+    pub schema: u32,
+    pub started: String,
+    pub machine: Machine,
+    pub placement: String,
+    /// The first server is compared with the others.
+    pub servers: Vec<String>,
+    pub cases: Vec<ShareCase>,
+}
+
+/// One load with one number of shards. All maps are by the name of the server.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct ShareCase {
+    pub load: String,
+    pub shards: u8,
+    /// The greatest share that the busiest thread should have, 0 to 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub goal: Option<f64>,
+    pub rounds: Vec<BTreeMap<String, ShareSample>>,
+    /// The other server's processor time per message, divided by the first server's.
+    pub ratios: BTreeMap<String, Spread>,
+    /// Why a server is missing in the rounds.
+    pub failures: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ShareSample {
+    /// Deliveries, acknowledgements of streams, or connections.
+    pub per_s: f64,
+    /// Absent at saturation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub offered_per_s: Option<f64>,
+    /// Of the servers under test.
+    pub server_cost: ServerCost,
+}
+
 /// The median and the range over the rounds of a case.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Spread {

@@ -113,7 +113,7 @@ impl Endpoint {
             .into(),
             is_websocket: web_port.is_some(),
             others: Vec::new(),
-pairs: Vec::new(),
+            pairs: Vec::new(),
             protocol: speech.protocol(),
             credentials: self.credentials(who)?,
             tls: self.tls.wanted(is_secure, place)?,
@@ -127,7 +127,7 @@ pairs: Vec::new(),
             credentials: self.credentials(None)?,
             is_websocket: false,
             others: Vec::new(),
-pairs: Vec::new(),
+            pairs: Vec::new(),
             // The name of a server in a certificate is that of its machine.
             tls: self.tls.wanted(false, "localhost")?,
         })
@@ -158,7 +158,7 @@ pairs: Vec::new(),
             password: self.password.clone().or(password),
             token: self.token.clone().or(token),
             signer: None,
-is_leaf: false,
+            is_leaf: false,
         })
     }
 }

@@ -5,7 +5,8 @@
 //! | `run` | `run`: one scenario against one server |
 //! | `compare` | `compare`: several servers in turns |
 //! | `crash` | `crash`: a server that is killed again and again |
-//! | `trial` | `storm`, `failover`, `idle`, `leaves`, `mqtt` and `streaming`: clusters in turns |
+//! | `trial` | `storm`, `failover`, `idle`, `leaves`, `outage`, `mqtt` and `streaming` |
+//! | `shares` | `shares`: the busiest thread's share under each kind of load |
 //! | `listing` | `scenarios` and `servers` |
 //! | `choice` | which server binaries to use; shared by the commands that start servers |
 //! | `endpoint` | which server is meant, and how to speak to it |
@@ -25,6 +26,7 @@ mod outcome;
 mod progress;
 mod run;
 mod security;
+mod shares;
 mod signals;
 mod trial;
 
@@ -70,10 +72,14 @@ enum Command {
     Idle(Box<trial::IdleArguments>),
     /// Measure a hub with many leaf nodes that do nothing, and their return after it was killed
     Leaves(Box<trial::LeavesArguments>),
+    /// Measure how soon a leaf node is back after a long outage of its hub
+    Outage(Box<trial::OutageArguments>),
     /// Measure an MQTT server with many idle devices, persistent sessions or retained messages
     Mqtt(Box<trial::MqttArguments>),
     /// Measure a publisher and a durable subscriber of NATS Streaming
     Streaming(Box<trial::StreamingArguments>),
+    /// Measure the busiest thread's share of a server's CPU, under each kind of load
+    Shares(Box<shares::Arguments>),
     /// Write results as Markdown, HTML or comma-separated values
     Report(ReportArguments),
     /// Count the instructions of the broker's pure parts
@@ -150,8 +156,10 @@ pub fn main() -> ExitCode {
         Command::Failover(arguments) => trial::failover(&arguments),
         Command::Idle(arguments) => trial::idle(&arguments),
         Command::Leaves(arguments) => trial::leaves(&arguments),
+        Command::Outage(arguments) => trial::outage(&arguments),
         Command::Mqtt(arguments) => trial::mqtt(&arguments),
         Command::Streaming(arguments) => trial::streaming(&arguments),
+        Command::Shares(arguments) => shares::run(&arguments),
         Command::Report(arguments) if arguments.brief => report::run_brief(&arguments.inputs)
             .map(|()| ExitCode::SUCCESS)
             .map_err(Failure::from),

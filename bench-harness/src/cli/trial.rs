@@ -1,5 +1,5 @@
-//! `storm`, `failover`, `idle`, `leaves`, `mqtt` and `streaming`: servers in turns, new ones for
-//! each trial.
+//! `storm`, `failover`, `idle`, `leaves`, `outage`, `mqtt` and `streaming`: servers in turns, new
+//! ones for each trial.
 
 use super::choice::{Choice, Links, cluster_size, replicas};
 use super::run::Place;
@@ -11,8 +11,8 @@ use crate::scenario::quantity::{Count, Seconds, Written};
 use crate::server::Topology;
 use crate::server::table::TRUNKLINE;
 use crate::trial::{
-    self, Failover, Idle, IdleDevices, LeaderLoss, Leaves, Plan, Retained, Sessions, Storm,
-    Streaming, Trial,
+    self, Failover, Filters, Idle, IdleDevices, LeaderLoss, Leaves, Outage, Plan, Retained,
+    Sessions, Storm, Streaming, Trial,
 };
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -30,7 +30,7 @@ const MQTT_COUNT_MAX: u32 = 1_000_000;
 /// A channel keeps a million messages by default, and the trial adds two.
 const STREAMING_COUNT_MAX: u32 = 999_000;
 /// The files of the generator, or of a server, that are not devices.
-const OTHER_FILES: u64 = 256;
+pub(super) const OTHER_FILES: u64 = 256;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct StormArguments {
@@ -110,6 +110,15 @@ pub(super) struct LeavesArguments {
 }
 
 #[derive(Debug, clap::Args)]
+pub(super) struct OutageArguments {
+    /// Time for which the hub is away
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = time)]
+    duration: Duration,
+    #[command(flatten)]
+    rounds: Rounds,
+}
+
+#[derive(Debug, clap::Args)]
 #[command(mut_arg("first", |first| first.default_value("trunkline-mqtt")))]
 pub(super) struct MqttArguments {
     /// What the server has many of
@@ -139,6 +148,8 @@ enum MqttTrial {
     Sessions,
     /// Retained messages that are read one by one, and all at once
     Retained,
+    /// Retained messages that are read with filters such as site/+/x
+    Filters,
 }
 
 #[derive(Debug, clap::Args)]
@@ -226,6 +237,13 @@ pub(super) fn leaves(arguments: &LeavesArguments) -> Result<ExitCode, Failure> {
     arguments.rounds.run_with(&leaves, 1, Topology::Leaf)
 }
 
+pub(super) fn outage(arguments: &OutageArguments) -> Result<ExitCode, Failure> {
+    let duration = arguments.duration;
+    arguments
+        .rounds
+        .run_with(&Outage { duration }, 2, Topology::Leaf)
+}
+
 pub(super) fn mqtt(arguments: &MqttArguments) -> Result<ExitCode, Failure> {
     let MqttArguments {
         trial,
@@ -246,7 +264,7 @@ pub(super) fn mqtt(arguments: &MqttArguments) -> Result<ExitCode, Failure> {
             )));
         }
     }
-    if trial != MqttTrial::Retained {
+    if matches!(trial, MqttTrial::Idle | MqttTrial::Sessions) {
         // Before the servers start, because they inherit the limit.
         allow_files(count.into(), OTHER_FILES)?;
     }
@@ -263,6 +281,7 @@ pub(super) fn mqtt(arguments: &MqttArguments) -> Result<ExitCode, Failure> {
             warm_up,
         },
         MqttTrial::Retained => &Retained { count, version },
+        MqttTrial::Filters => &Filters { count, version },
     };
     rounds.run(trial, 1)
 }
@@ -331,12 +350,12 @@ fn streaming_count(text: &str) -> Result<u32, String> {
     count(text, STREAMING_COUNT_MAX, "use 1 to 999k messages")
 }
 
-fn time(text: &str) -> Result<Duration, String> {
+pub(super) fn time(text: &str) -> Result<Duration, String> {
     let Written(Seconds(seconds)) = text.parse()?;
     Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())
 }
 
-fn count(text: &str, greatest: u32, advice: &str) -> Result<u32, String> {
+pub(super) fn count(text: &str, greatest: u32, advice: &str) -> Result<u32, String> {
     let Written(Count(count)) = text.parse()?;
     let count = u32::try_from(count).ok();
     count

@@ -25,7 +25,10 @@ pub(crate) fn ratios(rounds: &[Round], first: &str, other: &str) -> Ratios {
         Spread::of(&each)
     };
     Ratios {
-        server_ns_per_message: spread(|record| Some(record.server_cost.as_ref()?.ns_per_message), false),
+        server_ns_per_message: spread(
+            |record| Some(record.server_cost.as_ref()?.ns_per_message),
+            false,
+        ),
         delivered_per_s: spread(throughput, true),
         p50: spread(
             |record| Some(record.latency.as_ref()?.corrected.p50_ns as f64),

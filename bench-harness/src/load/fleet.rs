@@ -117,7 +117,11 @@ impl<'a> Fleet<'a, Nats> {
 }
 
 impl<'a, W: Wire> Fleet<'a, W> {
-    fn connect(target: &Target, specs: &[Spec], stop: &'a AtomicBool) -> Result<Self, Box<dyn Error>> {
+    fn connect(
+        target: &Target,
+        specs: &[Spec],
+        stop: &'a AtomicBool,
+    ) -> Result<Self, Box<dyn Error>> {
         let mut poll = Poll::new().map_err(machine("make an epoll"))?;
         let opened = connect::open_all(&mut poll, target, specs, stop)?;
         Ok(Fleet {

@@ -232,7 +232,7 @@ mod tests {
             tls: None,
             is_websocket: false,
             others: Vec::new(),
-pairs: Vec::new(),
+            pairs: Vec::new(),
         }
     }
 

@@ -6,6 +6,7 @@
 //! | `digest` | the content of both pages: parts, cases, series and their medians |
 //! | `quantity` | numbers with units as text |
 //! | `difference` | ratios in words |
+//! | `threads` | the time of a server's threads as text |
 //! | `markdown`, `html` | the two pages |
 //! | `csv` | a line for each run |
 //! | `plot` | the drawings of the HTML page |

@@ -93,7 +93,7 @@ impl Started {
             tls: self.tls.clone(),
             is_websocket: self.is_websocket,
             others: Vec::new(),
-pairs: Vec::new(),
+            pairs: Vec::new(),
         }
     }
 

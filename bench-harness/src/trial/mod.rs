@@ -9,8 +9,10 @@
 //! | `idle` | many streams without messages |
 //! | `leaves` | many leaf nodes without messages, and a restart of their hub |
 //! | `fake_leaves` | these leaf nodes |
+//! | `outage` | a real leaf node, whose hub is away for long |
 //! | `devices` | many MQTT clients: idle ones, and persistent sessions |
 //! | `retained` | many retained messages of MQTT |
+//! | `filters` | filters with a wildcard over them |
 //! | `streaming` | a publisher and a durable subscriber of NATS Streaming |
 //! | `writer` | a client that publishes to a replicated stream, with a ledger |
 //! | `requests` | many requests, each repeated until it succeeds |
@@ -24,9 +26,11 @@ mod bystanders;
 mod devices;
 mod failover;
 mod fake_leaves;
+mod filters;
 mod idle;
 mod leader_loss;
 mod leaves;
+mod outage;
 mod probes;
 mod requests;
 mod retained;
@@ -48,9 +52,11 @@ use std::time::Instant;
 
 pub use devices::{IdleDevices, Sessions};
 pub use failover::Failover;
+pub use filters::Filters;
 pub use idle::Idle;
 pub use leader_loss::LeaderLoss;
 pub use leaves::Leaves;
+pub use outage::Outage;
 pub use retained::Retained;
 pub use storm::Storm;
 pub use streaming::Streaming;

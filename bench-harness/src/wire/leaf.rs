@@ -28,6 +28,7 @@ pub(super) fn is_interest(line: &[u8]) -> bool {
 
 /// Whether this can become a line that only a leaf node gets.
 pub(super) fn could_begin(received: &[u8]) -> bool {
-    let fits = |operation: &&[u8]| received.starts_with(operation) || operation.starts_with(received);
+    let fits =
+        |operation: &&[u8]| received.starts_with(operation) || operation.starts_with(received);
     OPERATIONS.iter().any(fits) && memchr::memchr(b'\n', received).is_none()
 }

@@ -92,7 +92,7 @@ impl Wire for Mqtt {
             password,
             token,
             signer: _,
-is_leaf: _,
+            is_leaf: _,
         } = &self.credentials;
         let secret = password.as_ref().or(token.as_ref());
         // MQTT forbids a password without a user.

@@ -57,7 +57,7 @@ fn connect_has_the_credentials() {
             password: password.map(ToOwned::to_owned),
             token: token.map(ToOwned::to_owned),
             signer: None,
-is_leaf: false,
+            is_leaf: false,
         };
         let mut out = Vec::new();
         Mqtt::new(&credentials, "test").open(&mut out);

@@ -6,7 +6,9 @@
 //! - It does not parse headers. It only looks for "no responders" in them.
 //! - With [`Credentials::is_leaf`], it speaks to the port for leaf nodes.
 
-use super::{Credentials, Event, Greeting, Handshake, Message, Parsed, Protocol, Wire, decimal, leaf};
+use super::{
+    Credentials, Event, Greeting, Handshake, Message, Parsed, Protocol, Wire, decimal, leaf,
+};
 use serde::Deserialize;
 use serde_json::Value;
 use std::ops::Range;

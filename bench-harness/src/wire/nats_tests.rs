@@ -199,7 +199,10 @@ fn a_leaf_node_is_let_in_by_the_second_info() {
     assert_eq!(driver.handshake(info, &mut out).1, Handshake::More);
     assert!(out.starts_with(b"CONNECT {") && out.ends_with(b"}\r\n"));
     out.clear();
-    assert!(matches!(driver.handshake(info, &mut out).1, Handshake::Ready(_)));
+    assert!(matches!(
+        driver.handshake(info, &mut out).1,
+        Handshake::Ready(_)
+    ));
     driver.subscribe(&mut out, 1, "a.*", None);
     driver.publish(&mut out, b"a.b", None, b"hi");
     assert_eq!(out, b"LS+ a.*\r\nLMSG a.b 2\r\nhi\r\n");
@@ -218,6 +221,9 @@ fn only_a_leaf_node_reads_the_lines_of_a_hub() {
     let Parsed::Event(16, Event::Message(message)) = driver.parse(frame) else {
         panic!("the frame is a message");
     };
-    assert_eq!((message.subject, message.payload), (&b"a.b"[..], &b"hi"[..]));
+    assert_eq!(
+        (message.subject, message.payload),
+        (&b"a.b"[..], &b"hi"[..])
+    );
     assert_eq!(message.subscription, None);
 }

@@ -55,7 +55,7 @@ impl Wire for Resp {
             password,
             token,
             signer: _,
-is_leaf: _,
+            is_leaf: _,
         } = &self.credentials;
         let secret = password.as_ref().or(token.as_ref());
         let words: Vec<&[u8]> = [user.as_ref(), secret]

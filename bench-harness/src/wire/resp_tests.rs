@@ -13,7 +13,7 @@ fn credentials(user: &str, password: &str, token: &str) -> Credentials {
         password: given(password),
         token: given(token),
         signer: None,
-is_leaf: false,
+        is_leaf: false,
     }
 }
 

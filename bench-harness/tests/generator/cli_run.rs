@@ -62,8 +62,14 @@ fn all_result_files_are_written_and_can_be_read() {
     assert_eq!(record.scenario.name, "fan-out-8");
     assert_eq!(record.delivered.messages, 8 * record.published.messages);
     assert!(record.published.messages > 0 && !record.interrupted);
-    let cost = record.server_cost.as_ref().expect("the server's process is ours");
-    assert_eq!(cost.busiest_thread_name.as_ref(), Some(&cost.threads[0].name));
+    let cost = record
+        .server_cost
+        .as_ref()
+        .expect("the server's process is ours");
+    assert_eq!(
+        cost.busiest_thread_name.as_ref(),
+        Some(&cost.threads[0].name)
+    );
     assert!(cost.ns_per_message > 0.0 && cost.memory_peak_bytes >= cost.memory_before_bytes);
     assert_eq!(
         record.latency.unwrap().corrected.count,

@@ -55,6 +55,14 @@ fn idle_leaf_nodes_return_to_a_restarted_hub() {
 }
 
 #[test]
+fn a_leaf_node_returns_after_an_outage_of_its_hub() {
+    let (trials, text): (Trials, _) =
+        result("outage --against nats-server --duration 100ms --pairs 1");
+    assert!(text.contains("A leaf node and its hub"), "{text}");
+    assert!(trials.ratios["nats-server"].contains_key("back_ns"));
+}
+
+#[test]
 fn a_report_names_a_cluster_once_although_its_ports_change() {
     let directory = tempfile::tempdir().unwrap();
     let files = ["one.json", "two.json"].map(|name| {

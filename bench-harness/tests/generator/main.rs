@@ -29,5 +29,6 @@ mod report_files;
 mod report_html;
 mod report_markdown;
 mod servers_start;
+mod shares;
 mod streaming;
 mod streams;

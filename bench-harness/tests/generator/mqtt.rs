@@ -47,7 +47,12 @@ fn the_scenarios_of_the_file_are_compared() {
 
 #[test]
 fn each_trial_has_its_figures_for_each_server() {
-    for (trial, figures) in [("idle", 5), ("sessions", 7), ("retained", 6)] {
+    for (trial, figures) in [
+        ("idle", 5),
+        ("sessions", 7),
+        ("retained", 6),
+        ("filters", 4),
+    ] {
         let (trials, text): (Trials, _) = result(&format!(
             "mqtt {trial} --against nats-server-mqtt,mosquitto-tuned --count 10 --warm-up 0 \
              --duration 20ms --pairs 1"

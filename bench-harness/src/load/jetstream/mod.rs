@@ -267,15 +267,15 @@ impl Drop for Streams<'_> {
 
 /// A connection to the server that keeps the streams.
 enum Keeper {
-    JetStream(Api),
-    Redis(Redis),
+    JetStream(Box<Api>),
+    Redis(Box<Redis>),
 }
 
 impl Keeper {
     fn open(target: &Target) -> Result<Keeper, LoadError> {
         match target.protocol {
-            Protocol::Resp => Redis::open(target).map(Keeper::Redis),
-            _ => Api::open(target).map(Keeper::JetStream),
+            Protocol::Resp => Redis::open(target).map(Box::new).map(Keeper::Redis),
+            _ => Api::open(target).map(Box::new).map(Keeper::JetStream),
         }
     }
 

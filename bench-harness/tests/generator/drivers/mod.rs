@@ -35,7 +35,7 @@ pub(crate) fn target(protocol: Protocol, address: SocketAddr) -> Target {
         tls: None,
         is_websocket: false,
         others: Vec::new(),
-pairs: Vec::new(),
+        pairs: Vec::new(),
     }
 }
 

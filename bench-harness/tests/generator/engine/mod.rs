@@ -44,7 +44,7 @@ pub(crate) fn target(address: SocketAddr) -> Target {
         tls: None,
         is_websocket: false,
         others: Vec::new(),
-pairs: Vec::new(),
+        pairs: Vec::new(),
     }
 }
 

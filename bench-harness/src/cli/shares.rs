@@ -1,0 +1,167 @@
+//! `shares`: the busiest thread's share under each kind of load, with several numbers of shards.
+
+use super::choice::Choice;
+use super::run::Place;
+use super::trial::{OTHER_FILES, count, time};
+use super::{FAILED, Failure, INTERRUPTED, failure, print, signals};
+use crate::compare::PAIRS_MIN;
+use crate::load::allow_files;
+use crate::record::ShareCase;
+use crate::report::quantity::counted;
+use crate::scenario::Rate;
+use crate::server::table::TRUNKLINE;
+use crate::server::{Server, Topology};
+use crate::shares::{self, Addition, Load, Plan};
+use clap::ValueEnum;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// The name of the server of `--baseline`.
+const BASELINE: &str = "baseline";
+const CLIENTS_MAX: u32 = 60_000;
+const RATE_MAX: u32 = 100_000_000;
+/// No load but that of TLS has more connections.
+const CONNECTIONS: u32 = 1000;
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Arguments {
+    /// The loads to run [default: all]
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    loads: Vec<Load>,
+    /// Numbers of shards; a server that is not Trunkline runs as it is
+    #[arg(long, value_name = "COUNTS", value_delimiter = ',', default_value = "2,8,16", value_parser = clap::value_parser!(u8).range(1..=64))]
+    shards: Vec<u8>,
+    /// Trunkline's placement of connections
+    #[arg(long, value_name = "HOW", default_value = "spread", value_parser = ["spread", "pack"])]
+    placement: String,
+    /// Messages per second of each load, or `max` [default: each load has its own]
+    #[arg(long, value_name = "RATE", value_parser = rate)]
+    rate: Option<Rate>,
+    /// Time of load before the measurement
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = time)]
+    warm_up: Duration,
+    /// Duration of the measurement
+    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = time)]
+    duration: Duration,
+    /// Clients of the load tls-reconnect
+    #[arg(long, value_name = "COUNT", default_value = "10k", value_parser = clients)]
+    tls_clients: u32,
+    /// Settings for a block of the configuration, such as cluster="pool_size: {shards}"; may be
+    /// repeated
+    #[arg(long, value_name = "[SERVER:]BLOCK=SETTINGS")]
+    config: Vec<Addition>,
+    /// The server to measure (see `trunkline-bench servers`)
+    #[arg(long, value_name = "NAME", default_value = TRUNKLINE, visible_alias = "start")]
+    first: String,
+    /// Another program of that server to compare it with, such as an earlier build
+    #[arg(long, value_name = "PATH")]
+    baseline: Option<PathBuf>,
+    /// Other servers to compare it with, such as nats-server
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    against: Vec<String>,
+    /// Number of rounds [default: 1, and 5 in a comparison]
+    #[arg(long, value_name = "COUNT", value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
+    pairs: Option<usize>,
+    /// Also print the processor time of each thread
+    #[arg(long, help_heading = "Results")]
+    each_thread: bool,
+    /// Write the result as JSON; - for standard output
+    #[arg(long, value_name = "FILE", help_heading = "Results")]
+    json: Option<PathBuf>,
+    #[command(flatten)]
+    choice: Choice,
+}
+
+pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
+    let plan = arguments.plan()?;
+    let connections = match plan.loads.contains(&Load::TlsReconnect) {
+        true => plan.tls_clients.max(CONNECTIONS),
+        false => CONNECTIONS,
+    };
+    // Before the servers start, because they inherit the limit.
+    allow_files(connections.into(), OTHER_FILES)?;
+    let json = Place::open(arguments.json.as_deref())?;
+    let stop = signals::stop_flag()?;
+    let mut begins = |case: &ShareCase| {
+        eprintln!("{}, {}", case.load, counted(case.shards.into(), "shard"));
+    };
+    let shares = shares::run(&plan, &mut begins, &stop);
+    let text = shares::text(&shares, arguments.each_thread);
+    match json {
+        Place::StandardOutput => eprint!("{text}"),
+        _ => print(&text)?,
+    }
+    json.publish(|| Ok(serde_json::to_string_pretty(&shares)? + "\n"))?;
+    let has_failed = shares.cases.iter().any(|case| !case.failures.is_empty());
+    Ok(match (stop.load(Ordering::Relaxed), has_failed) {
+        (true, _) => ExitCode::from(INTERRUPTED),
+        (false, true) => ExitCode::from(FAILED),
+        (false, false) => ExitCode::SUCCESS,
+    })
+}
+
+impl Arguments {
+    fn plan(&self) -> Result<Plan, Failure> {
+        if self.duration.is_zero() {
+            return Err(failure("--duration 0: use a longer time"));
+        }
+        let servers = self.servers()?;
+        let mut named = self.config.iter().filter_map(|it| it.server.as_ref());
+        if let Some(name) = named.find(|name| servers.iter().all(|it| it.name != **name)) {
+            return Err(failure(format!(
+                "--config names {name}, which is not a server of this run"
+            )));
+        }
+        let rounds = if servers.len() > 1 { PAIRS_MIN } else { 1 };
+        Ok(Plan {
+            servers,
+            loads: match self.loads.is_empty() {
+                true => Load::value_variants().to_vec(),
+                false => self.loads.clone(),
+            },
+            shards: self.shards.clone(),
+            placement: self.placement.clone(),
+            additions: self.config.clone(),
+            rate: self.rate,
+            warm_up: self.warm_up,
+            duration: self.duration,
+            tls_clients: self.tls_clients,
+            cores: self.choice.pin_server.clone(),
+            rounds: self.pairs.unwrap_or(rounds),
+        })
+    }
+
+    fn servers(&self) -> Result<Vec<Server>, Failure> {
+        // A server that can be a hub has the arguments for a configuration file.
+        let mut servers = self
+            .choice
+            .sides(&self.first, &self.against, 1, Topology::Leaf)?;
+        if self.baseline.is_some() {
+            if servers.iter().any(|server| server.name == BASELINE) {
+                return Err(failure("--baseline: another server has this name"));
+            }
+            let baseline = Server {
+                name: BASELINE.to_owned(),
+                binary: self.baseline.clone(),
+                ..servers[0].clone()
+            };
+            baseline.program()?;
+            servers.insert(1, baseline);
+        }
+        Ok(servers)
+    }
+}
+
+fn clients(text: &str) -> Result<u32, String> {
+    count(text, CLIENTS_MAX, "use 1 to 60k clients")
+}
+
+fn rate(text: &str) -> Result<Rate, String> {
+    if text == "max" {
+        return Ok(Rate::Saturate);
+    }
+    let per_s = count(text, RATE_MAX, "use 1 to 100M messages per second, or max")?;
+    Ok(Rate::PerSecond(per_s.into()))
+}

@@ -1,0 +1,175 @@
+//! The configuration files for the servers of a load. Trunkline and nats-server both read them.
+//!
+//! All servers dial the first one, and learn the others from it.
+
+use super::loads::{ACCOUNTS, Load};
+use std::str::FromStr;
+
+/// The blocks that a user can add to. `server` is the top of the file.
+const BLOCKS: [&str; 7] = [
+    "server",
+    "jetstream",
+    "cluster",
+    "gateway",
+    "leafnodes",
+    "mqtt",
+    "tls",
+];
+
+/// Settings of the user for one block, written as `[SERVER:]BLOCK=SETTINGS`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Addition {
+    /// `None`: for all kinds of servers.
+    pub server: Option<String>,
+    block: String,
+    settings: String,
+}
+
+impl FromStr for Addition {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Addition, String> {
+        let (place, settings) = text
+            .split_once('=')
+            .ok_or("write a block, = and its settings, as in cluster=\"pool_size: 8\"")?;
+        let (server, block) = match place.split_once(':') {
+            Some((server, block)) => (Some(server.to_owned()), block),
+            None => (None, place),
+        };
+        if !BLOCKS.contains(&block) {
+            return Err(format!("the block must be one of {}", BLOCKS.join(", ")));
+        }
+        Ok(Addition {
+            server,
+            block: block.to_owned(),
+            settings: settings.to_owned(),
+        })
+    }
+}
+
+/// The files of one kind of server under one load.
+#[derive(Debug)]
+pub(super) struct Files<'a> {
+    pub(super) load: Load,
+    /// The name in the table of servers.
+    pub(super) server: &'a str,
+    pub(super) shards: u8,
+    /// Of each server: its port for links or for MQTT.
+    pub(super) ports: &'a [u16],
+    pub(super) additions: &'a [Addition],
+}
+
+impl Files<'_> {
+    /// The file of the server at this position, with the names in braces of the table of servers.
+    pub(super) fn text(&self, position: usize) -> String {
+        let name = format!("bench-{position}");
+        let listen = format!("listen: \"127.0.0.1:{}\"", self.ports[position]);
+        let first = format!("\"nats://127.0.0.1:{}\"", self.ports[0]);
+        let store = || self.block("jetstream", "store_dir: \"{directory}\"");
+        let blocks = match (self.load, position) {
+            (Load::Pairs, _) => String::new(),
+            (Load::Streams, _) => store(),
+            (Load::LeavesToClients | Load::ClientsToLeaves | Load::LeavesToLeaves, _) => {
+                self.block("leafnodes", &listen)
+            }
+            (Load::RouteAccounts | Load::RoutePeers, 0) => {
+                self.block("cluster", &format!("name: bench, {listen}"))
+            }
+            (Load::RouteAccounts | Load::RoutePeers, _) => self.block(
+                "cluster",
+                &format!("name: bench, {listen}, routes: [{first}]"),
+            ),
+            (Load::GatewayAccounts | Load::GatewayPeers, 0) => {
+                self.block("gateway", &format!("name: {name}, {listen}"))
+            }
+            (Load::GatewayAccounts | Load::GatewayPeers, _) => {
+                let dial = format!("gateways: [{{ name: bench-0, url: {first} }}]");
+                self.block("gateway", &format!("name: {name}, {listen}, {dial}"))
+            }
+            (Load::MqttClean | Load::MqttPersistent, _) => store() + &self.block("mqtt", &listen),
+            (Load::TlsReconnect, _) => {
+                self.block("tls", "cert_file: \"{certificate}\", key_file: \"{key}\"")
+            }
+        };
+        let accounts = match self.load.has_accounts() {
+            true => format!(
+                "accounts {{\n{}}}\n",
+                (0..ACCOUNTS).map(account).collect::<String>()
+            ),
+            false => String::new(),
+        };
+        format!(
+            "\nserver_name: {name}\n{blocks}{accounts}{}",
+            self.added("server")
+        )
+    }
+
+    fn block(&self, name: &str, settings: &str) -> String {
+        format!("{name} {{\n{settings}\n{}}}\n", self.added(name))
+    }
+
+    fn added(&self, block: &str) -> String {
+        let is_meant = |it: &&Addition| {
+            it.block == block && it.server.as_deref().is_none_or(|name| name == self.server)
+        };
+        let line = |it: &Addition| it.settings.replace("{shards}", &self.shards.to_string()) + "\n";
+        self.additions.iter().filter(is_meant).map(line).collect()
+    }
+}
+
+/// The name of the account's user, and its password.
+pub(super) fn user(account: usize) -> String {
+    format!("user-{account}")
+}
+
+fn account(number: usize) -> String {
+    let user = user(number);
+    format!("A{number} {{ users: [{{ user: {user}, password: {user} }}] }}\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(load: Load, server: &str, position: usize, additions: &[&str]) -> String {
+        let additions: Vec<Addition> = additions.iter().map(|it| it.parse().unwrap()).collect();
+        let files = Files {
+            load,
+            server,
+            shards: 8,
+            ports: &[1000, 1001],
+            additions: &additions,
+        };
+        files.text(position)
+    }
+
+    #[test]
+    fn an_addition_goes_into_its_block_on_its_server() {
+        let additions = ["new:mqtt=a: {shards}", "server=b = 1", "cluster=c: 1"];
+        let new = text(Load::MqttClean, "new", 0, &additions);
+        assert!(
+            new.ends_with("mqtt {\nlisten: \"127.0.0.1:1000\"\na: 8\n}\nb = 1\n"),
+            "{new}"
+        );
+        assert_eq!(
+            text(Load::MqttClean, "old", 0, &additions),
+            new.replace("a: 8\n", "")
+        );
+        assert!(!new.contains("c: 1"), "{new}");
+    }
+
+    #[test]
+    fn an_addition_needs_a_known_block() {
+        assert!("pool_size: 8".parse::<Addition>().is_err());
+        assert!("clutser=pool_size: 8".parse::<Addition>().is_err());
+    }
+
+    #[test]
+    fn only_the_later_servers_dial() {
+        for load in [Load::RouteAccounts, Load::GatewayPeers] {
+            let dials =
+                |position| text(load, "new", position, &[]).contains("nats://127.0.0.1:1000");
+            assert_eq!([0, 1].map(dials), [false, true]);
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! The busiest thread's share of a server's processor time, for each kind of load and each number
+//! of shards. A few cores cannot show the speed of many, but they show which thread does the work.
+//!
+//! | module | what is in it |
+//! |---|---|
+//! | `loads` | the loads, their rates and their goals |
+//! | `config` | the configuration files of their servers |
+//! | `site` | these servers, running |
+//! | `sample` | one load on one kind of server |
+//! | `table` | the result as text |
+//!
+//! - Each publisher has a fixed rate. At saturation, the kernel gives all threads the same time,
+//!   and a thread with too much work would only forward fewer messages.
+//! - A load that fails has no figures for that server, and the other loads still run.
+
+mod config;
+mod loads;
+mod sample;
+mod site;
+mod table;
+
+use crate::compare::schedule::turns;
+use crate::record::{Machine, SCHEMA, ShareCase, ShareSample, Shares, Spread};
+use crate::run::now;
+use crate::scenario::Rate;
+use crate::server::Server;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+pub use config::Addition;
+pub use loads::Load;
+pub use table::text;
+
+/// The settings of all loads.
+#[derive(Debug)]
+pub struct Plan {
+    /// The first server is compared with the others. Each has `linked` arguments.
+    pub servers: Vec<Server>,
+    pub loads: Vec<Load>,
+    pub shards: Vec<u8>,
+    pub placement: String,
+    pub additions: Vec<Addition>,
+    /// `None`: each load has its own.
+    pub rate: Option<Rate>,
+    pub warm_up: Duration,
+    pub duration: Duration,
+    pub tls_clients: u32,
+    /// The cores of all servers. Empty: all.
+    pub cores: Vec<usize>,
+    pub rounds: usize,
+}
+
+/// Runs the plan, and calls `begins` before each case. If `stop` is set, returns the complete
+/// rounds so far.
+pub fn run(plan: &Plan, begins: &mut dyn FnMut(&ShareCase), stop: &AtomicBool) -> Shares {
+    let started = now();
+    let mut cases = Vec::new();
+    for &load in &plan.loads {
+        for &shards in plan.shards.iter().take_while(|_| !stop.load(Relaxed)) {
+            let mut case = ShareCase {
+                load: load.name(),
+                shards,
+                goal: load.goal(shards),
+                ..ShareCase::default()
+            };
+            begins(&case);
+            let names: Vec<&str> = plan.servers.iter().map(|server| &*server.name).collect();
+            take_turns(&mut case, &names, plan.rounds, &mut |index| {
+                let sample = sample::take(plan, load, &plan.servers[index], shards, stop);
+                (!stop.load(Relaxed)).then_some(sample)
+            });
+            cases.push(case);
+        }
+    }
+    Shares {
+        schema: SCHEMA,
+        started,
+        machine: Machine::here(),
+        placement: plan.placement.clone(),
+        servers: plan
+            .servers
+            .iter()
+            .map(|server| server.name.clone())
+            .collect(),
+        cases,
+    }
+}
+
+/// Measures the server at this position. `None` if the user has ended the run.
+type Take<'a> = &'a mut dyn FnMut(usize) -> Option<Result<ShareSample, String>>;
+
+/// Adds the rounds, the failures and the ratios.
+fn take_turns(case: &mut ShareCase, servers: &[&str], rounds: usize, take: Take<'_>) {
+    let mut sound: Vec<usize> = (0..servers.len()).collect();
+    'rounds: for number in 0..rounds {
+        let mut round = BTreeMap::new();
+        for index in turns(number, &sound) {
+            let name = servers[index].to_owned();
+            match take(index) {
+                None => break 'rounds,
+                Some(Ok(sample)) => drop(round.insert(name, sample)),
+                Some(Err(why)) => {
+                    sound.retain(|other| *other != index);
+                    case.failures.insert(name, why);
+                }
+            }
+        }
+        case.rounds.push(round);
+    }
+    for round in &mut case.rounds {
+        round.retain(|name, _| !case.failures.contains_key(name));
+    }
+    for other in &servers[1..] {
+        let ratio = |round: &BTreeMap<String, ShareSample>| {
+            let cost = |name: &str| Some(round.get(name)?.server_cost.ns_per_message);
+            Some(cost(other)? / cost(servers[0])?)
+        };
+        let each: Vec<f64> = case.rounds.iter().filter_map(ratio).collect();
+        if let Some(spread) = Spread::of(&each) {
+            case.ratios.insert((*other).to_owned(), spread);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    pub(super) fn sample(ns_per_message: f64, thread: &str, share: f64) -> ShareSample {
+        let cost = json!({
+            "user_ns": 1, "system_ns": 1, "ns_per_message": ns_per_message,
+            "memory_before_bytes": 1, "memory_peak_bytes": 1,
+            "voluntary_switches": 1, "involuntary_switches": 1,
+            "busiest_thread": share, "busiest_thread_name": thread,
+            "threads": [{ "name": thread, "cpu_ns": 2 }],
+        });
+        ShareSample {
+            per_s: 1000.0,
+            offered_per_s: Some(1000.0),
+            server_cost: serde_json::from_value(cost).unwrap(),
+        }
+    }
+
+    #[test]
+    fn servers_take_turns_and_a_ratio_above_1_favours_the_first() {
+        let (mut case, mut order) = (ShareCase::default(), Vec::new());
+        take_turns(&mut case, &["new", "old"], 2, &mut |index| {
+            order.push(index);
+            Some(Ok(sample([100.0, 150.0][index], "shard-0", 0.5)))
+        });
+        assert_eq!(order, [0, 1, 1, 0]);
+        assert_eq!(Some(case.ratios["old"]), Spread::of(&[1.5]));
+    }
+
+    #[test]
+    fn a_server_that_fails_once_has_no_figures() {
+        let (mut case, mut order) = (ShareCase::default(), Vec::new());
+        take_turns(&mut case, &["new", "old"], 3, &mut |index| {
+            order.push(index);
+            Some(match order.len() {
+                4 => Err("1 lost".to_owned()),
+                _ => Ok(sample(100.0, "shard-0", 0.5)),
+            })
+        });
+        assert_eq!(order, [0, 1, 1, 0, 1]);
+        assert_eq!(case.failures["new"], "1 lost");
+        assert!(case.rounds.iter().all(|round| round.keys().eq(["old"])));
+        assert!(case.ratios.is_empty());
+    }
+}

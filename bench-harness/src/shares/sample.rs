@@ -1,0 +1,107 @@
+//! One load on new servers of one kind. There are figures only if each message has arrived.
+
+use super::Plan;
+use super::loads::Load;
+use super::site::Site;
+use crate::cost::Watch;
+use crate::load::{Fleet, Settings, propagation, tag};
+use crate::record::{ServerIdentity, ShareSample};
+use crate::run::Run;
+use crate::scenario::{Length, Rate, Scenario};
+use crate::server::Server;
+use rustls::ClientConfig;
+use rustls::client::Resumption;
+use std::error::Error;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
+
+/// A dial may have to be repeated, and the machine may be busy.
+const LINKS_WITHIN: Duration = Duration::from_secs(30);
+
+type Taken = Result<ShareSample, Box<dyn Error>>;
+
+/// If `stop` is set, the result is wrong.
+pub(super) fn take(
+    plan: &Plan,
+    load: Load,
+    server: &Server,
+    shards: u8,
+    stop: &AtomicBool,
+) -> Result<ShareSample, String> {
+    let site = Site::start(plan, load, server, shards).map_err(|error| error.to_string())?;
+    let taken = match load.scenario() {
+        Some(scenario) => messages(plan, scenario, server, &site, stop),
+        None => connections(plan.tls_clients as usize, &site, stop),
+    };
+    taken.map_err(|error| format!("{error}\nOutput of the servers:\n{}", site.log()))
+}
+
+fn messages(
+    plan: &Plan,
+    scenario: Scenario,
+    server: &Server,
+    site: &Site,
+    stop: &AtomicBool,
+) -> Taken {
+    let scenario = Scenario {
+        rate: plan.rate.unwrap_or(scenario.rate),
+        length: Length::Seconds(plan.duration.as_secs_f64()),
+        warm_up_s: plan.warm_up.as_secs_f64(),
+        ..scenario
+    };
+    scenario.check()?;
+    propagation::wait(&site.target, &tag(), LINKS_WITHIN, stop)?;
+    let run = Run {
+        scenario: &scenario,
+        server: ServerIdentity::new(&server.name, &site.target, Vec::new()),
+        target: site.target.clone(),
+        pids: &site.pids,
+        directory: None,
+        is_counting_calls: false,
+        settings: &Settings::default(),
+    };
+    let record = run.measure(&mut |_| {}, stop)?.record;
+    if !record.verdict.is_clean() {
+        return Err(format!("verification has failed: {}", record.verdict).into());
+    }
+    if record.delivered.messages == 0 {
+        return Err("no message has arrived".into());
+    }
+    Ok(ShareSample {
+        per_s: record.delivered.messages_per_s,
+        offered_per_s: match scenario.rate {
+            Rate::PerSecond(per_s) => Some(per_s),
+            Rate::Saturate => None,
+        },
+        server_cost: record.server_cost.ok_or(ENDED)?,
+    })
+}
+
+/// A server that has just started knows no sessions of TLS, so each handshake is a full one.
+fn connections(count: usize, site: &Site, stop: &AtomicBool) -> Taken {
+    let mut target = site.target.clone();
+    let tls = target.tls.as_mut().expect("the server has a certificate");
+    let mut config = ClientConfig::clone(&tls.config);
+    config.resumption = Resumption::disabled();
+    tls.config = Arc::new(config);
+
+    let subject = |client: usize| format!("clients.{client}");
+    let (mut watch, begun) = (Watch::new(site.pids[0])?, Instant::now());
+    watch.measuring_begins();
+    let mut fleet = Fleet::of_clients(&target, (0..count).map(subject), stop)?;
+    let lasted = begun.elapsed();
+    watch.measuring_ends();
+
+    fleet.publish_each((0..count).map(subject))?;
+    fleet.expect(count, |client, got| {
+        (got == subject(client)).then_some(client)
+    })?;
+    Ok(ShareSample {
+        per_s: count as f64 / lasted.as_secs_f64(),
+        offered_per_s: None,
+        server_cost: watch.cost(count as u64, None).ok_or(ENDED)?,
+    })
+}
+
+const ENDED: &str = "a server has ended";

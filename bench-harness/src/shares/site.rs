@@ -1,0 +1,121 @@
+//! The running servers of one load, and how its connections reach them.
+//!
+//! Peers are real servers with one shard each. Leaf nodes are connections of the generator.
+
+use super::Plan;
+use super::config::{Files, user};
+use super::loads::{ACCOUNTS, Load};
+use crate::load::{Address, Credentials, Protocol, Target};
+use crate::server::table::TRUNKLINE;
+use crate::server::{Server, Started, free_port};
+use std::error::Error;
+use std::net::Ipv4Addr;
+use std::path::Path;
+
+/// Dropping it kills the servers, because a clean stop can take longer than the load.
+#[derive(Debug)]
+pub(super) struct Site {
+    servers: Vec<Started>,
+    pub(super) target: Target,
+    /// The processes under test.
+    pub(super) pids: Vec<u32>,
+}
+
+impl Site {
+    /// Returns once each server accepts clients. Their links may not be up yet.
+    pub(super) fn start(
+        plan: &Plan,
+        load: Load,
+        server: &Server,
+        shards: u8,
+    ) -> Result<Site, Box<dyn Error>> {
+        let ports = (0..load.servers()).map(|_| free_port());
+        let ports = ports.collect::<Result<Vec<_>, _>>()?;
+        let files = Files {
+            load,
+            server: &server.name,
+            shards,
+            ports: &ports,
+            additions: &plan.additions,
+        };
+        let start = |position| {
+            let mut member = server.clone();
+            member.command.extend(server.linked.iter().cloned());
+            member.config += &files.text(position);
+            member.tls = load == Load::TlsReconnect;
+            if has_shards(server) {
+                let is_measured = position < load.measured_servers();
+                let count = if is_measured { shards } else { 1 }.to_string();
+                let arguments = ["--shards", &count, "--placement", &plan.placement];
+                member.command.extend(arguments.map(str::to_owned));
+            }
+            Started::start(&member, &plan.cores)
+        };
+        let servers = (0..load.servers())
+            .map(start)
+            .collect::<Result<Vec<_>, _>>()?;
+        let target = Target::of_cluster(ends(load, &servers, ports[0]));
+        Ok(Site {
+            target: Target {
+                pairs: load.pairs(),
+                ..target.expect("a server was started")
+            },
+            pids: servers[..load.measured_servers()]
+                .iter()
+                .map(Started::pid)
+                .collect(),
+            servers,
+        })
+    }
+
+    /// The first and the last lines of the output of the servers under test.
+    pub(super) fn log(&self) -> String {
+        let logs = self.servers[..self.pids.len()].iter().map(Started::log);
+        logs.collect::<Vec<_>>().join("\n\n")
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        self.servers.iter_mut().for_each(Started::kill);
+    }
+}
+
+/// Whether its program is a build of Trunkline.
+fn has_shards(server: &Server) -> bool {
+    let program = Path::new(&server.command[0]).file_name();
+    program.is_some_and(|name| name.to_string_lossy().starts_with(TRUNKLINE))
+}
+
+/// The ends of [`Load::pairs`]. `port` is that of the first server for leaf nodes or for MQTT.
+fn ends(load: Load, servers: &[Started], port: u16) -> Vec<Target> {
+    let all = |credentials: Credentials| servers.iter().map(move |it| it.target(&credentials));
+    let client = servers[0].target(&Credentials::default());
+    let mut special = Target {
+        address: Address::Port((Ipv4Addr::LOCALHOST, port).into()),
+        ..client.clone()
+    };
+    match load {
+        Load::LeavesToClients | Load::ClientsToLeaves | Load::LeavesToLeaves => {
+            special.credentials.is_leaf = true;
+            vec![client, special]
+        }
+        Load::MqttClean | Load::MqttPersistent => {
+            special.protocol = Protocol::Mqtt;
+            vec![special]
+        }
+        Load::RouteAccounts | Load::GatewayAccounts => {
+            let login = |account| Credentials {
+                user: Some(user(account)),
+                password: Some(user(account)),
+                ..Credentials::default()
+            };
+            (0..ACCOUNTS).map(login).flat_map(all).collect()
+        }
+        Load::Pairs
+        | Load::Streams
+        | Load::RoutePeers
+        | Load::GatewayPeers
+        | Load::TlsReconnect => all(Credentials::default()).collect(),
+    }
+}
