@@ -56,7 +56,7 @@ impl Node {
 
 /// The buffers of a search for the patterns that match a subject.
 #[derive(Debug, Default)]
-pub(crate) struct Search {
+pub struct Search {
     /// Nodes that are still to be visited, each with the place of its token in the subject.
     branches: Vec<(u32, usize)>,
     owners: Vec<u32>,
@@ -192,12 +192,7 @@ impl Patterns {
     }
 
     /// [`Patterns::matching`] in buffers that are used again.
-    pub(crate) fn search<'a>(
-        &self,
-        subject: &[u8],
-        search: &'a mut Search,
-        meter: &Meter,
-    ) -> &'a [u32] {
+    pub fn search<'a>(&self, subject: &[u8], search: &'a mut Search, meter: &Meter) -> &'a [u32] {
         let Search { branches, owners } = search;
         owners.clear();
         let mut next = self.top.map(|top| (top, 0));

@@ -1,7 +1,9 @@
 //! The session store's ends of the channels. *Hot path.*
 
 use super::channel::{Channel, Frame, Kind, agent_subject};
-use super::records::{News, Record, Request};
+use super::claims::Arrival;
+use super::lease::CUT_OFF_SILENCE_MIN;
+use super::records::{Briefing, News, Record, Request};
 use super::{Io, Key, SessionStore};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,6 +33,14 @@ pub(super) struct Agent {
 }
 
 impl Agent {
+    pub(super) fn may_be_cut_off(&self, now: Now) -> bool {
+        now.since(self.heard_at) >= CUT_OFF_SILENCE_MIN
+    }
+
+    pub(super) fn untaken_bytes(&self) -> u64 {
+        self.channel.end() - self.channel.confirmed()
+    }
+
     fn end_answer(&mut self) {
         if let Some((handle, reason, count)) = self.answer.take() {
             self.channel.push(&News::Answer {
@@ -62,6 +72,8 @@ impl SessionStore {
                 waiting: BTreeSet::new(),
             };
             self.agents.insert(id, agent);
+            let (store_id, witness) = (self.id, self.leases.witness);
+            self.tell_agent(id, &Briefing::Welcome { store_id, witness });
             self.review_at = self.review_at.min(now.after(SILENCE_MAX));
         }
         let is_own = |agent: &&mut Agent| agent.channel.generation == frame.generation;
@@ -115,13 +127,25 @@ impl SessionStore {
 
     fn follow(&mut self, agent: u64, request: Request<'_>, io: &mut Io<'_>) {
         let token = match request {
-            Request::Claim { claim } => return self.claim(agent, &claim, true, io),
+            Request::Claim { claim, alone_since } => {
+                return match alone_since.0 {
+                    0 => self.claim(agent, &claim, Arrival::New, io),
+                    since => self.claim(agent, &claim, Arrival::Late(since), io),
+                };
+            }
+            Request::Renew { version, asked_at } => {
+                return self.renew_lease(agent, version, asked_at, io);
+            }
             Request::Leave {
                 token,
                 id,
                 expiry_seconds,
-                will,
+                mut will,
+                is_published,
             } => {
+                if let Some(will) = will.take_if(|_| is_published.0) {
+                    self.take_local_will((token, id), will.content, io);
+                }
                 return self.leave((token, id), expiry_seconds, will, io);
             }
             Request::Inject {
@@ -164,10 +188,13 @@ impl SessionStore {
     }
 
     #[inline]
-    fn answer(&mut self, key: Key, Reason(reason): Reason) {
+    pub(super) fn answer(&mut self, key: Key, Reason(reason): Reason) {
         let Some((id, handle)) = self.sessions[key].address else {
             return;
         };
+        if self.leases.keeps_back(key, Reason(reason)) {
+            return;
+        }
         let agent = self
             .agents
             .get_mut(&id)
@@ -191,7 +218,7 @@ impl SessionStore {
     }
 
     #[inline]
-    pub(super) fn tell_agent(&mut self, id: u64, news: &News<'_>) {
+    pub(super) fn tell_agent<'a>(&mut self, id: u64, news: &impl Record<'a>) {
         let agent = self
             .agents
             .get_mut(&id)
@@ -205,6 +232,7 @@ impl SessionStore {
     pub(super) fn has_credit(&mut self, key: Key) -> bool {
         let agent = self.sessions[key]
             .address
+            .filter(|_| !self.leases.is_waiting(key))
             .and_then(|(id, _)| self.agents.get_mut(&id));
         agent.is_some_and(|agent| {
             let is_congested = agent.channel.is_congested();
@@ -240,6 +268,7 @@ impl SessionStore {
         for id in silent.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.lose_agent(id, io);
         }
+        self.leases.forget_ended(now);
         io.log.meter.count(self.agents.len() * price::NODE);
         self.review_at = match self.agents.is_empty() {
             true => Now::NEVER,
@@ -250,6 +279,7 @@ impl SessionStore {
     /// Forgets an agent whose channel has ended. Its connections may claim their sessions again.
     fn lose_agent(&mut self, id: u64, io: &mut Io<'_>) {
         self.takeovers.forget_agent(id);
+        self.leases.forget_channel(id);
         for key in self
             .agents
             .remove(&id)

@@ -77,6 +77,16 @@ pub fn agent_subject(agent: u64) -> String {
     format!("{PRIVATE_PREFIX}agent.{agent:x}")
 }
 
+/// Where the agents of the session store with this subject listen to each other.
+pub fn notice_subject(store_subject: &str) -> String {
+    format!("{store_subject}.agents")
+}
+
+/// One run of a session store subscribes to it, to show that it lasts. Nothing is sent there.
+pub fn witness_subject(witness: u64) -> String {
+    format!("{PRIVATE_PREFIX}run.{witness:x}")
+}
+
 impl<'a> Frame<'a> {
     pub fn read(mut bytes: &'a [u8]) -> Option<Frame<'a>> {
         let kinds = [Kind::Open, Kind::Data, Kind::Beat, Kind::Reset];
@@ -126,6 +136,13 @@ impl Channel {
         record.write(&mut self.output);
         let length = u32::try_from(self.output.len() - start - 4).expect("a message is shorter");
         self.output[start..start + 4].copy_from_slice(&length.to_le_bytes());
+    }
+
+    /// Writes over the record that ends at this offset. It is unsent, and has the same length.
+    pub fn amend(&mut self, end: u64, record: &[u8]) {
+        let end = end.checked_sub(self.sent).and_then(|it| it.try_into().ok());
+        let end: usize = end.expect("the record is not sent");
+        self.output[end - record.len()..end].copy_from_slice(record);
     }
 
     /// The offset behind all that was pushed.

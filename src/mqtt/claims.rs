@@ -1,20 +1,32 @@
 //! Who has a client id, the beginning and the end of sessions, and wills. *Per connection.*
 //!
 //! Invariant: a will is published once, by the session store, unless its client has said goodbye or
-//! has come back within the delay.
+//! has come back within the delay, or a server that is cut off has published it (`wills`).
 
 use super::records::{Added, Claim, Content, News, Note, Record, SessionSettings, Will};
 use super::session::{Kept, Session};
+use super::wills::stamped_headers;
 use super::{Io, Key, SECOND, SessionStore, state_of};
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::BuildHasher;
 use trunkline_base::budget::price;
 use trunkline_jetstream::stream::Rest;
-use trunkline_protocols::protocol::headers;
-use trunkline_protocols::protocol::mqtt::{Reason, sparkplug};
+use trunkline_protocols::protocol::mqtt::Reason;
 
 /// A connection whose channel or session store has ended counts as lost after this time.
 const RENEWAL_WAIT: u64 = 30 * SECOND;
+
+/// How a claim has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Arrival {
+    /// It may be answered later (`takeovers`).
+    New,
+    /// It has waited already.
+    Deferred,
+    /// A server that was cut off has accepted its connection at this time. Requests may follow it,
+    /// so it cannot wait.
+    Late(u64),
+}
 
 /// The connections whose wills were lately published or cancelled. A farewell can still come from
 /// one, after a takeover or again on a new channel.
@@ -30,7 +42,7 @@ impl Mourned {
     const COUNT_MAX: usize = 1 << 17;
 
     /// Returns whether the token is new.
-    fn insert(&mut self, token: u64, wall: u64) -> bool {
+    pub(super) fn insert(&mut self, token: u64, wall: u64) -> bool {
         let is_new = self.tokens.insert(token);
         self.order.extend(is_new.then_some((token, wall)));
         while let Some(&(oldest, at)) = self.order.front()
@@ -75,16 +87,17 @@ impl SessionStore {
             ..Session::default()
         });
         if is_persistent {
-            self.keep(key, io);
+            self.keep(key, false, io);
         }
         key
     }
 
     /// Gives a session a place in the log. It must be saved.
-    pub(super) fn keep(&mut self, key: Key, io: &Io<'_>) {
+    pub(super) fn keep(&mut self, key: Key, is_transient: bool, io: &Io<'_>) {
         self.last_number += 1;
         let kept = Kept {
             number: self.last_number,
+            is_transient,
             next: io.log.next_sequence(),
             ..Kept::default()
         };
@@ -93,15 +106,21 @@ impl SessionStore {
         self.by_number.insert(self.last_number, key);
     }
 
-    /// Grants or refuses a claim. If it `may_wait`, it may be answered later (`takeovers`).
-    pub(super) fn claim(&mut self, agent: u64, claim: &Claim<'_>, may_wait: bool, io: &mut Io<'_>) {
+    /// Grants or refuses a claim.
+    pub(super) fn claim(&mut self, agent: u64, claim: &Claim<'_>, how: Arrival, io: &mut Io<'_>) {
         io.log.meter.count(price::SESSION);
         let (handle, is_persistent) = (claim.handle, claim.terms.expiry_seconds > 0);
         let mut known = self.with_id(claim.id);
         let is_same = known.is_some_and(|key| self.sessions[key].token == claim.token);
         let is_kept = known.is_some_and(|key| self.sessions[key].kept.is_some());
+        let (claimed_at, is_late) = match how {
+            Arrival::Late(since) => (since, true),
+            _ if claim.is_renewal => (0, false),
+            _ => (io.time.wall, false),
+        };
         // Its dismissal may have been lost with a channel.
         let is_displaced = claim.is_renewal && (known.is_some() || is_persistent)
+            || is_late && known.is_some_and(|key| self.sessions[key].claimed_at > claimed_at)
             || self.mourned.tokens.contains(&claim.token);
         let refusal = if claim.id.is_empty() || claim.id.contains(&0) {
             Some(Reason::INVALID_CLIENT_ID)
@@ -118,8 +137,10 @@ impl SessionStore {
             return self.tell_agent(agent, &News::Dismissed { handle, reason });
         }
         if let Some(key) = known.filter(|_| !is_same) {
-            if may_wait && self.defer(key, agent, claim, io.time.now) {
+            if how == Arrival::New && self.defer(key, agent, claim, io.time.now) {
                 return;
+            } else if is_late {
+                self.expect_local_will(key, io);
             }
             let reason = Reason::TAKEN_OVER.0;
             self.tell(key, |handle| News::Dismissed { handle, reason });
@@ -156,6 +177,9 @@ impl SessionStore {
         let session = &mut self.sessions[key];
         session.is_new = known.is_none() || is_same && session.is_new && !claim.is_renewal;
         session.outbox_bytes_max = claim.outbox_bytes_max;
+        if !is_same {
+            session.claimed_at = claimed_at;
+        }
         let has_session = !session.is_new;
         let walks = session.flow.as_ref().map_or(0, |flow| flow.walks.len());
         self.attach(key, (agent, handle));
@@ -195,6 +219,7 @@ impl SessionStore {
     fn detach(&mut self, key: Key) {
         self.set_due(key, None);
         self.guests.remove_all_of(key);
+        self.leases.forget_connection(key);
         let session = &mut self.sessions[key];
         self.by_token
             .remove(self.hasher.hash_one(session.token), key);
@@ -322,10 +347,7 @@ impl SessionStore {
     }
 
     fn publish_will(&mut self, content: Content<'_>, io: &mut Io<'_>) {
-        let time = || (io.time.wall / 1_000_000).to_string();
-        let stamp = || headers::with(content.headers, sparkplug::TIME, time().as_bytes());
-        let stamped = sparkplug::is_death(content.subject).then(stamp);
-        let headers = stamped.as_deref().unwrap_or(content.headers);
+        let headers = &*stamped_headers(content, io.time.wall);
         let (will, next) = (Content { headers, ..content }, io.log.next_sequence());
         self.inject(b"", will, false, io);
         if io.log.next_sequence() == next {

@@ -14,8 +14,12 @@
 //! | `session` | the state of one client id, or of one shared subscription |
 //! | `agents` | the store's ends of the channels |
 //! | `claims` | who has an id; the beginning and the end of sessions; wills |
+//! | `wills` | the wills that a server has published while it was cut off |
 //! | `takeovers` | claims that wait for the end of the old connection |
 //! | `subscribing` | the subscriptions of persistent sessions |
+//! | `leasing` | the filters that agents get, and the answers that wait until they have them |
+//! | `cover` | these filters, made coarser when they are many |
+//! | [`lease`] | an agent's copy of them |
 //! | `guests` | members of shared subscriptions that have no queue yet |
 //! | `storing` | published messages, and their removal |
 //! | `expiring` | the removal of messages whose expiry has passed |
@@ -50,10 +54,13 @@
 mod agents;
 pub mod channel;
 mod claims;
+mod cover;
 mod delivering;
 mod expiring;
 mod guests;
 mod handing_over;
+pub mod lease;
+mod leasing;
 mod loading;
 mod peers;
 pub mod records;
@@ -65,6 +72,7 @@ mod storing;
 mod subscribing;
 mod takeovers;
 mod walking;
+mod wills;
 
 use agents::Agent;
 use claims::Mourned;
@@ -73,6 +81,7 @@ use expiring::Expiries;
 use guests::Guests;
 use handing_over::Receipts;
 use hashbrown::HashMap;
+use leasing::Leases;
 use records::{ADDITION, Addition, Content, Note, Record, packed};
 use serde_json::{Value, json};
 pub use service::MqttFactory;
@@ -94,6 +103,7 @@ use trunkline_jetstream::patterns::Patterns;
 use trunkline_jetstream::stream::Rest;
 use trunkline_jetstream::stream::service::{Publish, ServiceLog};
 use trunkline_log::{Log, SavedState, Sequence};
+pub use wills::headers_of_local_will;
 
 pub const STREAM: &str = "$MQTT_keeper";
 
@@ -117,6 +127,7 @@ pub struct SessionStore {
     by_number: BTreeMap<u64, Key>,
     /// The patterns of the subscriptions whose messages are queued.
     patterns: Patterns,
+    leases: Leases,
     agents: BTreeMap<u64, Agent>,
     /// The agents for which there is something to send.
     speaking: BTreeSet<u64>,
@@ -224,6 +235,10 @@ impl SessionStore {
             by_token: KeyTable::new(),
             by_number: BTreeMap::new(),
             patterns: Patterns::default(),
+            leases: Leases::new(
+                created.unsigned_abs(),
+                Keyed::with_seed(seed).hash_bytes(b"run"),
+            ),
             agents: BTreeMap::new(),
             speaking: BTreeSet::new(),
             review_at: Now::NEVER,
@@ -271,6 +286,7 @@ impl SessionStore {
         self.review_agents(io);
         let mut rest = self.follow_requests(io).or(self.run_due(io));
         rest = rest.or(self.finish_late_takeovers(io));
+        self.review_leases(io);
         rest = rest.or(self.deliver_some(io)).or(self.expire_some(io));
         rest = rest.or(self.remove_some(io));
         for (number, notes) in std::mem::take(&mut self.notes) {
@@ -307,6 +323,7 @@ impl SessionStore {
         let due = all.into_iter().flatten().min();
         let due = due.filter(|_| self.is_loaded()).map(wait);
         let next = self.review_at.min(self.takeovers.next_time());
+        let next = next.min(self.leases.next_time());
         due.map_or(next, |wait| time.now.after(wait).min(next))
     }
 

@@ -33,6 +33,7 @@ impl SessionStore {
             self.loading = Some((states, next));
             return rest;
         }
+        self.inherit_leases(io);
         let keys: Vec<Key> = self.by_number.values().copied().collect();
         for key in keys {
             for pattern in replaced_in(&self.sessions[key]) {

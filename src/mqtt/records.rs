@@ -289,9 +289,14 @@ record! {
 record! {
     /// An agent's request. `Publish` to `Unsubscribe` get one [`News::Answer`] each.
     enum Request {
-        Claim = 0 { claim: Claim<'a> },
-        /// The connection has ended. `will` is to be published.
-        Leave = 1 { token: u64, id: &'a [u8], expiry_seconds: u32, will: Option<Will<'a>> },
+        /// `alone_since`: when a server that was cut off has accepted the connection, or 0.
+        Claim = 0 { claim: Claim<'a>, alone_since: Added<u64> },
+        /// The connection has ended. `will` is to be published, or only stored if a server that was
+        /// cut off has published it.
+        Leave = 1 {
+            token: u64, id: &'a [u8], expiry_seconds: u32, will: Option<Will<'a>>,
+            is_published: Added<bool>
+        },
         /// `id` is that of a QoS 2 message of a persistent session, or 0. With one, the session
         /// store also publishes the message, once, with the reply subject `reply`.
         Publish = 2 { token: u64, id: u16, content: Content<'a>, reply: Added<&'a [u8]> },
@@ -307,11 +312,49 @@ record! {
         /// A NATS client wants the session store to store and to publish a message. `is_unheard`:
         /// it has no subscriber, and the client wants "no responders" unless it is stored.
         Inject = 9 { reply: &'a [u8], content: Content<'a>, is_unheard: Added<bool> },
+        /// The agent has this version of the filters. With the time of its own clock, it asks for a
+        /// lease. Only after [`Briefing::Welcome`].
+        Renew = 10 { version: u64, asked_at: Option<u64> },
     }
 }
 
 record! {
-    /// A message from the session store to an agent.
+    /// A pattern whose messages may be queued. `is_lasting`: also for a session that outlives its
+    /// connection, or for a shared subscription.
+    struct QueuedFilter<'a> {
+        pattern: &'a [u8],
+        is_lasting: bool,
+    }
+}
+
+record! {
+    /// A message from the session store for an agent itself. It travels among [`News`], so it has
+    /// other kinds.
+    enum Briefing {
+        /// Begins a channel. `witness` names this run of the session store.
+        Welcome = 64 { store_id: u64, witness: u64 },
+        /// `all` has one [`QueuedFilter`] after the other, and replaces those so far.
+        Filters = 65 { version: u64, all: &'a [u8] },
+        Added = 66 { version: u64, filter: QueuedFilter<'a> },
+        Removed = 67 { filter: QueuedFilter<'a> },
+        /// The lease that was asked for at this time.
+        Granted = 68 { asked_at: u64 },
+    }
+}
+
+record! {
+    /// A message to all agents of a session store, while that is out of reach.
+    enum Notice {
+        /// A device has connected at this time of day. `id` is the hash of its client id.
+        Connected = 0 { id: u64, since: u64, token: u64 },
+        LacksFilters = 1 { agent: u64 },
+        /// The answer: one [`QueuedFilter`] after the other.
+        Filters = 2 { agent: u64, store_id: u64, all: &'a [u8] },
+    }
+}
+
+record! {
+    /// A message from the session store to a connection.
     enum News {
         /// `subscriptions` has one [`Subscription`] after the other. So many `walks` of an earlier
         /// connection go on, and each ends with [`News::Walked`]. `can_queue`: the session store

@@ -1,6 +1,6 @@
 //! Runs the session store as the service of its stream. *Hot path* of MQTT.
 
-use super::channel::store_subject;
+use super::channel::{store_subject, witness_subject};
 use super::records::Content;
 use super::{Io, PEERS, STREAM, SessionStore, is_readable, is_state, peer_subject};
 use std::collections::VecDeque;
@@ -45,6 +45,12 @@ const RETAINED_COPIES: StreamSubscription = subscription(3, Traffic::Copies);
 const PEERS_TO_ALL: StreamSubscription = subscription(4, Traffic::Copies);
 const PEERS_TO_OWN: StreamSubscription = subscription(5, Traffic::Copies);
 
+/// It gets no messages. Agents see by it that this run of the session store lasts.
+const WITNESS: StreamSubscription = subscription(6, Traffic::Frames);
+
+/// A subject that any listener for all copies matches.
+const SOME_COPY: &[u8] = b"$MQTT.msgs.any";
+
 const fn subscription(kind: u8, traffic: Traffic) -> StreamSubscription {
     StreamSubscription::Service(ServiceSubscription {
         kind,
@@ -77,6 +83,7 @@ impl Service for MqttService {
             self.effects.extend([
                 StreamEffect::Listen(AGENTS, Some(store_subject(""))),
                 StreamEffect::Listen(AGENTS_OF_DOMAIN, domain.map(store_subject)),
+                StreamEffect::Listen(WITNESS, Some(witness_subject(store.leases.witness))),
             ]);
             let copies = [QUEUED_COPIES, RETAINED_COPIES]
                 .into_iter()
@@ -90,7 +97,10 @@ impl Service for MqttService {
             self.effects
                 .extend(effects.filter(|_| server.site.is_some()));
         }
-        store.run(&mut io_of(context))
+        let has_listeners = store.has_peers() && context.clients.has_further_recipient(SOME_COPY);
+        let io = &mut io_of(context);
+        store.note_peers(has_listeners, io);
+        store.run(io)
     }
 
     fn handle_message(
@@ -123,6 +133,7 @@ impl Service for MqttService {
             RETAINED_COPIES,
             PEERS_TO_ALL,
             PEERS_TO_OWN,
+            WITNESS,
         ];
         self.effects
             .extend(all.map(|it| StreamEffect::Listen(it, None)));

@@ -28,6 +28,8 @@ pub(super) struct Session {
     pub(super) will: Option<Box<[u8]>>,
     /// [`super::records::Claim::outbox_bytes_max`] of that connection.
     pub(super) outbox_bytes_max: u32,
+    /// When that connection has come, since the Unix epoch. 0 if that is unknown.
+    pub(super) claimed_at: u64,
     /// The time of the session's entry in [`super::SessionStore::due`], or 0.
     pub(super) due: u64,
     pub(super) is_ready: bool,
@@ -62,6 +64,8 @@ pub(super) struct Flow {
 pub(super) struct Kept {
     pub(super) number: u64,
     pub(super) left_at: u64,
+    /// Whether it ends with its connection. This is decided before it has a queue, and stays.
+    pub(super) is_transient: bool,
     /// The group, pattern and options of each subscription, sorted by group and pattern.
     pub(super) subscriptions: Vec<(Text, Text, Subscribed)>,
     /// Subscriptions that one of QoS 0 has replaced, while the queue may have their messages: each
@@ -126,6 +130,8 @@ impl Session {
                 session.apply(&Note::read(&mut notes)?);
             }
         }
+        let is_transient = session.terms.expiry_seconds == 0;
+        session.kept.get_or_insert_default().is_transient = is_transient;
         (!session.id.is_empty()).then_some(session)
     }
 

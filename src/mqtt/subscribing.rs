@@ -9,7 +9,7 @@ use super::session::{Kept, Subscribed, group_id};
 use super::{Io, Key, SessionStore};
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;
-use trunkline_protocols::protocol::mqtt::{Reason, topic};
+use trunkline_protocols::protocol::mqtt::Reason;
 
 /// Subscriptions of one connection whose retained messages are still to come.
 const WALKS_MAX: usize = 16_384;
@@ -43,7 +43,7 @@ impl SessionStore {
             return Reason::QUOTA_EXCEEDED;
         }
         if is_kept && kept.is_none() {
-            self.keep(key, io);
+            self.keep(key, true, io);
             self.save(key, &mut io.log);
         }
         let is_queued = is_kept && wanted.has_queue(group);
@@ -53,7 +53,9 @@ impl SessionStore {
         if is_kept {
             self.change_subscription(key, subscription, before, io);
         }
-        if !is_queued && !group.is_empty() {
+        if is_queued {
+            self.await_agents(key, io);
+        } else if !group.is_empty() {
             self.add_guest(key, group, pattern, io);
         }
         if wants_retained {
@@ -143,7 +145,7 @@ impl SessionStore {
         io: &mut Io<'_>,
     ) {
         if group.is_empty() {
-            return topic::patterns(pattern).for_each(|one| self.patterns.insert(one, key));
+            return self.add_patterns(key, pattern, io);
         }
         let id = group_id(group, pattern);
         let shared = self.with_id(&id).unwrap_or_else(|| {
@@ -180,7 +182,7 @@ impl SessionStore {
 
     pub(super) fn end_queueing(&mut self, key: Key, group: &[u8], pattern: &[u8], io: &mut Io<'_>) {
         if group.is_empty() {
-            return topic::patterns(pattern).for_each(|one| self.patterns.remove(one, key));
+            return self.remove_patterns(key, pattern, io);
         }
         let Some(shared) = self.with_id(&group_id(group, pattern)) else {
             return;

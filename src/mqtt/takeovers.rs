@@ -6,6 +6,7 @@
 //!
 //! Invariant: at most one claim waits for a client id, and its agent has the same channel still.
 
+use super::claims::Arrival;
 use super::records::{Claim, News, Record, packed};
 use super::{Io, Key, SessionStore};
 use std::collections::{BTreeMap, BTreeSet};
@@ -90,7 +91,7 @@ impl SessionStore {
     /// Answers the claim that waits for this client id, if there is one.
     pub(super) fn finish_takeover(&mut self, id: &[u8], io: &mut Io<'_>) {
         if let Some(takeover) = self.takeovers.remove(id) {
-            self.claim(takeover.agent, &takeover.claim(), false, io);
+            self.claim(takeover.agent, &takeover.claim(), Arrival::Deferred, io);
         }
     }
 

@@ -10,7 +10,8 @@ use trunkline::jetstream::stream::service::ServiceLog;
 use trunkline::log::Log;
 use trunkline::mqtt::channel::{Channel, Frame, Kind};
 use trunkline::mqtt::records::{
-    Added, Claim, Content, News, Note, Record, Request, SessionSettings, Subscription, Will, packed,
+    Added, Briefing, Claim, Content, News, Note, Notice, Record, Request, SessionSettings,
+    Subscription, Will, packed,
 };
 use trunkline::mqtt::{Io, SessionStore, is_readable};
 
@@ -32,7 +33,7 @@ pub fn read_records(bytes: &[u8]) {
             }
         )*};
     }
-    comes_back!(Request, News, Note);
+    comes_back!(Request, News, Briefing, Notice, Note);
     let mut log = Log::in_memory(1, 1);
     log.put_state(b".mqtt1", bytes);
     let mut pair = Pair::new(log);
@@ -102,7 +103,11 @@ impl Pair {
             {
                 let mut input = channel.lend_input();
                 while let Some(mut record) = input.next_record() {
-                    assert!(News::read(&mut record).is_some() && record.is_empty());
+                    let is_read = match News::read(&mut { record }) {
+                        Some(_) => News::read(&mut record).is_some(),
+                        None => Briefing::read(&mut record).is_some(),
+                    };
+                    assert!(is_read && record.is_empty());
                 }
                 channel.give_back(input);
             }
@@ -146,7 +151,7 @@ impl Pair {
         let group = word(input, &["", "", "g", "h"])?;
         let pattern = word(input, &["a", "a.>", "*.b", ">", "a..b"])?;
         let expiry_seconds = *input.choose(&[u32::MAX, 0, 20])?;
-        let request = match input.int_in_range(0..=13)? {
+        let request = match input.int_in_range(0..=14)? {
             0 => Request::Claim {
                 claim: Claim {
                     token,
@@ -163,12 +168,14 @@ impl Pair {
                     will: will(input)?,
                     outbox_bytes_max: *input.choose(&[u32::MAX, 0])?,
                 },
+                alone_since: Added(*input.choose(&[0, 0, 1, u64::MAX])?),
             },
             1 => Request::Leave {
                 token,
                 id: name,
                 expiry_seconds,
                 will: will(input)?,
+                is_published: Added(id == 0),
             },
             2 => Request::Publish {
                 token,
@@ -199,6 +206,10 @@ impl Pair {
                 reply: group,
                 content: content(input)?,
                 is_unheard: Added(id == 0),
+            },
+            14 => Request::Renew {
+                version: input.arbitrary::<u8>()?.into(),
+                asked_at: input.arbitrary()?,
             },
             kind => {
                 self.flush();

@@ -2,6 +2,7 @@
 
 mod clean_members;
 mod consumers;
+mod cut_off;
 pub(crate) mod device;
 mod expiry;
 mod floods;

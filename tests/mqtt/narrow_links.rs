@@ -36,6 +36,11 @@ fn cluster(brand: Brand) -> ([Node; 3], [NarrowLink; 3]) {
 
 /// A hub, and a leaf node without JetStream that reaches it over the link.
 fn hub_and_leaf(inside: &str) -> (Node, Node, NarrowLink) {
+    hub_and_leaf_of(OURS[0], inside)
+}
+
+/// The same with a leaf node of this brand.
+pub(super) fn hub_and_leaf_of(brand: Brand, inside: &str) -> (Node, Node, NarrowLink) {
     let config = config("", "").replace("@store", "@store, domain: hub");
     // The leaf node must not learn of a way around the link.
     let config = config + "leafnodes { @leaf, no_advertise: true }";
@@ -43,13 +48,13 @@ fn hub_and_leaf(inside: &str) -> (Node, Node, NarrowLink) {
     let link = NarrowLink::to(hub.address(Port::Leaf));
     let remote = dialling(&format!("nats://{}", link.address), "compression: off");
     let config = format!("mqtt {{ @mqtt, js_domain: hub\n{inside} }}\n{remote}");
-    let leaf = Node::start(OURS[0], "leaf", &config);
+    let leaf = Node::start(brand, "leaf", &config);
     settle_all(&[&hub, &leaf]);
     (hub, leaf, link)
 }
 
 /// Publishes as soon as `SUBACK` has come.
-fn check_suback_holds(mut subscriber: Device, publisher: &mut Device) {
+pub(super) fn check_suback_holds(mut subscriber: Device, publisher: &mut Device) {
     for number in 0..10 {
         let topic = format!("t/{number}");
         subscriber = subscriber.subscribed(&topic, 1);

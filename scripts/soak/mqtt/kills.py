@@ -6,7 +6,8 @@ other two. Some starts are killed too. The ledger checks that
   - it first gets each publisher's messages in their order,
   - a shared subscription gets each acknowledged message,
   - no subscriber, also none with a clean session, gets a message of QoS 2 twice,
-  - no session is lost, and
+  - no session is lost,
+  - after each kill, a new subscription gets the first message behind its SUBACK, and
   - after each kill, each topic retains its last acknowledged message or a later one.
 The files stay if a check fails. SIGKILL does not lose what the kernel has yet to write.
 """
@@ -49,6 +50,29 @@ def read_retained(port: int) -> list[Message]:
                 return found
             elif packet.message and packet.message.retain:
                 found.append(packet.message)
+
+
+def gets_first_message(ports: list[int], topic: str) -> bool:
+    """Whether the publisher's shard knows a new filter as soon as its SUBACK has come."""
+    with contextlib.ExitStack() as stack:
+        publisher = stack.enter_context(contextlib.closing(Connection(random.choice(ports), V5)))
+        subscriber = stack.enter_context(contextlib.closing(Connection(random.choice(ports), V5)))
+        for connection, name, expiry in ((publisher, "early", 0), (subscriber, "newcomer", 60)):
+            connection.send(packets.connect(V5, name, clean=True, expiry=expiry))
+            if connection.receive().codes != (0, 0):
+                raise ConnectionError("refused")
+        subscriber.send(packets.subscribe(V5, 1, ((topic, 1),)))
+        if subscriber.receive().codes != (1,):
+            raise ConnectionError("not subscribed")
+        publisher.send(packets.publish(V5, Message(topic, b"first", 1), 1))
+        if publisher.receive().kind != packets.PUBACK:
+            raise ConnectionError("not acknowledged")
+        try:
+            if subscriber.receive().kind != packets.PUBLISH:
+                raise ConnectionError("disconnected")
+        except TimeoutError:
+            return False
+        return True
 
 
 class Run:
@@ -96,6 +120,17 @@ class Run:
 
         wait_until(is_checked, "the retained messages can be read", 0.2)
 
+    def check_new_filter(self) -> None:
+        def is_checked() -> bool:
+            with contextlib.suppress(ConnectionError):
+                topic = f"new/{random.getrandbits(64)}"
+                if not gets_first_message(self.ports(), topic):
+                    self.ledger.report(f"the first message to {topic} is acknowledged and not delivered")
+                return True
+            return False
+
+        wait_until(is_checked, "a new subscription is made", 0.2)
+
     def begin(self) -> None:
         for server in self.servers:
             server.start()
@@ -124,6 +159,7 @@ class Run:
         self.check_retained(promised)
         kills.await_health(self.servers)
         self.await_progress(self.devices)
+        self.check_new_filter()
         took = time.monotonic() - killed_at
         print(f"kill {self.ledger.counts['kills']}: {victim.folder.name}, {took:.1f} s", flush=True)
 

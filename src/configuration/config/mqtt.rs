@@ -146,6 +146,13 @@ impl Options {
             || self.has_mqtt_elsewhere(account)
     }
 
+    /// Whether a link lies between this server and the session store of an account, or may.
+    pub fn can_lose_mqtt_session_store(&self, account: &str) -> bool {
+        self.cluster.is_some()
+            || self.gateway.is_some()
+            || self.has_edges() && self.has_mqtt_elsewhere(account)
+    }
+
     /// The replicas of a new stream for MQTT sessions.
     pub fn mqtt_replicas(&self) -> usize {
         match self.mqtt.as_ref().map_or(0, |mqtt| mqtt.stream_replicas) {

@@ -40,6 +40,11 @@ pub trait Interest {
         None
     }
 
+    /// Whether a subject has a recipient beyond one subscription of this shard.
+    fn has_further_recipient(&mut self, _subject: &[u8]) -> bool {
+        true
+    }
+
     /// [`Interest::exists`] in the system account.
     fn exists_in_system(&mut self, _subject: &[u8]) -> bool {
         false

@@ -41,7 +41,7 @@ use trunkline_jetstream::host::{HostMessage, Inherited, JetStreamAccount, Output
 use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::InterestId;
 use trunkline_protocols::events::client_info::ClientInfo;
-use trunkline_routing::interest::{Scope, SubscriptionId};
+use trunkline_routing::interest::{Memo, Scope, SubscriptionId};
 use trunkline_routing::router::{Origin, Router};
 use trunkline_routing::services::Services;
 
@@ -164,6 +164,12 @@ impl Interest for Clients<'_> {
         self.router
             .charge(price::NODE + subject.len() / price::SUBJECT_BYTES);
         self.router.is_wanted(self.account, subject)
+    }
+
+    fn has_further_recipient(&mut self, subject: &[u8]) -> bool {
+        let (scope, mut memo) = (Scope::published(self.account), Memo::default());
+        self.router.is_heard(scope, subject, &mut memo)
+            && self.router.interest().only_recipient(memo).is_none()
     }
 
     fn exists_in_system(&mut self, subject: &[u8]) -> bool {

@@ -3,13 +3,24 @@
 
 use super::sessions::Sessions;
 use crate::session::Session;
+use crate::session::client::Client;
 use crate::session::client::mqtt::agent::Uplink;
+use crate::session::role::{Context, Handled};
 use crate::session::settings::Concerned;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, ConnectionId, Slot};
-use trunkline_mqtt::records::{News, Record};
+use trunkline_mqtt::records::{Briefing, News, Record};
+
+#[inline]
+fn connection_of(handle: u64) -> ConnectionId {
+    let [slot, reuse] = [handle >> 32, handle & 0xffff_ffff].map(|it| it.try_into().unwrap_or(0));
+    ConnectionId {
+        slot: Slot(slot),
+        reuse,
+    }
+}
 
 impl Sessions {
     /// Does a slice of what one uplink has to do.
@@ -22,7 +33,8 @@ impl Sessions {
         };
         let agent =
             known.unwrap_or_else(|| self.add(|id, context| Session::agent(id, account, context)));
-        let has_more = !self.hand_out_news(account) | self.renew_some(account);
+        let has_more =
+            !self.hand_out_news(account) | self.renew_some(account) | self.show_rivals(account);
         let uplink = self.uplink(account).expect("only its agent ends it");
         (uplink.agent, uplink.is_due) = (Some(agent), false);
         self.step(agent, |session, context| {
@@ -50,21 +62,16 @@ impl Sessions {
         while let Some(mut bytes) = input.next_record() {
             self.router
                 .charge(price::STORED / 2 + bytes.len() / price::COPIED);
-            if let Some(news) = News::read(&mut bytes) {
-                let [slot, reuse] = [news.handle() >> 32, news.handle() & 0xffff_ffff]
-                    .map(|it| u32::try_from(it).unwrap_or(0));
-                self.step(
-                    ConnectionId {
-                        slot: Slot(slot),
-                        reuse,
-                    },
-                    |session, context| match session {
-                        Session::Client(client) if client.is_of_uplink(account) => {
-                            client.hear_store(news, context)
-                        }
-                        _ => Ok(()),
-                    },
-                );
+            if let Some(news) = News::read(&mut { bytes }) {
+                self.step_device(account, connection_of(news.handle()), |client, context| {
+                    client.hear_store(news, context)
+                });
+            } else {
+                self.router.charge(bytes.len());
+                if let Some(briefing) = Briefing::read(&mut bytes) {
+                    let uplink = self.uplink(account).expect("only its agent ends it");
+                    uplink.handle_briefing(briefing);
+                }
             }
             if self.router.is_spent() {
                 is_all = false;
@@ -77,6 +84,36 @@ impl Sessions {
         is_all
     }
 
+    /// Tells some connections of others with their client ids. Returns whether more are left.
+    fn show_rivals(&mut self, account: AccountId) -> bool {
+        while let Some((handle, rival)) =
+            (self.uplink(account)).and_then(|uplink| uplink.outage.rivals.pop_front())
+        {
+            self.router.charge(price::LOOK_UP);
+            self.step_device(account, connection_of(handle), |client, context| {
+                client.hear_of_rival(rival, context)
+            });
+            if self.router.is_spent() {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Lets a connection act, if it is still a device of this account.
+    #[inline]
+    fn step_device(
+        &mut self,
+        account: AccountId,
+        id: ConnectionId,
+        act: impl FnOnce(&mut Client, &mut Context<'_>) -> Handled,
+    ) {
+        self.step(id, |session, context| match session {
+            Session::Client(client) if client.is_of_uplink(account) => act(client, context),
+            _ => Ok(()),
+        });
+    }
+
     /// Lets some connections claim their sessions on a new channel. Returns whether more are left.
     fn renew_some(&mut self, account: AccountId) -> bool {
         let Some(from) = self.uplink(account).and_then(|uplink| uplink.renews_from) else {
@@ -84,12 +121,7 @@ impl Sessions {
         };
         let only = Concerned::Accounts(Arc::new(BTreeSet::from([account])));
         let next = self.visit_some(&only, (account, from), |sessions, id| {
-            sessions.step(id, |session, context| match session {
-                Session::Client(client) if client.is_of_uplink(account) => {
-                    client.follow_uplink(context)
-                }
-                _ => Ok(()),
-            });
+            sessions.step_device(account, id, Client::follow_uplink);
             true
         });
         let next = next

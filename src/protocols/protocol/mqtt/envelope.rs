@@ -116,10 +116,15 @@ impl<'a> Envelope<'a> {
             into.extend_from_slice(name);
             write_decimal(value, into);
         };
+        if self.is_retained {
+            put(b"\r\nNmqtt-Retain:", 1);
+        }
+        // A device's message without a session store has a 0, by which it is known if passed on.
+        if self.store_id != 0 || self.subject != 0 {
+            put(b"\r\nNmqtt-Stored:", self.store_id);
+        }
         for (name, value) in [
-            (&b"\r\nNmqtt-Retain:"[..], u64::from(self.is_retained)),
-            (b"\r\nNmqtt-Stored:", self.store_id),
-            (b"\r\nNmqtt-For:", self.subject.into()),
+            (&b"\r\nNmqtt-For:"[..], self.subject.into()),
             (b"\r\nNmqtt-From:", self.from),
         ] {
             if value != 0 {

@@ -271,7 +271,8 @@ impl World {
         let message = Message {
             device,
             connection,
-            topic: "a/0".to_owned(),
+            // The watcher has a queue for it, so only the session store can acknowledge it.
+            topic: "will/late".to_owned(),
             qos: 1,
             is_late: true,
             said_at: self.tick(),

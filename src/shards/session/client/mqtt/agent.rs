@@ -9,6 +9,7 @@
 //!   for the farewells of connections.
 //! - A connection claims its session before any other request of a generation.
 
+use super::cut_off::{self, Outage};
 use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
 use crate::session::jetstream::{NOWHERE, NUMBER};
@@ -25,7 +26,8 @@ use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::config::mqtt::{Mqtt, PRIVATE_PREFIX};
 use trunkline_mqtt::channel::{Channel, Frame, Kind, agent_subject, store_subject};
-use trunkline_mqtt::records::{Record, Request, packed};
+use trunkline_mqtt::lease::{Lease, Takers};
+use trunkline_mqtt::records::{Briefing, Notice, Record, Request, packed};
 use trunkline_mqtt::{STREAM, stream_config};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_routing::interest::{Memo, Scope, SubscriptionId};
@@ -38,6 +40,8 @@ const OPEN_EVERY: [Duration; 2] = [Duration::from_millis(2), Duration::from_mill
 const CREATE_EVERY: Duration = Duration::from_secs(1);
 /// An agent without connections ends after this time.
 const IDLE_MAX: Duration = Duration::from_secs(30);
+/// If its server can be cut off, it keeps the filters for longer.
+const IDLE_MAX_BEHIND_LINK: Duration = Duration::from_secs(3600);
 /// JetStream's code for a stream that exists with another configuration.
 const NAME_IN_USE: u64 = 10_058;
 /// JetStream's code while it has no leader.
@@ -50,9 +54,10 @@ const REFUSALS_MAX: u32 = 2;
 const UNANSWERED: &str = "JetStream has no leader, is not enabled for the account, or is behind a \
     leaf node's link without js_domain or default_js_domain";
 
-/// The keys of its two subscriptions.
+/// The keys of its subscriptions.
 const FRAMES: u64 = 1;
 const ANSWERS: u64 = 2;
+const NOTICES: u64 = 3;
 
 /// The uplinks of a shard.
 #[derive(Debug, Default)]
@@ -69,9 +74,13 @@ pub struct Uplinks {
 pub(crate) struct Uplink {
     pub(crate) agent: Option<ConnectionId>,
     pub(crate) channel: Channel,
+    pub(crate) lease: Lease,
+    /// Where the router has last found the witness of the lease.
+    witness_memo: Memo,
+    pub(crate) outage: Outage,
     pub(crate) is_due: bool,
     pub(crate) has_news: bool,
-    /// The next slot whose connection is told of a new generation, or of a refusal.
+    /// The next slot whose connection is told of a new generation, a refusal or a cut-off.
     pub(crate) renews_from: Option<Slot>,
     pub(in crate::session) connections: usize,
     /// Whether the session store has answered on this channel, and when it last did.
@@ -82,7 +91,7 @@ pub(crate) struct Uplink {
     /// The connections that are not read until the channel is not congested.
     held: Vec<Sender>,
     /// The unconfirmed `Leave` requests, each with the offset of the channel behind it.
-    farewells: VecDeque<(u64, Box<[u8]>)>,
+    pub(super) farewells: VecDeque<(u64, Box<[u8]>)>,
     /// Why the stream could not be created.
     pub(in crate::session) trouble: String,
 }
@@ -99,6 +108,7 @@ pub struct Agent {
     next_at: Now,
     may_create_at: Now,
     used_at: Now,
+    ticked_at: Now,
 }
 
 impl Uplinks {
@@ -138,6 +148,49 @@ impl Uplink {
         }
     }
 
+    pub(crate) fn handle_briefing(&mut self, briefing: Briefing<'_>) {
+        self.outage.has_old_store = false;
+        self.lease.handle_briefing(briefing);
+    }
+
+    /// Lets each connection look at the state of the uplink.
+    pub(super) fn visit_connections(&mut self) {
+        self.renews_from = Some(Slot(0));
+    }
+
+    /// Whether the session store runs, and waits for this agent before it confirms a new filter.
+    #[inline]
+    pub(super) fn has_lease(&mut self, account: AccountId, router: &mut Router) -> bool {
+        let (scope, memo) = (Scope::published(account), &mut self.witness_memo);
+        let witness = self.lease.witness_at(router.now());
+        witness.is_some_and(|subject| router.is_heard(scope, subject, memo))
+    }
+
+    /// Whether a message with a QoS, which is not retained, must go to the session store.
+    #[inline]
+    pub(super) fn needs_store(
+        &mut self,
+        account: AccountId,
+        subject: &[u8],
+        router: &mut Router,
+    ) -> bool {
+        let takers = self.lease.takers_of(subject);
+        router.charge(self.lease.meter.take());
+        match takers {
+            Takers::Lasting => true,
+            _ if self.outage.is_cut_off => false,
+            Takers::Transient => true,
+            Takers::None => !self.has_lease(account, router),
+        }
+    }
+
+    /// Confirms the filters. Only an agent with connections asks for a lease, because new
+    /// subscriptions wait for each agent that has one.
+    fn renew_lease(&mut self, now: Now) {
+        let request = self.lease.renewal((self.connections > 0).then_some(now));
+        self.channel.push(&request);
+    }
+
     /// Whether the stream does not exist, and cannot be created.
     pub(in crate::session) fn is_refused(&self) -> bool {
         self.refusals >= REFUSALS_MAX
@@ -155,6 +208,25 @@ pub(in crate::session) fn draw(router: &mut Router) -> u64 {
     u64::from(router.draw(u32::MAX)) << 32 | u64::from(router.draw(u32::MAX) + 1)
 }
 
+/// Publishes to a subject of session stores or agents. Returns whether it seems to be heard.
+pub(super) fn publish_privately(
+    (account, subject): (AccountId, &[u8]),
+    payload: &[u8],
+    memo: &mut Memo,
+    router: &mut Router,
+) -> bool {
+    let mut tail = Vec::with_capacity(payload.len() + 16);
+    let message = Message::write(subject, b"", b"", payload, &mut tail);
+    router.charge(price::STORED + payload.len() / price::COPIED);
+    let publisher = Publisher {
+        sender: Sender::server(router.lanes.shard()),
+        scope: Scope::published(account),
+        echo: true,
+        memo,
+    };
+    router.publish_here(publisher, message, None, Unwatched)
+}
+
 impl Agent {
     /// Makes the agent of an account, on a connection whose outbox is open.
     pub(in crate::session) fn new(
@@ -166,10 +238,13 @@ impl Agent {
         let (number, now) = (draw(context.router), context.now);
         context.requests.uplinks.of(account).channel.agent = number;
         let mut subscriptions = Subscriptions::new();
-        for (key, subject) in [
+        let own = [
             (FRAMES, agent_subject(number)),
             (ANSWERS, answers_of(number)),
-        ] {
+        ];
+        let notices = cut_off::can_be_cut_off(account, context)
+            .then(|| (NOTICES, cut_off::subject_of_notices(account, context)));
+        for (key, subject) in own.into_iter().chain(notices) {
             let sid = key.to_string();
             let subscribe = Subscribe {
                 subject: subject.as_bytes(),
@@ -190,6 +265,7 @@ impl Agent {
             next_at: now,
             may_create_at: now,
             used_at: now,
+            ticked_at: now,
         }
     }
 
@@ -203,7 +279,12 @@ impl Agent {
                 .drain(..)
                 .for_each(|one| outboxes.pause(one, Pause::Lifted));
         }
-        if uplink.is_open && uplink.channel.has_news() {
+        if uplink.lease.owes_confirmation() {
+            uplink.renew_lease(context.now);
+        }
+        if uplink.outage.is_cut_off {
+            cut_off::publish_wills(self.account, context);
+        } else if uplink.is_open && uplink.channel.has_news() {
             // The answer to a beat confirms a farewell.
             let kind = if uplink.farewells.is_empty() {
                 Kind::Data
@@ -226,16 +307,8 @@ impl Agent {
 
     /// Publishes a frame. Returns whether the session store seems to listen.
     fn publish(&mut self, frame: &[u8], router: &mut Router) -> bool {
-        let mut tail = Vec::with_capacity(frame.len() + 16);
-        let message = Message::write(self.store_subject.as_bytes(), b"", b"", frame, &mut tail);
-        router.charge(price::STORED + frame.len() / price::COPIED);
-        let publisher = Publisher {
-            sender: Sender::server(router.lanes.shard()),
-            scope: Scope::published(self.account),
-            echo: true,
-            memo: &mut self.memo,
-        };
-        router.publish_here(publisher, message, None, Unwatched)
+        let to = (self.account, self.store_subject.as_bytes());
+        publish_privately(to, frame, &mut self.memo, router)
     }
 
     /// Gives the channel up, and begins the next generation.
@@ -245,7 +318,9 @@ impl Agent {
         context.requests.changed.push(self.endpoint.id);
         let uplink = context.requests.uplinks.touch(self.account);
         uplink.channel = Channel::new(uplink.channel.agent, uplink.channel.generation + 1);
-        (uplink.is_open, uplink.renews_from) = (false, Some(Slot(0)));
+        uplink.is_open = false;
+        uplink.lease.end();
+        uplink.visit_connections();
         for (_, bytes) in std::mem::take(&mut uplink.farewells) {
             uplink.say_farewell(&Request::read(&mut &bytes[..]).expect("it was written here"));
         }
@@ -258,6 +333,22 @@ impl Agent {
         if self.may_create_at <= context.now && (!is_heard || self.pause == OPEN_EVERY[1]) {
             self.may_create_at = context.now.after(CREATE_EVERY);
             self.create_stream(&answers_of(number), context);
+        }
+        let knows_filters = context
+            .requests
+            .uplinks
+            .of(self.account)
+            .lease
+            .knows_filters();
+        if self.pause == OPEN_EVERY[1]
+            && !knows_filters
+            && cut_off::can_be_cut_off(self.account, context)
+        {
+            cut_off::announce(
+                self.account,
+                &Notice::LacksFilters { agent: number },
+                context,
+            );
         }
         self.next_at = context.now.after(self.pause);
         self.pause = (self.pause * 2).min(OPEN_EVERY[1]);
@@ -317,7 +408,10 @@ impl Agent {
         let uplink = context.requests.uplinks.touch(self.account);
         if frame.generation != uplink.channel.generation {
             return;
-        } else if frame.kind == Kind::Reset || !uplink.channel.receive(frame) {
+        }
+        let outage = &mut uplink.outage;
+        (outage.silence, outage.is_cut_off, outage.farewells_seen) = (Duration::ZERO, false, 0);
+        if frame.kind == Kind::Reset || !uplink.channel.receive(frame) {
             return self.reset(context);
         }
         (uplink.has_news, uplink.heard_at) = (true, context.now);
@@ -329,6 +423,10 @@ impl Agent {
         if !std::mem::replace(&mut uplink.is_open, true) {
             uplink.refusals = 0;
             uplink.trouble.clear();
+            // Until its welcome is read.
+            uplink.outage.has_old_store = true;
+            // Clean sessions may have put their claims off.
+            uplink.visit_connections();
             self.next_at = context.now.after(BEAT_EVERY);
             context.requests.changed.push(self.endpoint.id);
         }
@@ -373,10 +471,12 @@ impl Role for Agent {
                     .charge(price::STORED + message.payload.len() / price::COPIED);
                 match Frame::read(message.payload) {
                     _ if message.key == ANSWERS => self.hear_answer(message.payload, context),
-                    Some(frame) if message.sender.origin() != Origin::Client => {
-                        self.hear_frame(&frame, context)
+                    _ if message.sender.origin() == Origin::Client => {}
+                    _ if message.key == NOTICES => {
+                        cut_off::handle_notice(self.account, message.payload, context)
                     }
-                    _ => {}
+                    Some(frame) => self.hear_frame(&frame, context),
+                    None => {}
                 }
             }
             context.router.outboxes.finish_reading(slot, batch);
@@ -389,15 +489,25 @@ impl Role for Agent {
     }
 
     fn tick(&mut self, context: &mut Context<'_>) -> Handled {
-        let now = context.now;
+        let (now, is_behind_link) = (context.now, cut_off::can_be_cut_off(self.account, context));
         let uplink = context.requests.uplinks.of(self.account);
+        let keeps_filters = is_behind_link && uplink.lease.knows_filters();
+        let idle_max = if keeps_filters {
+            IDLE_MAX_BEHIND_LINK
+        } else {
+            IDLE_MAX
+        };
         if uplink.connections > 0
             || uplink.is_open && uplink.channel.end() > uplink.channel.confirmed()
+            || uplink.outage.is_cut_off && (keeps_filters || !uplink.farewells.is_empty())
         {
             self.used_at = now;
-        } else if now.since(self.used_at) >= IDLE_MAX {
+        } else if now.since(self.used_at) >= idle_max {
             return Err(CloseReason::ClientClosed);
         }
+        // A pause of this server does not count as a silence of the session store.
+        let since = std::mem::replace(&mut self.ticked_at, now).max(uplink.heard_at);
+        uplink.outage.silence += now.since(since).min(BEAT_EVERY);
         let (is_open, heard_at) = (uplink.is_open, uplink.heard_at);
         let timeout = context
             .settings
@@ -409,10 +519,14 @@ impl Role for Agent {
             return Ok(());
         } else if !is_open {
             self.try_to_open(context);
+            cut_off::review_silence(self.account, timeout.unwrap_or_default(), context);
         } else if now.since(heard_at) > BEAT_EVERY + timeout.unwrap_or_default() {
             self.reset(context);
         } else {
             self.next_at = now.after(BEAT_EVERY);
+            if uplink.lease.is_offered() && uplink.connections > 0 {
+                uplink.renew_lease(now);
+            }
             self.flush(Kind::Beat, context);
         }
         Ok(())

@@ -3,6 +3,7 @@
 //! The password is also the token of the server, or that of a user in operator mode. With the
 //! authentication method [`NKEY_METHOD`], a client signs a nonce, as NATS clients do.
 
+use super::cut_off::can_be_cut_off;
 use super::publish::{ALIASES_MAX, TOO_LARGE};
 use super::{PENDING_MAX, Stage, options_of};
 use crate::session::client::Client;
@@ -238,7 +239,11 @@ impl Client {
             };
             self.device().will = subject.as_deref().map(with);
         }
-        let uplink = context.requests.uplinks.of(self.user.account());
+        let (account, is_behind_link) = (
+            self.user.account(),
+            can_be_cut_off(self.user.account(), context),
+        );
+        let uplink = context.requests.uplinks.touch(account);
         if uplink.is_overloaded() {
             return Err(self.fail(
                 Fault(
@@ -249,12 +254,24 @@ impl Client {
             ));
         }
         uplink.connections += 1;
+        (uplink.outage.by_id).extend(is_behind_link.then(|| self.id_entry()));
         let device = self.device();
         (device.stage, device.token) = (Stage::Claiming, agent::draw(context.router));
         device.check_at = Now::NEVER;
-        self.claim_session(context);
+        // No other session can have an id that the server has made, so this claim cannot fail.
+        let is_certain = device.has_assigned_id
+            && device.is_clean()
+            && !is_behind_link
+            && uplink.has_lease(account, context.router);
+        if is_certain {
+            (device.store_id, device.can_queue) = (uplink.lease.store_id, true);
+            self.claim_session(context);
+            self.accept_device(false, context);
+            return Ok(());
+        }
         self.begin_to_wait(context);
-        Ok(())
+        self.seek_session(context)
+            .map_err(|fault| self.fail(fault, context))
     }
 
     /// Whether the account should use the server's own JetStream, and may not.
@@ -270,7 +287,7 @@ impl Client {
                 .is_some_and(|account| account.jetstream.is_none())
     }
 
-    /// Sends `CONNACK` and opens the window, when the session store has granted the session.
+    /// Sends `CONNACK` and opens the window, when the device has its session.
     pub(super) fn accept_device(&mut self, has_session: bool, context: &mut Context<'_>) {
         let (slot, payload_max) = (
             self.user.endpoint.id.slot,

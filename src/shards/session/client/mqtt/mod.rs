@@ -10,6 +10,7 @@
 //! | `publish` | `PUBLISH` and acknowledgements |
 //! | `subscribe` | filters |
 //! | `session_store` | requests to the store, and its news |
+//! | `cut_off` | clean sessions while the store is out of reach |
 //! | `agent` | the session that speaks to the store for all devices of an account, and its uplink |
 //!
 //! Invariants
@@ -20,6 +21,7 @@
 
 pub(crate) mod agent;
 mod connect;
+mod cut_off;
 mod publish;
 mod session_store;
 mod subscribe;
@@ -50,6 +52,8 @@ const PACKET_EXTRA_BYTES: usize = 4096;
 const PENDING_MAX: u16 = 1024;
 /// The upper half of the first byte of a `PUBLISH`.
 const PUBLISH_TYPE: u8 = 3;
+/// In place of the generation of a channel.
+const UNCLAIMED: u64 = u64::MAX;
 
 #[derive(Debug)]
 pub(super) struct Device {
@@ -77,8 +81,13 @@ pub(super) struct Device {
     packet_bytes_max: u32,
     terms: SessionSettings,
     token: u64,
-    /// The generation of the channel on which it has claimed its session.
+    /// The generation of the channel on which it has claimed its session, or [`UNCLAIMED`].
     generation: u64,
+    /// The time of day at which it has connected to a server that was cut off. Otherwise 0, and
+    /// also once the session store has granted its session.
+    alone_since: u64,
+    /// When it asks for the retained messages that it has missed in such a time.
+    catches_up_at: Now,
     store_id: u64,
     will: Option<Box<[u8]>>,
     /// Its filters, sorted by name.
@@ -139,7 +148,9 @@ impl Device {
             packet_bytes_max: u32::MAX,
             terms: SessionSettings::default(),
             token: 0,
-            generation: 0,
+            generation: UNCLAIMED,
+            alone_since: 0,
+            catches_up_at: Now::NEVER,
             store_id: 0,
             will: None,
             filters: Vec::new(),

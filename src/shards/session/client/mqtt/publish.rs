@@ -1,13 +1,14 @@
 //! `PUBLISH` and acknowledgements. *Hot path.*
 //!
-//! A message goes to the subscribers that are there at once, as a NATS message. If it has a QoS or
-//! is retained, it also goes to the session store, and its acknowledgement waits for that.
+//! A message goes to the subscribers that are there at once, as a NATS message. If it is
+//! retained, or has a QoS and may be wanted for a queue, it also goes to the session store, and its
+//! acknowledgement waits for that. The lease of the agent says which messages no queue wants.
 //!
 //! Invariant: a persistent session's message of QoS 2 goes to the session store only, which
 //! publishes it when it is durable. So no subscriber gets it twice, also after a crash.
 
 use super::connect::QOS_2_REJECTED;
-use super::session_store::{Answer, Pending};
+use super::session_store::{Answer, NO_ANSWER, Pending};
 use super::{PENDING_MAX, options_of};
 use crate::session::client::Client;
 use crate::session::connected_user::{Withheld, is_reserved_reply};
@@ -116,7 +117,25 @@ impl Client {
                 );
             }
         };
-        if qos > 0 && matches!(subject, Cow::Owned(_)) {
+        let is_once = qos == 2 && is_persistent;
+        let is_retained = publish.is_retained || sparkplug::certificate_of(&subject).is_some();
+        let (mut is_for_store, mut is_changed) = (is_retained, matches!(subject, Cow::Owned(_)));
+        if qos > 0 {
+            let account = self.user.account();
+            let uplink = context.requests.uplinks.of(account);
+            is_for_store = is_once
+                || is_retained
+                || self.device().is_taken_over
+                || uplink.needs_store(account, &subject, context.router);
+            if is_for_store && store_id == 0 {
+                // The headers must name the session store, and this device has never heard of it.
+                return Err(NO_ANSWER);
+            } else if !is_for_store && uplink.outage.is_cut_off {
+                // Clean sessions that have a queue must take it from the router.
+                (envelope.store_id, is_changed) = (0, true);
+            }
+        }
+        if qos > 0 && is_changed {
             envelope.subject = hash_of(&subject);
             headers.clear();
             envelope.write(properties, headers);
@@ -126,14 +145,14 @@ impl Client {
             false => self.reply_subject(properties, context),
         };
         let reply = reply.as_deref().unwrap_or_default();
-        let is_once = qos == 2 && is_persistent;
         if !is_once {
             let message = Message::write(&subject, reply, headers, payload, tail);
             self.user.route(&Run::of_one(message), None, context);
         }
-        let is_retained = || publish.is_retained || sparkplug::certificate_of(&subject).is_some();
-        if qos == 0 && (!is_retained() || self.cannot_retain(context)) {
+        if qos == 0 && (!is_for_store || self.cannot_retain(context)) {
             return Ok(());
+        } else if !is_for_store {
+            return self.answer_in_turn(pending, context);
         }
         let request = Request::Publish {
             token: self.device().token,

@@ -1,7 +1,8 @@
 //! What a device asks of the session store, and what it does with its news. *Hot path* of QoS 1 and
 //! 2.
 
-use super::{Stage, options_of};
+use super::cut_off::{ANNOUNCEMENT_WAIT, Rank, can_be_cut_off};
+use super::{Stage, UNCLAIMED, options_of};
 use crate::session::client::Client;
 use crate::session::role::{Context, Handled};
 use std::collections::VecDeque;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
-use trunkline_mqtt::records::{self, Claim, News, Record, Request, SessionSettings, Will};
+use trunkline_mqtt::records::{self, Added, Claim, News, Record, Request, SessionSettings, Will};
 use trunkline_protocols::protocol::mqtt::delivery::Delivery;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::window::Taken;
@@ -23,7 +24,12 @@ const DRAIN_CHECKED_EVERY: Duration = Duration::from_millis(5);
 /// that has reached its socket before the `CONNECT` of the new connection.
 const LAST_READ: Duration = Duration::from_millis(1);
 
-const NO_ANSWER: Fault = Fault(
+/// A clean session waits on in such steps, until its agent knows whether it is cut off.
+const CUT_OFF_CHECKED_EVERY: Duration = Duration::from_millis(250);
+/// After a cut-off, the other agents have this long to bring their retained messages.
+const CATCH_UP_AFTER: Duration = Duration::from_secs(1);
+
+pub(super) const NO_ANSWER: Fault = Fault(
     Reason::UNAVAILABLE,
     "the stream of MQTT sessions does not answer",
 );
@@ -67,6 +73,8 @@ pub(super) enum Answer {
     },
     /// The server has asked for the queue of a shared subscription. The client gets no packet.
     Joined,
+    /// The server has asked for the retained messages that the client has missed.
+    CaughtUp,
     /// `SUBACK` or `UNSUBACK`, given by its first byte.
     Filters(u8),
 }
@@ -103,8 +111,37 @@ impl Client {
         if uplink.is_refused() && self.device().stage == Stage::Claiming {
             return Err(self.fail(NO_STREAM, context));
         }
-        self.renew(context)
+        self.seek_session(context)
             .map_err(|fault| self.fail(fault, context))
+    }
+
+    /// Claims its session unless it has. On a server that can be cut off, a new clean session waits
+    /// for an open channel first, because it may have to begin alone.
+    pub(super) fn seek_session(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
+        let (account, device) = (self.user.account(), self.device());
+        let is_new = device.stage == Stage::Claiming;
+        let can_wait = device.is_clean()
+            && (is_new || device.generation == UNCLAIMED)
+            && !context.requests.uplinks.of(account).is_open
+            && can_be_cut_off(account, context);
+        if !can_wait {
+            return self.renew(context);
+        } else if is_new && device.alone_since == 0 && self.is_served_alone(context) {
+            self.connect_alone(context);
+        }
+        Ok(())
+    }
+
+    /// A server that is cut off has accepted another connection with its client id.
+    pub(crate) fn hear_of_rival(&mut self, rival: Rank, context: &mut Context<'_>) -> Handled {
+        self.meet_rival(rival, context)
+            .map_err(|fault| self.fail(fault, context))
+    }
+
+    /// By this number, the agent finds the connection.
+    pub(super) fn agent_handle(&self) -> u64 {
+        let id = self.user.endpoint.id;
+        u64::from(id.slot.0) << 32 | u64::from(id.reuse)
     }
 
     #[inline]
@@ -132,18 +169,18 @@ impl Client {
     }
 
     pub(super) fn claim_session(&mut self, context: &mut Context<'_>) {
-        let (id, uplink) = (
-            self.user.endpoint.id,
+        let (handle, uplink) = (
+            self.agent_handle(),
             context.requests.uplinks.touch(self.user.account()),
         );
         let device = self.device.as_deref_mut().expect("it speaks MQTT");
         device.generation = uplink.channel.generation;
         let claim = Claim {
             token: device.token,
-            handle: u64::from(id.slot.0) << 32 | u64::from(id.reuse),
+            handle,
             id: self.user.profile.options.name.as_bytes(),
             is_clean_start: device.is_clean_start,
-            is_renewal: device.stage == Stage::Connected,
+            is_renewal: device.stage == Stage::Connected && device.alone_since == 0,
             // A session store refuses the renewal of a session with an expiry if it has lost that
             // session. That is right for a clean one with a queue too. A renewal changes no terms.
             terms: SessionSettings {
@@ -161,10 +198,27 @@ impl Client {
                 .try_into()
                 .unwrap_or(u32::MAX),
         };
-        uplink.channel.push(&Request::Claim { claim });
+        let alone_since = Added(device.alone_since);
+        uplink.channel.push(&Request::Claim { claim, alone_since });
     }
 
     pub(super) fn leave_store(&mut self, context: &mut Context<'_>) {
+        let uplink = context.requests.uplinks.touch(self.user.account());
+        uplink.connections -= 1;
+        if !uplink.outage.by_id.is_empty() {
+            uplink.outage.by_id.remove(&self.id_entry());
+        }
+        let device = self.device();
+        if device.generation == UNCLAIMED {
+            let has_will = device.will.is_some();
+            if device.stage != Stage::Connected
+                || device.has_assigned_id && !has_will
+                || !uplink.has_room_for_visit(has_will)
+            {
+                return;
+            }
+            self.claim_session(context);
+        }
         let device = self.device.as_deref().expect("it speaks MQTT");
         let will = device
             .will
@@ -180,12 +234,12 @@ impl Client {
         let will =
             will.filter(|will| granted.is_none_or(|it| it.may_publish(will.content.subject)));
         let uplink = context.requests.uplinks.touch(self.user.account());
-        uplink.connections -= 1;
         uplink.say_farewell(&Request::Leave {
             token: device.token,
             id: self.user.profile.options.name.as_bytes(),
             expiry_seconds: device.terms.expiry_seconds,
             will,
+            is_published: Added(false),
         });
     }
 
@@ -260,6 +314,8 @@ impl Client {
         let version = self.device().version;
         match answer {
             Answer::None | Answer::Joined => {}
+            Answer::CaughtUp if reason.is_failure() => self.end_walk(context),
+            Answer::CaughtUp => {}
             Answer::Ack(ack) => {
                 if ack == Ack::Pubrec && reason.is_failure() {
                     self.device().rare().accepted.remove(&id);
@@ -312,7 +368,7 @@ impl Client {
     }
 
     #[inline]
-    fn check_within(&mut self, time: Duration, context: &mut Context<'_>) {
+    pub(super) fn check_within(&mut self, time: Duration, context: &mut Context<'_>) {
         let at = context.now.after(time);
         if at < self.device().check_at {
             self.device().check_at = at;
@@ -323,19 +379,40 @@ impl Client {
     /// Checks the time limit for the session store's answer, a takeover, and whether the outbox has
     /// drained.
     pub(super) fn check_waits(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
-        let heard_at = context.requests.uplinks.of(self.user.account()).heard_at;
+        let is_behind_link = can_be_cut_off(self.user.account(), context);
+        let uplink = context.requests.uplinks.of(self.user.account());
+        let (heard_at, is_cut_off) = (uplink.heard_at, uplink.outage.is_cut_off);
+        let may_begin_alone = is_behind_link && (is_cut_off || uplink.may_become_cut_off());
         let device = self.device();
         if device.is_taken_over {
             return Err(self.log_takeover(context));
+        } else if device.stage == Stage::Claiming && device.alone_since != 0 {
+            match device.waits_since.after(ANNOUNCEMENT_WAIT) {
+                at if at > context.now => device.check_at = at,
+                _ => {
+                    self.accept_device(false, context);
+                    self.go_on_if_held(context);
+                }
+            }
         } else if device.stage == Stage::Claiming || device.awaited > 0 {
             // The session store speaks in order. While it is heard, the answer comes nearer.
             let ends_at: Now = (device.waits_since.max(heard_at))
                 .after(options_of(context).session_store_timeout());
-            if ends_at <= context.now {
+            if ends_at > context.now {
+                device.check_at = ends_at;
+            } else if device.stage == Stage::Claiming && device.is_clean() && may_begin_alone {
+                device.check_at = context.now.after(CUT_OFF_CHECKED_EVERY);
+            } else {
                 return Err(NO_ANSWER);
             }
-            device.check_at = ends_at;
         }
+        let device = self.device();
+        if device.catches_up_at <= context.now {
+            device.catches_up_at = Now::NEVER;
+            self.catch_up(context)?;
+        }
+        let device = self.device();
+        device.check_at = device.check_at.min(device.catches_up_at);
         match device.rare.as_ref().is_some_and(|rare| rare.awaits_drain) {
             true => self.await_drain(context),
             false => Ok(()),
@@ -378,6 +455,11 @@ impl Client {
             } => {
                 let device = self.device();
                 (device.store_id, device.can_queue) = (store_id, can_queue.0);
+                device.alone_since = 0;
+                if device.misses_retained() {
+                    device.catches_up_at = context.now.after(CATCH_UP_AFTER);
+                    self.check_within(CATCH_UP_AFTER, context);
+                }
                 let outboxes = &mut context.router.outboxes;
                 outboxes.with_window(slot, |window, _, _| window.set_store_id(store_id));
                 if self.device().stage == Stage::Connected
@@ -424,7 +506,7 @@ impl Client {
     }
 
     /// Ends the connection for one with the same client id, now or after [`LAST_READ`].
-    fn give_way(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
+    pub(super) fn give_way(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
         let device = self.device();
         if device.stage != Stage::Connected || device.will.is_none() || device.is_taken_over {
             return Err(self.log_takeover(context));

@@ -39,6 +39,8 @@ pub(super) struct Filter {
     queued: Queued,
     identifier: u32,
     number: u32,
+    /// It was made while the server was cut off, and has yet to get its retained messages.
+    misses_retained: bool,
 }
 
 impl Filter {
@@ -73,6 +75,10 @@ impl Device {
         let name = name_of(group, pattern);
         let place = self.filters.binary_search_by(|own| own.name.cmp(&name));
         place.ok().map(|place| &self.filters[place])
+    }
+
+    pub(super) fn misses_retained(&self) -> bool {
+        self.filters.iter().any(|own| own.misses_retained)
     }
 }
 
@@ -146,7 +152,12 @@ impl Client {
         } else {
             2
         });
-        if self.wants_queue(group, &pattern, options.qos(), context) {
+        let before = self.device().filter(group, &pattern);
+        let (had_queue, has_missed) = before.map_or((false, false), |own| {
+            (own.queued != Queued::None, own.misses_retained)
+        });
+        let is_alone = !had_queue && self.is_served_alone(context);
+        if !is_alone && self.wants_queue(group, &pattern, options.qos(), context) {
             options.0 |= SubscriptionOptions::QUEUED;
         }
         let subscription = Subscription {
@@ -162,6 +173,13 @@ impl Client {
             }
         };
         let wants_retained = group.is_empty() && wanted.wants_retained(is_new);
+        if is_alone {
+            let (name, filters) = (name_of(group, &pattern), &mut self.device().filters);
+            let place = filters.binary_search_by(|own| own.name.cmp(&name));
+            filters[place.expect("it was added")].misses_retained = wants_retained || has_missed;
+            let granted = Pending::now(Answer::Code, 0, Reason(options.qos()));
+            return self.answer_in_turn(granted, context);
+        }
         let is_dormant = is_new && !group.is_empty() && self.rest_filter(group, &pattern, context);
         let pending = Pending::now(
             Answer::Subscribed {
@@ -179,6 +197,35 @@ impl Client {
             return self.answer_in_turn(pending, context);
         }
         self.ask_to_subscribe(subscription, wants_retained, pending, context)
+    }
+
+    /// Asks for the retained messages of the filters that were made while the server was cut off.
+    /// These filters stay without a queue, because messages would be lost in the change.
+    pub(super) fn catch_up(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
+        if !context.requests.uplinks.of(self.user.account()).is_open {
+            // The grant on the next channel plans it anew.
+            return Ok(());
+        }
+        let (device, mut missed) = (self.device(), Vec::new());
+        for own in &mut device.filters {
+            if std::mem::take(&mut own.misses_retained) {
+                missed.push(own.clone());
+            }
+        }
+        // With a higher QoS, the session store gives a queue to any session that is in its log.
+        let qos_max = if device.is_kept { 0 } else { 2 };
+        for own in missed {
+            context.router.charge(price::LOOK_UP);
+            let subscription = Subscription {
+                options: own.options.granted(qos_max).0,
+                ..own.subscription()
+            };
+            let pending = Pending::now(Answer::CaughtUp, 0, Reason::SUCCESS);
+            self.ask_to_subscribe(subscription, true, pending, context)?;
+            self.device().walks += 1;
+            self.hold_deliveries(context);
+        }
+        Ok(())
     }
 
     /// Takes a shared filter without a queue out of the router, and returns whether it has. If the
@@ -332,6 +379,7 @@ impl Client {
             },
             identifier: wanted.identifier,
             number: device.filters_made,
+            misses_retained: false,
         };
         device.filters_made = device.filters_made.wrapping_add(1);
         let place = device
@@ -440,6 +488,7 @@ impl Client {
                 .device()
                 .filters
                 .binary_search_by(|own| own.name.cmp(&name));
+            let had_queue = place.is_ok_and(|at| self.device().filters[at].queued != Queued::None);
             place
                 .iter()
                 .for_each(|place| self.remove_filter(*place, context));
@@ -448,18 +497,20 @@ impl Client {
                 0,
                 place.map_or(Reason::NO_SUBSCRIPTION, |_| Reason::SUCCESS),
             );
-            match self.device().is_kept || !group.is_empty() {
-                true => self.ask(
-                    &Request::Unsubscribe {
-                        token,
-                        group,
-                        pattern: &pattern,
-                    },
-                    pending,
-                    context,
-                )?,
-                false => self.answer_in_turn(pending, context)?,
+            let request = Request::Unsubscribe {
+                token,
+                group,
+                pattern: &pattern,
+            };
+            let is_known = self.device().is_kept || !group.is_empty();
+            if is_known && !self.is_served_alone(context) {
+                self.ask(&request, pending, context)?;
+                continue;
+            } else if had_queue {
+                let unanswered = Pending::now(Answer::None, 0, Reason::SUCCESS);
+                self.ask(&request, unanswered, context)?;
             }
+            self.answer_in_turn(pending, context)?;
         }
         self.answer_in_turn(
             Pending::now(Answer::Filters(write::UNSUBACK), id, Reason::SUCCESS),

@@ -1,0 +1,268 @@
+//! The session store tells its agents which filters have queues, and grants them leases, with which
+//! they acknowledge all other messages themselves. *Per subscription.*
+//!
+//! Invariants
+//! - A subscription with a queue is answered only when each agent has confirmed its filter, or has
+//!   no lease any more. That includes the leases of an earlier run, which this one does not know.
+//! - An agent gets a lease only behind the filters, and then each change until its channel ends.
+//! - Nothing is delivered to a connection, and none of its later requests is answered, while such
+//!   an answer waits.
+
+use super::cover::Cover;
+use super::records::{Briefing, QueuedFilter, Record};
+use super::{Io, Key, SECOND, SessionStore};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_protocols::protocol::mqtt::{Reason, topic};
+
+/// An agent renews its lease each second.
+pub(super) const LEASE: Duration = Duration::from_secs(3);
+/// Among several servers, a stream grants no lease while it is younger. So a session store that
+/// starts in this time has no earlier leases to wait for.
+const YOUNG_AGE: u64 = SECOND;
+/// Other JetStreams get all copies for this long after they were last seen. Their link may return.
+const PEERS_KEPT_FOR: Duration = Duration::from_secs(60);
+/// An agent that is so far behind gets no further changes, and all filters with its next lease.
+const BEHIND_BYTES_MAX: u64 = 16 << 20;
+
+#[derive(Debug, Default)]
+pub(super) struct Leases {
+    /// The filters of clean sessions, and those of persistent ones.
+    covers: [Cover; 2],
+    /// Counts the additions to the covers.
+    version: u64,
+    /// Names this run of the session store.
+    pub(super) witness: u64,
+    /// When the stream was created, since the Unix epoch.
+    created: u64,
+    holders: BTreeMap<u64, Holder>,
+    /// When the leases of an earlier run are over.
+    inherited_until: Now,
+    /// Until when all messages are needed for other JetStreams.
+    peers_until: Option<Now>,
+    waiting: BTreeMap<Key, Waiting>,
+    /// When the first lease ends for which an answer waits.
+    review_at: Option<Now>,
+}
+
+/// An agent that has asked for the filters. It stays beyond its channel while its lease runs.
+#[derive(Debug, Default)]
+struct Holder {
+    until: Now,
+    confirmed: u64,
+    /// Whether it has got the filters on its present channel, and all changes since.
+    is_briefed: bool,
+}
+
+/// The answers to a connection that wait until all holders have this version.
+#[derive(Debug, Default)]
+struct Waiting {
+    version: u64,
+    reasons: Vec<Reason>,
+}
+
+impl Leases {
+    pub(super) fn new(created: u64, witness: u64) -> Leases {
+        Leases {
+            created,
+            witness,
+            ..Leases::default()
+        }
+    }
+
+    pub(super) fn next_time(&self) -> Now {
+        self.review_at.unwrap_or(Now::NEVER)
+    }
+
+    /// Keeps an answer back if an earlier one of its connection waits. Returns whether it does.
+    #[inline]
+    pub(super) fn keeps_back(&mut self, key: Key, reason: Reason) -> bool {
+        let waiting = self.waiting.get_mut(&key);
+        waiting.map(|it| it.reasons.push(reason)).is_some()
+    }
+
+    #[inline]
+    pub(super) fn is_waiting(&self, key: Key) -> bool {
+        self.waiting.contains_key(&key)
+    }
+
+    pub(super) fn forget_connection(&mut self, key: Key) {
+        self.waiting.remove(&key);
+    }
+
+    pub(super) fn forget_channel(&mut self, agent: u64) {
+        if let Some(holder) = self.holders.get_mut(&agent) {
+            holder.is_briefed = false;
+        }
+    }
+
+    pub(super) fn forget_ended(&mut self, now: Now) {
+        self.holders.retain(|_, it| it.is_briefed || it.until > now);
+    }
+
+    fn is_young(&self, wall: u64) -> bool {
+        wall.saturating_sub(self.created) < YOUNG_AGE
+    }
+
+    /// The version that all agents with a lease have. `None` while unknown agents may have one.
+    fn confirmed(&self, now: Now) -> Option<u64> {
+        let running = self.holders.values().filter(|it| it.until > now);
+        let lowest = running.map(|it| it.confirmed).min();
+        (self.inherited_until <= now).then(|| lowest.unwrap_or(self.version))
+    }
+}
+
+impl SessionStore {
+    /// The start is over. Agents on other servers may still have leases of an earlier run.
+    pub(super) fn inherit_leases(&mut self, io: &Io<'_>) {
+        if self.has_peers() && !self.leases.is_young(io.time.wall) {
+            self.leases.inherited_until = io.time.now.after(LEASE);
+        }
+    }
+
+    /// Notes whether the session stores of other JetStreams listen for copies. Their filters are
+    /// unknown, so they need all messages.
+    pub(super) fn note_peers(&mut self, are_listening: bool, io: &Io<'_>) {
+        let (now, before) = (io.time.now, self.leases.peers_until);
+        self.leases.peers_until = match are_listening {
+            true => Some(now.after(PEERS_KEPT_FOR)),
+            false => before.filter(|until| *until > now),
+        };
+        match (before, self.leases.peers_until) {
+            (None, Some(_)) => self.cover(b">", false, io),
+            (Some(_), None) => self.uncover(b">", false, io),
+            _ => {}
+        }
+    }
+
+    /// Queues the messages of a filter for a session in the log.
+    pub(super) fn add_patterns(&mut self, key: Key, filter: &[u8], io: &Io<'_>) {
+        for pattern in topic::patterns(filter) {
+            self.patterns.insert(pattern, key);
+            self.cover(pattern, self.is_lasting(key), io);
+        }
+    }
+
+    pub(super) fn remove_patterns(&mut self, key: Key, filter: &[u8], io: &Io<'_>) {
+        for pattern in topic::patterns(filter) {
+            self.patterns.remove(pattern, key);
+            self.uncover(pattern, self.is_lasting(key), io);
+        }
+    }
+
+    fn is_lasting(&self, key: Key) -> bool {
+        let kept = self.sessions[key].kept.as_ref();
+        !kept.expect("only such sessions have patterns").is_transient
+    }
+
+    fn cover(&mut self, pattern: &[u8], is_lasting: bool, io: &Io<'_>) {
+        if let Some(added) = self.leases.covers[usize::from(is_lasting)].add(pattern) {
+            self.leases.version += 1;
+            let (version, pattern) = (self.leases.version, &added[..]);
+            let filter = QueuedFilter {
+                pattern,
+                is_lasting,
+            };
+            self.brief_holders(&Briefing::Added { version, filter }, io);
+        }
+    }
+
+    fn uncover(&mut self, pattern: &[u8], is_lasting: bool, io: &Io<'_>) {
+        for pattern in &self.leases.covers[usize::from(is_lasting)].remove(pattern) {
+            let filter = QueuedFilter {
+                pattern,
+                is_lasting,
+            };
+            self.brief_holders(&Briefing::Removed { filter }, io);
+        }
+    }
+
+    fn brief_holders(&mut self, briefing: &Briefing<'_>, io: &Io<'_>) {
+        let mut holders = std::mem::take(&mut self.leases.holders);
+        for (agent, holder) in holders.iter_mut().filter(|(_, it)| it.is_briefed) {
+            io.log.meter.count(price::OPERATION);
+            holder.is_briefed = self.agents[agent].untaken_bytes() <= BEHIND_BYTES_MAX;
+            if holder.is_briefed {
+                self.tell_agent(*agent, briefing);
+            }
+        }
+        self.leases.holders = holders;
+    }
+
+    /// Follows [`super::records::Request::Renew`].
+    pub(super) fn renew_lease(
+        &mut self,
+        agent: u64,
+        version: u64,
+        asked_at: Option<u64>,
+        io: &Io<'_>,
+    ) {
+        let is_too_early = self.has_peers() && self.leases.is_young(io.time.wall);
+        let holder = self.leases.holders.entry(agent).or_default();
+        holder.confirmed = holder.confirmed.max(version);
+        if self.agents[&agent].untaken_bytes() > BEHIND_BYTES_MAX {
+            return;
+        }
+        let asked_at = asked_at.filter(|_| !is_too_early);
+        if asked_at.is_some() {
+            holder.until = io.time.now.after(LEASE);
+        }
+        if !std::mem::replace(&mut holder.is_briefed, true) {
+            let mut all = Vec::new();
+            for (cover, is_lasting) in self.leases.covers.iter().zip([false, true]) {
+                for pattern in cover.patterns() {
+                    QueuedFilter {
+                        pattern,
+                        is_lasting,
+                    }
+                    .write(&mut all);
+                }
+            }
+            io.log.meter.count(all.len() / 4);
+            let (version, all) = (self.leases.version, &all[..]);
+            self.tell_agent(agent, &Briefing::Filters { version, all });
+        }
+        if let Some(asked_at) = asked_at {
+            self.tell_agent(agent, &Briefing::Granted { asked_at });
+        }
+    }
+
+    /// Keeps the next answers to a connection back until all agents know the present filters.
+    pub(super) fn await_agents(&mut self, key: Key, io: &Io<'_>) {
+        let leases = &mut self.leases;
+        io.log.meter.count(leases.holders.len());
+        if leases.confirmed(io.time.now) < Some(leases.version) {
+            leases.waiting.entry(key).or_default().version = leases.version;
+        }
+    }
+
+    /// Sends the answers that need not wait any more.
+    #[inline]
+    pub(super) fn review_leases(&mut self, io: &Io<'_>) {
+        self.leases.review_at = None;
+        if self.leases.waiting.is_empty() {
+            return;
+        }
+        let (now, leases) = (io.time.now, &mut self.leases);
+        (io.log.meter).count(leases.holders.len() + leases.waiting.len());
+        let confirmed = leases.confirmed(now);
+        let mut due = Vec::new();
+        leases.waiting.retain(|key, waiting| {
+            let is_due = Some(waiting.version) <= confirmed;
+            due.extend(is_due.then(|| (*key, std::mem::take(waiting))));
+            !is_due
+        });
+        if !leases.waiting.is_empty() {
+            let ends = leases.holders.values().map(|it| it.until);
+            let ends = ends.chain([leases.inherited_until]);
+            leases.review_at = ends.filter(|at| *at > now).min();
+        }
+        for (key, waiting) in due {
+            io.log.meter.count(price::LOOK_UP + waiting.reasons.len());
+            (waiting.reasons.into_iter()).for_each(|reason| self.answer(key, reason));
+            self.wake_with_groups(key);
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! Clean sessions on a server that is *cut off*: its session store is on another server, and has
+//! been silent for `js_api_timeout` (docs/decisions/0041). *Control path.*
+//!
+//! The agents that still reach each other exchange [`Notice`]s. A device announces its client id,
+//! and the later of two connections stays. An agent that begins in such a time asks the others for
+//! the filters. When the session store is back, each device claims its id there, with the time at
+//! which it has connected.
+//!
+//! Invariants
+//! - Of two connections with one client id that hear of each other, exactly one ends.
+//! - A will that the agent has published is only stored by the session store.
+
+use super::agent::{Uplink, publish_privately};
+use super::{Device, Stage};
+use crate::session::client::Client;
+use crate::session::role::Context;
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::ids::AccountId;
+use trunkline_base::log::Level;
+use trunkline_mqtt::channel::{notice_subject, store_subject};
+use trunkline_mqtt::lease::CUT_OFF_SILENCE_MIN;
+use trunkline_mqtt::records::{Added, Notice, Record, Request, packed};
+use trunkline_mqtt::{from_of, headers_of_local_will};
+use trunkline_protocols::protocol::message::Message;
+use trunkline_protocols::protocol::mqtt::Fault;
+use trunkline_routing::interest::Memo;
+
+/// The time between the announcement of a client id and `CONNACK`, in which an older connection
+/// ends and its will is published.
+pub(super) const ANNOUNCEMENT_WAIT: Duration = Duration::from_millis(25);
+/// Beyond so many announcements that wait, the session store settles who has an id.
+const RIVALS_MAX: usize = 1 << 16;
+/// While more waits for the session store, it does not hear of connections that have come and gone.
+/// That leaves room for retained messages.
+const VISITS_BYTES_MAX: u64 = 1 << 20;
+
+/// The part of an uplink for a session store that may be out of reach.
+#[derive(Debug, Default)]
+pub(crate) struct Outage {
+    pub(super) is_cut_off: bool,
+    /// Whether the last session store was of an earlier release, which tells no filters.
+    pub(super) has_old_store: bool,
+    /// For how long the agent has run without hearing the session store.
+    pub(super) silence: Duration,
+    /// The hash of the client id and the handle of each connection.
+    pub(super) by_id: BTreeSet<(u64, u64)>,
+    /// Connections whose client id another one has announced: their handles, and its rank.
+    pub(crate) rivals: VecDeque<(u64, Rank)>,
+    /// The wills of so many farewells are dealt with.
+    pub(super) farewells_seen: usize,
+}
+
+/// Orders the connections of one client id: the time of the announcement, then the token.
+pub(crate) type Rank = (u64, u64);
+
+/// Whether the session store of an account can be out of reach while this server runs.
+pub(super) fn can_be_cut_off(account: AccountId, context: &Context<'_>) -> bool {
+    let settings = context.settings;
+    (settings.options).can_lose_mqtt_session_store(settings.accounts.name(account))
+}
+
+/// The subject of the notices among the agents of one session store.
+pub(super) fn subject_of_notices(account: AccountId, context: &Context<'_>) -> String {
+    let name = context.settings.accounts.name(account);
+    notice_subject(&store_subject(context.settings.options.mqtt_domain(name)))
+}
+
+pub(super) fn announce(account: AccountId, notice: &Notice<'_>, context: &mut Context<'_>) {
+    let (subject, payload) = (subject_of_notices(account, context), packed(notice));
+    if payload.len() <= context.settings.payload_max {
+        let to = (account, subject.as_bytes());
+        publish_privately(to, &payload, &mut Memo::default(), context.router);
+    }
+}
+
+fn wall_of(context: &Context<'_>) -> u64 {
+    u64::try_from(context.status.wall.at(context.now).as_nanos()).unwrap_or(u64::MAX)
+}
+
+impl Uplink {
+    /// Whether the silence of the session store can still end in a cut-off.
+    pub(super) fn may_become_cut_off(&self) -> bool {
+        !self.outage.is_cut_off && !self.outage.has_old_store && !self.is_refused()
+    }
+
+    /// Whether the session store is to hear of a connection that it has never known, so that it
+    /// discards an earlier session of that client id, and stores the will.
+    pub(super) fn has_room_for_visit(&self, has_will: bool) -> bool {
+        match has_will {
+            true => !self.channel.is_congested(),
+            false => self.channel.end() - self.channel.confirmed() <= VISITS_BYTES_MAX,
+        }
+    }
+}
+
+/// Lets the devices go on alone if the channel is not open, and the silence has lasted too long.
+pub(super) fn review_silence(account: AccountId, timeout: Duration, context: &mut Context<'_>) {
+    if context.requests.uplinks.of(account).outage.silence >= timeout.max(CUT_OFF_SILENCE_MIN) {
+        begin(account, context);
+    }
+}
+
+fn begin(account: AccountId, context: &mut Context<'_>) {
+    let is_possible = can_be_cut_off(account, context);
+    let uplink = context.requests.uplinks.of(account);
+    if !is_possible || uplink.is_open || !uplink.may_become_cut_off() {
+        return;
+    }
+    uplink.outage.is_cut_off = true;
+    let text = format!(
+        "The stream of MQTT sessions of account {:?} does not answer, so this server serves clean \
+         sessions alone: {}",
+        context.settings.accounts.name(account),
+        match uplink.trouble.as_str() {
+            "" => "its server is out of reach",
+            trouble => trouble,
+        }
+    );
+    context.requests.uplinks.touch(account).visit_connections();
+    (context.log).add_seldom(context.now, Level::Warn, &text, text.clone());
+}
+
+pub(super) fn handle_notice(account: AccountId, mut payload: &[u8], context: &mut Context<'_>) {
+    let uplink = context.requests.uplinks.touch(account);
+    match Notice::read(&mut payload) {
+        Some(Notice::Connected { id, since, token }) => {
+            let Outage { by_id, rivals, .. } = &mut uplink.outage;
+            let same = by_id.range((id, 0)..=(id, u64::MAX));
+            let room = RIVALS_MAX.saturating_sub(rivals.len());
+            rivals.extend(same.take(room).map(|(_, handle)| (*handle, (since, token))));
+        }
+        Some(Notice::LacksFilters { agent }) if uplink.outage.is_cut_off => {
+            let (store_id, all) = (uplink.lease.store_id, uplink.lease.lasting_filters());
+            if let Some(all) = &all {
+                context.router.charge(all.len() / 4);
+                let filters = Notice::Filters {
+                    agent,
+                    store_id,
+                    all,
+                };
+                announce(account, &filters, context);
+            }
+        }
+        Some(Notice::Filters {
+            agent,
+            store_id,
+            all,
+        }) if agent == uplink.channel.agent && !uplink.is_open => {
+            context.router.charge(all.len());
+            uplink.lease.adopt(store_id, all);
+            begin(account, context);
+        }
+        _ => {}
+    }
+}
+
+/// Publishes a slice of the wills of the clean sessions whose farewells wait for the session store.
+pub(super) fn publish_wills(account: AccountId, context: &mut Context<'_>) {
+    let wall = wall_of(context);
+    loop {
+        let uplink = context.requests.uplinks.of(account);
+        let Some((end, bytes)) = uplink.farewells.get_mut(uplink.outage.farewells_seen) else {
+            return;
+        };
+        uplink.outage.farewells_seen += 1;
+        context.router.charge(price::OPERATION);
+        let written = bytes.clone();
+        if let Some(Request::Leave {
+            token,
+            id,
+            expiry_seconds: 0,
+            will: Some(will),
+            is_published: Added(false),
+        }) = Request::read(&mut &written[..])
+        {
+            *bytes = packed(&Request::Leave {
+                token,
+                id,
+                expiry_seconds: 0,
+                will: Some(will),
+                is_published: Added(true),
+            });
+            uplink.channel.amend(*end, bytes);
+            let (content, mut tail) = (will.content, Vec::new());
+            let headers = headers_of_local_will(content, wall);
+            let will = Message::write(content.subject, b"", &headers, content.payload, &mut tail);
+            (context.services).publish_as_server(context.router, account, &will);
+        }
+        if context.router.is_spent() {
+            context.requests.uplinks.touch(account);
+            return;
+        }
+    }
+}
+
+impl Device {
+    /// Whether its session begins and ends with this connection.
+    pub(super) fn is_clean(&self) -> bool {
+        self.is_clean_start && self.terms.expiry_seconds == 0
+    }
+}
+
+impl Client {
+    /// Whether it has a clean session, on a server that is cut off.
+    pub(super) fn is_served_alone(&mut self, context: &mut Context<'_>) -> bool {
+        let uplink = context.requests.uplinks.of(self.user.account());
+        uplink.outage.is_cut_off && self.device().is_clean()
+    }
+
+    /// Its entry of [`Outage::by_id`].
+    pub(super) fn id_entry(&self) -> (u64, u64) {
+        let id = self.user.profile.options.name.as_bytes();
+        (from_of(id), self.agent_handle())
+    }
+
+    /// Tells the other agents of a new connection. It is accepted after [`ANNOUNCEMENT_WAIT`].
+    pub(super) fn connect_alone(&mut self, context: &mut Context<'_>) {
+        let store_id = (context.requests.uplinks.of(self.user.account()).lease).store_id;
+        let device = self.device();
+        (device.alone_since, device.waits_since) = (wall_of(context).max(1), context.now);
+        device.store_id = store_id;
+        self.announce_id(context);
+        self.check_within(ANNOUNCEMENT_WAIT, context);
+    }
+
+    fn announce_id(&mut self, context: &mut Context<'_>) {
+        let notice = Notice::Connected {
+            id: self.id_entry().0,
+            since: self.device().alone_since,
+            token: self.device().token,
+        };
+        if !self.device().has_assigned_id {
+            announce(self.user.account(), &notice, context);
+        }
+    }
+
+    /// Another connection has announced the same client id.
+    pub(super) fn meet_rival(
+        &mut self,
+        rival: Rank,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let device = self.device();
+        let own = (device.alone_since, device.token);
+        if own.1 == rival.1 || device.stage == Stage::Claiming && own.0 == 0 {
+            // A connection that still waits will be the later one.
+            return Ok(());
+        } else if own < rival {
+            return self.give_way(context);
+        }
+        // The rival may have connected after this one's announcement, by a clock that is behind.
+        self.announce_id(context);
+        Ok(())
+    }
+}

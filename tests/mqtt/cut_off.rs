@@ -1,0 +1,136 @@
+//! Messages that need no session store, and clean sessions on a leaf node whose hub is away.
+
+use super::OURS;
+use super::device::{Device, Hello, PUBACK, QOS_1, QOS_2, RETAIN, dial};
+use super::narrow_links::{check_suback_holds, hub_and_leaf_of};
+use super::servers::join;
+use crate::links::nodes::Node;
+use crate::support::cluster::{eventually, require};
+use crate::support::narrow_link::NarrowLink;
+use std::time::Duration;
+
+const PAYLOAD_BYTES: usize = 100_000;
+
+/// Publishes until a message is acknowledged without crossing the link.
+fn await_lease(publisher: &mut Device, link: &NarrowLink) {
+    eventually("the leaf node acknowledges a message itself", || {
+        let before = link.bytes();
+        publisher.publish(QOS_1, "unwanted", &"x".repeat(PAYLOAD_BYTES));
+        let crossed = link.bytes() - before;
+        require(crossed < PAYLOAD_BYTES / 10, crossed)
+    });
+}
+
+fn cut(leaf: &Node, link: &NarrowLink) {
+    link.cut();
+    leaf.await_log("serves clean sessions alone");
+}
+
+#[test]
+fn only_a_message_that_a_queue_wants_goes_to_the_session_store() {
+    let (hub, leaf, link) = hub_and_leaf_of(OURS[0], "js_api_timeout: 60s");
+    let hello = Hello::persistent("s");
+    join(&hello, &hub).subscribed("wanted", 1).leave();
+    let mut publisher = join(&Hello::clean("p"), &leaf);
+    await_lease(&mut publisher, &link);
+    // The second one waits for the acknowledgement of the first.
+    link.set_delay(Duration::from_millis(20));
+    publisher.offer(QOS_1, 1, "wanted", &[], "kept");
+    publisher.offer(QOS_1, 2, "unwanted", &[], "");
+    for id in [1, 2] {
+        assert_eq!(publisher.expect(PUBACK), [0, id]);
+    }
+    assert_eq!(hello.at(&hub).take().payload, "kept");
+}
+
+#[test]
+fn suback_waits_until_a_leaf_node_with_a_lease_knows_the_filter() {
+    let (hub, leaf, link) = hub_and_leaf_of(OURS[0], "js_api_timeout: 60s");
+    let mut publisher = join(&Hello::clean("p"), &leaf);
+    await_lease(&mut publisher, &link);
+    link.set_delay(Duration::from_millis(20));
+    check_suback_holds(join(&Hello::persistent("s"), &hub), &mut publisher);
+}
+
+#[test]
+fn suback_comes_when_the_lease_of_a_silent_leaf_node_is_over() {
+    let (hub, leaf, link) = hub_and_leaf_of(OURS[0], "js_api_timeout: 60s");
+    let mut publisher = join(&Hello::clean("p"), &leaf);
+    await_lease(&mut publisher, &link);
+    link.hold();
+    let mut subscriber = join(&Hello::persistent("s"), &hub).subscribed("t", 1);
+    publisher.offer(QOS_1, 1, "t", &[], "late");
+    publisher.ping();
+    link.release();
+    assert_eq!(subscriber.take().payload, "late");
+}
+
+#[test]
+fn a_leaf_node_serves_clean_sessions_while_its_hub_is_away() {
+    let (hub, leaf, link) = hub_and_leaf_of(OURS[1], "js_api_timeout: 2s");
+    let kept = Hello::persistent("kept");
+    join(&kept, &hub).subscribed("stored", 1).leave();
+    let mut earlier = join(&Hello::clean("earlier"), &leaf).subscribed("t", 1);
+    await_lease(&mut earlier, &link);
+    cut(&leaf, &link);
+    let mut later = Hello::clean("later").at(&leaf).subscribed("t", 1);
+    // Some are on a shard that has had no device before.
+    for (id, flags) in [("a", QOS_1), ("b", QOS_2), ("c", QOS_1), ("d", 0)] {
+        Hello::clean(id).at(&leaf).publish(flags, "t", id);
+        assert_eq!([earlier.take().payload, later.take().payload], [id; 2]);
+    }
+    earlier.unsubscribe("t");
+    let mut refused = Hello::clean("refused").at(&leaf);
+    refused.offer(QOS_1, 1, "stored", &[], "not acknowledged");
+    assert_eq!(refused.await_end(), None);
+    assert_eq!(kept.try_at(&leaf).err(), Some(3));
+}
+
+#[test]
+fn a_client_id_has_one_connection_and_a_will_comes_once_while_the_hub_is_away() {
+    let (hub, leaf, link) = hub_and_leaf_of(OURS[1], "js_api_timeout: 2s");
+    let mut far = join(&Hello::persistent("far"), &hub).subscribed("+", 1);
+    let mut near = join(&Hello::clean("near"), &leaf).subscribed("+", 1);
+    let mut old = join(&Hello::clean("d").will("will", &[]), &leaf);
+    cut(&leaf, &link);
+    let mut new = Hello::clean("d").at(&leaf);
+    assert_eq!((old.await_end(), &*near.take().topic), (None, "will"));
+
+    let both = [(); 2].map(|()| Hello::clean("twin").say(dial(&leaf)));
+    let mut twins = Vec::from_iter(both.into_iter().filter_map(|it| it.admitted().ok()));
+    eventually("one of two is left", || {
+        twins.retain_mut(|it| it.raw.send(&[0xc0, 0]).is_ok() && it.read().is_ok());
+        require(twins.len() == 1, twins.len())
+    });
+
+    link.heal();
+    assert_eq!(far.take().topic, "will");
+    join(&Hello::persistent("p"), &leaf).publish(QOS_1, "last", "");
+    assert!(far.until_last().is_empty() && near.until_last().is_empty());
+    new.ping();
+    twins[0].ping();
+}
+
+#[test]
+fn the_session_store_catches_up_with_a_leaf_node_that_was_cut_off() {
+    let (hub, leaf, link) = hub_and_leaf_of(OURS[0], "js_api_timeout: 2s");
+    for id in ["stays", "gone"] {
+        join(&Hello::persistent(id), &hub).leave();
+    }
+    let mut first = join(&Hello::clean("first"), &leaf);
+    first.publish(QOS_1 | RETAIN, "setting", "on");
+    cut(&leaf, &link);
+    Hello::clean("gone").at(&leaf).leave();
+    let mut stays = Hello::clean("stays").at(&leaf).subscribed("setting", 1);
+    let mut stale = Hello::clean("roams").at(&leaf);
+    let mut roamed = Hello::clean("roams").at(&hub);
+    link.heal();
+    let retained = stays.take();
+    assert_eq!((retained.flags, &*retained.payload), (QOS_1 | RETAIN, "on"));
+    assert_eq!(stale.await_end(), None);
+    roamed.ping();
+    for id in ["stays", "gone"] {
+        assert!(!Hello::persistent(id).at(&hub).has_session, "{id}");
+    }
+    assert_eq!(stays.await_end(), None);
+}
