@@ -95,6 +95,11 @@ pub struct ShardSet(u64);
 impl ShardSet {
     pub const EMPTY: ShardSet = ShardSet(0);
 
+    #[inline]
+    pub const fn only(shard: ShardId) -> ShardSet {
+        ShardSet(1 << shard.0)
+    }
+
     /// The set whose members are the positions of these bits.
     #[inline]
     pub fn from_bits(bits: u64) -> ShardSet {
@@ -126,6 +131,19 @@ impl ShardSet {
     #[inline]
     pub fn union(self, other: ShardSet) -> ShardSet {
         ShardSet(self.0 | other.0)
+    }
+
+    /// The members that `other` does not have.
+    #[must_use]
+    #[inline]
+    pub fn without(self, other: ShardSet) -> ShardSet {
+        ShardSet(self.0 & !other.0)
+    }
+
+    /// For [`ShardSet::from_bits`].
+    #[inline]
+    pub fn bits(self) -> u64 {
+        self.0
     }
 
     #[inline]

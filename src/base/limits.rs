@@ -291,3 +291,6 @@ pub const BUDGET_UNLIMITED: u32 = u32::MAX;
 /// Subscriptions of a connection that can move to another shard. The move ends and makes all of
 /// them in one step, which takes about a millisecond then.
 pub const MOVED_SUBSCRIPTIONS_MAX: usize = 2048;
+
+/// The same for a link. It has the subscriptions of a whole server, and there are few such links.
+pub const MOVED_LINK_SUBSCRIPTIONS_MAX: usize = 4 * MOVED_SUBSCRIPTIONS_MAX;

@@ -31,12 +31,6 @@ impl Options {
         self.leafnodes.is_some() || self.gateway.is_some()
     }
 
-    /// Whether routes may be on any shard. Otherwise all links are on the first one. No reload
-    /// changes this.
-    pub fn spreads_routes(&self) -> bool {
-        self.cluster.is_some() && self.placement == super::Placement::Spread
-    }
-
     /// The block `leafnodes`, if it has a port.
     pub fn leaf_port(&self) -> Option<&Leafnodes> {
         self.leafnodes.as_ref().filter(|leaf| leaf.port.is_some())

@@ -9,11 +9,11 @@ use super::fanout::{Answer, AnswerKind, GroupFanout, Hop, Recipients};
 use super::leaders::{FarStream, is_for_replicas};
 use super::patterns::Patterns;
 use super::popularity::{FEW, Popularity};
-use super::space::{Audience, Layer, Scope};
+use super::space::{Layer, LinkLayer, Scope};
 use super::subscribers::Subscribers;
 use super::tallies::Tallies;
 use super::trie::Walk;
-use super::{Detour, Interest, Memo, NONE, PatternId, SYSTEM_QUEUE, SubscriptionId};
+use super::{Interest, Memo, NONE, PatternId, SYSTEM_QUEUE, SubscriptionId};
 use crate::account::Accounts;
 use std::sync::Arc;
 use trunkline_base::budget::{Budget, price};
@@ -163,7 +163,7 @@ impl Interest {
             patterns,
             own,
             remote,
-            detours,
+            ways,
             popularity,
             scratch,
             ..
@@ -183,11 +183,14 @@ impl Interest {
             Some(nameless) => nameless.shards_for(Layer::own(account), bytes, hash),
             None => ShardSet::EMPTY,
         };
-        let is_routed = scope.audience() == Audience::ROUTED;
-        if remote.patterns > 0 && (scope.audience().has_links() || is_routed && remote.relays) {
-            shards = shards.union(remote.digest.shards_for(Layer::links(account), bytes));
-            scratch.match_layer(patterns, Layer::links(account), subject, hash);
-            patterns.match_prefixed(Layer::links(account), bytes, &mut scratch.patterns);
+        if remote.has_patterns() {
+            let is_asked = |layer: &LinkLayer| scope.audience().has(*layer);
+            for layer in remote.layers().filter(is_asked) {
+                let layer = layer.of(account);
+                shards = shards.union(remote.digest.shards_for(layer, bytes));
+                scratch.match_layer(patterns, layer, subject, hash);
+                patterns.match_prefixed(layer, bytes, &mut scratch.patterns);
+            }
         }
         if bytes.starts_with(PRIVATE_PREFIX.as_bytes()) {
             scratch.patterns.retain(|id| !patterns[*id].is_wildcard());
@@ -196,13 +199,13 @@ impl Interest {
                 .patterns
                 .retain(|id| patterns[*id].text().starts_with(b"$"));
         }
-        if let Some(detour) = detours.of(scope, bytes) {
-            scratch.patterns.clear();
-            shards = ShardSet::EMPTY;
-            match detour {
-                Detour::Link(slot) => scratch.links.push(slot),
-                Detour::Shard(shard) => shards.insert(shard),
+        if let Some(way) = ways.of(scope, bytes) {
+            if way.is_detour {
+                scratch.patterns.clear();
+                shards = ShardSet::EMPTY;
             }
+            scratch.links.extend(&way.links);
+            shards = shards.union(way.shards);
         }
         let visited = usize::try_from(scratch.walk.visited - visited).unwrap_or(usize::MAX);
         let (mut has_groups, mut far_stream) = (false, FarStream::None);
@@ -251,7 +254,7 @@ impl Interest {
         let is_here_only = shards.is_empty() && !needs_fanout;
         let (mut recipients, sid) = match scratch.plain.as_slice() {
             _ if hops.is_some() => {
-                let mut fanout = own.fan_out(bytes, scratch, shards, is_routed);
+                let mut fanout = own.fan_out(bytes, scratch, shards);
                 fanout.set_load_elsewhere(load, bytes);
                 fanout.hops = hops;
                 (Recipients::Many(Box::new(fanout)), &b""[..])
@@ -267,7 +270,7 @@ impl Interest {
             }
             [] if !needs_fanout && load == 0 => (Recipients::Shards(shards), &b""[..]),
             _ => {
-                let mut fanout = own.fan_out(bytes, scratch, shards, is_routed);
+                let mut fanout = own.fan_out(bytes, scratch, shards);
                 fanout.set_load_elsewhere(load, bytes);
                 (Recipients::Many(Box::new(fanout)), &b""[..])
             }
@@ -317,7 +320,9 @@ impl Scratch {
 }
 
 fn parts_of(group: &GroupFanout) -> u64 {
-    (group.members.len() + group.elsewhere.len() + group.links.len() + group.far.len() + 1) as u64
+    let links = group.links.len() + group.far.len();
+    let links_elsewhere = group.links_elsewhere.len() + group.far_elsewhere.len();
+    (group.members.len() + group.elsewhere.len() + links + links_elsewhere + 1) as u64
 }
 
 /// Roughly how many plain subscriptions the busiest other shard has of these patterns. 0 when they

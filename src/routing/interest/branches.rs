@@ -136,15 +136,17 @@ impl Interest {
         let mut depth = self.hashed_depths.of(account, subject, &self.hasher);
         let walk = &mut self.scratch.walk;
         let before = walk.visited;
-        for layer in [Layer::own, Layer::importers, Layer::links] {
-            depth = depth.with(self.patterns.depth(layer(account), checked, walk));
+        let of_clients = [Layer::own(account), Layer::importers(account)];
+        let of_links = self.remote.layers().map(|layer| layer.of(account));
+        for layer in of_clients.into_iter().chain(of_links) {
+            depth = depth.with(self.patterns.depth(layer, checked, walk));
         }
         let visited = usize::try_from(walk.visited - before).unwrap_or(usize::MAX);
         self.budget
             .charge(price::LOOK_UP + price::LOOK_UP_EACH * visited);
         let mut dots = memchr::memchr_iter(b'.', subject);
         let prefix = &subject[..=dots.nth(depth.named - 1)?];
-        if self.detours.has_any(account) || self.may_import(account, prefix) {
+        if self.ways.has_any(account) || self.may_import(account, prefix) {
             return None;
         }
         let (own, open_from) = (

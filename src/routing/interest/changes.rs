@@ -12,7 +12,6 @@ use super::epochs::Epochs;
 use super::patterns::{Key, Text};
 use super::popularity::announced;
 use super::prefixed::Prefixed;
-use super::remote::Remote;
 use super::space::Layer;
 use super::subscribers::{ListPosition, Subscription};
 use super::{Interest, NONE, PatternId, SubscriptionId};
@@ -127,10 +126,12 @@ impl Interest {
     /// Notes what another shard wants from now on.
     pub fn peer_wants(&mut self, peer: ShardId, wants: &Wants<'_>) {
         let (layer, queue, weight) = (wants.layer, wants.queue, wants.weight);
+        if layer.is_links() && !queue.is_empty() {
+            return self.peer_link_wants(peer, wants);
+        }
         let pattern = Pattern::new(wants.pattern).expect("shards announce what they have checked");
         let key = self.patterns.key(layer, pattern);
         if layer.is_links()
-            && queue.is_empty()
             && let Some(prefixed) = Prefixed::new(pattern)
         {
             // An end and a beginning that were merged change nothing.
@@ -167,14 +168,11 @@ impl Interest {
     /// Notes that the links of another shard begin or cease to want a pattern.
     #[inline(never)]
     fn digest(&mut self, peer: ShardId, key: Key<'_>, pattern: Prefixed<'_>, is_wanted: bool) {
-        let Remote {
-            digest, patterns, ..
-        } = &mut self.remote;
         if is_wanted {
-            digest.add(key.layer, pattern, peer);
-            *patterns += 1;
-        } else {
-            *patterns -= usize::from(digest.remove(key.layer, pattern, peer));
+            self.remote.digest.add(key.layer, pattern, peer);
+            self.remote.count_added(key.layer);
+        } else if self.remote.digest.remove(key.layer, pattern, peer) {
+            self.remote.count_removed(key.layer);
         }
         self.hashes_changed(key);
     }
@@ -186,6 +184,11 @@ impl Interest {
             return false;
         };
         let is_kept = match (wants.is_first, wants.weight) {
+            (true, _) if nameless.is_ending => false,
+            (false, weight) if nameless.is_ending => {
+                nameless.remove(key, peer);
+                weight == 0
+            }
             (true, 0) | (false, 1) => return true,
             (true, 1) => nameless.add(key, peer),
             (true, _) => false,
@@ -391,7 +394,7 @@ impl Interest {
         if key.layer.is_importers() {
             self.own.shadows.pattern_added(key.layer.account());
         }
-        self.remote.patterns += usize::from(key.layer.is_links());
+        self.remote.count_added(key.layer);
         self.hashed_depths.note(key, &self.hasher);
         self.patterns.add(key)
     }
@@ -426,7 +429,7 @@ impl Interest {
         if key.layer.is_importers() {
             self.own.shadows.pattern_removed(key.layer.account());
         }
-        self.remote.patterns -= usize::from(key.layer.is_links());
+        self.remote.count_removed(key.layer);
         let hash = key.hash();
         self.patterns.remove(id, hash);
     }

@@ -11,11 +11,11 @@
 //! The head of a delivery is the same for every message of a subject to a subscription. The client
 //! dialect writes it when the answer is made, and the answer keeps it.
 
-use super::SubscriptionId;
 use super::epochs::Area;
 use super::groups::GroupId;
 use super::leaders::FarStream;
 use super::popularity::FEW;
+use super::{LinkPlace, SubscriptionId};
 use std::ops::Range;
 use std::sync::Arc;
 use trunkline_base::budget::price;
@@ -133,8 +133,9 @@ pub struct GroupFanout {
     pub linked: u32,
     /// The same for members that are [far](super::FAR), which no other number here includes.
     pub far: Vec<(Slot, u32)>,
-    /// The shard of such links, if that is another one and has no nearer members behind its links.
-    pub far_shard: Option<ShardId>,
+    /// The links of other shards: those whose members are in `elsewhere`, and those with far ones.
+    pub links_elsewhere: Vec<(LinkPlace, u32)>,
+    pub far_elsewhere: Vec<(LinkPlace, u32)>,
     /// All members. A pick is drawn from this number.
     pub weight: u32,
 }
@@ -223,6 +224,12 @@ impl Answer {
     #[inline]
     pub fn has_links(&self) -> bool {
         matches!(&self.recipients, Recipients::Many(fanout) if fanout.has_links)
+    }
+
+    /// Whether a link of this shard has a plain subscription behind it.
+    #[inline]
+    pub fn has_plain_links(&self) -> bool {
+        matches!(&self.recipients, Recipients::Many(fanout) if !fanout.links.is_empty())
     }
 
     /// The other shards that get a copy for their plain subscriptions.
@@ -389,6 +396,8 @@ impl GroupFanout {
             + self.parts.capacity() * size_of::<(GroupId, u32)>()
             + (self.links.capacity() + self.far.capacity()) * size_of::<(Slot, u32)>()
             + self.elsewhere.capacity() * size_of::<(ShardId, u32)>()
+            + (self.links_elsewhere.capacity() + self.far_elsewhere.capacity())
+                * size_of::<(LinkPlace, u32)>()
     }
 }
 

@@ -4,8 +4,7 @@
 //! and members there are. One client may have many thousands of either, and the other clients of
 //! the shard wait while its subscriptions end.
 
-use super::FAR;
-use super::{PatternId, SubscriptionId};
+use super::{LinkPlace, PatternId, SubscriptionId};
 use std::hash::BuildHasher;
 use trunkline_base::ids::{ShardId, Slot};
 use trunkline_base::key_map::KeyMap;
@@ -35,6 +34,8 @@ pub(super) struct Group {
     pub(super) elsewhere: Vec<(ShardId, u32)>,
     /// How many members there are behind each link of this shard.
     pub(super) links: Vec<(Slot, u32)>,
+    /// The same for the links of other shards.
+    pub(super) links_elsewhere: Vec<(LinkPlace, u32)>,
     pub(super) pattern: PatternId,
     /// Its place in the list of the pattern's groups.
     index: usize,
@@ -115,34 +116,25 @@ impl Groups {
             None if weight == 0 => return,
             None => self.made(pattern, name),
         };
-        // The list has one entry for each other shard at most.
-        let elsewhere = &mut self.all[id].elsewhere;
-        elsewhere.retain(|(shard, _)| *shard != peer);
-        if weight > 0 {
-            elsewhere.push((peer, weight));
-        }
+        set_weight(&mut self.all[id].elsewhere, peer, weight);
         self.drop_if_empty(id);
     }
 
-    /// Notes how many members there are behind a link. Returns how many there are behind all links
-    /// of this shard, or [`FAR`] if all of them are far.
-    pub(super) fn set_linked(&mut self, id: GroupId, link: Slot, weight: u32) -> u32 {
-        let links = &mut self.all[id].links;
-        links.retain(|(other, _)| *other != link);
-        if weight > 0 {
-            links.push((link, weight));
-        }
-        let near = links.iter().filter(|(_, weight)| weight & FAR == 0);
-        match near.fold(0_u32, |sum, (_, weight)| sum.saturating_add(*weight)) {
-            0 if !links.is_empty() => FAR,
-            near => near.min(FAR - 1),
-        }
+    /// Notes how many members there are behind a link of this shard.
+    pub(super) fn set_linked(&mut self, id: GroupId, link: Slot, weight: u32) {
+        set_weight(&mut self.all[id].links, link, weight);
+    }
+
+    /// The same for a link of another shard.
+    pub(super) fn set_linked_elsewhere(&mut self, id: GroupId, link: LinkPlace, weight: u32) {
+        set_weight(&mut self.all[id].links_elsewhere, link, weight);
     }
 
     /// Drops a group if no shard has a member of it.
     pub(super) fn drop_if_empty(&mut self, id: GroupId) {
         let group = &self.all[id];
-        if !group.members.is_empty() || !group.elsewhere.is_empty() || !group.links.is_empty() {
+        let is_linked = !group.links.is_empty() || !group.links_elsewhere.is_empty();
+        if !group.members.is_empty() || !group.elsewhere.is_empty() || is_linked {
             return;
         }
         let (pattern, index) = (group.pattern, group.index);
@@ -172,6 +164,7 @@ impl Groups {
             members: Vec::new(),
             elsewhere: Vec::new(),
             links: Vec::new(),
+            links_elsewhere: Vec::new(),
             pattern,
             index: ids.len(),
         });
@@ -197,6 +190,14 @@ impl Group {
     }
 }
 
+/// Replaces the entry of a shard or link in a list that has one for each.
+fn set_weight<K: Copy + Eq>(weights: &mut Vec<(K, u32)>, of: K, weight: u32) {
+    weights.retain(|(other, _)| *other != of);
+    if weight > 0 {
+        weights.push((of, weight));
+    }
+}
+
 /// The members of all these shards or links.
 pub(crate) fn sum<K>(weights: &[(K, u32)]) -> u32 {
     let weights = weights.iter().map(|(_, weight)| *weight);
@@ -211,12 +212,17 @@ pub(super) fn merge<K: Copy + Ord>(
     let was_empty = into.is_empty();
     into.extend(weights);
     if !was_empty {
-        into.sort_unstable_by_key(|(key, _)| *key);
-        into.dedup_by(|(key, weight), (first, sum)| {
-            *sum = sum.saturating_add(if key == first { *weight } else { 0 });
-            key == first
-        });
+        add_up(into);
     }
+}
+
+/// Makes one entry of those that are for the same shard or link.
+pub(super) fn add_up<K: Copy + Ord>(weights: &mut Vec<(K, u32)>) {
+    weights.sort_unstable_by_key(|(key, _)| *key);
+    weights.dedup_by(|(key, weight), (first, sum)| {
+        *sum = sum.saturating_add(if key == first { *weight } else { 0 });
+        key == first
+    });
 }
 
 /// Gives back memory of a list that has become much shorter.

@@ -52,6 +52,15 @@ impl Interest {
         weights.fold(0, u32::saturating_add)
     }
 
+    /// Whether these are the responses that this shard expects. They have no [`ledger_weight`].
+    ///
+    /// [`ledger_weight`]: Interest::ledger_weight
+    pub fn is_for_responses(&self, entry: Entry<'_>) -> bool {
+        entry.pattern.strip_suffix(b">") == Some(&*self.responses)
+            && entry.queue.is_empty()
+            && self.responding.contains(&entry.account)
+    }
+
     /// Calls `found` with the next entries, which are of one pattern, and their weights. Returns
     /// `false` at the end.
     pub fn walk_ledger(&self, cursor: &mut Cursor, mut found: impl FnMut(Entry<'_>, u32)) -> bool {

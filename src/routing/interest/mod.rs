@@ -14,7 +14,8 @@
 //! | `subscribers`, `groups`, `shadows` | subscriptions, their queue groups and stream imports |
 //! | `remote`, `digest`, `ledger` | what other servers want, and what they are told of this one |
 //! | `leaders` | which patterns of other servers are those of streams |
-//! | `detours` | replies that go to one gateway alone |
+//! | `linked_groups` | the members of queue groups behind the links of other shards |
+//! | `ways` | replies that go to a link which has not asked for them |
 //! | `tallies`, `popularity` | counts of deliveries and of equal subscriptions |
 //! | `answering`, `fanout` | from a subject to its recipients |
 //! | `cache`, `epochs`, `sketch`, `lookahead`, `once`, `stems` | answers that are used again |
@@ -28,13 +29,13 @@ mod answering;
 mod branches;
 mod cache;
 mod changes;
-mod detours;
 mod digest;
 mod epochs;
 mod fanout;
 mod groups;
 mod leaders;
 mod ledger;
+mod linked_groups;
 mod listing;
 mod lookahead;
 mod nameless;
@@ -52,6 +53,7 @@ mod subscribers;
 mod tallies;
 mod trie;
 mod watches;
+mod ways;
 
 #[cfg(test)]
 mod tests;
@@ -60,7 +62,6 @@ use crate::account::{Accounts, StreamImport};
 use answering::Scratch;
 use branches::HashedDepths;
 use cache::Cache;
-use detours::Detours;
 use epochs::Epochs;
 use nameless::Nameless;
 use patterns::Patterns;
@@ -72,24 +73,26 @@ use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::key_map::KeyMap;
 use trunkline_base::keyed::Keyed;
 use trunkline_base::subject::PatternSet;
+use ways::Ways;
 
 pub use answering::Known;
 pub use branches::{Branch, is_for_train};
 pub use cache::Memo;
 pub use changes::{TooMuch, Wants, Wish};
-pub use detours::Detour;
 pub use fanout::{Answer, Fanout, GroupFanout, Hop, Recipients, Target};
 pub(crate) use groups::sum as sum_of_weights;
 pub(crate) use leaders::is_for_replicas;
 pub use leaders::{FarStream, led_subject};
 pub use ledger::{Cursor, Entry};
+pub use linked_groups::LinkPlace;
 pub use listing::{Listed, Usage};
 pub use lookahead::Lookahead;
-pub use remote::{FAR, LinkInterest, RemoteWish};
-pub use space::{Audience, Layer, Scope};
+pub use remote::{FAR, LinkInterest, OwnedWish, RemoteWish};
+pub use space::{Audience, Layer, LinkLayer, Scope};
 pub use subscribers::{Subscribers, Subscription};
 pub use tallies::Tallies;
 pub use watches::Watches;
+pub use ways::WayBack;
 
 /// The number of a subscription of this shard. Another one may get it later.
 pub type SubscriptionId = u32;
@@ -104,12 +107,12 @@ pub const SYSTEM_QUEUE: &[u8] = b"_sys_";
 #[derive(Debug)]
 pub struct Interest {
     patterns: Patterns,
-    /// On a shard that never has a link.
+    /// Until the shard prepares for its first link.
     nameless: Option<Nameless>,
     hashed_depths: HashedDepths,
     own: Subscribers,
     remote: Remote,
-    detours: Detours,
+    ways: Ways,
     popularity: Popularity,
     tallies: Tallies,
     epochs: Epochs,
@@ -140,7 +143,7 @@ impl Interest {
             hashed_depths: HashedDepths::new(),
             own: Subscribers::new(accounts, seed),
             remote: Remote::new(hasher.clone()),
-            detours: Detours::default(),
+            ways: Ways::default(),
             popularity: Popularity::default(),
             tallies: Tallies::default(),
             epochs: Epochs::new(seed),
@@ -158,7 +161,7 @@ impl Interest {
     }
 
     /// Lets a new shard know most patterns of other shards by a hash only. It has no ledger then,
-    /// and must never get a link.
+    /// and gets no link before [`Interest::end_naming`].
     pub fn do_without_names(&mut self) {
         self.nameless = Some(Nameless::new(self.hasher.clone()));
     }
@@ -253,7 +256,7 @@ impl Interest {
 
     /// Whether another server wants any messages.
     pub fn has_remote_interest(&self) -> bool {
-        self.remote.patterns > 0
+        self.remote.has_patterns()
     }
 
     /// Whether a client of another account subscribes to this account's streams.

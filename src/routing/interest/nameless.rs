@@ -1,9 +1,12 @@
 //! Plain subscriptions of other shards' clients, known by a hash only. *Needed when an answer is
 //! made, and for each reply.*
 //!
-//! A shard that never has a link announces no patterns to other servers. It needs to know where
-//! to send a message, and a hash does for that (docs/decisions/0030). These are the patterns of
-//! which there are millions: literal ones, and inboxes such as `_INBOX.abc.*`.
+//! A shard without a link announces no patterns to other servers. It needs to know where to send a
+//! message, and a hash does for that (docs/decisions/0030). These are the patterns of which there
+//! are millions: literal ones, and inboxes such as `_INBOX.abc.*`.
+//!
+//! Before its first link, a shard *learns the names*: it takes no further hashes, and the other
+//! shards announce their patterns again. Such an announcement changes nothing on a third shard.
 //!
 //! Invariants
 //! - What a shard wants of a pattern is either here or in `patterns`, never in both.
@@ -14,7 +17,10 @@
 
 use super::digest::Hashes;
 use super::patterns::{Key, Text};
+use super::popularity::FEW;
 use super::space::Layer;
+use super::{Interest, NONE, PatternId, Wants};
+use trunkline_base::budget::price;
 use trunkline_base::ids::{ShardId, ShardSet};
 use trunkline_base::keyed::Keyed;
 use trunkline_base::subject::INBOX_PREFIX;
@@ -25,6 +31,45 @@ pub(super) struct Nameless {
     /// By the tokens before the `*`.
     inboxes: Hashes,
     hasher: Keyed,
+    /// The shard is learning the names.
+    pub(super) is_ending: bool,
+}
+
+impl Interest {
+    /// From now on, the patterns that other shards announce are kept by name.
+    pub fn begin_naming(&mut self) {
+        if let Some(nameless) = &mut self.nameless {
+            nameless.is_ending = true;
+        }
+    }
+
+    /// All other shards have announced their patterns again since [`Interest::begin_naming`].
+    pub fn end_naming(&mut self) {
+        let left = self.nameless.take().map_or(0, |nameless| nameless.len());
+        debug_assert_eq!(left, 0, "each hash has got its name, or has ended");
+    }
+
+    /// Announces the pattern with this number again, if other shards may know it by its hash only.
+    /// Returns the next number, if there is one.
+    pub fn announce_again(
+        &mut self,
+        id: PatternId,
+        announce: &mut impl FnMut(&Wants<'_>),
+    ) -> Option<PatternId> {
+        self.budget.charge(price::NODE);
+        let own = self.patterns.get(id).filter(|wanted| {
+            let layer = wanted.layer();
+            layer == Layer::own(layer.account()) && wanted.plain != NONE
+        });
+        if let Some(wanted) = own.filter(|_| self.popularity.count_here(id) <= FEW) {
+            self.budget.charge(price::SUBSCRIPTION);
+            announce(&Wants {
+                is_first: false,
+                ..Wants::new(wanted.layer(), wanted.text(), b"", 1)
+            });
+        }
+        Some(id + 1).filter(|next| *next < self.patterns.bound())
+    }
 }
 
 impl Nameless {
@@ -33,6 +78,7 @@ impl Nameless {
             literals: Hashes::default(),
             inboxes: Hashes::default(),
             hasher,
+            is_ending: false,
         }
     }
 

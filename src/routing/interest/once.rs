@@ -60,7 +60,7 @@ impl Interest {
     #[inline]
     pub(super) fn answer_for_key(&mut self, scope: Scope, subject: &[u8], hash: u64) -> bool {
         // Some patterns of links are not in the trie, and no walk has seen how far they reach.
-        if !subject.starts_with(b"$") || !self.cache.is_selective() || self.remote.patterns > 0 {
+        if !subject.starts_with(b"$") || !self.cache.is_selective() || self.remote.has_patterns() {
             return false;
         }
         let Some(recipients) = self.recipients_of_bucket(scope, subject, hash) else {
@@ -78,7 +78,7 @@ impl Interest {
     ) -> Option<Recipients> {
         let named = (BEFORE_KEYS.iter()).find_map(|start| subject.strip_prefix(*start))?;
         let dot = subject.len() - named.len() + named.iter().position(|byte| *byte == b'.')?;
-        if self.may_be_named(scope, subject, hash) || self.detours.of(scope, subject).is_some() {
+        if self.may_be_named(scope, subject, hash) {
             return None;
         }
         let memo = self.general_answer(scope, &subject[..=dot], true)?;
@@ -125,7 +125,7 @@ impl Interest {
             return None;
         }
         // Some patterns of links are not in the trie, and no walk has seen how far they reach.
-        let is_ack = subject.starts_with(ACK) && self.remote.patterns == 0;
+        let is_ack = subject.starts_with(ACK) && !self.remote.has_patterns();
         let dot = match is_ack {
             true => ACK.len() + subject[ACK.len()..].iter().position(|byte| *byte == b'.')?,
             false => memchr::memrchr(b'.', subject)?,
@@ -145,16 +145,17 @@ impl Interest {
         })
     }
 
-    /// Whether a literal pattern is equal to a subject.
+    /// Whether a literal pattern or a way back names a subject.
     pub(super) fn has_literal(&self, scope: Scope, subject: &[u8], hash: u64) -> bool {
         let account = scope.account();
-        let links = Layer::links(account);
         let is_in = |layer| self.patterns.find_literal(layer, subject, hash).is_some();
         is_in(Layer::own(account))
             || self.has_nameless(account, hash)
             || self.own.shadows.has_importers(account) && is_in(Layer::importers(account))
-            || self.remote.patterns > 0
-                && (is_in(links) || self.remote.digest.has_literal(links, subject))
+            || self.remote.has_patterns()
+                && (self.remote.layers().map(|layer| layer.of(account)))
+                    .any(|layer| is_in(layer) || self.remote.digest.has_literal(layer, subject))
+            || self.ways.of(scope, subject).is_some()
     }
 
     /// Where the answer is for `stem` with a `*` behind it. `None` when it is not remembered.

@@ -41,6 +41,11 @@ pub(super) struct Popularity {
 }
 
 impl Popularity {
+    /// The plain subscriptions of a pattern on this shard. It may be 0 if they are few.
+    pub(super) fn count_here(&self, pattern: PatternId) -> u32 {
+        self.here.get(pattern).copied().unwrap_or(0)
+    }
+
     /// Counts a new plain subscription. `others` are the connections of the pattern's other plain
     /// subscriptions. Returns how many there are now.
     pub(super) fn join(

@@ -1,8 +1,9 @@
 //! What other servers want, on the shard that has the link to them. *Off the hot path.*
 //!
-//! Their patterns are in the layer of links. To the other shards, a pattern of this layer is one
-//! more that this shard wants: they send it one copy, and this shard knows the links. Most of these
-//! patterns they know by a hash only (`digest`).
+//! Their patterns are in the layers of links. To the other shards, such a pattern is one more that
+//! this shard wants: they send it one copy, and this shard knows the links. Most of these patterns
+//! they know by a hash only (`digest`). Queue groups are announced for each link
+//! (`linked_groups`).
 //!
 //! Invariants
 //! - A link is listed once for a pattern or a queue group, with the weight that it has announced
@@ -12,8 +13,9 @@
 use super::digest::Digest;
 use super::groups::{Group, GroupId};
 use super::leaders::Leaders;
+use super::linked_groups::group_of_link;
 use super::patterns::Key;
-use super::{Interest, Layer, NONE, PatternId, TooMuch, Wants};
+use super::{Interest, Layer, LinkLayer, NONE, PatternId, TooMuch, Wants};
 use std::hash::BuildHasher;
 use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, Slot};
@@ -35,20 +37,20 @@ pub(super) struct Remote {
     /// For the links of other shards.
     pub(super) digest: Digest,
     pub(super) leaders: Leaders,
-    /// How many patterns the layer of links has, with those of the digest.
-    pub(super) patterns: usize,
+    /// How many patterns each layer of links has, with those of the digest, and all of them.
+    of_layers: [usize; LinkLayer::ALL.len()],
+    patterns: usize,
     /// How many patterns and queue groups the links of this shard have announced, in each account
     /// and in all.
     pub(super) by_account: KeyMap<AccountId, usize>,
     pub(super) announced: usize,
-    /// Messages go from link to link here.
-    pub(super) relays: bool,
 }
 
 /// The patterns and queue groups that one link has announced.
 #[derive(Debug)]
 pub struct LinkInterest {
     link: Slot,
+    layer: LinkLayer,
     plain: KeyTable,
     groups: KeyTable,
     /// Stands for `plain` while very many patterns end.
@@ -75,16 +77,54 @@ pub struct RemoteWish<'a> {
     pub queue: &'a [u8],
 }
 
+/// A [`RemoteWish`] with its weight, on its way to another shard.
+#[derive(Clone, Debug)]
+pub struct OwnedWish {
+    pub layer: Layer,
+    pub pattern: Box<[u8]>,
+    pub queue: Box<[u8]>,
+    pub weight: u32,
+}
+
 impl Remote {
     pub(super) fn new(hasher: Keyed) -> Remote {
         Remote {
             entries: Slab::new(),
             digest: Digest::new(hasher),
             leaders: Leaders::new(),
+            of_layers: Default::default(),
             patterns: 0,
             by_account: KeyMap::new(),
             announced: 0,
-            relays: false,
+        }
+    }
+
+    #[inline]
+    pub(super) fn has_patterns(&self) -> bool {
+        self.patterns > 0
+    }
+
+    /// The layers of links that have patterns, in any account.
+    #[inline]
+    pub(super) fn layers(&self) -> impl Iterator<Item = LinkLayer> + use<> {
+        let all = LinkLayer::ALL.into_iter().zip(self.of_layers);
+        all.filter_map(|(layer, count)| (count > 0).then_some(layer))
+    }
+
+    /// Counts a new pattern, if it is in a layer of links.
+    #[inline]
+    pub(super) fn count_added(&mut self, layer: Layer) {
+        if let Some(place) = layer.place_among_links() {
+            self.of_layers[place] += 1;
+            self.patterns += 1;
+        }
+    }
+
+    #[inline]
+    pub(super) fn count_removed(&mut self, layer: Layer) {
+        if let Some(place) = layer.place_among_links() {
+            self.of_layers[place] -= 1;
+            self.patterns -= 1;
         }
     }
 
@@ -131,18 +171,11 @@ impl Remote {
     }
 }
 
-impl Interest {
-    /// From now on, the answers for routed messages name the links of this shard.
-    pub fn begin_relaying(&mut self) {
-        self.remote.relays = true;
-        self.outdate_all();
-    }
-}
-
 impl LinkInterest {
-    pub fn new(link: Slot) -> LinkInterest {
+    pub fn new(link: Slot, layer: LinkLayer) -> LinkInterest {
         LinkInterest {
             link,
+            layer,
             plain: KeyTable::new(),
             groups: KeyTable::new(),
             sweep: Sweep::default(),
@@ -160,14 +193,14 @@ impl LinkInterest {
 
     /// The weight that the link has announced last. 0 if it has none.
     pub fn weight(&self, interest: &Interest, wish: &RemoteWish<'_>) -> u32 {
-        let Some(pattern) = interest.patterns.find(key_of(interest, wish)) else {
+        let Some(pattern) = interest.patterns.find(self.key_of(interest, wish)) else {
             return 0;
         };
         if wish.queue.is_empty() {
             return u32::from(has(&self.plain, interest, pattern));
         }
         let group = interest.own.groups.find(pattern, wish.queue);
-        group.map_or(0, |group| self.weight_in(interest, group))
+        group.map_or(0, |group| self.weight_in(interest, group) & !FAR)
     }
 
     /// Notes a weight, and calls `announce` with what the other shards must know. Returns whether
@@ -182,16 +215,64 @@ impl LinkInterest {
         weight: u32,
         announce: &mut impl FnMut(&Wants<'_>),
     ) -> Result<bool, TooMuch> {
-        let key = key_of(interest, wish);
+        let key = self.key_of(interest, wish);
         if weight > 0 {
             interest.check_one(key, wish.queue)?;
         }
+        Ok(self.set_checked(interest, (key, wish.queue), weight, announce))
+    }
+
+    /// All that it has, for [`LinkInterest::adopt`] on another shard.
+    pub fn wishes(&self, interest: &Interest) -> Vec<OwnedWish> {
+        let wish = |pattern: PatternId, queue: &[u8], weight| OwnedWish {
+            layer: interest.patterns[pattern].layer(),
+            pattern: interest.patterns[pattern].text().into(),
+            queue: queue.into(),
+            weight,
+        };
+        let plain = self.plain.keys().map(|pattern| wish(pattern, b"", 1));
+        let groups = self.groups.keys().map(|id| {
+            let group = interest.own.groups.get(id);
+            wish(group.pattern, &group.name, self.weight_in(interest, id))
+        });
+        plain.chain(groups).collect()
+    }
+
+    /// Adds what comes with its link from another shard. It is not refused: that shard has checked
+    /// it.
+    pub fn adopt(
+        &mut self,
+        interest: &mut Interest,
+        wish: &OwnedWish,
+        announce: &mut impl FnMut(&Wants<'_>),
+    ) {
+        let pattern = Pattern::new(&wish.pattern).expect("the old shard had it");
+        let key = interest.patterns.key(wish.layer, pattern);
+        self.set_checked(interest, (key, &wish.queue), wish.weight, announce);
+    }
+
+    pub fn layer(&self) -> LinkLayer {
+        self.layer
+    }
+
+    fn key_of<'w>(&self, interest: &Interest, wish: &RemoteWish<'w>) -> Key<'w> {
+        let layer = self.layer.of(wish.account);
+        interest.patterns.key(layer, wish.pattern)
+    }
+
+    fn set_checked(
+        &mut self,
+        interest: &mut Interest,
+        (key, queue): (Key<'_>, &[u8]),
+        weight: u32,
+        announce: &mut impl FnMut(&Wants<'_>),
+    ) -> bool {
         let pattern = match interest.patterns.find(key) {
             Some(pattern) => pattern,
-            None if weight == 0 => return Ok(false),
+            None if weight == 0 => return false,
             None => interest.add_pattern(key),
         };
-        let (table, id) = match wish.queue {
+        let (table, id) = match queue {
             b"" => (&mut self.plain, pattern),
             queue => (&mut self.groups, interest.own.groups.made(pattern, queue)),
         };
@@ -199,20 +280,20 @@ impl LinkInterest {
         match (was_listed, weight > 0) {
             (false, true) => {
                 table.insert(hash(interest, id), id);
-                interest.remote.count_begun(wish.account);
+                interest.remote.count_begun(key.layer.account());
             }
             (true, false) => {
                 table.remove(hash(interest, id), id);
-                interest.remote.count_ended(wish.account);
+                interest.remote.count_ended(key.layer.account());
             }
             (false, false) | (true, true) => {}
         }
-        if !wish.queue.is_empty() {
+        if !queue.is_empty() {
             self.weigh_group(interest, id, weight, announce);
         } else if was_listed != (weight > 0) {
             self.list(interest, id, weight > 0, announce);
         }
-        Ok(was_listed)
+        was_listed
     }
 
     /// Does one step of ending all that it has. Returns whether there was something left. Once this
@@ -295,10 +376,11 @@ impl LinkInterest {
         (end < bound).then_some(end)
     }
 
+    /// With [`FAR`], if the members are.
     fn weight_in(&self, interest: &Interest, group: GroupId) -> u32 {
         let mut links = interest.own.groups.get(group).links.iter();
         let own = links.find(|(link, _)| *link == self.link);
-        own.map_or(0, |(_, weight)| *weight & !FAR)
+        own.map_or(0, |(_, weight)| *weight)
     }
 
     /// Puts the link into the list of a pattern, or takes it out.
@@ -328,16 +410,12 @@ impl LinkInterest {
         announce: &mut impl FnMut(&Wants<'_>),
     ) {
         let groups = &mut interest.own.groups;
-        let of_shard = groups.set_linked(group, self.link, weight);
-        let (pattern, name) = (groups.get(group).pattern, groups.get(group).name.clone());
+        groups.set_linked(group, self.link, weight);
+        let pattern = groups.get(group).pattern;
+        let name = group_of_link(&groups.get(group).name, self.link);
         groups.drop_if_empty(group);
-        interest.changed(pattern, &name, Some(of_shard), announce);
+        interest.changed(pattern, &name, Some(weight), announce);
     }
-}
-
-fn key_of<'w>(interest: &Interest, wish: &RemoteWish<'w>) -> Key<'w> {
-    let layer = Layer::links(wish.account);
-    interest.patterns.key(layer, wish.pattern)
 }
 
 fn hash(interest: &Interest, id: u32) -> u64 {

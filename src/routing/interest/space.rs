@@ -8,21 +8,31 @@
 //! |---|---|---|
 //! | [`Layer::own`] | the clients of the account | |
 //! | [`Layer::importers`] | clients of accounts that import its streams | [`Audience::SERVED`] |
-//! | [`Layer::links`] | routes, leaf nodes and gateways | [`Audience::ROUTED`] |
+//! | [`Layer::links`] | routes, and the hubs of this server | [`Audience::ROUTED`] |
+//! | [`LinkLayer::Gateways`] | other clusters | that, and [`Audience::RELAYED`] |
+//! | [`LinkLayer::Spokes`] | the leaf nodes whose hub this server is | [`Audience::CLIENTS`] |
 //!
 //! A message has an [`Audience`]: the layers in which its recipients are looked for. Not every kind
 //! of recipient may get every message. For instance, a message that a service import has brought to
 //! an account may have come from one that imports its streams. So the importers are not in its
 //! audience, and `services` gives the message to the right ones.
 //!
-//! All kinds of links share one layer. Which of them gets a message is decided on their shard
-//! (`router::relay`). There, a routed message looks into this layer too.
+//! Whether a link gets a message is decided on the link's shard (`router::relay`). The three layers
+//! of links keep a message from going to a shard whose links could only refuse it.
 
 use trunkline_base::ids::AccountId;
 
 /// The patterns of one kind of recipient in an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layer(u32);
+
+/// The layer of a kind of link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkLayer {
+    RoutesAndHubs = 0,
+    Gateways = 1,
+    Spokes = 2,
+}
 
 /// Which kinds of recipients may get a message. It holds a bit for each kind that may not, so that
 /// the usual audience is 0.
@@ -38,15 +48,30 @@ const ACCOUNT_BITS: u32 = AccountId::BITS;
 pub(super) const SCOPE_BITS: u32 = ACCOUNT_BITS + Audience::BITS;
 
 /// How many kinds of layers there are.
-pub(super) const LAYERS: usize = 3;
+pub(super) const LAYERS: usize = 5;
 const IMPORTERS: u8 = 1;
+/// The first of the layers of links.
 const LINKS: u8 = 2;
-/// Has no patterns, and so is not among the [`LAYERS`].
-const PULLS: u8 = 3;
-/// Has no patterns either.
-const DETOURS: u8 = 4;
+// These name announcements only. They have no patterns, and so are not among the `LAYERS`.
+const PULLS: u8 = 5;
+const WAYS_BACK: u8 = 6;
+const BOOK: u8 = 7;
+const MOVED_GROUPS: u8 = 8;
 /// A bit of an [`Audience`] that names no layer.
 const NO_IMPORTS: u8 = 4;
+
+impl LinkLayer {
+    pub(super) const ALL: [LinkLayer; 3] = [
+        LinkLayer::RoutesAndHubs,
+        LinkLayer::Gateways,
+        LinkLayer::Spokes,
+    ];
+
+    #[inline]
+    pub const fn of(self, account: AccountId) -> Layer {
+        Layer(account.0 | (LINKS as u32 + self as u32) << ACCOUNT_BITS)
+    }
+}
 
 impl Layer {
     pub const fn own(account: AccountId) -> Layer {
@@ -58,7 +83,7 @@ impl Layer {
     }
 
     pub const fn links(account: AccountId) -> Layer {
-        Layer(account.0 | (LINKS as u32) << ACCOUNT_BITS)
+        LinkLayer::RoutesAndHubs.of(account)
     }
 
     /// For announcements of the pulls that an account has sent through service imports. The router
@@ -67,19 +92,25 @@ impl Layer {
         Layer(account.0 | (PULLS as u32) << ACCOUNT_BITS)
     }
 
-    /// For announcements of the subjects of an account that take a [`super::Detour`].
-    pub const fn detours(account: AccountId) -> Layer {
-        Layer(account.0 | (DETOURS as u32) << ACCOUNT_BITS)
+    /// For announcements of the subjects of an account that take a [`super::WayBack`].
+    pub const fn ways_back(account: AccountId) -> Layer {
+        Layer(account.0 | (WAYS_BACK as u32) << ACCOUNT_BITS)
     }
 
-    #[inline]
-    pub fn is_detours(self) -> bool {
-        self.kind() == usize::from(DETOURS)
+    /// For announcements of what a link has put into the book of an account.
+    pub const fn book(account: AccountId) -> Layer {
+        Layer(account.0 | (BOOK as u32) << ACCOUNT_BITS)
     }
 
+    /// For announcements of the queue groups of a link that has moved to another shard.
+    pub const fn moved_groups(account: AccountId) -> Layer {
+        Layer(account.0 | (MOVED_GROUPS as u32) << ACCOUNT_BITS)
+    }
+
+    /// Whether it names patterns, and not just a kind of announcement.
     #[inline]
-    pub fn is_pulls(self) -> bool {
-        self.kind() == usize::from(PULLS)
+    pub fn has_patterns(self) -> bool {
+        self.kind() < LAYERS
     }
 
     #[inline]
@@ -100,7 +131,13 @@ impl Layer {
 
     #[inline]
     pub fn is_links(self) -> bool {
-        self.kind() == usize::from(LINKS)
+        (usize::from(LINKS)..LAYERS).contains(&self.kind())
+    }
+
+    /// The place of a layer of links in [`LinkLayer::ALL`].
+    #[inline]
+    pub(super) fn place_among_links(self) -> Option<usize> {
+        self.is_links().then(|| self.kind() - usize::from(LINKS))
     }
 
     /// For a lane.
@@ -140,9 +177,14 @@ impl Audience {
         self == Audience::ROUTED || self == Audience::RELAYED
     }
 
+    /// Whether some links of a layer may get the message.
     #[inline]
-    pub(super) fn has_links(self) -> bool {
-        self.0 & LINKS == 0
+    pub(super) fn has(self, layer: LinkLayer) -> bool {
+        match layer {
+            LinkLayer::RoutesAndHubs => self.0 & LINKS == 0,
+            LinkLayer::Gateways => self.0 & (LINKS | NO_IMPORTS) == 0,
+            LinkLayer::Spokes => self != Audience::CLIENTS,
+        }
     }
 
     #[inline]
@@ -252,6 +294,16 @@ mod tests {
         scopes.sort_unstable();
         scopes.dedup();
         assert_eq!(scopes.len(), count);
+    }
+
+    #[test]
+    fn messages_of_peers_look_into_the_layers_of_the_links_that_may_get_them() {
+        let layers = |audience: Audience| LinkLayer::ALL.map(|layer| audience.has(layer));
+        assert_eq!(layers(Audience::ALL), [true; 3]);
+        assert_eq!(layers(Audience::SERVED), [true; 3]);
+        assert_eq!(layers(Audience::ROUTED), [false, false, true]);
+        assert_eq!(layers(Audience::RELAYED), [true, false, true]);
+        assert_eq!(layers(Audience::CLIENTS), [false; 3]);
     }
 
     #[test]

@@ -24,7 +24,6 @@ impl Interest {
         self.budget.charge(price::NODE);
         self.has_literal(scope, subject, self.hasher.hash_bytes(subject))
             || hops(&self.own.accounts, &self.responses, scope, subject).is_some()
-            || self.detours.of(scope, subject).is_some()
     }
 
     /// The recipients of the subjects with this stem, except those that [`Interest::names`]. `None`

@@ -3,7 +3,7 @@
 
 use super::FAR;
 use super::fanout::{Answer, Fanout, GroupFanout, Recipients, Target};
-use super::groups::{GroupId, Groups, merge, sum};
+use super::groups::{GroupId, Groups, add_up, merge, sum};
 use super::shadows::Shadows;
 use super::{NONE, PatternId, Scratch, SubscriptionId};
 use crate::account::{Accounts, StreamImport};
@@ -251,14 +251,8 @@ impl Subscribers {
     }
 
     /// The recipients of a subject: the plain subscriptions, the links and the groups of the
-    /// patterns in `scratch`, and `shards`. A routed message has no members behind other routes.
-    pub(super) fn fan_out(
-        &self,
-        subject: &[u8],
-        scratch: &Scratch,
-        shards: ShardSet,
-        is_routed: bool,
-    ) -> Fanout {
+    /// patterns in `scratch`, and `shards`.
+    pub(super) fn fan_out(&self, subject: &[u8], scratch: &Scratch, shards: ShardSet) -> Fanout {
         let mut fanout = Fanout {
             shards,
             links: scratch.links.clone(),
@@ -284,23 +278,11 @@ impl Subscribers {
                 .count(price::NODE + group.name.len() / price::SUBJECT_BYTES);
             merged.parts.push((id, merged.here));
             merged.here = merged.here.saturating_add(group.weight());
-            let elsewhere = group.elsewhere.iter().copied();
-            merge(
-                &mut merged.elsewhere,
-                elsewhere.clone().filter(|(_, weight)| *weight != FAR),
-            );
-            let far_shard = elsewhere.clone().find(|(_, weight)| *weight == FAR);
-            merged.far_shard = merged.far_shard.or_else(|| Some(far_shard?.0));
-            let links = group.links.iter().copied();
-            let near = links
-                .clone()
-                .filter(|(_, weight)| weight & FAR == 0 && !is_routed);
-            merge(&mut merged.links, near);
-            let far = links.filter(|(_, weight)| weight & FAR != 0);
-            merge(
-                &mut merged.far,
-                far.map(|(slot, weight)| (slot, weight & !FAR)),
-            );
+            merge(&mut merged.elsewhere, group.elsewhere.iter().copied());
+            merge(&mut merged.links, near(&group.links));
+            merge(&mut merged.far, far(&group.links));
+            merge(&mut merged.links_elsewhere, near(&group.links_elsewhere));
+            merge(&mut merged.far_elsewhere, far(&group.links_elsewhere));
         }
         let mut groups = std::mem::take(&mut fanout.groups);
         for group in &mut groups {
@@ -312,13 +294,18 @@ impl Subscribers {
                 fanout.hides_from_members |= self.hides_some();
                 fanout.unlisted = fanout.unlisted.saturating_add(group.here);
             }
+            if !group.links_elsewhere.is_empty() {
+                let links = group.links_elsewhere.iter();
+                (group.elsewhere).extend(links.map(|(link, weight)| (link.shard, *weight)));
+                add_up(&mut group.elsewhere);
+            }
             group.linked = sum(&group.links);
             let others = sum(&group.elsewhere).saturating_add(group.linked);
             group.weight = others.saturating_add(group.here);
             fanout.has_links |= group.linked > 0 || !group.far.is_empty();
         }
         let has_members = |group: &GroupFanout| {
-            group.weight > 0 || !group.far.is_empty() || group.far_shard.is_some()
+            group.weight > 0 || !group.far.is_empty() || !group.far_elsewhere.is_empty()
         };
         if !groups.iter().all(has_members) {
             // The subject is hidden from all of their members.
@@ -417,6 +404,20 @@ impl Subscribers {
         let found = fanout.names.find(self.groups.name_hash(name), is_it);
         found.map(|index| index as usize)
     }
+}
+
+/// The links whose members are in this cluster.
+fn near<K: Copy>(links: &[(K, u32)]) -> impl Iterator<Item = (K, u32)> {
+    links
+        .iter()
+        .copied()
+        .filter(|(_, weight)| weight & FAR == 0)
+}
+
+/// The other links, with the number of their members.
+fn far<K: Copy>(links: &[(K, u32)]) -> impl Iterator<Item = (K, u32)> {
+    let far = links.iter().filter(|(_, weight)| weight & FAR != 0);
+    far.map(|(link, weight)| (*link, weight & !FAR))
 }
 
 /// So many groups of an answer are searched by comparing names one by one.

@@ -49,14 +49,14 @@ impl Interest {
     /// groups too.
     pub fn has_subscription(&self, account: AccountId, subject: &[u8], is_plain: bool) -> bool {
         let hash = self.hash(subject);
-        let links = Layer::links(account);
-        if self.remote.digest.has_literal(links, subject) || self.has_nameless(account, hash) {
+        let of_links = || self.remote.layers().map(|layer| layer.of(account));
+        let is_digested = |layer| self.remote.digest.has_literal(layer, subject);
+        if of_links().any(is_digested) || self.has_nameless(account, hash) {
             return true;
         }
-        let layers = [Layer::own(account), Layer::importers(account), links];
-        let mut found = layers
-            .into_iter()
-            .filter_map(|layer| self.patterns.find_literal(layer, subject, hash));
+        let of_clients = [Layer::own(account), Layer::importers(account)];
+        let layers = of_clients.into_iter().chain(of_links());
+        let mut found = layers.filter_map(|layer| self.patterns.find_literal(layer, subject, hash));
         found.any(|id| {
             let wanted = &self.patterns[id];
             !is_plain || wanted.plain != NONE || !wanted.shards.is_empty()
@@ -65,13 +65,14 @@ impl Interest {
 
     /// Whether another server has announced exactly this pattern, to any shard.
     pub fn is_linked(&self, account: AccountId, pattern: &[u8]) -> bool {
-        let (layer, Some(pattern)) = (Layer::links(account), Pattern::new(pattern)) else {
+        let Some(pattern) = Pattern::new(pattern) else {
             return false;
         };
-        let is_digested = |pattern| !self.remote.digest.find(layer, pattern).is_empty();
-        self.patterns
-            .find(self.patterns.key(layer, pattern))
-            .is_some()
-            || Prefixed::new(pattern).is_some_and(is_digested)
+        self.remote.layers().any(|layer| {
+            let layer = layer.of(account);
+            let is_digested = |pattern| !self.remote.digest.find(layer, pattern).is_empty();
+            let key = self.patterns.key(layer, pattern);
+            self.patterns.find(key).is_some() || Prefixed::new(pattern).is_some_and(is_digested)
+        })
     }
 }

@@ -63,6 +63,11 @@ impl Announcements {
         });
     }
 
+    /// Adds one that replaces no other, and is never replaced.
+    pub(super) fn append(&mut self, wants: &Wants<'_>) {
+        self.parcel.put_wants(wants);
+    }
+
     /// Takes the announcements for the next push. `None` if there are none.
     pub(super) fn take(&mut self, stamp: Now) -> Option<Arc<Announced>> {
         if self.is_empty() {

@@ -124,6 +124,10 @@ pub struct Lanes {
     board: Arc<Board>,
     /// Every other shard gets the same.
     announcements: Announcements,
+    /// See [`Lanes::set_passing`].
+    passing: Vec<u8>,
+    /// The peers that may have been told something else.
+    to_tell_passing: ShardSet,
     last_stamp: Now,
     drain: Drain,
 }
@@ -170,6 +174,8 @@ struct Peer {
     steps_before: usize,
     /// Parcels of messages that found the lane full, oldest first.
     waiting: VecDeque<Parcel>,
+    /// What the last [`Item::Passing`] for it has said.
+    passing: Vec<u8>,
 }
 
 /// The writing ends of the lanes to a peer.
@@ -218,6 +224,8 @@ fn build_with(shards: u8, parcels: usize, announcements: usize) -> Vec<Lanes> {
         unhurried: ShardSet::EMPTY,
         board: Arc::default(),
         announcements: Announcements::default(),
+        passing: Vec::new(),
+        to_tell_passing: ShardSet::EMPTY,
         last_stamp: Now::ZERO,
         drain: Drain::new(ShardId(shard), shards),
     };
@@ -280,6 +288,21 @@ impl Lanes {
         if self.peers.0.len() > 1 {
             self.announcements.put(wants);
         }
+    }
+
+    /// Announces a change. It is not merged with others, and keeps its order among them.
+    pub fn announce_change(&mut self, wants: &Wants<'_>) {
+        if self.peers.0.len() > 1 {
+            self.announcements.append(wants);
+        }
+    }
+
+    /// Says what holds for all items that are packed from now on, beside what they say themselves.
+    /// A shard is told when it gets such an item, and only if that is news to it.
+    pub fn set_passing(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+        self.passing.clear();
+        write(&mut self.passing);
+        self.to_tell_passing = ShardSet::from_bits(u64::MAX);
     }
 
     /// Packs a message for one other shard.
@@ -469,6 +492,26 @@ impl Lanes {
     /// The open parcel for another shard. The caller packs something into it.
     #[inline]
     fn open(&mut self, shard: ShardId) -> &mut Parcel {
+        if self.to_tell_passing.contains(shard) {
+            self.tell_passing(shard);
+        }
+        self.parcel_for(shard)
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn tell_passing(&mut self, shard: ShardId) {
+        self.to_tell_passing.remove(shard);
+        if self.peers[shard].passing != self.passing {
+            self.parcel_for(shard);
+            let peer = &mut self.peers[shard];
+            peer.passing.clone_from(&self.passing);
+            peer.messages.put_passing(&self.passing);
+        }
+    }
+
+    #[inline]
+    fn parcel_for(&mut self, shard: ShardId) -> &mut Parcel {
         let peer = &mut self.peers[shard];
         if peer.messages.has_no_buffer() {
             self.open.insert(shard);

@@ -15,6 +15,7 @@
 //! | `HostMessage` | a value for the streams of an account | see below |
 //! | `Shown` | a message that shows another subject | see below |
 //! | `InSeries` | a message that probably goes where the one before it has gone | see below |
+//! | `Passing` | what the lines of a link have said beside the next messages | see below |
 //!
 //! A parcel can be lost only with its shard, and a dead shard ends the process.
 //!
@@ -79,6 +80,8 @@ pub enum Item<'a> {
     Shown(&'a [u8], Carried<'a>),
     /// One message for plain subscriptions, and the subject that they see if it is another one.
     InSeries(Option<&'a [u8]>, Carried<'a>),
+    /// It holds for the later items of the lane ([`super::Lanes::set_passing`]).
+    Passing(&'a [u8]),
 }
 
 /// What the publisher's shard wants to know about a traced message. It travels with the message.
@@ -189,6 +192,7 @@ const HOST_MESSAGE: u8 = 13;
 const PAUSE_STALL: u8 = 14;
 const TRAIN: u8 = 16;
 const IN_SERIES: u8 = 15;
+const PASSING: u8 = 17;
 
 impl Parcel {
     /// An empty parcel with the buffer of an old one.

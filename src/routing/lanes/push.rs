@@ -191,6 +191,7 @@ impl Peer {
             steps: 0,
             steps_before: 0,
             waiting: VecDeque::new(),
+            passing: Vec::new(),
         }
     }
 

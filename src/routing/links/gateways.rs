@@ -10,7 +10,7 @@
 //!   has no link to this server.
 
 use super::dials::between;
-use super::link::{Dismissal, EDGE_SHARD, EdgeFacts, FIRST_GATEWAY_NUMBER, Link, LinkFacts};
+use super::link::{Dismissal, EdgeFacts, FIRST_GATEWAY_NUMBER, Link, LinkFacts};
 use super::link::{LinkNews, LinkOrder};
 use super::membership::{Effect, Introduction, URL_BYTES_MAX, URLS_MAX};
 use super::retries::{DialStatus, Phase, Retries};
@@ -245,7 +245,7 @@ impl Gateways {
         now: Now,
     ) -> Option<LinkFacts> {
         let cluster = dialling(&mut self.clusters, dial)?;
-        let link = link(dial.id);
+        let link = Link::numbered(dial.id);
         cluster.retries.mark_up(link, now);
         cluster.credentials = met.credentials.clone();
         cluster.server_name.clone_from(&met.info.server_name);
@@ -298,7 +298,7 @@ impl Gateways {
         // The server has lost its last link, although this one has not noticed.
         self.close_inbound(Dismissal::Replaced, |old| old.server_id == info.server_id);
         self.last_number += 1;
-        let link = link(self.last_number);
+        let link = Link::numbered(self.last_number);
         self.inbound.push(Inbound {
             link,
             cluster: info.gateway.clone(),
@@ -533,13 +533,6 @@ impl OtherCluster {
             false => PAUSE_MIN,
         };
         retries.plan(between(rng, pause, pause + JITTER), now);
-    }
-}
-
-fn link(number: u64) -> Link {
-    Link {
-        number: ClientNumber(number),
-        shard: EDGE_SHARD,
     }
 }
 

@@ -9,7 +9,7 @@
 //!   While none is reached, it shrinks: such dials cost no hub any work.
 
 use super::dials::between;
-use super::link::{Dismissal, EDGE_SHARD, EdgeFacts, FIRST_HUB_NUMBER, Link, LinkFacts};
+use super::link::{Dismissal, EdgeFacts, FIRST_HUB_NUMBER, Link, LinkFacts};
 use super::link::{LinkNews, LinkOrder, Share, SizeLimit};
 use super::membership::{Effect, Introduction, URL_BYTES_MAX, URLS_MAX};
 use super::retries::{DialStatus, Phase, Retries};
@@ -178,10 +178,7 @@ impl Hubs {
     /// The hub has let this server in with the `INFO` in `met`. `None` if the dial is outdated.
     pub fn dialled(&mut self, dial: &HubDial, met: Introduction, now: Now) -> Option<LinkFacts> {
         let remote = dialling(&mut self.remotes, dial)?;
-        let link = Link {
-            number: ClientNumber(FIRST_HUB_NUMBER + dial.id),
-            shard: EDGE_SHARD,
-        };
+        let link = Link::numbered(FIRST_HUB_NUMBER + dial.id);
         remote.retries.mark_up(link, now);
         remote.pass(dial.passed);
         remote.tried = 0;

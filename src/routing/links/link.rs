@@ -10,8 +10,8 @@ use trunkline_configuration::config::cluster::Compression;
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::route::greeting::{GROWTH_BYTES, RouteInfo, Rules};
 
-/// The shard that has all links of a server with leaf nodes or gateways (docs/decisions/0026).
-pub const EDGE_SHARD: ShardId = ShardId(0);
+/// The shard that is prepared for links from the start (docs/decisions/0026).
+pub const FIRST_LINK_SHARD: ShardId = ShardId(0);
 
 /// Routes count from 1, and an accepted leaf node keeps the number that it had as a client. The
 /// links to hubs and to other clusters count from here, beyond the reach of both.
@@ -23,8 +23,26 @@ pub(super) const FIRST_GATEWAY_NUMBER: u64 = 2_000_000_000_000;
 pub struct Link {
     /// `rid` in the log and in the monitor. It is never used again.
     pub number: ClientNumber,
-    /// The shard that has the connection.
+    /// The shard that has the connection. Only that shard knows of its moves.
     pub shard: ShardId,
+}
+
+impl Link {
+    /// A link that has not been given to a shard yet.
+    pub(super) fn numbered(number: u64) -> Link {
+        Link {
+            number: ClientNumber(number),
+            shard: FIRST_LINK_SHARD,
+        }
+    }
+}
+
+/// Names a link on all shards, and over its moves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LinkName {
+    pub number: ClientNumber,
+    /// A leaf node that has dialled has the number of a client, which a route may have too.
+    pub is_accepted_leaf: bool,
 }
 
 /// The place of a link among the links to one remote.
@@ -198,6 +216,13 @@ impl LinkFacts {
     #[inline]
     pub fn kind(&self) -> LinkKind {
         self.edge.as_ref().map_or(LinkKind::Route, |edge| edge.kind)
+    }
+
+    pub fn name(&self) -> LinkName {
+        LinkName {
+            number: self.link.number,
+            is_accepted_leaf: self.kind().is_leaf() && !self.is_dialled,
+        }
     }
 
     /// What the remote runs, for people.

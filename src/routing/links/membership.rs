@@ -51,8 +51,6 @@ pub struct Setup {
     pub options: Cluster,
     /// The accounts with links of their own: the system account, and those of the options.
     pub pinned: Arc<[String]>,
-    /// Links are spread over so many shards.
-    pub shards: u8,
 }
 
 /// What the driver has to do.

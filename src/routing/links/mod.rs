@@ -12,6 +12,7 @@
 //! | `dials` | which address to dial next, and when |
 //! | `gateways` | the other clusters: dials, gossip and admission |
 //! | `hubs` | the remotes that this server dials as a leaf node |
+//! | `placement` | the shard on which a new link begins |
 //! | `retries` | how far the dials of a cluster or a hub have come |
 //!
 //! Invariant: everything that a server announces for one account goes to a remote on one link. The
@@ -24,6 +25,7 @@ mod hubs;
 mod kind;
 mod link;
 mod membership;
+mod placement;
 mod retries;
 
 #[cfg(test)]
@@ -35,9 +37,10 @@ pub use gateways::{DUPLICATE_NAME, GatewayDial, GatewaySetup, Gateways, Neighbou
 pub use hubs::{HubDial, Hubs};
 pub use kind::{Family, LinkKind, Source};
 pub use link::{
-    Dismissal, EDGE_SHARD, EdgeFacts, Link, LinkFacts, LinkNews, LinkOrder, RouteSlot, Share,
-    SizeLimit,
+    Dismissal, EdgeFacts, FIRST_LINK_SHARD, Link, LinkFacts, LinkName, LinkNews, LinkOrder,
+    RouteSlot, Share, SizeLimit,
 };
 pub use membership::replicas::{ReplicaDial, ReplicaLinkFacts};
 pub use membership::{Effect, Introduction, Membership, MeshStatus, Refusal, Setup};
+pub use placement::Placement;
 pub use retries::DialStatus;

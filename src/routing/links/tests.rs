@@ -36,7 +36,6 @@ fn server(id: &str, routes: &[&str]) -> Membership {
         own: info(id),
         options,
         pinned: [].into(),
-        shards: 1,
     };
     Membership::new(setup, 7, Now::ZERO)
 }

@@ -52,8 +52,9 @@ pub(super) struct Awaited {
     look_at: Option<Now>,
 }
 
+/// The requests that have left on one link.
 #[derive(Debug)]
-struct OfLink {
+pub(super) struct OfLink {
     /// `None` when the link has ended.
     link: Option<Slot>,
     trail: Trail,
@@ -115,6 +116,26 @@ impl Awaited {
         }
     }
 
+    /// Whether the server behind a link counts as down.
+    pub(super) fn is_down(&self, link: Slot) -> bool {
+        self.down.contains(&link)
+    }
+
+    /// Takes out the requests of a link that moves to another shard, where their answers will come.
+    pub(super) fn take_link(&mut self, link: Slot) -> Option<OfLink> {
+        let own = self.all.swap_remove(self.place_of(link)?);
+        self.share_pages();
+        Some(own)
+    }
+
+    /// Takes in the requests of a link that has come from another shard.
+    pub(super) fn put_link(&mut self, link: Slot, mut own: OfLink) {
+        own.link = Some(link);
+        self.look_by(own.lost_at.min(own.asked_at.after(KEPT_FOR)));
+        self.all.push(own);
+        self.share_pages();
+    }
+
     /// A message for a queue group is dropped, because that has no member left.
     #[cold]
     pub(super) fn miss_group(&mut self, copy: &Copy<'_>, name: &[u8], watch: &impl Watch) {
@@ -168,7 +189,10 @@ impl<W: Watch> Delivering<'_, W> {
             }
             _ => return,
         };
-        let is_down = self.links.awaited.down.contains(&link);
+        if self.links.moving.has_left(link) || self.is_served_elsewhere(link) {
+            return;
+        }
+        let is_down = self.links.awaited.is_down(link);
         // The subscriptions of a vanished server outlast it. Any other one may be its successor's.
         let has_others =
             || fanout.links.len() > 1 || !fanout.targets.is_empty() || !fanout.shards.is_empty();

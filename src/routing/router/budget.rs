@@ -57,6 +57,7 @@ impl<W: Watch> Delivering<'_, W> {
     ) -> (usize, usize) {
         if let Recipients::Many(fanout) = answer.recipients()
             && let Some(group) = fanout.only_group()
+            && !copy.may_be_refused(group)
         {
             let each = fanout.price(copy.run.first.tail.len()) + self.price_of_refusals(fanout);
             if copy.run.count == 1 {

@@ -8,13 +8,13 @@
 
 use super::observed::Observed;
 use super::outbox::{Delivered, Incoming, Passage, StreamTicket, sink_key};
+use super::picking::{Among, Far};
 use super::relay::{NotedTail, imports_copy};
 use super::sharing::Shares;
 use super::watch::{Miss, Watch};
 use super::{Counters, Links, Outboxes};
 use crate::interest::{
-    Answer, Audience, Fanout, GroupFanout, Recipients, Subscribers, SubscriptionId, Tallies,
-    Target, sum_of_weights,
+    Answer, Audience, Fanout, GroupFanout, Recipients, Subscribers, SubscriptionId, Tallies, Target,
 };
 use crate::lanes::{Lanes, Routing};
 use bytes::Bytes;
@@ -82,6 +82,14 @@ macro_rules! delivering {
 }
 pub(super) use delivering;
 
+/// Who gets a message for a queue group.
+enum Picked {
+    /// A member of this shard, or one behind its links.
+    Here,
+    Shard(ShardId),
+    None,
+}
+
 /// Lists that are filled anew for each message. They are kept because they have memory.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
@@ -89,6 +97,8 @@ pub(super) struct Scratch {
     picks: Vec<(ShardId, usize)>,
     /// The same for the links of this shard.
     pub(super) link_picks: Vec<(Slot, usize)>,
+    /// The members that each other shard has for one message.
+    pub(super) weights: Vec<(ShardId, u32)>,
     /// The queue groups in which no member has taken a message of another server.
     pub(super) unserved: Vec<usize>,
     /// The beginning of a line for a link.
@@ -491,18 +501,49 @@ impl<W: Watch> Delivering<'_, W> {
             };
             if is_served {
                 reached = true;
-            } else if let Some(shard) = pick_shard(group, self.rng) {
-                shards.insert(shard);
-                self.scratch.picks.push((shard, index));
-            } else if self.pick_far(copy, fanout, index) {
-                reached = true;
-            } else if copy.is_routed() {
-                self.scratch.unserved.push(index);
-            } else {
-                self.counters.refused_by_group += 1;
+                continue;
+            }
+            let picked = match self.pick_shard(copy, group) {
+                Some(shard) => Picked::Shard(shard),
+                None => self.pick_without_shard(copy, fanout, index, number),
+            };
+            match picked {
+                Picked::Here => reached = true,
+                Picked::Shard(shard) => {
+                    shards.insert(shard);
+                    self.scratch.picks.push((shard, index));
+                }
+                Picked::None if copy.is_routed() => self.scratch.unserved.push(index),
+                Picked::None => self.counters.refused_by_group += 1,
             }
         }
         (reached, shards)
+    }
+
+    /// No other shard has a member in this cluster that takes a message. `number` is that of the
+    /// member that was drawn.
+    #[inline(never)]
+    fn pick_without_shard(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        index: usize,
+        number: u32,
+    ) -> Picked {
+        let group = &fanout.groups[index];
+        let served = group.served_here();
+        let untried = number.checked_rem(served).filter(|_| number >= served);
+        if untried.is_some_and(|number| self.pick_here(copy, fanout, index, number)) {
+            return Picked::Here;
+        }
+        match self.pick_far(copy, fanout, group, Among::All) {
+            Some(Far::Link(slot)) => {
+                self.scratch.link_picks.push((slot, index));
+                Picked::Here
+            }
+            Some(Far::Shard(shard)) => Picked::Shard(shard),
+            None => Picked::None,
+        }
     }
 
     /// Delivers to the member of a group with that number, or to the next one that takes the
@@ -606,22 +647,6 @@ fn incoming<'a>(copy: &Copy<'a>, head: &'a [u8], trace: Option<StreamTicket>) ->
         is_imported: copy.routing.scope.audience() == Audience::SERVED,
         trace,
     }
-}
-
-/// Picks one of the other shards that have members, by the number of these. Far members come last.
-pub(super) fn pick_shard(group: &GroupFanout, rng: &mut Rng) -> Option<ShardId> {
-    let sum = sum_of_weights(&group.elsewhere);
-    if sum == 0 {
-        return group.far_shard;
-    }
-    let mut left = rng.below(sum);
-    for (shard, weight) in &group.elsewhere {
-        if left < *weight {
-            return Some(*shard);
-        }
-        left -= weight;
-    }
-    None
 }
 
 /// A shared copy of a large tail that several outboxes or parcels will hold.

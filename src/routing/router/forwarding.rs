@@ -18,6 +18,7 @@
 
 use super::delivering::{Copy, Delivering, delivering};
 use super::outbox::Delivered;
+use super::picking::{Among, Far};
 use super::watch::{Onward, Shown, Unwatched, Watch};
 use super::{API_GROUP_PREFIX, Publisher, Router};
 use super::{OpenLink, Oversized};
@@ -37,7 +38,7 @@ pub(super) const HANDED_ON: u8 = 2;
 /// before it considers the members on other servers too.
 pub(super) const HOPS_PER_SERVER: u8 = 4;
 /// [`Routing::hops`] from which on a message goes to no nats-server.
-const FOR_TRUNKLINES_ONLY: u8 = 8 * HOPS_PER_SERVER;
+pub(super) const FOR_TRUNKLINES_ONLY: u8 = 8 * HOPS_PER_SERVER;
 /// The marker and the blanks of a line with queue groups, and the empty length of its headers.
 const GROUPS_FRAME_BYTES: usize = 4;
 
@@ -202,15 +203,18 @@ impl Router {
 }
 
 /// All links, from the one on behind which the member with this number is.
-pub(super) fn from_number(links: &[(Slot, u32)], number: u32) -> impl Iterator<Item = Slot> {
+pub(super) fn from_number<K: std::marker::Copy>(
+    links: &[(K, u32)],
+    number: u32,
+) -> impl Iterator<Item = K> {
     let mut left = number;
-    let is_passed = |(_, weight): &&(Slot, u32)| {
+    let is_passed = |(_, weight): &&(K, u32)| {
         let is_passed = left >= *weight;
         left = left.saturating_sub(*weight);
         is_passed
     };
     let (before, from) = links.split_at(links.iter().take_while(is_passed).count());
-    from.iter().chain(before).map(|(slot, _)| *slot)
+    from.iter().chain(before).map(|(link, _)| *link)
 }
 
 /// [`Routing::hops`] of a message that other servers have handed on.
@@ -263,13 +267,22 @@ impl<W: Watch> Delivering<'_, W> {
             let group = &fanout.groups[index];
             let number = self.rng.below(group.served_here().max(1));
             let is_served = self.pick_here(copy, fanout, index, number)
-                || self.pick_far(copy, fanout, index)
+                || self.pick_far_here(copy, fanout, index)
                 || self.hand_on(copy, fanout, group, 0);
             if !is_served && copy.is_routed() {
                 self.scratch.unserved.push(index);
             }
         }
         self.deliver_to_links(copy, fanout, plain)
+    }
+
+    /// Notes a link of this shard with far members of a group. Returns whether one takes the message.
+    fn pick_far_here(&mut self, copy: &Copy<'_>, fanout: &Fanout, index: usize) -> bool {
+        let far = self.pick_far(copy, fanout, &fanout.groups[index], Among::Own);
+        if let Some(Far::Link(slot)) = far {
+            self.scratch.link_picks.push((slot, index));
+        }
+        far.is_some()
     }
 
     /// Drops messages for a queue group that has no member left.
@@ -329,6 +342,7 @@ impl<W: Watch> Delivering<'_, W> {
         let suits_nats_server = !has_copy && hops < FOR_TRUNKLINES_ONLY;
         self.links.get(slot).filter(|link| {
             (link.is_trunkline || suits_nats_server)
+                && !self.is_served_elsewhere(slot)
                 && self.outboxes.pending(slot) + copy.run.first.tail.len() <= link.terms.pending_max
                 && self.links.may_pass(link, &copy.routing)
                 && link.exports_to_group(copy, &group.name, self.subscribers.accounts())
@@ -375,6 +389,9 @@ impl<W: Watch> Delivering<'_, W> {
         slot: Slot,
         names: impl ExactSizeIterator<Item = &'p [u8]> + Clone,
     ) -> bool {
+        if self.is_served_elsewhere(slot) {
+            return true;
+        }
         if self.links.relays() {
             return self.relay_to_link(copy, slot, names);
         }
@@ -497,14 +514,14 @@ impl<W: Watch> Delivering<'_, W> {
                     .filter(|_| has_headers_too_many)
                     .unwrap_or(0);
             let shared = copy.shared.map(|tail| tail.slice(skipped as usize..));
-            link.fill(self.outboxes, |outboxes| {
+            link.deliver(self.outboxes, |outboxes| {
                 let bodies = run.tails().map(|tail| &tail[skipped as usize..]);
                 bodies.fold(Delivered::No, |_, body| {
                     outboxes.deliver(slot, head, body, shared.as_ref(), size)
                 })
             })
         } else {
-            link.fill(self.outboxes, |outboxes| match count {
+            link.deliver(self.outboxes, |outboxes| match count {
                 1 => outboxes.deliver(slot, head, message.tail, copy.shared, size),
                 _ => outboxes.deliver_run(slot, head, &run, None).1,
             })

@@ -10,15 +10,18 @@
 //!   gets the list of all subscriptions, a line may come twice.
 
 use super::awaited::Awaited;
+use super::directory::Directory;
 use super::far_holds::FarHolds;
+use super::moving_links::MovingLinks;
+use super::preparing::Preparation;
 use super::relay::{Edge, Relay};
 use super::{LinkTerms, Outboxes, Router, Traffic};
 use crate::account::Accounts;
 use crate::interest::{Cursor, Entry, LinkInterest, RemoteWish, TooMuch, Wants, led_subject};
-use crate::links::{Family, LinkKind, Share};
+use crate::links::{Family, LinkKind, LinkName, Share};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::price;
-use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, Slot};
+use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId, Slot};
 use trunkline_base::key_map::KeyMap;
 use trunkline_protocols::protocol::route::marks::NameHash;
 use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, writer};
@@ -40,12 +43,19 @@ const LOCAL_ONLY: [&[u8]; 3] = [
 pub const FOREIGN_VOTES: &[u8] = b"$NRG.V._meta_";
 
 /// The links of a shard.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Links {
+    pub(super) shard: ShardId,
     /// The routes, in the order of their slots.
     all: Vec<OpenLink>,
     /// Leaf nodes and gateways, by slot. There may be very many.
     edges: Vec<Option<Box<OpenLink>>>,
+    /// The slots of both.
+    pub(super) named: BTreeMap<LinkName, Slot>,
+    /// The links of the other shards.
+    pub(super) directory: Directory,
+    pub(super) preparation: Preparation,
+    pub(super) moving: MovingLinks,
     pub(super) relay: Option<Box<Relay>>,
     pub(super) holds: FarHolds,
     pub(super) awaited: Awaited,
@@ -88,7 +98,7 @@ impl LinkTraffic {
 }
 
 /// A link, as the router sees it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct OpenLink {
     pub id: ConnectionId,
     pub number: ClientNumber,
@@ -115,6 +125,27 @@ struct Change {
 }
 
 impl Links {
+    pub(super) fn new(shard: ShardId) -> Links {
+        Links {
+            shard,
+            all: Vec::new(),
+            edges: Vec::new(),
+            named: BTreeMap::new(),
+            directory: Directory::default(),
+            preparation: Preparation::new(shard),
+            moving: MovingLinks::default(),
+            relay: None,
+            holds: FarHolds::default(),
+            awaited: Awaited::default(),
+            noted: Vec::new(),
+            fading: BTreeMap::new(),
+            listing: BTreeSet::new(),
+            has_listed: false,
+            traffic: KeyMap::default(),
+            oversized: None,
+        }
+    }
+
     pub fn get(&self, slot: Slot) -> Option<&OpenLink> {
         match self.edges.get(slot.index()) {
             Some(Some(edge)) => Some(edge),
@@ -142,13 +173,11 @@ impl Links {
         self.all.iter()
     }
 
-    pub fn add(&mut self, link: OpenLink) {
+    pub(super) fn add(&mut self, link: OpenLink) {
         let index = link.id.slot.index();
+        self.named.insert(link.name(), link.id.slot);
         if let Some(edge) = &link.edge {
-            let relay = self
-                .relay
-                .as_mut()
-                .expect("edges are on the shard that relays");
+            let relay = self.relay.as_mut().expect("a server with edges relays");
             relay.add(&link, edge);
             self.edges
                 .resize_with(self.edges.len().max(index + 1), || None);
@@ -160,10 +189,12 @@ impl Links {
 
     pub(super) fn remove(&mut self, slot: Slot) -> Option<OpenLink> {
         self.listing.remove(&slot);
-        match self.place_of(slot) {
-            Ok(place) => Some(self.all.remove(place)),
-            Err(_) => self.edges.get_mut(slot.index())?.take().map(|link| *link),
-        }
+        let link = match self.place_of(slot) {
+            Ok(place) => self.all.remove(place),
+            Err(_) => *self.edges.get_mut(slot.index())?.take()?,
+        };
+        self.named.remove(&link.name());
+        Some(link)
     }
 
     pub fn traffic_by(&self, account: AccountId, family: Family) -> LinkTraffic {
@@ -186,6 +217,11 @@ impl Links {
         !self.fading.is_empty()
     }
 
+    /// The interest whose end the links have not been told.
+    pub(super) fn fading(&self) -> impl Iterator<Item = Entry<'_>> {
+        self.fading.keys().map(Change::entry)
+    }
+
     /// Notes what this shard announces to the other shards.
     #[inline]
     pub(super) fn note(&mut self, wants: &Wants<'_>) {
@@ -206,7 +242,7 @@ impl Links {
 
     #[inline]
     fn are_concerned_by(&self, wants: &Wants<'_>) -> bool {
-        (!self.all.is_empty() || self.relays()) && !wants.layer.is_links()
+        (!self.all.is_empty() || self.keeps_books()) && !wants.layer.is_links()
     }
 
     fn place_of(&self, slot: Slot) -> Result<usize, usize> {
@@ -297,6 +333,7 @@ impl Router {
     /// Takes back some interest that has ended on another shard.
     pub fn take_back_faded(&mut self) {
         if let Some((change, _)) = self.links.fading.pop_first() {
+            self.links.moving.note_of_clients(change.entry());
             let weight = self.weight_on_links(change.entry());
             self.tell_links(change.entry(), weight);
         }
@@ -313,6 +350,7 @@ impl Router {
     #[inline(never)]
     fn tell_links_own(&mut self, change: &Change, has_ended: bool) {
         let entry = change.entry();
+        self.links.moving.note_of_clients(entry);
         let holders = self.interest.ledger_weight(entry);
         self.charge(price::SUBSCRIPTION);
         let weight = on_link(entry, holders);
@@ -343,6 +381,7 @@ impl Router {
     #[inline(never)]
     pub(super) fn tell_links_of_peer(&mut self, wants: &Wants<'_>, before: u32) {
         let change = Change::of(wants);
+        self.links.moving.note_of_clients(change.entry());
         let weight = self.weight_on_links(change.entry());
         let told = self.links.take_fading(&change).unwrap_or(before);
         if told == weight {
@@ -358,7 +397,7 @@ impl Router {
     }
 
     #[inline(never)]
-    fn weight_on_links(&mut self, entry: Entry<'_>) -> u32 {
+    pub(super) fn weight_on_links(&mut self, entry: Entry<'_>) -> u32 {
         self.charge(price::SUBSCRIPTION / 2);
         on_link(entry, self.interest.ledger_weight(entry))
     }
@@ -379,7 +418,7 @@ impl Router {
         }
         let each = price::OPERATION + entry.pattern.len() / price::COPIED;
         interest.budget.charge(each * links.all.len());
-        if self.links.relays() {
+        if self.links.keeps_books() {
             self.relay_of_clients(entry, weight);
         }
     }
@@ -403,6 +442,16 @@ impl OpenLink {
         act: impl FnOnce(&mut Outboxes) -> T,
     ) -> T {
         outboxes.with_limit(self.terms.pending_max * 2, act)
+    }
+
+    /// The same for messages, which the link may get while it moves.
+    #[inline]
+    pub(super) fn deliver<T>(
+        &self,
+        outboxes: &mut Outboxes,
+        act: impl FnOnce(&mut Outboxes) -> T,
+    ) -> T {
+        self.fill(outboxes, |outboxes| outboxes.past_gate(self.id.slot, act))
     }
 
     pub(super) fn write(&self, outboxes: &mut Outboxes, say: impl FnOnce(&mut Vec<u8>)) {

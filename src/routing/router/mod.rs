@@ -12,6 +12,9 @@
 //! | `sharing` | runs of messages for a queue group |
 //! | `series` | consecutive messages of streams for one recipient |
 //! | `links`, `forwarding` | interest and messages between this server and others |
+//! | `picking` | the shard or the link that gets a message for a queue group |
+//! | `directory`, `link_mail` | the links of other shards, and what shards say about links |
+//! | `preparing` | a shard learns what it needs for its first link |
 //! | `far_holds` | holds publishers for the streams of other servers |
 //! | `terms` | which subjects may pass a link |
 //! | `relay` | from link to link, with leaf nodes and gateways |
@@ -21,6 +24,7 @@
 //! | `awaited` | requests for streams that a lost server has taken with it |
 //! | `shown` | permissions for deliveries of JetStream |
 //! | `moving` | subscriptions and messages of connections that move to another shard |
+//! | `moving_links` | the same for links |
 //! | `budget` | what routing may cost |
 //! | `observed`, `watch` | deliveries that the log, clients or traces observe |
 //!
@@ -40,12 +44,17 @@ mod awaited;
 mod batch;
 mod budget;
 mod delivering;
+mod directory;
 mod far_holds;
 mod forwarding;
+mod link_mail;
 mod links;
 mod moving;
+mod moving_links;
 mod observed;
 mod outbox;
+mod picking;
+mod preparing;
 mod publishing;
 mod receivers;
 mod receiving;
@@ -63,8 +72,7 @@ mod tests;
 
 use crate::account::Accounts;
 use crate::interest::{
-    Detour, Entry, Hop, Interest, Layer, Memo, Recipients, Scope, SubscriptionId, TooMuch, Wants,
-    Wish,
+    Entry, Hop, Interest, Layer, Memo, Recipients, Scope, SubscriptionId, TooMuch, Wants, Wish,
 };
 use crate::lanes::Lanes;
 use delivering::Scratch;
@@ -83,12 +91,15 @@ use trunkline_base::subject::PatternSet;
 use trunkline_protocols::protocol::train::Place;
 
 pub use crate::lanes::{Origin, Sender};
+pub use crate::links::LinkName;
 pub use awaited::{LostRequest, RequestKind};
 pub use batch::Batch;
 pub use delivering::{Copy, SINK_SEES_SHOWN};
 pub use far_holds::HoldNotice;
 pub use forwarding::Routed;
+pub use link_mail::LinkMail;
 pub use links::{FOREIGN_VOTES, LinkTraffic, Links, OpenLink, Oversized};
+pub use moving_links::{LinkMove, LinkRest, MovedLink, Touched};
 pub use observed::{Asked, Delivery};
 pub use outbox::{
     BacklogLimits, Feeders, Filler, MovedOutbox, OutboxLimits, Outboxes, Shelved, SinkBatch,
@@ -96,7 +107,7 @@ pub use outbox::{
 };
 pub use publishing::{Published, Publisher};
 pub use receivers::{OtherResponders, PULL_MARK};
-pub use relay::{API_GROUP_PREFIX, ApiTurn, Edge, LOOP_PREFIX, Passing, RelayCursor, Relayed};
+pub use relay::{API_GROUP_PREFIX, ApiTurn, Edge, LOOP_PREFIX, RelayCursor, Relayed};
 pub use series::Series;
 pub use terms::{Border, LinkTerms, SystemApi};
 pub use train::{TrainTaken, TrainTries};
@@ -176,9 +187,9 @@ impl Router {
         Router {
             interest: Interest::new(accounts, secrets.next_u64()),
             outboxes,
+            links: Links::new(lanes.shard()),
             lanes,
             counters: Counters::default(),
-            links: Links::default(),
             now: Now::ZERO,
             given_back: Now::ZERO,
             rng: Rng::from_seed(secrets.next_u64()),
@@ -255,11 +266,6 @@ impl Router {
     /// Sets the memory for cached look-ups.
     pub fn limit_look_ups(&mut self, bytes: usize) {
         self.interest.limit_cache(bytes);
-    }
-
-    /// See [`Interest::do_without_names`].
-    pub fn do_without_names(&mut self) {
-        self.interest.do_without_names();
     }
 
     pub fn interest(&self) -> &Interest {
@@ -413,19 +419,30 @@ impl Router {
 
     /// Notes what another shard has announced.
     pub fn peer_wants(&mut self, peer: ShardId, wants: &Wants<'_>) {
-        if wants.layer.is_pulls() {
-            return self.note_pull(wants);
-        }
-        if wants.layer.is_detours() {
-            let detour = (wants.weight > 0).then_some(Detour::Shard(peer));
-            return self
-                .interest
-                .set_detour(wants.layer.account(), wants.pattern, detour);
+        if !wants.layer.has_patterns() {
+            return self.note_special(peer, wants);
         }
         let before = self.weight_before(wants);
         self.interest.peer_wants(peer, wants);
         if let Some(before) = before {
             self.tell_links_of_peer(wants, before);
+        }
+    }
+
+    /// Notes an announcement that is of no subscription.
+    #[inline(never)]
+    fn note_special(&mut self, peer: ShardId, wants: &Wants<'_>) {
+        let (layer, account) = (wants.layer, wants.layer.account());
+        if layer == Layer::pulls(account) {
+            self.note_pull(wants);
+        } else if layer == Layer::book(account) {
+            self.note_shift(wants);
+        } else if layer == Layer::ways_back(account) {
+            self.note_way_back(wants);
+        } else {
+            debug_assert_eq!(layer, Layer::moved_groups(account));
+            let this_shard = self.lanes.shard();
+            self.interest.note_moved_group(peer, this_shard, wants);
         }
     }
 

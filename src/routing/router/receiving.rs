@@ -1,10 +1,10 @@
 //! Messages that other shards send. *Hot path.*
 
-use super::Router;
 use super::budget::paid_part;
 use super::delivering::{Copy, Delivering, delivering};
 use super::moving::is_for_moving;
 use super::watch::{Unwatched, Watch};
+use super::{Origin, Router};
 use crate::interest::{Answer, Fanout, GroupFanout, Hop, Known, Memo, Recipients};
 use crate::lanes::{Carried, Routing};
 use trunkline_base::budget::price;
@@ -85,11 +85,18 @@ impl Router {
             let reached;
             (reached, count) = delivering.receive_for_links(&copy, carried, answer, budget);
             is_response = carried.plain && answer.hops().is_some_and(responds);
-            if carried.plain && !is_response && !is_filtered {
+            // The other shard cannot know that a link must refuse what another link has brought.
+            let is_refused = carried.publisher.origin() == Origin::Link && answer.has_plain_links();
+            let is_missed = carried.plain
+                && !is_response
+                && reached < count
+                && !is_refused
+                && !delivering.has_link_left(answer);
+            if is_missed && !is_filtered {
                 delivering.counters.dropped_interest_gone += (count - reached) as u64;
             }
             self.finish_shown(&copy, is_filtered, no_echo, &mut watch);
-            if reached == 0 && carried.plain && !is_response {
+            if reached == 0 && is_missed {
                 self.report_strays(&copy, count, &watch);
             }
             watch.conclude(&self.interest, subject);
@@ -101,7 +108,10 @@ impl Router {
             (reached, count) = delivering.route_here(&copy, answer, budget);
             is_response = !IS_FIRST && answer.hops().is_some_and(responds);
             let is_dropped = reached < count && !is_response && !is_filtered;
-            if is_dropped && !is_for_moving(answer, delivering.outboxes) {
+            if is_dropped
+                && !is_for_moving(answer, delivering.outboxes)
+                && !delivering.has_link_left(answer)
+            {
                 delivering.counters.dropped_interest_gone += (count - reached) as u64;
                 are_strays = reached == 0;
             }

@@ -184,7 +184,8 @@ impl Router {
             Way::Route(slot) => self.links.get(slot).is_some_and(|link| {
                 let has_terms = link.terms.permissions.is_some() || link.terms.border.is_some();
                 let is_plain = link.kind == LinkKind::Route && link.has_headers && !has_terms;
-                is_plain && !self.links.relays() && !is_observed(slot)
+                let is_settled = !self.links.moving.has(slot);
+                is_plain && is_settled && !self.links.relays() && !is_observed(slot)
             }),
             Way::Unknown | Way::General | Way::NoRecipient | Way::Shard(_) => true,
         };

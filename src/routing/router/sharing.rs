@@ -7,8 +7,9 @@
 //! Invariant: a connection gets the messages in their order. So a run is not divided if a
 //! connection may have several members.
 
-use super::delivering::{Copy, Delivering, pick_shard};
+use super::delivering::{Copy, Delivering};
 use super::forwarding::HOPS_PER_SERVER;
+use super::picking::{Among, Far};
 use super::watch::Watch;
 use crate::interest::{Fanout, GroupFanout};
 use crate::lanes::Routing;
@@ -193,7 +194,8 @@ impl<W: Watch> Delivering<'_, W> {
         number: u32,
     ) -> bool {
         let count = copy.run.count as u64;
-        let next = pick_shard(group, self.rng);
+        let next = self.pick_shard(copy, group);
+        let next = next.or_else(|| self.pick_far_shard(copy, fanout, group));
         if copy.routing.hops == 0 {
             match next {
                 Some(shard) => self.send_pick(copy, copy.run, group, shard),
@@ -206,7 +208,7 @@ impl<W: Watch> Delivering<'_, W> {
         }
         // This shard knows all members that were in the group before the message was published.
         let hops = copy.routing.hops;
-        let has_tried_enough = copy.is_routed() && hops % HOPS_PER_SERVER == HOPS_PER_SERVER - 1;
+        let has_tried_enough = copy.is_routed() && is_last_hop_here(hops);
         let next = next.filter(|_| hops <= QUEUE_HOPS_MAX && !has_tried_enough);
         match next {
             Some(shard) => {
@@ -218,6 +220,29 @@ impl<W: Watch> Delivering<'_, W> {
         }
         next.is_some()
     }
+
+    /// Another shard with a far member. That one does not know either which links are full, so the
+    /// search ends after a few shards.
+    #[cold]
+    fn pick_far_shard(
+        &mut self,
+        copy: &Copy<'_>,
+        fanout: &Fanout,
+        group: &GroupFanout,
+    ) -> Option<ShardId> {
+        if is_last_hop_here(copy.routing.hops) {
+            return None;
+        }
+        match self.pick_far(copy, fanout, group, Among::Others)? {
+            Far::Shard(shard) => Some(shard),
+            Far::Link(_) => None,
+        }
+    }
+}
+
+/// Whether a message has had all hops that count for one server.
+fn is_last_hop_here(hops: u8) -> bool {
+    hops % HOPS_PER_SERVER == HOPS_PER_SERVER - 1
 }
 
 /// The share for the member with that number, over all shards.

@@ -1,9 +1,8 @@
 //! Routers without shards around them: queue groups on several shards, and runs for outboxes that
 //! are nearly full.
 
-use super::delivering::pick_shard;
+use super::picking::draw;
 use super::*;
-use crate::interest::GroupFanout;
 use crate::lanes;
 use crate::links::{LinkKind, RouteSlot, Share};
 use trunkline_base::ids::{ClientNumber, ConnectionId};
@@ -202,10 +201,9 @@ fn picks_are_proportional_to_members_across_shards_and_follow_them() {
 
 #[test]
 fn other_shards_are_picked_as_often_as_they_have_members() {
-    let mut group = GroupFanout::default();
-    group.elsewhere = vec![(ShardId(1), 1), (ShardId(2), 3)];
+    let weights = [(ShardId(1), 1), (ShardId(2), 3)];
     let mut rng = Rng::from_seed(3);
-    let picks = (0..8000).map(|_| pick_shard(&group, &mut rng));
+    let picks = (0..8000).map(|_| draw(&weights, &mut rng));
     let of_first = picks.filter(|pick| *pick == Some(ShardId(1))).count();
     assert!(about(8000, 1, 4).contains(&(of_first as u64)), "{of_first}");
 }
@@ -450,10 +448,10 @@ fn a_message_can_show_another_subject() {
 
 #[test]
 fn subscriptions_behind_links_count_on_each_shard() {
-    use crate::interest::{LinkInterest, RemoteWish};
+    use crate::interest::{LinkInterest, LinkLayer, RemoteWish};
     let account = AccountId::GLOBAL;
     let mut all = routers(2, 1 << 30);
-    let mut link = LinkInterest::new(Slot(2));
+    let mut link = LinkInterest::new(Slot(2), LinkLayer::RoutesAndHubs);
     for weight in [1, 0] {
         for (pattern, queue) in [
             ("a", ""),
@@ -473,10 +471,14 @@ fn subscriptions_behind_links_count_on_each_shard() {
             all[1]
                 .set_link_interest(&mut link, &wish, weight)
                 .expect("not too much");
-            all[0].peer_wants(
-                ShardId(1),
-                &Wants::new(Layer::links(account), text, queue, weight),
-            );
+            let slot = if queue.is_empty() {
+                &[][..]
+            } else {
+                &[2, 0, 0, 0]
+            };
+            let queue = [queue, slot].concat();
+            let wants = Wants::new(Layer::links(account), text, &queue, weight);
+            all[0].peer_wants(ShardId(1), &wants);
             for router in &mut all {
                 assert_eq!(router.next_changed_account(), Some(account));
             }

@@ -215,7 +215,8 @@ impl Router {
             }
             Recipients::Shards(shards) => Some(Way::Shards(*shards)),
             Recipients::Many(fanout) => {
-                let link = fanout.only_link().filter(|_| !self.links.relays())?;
+                let is_short = |link: &Slot| !self.links.relays() && !self.links.moving.has(*link);
+                let link = fanout.only_link().filter(is_short)?;
                 let exports_all =
                     |it: &OpenLink| it.terms.permissions.is_none() && it.terms.border.is_none();
                 let takes_all = self.links.get(link).is_some_and(exports_all);

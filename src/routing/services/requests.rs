@@ -128,10 +128,10 @@ impl Services {
             // The exporter must see the subject that it has exported, whatever a stream shows.
             let shown = import_path.shown.take();
             if needs_turn {
-                router.links.set_api_turn(ApiTurn::Taken);
+                router.set_api_turn(ApiTurn::Taken);
             }
             let reached = self.travel(router, scope, &message, shared, import_path);
-            router.links.set_api_turn(turn);
+            router.set_api_turn(turn);
             import_path.shown = shown;
             import_path.passed.pop();
             reached

@@ -62,8 +62,8 @@ impl Lookup {
             self.bells
                 .tell_when_ready(shard, Directive::Run(request))
                 .await;
-            if let Ok(Outcome::Routes(links)) = outcome.await {
-                ids.extend(links.into_iter().map(|link| link.facts.server_id));
+            if let Ok(Outcome::Routes(own, left)) = outcome.await {
+                ids.extend(own.into_iter().chain(left).map(|link| link.facts.server_id));
             }
         }
         ids.len()

@@ -14,10 +14,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
-use trunkline_base::ids::{AccountId, ClientNumber, ShardId};
+use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
 use trunkline_jetstream::host::Purging;
-use trunkline_routing::links::{EDGE_SHARD, Family, LinkKind};
-use trunkline_shards::session::moving::Immovable;
+use trunkline_routing::links::{Family, LinkKind};
+use trunkline_shards::session::moving::{Immovable, Mover};
 use trunkline_shards::shard::command::{Command, Outcome};
 use trunkline_shards::shard::survey::{EdgeDetail, EdgeRecord, WantedEdges, WantedSubscriptions};
 
@@ -216,10 +216,30 @@ impl MonitorContext {
     /// When a shard does not answer.
     pub async fn close_surplus(&self, account: AccountId, max: u32) -> Result<usize, String> {
         let of = self.server_state.accounts.get(account);
-        let count = of.map_or(0, |account| account.surplus().min(max)) as usize;
+        let surplus = of.map_or([0; 2], |of| [of.surplus(), of.leaf_surplus()]);
+        let [clients, leafs] = surplus.map(|count| count.min(max) as usize);
+        let list = Command::Newest(account, clients);
+        let closed = self
+            .close_newest(list, clients, Command::KeepToLimits)
+            .await?;
+        let list = Command::NewestLeafs(account, leafs);
+        Ok(closed
+            + self
+                .close_newest(list, leafs, Command::KeepLeafToLimits)
+                .await?)
+    }
+
+    /// Has the newest `count` of the connections that the shards `list` closed. Returns how many
+    /// were chosen.
+    async fn close_newest(
+        &self,
+        list: Command,
+        count: usize,
+        close: fn(ConnectionId) -> Command,
+    ) -> Result<usize, String> {
         let mut newest = Vec::new();
         for shard in self.surveyor.shards().filter(|_| count > 0) {
-            let outcome = self.surveyor.run(shard, Command::Newest(account, count));
+            let outcome = self.surveyor.run(shard, list.clone());
             if let Outcome::Clients(clients) = outcome.await.map_err(text_of)? {
                 newest.extend(clients.into_iter().map(|(number, id)| (number, id, shard)));
             }
@@ -227,28 +247,10 @@ impl MonitorContext {
         newest.sort_unstable_by_key(|(number, ..)| std::cmp::Reverse(*number));
         newest.truncate(count);
         for (_, id, shard) in &newest {
-            let outcome = self.surveyor.run(*shard, Command::KeepToLimits(*id));
+            let outcome = self.surveyor.run(*shard, close(*id));
             outcome.await.map_err(text_of)?;
         }
-        Ok(newest.len() + self.close_surplus_leafs(account, max).await?)
-    }
-
-    async fn close_surplus_leafs(&self, account: AccountId, max: u32) -> Result<usize, String> {
-        let of = self.server_state.accounts.get(account);
-        let count = of.map_or(0, |account| account.leaf_surplus().min(max)) as usize;
-        if count == 0 {
-            return Ok(0);
-        }
-        let command = Command::CloseSurplusLeafs(account, count);
-        match self
-            .surveyor
-            .run(EDGE_SHARD, command)
-            .await
-            .map_err(text_of)?
-        {
-            Outcome::Clients(closed) => Ok(closed.len()),
-            _ => Ok(0),
-        }
+        Ok(newest.len())
     }
 
     /// Waits until the other servers have all subscriptions that this one has now.
@@ -264,13 +266,13 @@ impl MonitorContext {
         self.surveyor.shards().chain(self.surveyor.shards())
     }
 
-    /// Moves a client to another shard.
+    /// Moves a client or a link to another shard.
     ///
     /// # Errors
-    /// When the client does not move, or a shard does not answer.
-    pub async fn move_client(&self, client: ClientNumber, to: ShardId) -> Result<(), String> {
+    /// When it does not move, or a shard does not answer.
+    pub async fn move_connection(&self, mover: Mover, to: ShardId) -> Result<(), String> {
         for shard in self.shards_twice() {
-            match self.surveyor.relocate(shard, client, to).await {
+            match self.surveyor.relocate(shard, mover, to).await {
                 Ok(Err(Immovable::NoSuchClient)) => {}
                 Ok(outcome) => return outcome.map_err(|why| why.to_string()),
                 Err(refusal) => return Err(text_of(refusal)),

@@ -24,11 +24,11 @@ pub(super) use streaming::Adapter;
 pub(super) use streams::StreamsOfAccount;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{sleep, timeout};
-use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId, ShardId};
+use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_base::limits::{SURVEYED_ACCOUNTS, SURVEYED_CONNECTIONS, SURVEYED_RECORDS};
 use trunkline_routing::router::LinkTraffic;
 use trunkline_routing::router::Traffic;
-use trunkline_shards::session::moving::Immovable;
+use trunkline_shards::session::moving::{Immovable, Mover};
 use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord};
 use trunkline_shards::session::slow_consumer::SlowConsumer;
 use trunkline_shards::shard::command::{Command, Outcome};
@@ -119,18 +119,18 @@ impl Surveyor {
         receive(shard, receiver).await
     }
 
-    /// Has a shard move one of its clients to another one. Returns once the client has left.
+    /// Has a shard move one of its connections to another one. Returns once that has left.
     pub(super) async fn relocate(
         &self,
         shard: ShardId,
-        client: ClientNumber,
+        mover: Mover,
         to: ShardId,
     ) -> Result<Result<(), Immovable>, Refusal> {
         let (sender, receiver) = oneshot::channel();
         let reply = MoveReply::new(move |outcome| {
             let _ = sender.send(outcome);
         });
-        let request = MoveRequest { client, to, reply };
+        let request = MoveRequest { mover, to, reply };
         self.send_directive(shard, Directive::Move(request)).await?;
         receive(shard, receiver).await
     }

@@ -63,8 +63,10 @@ use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
 use trunkline_protocols::protocol::info::Topology;
 use trunkline_protocols::protocol::route::greeting::{GATEWAY_GOSSIP, RouteInfo};
-use trunkline_routing::links::{self, Effect, GatewaySetup, Gateways, Hubs, LinkFacts, LinkKind};
-use trunkline_routing::links::{LinkNews, LinkOrder, Membership, MeshStatus, RouteSlot};
+use trunkline_routing::links::{
+    self, Effect, GatewaySetup, Gateways, Hubs, Link, LinkFacts, LinkKind,
+};
+use trunkline_routing::links::{LinkNews, LinkOrder, Membership, MeshStatus, Placement, RouteSlot};
 
 pub use certificates::Certificates;
 
@@ -89,6 +91,8 @@ pub struct Setup {
     /// What the shards are told without `cluster`.
     pub topology: Topology,
     pub tls: Certificates,
+    /// New links are spread over so many shards. No reload changes it.
+    pub shards: u8,
 }
 
 /// The parts of the server that the thread uses.
@@ -172,6 +176,7 @@ struct Shared {
     membership: Option<RefCell<Membership>>,
     gateways: Option<RefCell<Gateways>>,
     hubs: RefCell<Hubs>,
+    placement: RefCell<Placement>,
     own: RefCell<RouteInfo>,
     /// Counts without a membership.
     topology: RefCell<Topology>,
@@ -207,6 +212,7 @@ impl Shared {
             membership: membership.map(RefCell::new),
             gateways: gateways.map(RefCell::new),
             hubs: RefCell::new(hubs),
+            placement: RefCell::new(Placement::new(setup.shards)),
             own: RefCell::new(setup.own),
             topology: RefCell::new(setup.topology),
             tls: RefCell::new(setup.tls),
@@ -261,7 +267,9 @@ impl Shared {
             match effect {
                 Effect::Log(record) => self.logger.log(record),
                 Effect::Order(link, order) => {
-                    self.post(link.shard, Directive::Order(link.number, order))
+                    let placed = self.placement.borrow().first_shard_of(link.number);
+                    let shard = placed.unwrap_or(link.shard);
+                    self.post(shard, Directive::Order(link.number, order));
                 }
             }
         }
@@ -275,7 +283,10 @@ impl Shared {
 
     /// Gives a link to its shard. A new server of the cluster hears of the other clusters.
     fn hand_over(&self, connection: Connection, facts: LinkFacts) {
-        let link = facts.link;
+        let link = Link {
+            shard: self.placement.borrow_mut().place(&facts),
+            ..facts.link
+        };
         let is_first = facts.kind() == LinkKind::Route && facts.share.slot == RouteSlot::Pooled(0);
         let Ok(new) = connection.into_link(facts) else {
             return self.hear(link.number, LinkNews::Ended { was_silent: false });
@@ -390,6 +401,9 @@ impl Shared {
     /// Each state machine knows its own links by their numbers.
     fn hear(&self, number: ClientNumber, news: LinkNews) {
         let now = self.clock.now();
+        if matches!(news, LinkNews::Ended { .. }) {
+            self.placement.borrow_mut().forget(number);
+        }
         self.hubs.borrow_mut().hear(number, &news, now);
         if let Some(mut gateways) = self.gateways.as_ref().map(RefCell::borrow_mut) {
             let mut membership = self.membership.iter();

@@ -20,7 +20,7 @@ use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies};
 use trunkline_protocols::wire::stages::Stages;
 use trunkline_routing::auth::{CalloutRequest, CheckResult};
 use trunkline_routing::links::{LinkFacts, LinkOrder, ReplicaLinkFacts};
-use trunkline_shards::session::moving::Immovable;
+use trunkline_shards::session::moving::{Immovable, Mover};
 use trunkline_shards::session::settings::Settings;
 use trunkline_shards::shard::command::{Command, Outcome};
 use trunkline_shards::shard::moving::Rest;
@@ -126,10 +126,10 @@ impl fmt::Debug for CommandRequest {
     }
 }
 
-/// A client that is to move to another shard.
+/// A connection that is to move to another shard.
 #[derive(Debug)]
 pub struct MoveRequest {
-    pub client: ClientNumber,
+    pub mover: Mover,
     pub to: ShardId,
     pub reply: MoveReply,
 }

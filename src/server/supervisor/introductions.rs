@@ -4,7 +4,7 @@ use super::process_files::addresses;
 use crate::peering::{Certificates, Setup};
 use std::net::SocketAddr;
 use trunkline_configuration::config::{Cluster, Gateway, HostPort, Leafnodes, Options};
-use trunkline_configuration::config::{host_port, listening_host};
+use trunkline_configuration::config::{Placement, host_port, listening_host};
 use trunkline_protocols::protocol::info::Topology;
 use trunkline_protocols::protocol::route::greeting::{ROUTE_PROTOCOL, RouteInfo, Rules};
 use trunkline_routing::links::{self, GatewaySetup};
@@ -44,12 +44,6 @@ pub(super) fn setup(settings: &Settings, ports: &Ports, shards: usize, tls: Cert
                 ..route_info(settings, cluster, address, ports)
             },
             pinned: system.into_iter().chain(cluster.accounts.clone()).collect(),
-            // Under light load all clients are on the first shard, and no other one is woken. With
-            // leaf nodes or gateways, all links must be there.
-            shards: match options.spreads_routes() && !options.has_edges() {
-                true => u8::try_from(shards).unwrap_or(1),
-                false => 1,
-            },
             options: cluster.clone(),
         }
     });
@@ -67,6 +61,10 @@ pub(super) fn setup(settings: &Settings, ports: &Ports, shards: usize, tls: Cert
             ..Topology::clone(&settings.info.topology)
         },
         tls,
+        shards: match options.placement {
+            Placement::Spread => u8::try_from(shards).unwrap_or(1),
+            Placement::Pack => 1,
+        },
     }
 }
 

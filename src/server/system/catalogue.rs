@@ -228,6 +228,7 @@ pub(super) const MOVE: Form = with(
     "MoveClientReq",
     &[
         ("cid", OptionType::Unsigned, "cid"),
+        ("rid", OptionType::Unsigned, "rid"),
         ("shard", OptionType::Unsigned, "shard"),
     ],
 );

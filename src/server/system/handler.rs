@@ -28,6 +28,7 @@ use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_protocols::events::{EventServer, Heading};
 use trunkline_protocols::protocol::headers;
 use trunkline_routing::auth::Operation;
+use trunkline_shards::session::moving::Mover;
 use trunkline_shards::shard::command::{Command, Outcome};
 use trunkline_shards::shard::survey::WantedSubscriptions;
 
@@ -239,7 +240,7 @@ impl RequestHandler {
             Service::Kick => self.kick(&message.body).await,
             Service::Warn => self.warn(&message.body).await,
             Service::Explain => self.explain(&options).await,
-            Service::Move => self.move_client(&options).await,
+            Service::Move => self.move_connection(&options).await,
             Service::AllAccounts => return self.account_statistics(&options, None).await,
             Service::OfAccount(what) => {
                 let account = account_in(&message.subject)?;
@@ -366,14 +367,18 @@ impl RequestHandler {
         }
     }
 
-    async fn move_client(&self, options: &Options) -> Content {
+    async fn move_connection(&self, options: &Options) -> Content {
         let number = |name| options.text(name).parse::<u64>();
-        let (Ok(client), Ok(shard)) = (number("cid"), number("shard")) else {
+        let mover = match (number("cid"), number("rid")) {
+            (Ok(cid), _) => Some(Mover::Connection(ClientNumber(cid))),
+            (Err(_), rid) => rid.ok().map(|rid| Mover::Route(ClientNumber(rid))),
+        };
+        let (Some(mover), Ok(shard)) = (mover, number("shard")) else {
             return Content::BadRequest("cid and shard are required".to_owned());
         };
         // A number that no shard can have is that of none.
         let shard = ShardId(u8::try_from(shard).unwrap_or(u8::MAX));
-        match self.context.move_client(ClientNumber(client), shard).await {
+        match self.context.move_connection(mover, shard).await {
             Ok(()) => Content::Done,
             Err(text) => Content::Failed(text),
         }

@@ -97,7 +97,7 @@ impl Network for Surroundings<'_, '_> {
     }
 
     fn has_gateway(&mut self, cluster: &str) -> bool {
-        let all = self.context.router.links.gateways();
+        let all = self.context.router.links.peers();
         let dialled = all.filter(|link| link.kind == LinkKind::GatewayOut);
         let mut edges = dialled.filter_map(|link| link.edge.as_ref());
         edges.any(|edge| *edge.origin == *cluster.as_bytes())

@@ -109,7 +109,10 @@ pub enum Session {
 /// A session that can go on on another shard. Hosts cannot: their streams count references without
 /// atomic operations.
 #[derive(Debug)]
-pub struct MovableSession(Box<Client>);
+pub enum MovableSession {
+    Client(Box<Client>),
+    Route(Box<Route>),
+}
 
 impl Session {
     /// A client that has to be greeted and opened yet. Its outbox is open.
@@ -176,7 +179,7 @@ impl Session {
 
     /// A link to another server.
     pub fn route(id: ConnectionId, facts: LinkFacts, context: &mut Context<'_>) -> Session {
-        Session::Route(Box::new(Route::new(id, facts, None, context)))
+        Session::Route(Box::new(Route::of_handshake(id, facts, context)))
     }
 
     /// A link to a shard of another server, for the frames of streams.
@@ -241,13 +244,13 @@ impl Session {
     /// The session as it moves to another shard, if [`Role::may_move`] allows it.
     pub fn into_movable(self) -> Option<MovableSession> {
         match self {
-            Session::Client(client) => Some(MovableSession(client)),
+            Session::Client(client) => Some(MovableSession::Client(client)),
+            Session::Route(route) => Some(MovableSession::Route(route)),
             Session::Internal(_)
             | Session::Coordinator(_)
             | Session::Agent(_)
             | Session::ReplicaLink(_)
-            | Session::JetStream(_)
-            | Session::Route(_) => None,
+            | Session::JetStream(_) => None,
         }
     }
 
@@ -305,7 +308,10 @@ impl DerefMut for Session {
 }
 
 impl From<MovableSession> for Session {
-    fn from(MovableSession(client): MovableSession) -> Session {
-        Session::Client(client)
+    fn from(session: MovableSession) -> Session {
+        match session {
+            MovableSession::Client(client) => Session::Client(client),
+            MovableSession::Route(route) => Session::Route(route),
+        }
     }
 }

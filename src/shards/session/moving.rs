@@ -1,7 +1,23 @@
-//! Why a session cannot move to another shard. *Per move.*
+//! Which session is to move to another shard, and why it cannot. *Per move.*
 
 use std::fmt;
-use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
+use trunkline_base::ids::ClientNumber;
+use trunkline_base::limits::{MOVED_LINK_SUBSCRIPTIONS_MAX, MOVED_SUBSCRIPTIONS_MAX};
+
+/// A connection by the number that the monitor shows. Routes are numbered apart from all others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mover {
+    /// A client, a leaf node or a gateway, by its `cid`.
+    Connection(ClientNumber),
+    /// A route, by its `rid`.
+    Route(ClientNumber),
+}
+
+impl From<ClientNumber> for Mover {
+    fn from(number: ClientNumber) -> Mover {
+        Mover::Connection(number)
+    }
+}
 
 /// Why a connection does not move to another shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,6 +28,7 @@ pub enum Immovable {
     /// The client has not logged in, or its password is being compared.
     NotLoggedIn,
     TooManySubscriptions,
+    LinkTooLarge,
     /// Its messages name it by shard and slot. One that is handed on within a queue group would not
     /// know it on another shard, and reach it.
     WithoutEcho,
@@ -34,9 +51,13 @@ impl fmt::Display for Immovable {
                 f,
                 "client has more than {MOVED_SUBSCRIPTIONS_MAX} subscriptions"
             ),
+            Immovable::LinkTooLarge => write!(
+                f,
+                "the other server has more than {MOVED_LINK_SUBSCRIPTIONS_MAX} subscriptions on this connection"
+            ),
             Immovable::WithoutEcho => f.write_str("client has turned echo off"),
             Immovable::Mqtt => f.write_str("client speaks MQTT"),
-Immovable::Stopping => f.write_str("server is stopping"),
+            Immovable::Stopping => f.write_str("server is stopping"),
             Immovable::Busy => f.write_str(
                 "client is busy: it is paused, does not read, has a subscription that ends by itself, \
                  or is moving already",

@@ -13,6 +13,7 @@
 //! | lame duck mode | telling all clients (`lame_duck`) |
 //! | servers that join or leave the cluster | telling all clients |
 //! | subscriptions that have ended on other shards | telling other servers |
+//! | a shard's first link | announcing all subscriptions again (`link_mail`) |
 //!
 //! Invariants
 //! - A slice begins only while the budget lasts, and not while the lanes are full, because the
@@ -45,6 +46,7 @@ impl Chores {
             || sessions.router.interest().watches.has_changed()
             || sessions.router.has_spent()
             || sessions.router.links.has_fading()
+            || sessions.has_work_for_links()
             || self.informing.is_some()
             || self.are_reloading()
             || self.lame_duck.as_ref().is_some_and(LameDuck::has_to_warn)
@@ -66,6 +68,7 @@ impl Chores {
         sessions.run_uplink();
         sessions.end_subscriptions();
         sessions.router.take_back_faded();
+        sessions.work_for_links();
         self.informing = self.informing.and_then(|from| inform_some(sessions, from));
         self.surplus.take_if(|surplus| !surplus.go_on(sessions));
         self.reloading

@@ -12,6 +12,7 @@ use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::log::Level;
 use trunkline_configuration::model;
 use trunkline_routing::auth::{Explanation, Operation, explain};
+use trunkline_routing::links::Family;
 
 /// Something to do or to tell.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,8 +31,9 @@ pub enum Command {
     Newest(AccountId, usize),
     /// Close this client if its account has too many.
     KeepToLimits(ConnectionId),
-    /// Close the newest leaf nodes of an account that has too many, so many at most.
-    CloseSurplusLeafs(AccountId, usize),
+    /// The same two for leaf nodes.
+    NewestLeafs(AccountId, usize),
+    KeepLeafToLimits(ConnectionId),
     /// The routes of the shard.
     Routes,
     /// Begins a flush of each of them.
@@ -58,7 +60,8 @@ pub enum Outcome {
     /// For each of the subjects.
     Wanted(Vec<bool>),
     Clients(Vec<(ClientNumber, ConnectionId)>),
-    Routes(Vec<RouteRecord>),
+    /// The routes of the shard, and the last records of those that have just left it.
+    Routes(Vec<RouteRecord>, Vec<RouteRecord>),
     /// For each link: the value of [`RouteRecord::flushed`] at which its flush is over.
     Flushing(Vec<(ClientNumber, u64)>),
     /// With the beginning of the next page, if there is one.
@@ -98,11 +101,20 @@ impl Sessions {
                 self.close_if_surplus(*id);
                 Outcome::Done
             }
-            Command::CloseSurplusLeafs(account, max) => {
-                Outcome::Clients(self.close_surplus_leafs(*account, *max))
+            Command::NewestLeafs(account, max) => {
+                Outcome::Clients(self.newest_leafs(*account, *max))
+            }
+            Command::KeepLeafToLimits(id) => {
+                self.step(*id, |session, context| {
+                    session.keep_to_limits(context).map(|_| ())
+                });
+                Outcome::Done
             }
             Command::FlushRoutes => Outcome::Flushing(self.flush_routes()),
-            Command::Routes => Outcome::Routes(self.route_records()),
+            Command::Routes => {
+                let left = self.links_just_left(Family::Routes);
+                Outcome::Routes(self.route_records(), left.cloned().collect())
+            }
             Command::RouteSubscriptions(number, from) => {
                 let (page, next) = self.route_subscriptions(*number, *from);
                 Outcome::RouteSubscriptions(page, next)

@@ -14,13 +14,14 @@
 
 use super::Shard;
 use super::sessions::Sessions;
+use std::any::Any;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::histogram::Histogram;
-use trunkline_base::ids::{ShardId, ShardSet};
+use trunkline_base::ids::{AccountId, ShardId, ShardSet};
 use trunkline_routing::interest::Lookahead;
 use trunkline_routing::lanes::{Carried, Fed, Item, Left, Parcel};
-use trunkline_routing::router::HoldNotice;
+use trunkline_routing::router::{HoldNotice, LinkMail};
 use trunkline_routing::services::Requester;
 
 /// A parcel that is being taken in.
@@ -132,6 +133,7 @@ impl Shard {
         let mut lookahead = Lookahead::default();
         let mut runs = 0;
         self.sessions.router.outboxes.set_source(peer);
+        self.sessions.router.pass_from(peer);
         let left = loop {
             let left = items.left();
             let Some(item) = items.next() else {
@@ -207,16 +209,11 @@ impl Shard {
                 }
                 Item::HostMessage(account, place) => {
                     let left = items.left();
-                    let sessions = &mut self.sessions;
-                    match parcel.take_host_message(place).downcast::<Requester>() {
-                        Ok(requester) => sessions.services.note_requester(account, *requester),
-                        Err(message) => match message.downcast::<HoldNotice>() {
-                            Ok(notice) => sessions.router.hold_for_far_stream(*notice),
-                            Err(message) => sessions.take_host_message(account, message),
-                        },
-                    }
+                    let value = parcel.take_host_message(place);
+                    self.sessions.take_value(peer, account, value);
                     items = parcel.items_left(left);
                 }
+                Item::Passing(passing) => self.sessions.router.note_passing(peer, passing),
                 Item::Move(moved) => self.sessions.note_move(peer, moved),
             }
             self.sessions.router.charge(price::OPERATION);
@@ -226,6 +223,7 @@ impl Shard {
         };
         let this_shard = self.id();
         self.sessions.router.outboxes.set_source(this_shard);
+        self.sessions.router.pass_from(this_shard);
         self.lane_memos[peer.index()] = memo;
         self.sessions.history.tally.runs_from_lanes += runs;
         self.sessions.settle();
@@ -293,6 +291,24 @@ impl Shard {
     /// Whether parcels are packed that [`Shard::push_parcels`] has not taken yet.
     pub fn has_open_parcels(&self) -> bool {
         self.sessions.router.lanes.has_open_parcels()
+    }
+}
+
+impl Sessions {
+    /// Gives the value of an [`Item::HostMessage`] to the part of the shard that it is for.
+    fn take_value(&mut self, peer: ShardId, account: AccountId, value: Box<dyn Any + Send>) {
+        let value = match value.downcast::<Requester>() {
+            Ok(requester) => return self.services.note_requester(account, *requester),
+            Err(value) => value,
+        };
+        let value = match value.downcast::<HoldNotice>() {
+            Ok(notice) => return self.router.hold_for_far_stream(*notice),
+            Err(value) => value,
+        };
+        match value.downcast::<LinkMail>() {
+            Ok(mail) => self.take_link_mail(peer, *mail),
+            Err(value) => self.take_host_message(account, value),
+        }
     }
 }
 

@@ -51,6 +51,7 @@ mod internal_client;
 mod jetstream;
 mod lame_duck;
 mod lanes;
+mod link_mail;
 mod members;
 pub mod moving;
 mod reload;
@@ -103,7 +104,7 @@ use trunkline_routing::account::Change;
 use trunkline_routing::auth::{Check, CheckResult};
 use trunkline_routing::interest::{Memo, Usage};
 use trunkline_routing::lanes::Lanes;
-use trunkline_routing::links::EDGE_SHARD;
+use trunkline_routing::links::FIRST_LINK_SHARD;
 use trunkline_routing::links::LinkNews;
 use trunkline_routing::router::{Counters, Outboxes, Router};
 use trunkline_routing::services::{ServiceCounters, Services};
@@ -201,7 +202,7 @@ impl Shard {
             secrets.child(),
         );
         router.limit_look_ups(settings.options.look_ups_max(shards));
-        if router.lanes.shard() != EDGE_SHARD && !settings.options.spreads_routes() {
+        if router.lanes.shard() != FIRST_LINK_SHARD {
             router.do_without_names();
         }
         let services = Services::new(secrets.child());

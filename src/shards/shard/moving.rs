@@ -33,20 +33,23 @@
 //!
 //! A message for a queue group is handed on if the picked member does not get it on that shard, as
 //! if the member had left.
+//!
+//! A link moves in the same steps. `router::moving_links` has what is special about it.
 
 use super::sessions::Sessions;
 use super::{Effect, Shard};
-use crate::session::moving::Immovable;
+use crate::session::moving::{Immovable, Mover};
 use crate::session::record::SubscriptionRecord;
+use crate::session::route::DepartedLink;
 use crate::session::settings::Settings;
 use crate::session::{MovableSession, Session};
 use std::sync::Arc;
-use trunkline_base::ids::{ClientNumber, ConnectionId, ShardId, ShardSet, Slot};
+use trunkline_base::ids::{ConnectionId, ShardId, ShardSet, Slot};
 use trunkline_base::limits::MOVED_SUBSCRIPTIONS_MAX;
 use trunkline_base::subject::Pattern;
 use trunkline_routing::interest::{SubscriptionId, Wish};
 use trunkline_routing::lanes::Move;
-use trunkline_routing::router::{Delivery, MovedOutbox};
+use trunkline_routing::router::{Delivery, LinkRest, MovedLink, MovedOutbox};
 
 /// Connections that are between this shard and another one.
 #[derive(Debug, Default)]
@@ -62,6 +65,7 @@ pub(super) struct Transit {
 struct Departed {
     id: ConnectionId,
     subscriptions: Vec<SubscriptionId>,
+    link: Option<DepartedLink>,
     news: News,
 }
 
@@ -72,6 +76,8 @@ struct Arrived {
     subscriptions: Vec<SubscriptionId>,
     /// `None` until it comes from the old shard.
     rest: Option<Box<Rest>>,
+    /// The session of a link that has ended meanwhile. Its subscriptions end after the move.
+    ended: Option<Session>,
 }
 
 /// What the session learns of deliveries.
@@ -90,6 +96,7 @@ pub struct MovedSession {
     from: (ShardId, ConnectionId),
     session: MovableSession,
     subscriptions: Vec<SubscriptionRecord>,
+    link: Option<MovedLink>,
     outbox: MovedOutbox,
     /// The settings that it follows, and their number.
     settings: Arc<Settings>,
@@ -104,21 +111,30 @@ pub struct Rest {
     outbox: MovedOutbox,
     /// The deliveries of each subscription on the old shard.
     deliveries: Vec<u64>,
+    link: Option<LinkRest>,
     news: News,
 }
 
 impl Shard {
-    /// The connection of a client that is to move to another shard.
+    /// The connection that is to move to another shard.
     ///
     /// # Errors
     /// When it cannot move. It may be able to later if it is only busy.
     pub fn find_movable(
         &self,
-        client: ClientNumber,
+        mover: impl Into<Mover>,
         to: ShardId,
     ) -> Result<ConnectionId, Immovable> {
-        let found = self.sessions.numbered(client);
-        let id = found.ok_or(Immovable::NoSuchClient)?.id();
+        let sessions = &self.sessions;
+        let found = match mover.into() {
+            Mover::Connection(number) => {
+                let edge = || Some(sessions.numbered_edge(number)?.id());
+                let client = sessions.numbered(number).map(|client| client.id());
+                client.or_else(edge)
+            }
+            Mover::Route(number) => sessions.numbered_link(number),
+        };
+        let id = found.ok_or(Immovable::NoSuchClient)?;
         match self.sessions.check_move(id, to) {
             Ok(_) | Err(Immovable::Busy) => Ok(id),
             Err(why) => Err(why),
@@ -131,7 +147,10 @@ impl Shard {
     /// When it cannot move now.
     pub fn weigh_move(&self, id: ConnectionId, to: ShardId) -> Result<usize, Immovable> {
         let subscriptions = self.sessions.check_move(id, to)?;
-        Ok(subscriptions.len())
+        match self.sessions.route(id) {
+            Some(route) => route.weigh_move(to, &self.sessions.router),
+            None => Ok(subscriptions.len()),
+        }
     }
 
     /// The client of this shard that was the only recipient of a client's last message. It is a
@@ -195,13 +214,10 @@ impl Sessions {
         if self.status.is_lame_duck {
             return Err(Immovable::Stopping);
         }
-        session.may_move()?;
-        if session.subscription_count() > MOVED_SUBSCRIPTIONS_MAX {
-            return Err(Immovable::TooManySubscriptions);
-        }
-        let client = session.describe().ok_or(Immovable::NoSuchClient)?;
-        let mut subscriptions: Vec<_> = client.subscriptions().collect();
-        subscriptions.sort_unstable();
+        let subscriptions = match session.as_route() {
+            Some(route) => route.weigh_move(to, &self.router).map(|_| Vec::new())?,
+            None => subscriptions_that_move(session)?,
+        };
         // Two shards cannot count to a limit together.
         let interest = self.router.interest();
         let is_limited = subscriptions.iter().any(|id| interest.is_limited(*id));
@@ -217,6 +233,10 @@ impl Sessions {
 
     fn depart(&mut self, id: ConnectionId, to: ShardId) -> Result<Box<MovedSession>, Immovable> {
         let subscriptions = self.check_move(id, to)?;
+        if self.route(id).is_some() && !self.router.links.is_prepared(to) {
+            self.router.ask_to_prepare(to);
+            return Err(Immovable::Busy);
+        }
         let lanes = &self.router.lanes;
         if lanes.is_congested() || lanes.has_open_parcels() {
             return Err(Immovable::Busy);
@@ -225,14 +245,25 @@ impl Sessions {
         let records = self.subscription_records(subscriptions.clone());
         let session = self.slots.begin_closing(id);
         let session = session.and_then(Session::into_movable);
-        let session = session.ok_or(Immovable::NoSuchClient)?;
+        let mut session = session.ok_or(Immovable::NoSuchClient)?;
         // The slot stays taken because of the subscriptions.
         self.slots.socket_closed(id);
         self.members.leave(id.slot);
-        self.history.tally.moved_away += 1;
+        let (link, departed_link) = match &mut session {
+            MovableSession::Client(_) => {
+                self.history.tally.moved_away += 1;
+                (None, None)
+            }
+            MovableSession::Route(route) => {
+                let (link, departed, record) = route.depart(&mut self.router);
+                self.waiting.links.note_left(record, self.now);
+                (Some(link), Some(departed))
+            }
+        };
         self.waiting.transit.departed.push(Departed {
             id,
             subscriptions,
+            link: departed_link,
             news: News::default(),
         });
         let all = self.all_shards();
@@ -240,6 +271,7 @@ impl Sessions {
             from,
             session,
             subscriptions: records,
+            link,
             outbox: self.router.outboxes.leave(id, to, all),
             settings: Arc::clone(&self.settings),
             settings_number: self.settings_number,
@@ -274,6 +306,7 @@ impl Sessions {
         };
         let Departed {
             subscriptions,
+            link,
             news,
             ..
         } = departed.swap_remove(place);
@@ -285,10 +318,12 @@ impl Sessions {
         }
         self.router.hide(id.slot, None);
         self.router.watch_replies(id.slot, false);
+        let link = link.map(|link| link.finish(moved, &mut self.router));
         let rest = Rest {
             to: moved.new_id,
             outbox: self.router.outboxes.take_rest(id.slot),
             deliveries,
+            link,
             news,
         };
         self.slots.subscriptions_ended(id);
@@ -346,6 +381,7 @@ impl Sessions {
             from,
             session,
             subscriptions,
+            link,
             outbox,
             settings,
             ..
@@ -366,28 +402,36 @@ impl Sessions {
                 })
             })
             .collect();
-        session.arrive(id, &subscriptions, &mut self.context());
-        self.members.join(id.slot, session.account());
-        self.slots.insert(session, self.settings_number);
-        self.waiting.transit.arrived.push(Arrived {
-            id,
-            subscriptions,
-            rest: None,
-        });
-        self.history.tally.moved_here += 1;
         let moved = Move {
             from: from.0,
             old_id: from.1,
             to: this_shard,
             new_id: id,
         };
-        let lanes = &mut self.router.lanes;
-        for peer in lanes.peers() {
-            lanes.tell_move(peer, moved);
+        if let Some((route, link)) = session.as_route_mut().zip(link) {
+            route.arrive_as((moved, link), &mut self.context());
+        } else {
+            session.arrive(id, &subscriptions, &mut self.context());
+            self.history.tally.moved_here += 1;
+            let lanes = &mut self.router.lanes;
+            for peer in lanes.peers() {
+                lanes.tell_move(peer, moved);
+            }
         }
+        self.members.join(id.slot, session.account());
+        self.slots.insert(session, self.settings_number);
+        self.waiting.transit.arrived.push(Arrived {
+            id,
+            subscriptions,
+            rest: None,
+            ended: None,
+        });
         if lead != 0 {
             // The reload has passed this slot already.
             self.step(id, |session, context| {
+                if let Some(route) = session.as_route_mut() {
+                    route.catch_up_on_accounts(&settings, context);
+                }
                 session.reload(&settings, context)?;
                 session.keep_to_limits(context).map(|_| ())
             });
@@ -412,11 +456,18 @@ impl Sessions {
         let Some(Arrived {
             subscriptions,
             rest: Some(rest),
+            ended,
             ..
         }) = complete
         else {
             return;
         };
+        if let Some(mut session) = ended {
+            if let Some(route) = session.as_route_mut() {
+                route.end_arrival();
+            }
+            self.waiting.end_later(session);
+        }
         if !self.slots.is_current(id) {
             return;
         }
@@ -424,7 +475,7 @@ impl Sessions {
             self.router.count_earlier(subscription, id.slot, deliveries);
         }
         self.router.outboxes.add_rest(id.slot, rest.outbox);
-        let news = rest.news;
+        let (news, link) = (rest.news, rest.link);
         self.step(id, |session, context| {
             for reply in &news.requests {
                 session.note_request(reply, context);
@@ -432,13 +483,36 @@ impl Sessions {
             for delivery in &news.traced {
                 session.trace_delivery(delivery, context);
             }
-            Ok(())
+            let link = session.as_route_mut().zip(link);
+            link.map_or(Ok(()), |(route, rest)| route.settle_in(rest, context))
         });
         self.effects.push(Effect::Arrived(id));
     }
 }
 
+/// The subscriptions of a client, if they and its session can move.
+fn subscriptions_that_move(session: &Session) -> Result<Vec<SubscriptionId>, Immovable> {
+    session.may_move()?;
+    if session.subscription_count() > MOVED_SUBSCRIPTIONS_MAX {
+        return Err(Immovable::TooManySubscriptions);
+    }
+    let client = session.describe().ok_or(Immovable::NoSuchClient)?;
+    let mut subscriptions: Vec<_> = client.subscriptions().collect();
+    subscriptions.sort_unstable();
+    Ok(subscriptions)
+}
+
 impl Transit {
+    /// Keeps the session of a link that has ended before its move is over. Gives back any other.
+    pub(super) fn keep_ended(&mut self, session: Session) -> Option<Session> {
+        let is_it = |one: &&mut Arrived| session.as_route().is_some() && one.id == session.id();
+        match self.arrived.iter_mut().find(is_it) {
+            Some(arrived) => arrived.ended = Some(session),
+            None => return Some(session),
+        }
+        None
+    }
+
     fn has_arrived(&self, id: ConnectionId) -> bool {
         self.arrived.iter().any(|arrived| arrived.id == id)
     }

@@ -1,7 +1,7 @@
 //! The links of this shard to other servers (`session::route`). *Control path.*
 
-use super::Shard;
 use super::sessions::Sessions;
+use super::{Effect, Shard};
 use crate::session::Session;
 use crate::session::close::CloseReason;
 use crate::session::description::Description;
@@ -12,21 +12,19 @@ use std::collections::BTreeSet;
 use trunkline_base::budget::price;
 use trunkline_base::ids::Slot;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
-use trunkline_routing::links::EDGE_SHARD;
 use trunkline_routing::links::{LinkFacts, LinkOrder};
-use trunkline_routing::router::{Edge, Router};
+use trunkline_routing::router::{Edge, LinkMail, LinkName, Router};
 
 /// Patterns that one page of a link's subscriptions looks at.
 const PATTERNS_AT_ONCE: u32 = 512;
 
-/// Prepares the shard of the links, if the server has leaf nodes or gateways.
+/// Gives the router its relay, if the server has leaf nodes or gateways.
 pub(super) fn relay_if_needed(settings: &Settings, router: &mut Router) {
     let options = &settings.options;
-    if options.has_edges() && router.lanes.shard() == EDGE_SHARD {
+    if options.has_edges() {
         let gateway = options.gateway.as_ref();
-        router.begin_relaying(
-            gateway.map(|own| (own.name.as_str(), settings.info.server_id.as_str())),
-        );
+        let gateway = gateway.map(|own| (own.name.as_str(), settings.info.server_id.as_str()));
+        router.begin_relaying(gateway, options.leafnodes.is_some());
     }
 }
 
@@ -40,6 +38,9 @@ impl Shard {
         self.sessions
             .step(id, |session, context| session.tick(context));
         self.sessions.set_timer(id);
+        if self.sessions.let_wait(id) {
+            self.sessions.effects.push(Effect::PauseReading(id));
+        }
         self.sessions.settle();
         id
     }
@@ -58,19 +59,29 @@ impl Shard {
 
     /// Follows an order of the membership, unless the link has ended.
     pub fn follow_link_order(&mut self, number: ClientNumber, order: &LinkOrder) {
-        if let Some(id) = self.sessions.numbered_link(number) {
-            self.sessions
-                .step_route(id, |route, context| route.follow(order, context));
-        } else if let LinkOrder::Close(_) = order
-            && let Some(id) = self.sessions.requests.replica_links.numbered(number)
-        {
-            self.sessions.close(id, CloseReason::RouteRemoved);
-        }
+        self.sessions.follow_link_order(number, order);
         self.sessions.settle();
     }
 }
 
 impl Sessions {
+    /// Follows an order, or passes it on to the shard to which the link has moved.
+    pub(super) fn follow_link_order(&mut self, number: ClientNumber, order: &LinkOrder) {
+        let shard = self.router.links.shard_of(ordered(number));
+        if let Some(id) = self.numbered_link(number) {
+            self.step_route(id, |route, context| route.follow(order, context));
+        } else if let Some(shard) = shard {
+            let mail = LinkMail::Order(number, order.clone());
+            self.router.mail(shard, mail);
+        } else if self.router.links.named(ordered(number)).is_some() {
+            self.waiting.links.keep_order(number, order.clone());
+        } else if let LinkOrder::Close(_) = order
+            && let Some(id) = self.requests.replica_links.numbered(number)
+        {
+            self.close(id, CloseReason::RouteRemoved);
+        }
+    }
+
     /// Tells all links of accounts that are new or have changed.
     pub(super) fn tell_routes_of_accounts(&mut self, changed: &BTreeSet<AccountId>) {
         let links = self.router.links.iter().chain(self.router.links.gateways());
@@ -127,15 +138,24 @@ impl Sessions {
     }
 
     pub(super) fn numbered_leaf(&self, number: ClientNumber) -> Option<Description<'_>> {
-        let mut edges = self.router.links.edges_from(Slot(0));
-        let leaf = edges.find(|link| link.number == number && link.kind.is_leaf())?;
-        self.route(leaf.id)?.describe_leaf()
+        self.numbered_edge(number)?.describe_leaf()
     }
 
-    /// Closes the newest leaf nodes of an account that is above its limit, `max` at most. Returns
-    /// those that were chosen.
-    pub(super) fn close_surplus_leafs(
-        &mut self,
+    /// The leaf node or the gateway with a `cid`.
+    pub(super) fn numbered_edge(&self, number: ClientNumber) -> Option<&Route> {
+        let named = |is_accepted_leaf| {
+            self.router.links.named(LinkName {
+                number,
+                is_accepted_leaf,
+            })
+        };
+        let link = named(true).or_else(|| named(false));
+        self.route(link.filter(|link| link.edge.is_some())?.id)
+    }
+
+    /// The newest leaf nodes of an account, `max` at most.
+    pub(super) fn newest_leafs(
+        &self,
         account: AccountId,
         max: usize,
     ) -> Vec<(ClientNumber, ConnectionId)> {
@@ -145,29 +165,25 @@ impl Sessions {
         let mut newest: Vec<_> = leafs.map(|link| (link.number, link.id)).collect();
         newest.sort_unstable_by_key(|(number, _)| std::cmp::Reverse(*number));
         newest.truncate(max);
-        for (_, id) in &newest {
-            self.step(*id, |session, context| {
-                session.keep_to_limits(context).map(|_| ())
-            });
-        }
         newest
     }
 
-    /// A leaf node that has dialled is none of these. It has the number of a client, which a route
-    /// may have too.
-    fn numbered_link(&self, number: ClientNumber) -> Option<ConnectionId> {
-        let is_numbered = |edge: &Edge| edge.is_dialled || edge.account.is_none();
-        let edges = self.router.links.edges_from(Slot(0));
-        let edges = edges.filter(|link| link.edge.as_ref().is_some_and(is_numbered));
-        let mut links = self.router.links.iter().chain(edges);
-        Some(links.find(|link| link.number == number)?.id)
+    /// The session of a link that the membership knows. That is none of a leaf node that has dialled.
+    pub(super) fn numbered_link(&self, number: ClientNumber) -> Option<ConnectionId> {
+        let open = self.router.links.named(ordered(number)).map(|link| link.id);
+        let is_it = |id: &ConnectionId| {
+            self.route(*id)
+                .is_some_and(|route| route.name() == ordered(number))
+        };
+        let mut found = open.into_iter().chain(self.waiting.links.unopened());
+        found.find(is_it)
     }
 
     pub(super) fn route(&self, id: ConnectionId) -> Option<&Route> {
         self.slots.get(id)?.as_route()
     }
 
-    fn step_route(
+    pub(super) fn step_route(
         &mut self,
         id: ConnectionId,
         act: impl FnOnce(&mut Route, &mut Context<'_>) -> Handled,
@@ -177,5 +193,13 @@ impl Sessions {
                 .as_route_mut()
                 .map_or(Ok(()), |route| act(route, context))
         });
+    }
+}
+
+/// The name of a link that the membership knows by this number.
+fn ordered(number: ClientNumber) -> LinkName {
+    LinkName {
+        number,
+        is_accepted_leaf: false,
     }
 }

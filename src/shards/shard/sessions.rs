@@ -314,6 +314,7 @@ impl Sessions {
         self.history.tally.linked += 1;
         self.effects.push(Effect::Linked(id));
         self.step(id, |session, context| session.tick(context));
+        self.let_wait(id);
     }
 
     /// Sets the timer of a session for its present deadline.

@@ -20,6 +20,7 @@ use super::slots::Slots;
 use super::{Shard, Snapshot};
 use crate::session::description::Description;
 use crate::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord, mentions};
+use crate::session::route::RouteRecord;
 use crate::session::slow_consumer::SlowConsumer;
 use crate::session::throttle::Limiters;
 pub use edges::{AccountInterest, EdgeCursor, EdgeDetail, EdgeRecord, WantedEdges};
@@ -152,6 +153,8 @@ pub enum SurveyPage {
     /// A link with many subscriptions is on several pages in a row.
     Edges {
         edges: Vec<EdgeRecord>,
+        /// On the last page: the links that have just left for another shard.
+        left: Vec<RouteRecord>,
         next: Option<EdgeCursor>,
     },
     /// The last one at the end.

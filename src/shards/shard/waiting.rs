@@ -2,6 +2,7 @@
 //! allows, and sessions that have ended but still have subscriptions.
 
 use super::Effect;
+use super::link_mail::LinkWork;
 use super::moving::Transit;
 use super::sessions::Sessions;
 use crate::session::Session;
@@ -21,6 +22,7 @@ pub(super) struct Waiting {
     ending: VecDeque<Session>,
     /// Connections that are between this shard and another one.
     pub(super) transit: Transit,
+    pub(super) links: LinkWork,
 }
 
 impl Waiting {
@@ -41,7 +43,7 @@ impl Waiting {
     }
 
     pub(super) fn end_later(&mut self, session: Session) {
-        self.ending.push_back(session);
+        self.ending.extend(self.transit.keep_ended(session));
     }
 
     pub(super) fn next_ending(&mut self) -> Option<Session> {

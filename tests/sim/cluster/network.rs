@@ -13,7 +13,7 @@ use crate::sockets::some_of;
 use std::time::Duration;
 use trunkline::base::clock::Now;
 use trunkline::base::ids::{ClientNumber, ShardId};
-use trunkline::links::{EDGE_SHARD, Link, LinkFacts, LinkKind, RouteSlot, Share};
+use trunkline::links::{FIRST_LINK_SHARD, Link, LinkFacts, LinkKind, RouteSlot, Share};
 use trunkline::protocol::route::greeting::RouteInfo;
 use trunkline::shard::command::{Command, Outcome};
 
@@ -136,7 +136,7 @@ impl Network {
         let new_end = |host: usize| {
             let shards = self.hosts[host].shards.iter().map(|shard| shard.id());
             let shard: ShardId = match self.map.has_edges() {
-                true => EDGE_SHARD,
+                true => FIRST_LINK_SHARD,
                 false => *pick(&mut rngs.faults, &shards.collect::<Vec<_>>()),
             };
             let number = ClientNumber(0);

@@ -17,7 +17,7 @@ use trunkline::base::keyed;
 use trunkline::config::FileRequest;
 use trunkline::config::cluster::Compression;
 use trunkline::config::language::Surroundings;
-use trunkline::links::{EDGE_SHARD, EdgeFacts, Link, LinkFacts, LinkKind, Share};
+use trunkline::links::{EdgeFacts, FIRST_LINK_SHARD, Link, LinkFacts, LinkKind, Share};
 use trunkline::protocol::route::greeting::{LeafConnect, ROUTE_PROTOCOL};
 use trunkline::shard::Shard;
 
@@ -314,7 +314,7 @@ impl World {
 fn link() -> Link {
     Link {
         number: ClientNumber(u64::MAX - 1),
-        shard: EDGE_SHARD,
+        shard: FIRST_LINK_SHARD,
     }
 }
 

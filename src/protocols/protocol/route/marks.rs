@@ -57,6 +57,18 @@ impl Mark {
         marked
     }
 
+    pub fn to_bytes(self) -> [NameHash; 2] {
+        [self.cluster, self.server]
+    }
+
+    /// The mark whose [`Mark::to_bytes`] these bytes begin with, and the rest.
+    pub fn from_bytes(bytes: &[u8]) -> Option<(Mark, &[u8])> {
+        let (cluster, rest) = bytes.split_first_chunk()?;
+        let (server, rest) = rest.split_first_chunk()?;
+        let (cluster, server) = (*cluster, *server);
+        Some((Mark { cluster, server }, rest))
+    }
+
     pub fn cluster(self) -> NameHash {
         self.cluster
     }

@@ -2,8 +2,9 @@
 
 use super::head::{COUNT_MAX, HEAD, MessageHead, PICKS_AT, PICKS_MAX};
 use super::{
-    HOST_MESSAGE, MOVE, Move, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG, PAUSE_STALL, Parcel,
-    Pause, REPORT, RESPONDER, RESUME, Report, Routing, SHOWN, TRACED, TRAIN, Ticket, WANTS, narrow,
+    HOST_MESSAGE, MOVE, Move, PASSING, PAUSE, PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG, PAUSE_STALL,
+    Parcel, Pause, REPORT, RESPONDER, RESUME, Report, Routing, SHOWN, TRACED, TRAIN, Ticket, WANTS,
+    narrow,
 };
 use crate::interest::{Layer, Wants};
 use bytes::Bytes;
@@ -195,6 +196,11 @@ impl Parcel {
         self.put_number(account.0);
         self.put_number(narrow(self.host_messages.len()));
         self.host_messages.push(Some(value));
+    }
+
+    pub fn put_passing(&mut self, passing: &[u8]) {
+        self.packed.push(PASSING);
+        self.put_bytes(passing);
     }
 
     pub fn put_move(&mut self, moved: Move) {

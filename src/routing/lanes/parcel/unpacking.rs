@@ -2,9 +2,9 @@
 
 use super::head::{ECHO, MessageHead, PLAIN, SHARED};
 use super::{
-    Carried, CarriedTrain, HOST_MESSAGE, IN_SERIES, Item, MESSAGES, MOVE, Move, PAUSE, PAUSE_HELD,
-    PAUSE_LIFTED, PAUSE_LONG, PAUSE_STALL, Parcel, Pause, REPORT, RESPONDER, RESUME, Report, SHOWN,
-    Sender, TRACED, TRAIN, Ticket, WANTS,
+    Carried, CarriedTrain, HOST_MESSAGE, IN_SERIES, Item, MESSAGES, MOVE, Move, PASSING, PAUSE,
+    PAUSE_HELD, PAUSE_LIFTED, PAUSE_LONG, PAUSE_STALL, Parcel, Pause, REPORT, RESPONDER, RESUME,
+    Report, SHOWN, Sender, TRACED, TRAIN, Ticket, WANTS,
 };
 use crate::interest::{Audience, Layer, Scope, Wants};
 use bytes::Bytes;
@@ -141,6 +141,7 @@ impl<'a> Iterator for Items<'a> {
                     new_id: self.take_connection(),
                 })
             }
+            PASSING => Item::Passing(self.take_bytes()),
             other => unreachable!("no item of kind {other} is ever packed"),
         })
     }
@@ -169,6 +170,7 @@ impl<'a> Items<'a> {
             | Item::Move(_)
             | Item::HostMessage(..)
             | Item::Shown(..)
+            | Item::Passing(_)
             | Item::InSeries(..) => None,
         })
     }

@@ -11,9 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_base::fnv::fnv_1a_32;
 use trunkline_base::go_text::go_quote;
-use trunkline_base::ids::{ClientNumber, ShardId};
 use trunkline_base::log::Level;
 use trunkline_configuration::config::cluster::{Compression, POOL_SIZE_MAX};
 use trunkline_configuration::config::host_port;
@@ -222,14 +220,8 @@ impl Membership {
             info.ip = format!("nats-route://{}/", host_port(&host, info.port));
         }
         let slots = self.slots_for(&info);
-        let place = slots.iter().position(|other| *other == slot).unwrap_or(0);
-        let shard = (fnv_1a_32(info.server_id.as_bytes()) as usize + place)
-            % usize::from(self.setup.shards);
         self.links_made += 1;
-        let link = Link {
-            number: ClientNumber(self.links_made),
-            shard: ShardId(u8::try_from(shard).unwrap_or(0)),
-        };
+        let link = Link::numbered(self.links_made);
         let remote = self.remotes.entry(info.server_id.clone());
         let remote = remote.or_insert_with(|| Remote {
             info: info.clone(),

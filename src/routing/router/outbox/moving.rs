@@ -143,6 +143,24 @@ impl Outboxes {
         self.gates.iter().any(|gate| gate.id.slot == slot)
     }
 
+    /// Lets `act` deliver to an outbox, also through its gate. The caller has asked for the passage.
+    #[inline]
+    pub(in crate::router) fn past_gate<T>(
+        &mut self,
+        slot: Slot,
+        act: impl FnOnce(&mut Outboxes) -> T,
+    ) -> T {
+        let is_gated = !self.gates.is_empty() && self.passage(slot) == Passage::Here;
+        if is_gated {
+            self.open_gate(slot);
+        }
+        let result = act(self);
+        if is_gated {
+            self.shut_gate(slot);
+        }
+        result
+    }
+
     /// What becomes of a message that the outbox has refused.
     #[cold]
     pub(in crate::router) fn passage(&self, slot: Slot) -> Passage {

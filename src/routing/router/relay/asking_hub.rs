@@ -12,6 +12,7 @@ use crate::interest::Audience;
 use crate::links::LinkKind;
 use crate::router::Watch;
 use crate::router::delivering::{Copy, Delivering};
+use std::sync::Arc;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
 use trunkline_protocols::protocol::headers;
@@ -22,8 +23,9 @@ impl Links {
     /// cluster.
     fn edge_to_hub_of(&self, link: &OpenLink, account: AccountId) -> Option<&Edge> {
         let (hub, leafs) = (link.edge.as_ref()?, &self.relay.as_ref()?.leafs);
-        let all = leafs.get(&account)?.by_origin.iter();
-        all.filter_map(|(_, slot)| self.get(*slot))
+        let here = leafs.get(&account).into_iter().flat_map(|it| &it.by_origin);
+        here.filter_map(|(_, slot)| self.get(*slot))
+            .chain(self.directory.leafs_from(account, Arc::default()))
             .filter(|own| own.kind == LinkKind::Hub)
             .filter_map(|own| own.edge.as_ref())
             .find(|own| own.origin == hub.origin || own.server_name == hub.server_name)

@@ -62,7 +62,10 @@ pub(super) struct BookCursor {
     last: Box<[u8]>,
 }
 
-pub(super) fn name_of(pattern: &[u8], queue: &[u8]) -> Box<[u8]> {
+/// See [`Book`].
+pub(in crate::router) type Name = Box<[u8]>;
+
+pub(in crate::router) fn name_of(pattern: &[u8], queue: &[u8]) -> Name {
     match queue {
         b"" => pattern.into(),
         _ => [pattern, b" ", queue].concat().into(),

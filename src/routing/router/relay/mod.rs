@@ -1,14 +1,18 @@
-//! Interest and messages from link to link, on a server with leaf nodes or gateways. All its links
-//! are on one shard, and only that shard has a [`Relay`] (docs/decisions/0026).
+//! Interest and messages from link to link, on a server with leaf nodes or gateways. Each of its
+//! shards has a [`Relay`], and those that are prepared for links have the books too
+//! (docs/decisions/0026).
 //!
 //! | file | what |
 //! |---|---|
 //! | this one | which links there are |
 //! | `book` | all subscriptions by name, with where they are |
+//! | `sharing` | what a link puts into the books of all shards |
 //! | `telling` | the lines of interest that follow from the book |
 //! | `passing` | whether a message may go on a link, and in which form |
+//! | `line_facts` | what the line of a message has said beside it |
 //! | `mqtt_copies` | whether the copy of an MQTT message goes along with it |
 //! | `ways_back` | replies that must find a subscription of which no link has told yet |
+//! | `marked_replies` | replies for the server whose mark they have |
 //! | `asking_hub` | requests to JetStream that go to a hub through the system account |
 //!
 //! Invariant: what a link hears and gets follows from the two tables of [`LinkKind`], and from
@@ -17,27 +21,35 @@
 
 mod asking_hub;
 mod book;
+mod line_facts;
+mod marked_replies;
 mod mqtt_copies;
 mod passing;
+mod sharing;
 mod telling;
 mod ways_back;
 
-use super::{Links, OpenLink, Router};
+use super::{LinkName, Links, OpenLink, Router};
 use crate::interest::Cursor;
 use crate::links::LinkKind;
 use book::{Book, Listener};
+use line_facts::Passing;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use telling::ImplicitInterest;
+use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::route::marks::Mark;
 use ways_back::WaysBack;
 
 pub use book::LOOP_PREFIX;
+pub(super) use book::{Name, name_of};
+pub use line_facts::{API_GROUP_PREFIX, ApiTurn};
 pub(super) use mqtt_copies::{NotedTail, imports_copy};
-pub use telling::{RelayCursor, Relayed};
+pub use sharing::Relayed;
+pub use telling::RelayCursor;
 
 #[derive(Debug, Default)]
 pub(super) struct Relay {
@@ -50,7 +62,14 @@ pub(super) struct Relay {
     /// When each account has last got a subscription of which gateways are told.
     subscribed_at: BTreeMap<AccountId, Now>,
     ways_back: WaysBack,
+    /// Of the message that is being routed.
     passing: Passing,
+    /// Of the next message from each shard.
+    passing_from: Vec<Passing>,
+    /// The messages that a route had got when a marked reply for it was published.
+    counted: u64,
+    /// Only leaf nodes hear of the subscriptions of other clusters.
+    may_have_leafs: bool,
 }
 
 /// The leaf nodes of an account.
@@ -62,35 +81,8 @@ struct Leafs {
     implicit: ImplicitInterest,
 }
 
-/// What the line of a message has said beside the message, while it is being routed.
-#[derive(Debug, Default)]
-pub struct Passing {
-    /// The leaf node that has given it to the other end of a route.
-    pub origin: Vec<u8>,
-    /// It was in front of the reply subject.
-    pub mark: Option<Mark>,
-    pub api_turn: ApiTurn,
-}
-
-/// Begins the name of the queue group in which the servers of a JetStream cluster announce their
-/// imports of the JetStream API to leaf nodes. The name of the cluster follows.
-pub const API_GROUP_PREFIX: &[u8] = b"_sys_.";
-
-/// Whether this server takes a message of its hub through imports of the JetStream API. Each server
-/// of a cluster would carry out the request, so the hub chooses one by [`API_GROUP_PREFIX`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ApiTurn {
-    /// No other server has got the message.
-    #[default]
-    Alone,
-    OfAnother,
-    Own,
-    /// It is behind such an import, and goes wherever a client's request would.
-    Taken,
-}
-
 /// A leaf node or a gateway, as the router sees it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Edge {
     /// That of a leaf node.
     pub account: Option<AccountId>,
@@ -103,6 +95,8 @@ pub struct Edge {
     pub server_name: Box<str>,
     pub remote_account: Box<str>,
     pub round_trip: Duration,
+    /// Later than that of each link with the same account and origin that was known then.
+    pub opened_at: Now,
     pub has_list_begun: bool,
     /// It has had the whole list of subscriptions.
     pub is_listed: bool,
@@ -156,27 +150,10 @@ impl Relay {
 }
 
 impl Links {
-    /// Whether the server has leaf nodes or gateways, and this shard has its links.
+    /// Whether the server has leaf nodes or gateways.
     #[inline]
     pub fn relays(&self) -> bool {
         self.relay.is_some()
-    }
-
-    /// To be set before a message of a link is routed, and reset afterwards.
-    pub fn passing(&mut self) -> Option<&mut Passing> {
-        Some(&mut self.relay.as_mut()?.passing)
-    }
-
-    #[inline]
-    pub fn api_turn(&self) -> ApiTurn {
-        let relay = self.relay.as_ref();
-        relay.map_or(ApiTurn::Alone, |relay| relay.passing.api_turn)
-    }
-
-    pub fn set_api_turn(&mut self, turn: ApiTurn) {
-        if let Some(passing) = self.passing() {
-            passing.api_turn = turn;
-        }
     }
 
     /// The mark of this server's replies, if it has a gateway.
@@ -184,7 +161,8 @@ impl Links {
         Some(self.relay.as_ref()?.gateway.as_ref()?.1)
     }
 
-    /// The leaf nodes of an account that have this origin.
+    /// The leaf nodes of an account that have this origin, on all shards. One that is moving may
+    /// come twice.
     pub fn of_origin(&self, account: AccountId, origin: &Arc<[u8]>) -> Vec<&OpenLink> {
         let leafs = self
             .relay
@@ -194,9 +172,13 @@ impl Links {
         let found = leafs
             .into_iter()
             .flat_map(|leafs| leafs.by_origin.range(range.clone()));
-        found.filter_map(|(_, slot)| self.get(*slot)).collect()
+        let elsewhere = self.directory.leafs_from(account, Arc::clone(origin));
+        let elsewhere = elsewhere.take_while(|link| *link.origin() == **origin);
+        let own = found.filter_map(|(_, slot)| self.get(*slot));
+        own.chain(elsewhere).collect()
     }
 
+    /// Those of this shard.
     pub fn gateways(&self) -> impl Iterator<Item = &OpenLink> {
         let relay = self.relay.iter();
         let slots = relay.flat_map(|relay| relay.outbound.iter().chain(&relay.inbound));
@@ -205,36 +187,60 @@ impl Links {
 }
 
 impl Router {
-    /// From now on this shard can have leaf nodes and gateways. It must have no routes yet.
-    /// `gateway` has the name of the server's gateway and the id of the server.
-    pub fn begin_relaying(&mut self, gateway: Option<(&str, &str)>) {
-        if self.links.relays() {
+    /// From now on the server can have leaf nodes, if it `may_have_leafs`, and gateways. At the
+    /// first call it must have no routes yet. `gateway` has the name of the server's gateway and the
+    /// id of the server.
+    pub fn begin_relaying(&mut self, gateway: Option<(&str, &str)>, may_have_leafs: bool) {
+        if let Some(relay) = &mut self.links.relay {
+            relay.may_have_leafs |= may_have_leafs;
             return;
         }
         self.links.relay = Some(Box::new(Relay {
             gateway: gateway.map(|(name, server)| (name.to_owned(), Mark::new(name, server))),
+            passing_from: vec![Passing::default(); self.lanes.peers().count() + 1],
+            may_have_leafs,
             ..Relay::default()
         }));
-        self.interest.begin_relaying();
-        let (mut cursor, mut found) = (Cursor::default(), Vec::new());
-        while self.interest.walk_ledger(&mut cursor, |entry, weight| {
-            let name = book::name_of(entry.pattern, entry.queue);
-            found.push((entry.account, name, weight));
-        }) {}
+        let mut cursor = Cursor::default();
+        while self.is_prepared() && self.book_next_clients(&mut cursor) {}
+    }
+
+    /// Puts the clients' subscriptions of the next pattern into the books. Returns `false` at the
+    /// end.
+    pub(super) fn book_next_clients(&mut self, cursor: &mut Cursor) -> bool {
+        let mut found = Vec::new();
+        let has_more = self.interest.walk_ledger(cursor, |entry, weight| {
+            found.push((entry.account, name_of(entry.pattern, entry.queue), weight));
+        });
+        self.charge(price::NODE);
         for (account, name, weight) in found {
             self.relay_clients(account, &name, weight);
         }
+        has_more
     }
 
-    /// The link gets nothing more. What it has announced still has to end.
-    pub fn remove_link(&mut self, slot: Slot) {
-        self.end_ways_back_on(slot);
-        self.links.awaited.end_link(slot, self.now);
-        let edge = self.links.remove(slot).and_then(|link| link.edge);
-        let (Some(edge), Some(relay)) = (edge, &mut self.links.relay) else {
-            return;
+    /// Adds a link that has had its list on another shard. `renew` gives its account the implicit
+    /// interest, of which the link is not told again.
+    pub(super) fn add_listed_link(&mut self, mut link: OpenLink, renew: impl FnOnce(&mut Router)) {
+        let slot = link.id.slot;
+        if let Some(edge) = &mut link.edge {
+            edge.has_list_begun = false;
+        }
+        self.links.add(link);
+        renew(self);
+        if let Some(edge) = self.links.get_mut(slot).and_then(|it| it.edge.as_mut()) {
+            edge.has_list_begun = true;
+        }
+    }
+
+    /// Takes a link away from this shard. Returns its name, if it was here.
+    pub(super) fn remove_link(&mut self, slot: Slot) -> Option<LinkName> {
+        let link = self.links.remove(slot)?;
+        self.links.moving.end(slot);
+        let (Some(edge), Some(relay)) = (&link.edge, &mut self.links.relay) else {
+            return Some(link.name());
         };
-        relay.remove(slot, &edge);
+        relay.remove(slot, edge);
         let is_deserted = |account: &AccountId| {
             let leafs = relay.leafs.get(account);
             leafs.is_some_and(|leafs| leafs.by_origin.is_empty())
@@ -243,5 +249,6 @@ impl Router {
             let leafs = relay.leafs.remove(&account).unwrap_or_default();
             self.shift_implicit_interest(account, &leafs.implicit, &ImplicitInterest::default());
         }
+        Some(link.name())
     }
 }

@@ -3,11 +3,11 @@
 
 use super::{ApiTurn, Links, OpenLink, imports_copy};
 use crate::account::Accounts;
-use crate::interest::{Audience, Fanout, GroupFanout, sum_of_weights};
+use crate::interest::{Audience, LinkPlace};
 use crate::lanes::{Origin, Routing};
 use crate::links::{Family, LinkKind};
 use crate::router::delivering::{Copy, Delivering};
-use crate::router::forwarding::{HANDED_ON, from_number};
+use crate::router::forwarding::HANDED_ON;
 use crate::router::{Outboxes, SystemApi, Watch};
 use std::borrow::Cow;
 use std::time::Duration;
@@ -30,7 +30,12 @@ impl Links {
     fn sender_of(&self, routing: &Routing) -> Option<&OpenLink> {
         let is_linked = routing.publisher.origin() == Origin::Link;
         let id = routing.publisher.connection().filter(|_| is_linked)?;
-        let link = self.get(id.slot).filter(|link| link.id == id)?;
+        let (shard, slot) = (routing.publisher.shard, id.slot);
+        let link = match shard == self.shard {
+            true => self.get(slot),
+            false => self.directory.get(LinkPlace { shard, slot }),
+        };
+        let link = link.filter(|link| link.id == id)?;
         let is_as_client = routing.scope.audience() == Audience::SERVED
             && (!link.kind.is_leaf() || self.api_turn() == ApiTurn::Taken);
         (!is_as_client).then_some(link)
@@ -138,37 +143,6 @@ pub(super) fn imported<'a>(
 }
 
 impl<W: Watch> Delivering<'_, W> {
-    /// Notes a leaf node with members of a group, or else the nearest gateway. Returns whether
-    /// there is one.
-    pub(in crate::router) fn pick_far(
-        &mut self,
-        copy: &Copy<'_>,
-        fanout: &Fanout,
-        index: usize,
-    ) -> bool {
-        let group: &GroupFanout = &fanout.groups[index];
-        if group.far.is_empty() {
-            return false;
-        }
-
-        let mut nearest: Option<(Duration, Slot)> = None;
-        let number = self.rng.below(sum_of_weights(&group.far));
-        let leaf = from_number(&group.far, number).find(|slot| {
-            let link = self.taking_link(copy, fanout, group, *slot);
-            let gateway = link.filter(|link| link.kind == LinkKind::GatewayOut);
-            if let Some(edge) = gateway.and_then(|link| link.edge.as_ref()) {
-                let own = (edge.round_trip, *slot);
-                nearest = Some(nearest.map_or(own, |other| other.min(own)));
-            }
-            link.is_some() && gateway.is_none()
-        });
-        let slot = leaf.or_else(|| Some(nearest?.1));
-        self.scratch
-            .link_picks
-            .extend(slot.map(|slot| (slot, index)));
-        slot.is_some()
-    }
-
     /// Writes messages to a link, if they may go there. Returns whether it wants them.
     pub(in crate::router) fn relay_to_link<'p>(
         &mut self,
@@ -196,7 +170,7 @@ impl<W: Watch> Delivering<'_, W> {
             return self.ask_hub(copy, slot, &names.collect::<Vec<_>>());
         }
         let of_reply = self.links.mark_for(link, copy, self.outboxes);
-        let of_subject = self.links.way_back(slot, account, first.subject);
+        let of_subject = self.links.way_back(link, account, first.subject);
         let sender = match link.kind {
             // In this account it is from no leaf node.
             _ if copy.routing.scope.audience() == Audience::SERVED => None,

@@ -3,7 +3,7 @@
 //! Invariant: a line is written only if it changes what the other server knows. While a link gets
 //! its list, a line may come twice.
 
-use super::book::{self, Book, BookCursor, Shift};
+use super::book::{self, Book, BookCursor, Name, Shift};
 use super::{Links, OpenLink, Router};
 use crate::account::{Accounts, ServiceImports};
 use crate::interest::Entry;
@@ -15,21 +15,6 @@ use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::subject::Mappings;
 use trunkline_protocols::protocol::route::writer;
-
-/// What one link has put into the books, so that it can be taken out.
-#[derive(Debug)]
-pub struct Relayed {
-    kind: LinkKind,
-    origin: Arc<[u8]>,
-    /// For what stream imports make of a leaf node's subscriptions. It is another origin, so that
-    /// the same leaf node hears of these in the exporting account.
-    origin_of_shadows: Arc<[u8]>,
-    weights: BTreeMap<Tagged, u32>,
-}
-
-/// An account, a name and a tag. On a route, the tag is the origin. On the link of a leaf node it
-/// is empty, or the pattern for which a stream import has made this one.
-type Tagged = (AccountId, Box<[u8]>, Box<[u8]>);
 
 /// How far the list of a link has come.
 #[derive(Clone, Debug, Default)]
@@ -45,42 +30,7 @@ pub(super) struct ImplicitInterest {
     made_from: Option<(Arc<ServiceImports>, Arc<Mappings>)>,
 }
 
-impl Relayed {
-    pub fn new(kind: LinkKind, origin: Arc<[u8]>) -> Relayed {
-        Relayed {
-            kind,
-            origin_of_shadows: [&*origin, b"+"].concat().into(),
-            origin,
-            weights: BTreeMap::new(),
-        }
-    }
-
-    /// All that it has, each with its tag and its weight.
-    pub fn iter(&self) -> impl Iterator<Item = (Entry<'_>, &[u8], u32)> {
-        let all = self.weights.iter();
-        all.map(|((account, name, tag), weight)| (entry_of(*account, name), &**tag, *weight))
-    }
-
-    /// What it has from `first` on, by account and name.
-    pub fn iter_from(&self, first: Entry<'_>) -> impl Iterator<Item = Entry<'_>> + use<'_> {
-        let name = book::name_of(first.pattern, first.queue);
-        let rest = self.weights.range((first.account, name, Box::default())..);
-        rest.map(|((account, name, _), _)| entry_of(*account, name))
-    }
-
-    fn source_of(&self, tag: &[u8]) -> (Source, Option<Arc<[u8]>>) {
-        match self.kind {
-            LinkKind::Route if tag.is_empty() => (Source::Route, None),
-            LinkKind::Route => (Source::RoutedSpoke, Some(tag.into())),
-            LinkKind::Spoke if tag.is_empty() => (Source::Spoke, Some(Arc::clone(&self.origin))),
-            LinkKind::Spoke => (Source::Spoke, Some(Arc::clone(&self.origin_of_shadows))),
-            LinkKind::Hub => (Source::Hub, Some(Arc::clone(&self.origin))),
-            LinkKind::GatewayIn | LinkKind::GatewayOut => (Source::Gateway, None),
-        }
-    }
-}
-
-fn entry_of(account: AccountId, name: &[u8]) -> Entry<'_> {
+pub(super) fn entry_of(account: AccountId, name: &[u8]) -> Entry<'_> {
     let (pattern, queue) = book::split(name);
     Entry {
         account,
@@ -90,48 +40,6 @@ fn entry_of(account: AccountId, name: &[u8]) -> Entry<'_> {
 }
 
 impl Router {
-    /// Passes on what a link has announced.
-    pub fn relay(&mut self, relayed: &mut Relayed, entry: Entry<'_>, tag: &[u8], weight: u32) {
-        if !self.links.relays() {
-            return;
-        }
-        let name = book::name_of(entry.pattern, entry.queue);
-        let key = (entry.account, name.clone(), tag.into());
-        let before = match weight {
-            0 => relayed.weights.remove(&key),
-            _ => relayed.weights.insert(key, weight),
-        };
-        let (source, origin) = relayed.source_of(tag);
-        let shift = Shift {
-            name: &name,
-            source,
-            origin: origin.as_ref(),
-            before: before.unwrap_or(0),
-            after: weight,
-        };
-        self.shift(entry.account, &shift);
-    }
-
-    /// Takes back what a link has announced, as far as the budget allows. Returns whether that was
-    /// all.
-    pub fn end_some_relayed(&mut self, relayed: &mut Relayed) -> bool {
-        while let Some(((account, name, tag), before)) = relayed.weights.pop_first() {
-            let (source, origin) = relayed.source_of(&tag);
-            let shift = Shift {
-                name: &name,
-                source,
-                origin: origin.as_ref(),
-                before,
-                after: 0,
-            };
-            self.shift(account, &shift);
-            if self.is_spent() {
-                break;
-            }
-        }
-        relayed.weights.is_empty()
-    }
-
     /// The clients of this server have this weight now.
     pub(in crate::router) fn relay_of_clients(&mut self, entry: Entry<'_>, weight: u32) {
         let name = book::name_of(entry.pattern, entry.queue);
@@ -229,10 +137,11 @@ impl Router {
     }
 
     /// Notes a shift, and tells the links for which it is news.
-    fn shift(&mut self, account: AccountId, shift: &Shift<'_>) {
+    pub(super) fn shift(&mut self, account: AccountId, shift: &Shift<'_>) {
         let Some(mut relay) = self.links.relay.take_if(|_| shift.before != shift.after) else {
             return;
         };
+        self.links.note_for_moving(account, shift);
         let entry = entry_of(account, shift.name);
         let book = relay.books.entry(account).or_default();
         let is_covered = book.note(shift) && entry.queue.is_empty();
@@ -285,6 +194,46 @@ impl Router {
         self.charge(steps);
     }
 
+    /// Tells a link the present weight of a name, although that may be no news. For a route, it is
+    /// that of the leaf nodes of `origin`, or else that of the clients.
+    pub(in crate::router) fn tell_weight(
+        &mut self,
+        slot: Slot,
+        account: AccountId,
+        name: &[u8],
+        origin: Option<&[u8]>,
+    ) {
+        let entry = entry_of(account, name);
+        let of_responses = u32::from(self.interest.is_for_responses(entry));
+        let of_clients = u64::from(self.weight_on_links(entry).max(of_responses));
+        let relay = self.links.relay.take();
+        let book = relay.as_ref().and_then(|relay| relay.books.get(&account));
+        let gateway = relay.as_ref().and_then(|relay| relay.gateway.as_ref());
+        let mut telling = Telling {
+            accounts: self.interest.accounts(),
+            outboxes: &mut self.outboxes,
+            gateway: gateway.map_or("", |(name, _)| name),
+            steps: price::LOOK_UP,
+        };
+        match (self.links.get_mut(slot), origin) {
+            (None, _) => {}
+            (Some(route), Some(origin)) => {
+                let weight = book.map_or(0, |book| book.of_spokes(name, origin));
+                telling.tell_route(route, entry, origin, weight);
+            }
+            (Some(route), None) if route.kind == LinkKind::Route => {
+                telling.tell_route(route, entry, b"", of_clients);
+            }
+            (Some(link), None) => {
+                let weight = book.map_or(0, |book| book.weight(name, link.listener()));
+                telling.tell(link, entry, weight);
+            }
+        }
+        let steps = telling.steps;
+        self.links.relay = relay;
+        self.charge(steps);
+    }
+
     /// Tells a link of the next name in the books. Takes it back if only the permissions `before`
     /// have imported it. Returns `false` at the end.
     pub fn tell_relayed_next(
@@ -310,6 +259,33 @@ impl Router {
             (edge.has_list_begun, edge.is_listed) = (true, has_more.is_none());
         }
         has_more.is_some()
+    }
+}
+
+impl Links {
+    /// The patterns that the account of a leaf node takes from it without a subscription.
+    pub(in crate::router) fn implicit_interest_of(&self, link: &OpenLink) -> BTreeSet<Name> {
+        let both = self.relay.as_ref().zip(link.leaf_of());
+        let leafs = both.and_then(|(relay, (account, _))| relay.leafs.get(&account));
+        leafs.map_or_else(BTreeSet::new, |leafs| leafs.implicit.patterns.clone())
+    }
+
+    /// Notes a shift for the links that are between two shards, and hear of it.
+    #[inline]
+    fn note_for_moving(&mut self, account: AccountId, shift: &Shift<'_>) {
+        for slot in self.moving.slots() {
+            let Some(link) = self.get(slot) else {
+                continue;
+            };
+            let origin = match link.kind {
+                LinkKind::Route if shift.source == Source::Spoke => shift.origin.cloned(),
+                LinkKind::Route => continue,
+                _ if link.leaf_of().is_some_and(|(own, _)| own != account) => continue,
+                _ if link.listener().is_concerned_by(shift) => None,
+                _ => continue,
+            };
+            self.moving.note(slot, (account, shift.name.into(), origin));
+        }
     }
 }
 

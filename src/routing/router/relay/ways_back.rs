@@ -8,239 +8,272 @@
 //! it for all others. Trunkline publishes it as usual. So the marked reply of a Trunkline is not
 //! published anew. A marked reply for a nats-server that has other recipients takes a **detour**:
 //! it goes to that gateway alone, and the others get what the requester's server publishes.
+//!
+//! The request, the link and the responder may be on three shards. So the shard of the request
+//! announces the way back before it passes the request on, and each shard ends it by its own clock.
 
 use super::passing::UNKNOWN_FOR;
-use super::{Links, OpenLink, Router};
-use crate::interest::{Detour, Layer, LinkInterest, Memo, Recipients, RemoteWish, Scope, Wants};
+use super::{LinkName, Links, OpenLink, Router};
+use crate::interest::{Layer, Memo, Recipients, Scope, Wants, WayBack};
 use crate::links::{LinkKind, Source};
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
-use trunkline_base::ids::{AccountId, Slot};
+use trunkline_base::codec::{Put, Take};
+use trunkline_base::ids::{AccountId, ClientNumber, Slot};
 use trunkline_base::subject::{Pattern, is_imported_reply, matches};
-use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::route::marks::Mark;
-use trunkline_protocols::protocol::route::writer;
 
 /// A further one ends the oldest.
 const WAYS_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct WaysBack {
-    links: BTreeMap<Slot, OfLink>,
+    /// By reply subject. Few subjects have more than one.
+    all: BTreeMap<Box<[u8]>, Vec<Way>>,
+    /// How many each link has.
+    counts: BTreeMap<LinkName, usize>,
     /// When each ends. Some have ended already.
-    ends: VecDeque<(Now, Slot, AccountId, Box<[u8]>)>,
-}
-
-#[derive(Debug)]
-struct OfLink {
-    interest: LinkInterest,
-    ways: BTreeMap<Box<[u8]>, Way>,
+    ends: VecDeque<(Now, LinkName, AccountId, Box<[u8]>)>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Way {
+    link: LinkName,
     account: AccountId,
     mark: Mark,
     /// It lasts for its whole time. A reply that is between two shards when its detour ends would
     /// miss the subscribers on the first one.
     is_detour: bool,
+    /// The shard has had books when it began.
+    is_in_book: bool,
+}
+
+impl WaysBack {
+    #[inline]
+    fn find(&self, link: LinkName, account: AccountId, reply: &[u8]) -> Option<&Way> {
+        let mut ways = self.all.get(reply)?.iter();
+        ways.find(|way| way.link == link && way.account == account)
+    }
 }
 
 impl Links {
     /// The mark of a subject on a link, if it takes a way back there.
     #[inline]
-    pub(super) fn way_back(&self, slot: Slot, account: AccountId, subject: &[u8]) -> Option<Mark> {
-        let ways = self.relay.as_ref()?.ways_back.links.get(&slot)?;
-        let way = ways.ways.get(subject)?;
-        (way.account == account).then_some(way.mark)
-    }
-
-    /// The route of an account to the server that has made a mark.
-    pub fn route_to(&self, to: Mark, account: &str) -> Option<&OpenLink> {
-        self.iter()
-            .find(|route| route.hash == to.server() && route.share.has(account))
+    pub(super) fn way_back(
+        &self,
+        link: &OpenLink,
+        account: AccountId,
+        subject: &[u8],
+    ) -> Option<Mark> {
+        let ways = self.ways_back().filter(|ways| !ways.all.is_empty())?;
+        Some(ways.find(link.name(), account, subject)?.mark)
     }
 
     /// When [`Router::end_old_ways_back`] has something to do.
     #[inline]
     pub fn way_back_ends_at(&self) -> Option<Now> {
-        Some(self.relay.as_ref()?.ways_back.ends.front()?.0)
+        Some(self.ways_back()?.ends.front()?.0)
+    }
+
+    #[inline]
+    fn ways_back(&self) -> Option<&WaysBack> {
+        Some(&self.relay.as_ref()?.ways_back)
     }
 }
 
 impl Router {
     /// A message with a marked reply subject has come on the link `from`.
     pub fn begin_way_back(&mut self, from: Slot, account: AccountId, reply: &[u8], mark: Mark) {
-        let gateway = self
-            .links
-            .gateways()
-            .find(|link| link.kind == LinkKind::GatewayOut && link.hash == mark.cluster());
+        let is_it =
+            |link: &&OpenLink| link.kind == LinkKind::GatewayOut && link.hash == mark.cluster();
+        let gateway = self.links.peers().find(is_it);
         // A leaf node must not lead replies to a cluster of its choice.
         let leaf = self.links.get(from).filter(|link| link.kind.is_leaf());
-        let (link, is_gateway) = (leaf.or(gateway), leaf.is_none());
+        let is_literal = Pattern::new(reply).is_some_and(Pattern::is_literal);
+        let Some(link) = leaf.or(gateway).filter(|_| is_literal) else {
+            return;
+        };
+        let (name, is_gateway) = (link.name(), leaf.is_none());
         // nats-server does not do that with the responses of service imports.
-        let publishes_anew = link.is_some_and(|link| !link.is_trunkline && !link.kind.is_leaf())
-            && !is_imported_reply(reply);
-        let pattern = Pattern::new(reply).filter(|pattern| pattern.is_literal());
-        let (Some(slot), Some(pattern)) = (link.map(|link| link.id.slot), pattern) else {
+        let publishes_anew = is_gateway && !link.is_trunkline && !is_imported_reply(reply);
+        let ways = self.links.ways_back();
+        if ways.is_none_or(|ways| ways.find(name, account, reply).is_some()) {
             return;
-        };
-        let known = self
-            .interest
-            .answer(Scope::published(account), reply, &mut Memo::default());
-        let recipients = known.map(|known| known.answer.recipients());
+        }
         // A wildcard that is known may be of another client than the requester.
-        let (is_covered, has_others) = match recipients {
-            None | Some(Recipients::None) => (false, false),
-            Some(Recipients::Many(all)) if all.links.contains(&slot) => {
-                let is_alone = all.targets.is_empty() && all.groups.is_empty();
-                (
-                    true,
-                    !is_alone || !all.shards.is_empty() || all.links.len() > 1,
-                )
-            }
-            Some(_) => (false, true),
-        };
-        let is_needed = !is_covered || is_gateway && !self.interest.is_linked(account, reply);
-        let Some(relay) = self.links.relay.as_mut().filter(|_| is_needed) else {
-            return;
-        };
-        let WaysBack { links, ends } = &mut relay.ways_back;
-        let own = links.entry(slot).or_insert_with(|| OfLink {
-            interest: LinkInterest::new(slot),
-            ways: BTreeMap::new(),
-        });
-        if own.ways.contains_key(reply) {
+        let (is_covered, has_others) = self.recipients_of_reply(name, account, reply);
+        if is_covered && (!is_gateway || self.interest.is_linked(account, reply)) {
             return;
         }
-        let is_detour = publishes_anew && has_others;
-        own.ways.insert(
-            reply.into(),
-            Way {
-                account,
-                mark,
-                is_detour,
-            },
-        );
-        ends.push_back((self.now.after(UNKNOWN_FOR), slot, account, reply.into()));
-        let wish = RemoteWish {
-            account,
-            pattern,
-            queue: b"",
-        };
-        // No limit refuses a literal pattern.
-        let _ = (own.interest).set(&mut self.interest, &wish, 1, &mut |it| {
-            self.lanes.announce(it)
-        });
-        if is_detour {
-            self.announce_detour(account, reply, Some(slot));
-        }
-        self.shift_inner(account, reply, Source::Gateway, [0, 1]);
-        self.end_old_ways_back();
+        let mut facts = mark.to_bytes().as_flattened().to_vec();
+        let flags = [name.is_accepted_leaf, publishes_anew && has_others].map(u64::from);
+        facts.numbers(&[name.number.0, flags[0], flags[1]]);
+        let wants = Wants::new(Layer::ways_back(account), reply, &facts, 1);
+        self.lanes.announce_change(&wants);
+        self.note_way_back(&wants);
     }
 
-    /// Gives a marked reply to the server of this cluster that it is for. Returns whether a route
-    /// leads there.
-    pub fn forward_reply(&mut self, account: &str, to: Mark, message: &Message<'_>) -> bool {
-        let route = self.links.route_to(to, account);
-        let route = route.filter(|route| {
-            route.has_headers
-                && self.outboxes.pending(route.id.slot) < route.terms.pending_max
-                && writer::are_words([message.subject, message.reply(), b""])
-        });
-        let write = |route: &&OpenLink| {
-            let name = route.share.pinned_account().map_or(account, |_| "");
-            route.write(&mut self.outboxes, |into| {
-                writer::write_head(name.as_bytes(), message, true, into);
-                into.extend_from_slice(message.tail);
-            });
+    /// Whether a link is known to get a reply, and whether the reply may have other recipients.
+    fn recipients_of_reply(
+        &mut self,
+        link: LinkName,
+        account: AccountId,
+        reply: &[u8],
+    ) -> (bool, bool) {
+        let slot = self.links.named(link).map(|link| link.id.slot);
+        let scope = Scope::published(account);
+        let known = self.interest.answer(scope, reply, &mut Memo::default());
+        match known.map(|known| known.answer.recipients()) {
+            None | Some(Recipients::None) => (false, false),
+            Some(Recipients::Many(all)) if slot.is_some_and(|slot| all.links.contains(&slot)) => {
+                let is_alone = all.targets.is_empty() && all.groups.is_empty();
+                let has_others = !is_alone || !all.shards.is_empty() || all.links.len() > 1;
+                (true, has_others)
+            }
+            Some(_) => (false, true),
+        }
+    }
+
+    /// Follows what [`Router::begin_way_back`] has announced, on any shard.
+    pub(in crate::router) fn note_way_back(&mut self, wants: &Wants<'_>) {
+        let (account, reply) = (wants.layer.account(), wants.pattern);
+        let (mark, mut facts) = Mark::from_bytes(wants.queue).expect("a shard has packed it");
+        let [number, is_accepted_leaf, is_detour] = facts.numbers().expect("they follow the mark");
+        let link = LinkName {
+            number: ClientNumber(number),
+            is_accepted_leaf: is_accepted_leaf > 0,
         };
-        route.inspect(write).is_some()
+        let is_in_book = self.links.keeps_books();
+        let ways = self.links.relay.as_mut().map(|relay| &mut relay.ways_back);
+        let Some(ways) = ways.filter(|ways| ways.find(link, account, reply).is_none()) else {
+            return;
+        };
+        ways.all.entry(reply.into()).or_default().push(Way {
+            link,
+            account,
+            mark,
+            is_detour: is_detour > 0,
+            is_in_book,
+        });
+        *ways.counts.entry(link).or_default() += 1;
+        let ends_at = self.now.after(UNKNOWN_FOR);
+        ways.ends.push_back((ends_at, link, account, reply.into()));
+        self.renew_way_back(account, reply);
+        self.shift_inner(account, reply, Source::Gateway, [0, is_in_book.into()]);
+        self.end_old_ways_back();
     }
 
     pub fn end_old_ways_back(&mut self) {
         while let Some(relay) = &mut self.links.relay {
             let ends = &mut relay.ways_back.ends;
             let is_due = ends.len() > WAYS_MAX || ends.front().is_some_and(|it| it.0 <= self.now);
-            let Some((_, slot, account, reply)) = is_due.then(|| ends.pop_front()).flatten() else {
+            let Some((_, link, account, reply)) = is_due.then(|| ends.pop_front()).flatten() else {
                 return;
             };
-            self.end_way_back(slot, account, &reply);
+            self.end_way_back(link, account, &reply);
         }
     }
 
     /// A link has told of a plain subscription: the ways back that it serves are not needed.
     #[inline]
     pub fn replace_ways_back(&mut self, slot: Slot, account: AccountId, pattern: &[u8]) {
-        if self.links.way_back_ends_at().is_none() {
-            return;
+        if self.links.way_back_ends_at().is_some() {
+            self.end_served_ways(slot, account, pattern);
         }
+    }
+
+    #[inline(never)]
+    fn end_served_ways(&mut self, slot: Slot, account: AccountId, pattern: &[u8]) {
+        let Some(link) = self.links.get(slot).map(OpenLink::name) else {
+            return;
+        };
         if Pattern::new(pattern).is_some_and(Pattern::is_literal) {
-            if !self.interest.has_detour(account, pattern) {
-                self.end_way_back(slot, account, pattern);
+            let way = (self.links.ways_back()).and_then(|all| all.find(link, account, pattern));
+            if way.is_some_and(|way| !way.is_detour) {
+                self.end_way_back(link, account, pattern);
             }
             return;
         }
-        self.end_ways_back_if(slot, |way, reply| {
+        let is_served = |way: &Way, reply: &[u8]| {
             way.account == account && !way.is_detour && matches(pattern, reply)
-        });
-    }
-
-    /// Tells all shards that a subject goes to this link alone, or with `None`, as usual again.
-    fn announce_detour(&mut self, account: AccountId, reply: &[u8], link: Option<Slot>) {
-        let weight = u32::from(link.is_some());
-        self.lanes
-            .announce(&Wants::new(Layer::detours(account), reply, b"", weight));
-        self.interest
-            .set_detour(account, reply, link.map(Detour::Link));
-    }
-
-    pub(super) fn end_ways_back_on(&mut self, slot: Slot) {
-        self.end_ways_back_if(slot, |_, _| true);
-    }
-
-    #[inline]
-    fn end_ways_back_if(&mut self, slot: Slot, ends: impl Fn(&Way, &[u8]) -> bool) {
-        let relay = self.links.relay.as_ref();
-        let Some(own) = relay.and_then(|relay| relay.ways_back.links.get(&slot)) else {
-            return;
         };
-        let ending = own.ways.iter().filter(|(reply, way)| ends(way, reply));
-        let ending: Vec<_> = ending
-            .map(|(reply, way)| (way.account, reply.clone()))
-            .collect();
-        self.charge(own.ways.len() * price::NODE);
-        for (account, reply) in ending {
-            self.end_way_back(slot, account, &reply);
+        for (account, reply) in self.ways_back_on(link, is_served) {
+            self.end_way_back(link, account, &reply);
         }
     }
 
-    fn end_way_back(&mut self, slot: Slot, account: AccountId, reply: &[u8]) {
+    /// A link has begun, ended or moved.
+    pub(in crate::router) fn renew_ways_back_on(&mut self, link: LinkName) {
+        for (account, reply) in self.ways_back_on(link, |_, _| true) {
+            self.renew_way_back(account, &reply);
+        }
+    }
+
+    /// The accounts and subjects of some ways back of a link.
+    fn ways_back_on(
+        &mut self,
+        link: LinkName,
+        is_wanted: impl Fn(&Way, &[u8]) -> bool,
+    ) -> Vec<(AccountId, Box<[u8]>)> {
+        let ways = self.links.ways_back();
+        let Some(ways) = ways.filter(|ways| ways.counts.contains_key(&link)) else {
+            return Vec::new();
+        };
+        let mut found = Vec::new();
+        for (reply, all) in &ways.all {
+            let own = all
+                .iter()
+                .filter(|it| it.link == link && is_wanted(it, reply));
+            found.extend(own.map(|way| (way.account, reply.clone())));
+        }
+        self.charge(ways.all.len() * price::NODE);
+        found
+    }
+
+    /// Lets the messages of a subject go where the links of its ways back are now.
+    fn renew_way_back(&mut self, account: AccountId, reply: &[u8]) {
+        let links = &self.links;
+        let all = links.ways_back().and_then(|ways| ways.all.get(reply));
+        let mut found: Option<WayBack> = None;
+        for way in all.into_iter().flatten().filter(|it| it.account == account) {
+            let slot = links.named(way.link).map(|link| link.id.slot);
+            let shard = links.shard_of(way.link);
+            if slot.is_none() && shard.is_none() {
+                continue;
+            }
+            let found = found.get_or_insert_default();
+            if way.is_detour {
+                *found = WayBack::default();
+            }
+            found.links.extend(slot);
+            shard.into_iter().for_each(|it| found.shards.insert(it));
+            if way.is_detour {
+                found.is_detour = true;
+                break;
+            }
+        }
+        self.interest.set_way_back(account, reply, found);
+    }
+
+    fn end_way_back(&mut self, link: LinkName, account: AccountId, reply: &[u8]) {
         let Some(relay) = &mut self.links.relay else {
             return;
         };
-        let links = &mut relay.ways_back.links;
-        let has_it =
-            |own: &&mut OfLink| own.ways.get(reply).is_some_and(|it| it.account == account);
-        let Some(own) = links.get_mut(&slot).filter(has_it) else {
+        let WaysBack { all, counts, .. } = &mut relay.ways_back;
+        let Some(ways) = all.get_mut(reply) else {
             return;
         };
-        let was_detour = own.ways.remove(reply).is_some_and(|way| way.is_detour);
-        let wish = RemoteWish {
-            account,
-            pattern: Pattern::new(reply).expect("it was checked when it came"),
-            queue: b"",
+        let is_it = |way: &mut Way| way.link == link && way.account == account;
+        let Some(way) = ways.extract_if(.., is_it).next() else {
+            return;
         };
-        let _ = (own.interest).set(&mut self.interest, &wish, 0, &mut |it| {
-            self.lanes.announce(it)
-        });
-        if own.ways.is_empty() {
-            links.remove(&slot);
+        if ways.is_empty() {
+            all.remove(reply);
         }
-        if was_detour {
-            self.announce_detour(account, reply, None);
-        }
-        self.shift_inner(account, reply, Source::Gateway, [1, 0]);
+        let left = counts.remove(&link).map_or(0, |count| count - 1);
+        counts.extend((left > 0).then_some((link, left)));
+        self.renew_way_back(account, reply);
+        self.shift_inner(account, reply, Source::Gateway, [way.is_in_book.into(), 0]);
     }
 }

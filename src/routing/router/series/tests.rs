@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::account::Accounts;
-use crate::interest::{LinkInterest, RemoteWish, Wish};
+use crate::interest::{LinkInterest, LinkLayer, RemoteWish, Wish};
 use crate::lanes::{self, Item, Pause};
 use crate::router::tests::route;
 use crate::router::{Counters, OutboxLimits, Published, Publisher, Shown, Traffic, Unwatched};
@@ -80,7 +80,7 @@ impl Server {
         shards[0].links.add(route(ROUTE, pending));
         Server {
             shards,
-            of_route: LinkInterest::new(ROUTE),
+            of_route: LinkInterest::new(ROUTE, LinkLayer::RoutesAndHubs),
             subscriptions: Vec::new(),
             uses_series,
             in_series: 0,

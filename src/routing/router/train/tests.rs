@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::account::Accounts;
-use crate::interest::{LinkInterest, RemoteWish, Wish};
+use crate::interest::{LinkInterest, LinkLayer, RemoteWish, Wish};
 use crate::lanes::{self, Item, Sender};
 use crate::router::tests::route;
 use crate::router::{Counters, LostRequest, OutboxLimits, SinkGate};
@@ -89,7 +89,7 @@ impl Server {
         let (router, slot, account) = (&mut self.routers[shard], ROUTE, AccountId::GLOBAL);
         router.outboxes.open(slot);
         router.links.add(route(slot, pending_max));
-        let mut wanted = LinkInterest::new(slot);
+        let mut wanted = LinkInterest::new(slot, LinkLayer::RoutesAndHubs);
         for (text, index) in patterns.iter().zip(0..) {
             let wish = RemoteWish {
                 account,

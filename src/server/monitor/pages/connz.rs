@@ -394,12 +394,12 @@ async fn with_overlapping_subscriptions(
 async fn subscriptions_of_leafs(
     scan: &Scan<'_>,
     account: Option<AccountId>,
-    slots: Option<HashSet<Slot>>,
+    numbers: Option<HashSet<ClientNumber>>,
 ) -> Result<Vec<SubscriptionRecord>, Refusal> {
     let wanted = WantedEdges {
         family: Family::Leafs,
         account,
-        slots,
+        numbers,
         detail: EdgeDetail::Listed,
     };
     let mut records = Vec::new();
@@ -462,7 +462,7 @@ impl OpenDetails {
             )));
         }
         let leafs = self.records.values().filter(|record| record.is_leaf);
-        let leafs: HashSet<Slot> = leafs.map(|record| record.id.slot).collect();
+        let leafs: HashSet<ClientNumber> = leafs.map(|record| record.number).collect();
         if !leafs.is_empty() {
             for one in subscriptions_of_leafs(scan, None, Some(leafs)).await? {
                 self.subscriptions

@@ -124,6 +124,7 @@ struct Connection<'a> {
     /// The id of the other server.
     name: &'a str,
     /// Not in nats-server: as on `/routez`.
+    shard: u8,
     dropped_msgs: u64,
     remote_version: String,
 }
@@ -193,6 +194,7 @@ impl<'a> Connection<'a> {
             out_bytes: link.sent.bytes,
             subscriptions: link.subscriptions,
             name: &facts.server_id,
+            shard: link.facts.link.shard.0,
             dropped_msgs: link.dropped,
             remote_version: facts.program(),
         }

@@ -73,6 +73,7 @@ struct LeafEntry<'a> {
     #[serde(skip_serializing_if = "Not::not")]
     websocket: bool,
     /// Not in nats-server: as on `/routez`.
+    shard: u8,
     pending_size: usize,
     dropped_msgs: u64,
     remote_version: String,
@@ -103,6 +104,7 @@ impl<'a> LeafEntry<'a> {
             compression: facts.compression.name(),
             websocket: edge.is_some_and(|edge| edge.is_websocket),
             pending_size: link.pending,
+            shard: link.facts.link.shard.0,
             dropped_msgs: link.dropped,
             remote_version: facts.program(),
         }

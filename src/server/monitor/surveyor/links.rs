@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
-use trunkline_routing::links::{EDGE_SHARD, Link};
+use trunkline_routing::links::Link;
 use trunkline_shards::session::route::{RemoteSubscription, RouteRecord};
 use trunkline_shards::shard::command::{Command, Outcome};
 use trunkline_shards::shard::survey::{
@@ -18,13 +18,15 @@ const FLUSH_CHECKED_EVERY: Duration = Duration::from_millis(1);
 impl Surveyor {
     /// All routes, the oldest first.
     pub(in crate::monitor) async fn links(&self) -> Result<Vec<RouteRecord>, Refusal> {
-        let mut all = Vec::new();
+        let (mut all, mut left) = (Vec::new(), Vec::new());
         for shard in self.shards() {
-            if let Outcome::Routes(records) = self.run(shard, Command::Routes).await? {
-                all.extend(records);
+            if let Outcome::Routes(own, gone) = self.run(shard, Command::Routes).await? {
+                all.extend(own);
+                left.extend(gone);
             }
         }
-        all.sort_unstable_by_key(|record| record.facts.link.number);
+        all.extend(left);
+        keep_one_of_each(&mut all, |record| record);
         Ok(all)
     }
 
@@ -32,7 +34,8 @@ impl Surveyor {
     /// is not waited for: the next one begins with all subscriptions.
     pub(in crate::monitor) async fn flush_links(&self) -> Result<(), Refusal> {
         let mut ends = BTreeMap::new();
-        for shard in self.shards() {
+        // A link may move to a shard that has been asked already.
+        for shard in self.shards().chain(self.shards()) {
             if let Outcome::Flushing(some) = self.run(shard, Command::FlushRoutes).await? {
                 ends.extend(some);
             }
@@ -53,24 +56,25 @@ impl Surveyor {
         check: impl Fn(&EdgeRecord) -> Result<(), Refusal>,
     ) -> Result<Vec<EdgeRecord>, Refusal> {
         let (wanted, mut all) = (Arc::new(wanted), Vec::<EdgeRecord>::new());
-        let mut from = Some(EdgeCursor::default());
-        while let Some(next) = from.take() {
-            let wanted = Arc::clone(&wanted);
-            let survey_query = SurveyQuery::Edges { from: next, wanted };
-            if let SurveyPage::Edges { edges, next } = self.ask(EDGE_SHARD, survey_query).await? {
-                for edge in edges {
-                    check(&edge)?;
-                    match all.last_mut() {
-                        Some(last) if last.link.facts.link == edge.link.facts.link => {
-                            last.extend(edge)
-                        }
-                        _ => all.push(edge),
-                    }
+        let mut gone = Vec::new();
+        for shard in self.shards() {
+            let mut from = Some(EdgeCursor::default());
+            while let Some(next) = from.take() {
+                let wanted = Arc::clone(&wanted);
+                let page = self.ask(shard, SurveyQuery::Edges { from: next, wanted });
+                if let SurveyPage::Edges { edges, left, next } = page.await? {
+                    edges.iter().try_for_each(&check)?;
+                    edges.into_iter().for_each(|edge| add(edge, &mut all));
+                    gone.extend(left);
+                    from = next;
                 }
-                from = next;
             }
         }
-        all.sort_by_cached_key(|edge| edge.link.facts.link.number);
+        all.extend(gone.into_iter().map(|link| EdgeRecord {
+            link,
+            accounts: BTreeMap::new(),
+        }));
+        keep_one_of_each(&mut all, |edge| &edge.link);
         Ok(all)
     }
 }
@@ -108,4 +112,18 @@ impl Scan<'_> {
         }
         Ok(all)
     }
+}
+
+/// Adds the record of a page. It may go on with the last link of the page before.
+fn add(edge: EdgeRecord, all: &mut Vec<EdgeRecord>) {
+    match all.last_mut() {
+        Some(last) if last.link.facts.link == edge.link.facts.link => last.extend(edge),
+        _ => all.push(edge),
+    }
+}
+
+/// Sorts records by their numbers. Of a link that has moved, the first record stays.
+fn keep_one_of_each<T>(all: &mut Vec<T>, record: impl Fn(&T) -> &RouteRecord) {
+    all.sort_by_cached_key(|one| record(one).facts.link.number);
+    all.dedup_by_key(|one| record(one).facts.link.number);
 }

@@ -70,8 +70,8 @@ impl Moving {
 
     /// Begins to move a connection to another shard.
     pub(super) fn begin(&mut self, io: &mut ShardIo, request: MoveRequest) {
-        let MoveRequest { client, to, reply } = request;
-        match io.shard.find_movable(client, to) {
+        let MoveRequest { mover, to, reply } = request;
+        match io.shard.find_movable(mover, to) {
             Ok(id) => self.begin_with(io, id, to, WAIT_MAX, reply),
             Err(why) => reply.say(Err(why)),
         }

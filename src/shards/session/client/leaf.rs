@@ -20,7 +20,7 @@ use crate::session::role::{Context, Handled};
 use crate::session::settings::Settings;
 use std::sync::Arc;
 use trunkline_base::clock::Now;
-use trunkline_base::ids::{AccountId, ConnectionId};
+use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::config::cluster::Compression;
 use trunkline_configuration::model::ConnectionType;
@@ -28,12 +28,8 @@ use trunkline_protocols::protocol::route::greeting::{LeafConnect, ROUTE_PROTOCOL
 use trunkline_protocols::protocol::route::writer::are_words;
 use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_routing::auth::{Identity, Nonce, Refusal};
-use trunkline_routing::links::{
-    EDGE_SHARD, EdgeFacts, Link, LinkFacts, LinkKind, Share, SizeLimit,
-};
+use trunkline_routing::links::{EdgeFacts, Link, LinkFacts, LinkKind, Share, SizeLimit};
 
-/// A leaf node waits for the answer to its `CONNECT`. It may send a few pings meanwhile.
-const EARLY_BYTES_MAX: usize = 4096;
 /// Its name, its cluster and its account stay in memory, and go into lines of interest.
 const NAME_BYTES_MAX: usize = 1024;
 
@@ -222,11 +218,12 @@ impl Client {
         self.intake.fall_behind();
     }
 
-    /// The facts of its link, and the bytes that have come for that. `None` if they are too many.
+    /// The facts of its link, and the bytes that have come for that.
     pub(in crate::session) fn take_link(
         &mut self,
         settings: &Settings,
-    ) -> (LinkFacts, Option<Vec<u8>>) {
+        shard: ShardId,
+    ) -> (LinkFacts, Vec<u8>) {
         let LeafLogin {
             compression,
             connect,
@@ -256,7 +253,7 @@ impl Client {
         let facts = LinkFacts {
             link: Link {
                 number: endpoint.number,
-                shard: EDGE_SHARD,
+                shard,
             },
             address: endpoint.address.address(),
             server_id: connect.server_id,
@@ -278,11 +275,7 @@ impl Client {
             export: None,
             edge: Some(Box::new(edge)),
         };
-        let early = self.carry.take();
-        (
-            facts,
-            Some(early).filter(|early| early.len() <= EARLY_BYTES_MAX),
-        )
+        (facts, self.carry.take())
     }
 
     pub(in crate::session) fn user(&self) -> &ConnectedUser {

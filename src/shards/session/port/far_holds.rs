@@ -47,11 +47,10 @@ pub(in crate::session) fn take_hold(notice: &[u8], context: &mut Context<'_>) {
     let Some(notice) = read(notice, context) else {
         return;
     };
-    if context.settings.options.spreads_routes() {
-        let lanes = &mut context.router.lanes;
-        for shard in lanes.peers().collect::<Vec<_>>() {
-            lanes.send_host_message(shard, notice.account, Box::new(notice.clone()));
-        }
+    let router = &mut *context.router;
+    for shard in router.links.other_link_shards().iter() {
+        let copy = Box::new(notice.clone());
+        router.lanes.send_host_message(shard, notice.account, copy);
     }
     context.router.hold_for_far_stream(notice);
 }

@@ -3,7 +3,7 @@
 //! A leaf node is trusted as far as a client is. It has a user in one account, and its messages
 //! pass that user's permissions and the account's mappings and imports.
 
-use super::Route;
+use super::{Route, Stage};
 use crate::session::client::Client;
 use crate::session::close::CloseReason;
 use crate::session::connected_user::ConnectedUser;
@@ -29,11 +29,11 @@ use trunkline_protocols::protocol::route::{Announced, Groups, marks};
 use trunkline_routing::auth::Permissions;
 use trunkline_routing::links::{LinkKind, LinkNews};
 use trunkline_routing::router::{
-    API_GROUP_PREFIX, ApiTurn, Border, LOOP_PREFIX, LinkTerms, SystemApi,
+    API_GROUP_PREFIX, ApiTurn, Border, LOOP_PREFIX, LinkTerms, Router, SystemApi,
 };
 
 /// After a fault of the configuration, which will not be mended within a second.
-const DIAL_AFTER_FAULT: Duration = Duration::from_secs(30);
+pub(super) const DIAL_AFTER_FAULT: Duration = Duration::from_secs(30);
 /// A link that ends within this time after an `-ERR` has ended for that error.
 const ERROR_EXPLAINS_FOR: Duration = Duration::from_secs(2);
 const ERROR_BYTES_MAX: usize = 1024;
@@ -47,6 +47,8 @@ pub(super) struct Leaf {
     api_group: Vec<u8>,
     /// The other server listens to requests to JetStream in the system account.
     pub(super) answers_itself: bool,
+    /// The account has other stream imports than those that have made its shadows.
+    pub(super) has_old_shadows: bool,
     /// The last `-ERR` of the other server, and when it came.
     last_error: Option<(String, Now)>,
 }
@@ -61,6 +63,7 @@ impl Leaf {
             client,
             api_group: Vec::new(),
             answers_itself: false,
+            has_old_shadows: false,
             last_error: None,
         }
     }
@@ -90,12 +93,12 @@ impl Leaf {
 
 impl Route {
     /// Gives a dialled link its user, and checks the link against the others of its account.
-    /// Returns its terms.
+    /// Returns its terms, and the time from which it counts as open.
     pub(super) fn admit_leaf(
         &mut self,
         origin: &Arc<[u8]>,
         context: &mut Context<'_>,
-    ) -> Result<LinkTerms, CloseReason> {
+    ) -> Result<(LinkTerms, Now), CloseReason> {
         let name = self.facts.share.pinned_account().unwrap_or_default();
         let accounts = &context.settings.accounts;
         let Some(account) = accounts.named(name.as_bytes()) else {
@@ -107,43 +110,13 @@ impl Route {
             );
             return Err(CloseReason::MissingAccount);
         };
-        let remote_account = self
-            .facts
-            .edge
-            .as_ref()
-            .map_or("", |edge| &edge.remote_account);
-        let (mut is_loop, mut is_second, mut twins) = (false, false, Vec::new());
-        for other in context.router.links.of_origin(account, origin) {
-            let Some(edge) = &other.edge else { continue };
-            is_loop |= other.kind != self.kind;
-            // Two servers of one hub would both send each message. Each spoke needs its own link.
-            let is_same_server = *edge.server_name == *self.facts.server_name;
-            let is_twin = *edge.remote_account == *remote_account
-                && !remote_account.is_empty()
-                && (self.kind == LinkKind::Hub || is_same_server);
-            let has_dialled_again = is_same_server && !edge.is_dialled && !self.facts.is_dialled;
-            is_second |= is_twin && !has_dialled_again;
-            twins.extend(is_twin.then_some(other.id));
-        }
-        if is_loop {
-            return Err(self.refuse_loop(context));
-        }
-        if is_second {
-            let why = "Another remote leads from this account to the same account of that cluster";
-            self.give_up(why, DIAL_AFTER_FAULT, context);
-            return Err(CloseReason::DuplicateLeafnode);
-        }
-        // The old connection may be dead without a sign.
-        let replaced = twins
-            .into_iter()
-            .map(|id| (id, CloseReason::DuplicateLeafnode));
-        context.requests.dismissed.extend(replaced);
+        let opened_at = self.replace_twins(account, origin, context)?;
         context.requests.changed.push(self.endpoint.id);
         if self.leaf.is_none() {
             let client = Client::of_remote(self.endpoint.id, &self.facts, account, context)?;
             self.leaf = Some(Leaf::new(client));
         }
-        Ok(self.leaf_terms(context.settings))
+        Ok((self.leaf_terms(context.settings), opened_at))
     }
 
     fn leaf_terms(&self, settings: &Settings) -> LinkTerms {
@@ -242,12 +215,13 @@ impl Route {
             // The `CONNECT` has had the limit of the server. That of the account may be lower.
             self.tell_size_limit(context.settings.payload_max, context);
         }
-        renew_implicit_interest(account, context);
+        renew_implicit_interest(account, context.settings, context.router);
     }
 
     /// The cluster has changed: tells a leaf node where else it can dial.
     pub(super) fn inform_leaf(&self, context: &mut Context<'_>) -> bool {
-        let leaf = self.leaf.as_ref().filter(|_| !self.facts.is_dialled);
+        let is_told = !self.facts.is_dialled && self.stage != Stage::Waiting;
+        let leaf = self.leaf.as_ref().filter(|_| is_told);
         let info = leaf.map(|leaf| leaf.client.leaf_info(context));
         info.inspect(|info| self.send(&info.line(), context))
             .is_some()
@@ -278,9 +252,9 @@ impl Route {
             true => ApiTurn::Own,
             false => ApiTurn::OfAnother,
         };
-        context.router.links.set_api_turn(turn);
+        context.router.set_api_turn(turn);
         let count = self.admit_and_map(account, run, shared, groups, context);
-        context.router.links.set_api_turn(ApiTurn::Alone);
+        context.router.set_api_turn(ApiTurn::Alone);
         count
     }
 
@@ -465,7 +439,12 @@ impl Route {
     }
 
     /// Gives its subscriptions the stream imports of now. New shadows begin before old ones end.
-    fn renew_shadows(&mut self, account: AccountId, context: &mut Context<'_>) {
+    pub(super) fn renew_shadows(&mut self, context: &mut Context<'_>) {
+        let Some(leaf) = &mut self.leaf else {
+            return;
+        };
+        leaf.has_old_shadows = false;
+        let account = leaf.account();
         let (mut new, mut old) = (BTreeMap::<Shadow, u32>::new(), Vec::<Shadow>::new());
         for (entry, own, weight) in self.remote_interest.relayed().iter() {
             if !own.is_empty() {
@@ -500,17 +479,22 @@ impl Route {
             true => leaf.client.user_mut().renew_rules(settings),
             false => leaf.client.confirm_leaf(before, context)?,
         }
+        if self.stage == Stage::Waiting {
+            return Ok(());
+        }
+        leaf.has_old_shadows |= !settings
+            .accounts
+            .has_streams_like(&before.accounts, account);
+        let renews_shadows = leaf.has_old_shadows && self.stage == Stage::Open;
         self.tell_size_limit(payload_max, context);
         let terms = self.leaf_terms(settings);
         if let Some(link) = context.router.links.get_mut(self.endpoint.id.slot) {
             link.terms = terms;
         }
-        renew_implicit_interest(account, context);
-        if !settings
-            .accounts
-            .has_streams_like(&before.accounts, account)
-        {
-            self.renew_shadows(account, context);
+        context.router.share_link(self.endpoint.id.slot);
+        renew_implicit_interest(account, settings, context.router);
+        if renews_shadows {
+            self.renew_shadows(context);
         }
         Ok(())
     }
@@ -548,7 +532,7 @@ impl Route {
         }
     }
 
-    fn refuse_loop(&self, context: &mut Context<'_>) -> CloseReason {
+    pub(super) fn refuse_loop(&self, context: &mut Context<'_>) -> CloseReason {
         let account = self.facts.share.pinned_account().unwrap_or_default();
         let why = format!(
             "Loop detected for leafnode account={account:?}. Delaying attempt to reconnect for 30s"
@@ -576,12 +560,13 @@ pub(super) fn pause_after(error: &str) -> Duration {
     }
 }
 
-fn renew_implicit_interest(account: AccountId, context: &mut Context<'_>) {
-    let settings = context.settings;
+pub(super) fn renew_implicit_interest(
+    account: AccountId,
+    settings: &Settings,
+    router: &mut Router,
+) {
     let (subject, group) = (loop_subject(account, settings), api_group(settings));
-    context
-        .router
-        .renew_implicit_interest(account, &subject, &group);
+    router.renew_implicit_interest(account, &subject, &group);
 }
 
 /// The queue group by which a hub chooses the server of this JetStream cluster that imports a

@@ -98,7 +98,7 @@ impl Route {
             subject,
             ..*message
         };
-        context.router.forward_reply(account, to, &message)
+        context.router.forward_reply((account, to), &message, false)
     }
 
     #[inline]
@@ -222,7 +222,7 @@ impl Route {
                 router.counters.dropped_no_interest += 1;
                 return;
             }
-            if is_from_gateway && !is_usual && router.forward_reply(name, to, message) {
+            if is_from_gateway && !is_usual && router.forward_reply((name, to), message, false) {
                 return;
             }
         }
@@ -248,27 +248,25 @@ impl Route {
             message.payload(),
             &mut tail,
         );
-        set_mark(mark, context.router);
-        let sent_to = |to: Mark, router: &Router| {
-            let route = router.links.route_to(to, name)?;
-            Some(router.outboxes.traffic(route.id.slot).messages)
-        };
-        let before = to.and_then(|to| sent_to(to, context.router));
+        context.router.set_mark(mark);
+        // The server of the requester may not have told this one of the subscription yet.
+        let may_miss = to.filter(|_| is_usual && self.is_plain(groups));
+        if let Some(to) = may_miss {
+            context.router.count_before_reply(name, to);
+        }
         if to.is_some() && !is_usual {
             self.publish_to_all(account, &unmarked, context);
         } else {
             self.publish_unmarked(account, &Run::of_one(unmarked), None, groups, context);
         }
-        // The server of the requester may not have told this one of the subscription yet.
-        let is_missed = |to: &Mark| is_usual && sent_to(*to, context.router) == before;
-        if let Some(to) = to.filter(is_missed).filter(|_| self.is_plain(groups)) {
+        if let Some(to) = may_miss {
             let message = Message {
                 subject,
                 ..*message
             };
-            context.router.forward_reply(name, to, &message);
+            context.router.forward_reply((name, to), &message, true);
         }
-        set_mark(None, context.router);
+        context.router.set_mark(None);
     }
 
     /// Publishes a message for which the other server has picked no queue groups: a leaf node's
@@ -485,11 +483,5 @@ impl Route {
                 Some(account)
             }
         }
-    }
-}
-
-fn set_mark(mark: Option<Mark>, router: &mut Router) {
-    if let Some(passing) = router.links.passing() {
-        passing.mark = mark;
     }
 }

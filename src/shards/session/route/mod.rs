@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `role` | the calls of the shard |
 //! | `opening` | the beginning of a link: its terms, and whether it is allowed |
+//! | `moving` | the link on its way to another shard |
 //! | `listing` | the list of this server's subscriptions, while it is being sent |
 //! | `remote_interest` | the subscriptions that the other server has announced |
 //! | `messages`, `traces` | messages from their lines to the router, and those that are traced |
@@ -23,6 +24,7 @@
 //! | links of leaf nodes | |
 //! |---|---|
 //! | `leaf` | the user of the link, its permissions, and the detection of loops |
+//! | `twins` | links that lead from one account to the same cluster |
 //! | `sizes` | how large messages may be |
 //! | `system_api` | requests to JetStream on a link of the system account |
 //!
@@ -35,6 +37,7 @@ mod leaf;
 mod listing;
 mod lost_requests;
 mod messages;
+mod moving;
 mod opening;
 mod pings;
 mod remote_interest;
@@ -45,6 +48,7 @@ mod sizes;
 mod system_api;
 mod traces;
 mod train;
+mod twins;
 mod watch;
 
 use super::carry::{Carry, Ingest};
@@ -56,6 +60,7 @@ use bytes::Bytes;
 use leaf::Leaf;
 use listing::Listing;
 pub(crate) use lost_requests::answer_lost_requests;
+pub(crate) use moving::DepartedLink;
 use pings::Pings;
 pub use pings::SendQueue;
 use remote_interest::{Ignored, RemoteInterest};
@@ -77,7 +82,7 @@ use trunkline_routing::interest::{Memo, SYSTEM_QUEUE, led_subject};
 use trunkline_routing::links::{Dismissal, LinkFacts, LinkNews, LinkOrder};
 use trunkline_routing::links::{Family, LinkKind};
 use trunkline_routing::router::FOREIGN_VOTES;
-use trunkline_routing::router::{Router, Series, Traffic, TrainTries};
+use trunkline_routing::router::{Router, Series, Touched, Traffic, TrainTries};
 use watch::Watch;
 
 /// Bytes of `INFO` that a server may send between two pings. Another thread reads them.
@@ -93,12 +98,15 @@ pub struct Route {
     endpoint: Endpoint,
     facts: LinkFacts,
     kind: LinkKind,
+    stage: Stage,
     leaf: Option<Leaf>,
     /// The link must be closed for this reason.
     failure: Option<CloseReason>,
     carry: Carry,
     remote_interest: RemoteInterest,
     listing: Option<Listing>,
+    /// After a move: the names that the other server is told once more.
+    touched: Touched,
     /// When long work goes on.
     works_at: Now,
     pings: Pings,
@@ -118,6 +126,16 @@ pub struct Route {
     info_bytes: usize,
     /// How many dropped messages the log has told of.
     drops_logged: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// Its shard is not prepared for links yet. It keeps what comes, and says nothing.
+    Waiting,
+    Open,
+    /// It has come from another shard, and not all shards know that yet. What it wants stays as it
+    /// is.
+    Arriving,
 }
 
 /// A link, as the monitor shows it.
@@ -192,6 +210,12 @@ impl Route {
         self.work(context);
     }
 
+    /// Goes on with giving its subscriptions to shards that prepare for links. Returns whether they
+    /// have all that it can give them now.
+    pub fn inform_readers(&mut self, context: &mut Context<'_>) -> bool {
+        self.stage != Stage::Open || self.remote_interest.inform_some(context.router)
+    }
+
     /// The kernel reports room in a socket only when a third of its buffer is free. On a narrow
     /// link that takes longer than the write deadline, although bytes leave all the time.
     pub fn note_send_queue(&mut self, queue: SendQueue, context: &mut Context<'_>) {
@@ -258,9 +282,9 @@ impl Route {
                 let mut tail = std::mem::take(&mut self.tail);
                 let run = Run::of_one(message.tighten(&mut tail));
                 context.router.charge(run.first.tail.len() / price::COPIED);
-                set_origin(origin, context.router);
+                context.router.set_origin(origin);
                 self.publish(account, &run, None, groups, context);
-                set_origin(b"", context.router);
+                context.router.set_origin(b"");
                 if tail.capacity() <= BATCH_BYTES {
                     self.tail = tail;
                 }
@@ -412,6 +436,10 @@ impl Route {
             if let Some(edge) = link.and_then(|link| link.edge.as_mut()) {
                 edge.round_trip = self.facts.round_trip;
             }
+            // Each shard picks the nearest gateway for a queue group.
+            if self.kind == LinkKind::GatewayOut {
+                context.router.share_link(self.endpoint.id.slot);
+            }
             self.choose_compression(context);
         }
         if self.pings.note_pong() && self.pings.answered == 1 {
@@ -479,7 +507,13 @@ impl Route {
         let slot = self.endpoint.id.slot;
         self.works_at = loop {
             let router = &mut *context.router;
-            if self.remote_interest.has_to_apply() {
+            if self.stage != Stage::Open {
+                break Now::NEVER;
+            } else if !self.touched.is_empty() {
+                router.tell_again(slot, &mut self.touched);
+            } else if self.leaf.as_ref().is_some_and(|leaf| leaf.has_old_shadows) {
+                self.renew_shadows(context);
+            } else if self.remote_interest.has_to_apply(router) {
                 if router.lanes.is_congested() {
                     break context.now.after(LISTING_PAUSE);
                 }
@@ -577,21 +611,17 @@ fn is_front(announced: &Announced<'_>, domain: &str) -> bool {
             .is_some_and(is_of_other_domain)
 }
 
-/// Says which leaf node the next message of a route is from.
-#[inline]
-fn set_origin(origin: &[u8], router: &mut Router) {
-    if let Some(passing) = router.links.passing() {
-        origin.clone_into(&mut passing.origin);
-    }
-}
-
 impl Ingest for Route {
     fn carry(&mut self) -> &mut Carry {
         &mut self.carry
     }
 
     fn is_open(&self) -> bool {
-        true
+        self.stage != Stage::Waiting
+    }
+
+    fn keep_for_later(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Handled {
+        self.keep_early(bytes, context)
     }
 
     fn handle_all(

@@ -5,7 +5,7 @@ use super::listing::Listing;
 use super::pings::Pings;
 use super::remote_interest::RemoteInterest;
 use super::watch::Watch;
-use super::{FIRST_PING_AFTER, Route};
+use super::{FIRST_PING_AFTER, Route, Stage};
 use crate::session::carry::{self, Carry};
 use crate::session::client::Client;
 use crate::session::close::CloseReason;
@@ -21,20 +21,35 @@ use trunkline_protocols::events::server_hash;
 use trunkline_protocols::protocol::route::marks::hash_of;
 use trunkline_protocols::protocol::route::writer::are_words;
 use trunkline_routing::interest::Memo;
-use trunkline_routing::links::{EdgeFacts, LinkFacts, LinkKind};
-use trunkline_routing::router::{Edge, OpenLink, Traffic};
+use trunkline_routing::links::{LinkFacts, LinkKind};
+use trunkline_routing::router::{Edge, OpenLink, Touched, Traffic};
+
+/// A leaf node waits for the answer to its `CONNECT`. It may send a few pings meanwhile.
+const EARLY_BYTES_MAX: usize = 4096;
 
 impl Route {
     /// A link whose outbox is open. It begins with its first [`Role::tick`], which fails if the
-    /// link may not be. `client` has logged in for a leaf node that has dialled.
+    /// link may not be.
     ///
     /// [`Role::tick`]: crate::session::role::Role::tick
-    pub(in crate::session) fn new(
+    pub(in crate::session) fn of_handshake(
         id: ConnectionId,
         facts: LinkFacts,
+        context: &mut Context<'_>,
+    ) -> Route {
+        let mut route = Route::new(id, facts, None, context);
+        route.failure = route.open_if_prepared(context).err();
+        route
+    }
+
+    /// `client` has logged in for a leaf node that has dialled.
+    fn new(
+        id: ConnectionId,
+        mut facts: LinkFacts,
         client: Option<Box<Client>>,
         context: &mut Context<'_>,
     ) -> Route {
+        facts.link.shard = context.router.lanes.shard();
         let (now, settings, kind) = (context.now, context.settings.links(&facts), facts.kind());
         let address = PeerAddress::Network(facts.address);
         let endpoint = Endpoint {
@@ -49,24 +64,21 @@ impl Route {
             false => FIRST_PING_AFTER.min(settings.ping_interval),
         };
         let has_pinged = facts.is_dialled && kind == LinkKind::Route;
-        let origin = facts
-            .edge
-            .as_ref()
-            .map(|edge| origin_of(&facts, edge))
-            .unwrap_or_default();
-        let mut route = Route {
+        Route {
             endpoint,
             kind,
+            stage: Stage::Waiting,
             leaf: client.map(Leaf::new),
             failure: None,
             carry: Carry::default(),
             remote_interest: RemoteInterest::new(
                 id.slot,
                 kind,
-                Arc::clone(&origin),
+                origin_of(&facts),
                 settings.interest_max,
             ),
             listing: Some(Listing::new(kind)),
+            touched: Touched::default(),
             works_at: now,
             pings: Pings::new(has_pinged, now.after(first_ping_after)),
             watch: Watch::new(&facts, context.settings, now),
@@ -80,37 +92,59 @@ impl Route {
             info_bytes: 0,
             drops_logged: 0,
             facts,
-        };
-        route.failure = route.open(origin, context).err();
-        route
+        }
     }
 
     /// The link of a leaf node that has been let in.
     pub(in crate::session) fn of_leaf(mut client: Box<Client>, context: &mut Context<'_>) -> Route {
-        let (facts, early) = client.take_link(context.settings);
+        let (facts, early) = client.take_link(context.settings, context.router.lanes.shard());
         let id = client.user().endpoint.id;
         let mut route = Route::new(id, facts, Some(client), context);
-        if route.failure.is_none() {
-            route.failure = route.take_early(early, context).err();
-        }
+        let kept = route.keep_early(&early, context);
+        route.failure = kept.and_then(|()| route.open_if_prepared(context)).err();
         route
     }
 
-    fn take_early(&mut self, early: Option<Vec<u8>>, context: &mut Context<'_>) -> Handled {
-        let early = early
-            .ok_or_else(|| self.refuse("Too much data before the login was answered", context))?;
-        self.carry.keep_all(&early);
+    /// Whether it waits for its shard to prepare for links.
+    pub fn is_waiting(&self) -> bool {
+        self.stage == Stage::Waiting
+    }
+
+    /// Keeps bytes that come before the link is open. Only a leaf node that has dialled is read on.
+    pub(super) fn keep_early(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Handled {
+        self.carry.keep_all(bytes);
+        match self.leaf.is_some() && self.carry.len() > EARLY_BYTES_MAX {
+            true => Err(self.refuse("Too much data before the login was answered", context)),
+            false => Ok(()),
+        }
+    }
+
+    /// Opens a link that waits, or has its shard prepare for that.
+    pub(super) fn open_if_prepared(&mut self, context: &mut Context<'_>) -> Handled {
+        if self.stage != Stage::Waiting {
+            return Ok(());
+        }
+        if !context.router.is_prepared() {
+            context.router.prepare();
+            return Ok(());
+        }
+        self.stage = Stage::Open;
+        self.open(context)?;
         while !carry::ingest_kept(self, context)? {}
         Ok(())
     }
 
-    fn open(&mut self, origin: Arc<[u8]>, context: &mut Context<'_>) -> Handled {
+    fn open(&mut self, context: &mut Context<'_>) -> Handled {
+        let origin = origin_of(&self.facts);
         if self.kind != LinkKind::Route && !context.router.links.relays() {
             return Err(self.refuse("This server takes no leaf nodes or gateways here", context));
         }
-        let terms = match self.kind.is_leaf() {
+        let (terms, opened_at) = match self.kind.is_leaf() {
             true => self.admit_leaf(&origin, context)?,
-            false => context.settings.links(&self.facts).terms.clone(),
+            false => (
+                context.settings.links(&self.facts).terms.clone(),
+                context.now,
+            ),
         };
         let facts = &self.facts;
         let edge = facts.edge.as_ref().map(|edge| Edge {
@@ -122,12 +156,13 @@ impl Route {
             server_name: facts.server_name.as_str().into(),
             remote_account: edge.remote_account.as_str().into(),
             round_trip: facts.round_trip,
+            opened_at,
             has_list_begun: false,
             is_listed: false,
             begun: BTreeSet::new(),
         });
         let cluster = facts.edge.as_ref().map(|edge| &edge.cluster);
-        context.router.links.add(OpenLink {
+        context.router.open_link(OpenLink {
             id: self.endpoint.id,
             number: facts.link.number,
             kind: self.kind,
@@ -166,7 +201,11 @@ impl Route {
 }
 
 /// The cluster of a remote. For one without a cluster, a name that stays over reconnects.
-fn origin_of(facts: &LinkFacts, edge: &EdgeFacts) -> Arc<[u8]> {
+/// Empty for a route.
+fn origin_of(facts: &LinkFacts) -> Arc<[u8]> {
+    let Some(edge) = &facts.edge else {
+        return Arc::default();
+    };
     let cluster = edge.cluster.as_bytes();
     if !cluster.is_empty() && are_words([cluster, b"", b""]) {
         return cluster.into();

@@ -18,10 +18,10 @@ use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::route::{Announced, WEIGHT_MAX};
 use trunkline_routing::interest::{Entry, FAR, led_subject};
-use trunkline_routing::interest::{Interest, LinkInterest, RemoteWish};
+use trunkline_routing::interest::{Interest, LinkInterest, LinkLayer, RemoteWish};
+use trunkline_routing::lanes::Move;
 use trunkline_routing::links::LinkKind;
-use trunkline_routing::router::Relayed;
-use trunkline_routing::router::Router;
+use trunkline_routing::router::{LinkRest, Relayed, Router};
 
 /// The memory of a pattern or a kept weight beside its names, and of one token in the trie.
 const ENTRY_BYTES: usize = 128;
@@ -42,7 +42,7 @@ pub(super) struct RemoteInterest {
     relayed: Relayed,
     kept: BTreeMap<Name, Origins>,
     /// The subjects of the streams that the other server leads.
-    led: BTreeSet<(AccountId, Box<[u8]>)>,
+    led: Led,
     /// For accounts that have come: the last kept name that has been applied.
     to_apply: Vec<Name>,
     /// After a change of the exports: the number of the next pattern to check against them.
@@ -51,6 +51,15 @@ pub(super) struct RemoteInterest {
     /// What is applied, by account.
     bytes_of: BTreeMap<AccountId, usize>,
     pub(super) bytes_max: usize,
+}
+
+type Led = BTreeSet<(AccountId, Box<[u8]>)>;
+
+/// What the old shard of a link has of it until the move is over.
+#[derive(Debug)]
+pub(super) struct LeftBehind {
+    applied: LinkInterest,
+    led: Led,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -82,7 +91,7 @@ impl RemoteInterest {
         RemoteInterest {
             link,
             kind,
-            applied: LinkInterest::new(link),
+            applied: LinkInterest::new(link, layer_of(kind)),
             relayed: Relayed::new(kind, origin),
             to_check: None,
             kept: BTreeMap::new(),
@@ -312,12 +321,29 @@ impl RemoteInterest {
     }
 
     /// Whether [`RemoteInterest::apply_next`] has something to do.
-    pub(super) fn has_to_apply(&self) -> bool {
-        !self.to_apply.is_empty() || self.to_check.is_some()
+    pub(super) fn has_to_apply(&self, router: &Router) -> bool {
+        let owes_readers = router.links.owes_readers(&self.relayed);
+        !self.to_apply.is_empty() || self.to_check.is_some() || owes_readers
     }
 
-    /// Applies new exports to some patterns, or one kept name of an account that has come.
+    /// Gives new readers of the books some names. Returns whether they have all.
+    pub(super) fn inform_some(&mut self, router: &mut Router) -> bool {
+        while router.links.owes_readers(&self.relayed) {
+            router.inform_readers(&mut self.relayed);
+            if router.is_spent() {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Gives new readers one name, or applies new exports to some patterns, or one kept name of an
+    /// account that has come.
     pub(super) fn apply_next(&mut self, router: &mut Router) -> Result<(), Ignored> {
+        if router.links.owes_readers(&self.relayed) {
+            router.inform_readers(&mut self.relayed);
+            return Ok(());
+        }
         if let Some(from) = self.to_check {
             return self.check_some(from, router);
         }
@@ -366,6 +392,46 @@ impl RemoteInterest {
         }
         let has_ended = router.end_some_link_interest(&mut self.applied) && self.led.is_empty();
         router.end_some_relayed(&mut self.relayed) && has_ended && self.kept.is_empty()
+    }
+}
+
+/// Moves to another shard.
+impl RemoteInterest {
+    /// How many entries a move makes anew.
+    pub(super) fn moved_count(&self) -> usize {
+        self.applied.len() + self.led.len()
+    }
+
+    pub(super) fn leave(&mut self) -> LeftBehind {
+        let none = LinkInterest::new(self.link, layer_of(self.kind));
+        LeftBehind {
+            applied: std::mem::replace(&mut self.applied, none),
+            led: self.led.clone(),
+        }
+    }
+
+    pub(super) fn arrive(&mut self, link: Slot, applied: LinkInterest, router: &mut Router) {
+        (self.link, self.applied) = (link, applied);
+        for (account, subject) in &self.led {
+            router.set_leader(*account, subject, link, true);
+        }
+    }
+}
+
+impl LeftBehind {
+    pub(super) fn end(self, moved: Move, router: &mut Router) -> LinkRest {
+        for (account, subject) in &self.led {
+            router.set_leader(*account, subject, moved.old_id.slot, false);
+        }
+        router.finish_link_move(moved, self.applied)
+    }
+}
+
+fn layer_of(kind: LinkKind) -> LinkLayer {
+    match kind {
+        LinkKind::Route | LinkKind::Hub => LinkLayer::RoutesAndHubs,
+        LinkKind::GatewayIn | LinkKind::GatewayOut => LinkLayer::Gateways,
+        LinkKind::Spoke => LinkLayer::Spokes,
     }
 }
 

@@ -1,8 +1,8 @@
 //! What the shard asks of a link.
 
-use super::Route;
 use super::leaf::Leaf;
 use super::listing::Listing;
+use super::{Route, Stage};
 use crate::session::carry;
 use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
@@ -71,6 +71,9 @@ impl Role for Route {
 
     fn deadline(&self) -> Now {
         let ends_at = self.leaf.as_ref().map_or(Now::NEVER, |leaf| leaf.ends().0);
+        if self.stage == Stage::Waiting {
+            return ends_at;
+        }
         let looks_at = self.pings.next_at.min(self.watch.look_at);
         looks_at.min(self.works_at).min(ends_at)
     }
@@ -84,6 +87,10 @@ impl Role for Route {
             .filter(|(at, _)| *at <= context.now)
         {
             return Err(reason);
+        }
+        self.open_if_prepared(context)?;
+        if self.stage == Stage::Waiting {
+            return Ok(());
         }
         self.work(context);
         if self.watch.expire(context.now) {
@@ -115,7 +122,12 @@ impl Role for Route {
         if let Some(link) = context.router.links.get_mut(self.endpoint.id.slot) {
             link.terms = settings.terms.clone();
         }
+        context.router.share_link(self.endpoint.id.slot);
         if self.kind != LinkKind::Route {
+            // With the first block for leaf nodes, the books need what other clusters want.
+            if self.remote_interest.has_to_apply(context.router) {
+                self.work_soon(context);
+            }
             return Ok(());
         }
         if settings.import() != before.routes.import() {
@@ -154,7 +166,7 @@ impl Role for Route {
         if reason == CloseReason::DuplicateLeafnode && !self.facts.is_dialled {
             self.send(format!("-ERR '{reason}'\r\n").as_bytes(), context);
         }
-        context.router.remove_link(self.endpoint.id.slot);
+        context.router.close_link(self.endpoint.id.slot);
         self.end_leaf(ending, context);
         let remote = &self.facts.server_name;
         let text = match self.kind {
@@ -171,6 +183,6 @@ impl Role for Route {
     }
 
     fn end_subscriptions(&mut self, context: &mut Context<'_>) -> bool {
-        self.remote_interest.end_some(context.router)
+        self.stage != Stage::Arriving && self.remote_interest.end_some(context.router)
     }
 }

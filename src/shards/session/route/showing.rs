@@ -3,10 +3,19 @@
 use super::Route;
 use crate::session::description::Description;
 use std::time::Duration;
+use trunkline_base::ids::ConnectionId;
 use trunkline_routing::interest::Entry;
-use trunkline_routing::router::Traffic;
+use trunkline_routing::router::{LinkName, Traffic};
 
 impl Route {
+    pub fn id(&self) -> ConnectionId {
+        self.endpoint.id
+    }
+
+    pub fn name(&self) -> LinkName {
+        self.facts.name()
+    }
+
     /// A leaf node as a connection with a user.
     pub fn describe_leaf(&self) -> Option<Description<'_>> {
         Some(Description {

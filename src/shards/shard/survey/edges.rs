@@ -25,7 +25,7 @@ pub struct WantedEdges {
     pub family: Family,
     /// The leaf nodes of this account, or the subscriptions of gateways in it.
     pub account: Option<AccountId>,
-    pub slots: Option<HashSet<Slot>>,
+    pub numbers: Option<HashSet<ClientNumber>>,
     pub detail: EdgeDetail,
 }
 
@@ -68,17 +68,20 @@ impl WantedEdges {
         WantedEdges {
             family,
             account: None,
-            slots: None,
+            numbers: None,
             detail: EdgeDetail::None,
         }
     }
 
     fn takes(&self, link: &OpenLink) -> bool {
-        let is_among = |slots: &HashSet<Slot>| slots.contains(&link.id.slot);
-        let accounts = account_of(link).zip(self.account);
-        link.kind.family() == self.family
-            && accounts.is_none_or(|(own, wanted)| own == wanted)
-            && self.slots.as_ref().is_none_or(is_among)
+        link.kind.family() == self.family && self.takes_link(link.number, account_of(link))
+    }
+
+    /// `account` is that of a leaf node.
+    fn takes_link(&self, number: ClientNumber, account: Option<AccountId>) -> bool {
+        let accounts = account.zip(self.account);
+        accounts.is_none_or(|(own, wanted)| own == wanted)
+            && (self.numbers.as_ref()).is_none_or(|numbers| numbers.contains(&number))
     }
 }
 
@@ -190,7 +193,15 @@ impl Survey<'_> {
                 break;
             }
         }
-        SurveyPage::Edges { edges, next }
+        let left = self.sessions.links_just_left(wanted.family);
+        let is_wanted = |record: &&RouteRecord| {
+            let named = record.facts.share.pinned_account();
+            let accounts = &self.sessions.settings.accounts;
+            let account = named.and_then(|name| accounts.named(name.as_bytes()));
+            next.is_none() && wanted.takes_link(record.facts.link.number, account)
+        };
+        let left = left.filter(is_wanted).cloned().collect();
+        SurveyPage::Edges { edges, left, next }
     }
 }
 

@@ -1,0 +1,77 @@
+//! The members of queue groups behind the links of other shards. *Off the hot path.*
+//!
+//! A link gets one line for a message, which names all groups that were picked behind it. So the
+//! publisher's shard must pick a shard whose link takes the message, and not every link takes every
+//! message. For queue groups, each shard therefore knows the weight of each link.
+
+use super::{Interest, Layer, LinkLayer, OwnedWish, Wants};
+use trunkline_base::ids::{ShardId, Slot};
+use trunkline_base::subject::Pattern;
+
+/// Where a link is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LinkPlace {
+    pub shard: ShardId,
+    pub slot: Slot,
+}
+
+/// Stands for the queue group in an announcement of a link, so that those of two links are not
+/// merged.
+pub(super) fn group_of_link(queue: &[u8], link: Slot) -> Vec<u8> {
+    [queue, &link.0.to_le_bytes()].concat()
+}
+
+impl Interest {
+    /// Notes an announcement with a [`group_of_link`].
+    #[inline(never)]
+    pub(super) fn peer_link_wants(&mut self, shard: ShardId, wants: &Wants<'_>) {
+        let parts = wants.queue.split_last_chunk();
+        let (queue, slot) = parts.expect("the slot follows the name");
+        let slot = Slot(u32::from_le_bytes(*slot));
+        let group = (wants.layer, wants.pattern, queue);
+        self.set_linked_elsewhere(group, LinkPlace { shard, slot }, wants.weight);
+    }
+
+    /// Announces to the new shard of a link that this group is behind its old `link` no more. That
+    /// shard may have got the link before the last announcements about it.
+    pub fn announce_moved_group(
+        wish: &OwnedWish,
+        (link, to): (Slot, ShardId),
+        announce: &mut impl FnMut(&Wants<'_>),
+    ) {
+        let layer = Layer::moved_groups(wish.layer.account());
+        let group = group_of_link(&wish.queue, link);
+        announce(&Wants::new(layer, &wish.pattern, &group, to.0.into()));
+    }
+
+    /// Notes what [`Interest::announce_moved_group`] has said, if it is for `this_shard`.
+    pub fn note_moved_group(&mut self, peer: ShardId, this_shard: ShardId, wants: &Wants<'_>) {
+        if wants.weight != u32::from(this_shard.0) {
+            return;
+        }
+        for layer in LinkLayer::ALL.map(|layer| layer.of(wants.layer.account())) {
+            self.peer_link_wants(peer, &Wants::new(layer, wants.pattern, wants.queue, 0));
+        }
+    }
+
+    /// Notes how many members of a group, given by layer, pattern and name, are behind a link.
+    pub fn set_linked_elsewhere(
+        &mut self,
+        (layer, pattern, queue): (Layer, &[u8], &[u8]),
+        link: LinkPlace,
+        weight: u32,
+    ) {
+        let pattern = Pattern::new(pattern).expect("shards announce what they have checked");
+        let key = self.patterns.key(layer, pattern);
+        let pattern = match self.patterns.find(key) {
+            Some(id) => id,
+            None if weight == 0 => return,
+            None => self.add_pattern(key),
+        };
+        let groups = &mut self.own.groups;
+        let group = groups.made(pattern, queue);
+        groups.set_linked_elsewhere(group, link, weight);
+        groups.drop_if_empty(group);
+        self.changed(pattern, b"", None, &mut |_| {});
+    }
+}

@@ -1,0 +1,84 @@
+//! The shard on which a link begins that the server has dialled, or accepted from a route or a
+//! gateway. Leaf nodes that dial are placed as clients are.
+//!
+//! Under `placement: pack` it is the first shard, and load moves the link later. Under `spread` it is
+//! the shard with the fewest links of the same use. One busy account keeps one link to each server
+//! busy, so counting all links alike could put all busy ones together.
+
+use super::{FIRST_LINK_SHARD, LinkFacts, LinkKind, RouteSlot};
+use std::collections::BTreeMap;
+use trunkline_base::ids::{ClientNumber, ShardId};
+
+#[derive(Debug)]
+pub struct Placement {
+    shards: u8,
+    placed: BTreeMap<ClientNumber, (ShardId, LinkKind, RouteSlot)>,
+}
+
+impl Placement {
+    /// It spreads links over so many shards.
+    pub fn new(shards: u8) -> Placement {
+        Placement {
+            shards,
+            placed: BTreeMap::new(),
+        }
+    }
+
+    /// Chooses the shard of a new link.
+    pub fn place(&mut self, facts: &LinkFacts) -> ShardId {
+        self.place_as(facts.link.number, facts.kind(), &facts.share.slot)
+    }
+
+    fn place_as(&mut self, number: ClientNumber, kind: LinkKind, slot: &RouteSlot) -> ShardId {
+        let mut counts = vec![(0, 0); usize::from(self.shards)];
+        for (shard, its_kind, its_slot) in self.placed.values() {
+            let (alike, all) = &mut counts[shard.index()];
+            *alike += usize::from(*its_kind == kind && its_slot == slot);
+            *all += 1;
+        }
+        // The first shard also accepts clients and coordinates streams, so it comes last.
+        let shards = (0..self.shards).rev().map(ShardId);
+        let shard = shards.min_by_key(|shard| counts[shard.index()]);
+        let shard = shard.unwrap_or(FIRST_LINK_SHARD);
+        self.placed.insert(number, (shard, kind, slot.clone()));
+        shard
+    }
+
+    /// The shard on which a link has begun. It passes orders on if the link has moved.
+    pub fn first_shard_of(&self, number: ClientNumber) -> Option<ShardId> {
+        Some(self.placed.get(&number)?.0)
+    }
+
+    /// A link has ended.
+    pub fn forget(&mut self, number: ClientNumber) {
+        self.placed.remove(&number);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn the_links_of_one_account_to_eight_servers_get_eight_shards() {
+        let (mut placement, mut shards) = (Placement::new(8), BTreeSet::new());
+        for number in 0..32_u16 {
+            let slot = RouteSlot::Pooled(number % 4);
+            let shard = placement.place_as(ClientNumber(number.into()), LinkKind::Route, &slot);
+            assert!(shards.insert((slot, shard)), "link {number}");
+        }
+    }
+
+    #[test]
+    fn a_new_link_takes_the_shard_of_one_that_has_ended() {
+        let (mut placement, slot) = (Placement::new(3), RouteSlot::Pooled(0));
+        let place = |placement: &mut Placement, number| {
+            placement.place_as(ClientNumber(number), LinkKind::GatewayOut, &slot)
+        };
+        let shards = [1, 2, 3].map(|number| place(&mut placement, number));
+        placement.forget(ClientNumber(2));
+        assert_eq!(placement.first_shard_of(ClientNumber(2)), None);
+        assert_eq!(place(&mut placement, 4), shards[1]);
+    }
+}

@@ -1,0 +1,46 @@
+//! What shards tell each other about links. It travels in order with their messages. *Control
+//! path.*
+
+use super::{LinkMove, LinkName, OpenLink, Router};
+use crate::links::LinkOrder;
+use std::sync::Arc;
+use trunkline_base::budget::price;
+use trunkline_base::ids::{AccountId, ClientNumber, ShardId, Slot};
+
+#[derive(Debug)]
+pub enum LinkMail {
+    /// The sender has this link, with these terms.
+    Open(Arc<OpenLink>),
+    /// The link in this slot of the sender has ended.
+    Closed(Slot),
+    /// A link has come to the sender from another shard.
+    Moved(Arc<LinkMove>),
+    /// The sender has a link for the receiver, which is not prepared.
+    Prepare,
+    /// The sender is preparing, and wants all subscriptions by name.
+    Introduce,
+    /// The sender has announced all that it had at [`LinkMail::Introduce`].
+    Introduced,
+    /// The sender takes links from now on.
+    Prepared,
+    /// An order for a link that has moved away from the sender.
+    Order(ClientNumber, LinkOrder),
+    /// A [`LinkMail::Reply`] follows, which this route needs only if it gets nothing until then.
+    Count(LinkName),
+    /// The lines of a marked reply for a route, and whether a [`LinkMail::Count`] has come for it.
+    Reply(LinkName, Vec<u8>, bool),
+}
+
+impl Router {
+    pub fn mail(&mut self, to: ShardId, mail: LinkMail) {
+        self.charge(price::OPERATION);
+        self.lanes
+            .send_host_message(to, AccountId::GLOBAL, Box::new(mail));
+    }
+
+    pub(super) fn mail_all(&mut self, mail: impl Fn() -> LinkMail) {
+        for peer in self.lanes.peers() {
+            self.mail(peer, mail());
+        }
+    }
+}

@@ -1,0 +1,322 @@
+//! Links that move to another shard. *Per move, not per message.*
+//!
+//! A link moves as a client does (`shard::moving`): for a moment it is on both shards, and the gates
+//! of its two outboxes decide which of them gives it a message. Three things are special.
+//!
+//! - **Its queue groups** change their place in one step on each shard, with the [`Move`]. So no
+//!   shard picks the link where it would not get the message.
+//! - **Lines of interest** are written by both shards meanwhile, and each of them hears of changes
+//!   in its own order. So both note the names that have changed, and when the move is over, the new
+//!   shard tells these once more.
+//! - **The books** do not change: they have no place for a link.
+//!
+//! Invariant: what a link wants does not change before all shards have taken in its [`Move`].
+
+use super::awaited::OfLink;
+use super::delivering::Delivering;
+use super::outbox::Passage;
+use super::relay::{Name, name_of};
+use super::{LinkMail, OpenLink, Router, Watch};
+use crate::interest::{
+    Answer, Entry, Interest, LinkInterest, LinkLayer, LinkPlace, OwnedWish, Wants,
+};
+use crate::lanes::Move;
+use crate::links::{LinkKind, Source};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ShardSet, Slot};
+
+/// For so long after a move, other shards may still send the messages of a link to its old shard
+/// too.
+const HEARD_AFTER: Duration = Duration::from_secs(1);
+/// A link stays while more than this part of its `max_pending` waits for it.
+const PENDING_PART: usize = 4;
+
+/// The links that are between this shard and another one.
+#[derive(Debug, Default)]
+pub(super) struct MovingLinks {
+    all: Vec<Moving>,
+    /// The new shards of the links that have left lately, and until when that counts.
+    left_for: (ShardSet, Now),
+}
+
+#[derive(Debug)]
+struct Moving {
+    slot: Slot,
+    kind: LinkKind,
+    /// That of a leaf node.
+    account: Option<AccountId>,
+    has_left: bool,
+    touched: Touched,
+}
+
+/// Names of which a link may know a wrong weight.
+#[derive(Debug, Default)]
+pub struct Touched(BTreeSet<TouchedName>);
+
+/// For a route, the subscriptions of leaf nodes have an origin too.
+type TouchedName = (AccountId, Name, Option<Arc<[u8]>>);
+
+/// What the router of a shard has had of a link, on its way to another one.
+#[derive(Debug)]
+pub struct MovedLink {
+    link: OpenLink,
+    layer: LinkLayer,
+    wishes: Vec<OwnedWish>,
+    awaited: Option<OfLink>,
+    /// What the account of a leaf node has taken from it without a subscription.
+    implicit: BTreeSet<Name>,
+}
+
+/// What the old shard has for a link when all others have taken in its move.
+#[derive(Debug, Default)]
+pub struct LinkRest {
+    touched: Touched,
+    dropped: u64,
+}
+
+/// The move of a link, for the other shards.
+#[derive(Debug)]
+pub struct LinkMove {
+    pub moved: Move,
+    pub link: Arc<OpenLink>,
+    groups: Vec<OwnedWish>,
+}
+
+impl Touched {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl MovingLinks {
+    #[inline]
+    pub(super) fn has(&self, slot: Slot) -> bool {
+        self.all.iter().any(|one| one.slot == slot)
+    }
+
+    /// Whether the session of a link is on its new shard, or on the way there.
+    #[inline]
+    pub(super) fn has_left(&self, slot: Slot) -> bool {
+        self.all.iter().any(|one| one.slot == slot && one.has_left)
+    }
+
+    /// The clients of this server have begun or ended such subscriptions.
+    #[inline]
+    pub(super) fn note_of_clients(&mut self, entry: Entry<'_>) {
+        let hears = |one: &&mut Moving| {
+            one.kind.is_told_of(Source::Clients)
+                && one.account.is_none_or(|own| own == entry.account)
+        };
+        for one in self.all.iter_mut().filter(hears) {
+            let name = name_of(entry.pattern, entry.queue);
+            one.touched.0.insert((entry.account, name, None));
+        }
+    }
+
+    /// The slots of all, for [`MovingLinks::note`].
+    pub(super) fn slots(&self) -> Vec<Slot> {
+        self.all.iter().map(|one| one.slot).collect()
+    }
+
+    /// The books have another weight for a link.
+    pub(super) fn note(&mut self, slot: Slot, name: TouchedName) {
+        if let Some(one) = self.all.iter_mut().find(|one| one.slot == slot) {
+            one.touched.0.insert(name);
+        }
+    }
+
+    fn begin(&mut self, link: &OpenLink, has_left: bool) {
+        self.all.push(Moving {
+            slot: link.id.slot,
+            kind: link.kind,
+            account: link.leaf_of().map(|(account, _)| account),
+            has_left,
+            touched: Touched::default(),
+        });
+    }
+
+    pub(super) fn end(&mut self, slot: Slot) -> Touched {
+        let one = self.all.extract_if(.., |one| one.slot == slot).next();
+        one.map(|one| one.touched).unwrap_or_default()
+    }
+}
+
+impl<W: Watch> Delivering<'_, W> {
+    /// Whether a link is between two shards, and gets this message from the other one.
+    #[inline]
+    pub(super) fn is_served_elsewhere(&self, slot: Slot) -> bool {
+        self.links.moving.has(slot)
+            && matches!(
+                self.outboxes.passage(slot),
+                Passage::OldShard | Passage::NewShard(_)
+            )
+    }
+
+    /// Whether a message without a recipient here may have been for a link that has just left, and
+    /// has gone to its new shard too.
+    #[cold]
+    pub(super) fn has_link_left(&self, answer: &Answer) -> bool {
+        let (shards, until) = self.links.moving.left_for;
+        self.outboxes.now() < until && answer.shards().without(shards) != answer.shards()
+    }
+}
+
+/// The old shard.
+impl Router {
+    /// Whether the router lets a link move now.
+    pub fn is_link_movable(&self, slot: Slot) -> bool {
+        let has_room =
+            |link: &OpenLink| self.outboxes.pending(slot) <= link.terms.pending_max / PENDING_PART;
+        self.links.get(slot).is_some_and(has_room) && !self.links.awaited.is_down(slot)
+    }
+
+    /// The session of a link leaves. The link stays until [`Router::finish_link_move`].
+    pub fn depart_link(&mut self, slot: Slot, wanted: &LinkInterest) -> MovedLink {
+        let link = self.links.get(slot).expect("it was found movable").clone();
+        self.links.moving.begin(&link, true);
+        MovedLink {
+            layer: wanted.layer(),
+            wishes: wanted.wishes(&self.interest),
+            awaited: self.links.awaited.take_link(slot),
+            implicit: self.links.implicit_interest_of(&link),
+            link,
+        }
+    }
+
+    /// All messages have come that this shard gives to a link.
+    pub fn finish_link_move(&mut self, moved: Move, mut wanted: LinkInterest) -> LinkRest {
+        let (slot, links) = (moved.old_id.slot, &mut self.links);
+        let mut moving = std::mem::take(&mut links.moving);
+        links.fading().for_each(|one| moving.note_of_clients(one));
+        let touched = moving.end(slot);
+        let (shards, until) = &mut moving.left_for;
+        let lately = if self.now < *until {
+            *shards
+        } else {
+            ShardSet::EMPTY
+        };
+        (*shards, *until) = (
+            lately.union(ShardSet::only(moved.to)),
+            self.now.after(HEARD_AFTER),
+        );
+        links.moving = moving;
+        let dropped = links.get(slot).map_or(0, |link| link.dropped);
+        if let Some(name) = self.remove_link(slot) {
+            self.renew_ways_back_on(name);
+        }
+        let (interest, lanes) = (&mut self.interest, &mut self.lanes);
+        while wanted.end_one(interest, &mut plain_only(|wants| lanes.announce(wants))) {}
+        LinkRest { touched, dropped }
+    }
+}
+
+/// All shards but the new one.
+impl Router {
+    /// Follows [`LinkMail::Moved`].
+    pub fn note_link_move(&mut self, news: &LinkMove) {
+        let (old, new) = places_of(news.moved);
+        let is_old_shard = old.shard == self.lanes.shard();
+        for wish in &news.groups {
+            let group = (wish.layer, &*wish.pattern, &*wish.queue);
+            self.interest.set_linked_elsewhere(group, new, wish.weight);
+            if is_old_shard {
+                let announce = &mut |wants: &Wants<'_>| self.lanes.announce_change(wants);
+                Interest::announce_moved_group(wish, (old.slot, new.shard), announce);
+            } else {
+                self.interest.set_linked_elsewhere(group, old, 0);
+            }
+        }
+        if is_old_shard {
+            self.mail(new.shard, LinkMail::Closed(old.slot));
+        }
+        self.links.directory.remove(old);
+        self.note_open_link(new.shard, Arc::clone(&news.link));
+    }
+}
+
+/// The new shard.
+impl Router {
+    /// Takes in a link, and tells all other shards of its move. `renew` gives the account of a leaf
+    /// node its implicit interest. Returns what the link wants.
+    pub fn arrive_link(
+        &mut self,
+        (moved, arrival): (Move, MovedLink),
+        renew: impl FnOnce(&mut Router),
+    ) -> LinkInterest {
+        let MovedLink {
+            mut link,
+            layer,
+            mut wishes,
+            awaited,
+            implicit,
+        } = arrival;
+        let (old, LinkPlace { slot, .. }) = places_of(moved);
+        (link.id, link.dropped) = (moved.new_id, 0);
+        let shared = link.for_directory();
+        self.add_listed_link(link, renew);
+        self.links.moving.begin(&shared, false);
+        if let Some((account, _)) = shared.leaf_of() {
+            let own = self.links.implicit_interest_of(&shared);
+            for name in own.symmetric_difference(&implicit) {
+                self.links.moving.note(slot, (account, name.clone(), None));
+            }
+        }
+        if let Some(awaited) = awaited {
+            self.links.awaited.put_link(slot, awaited);
+        }
+        let mut wanted = LinkInterest::new(slot, layer);
+        let (interest, lanes) = (&mut self.interest, &mut self.lanes);
+        for wish in &wishes {
+            wanted.adopt(interest, wish, &mut plain_only(|it| lanes.announce(it)));
+        }
+        wishes.retain(|wish| !wish.queue.is_empty());
+        for wish in &wishes {
+            interest.set_linked_elsewhere((wish.layer, &wish.pattern, &wish.queue), old, 0);
+        }
+        self.renew_ways_back_on(shared.name());
+        let news = Arc::new(LinkMove {
+            moved,
+            link: shared,
+            groups: wishes,
+        });
+        self.mail_all(|| LinkMail::Moved(Arc::clone(&news)));
+        wanted
+    }
+
+    /// The move of a link is over. Returns the names for [`Router::tell_again`].
+    pub fn settle_link(&mut self, slot: Slot, mut rest: LinkRest) -> Touched {
+        if let Some(link) = self.links.get_mut(slot) {
+            link.dropped += rest.dropped;
+        }
+        rest.touched.0.append(&mut self.links.moving.end(slot).0);
+        rest.touched
+    }
+
+    /// Tells a link the present weight of one of these names.
+    pub fn tell_again(&mut self, slot: Slot, touched: &mut Touched) {
+        if let Some((account, name, origin)) = touched.0.pop_first() {
+            self.tell_weight(slot, account, &name, origin.as_deref());
+        }
+    }
+}
+
+/// The old and the new place of a link.
+fn places_of(moved: Move) -> (LinkPlace, LinkPlace) {
+    let place = |shard, slot| LinkPlace { shard, slot };
+    (
+        place(moved.from, moved.old_id.slot),
+        place(moved.to, moved.new_id.slot),
+    )
+}
+
+/// Leaves out the announcements of queue groups, which move with the [`LinkMove`].
+fn plain_only(mut announce: impl FnMut(&Wants<'_>)) -> impl FnMut(&Wants<'_>) {
+    move |wants| {
+        if wants.queue.is_empty() {
+            announce(wants);
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! *Twins*: links that lead from one account to the same cluster. *When a leaf node's link begins.*
+//!
+//! A new link is refused if it would close a loop or repeat an older one. It replaces the older one
+//! if that leads to the same server, which has dialled again.
+//!
+//! Two links may begin on two shards at once, and neither knows of the other. So a shard judges
+//! again when it hears of a twin. It closes only its own links, and both shards agree on which link
+//! is the newer one.
+
+use super::Route;
+use super::leaf::DIAL_AFTER_FAULT;
+use crate::session::close::CloseReason;
+use crate::session::role::{Context, Handled};
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
+use trunkline_routing::links::LinkKind;
+use trunkline_routing::router::OpenLink;
+
+/// What decides between twins.
+#[derive(Clone, Copy, Debug)]
+struct Twin<'a> {
+    kind: LinkKind,
+    server_name: &'a str,
+    remote_account: &'a str,
+    is_dialled: bool,
+}
+
+/// What becomes of the newer one of two links. A later variant prevails over an earlier one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Verdict {
+    Joins,
+    Replaces,
+    Repeats,
+    Loops,
+}
+
+impl<'a> Twin<'a> {
+    fn of(link: &'a OpenLink) -> Option<Twin<'a>> {
+        let edge = link.edge.as_ref()?;
+        Some(Twin {
+            kind: link.kind,
+            server_name: &edge.server_name,
+            remote_account: &edge.remote_account,
+            is_dialled: edge.is_dialled,
+        })
+    }
+
+    fn after(self, older: Twin<'_>) -> Verdict {
+        // Two servers of one hub would both send each message. Each spoke needs its own link.
+        let is_same_server = older.server_name == self.server_name;
+        let is_alike = older.remote_account == self.remote_account
+            && !self.remote_account.is_empty()
+            && (self.kind == LinkKind::Hub || is_same_server);
+        // The old connection may be dead without a sign.
+        let has_dialled_again = is_same_server && !older.is_dialled && !self.is_dialled;
+        match is_alike {
+            _ if older.kind != self.kind => Verdict::Loops,
+            true if has_dialled_again => Verdict::Replaces,
+            true => Verdict::Repeats,
+            false => Verdict::Joins,
+        }
+    }
+}
+
+fn opened_at(link: &OpenLink) -> Now {
+    link.edge.as_ref().map_or(Now::ZERO, |edge| edge.opened_at)
+}
+
+impl Route {
+    /// Judges a link that is about to open, and closes those of this shard that it replaces.
+    /// Returns a time by which it is newer than all known twins.
+    pub(super) fn replace_twins(
+        &self,
+        account: AccountId,
+        origin: &Arc<[u8]>,
+        context: &mut Context<'_>,
+    ) -> Result<Now, CloseReason> {
+        let edge = self.facts.edge.as_ref();
+        let own = Twin {
+            kind: self.kind,
+            server_name: &self.facts.server_name,
+            remote_account: edge.map_or("", |edge| &edge.remote_account),
+            is_dialled: self.facts.is_dialled,
+        };
+        let (mut worst, mut now, mut replaced) = (Verdict::Joins, context.now, Vec::new());
+        let links = &context.router.links;
+        for other in links.of_origin(account, origin) {
+            let verdict = Twin::of(other).map_or(Verdict::Joins, |other| own.after(other));
+            worst = worst.max(verdict);
+            now = now.max(opened_at(other).after(Duration::from_nanos(1)));
+            let here = links.named(other.name());
+            let here = here.filter(|_| verdict == Verdict::Replaces);
+            replaced.extend(here.map(|link| (link.id, CloseReason::DuplicateLeafnode)));
+        }
+        self.follow_verdict(worst, context)?;
+        context.requests.dismissed.extend(replaced);
+        Ok(now)
+    }
+
+    /// Judges an open link against the twins that its shard knows now.
+    pub fn judge_twins(&self, context: &mut Context<'_>) -> Handled {
+        let links = &context.router.links;
+        let Some(link) = links.get(self.endpoint.id.slot) else {
+            return Ok(());
+        };
+        let Some(((account, origin), own)) = link.leaf_of().zip(Twin::of(link)) else {
+            return Ok(());
+        };
+        let age = |link: &OpenLink| (opened_at(link), link.name());
+        let mut worst = Verdict::Joins;
+        for other in links.of_origin(account, origin) {
+            let Some(twin) = Twin::of(other).filter(|_| other.name() != link.name()) else {
+                continue;
+            };
+            if age(other) < age(link) {
+                worst = worst.max(own.after(twin));
+            } else if twin.after(own) == Verdict::Replaces {
+                return Err(CloseReason::DuplicateLeafnode);
+            }
+        }
+        self.follow_verdict(worst, context)
+    }
+
+    fn follow_verdict(&self, verdict: Verdict, context: &mut Context<'_>) -> Handled {
+        match verdict {
+            Verdict::Joins | Verdict::Replaces => Ok(()),
+            Verdict::Loops => Err(self.refuse_loop(context)),
+            Verdict::Repeats => {
+                let why =
+                    "Another remote leads from this account to the same account of that cluster";
+                self.give_up(why, DIAL_AFTER_FAULT, context);
+                Err(CloseReason::DuplicateLeafnode)
+            }
+        }
+    }
+}

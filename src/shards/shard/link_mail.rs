@@ -1,0 +1,181 @@
+//! What a shard does for the links of other shards, and while it prepares for its own
+//! (`router::preparing`). *Control path.*
+
+use super::Effect;
+use super::sessions::Sessions;
+use crate::session::route::{Route, RouteRecord};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{ClientNumber, ConnectionId, ShardId, ShardSet};
+use trunkline_routing::interest::LinkPlace;
+use trunkline_routing::links::{Family, LinkOrder};
+use trunkline_routing::router::{LinkMail, LinkMove, OpenLink};
+
+/// Patterns that one slice of an introduction looks at.
+const PATTERNS_AT_ONCE: usize = 256;
+/// The monitor asks one shard after another. For so long, a link that has left is still shown, so
+/// that it is not missed on both of its shards.
+const SHOWN_FOR: Duration = Duration::from_secs(1);
+
+/// Work for links that cannot be done at once.
+#[derive(Debug, Default)]
+pub(super) struct LinkWork {
+    /// The links that wait until this shard is prepared.
+    unopened: VecDeque<ConnectionId>,
+    introduction: Option<Introduction>,
+    /// For links that have left, until their new shard has said so.
+    orders: Vec<(ClientNumber, LinkOrder)>,
+    /// The last records of links that have left, and when they did.
+    left: VecDeque<(Now, RouteRecord)>,
+}
+
+/// Announces all subscriptions of this shard to those that prepare for links.
+#[derive(Debug)]
+struct Introduction {
+    to: ShardSet,
+    /// The next pattern of the clients, and after those the next slot that may have a link.
+    pattern: Option<u32>,
+    slot: u32,
+}
+
+impl LinkWork {
+    pub(super) fn unopened(&self) -> impl Iterator<Item = ConnectionId> {
+        self.unopened.iter().copied()
+    }
+
+    pub(super) fn keep_order(&mut self, number: ClientNumber, order: LinkOrder) {
+        self.orders.push((number, order));
+    }
+
+    pub(super) fn note_left(&mut self, record: RouteRecord, now: Now) {
+        self.left.retain(|(at, _)| now.since(*at) < SHOWN_FOR);
+        self.left.push_back((now, record));
+    }
+}
+
+impl Sessions {
+    /// Follows the mail of another shard.
+    #[cold]
+    pub(super) fn take_link_mail(&mut self, shard: ShardId, mail: LinkMail) {
+        let router = &mut self.router;
+        match mail {
+            LinkMail::Open(link) => {
+                router.note_open_link(shard, Arc::clone(&link));
+                self.judge_twins_of(&link);
+            }
+            LinkMail::Closed(slot) => router.note_closed_link(LinkPlace { shard, slot }),
+            LinkMail::Moved(news) => self.note_link_move(&news),
+            LinkMail::Prepare => router.prepare(),
+            LinkMail::Introduce => {
+                router.note_reader(shard);
+                let earlier = self.waiting.links.introduction.take();
+                let to = earlier.map_or(ShardSet::EMPTY, |earlier| earlier.to);
+                self.waiting.links.introduction = Some(Introduction {
+                    to: to.union(ShardSet::only(shard)),
+                    pattern: Some(0),
+                    slot: 0,
+                });
+            }
+            LinkMail::Introduced => router.note_introduced(shard),
+            LinkMail::Prepared => router.note_prepared(shard),
+            LinkMail::Order(number, order) => self.follow_link_order(number, &order),
+            LinkMail::Count(route) => router.count_for_reply(route),
+            LinkMail::Reply(route, lines, was_counted) => {
+                router.write_reply(route, &lines, was_counted);
+            }
+        }
+    }
+
+    fn note_link_move(&mut self, news: &LinkMove) {
+        self.router.note_link_move(news);
+        self.note_move(news.moved.to, news.moved);
+        self.judge_twins_of(&news.link);
+        for (number, order) in std::mem::take(&mut self.waiting.links.orders) {
+            self.follow_link_order(number, &order);
+        }
+    }
+
+    /// Judges the leaf nodes of this shard that lead to the same cluster as one of another shard.
+    fn judge_twins_of(&mut self, link: &OpenLink) {
+        let links = &self.router.links;
+        let twins = link.leaf_of().into_iter();
+        let twins = twins.flat_map(|(account, origin)| links.of_origin(account, origin));
+        let own = twins.filter_map(|twin| Some(links.named(twin.name())?.id));
+        for id in own.collect::<Vec<_>>() {
+            self.step_route(id, |route, context| route.judge_twins(context));
+        }
+    }
+
+    /// Returns whether a new link waits until this shard is prepared. It is opened then.
+    pub(super) fn let_wait(&mut self, id: ConnectionId) -> bool {
+        let is_waiting = self.route(id).is_some_and(Route::is_waiting);
+        if is_waiting {
+            self.waiting.links.unopened.push_back(id);
+        }
+        is_waiting
+    }
+
+    /// Whether [`Sessions::work_for_links`] has something to do.
+    pub(super) fn has_work_for_links(&self) -> bool {
+        let work = &self.waiting.links;
+        work.introduction.is_some()
+            || self.router.links.has_to_prepare()
+            || !work.unopened.is_empty() && self.router.is_prepared()
+    }
+
+    /// Makes a small step of each kind of [`LinkWork`].
+    pub(super) fn work_for_links(&mut self) {
+        if let Some(introduction) = self.waiting.links.introduction.take() {
+            self.waiting.links.introduction = self.introduce_some(introduction);
+        }
+        self.router.go_on_preparing();
+        if self.router.is_prepared()
+            && let Some(id) = self.waiting.links.unopened.pop_front()
+        {
+            self.step(id, |session, context| session.tick(context));
+            self.set_timer(id);
+            if self.slots.get(id).is_some() {
+                self.effects.push(Effect::ResumeReading(id));
+            }
+        }
+    }
+
+    /// Returns the introduction, unless it is complete.
+    fn introduce_some(&mut self, mut own: Introduction) -> Option<Introduction> {
+        if own.pattern.is_some() {
+            for _ in 0..PATTERNS_AT_ONCE {
+                own.pattern = own.pattern.and_then(|id| self.router.announce_again(id));
+            }
+            return Some(own);
+        }
+        let next = self.for_some(own.slot, |sessions, id| {
+            let mut is_done = true;
+            if sessions.route(id).is_some() {
+                sessions.step_route(id, |route, context| {
+                    is_done = route.inform_readers(context);
+                    Ok(())
+                });
+            }
+            is_done
+        });
+        if next.is_none() {
+            for shard in own.to.iter() {
+                self.router.mail(shard, LinkMail::Introduced);
+            }
+        }
+        next.map(|slot| Introduction { slot, ..own })
+    }
+
+    /// The last records of the links that have just left this shard, and are still open.
+    pub(super) fn links_just_left(&self, family: Family) -> impl Iterator<Item = &RouteRecord> {
+        let (links, left) = (&self.router.links, self.waiting.links.left.iter());
+        let recent = left.filter(|(at, _)| self.now.since(*at) < SHOWN_FOR);
+        recent.map(|(_, record)| record).filter(move |record| {
+            let name = record.facts.name();
+            let is_open = links.named(name).is_some() || links.shard_of(name).is_some();
+            is_open && record.facts.kind().family() == family
+        })
+    }
+}
