@@ -5,11 +5,14 @@
 //! - `SIM_SEED=n` runs that seed alone. With `SIM_TRACE=1` it shows the bytes on the links.
 //! - `SIM_SEEDS=n` runs the seeds below `n`, `SIM_SEEDS=a..b` those between.
 //!
-//! A round has a storm and a calm. In the storm clients subscribe, unsubscribe, leave and move, and
-//! links stall, break and fail over. No message may be in the wrong place. None may be doubled or
-//! out of order, unless it is older than a failover. After the storm, each link must have been told
-//! what the model says. In the calm links still stall, clients still move, and each message and
-//! each reply must arrive. In some runs, the links have a bandwidth and a delay.
+//! A round has a storm and a calm. In the storm clients subscribe, unsubscribe and leave, and links
+//! stall, break and fail over. No message may be in the wrong place. None may be doubled or out of
+//! order, unless it is older than a failover. After the storm, each link must have been told what
+//! the model says, and its shard must know that. In the calm links still stall, and each message
+//! and each reply must arrive. At the end, no shard may keep a pattern of a client or a link.
+//!
+//! Links begin on any shard. In some runs, clients and links move between shards and servers
+//! reload, in storm and calm alike. In some, the links have a bandwidth and a delay.
 //!
 //! | file | what |
 //! |---|---|
@@ -18,9 +21,12 @@
 //! | `network` | the servers and their links |
 //! | `tap` | the bytes on a link, and the mutants |
 //! | `model` | what each link must have been told |
+//! | `knowledge` | what a shard believes to be behind a link |
 //! | `ledger` | what clients have said and heard, and what follows from it |
 //! | `world` | the run |
 
+#[path = "cluster/knowledge.rs"]
+mod knowledge;
 #[path = "cluster/ledger.rs"]
 mod ledger;
 #[path = "cluster/map.rs"]
@@ -40,6 +46,7 @@ use crate::promise::Promise;
 use map::Map;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tap::Mutant;
+use trunkline::links::Family;
 use world::{Mapmaker, Work, World};
 
 /// Seeds of the quick run.
@@ -49,12 +56,16 @@ const FAILURES_MAX: usize = 10;
 
 #[test]
 fn clusters_keep_their_promises() {
-    run_seeds(Map::of_one_cluster, |_| true);
+    run_seeds(Map::of_one_cluster, |all| {
+        all.link_moves[Family::Routes as usize] > 0
+    });
 }
 
 #[test]
 fn leaf_nodes_and_gateways_keep_their_promises() {
-    run_seeds(Map::with_edges, |all| all.failovers > 0);
+    run_seeds(Map::with_edges, |all| {
+        all.failovers > 0 && !all.link_moves.contains(&0)
+    });
 }
 
 #[test]
@@ -101,6 +112,7 @@ fn run_seeds(mapmaker: Mapmaker, has_done_more: fn(&Work) -> bool) {
             all.replies,
             all.cuts,
             all.moves,
+            all.reloads,
             all.handed_on,
         ];
         assert!(!seen.contains(&0) && has_done_more(&all), "{all:?}");

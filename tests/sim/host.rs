@@ -1,19 +1,22 @@
 //! A server whose shards take whole turns: shards, lanes and sockets. The simulators of streams and
 //! of clusters use it.
 
-use crate::chance::{Rngs, chance, range};
+use crate::chance::{Rngs, chance, pick, range};
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 use trunkline::base::clock::{Now, WallClock};
 use trunkline::base::ids::{ClientNumber, ConnectionId, ShardId};
+use trunkline::base::rng::Rng;
 use trunkline::base::secrets::Secrets;
 use trunkline::lanes;
-use trunkline::links::{Link, LinkFacts, LinkNews, ReplicaLinkFacts};
+use trunkline::links::{Family, Link, LinkFacts, LinkNews, ReplicaLinkFacts};
 use trunkline::log::FileError;
 use trunkline::model::ConnectionType;
 use trunkline::router::Batch;
 use trunkline::session::close::CloseReason;
+use trunkline::session::moving::{Immovable, Mover};
 use trunkline::session::role::{FileDone, FileWork};
 use trunkline::session::route::SendQueue;
 use trunkline::session::settings::Settings;
@@ -35,6 +38,8 @@ pub(crate) struct Host {
     pub(crate) sockets: Vec<Socket>,
     /// By shard.
     mailboxes: Vec<VecDeque<Mail>>,
+    /// By shard: the settings that it has not taken over yet.
+    reloads: Vec<Option<Arc<Settings>>>,
     /// What the shards want of their disks.
     pub(crate) files: Vec<(usize, FileWork)>,
     pub(crate) wal_work: Vec<(usize, WalWork)>,
@@ -42,8 +47,10 @@ pub(crate) struct Host {
     pub(crate) wanted_links: Vec<(u64, [ShardId; 2])>,
     /// Connections so far.
     connections: u64,
-    /// Connections that have moved.
+    /// Clients that have moved.
     pub(crate) moves: u64,
+    /// Links that have moved, by [`Family`].
+    pub(crate) link_moves: [u64; 3],
     /// What the shards have logged, if that is kept.
     pub(crate) log: Option<Vec<String>>,
     is_stopping: bool,
@@ -62,9 +69,13 @@ pub(crate) struct Socket {
     shard: usize,
     id: ConnectionId,
     number: ClientNumber,
+    /// `None` for a client, and for a replica link.
+    family: Option<Family>,
+    /// The last shard that has had it.
+    pub(crate) last_shard: ShardId,
     pub(crate) to_server: VecDeque<u8>,
     pub(crate) to_client: Vec<u8>,
-    /// How many bytes `to_client` takes. A socket with a limit must not move to another shard.
+    /// How many bytes `to_client` takes.
     pub(crate) room: usize,
     /// A batch that has not fitted, and how much of it is done.
     in_flight: Option<(Batch, usize)>,
@@ -137,6 +148,7 @@ impl Host {
         self.wal_work.clear();
         let parcels = range(&mut rngs.faults, 1, 6) as usize;
         self.mailboxes = (0..shards).map(|_| VecDeque::new()).collect();
+        self.reloads = vec![None; shards.into()];
         let shard = |lanes| {
             let secrets = Secrets::from_seed(rngs.faults.next_u64());
             let mut shard = Shard::new(settings.clone(), lanes, secrets);
@@ -161,6 +173,16 @@ impl Host {
             (0..3).for_each(|_| shard.drain_lanes(|| now));
             shard.shut_down();
         }
+    }
+
+    /// Each shard takes over these settings in one of its next turns.
+    pub(crate) fn reload(&mut self, settings: &Arc<Settings>) {
+        assert!(!self.is_reloading(), "one reload follows another");
+        self.reloads.fill(Some(Arc::clone(settings)));
+    }
+
+    pub(crate) fn is_reloading(&self) -> bool {
+        self.reloads.iter().any(Option::is_some) || self.shards.iter().any(Shard::is_reloading)
     }
 
     pub(crate) fn set_wall_clock(&mut self, wall: WallClock) {
@@ -198,9 +220,10 @@ impl Host {
 
     /// Takes in a link to another server.
     pub(crate) fn adopt(&mut self, socket: usize, facts: LinkFacts) {
-        let Link { number, shard } = facts.link;
+        let (Link { number, shard }, family) = (facts.link, facts.kind().family());
         let id = self.shards[shard.index()].adopt_link(facts);
         self.plug(socket, shard.index(), id, number);
+        self.sockets[socket].family = Some(family);
     }
 
     /// Takes in a replica link. Returns its socket.
@@ -220,6 +243,7 @@ impl Host {
         shard.greet(id, Greeting::PLAIN);
         shard.open(id, ClientFacts::default());
         self.plug(socket, link.shard.index(), id, link.number);
+        self.sockets[socket].family = Some(Family::Leafs);
         self.sockets[socket].to_server.extend(connect);
         socket
     }
@@ -229,6 +253,8 @@ impl Host {
             shard,
             id,
             number,
+            family: None,
+            last_shard: self.shards[shard].id(),
             to_server: VecDeque::new(),
             to_client: Vec::new(),
             room: usize::MAX,
@@ -262,8 +288,8 @@ impl Host {
         is_unanswered: bool,
     ) {
         let socket = &mut self.sockets[socket];
-        if std::mem::take(&mut socket.is_measured)
-            && let Some(shard) = self.shards.get_mut(socket.shard)
+        if let Some(shard) = self.shards.get_mut(socket.shard)
+            && std::mem::take(&mut socket.is_measured)
         {
             let queue = SendQueue {
                 silence,
@@ -317,6 +343,7 @@ impl Host {
         };
         self.mailboxes.iter().all(VecDeque::is_empty)
             && self.shards.iter().all(is_idle)
+            && self.reloads.iter().all(Option::is_none)
             && self.sockets.iter().all(has_nothing)
     }
 
@@ -326,15 +353,34 @@ impl Host {
         deadlines.any(|deadline| deadline <= now)
     }
 
-    /// Lets a connection move to another shard.
+    /// Lets a client move to another shard.
     pub(crate) fn perhaps_move(&mut self, client: usize, rngs: &mut Rngs) {
         let to = ShardId(u8::try_from(self.some_shard(rngs)).expect("few shards"));
-        let socket = &mut self.sockets[client];
-        if socket.moving != Moving::No || socket.has_ended {
-            return;
+        let socket = &self.sockets[client];
+        if socket.moving == Moving::No && !socket.has_ended {
+            self.begin_move(client, to);
         }
-        let shard = &mut self.shards[socket.shard];
-        if shard.find_movable(socket.number, to) == Ok(socket.id) {
+    }
+
+    /// Lets a link move to another shard. It may still wait for its shard, or be broken already.
+    pub(crate) fn perhaps_move_link(&mut self, rng: &mut Rng) {
+        let is_free = |it: &Socket| it.family.is_some() && it.moving == Moving::No;
+        let all = self.sockets.iter().enumerate();
+        let free = all.filter(|(_, it)| is_free(it) && !it.is_closed());
+        let free: Vec<usize> = free.map(|(socket, _)| socket).collect();
+        if !free.is_empty() {
+            let to = pick(rng, &self.shards).id();
+            self.begin_move(*pick(rng, &free), to);
+        }
+    }
+
+    fn begin_move(&mut self, socket: usize, to: ShardId) {
+        let socket = &mut self.sockets[socket];
+        let mover = match socket.family {
+            Some(Family::Routes) => Mover::Route(socket.number),
+            _ => Mover::Connection(socket.number),
+        };
+        if self.shards[socket.shard].find_movable(mover, to) == Ok(socket.id) {
             socket.moving = Moving::To(to);
         }
     }
@@ -354,6 +400,9 @@ impl Host {
         shard.begin_drain(|| now);
         while shard.drain_next() {}
         self.grant(index, rngs);
+        if let Some(settings) = self.reloads[index].take_if(|_| chance(&mut rngs.reloads, 30)) {
+            self.shards[index].reload(settings);
+        }
         self.open_mail(index);
         // What comes during a drain is later than it.
         for client in 0..self.sockets.len() {
@@ -384,12 +433,17 @@ impl Host {
                 Mail::Wal(WalWork::Chore(id, _), result) => shard.wal_chore_done(id, result),
                 Mail::Rest(_) | Mail::Connection(..) if self.is_stopping => {}
                 Mail::Rest(rest) => shard.complete_move(rest),
-                Mail::Connection(client, session) => {
-                    let id = shard.arrive(session).expect("equal settings");
-                    let socket = &mut self.sockets[client];
-                    (socket.shard, socket.id) = (index, id);
-                    socket.is_reading = true;
-                }
+                Mail::Connection(client, session) => match shard.arrive(session) {
+                    Ok(id) => {
+                        let socket = &mut self.sockets[client];
+                        (socket.shard, socket.id, socket.last_shard) = (index, id, shard.id());
+                        socket.is_reading = true;
+                    }
+                    Err(session) => {
+                        assert!(self.reloads[index].is_some(), "it waits for a reload");
+                        return self.mailboxes[index].push_front(Mail::Connection(client, session));
+                    }
+                },
             }
         }
     }
@@ -439,7 +493,11 @@ impl Host {
             if socket.shard != index || !shard.may_send() {
                 continue;
             }
-            match shard.depart(socket.id, to) {
+            let departure = match socket.in_flight {
+                Some(_) => Err(Immovable::Busy),
+                None => shard.depart(socket.id, to),
+            };
+            match departure {
                 Ok(session) => {
                     socket.moving = Moving::Arriving;
                     // No shard has it until it has arrived.
@@ -503,10 +561,12 @@ impl Host {
                     self.shards[index].release(id);
                 }
                 Effect::PauseReading(id) => {
-                    socket(id).expect("its own").is_reading = false;
+                    // It may have left for another shard in this turn.
+                    if let Some(socket) = socket(id) {
+                        socket.is_reading = false;
+                    }
                 }
                 Effect::ResumeReading(id) | Effect::Linked(id) => {
-                    // It may have left for another shard in this turn.
                     if let Some(socket) = socket(id) {
                         socket.is_reading = true;
                     }
@@ -517,8 +577,14 @@ impl Host {
                     }
                 }
                 Effect::Arrived(id) => {
-                    socket(id).expect("its own").moving = Moving::No;
-                    self.moves += 1;
+                    // A newer link may have replaced it in this turn.
+                    if let Some(socket) = socket(id) {
+                        socket.moving = Moving::No;
+                        match socket.family {
+                            Some(family) => self.link_moves[family as usize] += 1,
+                            None => self.moves += 1,
+                        }
+                    }
                 }
                 Effect::SendRest(to, rest) => {
                     self.mailboxes[to.index()].push_back(Mail::Rest(rest));

@@ -96,7 +96,7 @@ impl World {
 }
 
 /// The same accounts in another form.
-fn varied(mut options: Options, count: u32) -> Options {
+pub(crate) fn varied(mut options: Options, count: u32) -> Options {
     let first = options.accounts.len() - geography::ACCOUNTS;
     for index in first..options.accounts.len() {
         let next = first + (index + 1 - first) % geography::ACCOUNTS;

@@ -55,6 +55,12 @@ impl Extend<(Wish, u32)> for Wishes {
 }
 
 impl Wishes {
+    /// Without origins and weights.
+    pub(super) fn names(&self) -> Wishes {
+        let name = |wish: &Wish| (Wish::new(wish.account, &wish.pattern, &wish.group), 1);
+        Wishes(self.0.keys().map(name).collect())
+    }
+
     /// Without the patterns of which every subject is denied.
     pub(super) fn without(mut self, denied: Option<&str>) -> Wishes {
         let covers = |rule: &str, pattern: &str| {

@@ -1,26 +1,32 @@
 //! The servers of a run, and the links between them.
 
+use super::knowledge::known_on;
 use super::map::Map;
 use super::model::{Model, Wishes};
 use super::setup::Setup;
 use super::tap::{Mutant, Tap};
 use crate::chance::{Rngs, chance, pick};
-use crate::geography;
+use crate::geography::{self, ACCOUNTS};
 use crate::host::Host;
 use crate::narrow::Narrow;
 use crate::promise::{Checked, Promise, broken};
 use crate::sockets::some_of;
+use std::sync::Arc;
 use std::time::Duration;
 use trunkline::base::clock::Now;
-use trunkline::base::ids::{ClientNumber, ShardId};
-use trunkline::links::{FIRST_LINK_SHARD, Link, LinkFacts, LinkKind, RouteSlot, Share};
+use trunkline::base::ids::ClientNumber;
+use trunkline::links::{Family, Link, LinkFacts, LinkKind, RouteSlot, Share};
 use trunkline::protocol::route::greeting::RouteInfo;
-use trunkline::shard::command::{Command, Outcome};
+use trunkline::session::settings::Settings;
 
 #[derive(Debug)]
 pub(super) struct Network {
     pub(super) map: Map,
     pub(super) hosts: Vec<Host>,
+    /// By server: the newest ones, and whether they are a variant.
+    settings: Vec<(Arc<Settings>, bool)>,
+    /// By server: the patterns of all its shards at the start.
+    own_patterns: Vec<usize>,
     cables: Vec<Cable>,
     /// The servers and sockets of connections that the other end has given up and replaced.
     half_open: Vec<(usize, usize)>,
@@ -58,6 +64,7 @@ struct End {
     host: usize,
     /// `None` while it logs in as a leaf node.
     socket: Option<usize>,
+    /// With the shard on which it has begun.
     link: Link,
     /// No byte leaves this end before this time.
     stalled_until: Now,
@@ -72,10 +79,14 @@ impl Network {
             let (mut host, shards) = (Host::default(), *pick(&mut rngs.faults, &[1, 2, 2, 3, 4]));
             let settings = Setup { map: &map, mutant }.settings(number);
             host.begin(&settings, shards, now, rngs);
-            host
+            (host, (Arc::new(settings), false))
         };
+        let (hosts, settings): (Vec<Host>, _) = (0..map.hosts()).map(new_host).unzip();
+        let patterns = |host: &Host| host.shards.iter().map(|it| it.snapshot().patterns).sum();
         let mut network = Network {
-            hosts: (0..map.hosts()).map(new_host).collect(),
+            own_patterns: hosts.iter().map(patterns).collect(),
+            hosts,
+            settings,
             map,
             cables: Vec::new(),
             half_open: Vec::new(),
@@ -134,11 +145,7 @@ impl Network {
 
     fn lay(&mut self, purpose: Purpose, pair: [usize; 2], share: Share, rngs: &mut Rngs) {
         let new_end = |host: usize| {
-            let shards = self.hosts[host].shards.iter().map(|shard| shard.id());
-            let shard: ShardId = match self.map.has_edges() {
-                true => FIRST_LINK_SHARD,
-                false => *pick(&mut rngs.faults, &shards.collect::<Vec<_>>()),
-            };
+            let shard = pick(&mut rngs.faults, &self.hosts[host].shards).id();
             let number = ClientNumber(0);
             End {
                 host,
@@ -218,6 +225,34 @@ impl Network {
     pub(super) fn cut_one(&mut self, rngs: &mut Rngs) {
         let index = self.some_cable(rngs);
         self.cables[index].is_cut = true;
+    }
+
+    /// Ends all links for good.
+    pub(super) fn close_all(&mut self) {
+        for end in self.cables.drain(..).flat_map(|cable| cable.ends) {
+            let socket = end.socket.expect("all links are up");
+            self.hosts[end.host].sockets[socket].has_ended = true;
+        }
+    }
+
+    /// Begins a reload with a variant of the accounts. Returns `false` if the last one goes on.
+    pub(super) fn reload(&mut self, host: usize, variant: Option<u32>) -> bool {
+        if self.hosts[host].is_reloading() {
+            return false;
+        }
+        let settings = Arc::new(self.setup().renewed(host, &self.settings[host].0, variant));
+        self.hosts[host].reload(&settings);
+        self.settings[host] = (settings, variant.is_some());
+        true
+    }
+
+    /// Gives the servers, which are at rest, the accounts that the model knows.
+    pub(super) fn undo_reloads(&mut self) {
+        for host in 0..self.hosts.len() {
+            if self.settings[host].1 {
+                assert!(self.reload(host, None), "the server is at rest");
+            }
+        }
     }
 
     pub(super) fn cut_all(&mut self) {
@@ -323,8 +358,19 @@ impl Network {
             self.hosts[old].sockets[socket].may_be_closed = true;
             self.half_open.push((old, socket));
         }
-        self.failovers += u64::from(new != old || left_open.is_some());
+        let is_failover = new != old || left_open.is_some();
+        self.failovers += u64::from(is_failover);
         self.cables[index].ends[0].host = new;
+        for (side, end) in self.cables[index].ends.iter_mut().enumerate() {
+            // A real dial takes so long that all shards have heard of the end of the old link. A
+            // server with work has not had that time, so its link begins where the old one ended.
+            let host = &self.hosts[end.host];
+            if is_failover && side == 0 || !host.has_work() {
+                end.link.shard = pick(&mut rngs.moves, &host.shards).id();
+            } else if let Some(socket) = end.socket {
+                end.link.shard = host.sockets[socket].last_shard;
+            }
+        }
         self.connect(index);
     }
 
@@ -337,8 +383,9 @@ impl Network {
             && self.hosts.iter().all(Host::is_quiet)
     }
 
-    /// Compares what each link has been told with the model. `clients` is by server.
-    pub(super) fn check_interest(&self, clients: &[Wishes]) -> Checked {
+    /// Compares with the model what each link has been told, and what its shard knows. `clients` is
+    /// by server.
+    pub(super) fn check_interest(&mut self, clients: &[Wishes]) -> Checked {
         let (map, mut hubs) = (&self.map, vec![None; self.hosts.len()]);
         for Cable { purpose, ends, .. } in &self.cables {
             if let Purpose::Leaf { spoke, .. } = *purpose {
@@ -363,14 +410,24 @@ impl Network {
                 }
             };
             (expected.0).retain(|wish, _| cable.share.has(geography::name_of(wish.account)));
-            let told = cable.ends[side].tap.told();
-            let told = told.without(denied.filter(|_| side == 0));
+            let denied = denied.filter(|_| side == 0);
+            let told = cable.ends[side].tap.told().without(denied);
             for (one, other, promise, verb) in [
                 (&told, &expected, Promise::NothingLeaks, "has"),
                 (&expected, &told, Promise::NothingLostSilently, "has not"),
             ] {
                 if let Some(wish) = one.0.iter().find(|it| other.0.get(it.0) < Some(it.1)) {
                     return broken(promise, format!("{from} {verb} told {to} of {wish:?}"));
+                }
+            }
+            let known = cable.known_at(1 - side, &mut self.hosts).without(denied);
+            let expected = expected.names();
+            for (one, other, promise, verb) in [
+                (&known, &expected, Promise::NothingLeaks, "believes"),
+                (&expected, &known, Promise::NothingLostSilently, "forgets"),
+            ] {
+                if let Some(wish) = one.0.keys().find(|it| !other.0.contains_key(it)) {
+                    return broken(promise, format!("{to} {verb} that {from} has {wish:?}"));
                 }
             }
         }
@@ -380,22 +437,48 @@ impl Network {
     /// The patterns that any server believes another one to have.
     pub(super) fn remote_patterns(&mut self) -> Vec<String> {
         let mut patterns = Vec::new();
-        for end in self.cables.iter().flat_map(|cable| &cable.ends) {
-            let shard = &mut self.hosts[end.host].shards[end.link.shard.index()];
+        for (cable, side) in self.cables.iter().flat_map(|it| [(it, 0), (it, 1)]) {
             // A leaf node hears of the service imports of its account.
-            let uplink = self.map.uplink_of(end.host);
+            let uplink = self.map.uplink_of(cable.ends[side].host);
             let service = uplink.map(|it| geography::imported_service(it.account));
-            let mut from = Some(0);
-            while let Some(next) = from.take() {
-                let command = Command::RouteSubscriptions(end.link.number, next);
-                if let Outcome::RouteSubscriptions(page, next) = shard.run(&command) {
-                    let texts = page.iter().map(|one| String::from_utf8_lossy(&one.pattern));
-                    let others = texts.filter(|text| Some(&**text) != service);
-                    patterns.extend(others.map(String::from));
-                    from = next;
+            let known = cable.known_at(side, &mut self.hosts).0.into_keys();
+            let texts = known.map(|wish| wish.pattern);
+            patterns.extend(texts.filter(|text| Some(&**text) != service));
+        }
+        patterns
+    }
+
+    /// Looks at each shard, after all clients and links have ended.
+    pub(super) fn check_nothing_stays(&self) -> Checked {
+        for (number, host) in self.hosts.iter().enumerate() {
+            // Each shard of a server with imports may have awaited responses in each account.
+            let has_imports = self.map.uplink_of(number).is_none();
+            let of_responses = ACCOUNTS * host.shards.len() * usize::from(has_imports);
+            for shard in &host.shards {
+                let kept = shard.snapshot();
+                if (kept.connections, kept.subscriptions) != (0, 0)
+                    || kept.patterns > self.own_patterns[number] + of_responses
+                {
+                    let text = format!("{:?} of {number} keeps {kept:?}", shard.id());
+                    return broken(Promise::NothingLeaks, text);
                 }
             }
         }
-        patterns
+        Ok(())
+    }
+}
+
+impl Cable {
+    /// The subscriptions that the server at one side believes to be behind the link.
+    fn known_at(&self, side: usize, hosts: &mut [Host]) -> Wishes {
+        let end = &self.ends[side];
+        let host = &mut hosts[end.host];
+        let shard = host.sockets[end.socket.expect("all links are up")].last_shard;
+        let family = match self.purpose {
+            Purpose::Route => Family::Routes,
+            Purpose::Gateway => Family::Gateways,
+            Purpose::Leaf { .. } => Family::Leafs,
+        };
+        known_on(&mut host.shards[shard.index()], family, end.link.number)
     }
 }

@@ -3,13 +3,14 @@
 use super::map::{Map, Uplink};
 use super::tap::Mutant;
 use crate::geography;
+use crate::reload::varied;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline::auth::NonceKey;
 use trunkline::config::cluster::Compression;
 use trunkline::config::gateway::Gateway;
 use trunkline::config::leafnodes::Leafnodes;
-use trunkline::config::{Cluster, Placement};
+use trunkline::config::{Cluster, Options};
 use trunkline::links::{EdgeFacts, Link, LinkFacts, LinkKind, Share};
 use trunkline::model::{Auth, Credentials, Permissions, Secret, User};
 use trunkline::protocol::info::ServerInfo;
@@ -33,7 +34,27 @@ fn user_of(site: usize) -> String {
 
 impl Setup<'_> {
     pub(super) fn settings(self, host: usize) -> Settings {
-        let (map, mut options) = (self.map, geography::options());
+        let options = self.options(host, geography::options());
+        let mut info = ServerInfo::new(&options, &id_of(host));
+        let site = &self.map.sites[self.map.site_of(host)];
+        Arc::make_mut(&mut info.topology).cluster = site.name.clone();
+        Settings::new(&options, info, NonceKey::new([0; 32])).expect("valid accounts")
+    }
+
+    /// For a reload: a variant of the accounts that changes no delivery, or else the first ones.
+    pub(super) fn renewed(self, host: usize, before: &Settings, variant: Option<u32>) -> Settings {
+        let accounts = match variant {
+            Some(variant) => varied(geography::options(), variant),
+            None => geography::options(),
+        };
+        let (options, key) = (self.options(host, accounts), NonceKey::new([0; 32]));
+        let renewed = before.renewed(&options, before.info.clone(), key);
+        renewed.expect("valid accounts")
+    }
+
+    /// Adds to `options` what a server needs for its place in the map.
+    fn options(self, host: usize, mut options: Options) -> Options {
+        let map = self.map;
         let site = &map.sites[map.site_of(host)];
         if site.uplink.is_some() {
             options
@@ -51,8 +72,7 @@ impl Setup<'_> {
             ..Leafnodes::default()
         });
         if !map.has_edges() {
-            // Routes are laid to any shard.
-            (options.cluster, options.placement) = (Some(Cluster::default()), Placement::Spread);
+            options.cluster = Some(Cluster::default());
         }
         if let Auth::Users(users) = &mut options.auth {
             for (number, site) in map.sites.iter().enumerate() {
@@ -60,9 +80,7 @@ impl Setup<'_> {
                 users.extend(user);
             }
         }
-        let mut info = ServerInfo::new(&options, &id_of(host));
-        Arc::make_mut(&mut info.topology).cluster = site.name.clone();
-        Settings::new(&options, info, NonceKey::new([0; 32])).expect("valid accounts")
+        options
     }
 
     fn user(self, site: usize, uplink: Uplink, of_clients: &[User]) -> User {

@@ -34,6 +34,9 @@ pub(super) struct Work {
     pub(super) cuts: u64,
     pub(super) failovers: u64,
     pub(super) moves: u64,
+    /// Those of routes, of leaf nodes and of gateways.
+    pub(super) link_moves: [u64; 3],
+    pub(super) reloads: u64,
     pub(super) handed_on: u64,
     routed: u64,
     /// Messages of a calm that found no member of a group. Most such groups had none left.
@@ -55,6 +58,8 @@ pub(super) struct World {
     rngs: Rngs,
     /// In percent.
     moves: u32,
+    link_moves: u32,
+    reloads: u32,
     queues: u32,
     watchers: u32,
     /// Clients are in so many accounts.
@@ -93,6 +98,8 @@ impl World {
         if mutant == Mutant::None && crate::narrow::is_for(seed) {
             network.narrow_all(&mut rngs);
         }
+        // A link is told some subscriptions again after a move, which would hide lost lines.
+        let unless_mutant = u32::from(mutant == Mutant::None);
         World {
             network,
             clients: Vec::new(),
@@ -101,6 +108,8 @@ impl World {
             failovers: 0,
             now,
             moves: *pick(&mut rngs.moves, &[0, 5, 40]),
+            link_moves: *pick(&mut rngs.moves, &[0, 10, 60]) * unless_mutant,
+            reloads: *pick(&mut rngs.reloads, &[0, 0, 10]) * unless_mutant,
             queues: *pick(&mut rngs.workload, &[0, 30, 70]) * unless_foreign,
             watchers: *pick(&mut rngs.workload, &[0, 0, 0, 20]) * unless_foreign,
             accounts,
@@ -134,19 +143,27 @@ impl World {
         }
         (0..self.clients.len()).for_each(|client| self.socket(client).has_ended = true);
         self.check_interest(work)?;
-        let hosts = self.network.hosts.iter();
-        work.moves += hosts.map(|host| host.moves).sum::<u64>();
+        for host in &self.network.hosts {
+            work.moves += host.moves;
+            for (all, own) in work.link_moves.iter_mut().zip(host.link_moves) {
+                *all += own;
+            }
+        }
         work.handed_on += self.sum(|counters| counters.handed_on);
         work.routed += self.sum(|counters| counters.from_links.messages);
         work.failovers += self.failovers;
-        let mut left = self.network.remote_patterns();
-        left.retain(|pattern| !pattern.starts_with("_R_.") && !pattern.starts_with('$'));
+        let left = self.network.remote_patterns();
         if !left.is_empty() {
             return broken(Promise::NothingLeaks, format!("still wanted: {left:?}"));
         }
         // A new link is told all that is left in the books.
         self.network.cut_all();
-        self.check_interest(work)
+        self.check_interest(work)?;
+        self.network.close_all();
+        self.come_to_rest(work)?;
+        self.now = self.now.after(MARKS_LAST);
+        self.come_to_rest(work)?;
+        self.network.check_nothing_stays()
     }
 
     /// A large network gets so many times the clients and the steps.
@@ -155,6 +172,8 @@ impl World {
     }
 
     fn check_interest(&mut self, work: &mut Work) -> Checked {
+        self.come_to_rest(work)?;
+        self.network.undo_reloads();
         self.come_to_rest(work)?;
         self.now = self.now.after(MARKS_LAST);
         self.come_to_rest(work)?;
@@ -190,6 +209,14 @@ impl World {
                 let moving = self.some_client();
                 let Client { host, socket, .. } = self.clients[moving];
                 self.network.hosts[host].perhaps_move(socket, &mut self.rngs);
+            }
+            if chance(&mut self.rngs.moves, self.link_moves) {
+                let host = self.some_host();
+                self.network.hosts[host].perhaps_move_link(&mut self.rngs.moves);
+            }
+            if chance(&mut self.rngs.reloads, self.reloads) {
+                let (host, variant) = (self.some_host(), self.rngs.reloads.below(60));
+                work.reloads += u64::from(self.network.reload(host, Some(variant)));
             }
             for _ in 0..self.rngs.schedule.below(20 * self.size()) {
                 self.step(work)?;

@@ -1,0 +1,60 @@
+//! The subscriptions that a shard believes to be behind one of its links, as the monitor gets them.
+
+use super::model::{Wish, Wishes};
+use crate::geography::ACCOUNTS;
+use std::sync::Arc;
+use trunkline::base::ids::ClientNumber;
+use trunkline::links::Family;
+use trunkline::model::predefined;
+use trunkline::session::route::RemoteSubscription;
+use trunkline::shard::Shard;
+use trunkline::shard::command::{Command, Outcome};
+use trunkline::shard::survey::{EdgeCursor, EdgeDetail, SurveyPage, SurveyQuery, WantedEdges};
+
+/// Without origins and weights, and without the subscriptions of the servers themselves.
+pub(super) fn known_on(shard: &mut Shard, family: Family, link: ClientNumber) -> Wishes {
+    let all = match family {
+        Family::Routes => of_route(shard, link),
+        Family::Leafs | Family::Gateways => of_edge(shard, family, link),
+    };
+    let first = predefined().len();
+    let wish = |one: &RemoteSubscription| {
+        let account = (one.account.0 as usize).checked_sub(first)?;
+        let [pattern, group] = [&one.pattern, &one.queue].map(|it| String::from_utf8_lossy(it));
+        let is_of_clients = account < ACCOUNTS && !pattern.starts_with(['$', '_']);
+        is_of_clients.then(|| (Wish::new(account, &pattern, &group), 1))
+    };
+    Wishes(all.iter().filter_map(wish).collect())
+}
+
+fn of_route(shard: &mut Shard, link: ClientNumber) -> Vec<RemoteSubscription> {
+    let (mut all, mut from) = (Vec::new(), Some(0));
+    while let Some(cursor) = from {
+        let outcome = shard.run(&Command::RouteSubscriptions(link, cursor));
+        let Outcome::RouteSubscriptions(page, next) = outcome else {
+            unreachable!("the answer fits the question");
+        };
+        all.extend(page);
+        from = next;
+    }
+    all
+}
+
+fn of_edge(shard: &Shard, family: Family, link: ClientNumber) -> Vec<RemoteSubscription> {
+    let wanted = Arc::new(WantedEdges {
+        numbers: Some([link].into()),
+        detail: EdgeDetail::Listed,
+        ..WantedEdges::all(family)
+    });
+    let (mut all, mut cursor) = (Vec::new(), Some(EdgeCursor::default()));
+    while let Some(from) = cursor {
+        let wanted = Arc::clone(&wanted);
+        let page = shard.answer(&SurveyQuery::Edges { from, wanted });
+        let SurveyPage::Edges { edges, next, .. } = page else {
+            unreachable!("the answer fits the question");
+        };
+        all.extend(edges.iter().flat_map(|edge| edge.subscriptions()).cloned());
+        cursor = next;
+    }
+    all
+}
