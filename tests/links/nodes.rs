@@ -3,7 +3,8 @@
 use crate::links::mesh::{LONG, page};
 use crate::support::cluster::{eventually, require};
 use crate::support::jetstream::ApiClient;
-use crate::support::{ClosedPort, Folder, Launch, Message, Server, wait_until};
+use crate::support::{Certificates, ClosedPort, Folder, Launch, Message, Server, wait_until};
+use rcgen::{CertificateParams, ExtendedKeyUsagePurpose};
 use serde_json::Value;
 use std::fmt::Debug;
 use std::net::SocketAddr;
@@ -24,8 +25,8 @@ use Brand::{NatsServer, Older, Trunkline};
 
 /// The second dials the first.
 pub(crate) const PAIRS: [[Brand; 2]; 3] = [
-    [Trunkline(2), Trunkline(1)],
-    [Trunkline(1), NatsServer],
+    [Trunkline(3), Trunkline(2)],
+    [Trunkline(2), NatsServer],
     [NatsServer, Trunkline(2)],
 ];
 
@@ -238,6 +239,19 @@ pub(crate) fn regions(brands: [Brand; 2], more: &str) -> [Node; 2] {
     let east = Node::start(brands[0], "e", &(gateway("east", &[], "") + more));
     let config = gateway("west", &[("east", &east)], "") + more;
     [east, Node::start(brands[1], "w", &config)]
+}
+
+/// The server's certificate is good for both ends of a link.
+pub(crate) fn certificates() -> Certificates {
+    let names = ["localhost", "127.0.0.1"].map(str::to_owned);
+    let mut params = CertificateParams::new(names).expect("valid names");
+    params.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ];
+    let certificates = Certificates::create();
+    certificates.issue("server", &params);
+    certificates
 }
 
 /// The login of a user whose password is `p`.

@@ -17,6 +17,7 @@ mod reports;
 mod rules;
 mod services;
 mod shapes;
+mod shards;
 mod super_cluster;
 mod system_requests;
 mod tolerance;

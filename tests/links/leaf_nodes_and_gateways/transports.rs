@@ -1,24 +1,9 @@
 //! TLS, WebSocket, compression and proxies under a link.
 
 use crate::links::nodes::{
-    Node, PAIRS, Port, check_all_reach_all, dialling, each, gateway, settle,
+    Node, PAIRS, Port, certificates, check_all_reach_all, dialling, each, gateway, settle,
 };
-use crate::support::Certificates;
 use crate::support::narrow_link::NarrowLink;
-use rcgen::{CertificateParams, ExtendedKeyUsagePurpose};
-
-/// The server's certificate is good for both ends of a link.
-fn certificates() -> Certificates {
-    let names = ["localhost", "127.0.0.1"].map(str::to_owned);
-    let mut params = CertificateParams::new(names).expect("valid names");
-    params.extended_key_usages = vec![
-        ExtendedKeyUsagePurpose::ServerAuth,
-        ExtendedKeyUsagePurpose::ClientAuth,
-    ];
-    let certificates = Certificates::create();
-    certificates.issue("server", &params);
-    certificates
-}
 
 #[test]
 fn tls_begins_behind_the_info_or_before_it() {

@@ -63,6 +63,14 @@ impl Keys {
         }
     }
 
+    /// The same for a client of the system account.
+    pub(super) fn system_login(&self, rules: Rules) -> String {
+        match rules.has_tokens {
+            true => format!(r#","jwt":"{}""#, self.token_of_user_in(&self.system)),
+            false => user("sys"),
+        }
+    }
+
     /// The remote that joins an account to that of the same name on `hub`.
     pub(super) fn remote(&self, [own, of_hub]: [Rules; 2], hub: &Node, account: Account) -> String {
         let local = match own.has_tokens {
@@ -83,15 +91,13 @@ impl Keys {
     }
 
     fn user_token(&self, account: Account) -> String {
+        self.token_of_user_in(&self.accounts[account as usize])
+    }
+
+    fn token_of_user_in(&self, account: &KeyPair) -> String {
         let mut claims = free();
         claims["bearer_token"] = json!(true);
-        token(
-            &self.accounts[account as usize],
-            &self.user,
-            "user",
-            claims,
-            json!({}),
-        )
+        token(account, &self.user, "user", claims, json!({}))
     }
 
     fn config_with_tokens(&self, rules: Rules, server: &str) -> String {
@@ -157,7 +163,7 @@ fn config_with_users(rules: Rules) -> String {
     format!(
         r#"system_account: SYS
         accounts {{
-          SYS {{}}
+          SYS {{ users: [{{ user: sys, password: p }}] }}
           A {{
             users: [{{ user: A, password: p }}], jetstream: {jetstream}
             exports: [{{ service: "svc.>" }}, {{ stream: "news.>" }}]

@@ -1,5 +1,6 @@
 //! Random systems of routes, leaf nodes and gateways, each built of Trunklines and of nats-servers.
-//! Both must deliver the same messages, as often.
+//! Both must deliver the same messages, as often. The Trunklines have several shards, and their
+//! links move between these during each round.
 //!
 //! | file | what |
 //! |---|---|
@@ -17,9 +18,11 @@ mod system;
 mod traffic;
 
 use crate::links::nodes::Brand::{NatsServer, Trunkline};
+use crate::links::operator::Operator;
+use crate::support::actors::Rng;
 use plan::Plan;
-use std::env;
 use std::time::{Duration, Instant, SystemTime};
+use std::{env, thread};
 use system::System;
 use traffic::Clients;
 
@@ -27,6 +30,8 @@ use traffic::Clients;
 const USUAL_SEEDS: [u64; 3] = [11, 19, 33];
 /// For subscriptions to spread, and for JetStream to elect its leaders.
 const SETTLES_WITHIN: Duration = Duration::from_secs(15);
+/// For each server in each round.
+const MOVES: usize = 3;
 
 #[test]
 fn random_systems_deliver_what_nats_server_does() {
@@ -44,7 +49,7 @@ fn random_systems_deliver_what_nats_server_does() {
     for seed in seeds.take_while(|_| span.is_none_or(|span| began.elapsed() < span)) {
         let plan = Plan::of(seed);
         eprintln!("seed {seed}: {}", plan.summary());
-        if let Err(differences) = compare(&plan) {
+        if let Err(differences) = compare(&plan, &mut Rng::new(seed)) {
             eprintln!("{plan}{differences}");
             failed.push(seed);
         }
@@ -53,13 +58,18 @@ fn random_systems_deliver_what_nats_server_does() {
 }
 
 /// The systems agree if they do so in two rounds in a row.
-fn compare(plan: &Plan) -> Result<(), String> {
+fn compare(plan: &Plan, rng: &mut Rng) -> Result<(), String> {
     let systems = [NatsServer, Trunkline(plan.shards)].map(|brand| System::start(plan, brand));
     systems.iter().for_each(|system| system.await_links(plan));
     let [mut theirs, mut ours] = systems.each_ref().map(|it| Clients::join(plan, it));
-    let (began, mut agreed) = (Instant::now(), 0);
+    let mut operators = systems[1].operators(plan);
+    let (began, mut agreed, mut moved) = (Instant::now(), 0, 0);
     while agreed < 2 {
-        let (expected, found) = (theirs.round(plan), ours.round(plan));
+        let expected = theirs.round(plan);
+        let found = thread::scope(|scope| {
+            scope.spawn(|| moved += shuffle(&mut operators, rng));
+            ours.round(plan)
+        });
         let differences = found.differences_from(&expected);
         agreed = if differences.is_empty() {
             agreed + 1
@@ -70,5 +80,17 @@ fn compare(plan: &Plan) -> Result<(), String> {
             return Err(differences.join("\n"));
         }
     }
+    assert!(moved > 0 || operators.is_empty(), "no link has moved");
     Ok(())
+}
+
+/// Returns how many links have moved.
+fn shuffle(operators: &mut [Operator], rng: &mut Rng) -> usize {
+    let mut moved = 0;
+    for _ in 0..MOVES {
+        for operator in &mut *operators {
+            moved += usize::from(operator.move_any(rng));
+        }
+    }
+    moved
 }

@@ -115,7 +115,7 @@ impl Plan {
                 });
             }
         }
-        let shards = dice.pick(&[1, 2]);
+        let shards = dice.pick(&[2, 3, 4]);
         Plan {
             sites,
             tops,

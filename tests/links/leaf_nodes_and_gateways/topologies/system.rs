@@ -3,6 +3,7 @@
 use super::accounts::Keys;
 use super::plan::Plan;
 use crate::links::nodes::{Brand, Node, cluster, gateway};
+use crate::links::operator::Operator;
 use crate::support::cluster::{eventually, require};
 
 #[derive(Debug)]
@@ -68,6 +69,17 @@ impl System {
             config += &format!("leafnodes {{ {} }}\n", leafnodes.join(", "));
         }
         config
+    }
+
+    /// One for each server that is a Trunkline.
+    pub(super) fn operators(&self, plan: &Plan) -> Vec<Operator> {
+        let mut all = Vec::new();
+        for (nodes, site) in self.sites.iter().zip(&plan.sites) {
+            let login = self.keys.system_login(site.rules);
+            let join = |node| Operator::join_with(node, &login);
+            all.extend(nodes.iter().filter_map(join));
+        }
+        all
     }
 
     /// It asks the monitor, since a client would make a server load its account.
