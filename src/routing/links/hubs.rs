@@ -48,6 +48,8 @@ pub struct HubDial {
     pub url: LeafUrl,
     /// Candidates before the chosen one.
     passed: usize,
+    /// The chosen candidate has accepted the connection.
+    pub has_connected: bool,
     began: Now,
     /// The name of this server's cluster.
     pub cluster: String,
@@ -80,6 +82,9 @@ struct Remote {
     urls: Vec<LeafUrl>,
     /// URLs that dials have passed in this round.
     tried: usize,
+    /// The hosts and ports that have accepted a connection and given no link. They are left out
+    /// until the others have had their try, or a near one would win each race.
+    useless: Vec<(String, u16)>,
     retries: Retries,
 }
 
@@ -170,6 +175,7 @@ impl Hubs {
             url: candidates[0].clone(),
             candidates,
             passed: 0,
+            has_connected: false,
             began: now,
             cluster: self.cluster.clone(),
         })
@@ -182,6 +188,7 @@ impl Hubs {
         remote.retries.mark_up(link, now);
         remote.pass(dial.passed);
         remote.tried = 0;
+        remote.useless.clear();
         remote.discover(&met.info, &mut self.rng);
         let (options, info) = (&remote.options, &met.info);
         let kind = match options.is_hub {
@@ -222,6 +229,7 @@ impl Hubs {
         let lasting = LASTING_REFUSALS.iter().find(|(text, _)| why.contains(text));
         let wait = lasting.map_or(Duration::ZERO, |(_, wait)| *wait);
         let (level, why) = remote.retries.mark_failed(why, wait, now);
+        remote.note_failure(dial);
         remote.pass(dial.passed);
         remote.tried += dial.passed + 1;
         if remote.tried >= remote.urls.len() {
@@ -237,11 +245,15 @@ impl Hubs {
             return;
         };
         let (level, why) = remote.retries.mark_failed(why, Duration::ZERO, now);
+        let has_left_out = !remote.useless.is_empty();
+        remote.note_failure(dial);
         if dial.candidates.len() < remote.urls.len() {
             remote.pass(dial.candidates.len() - 1);
         }
         // An overloaded hub drops connections too, so a long pause shrinks only step by step.
-        remote.retries.pause /= 2;
+        if !has_left_out {
+            remote.retries.pause /= 2;
+        }
         let most = remote.retries.pause.max(self.pause_min.saturating_mul(2));
         let pause = between(&mut self.rng, self.pause_min, most);
         // The time that the dial has waited for an answer is a part of the pause.
@@ -300,6 +312,7 @@ impl Remote {
             options,
             urls,
             tried: 0,
+            useless: Vec::new(),
             retries: Retries::new(phase),
         }
     }
@@ -346,7 +359,22 @@ impl Remote {
             login: url.login.as_ref().or(login).cloned(),
             ..url.clone()
         };
-        self.urls.iter().take(count).map(complete).collect()
+        let has_hope = self.urls.iter().any(|url| !self.is_useless(url));
+        let urls = self.urls.iter();
+        let hopeful = urls.filter(|url| !has_hope || !self.is_useless(url));
+        hopeful.take(count).map(complete).collect()
+    }
+
+    fn is_useless(&self, url: &LeafUrl) -> bool {
+        let is_it = |(host, port): &(String, u16)| *host == url.host && *port == url.port;
+        self.useless.iter().any(is_it)
+    }
+
+    fn note_failure(&mut self, dial: &HubDial) {
+        self.useless.push((dial.url.host.clone(), dial.url.port));
+        if !dial.has_connected || self.urls.iter().all(|url| self.is_useless(url)) {
+            self.useless.clear();
+        }
     }
 
     /// Moves the next URLs to the end.
@@ -495,13 +523,32 @@ mod tests {
                 .candidates
                 .iter()
                 .position(|url| url.host == "refusing");
-            dial.choose(place.expect("each dial tries both"));
-            hubs.dial_failed(&dial, "maximum connections exceeded", at);
+            if let Some(place) = place {
+                dial.choose(place);
+                dial.has_connected = true;
+                hubs.dial_failed(&dial, "maximum connections exceeded", at);
+            } else {
+                hubs.dial_unanswered(&dial, "i/o timeout", at);
+            }
             pause += hubs.deadline().unwrap().since(at) / 200;
         }
         assert!(pause > 5 * SECOND, "{pause:?} on average");
         let gaps = outage(&mut hubs, Duration::ZERO);
         assert!(gaps[3..].iter().all(|gap| *gap < 2 * SECOND));
+    }
+
+    #[test]
+    fn a_near_server_that_refuses_does_not_keep_a_far_one_from_being_tried() {
+        let mut hubs = hubs(&["nats://near", "nats://far"]);
+        outage(&mut hubs, Duration::ZERO);
+        let (mut dial, at) = next(&mut hubs);
+        let near = dial.candidates.iter().position(|url| url.host == "near");
+        dial.choose(near.expect("the dial tries both"));
+        dial.has_connected = true;
+        hubs.dial_failed(&dial, "Authorization Violation", at);
+        let candidates = next(&mut hubs).0.candidates;
+        let hosts: Vec<_> = candidates.iter().map(|url| &url.host).collect();
+        assert_eq!(hosts, ["far"]);
     }
 
     #[test]

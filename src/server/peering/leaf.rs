@@ -73,6 +73,7 @@ async fn join(
     let (index, connected) = attempts::first_of(each).await;
     dial.choose(index);
     let (mut connection, round_trip) = connected?;
+    dial.has_connected = true;
     let greeting = greet(shared, dial, tls.hub, &mut connection).await?;
     let login = log_in(shared, dial, signer, &mut connection, greeting, round_trip);
     let late = |_| Broken::Failed("the login has got no answer in time".to_owned());
