@@ -101,7 +101,7 @@ impl Router {
             budget.charge(price::PICK);
             match subscribers.index_of_group_in(answer, name) {
                 Some(index) => named.push((index, name)),
-                None if name.starts_with(API_GROUP_PREFIX) => {}
+                None if name.starts_with(API_GROUP_PREFIX) && !copy.is_routed() => {}
                 None => gone.push(name),
             }
         }
@@ -188,10 +188,12 @@ impl Router {
             Recipients::Many(fanout) if fanout.hides_from_members => FOR_TRUNKLINES_ONLY,
             _ => HANDED_ON,
         };
+        // The search among the shards begins anew, now for members behind any link.
+        let hops = copy.routing.hops - copy.routing.hops % HOPS_PER_SERVER;
         let routing = Routing {
             scope,
             plain: false,
-            hops: copy.routing.hops.max(hops_min),
+            hops: hops.max(hops_min),
             ..copy.routing
         };
         let copy = Copy { routing, ..copy };
@@ -246,6 +248,24 @@ impl<W: Watch> Delivering<'_, W> {
         self.route_by(copy, answer, budget, Fanout::price_here, deliver)
     }
 
+    /// The groups that were picked for a message of a route, and that no member here has taken.
+    #[inline(never)]
+    pub(super) fn unserved_picks<'p>(
+        &mut self,
+        carried: &Carried<'p>,
+        answer: &Answer,
+    ) -> Vec<&'p [u8]> {
+        let unserved = &mut self.scratch.unserved;
+        unserved.sort_unstable();
+        let is_unserved = |name: &&[u8]| {
+            let index = self.subscribers.index_of_group_in(answer, name);
+            index.is_none_or(|index| unserved.binary_search(&index).is_ok())
+        };
+        let names = carried.picks().filter(is_unserved).collect();
+        unserved.clear();
+        names
+    }
+
     /// Gives a message to one member of each of these groups, here or behind a link, and with
     /// `plain` to the links with plain subscriptions. Returns whether a link has got it.
     fn deliver_picks<'p>(
@@ -261,7 +281,9 @@ impl<W: Watch> Delivering<'_, W> {
         };
         for name in names {
             let Some(index) = self.subscribers.index_of_group_in(answer, name) else {
-                self.drop_for_group(copy, name);
+                if !copy.is_routed() {
+                    self.drop_for_group(copy, name);
+                }
                 continue;
             };
             let group = &fanout.groups[index];

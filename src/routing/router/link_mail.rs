@@ -1,7 +1,7 @@
 //! What shards tell each other about links. It travels in order with their messages. *Control
 //! path.*
 
-use super::{LinkMove, LinkName, OpenLink, Router};
+use super::{LinkMove, MarkedReply, OpenLink, Router};
 use crate::links::LinkOrder;
 use std::sync::Arc;
 use trunkline_base::budget::price;
@@ -25,10 +25,8 @@ pub enum LinkMail {
     Prepared,
     /// An order for a link that has moved away from the sender.
     Order(ClientNumber, LinkOrder),
-    /// A [`LinkMail::Reply`] follows, which this route needs only if it gets nothing until then.
-    Count(LinkName),
-    /// The lines of a marked reply for a route, and whether a [`LinkMail::Count`] has come for it.
-    Reply(LinkName, Vec<u8>, bool),
+    /// The reply of another cluster for a route of the receiver.
+    Reply(MarkedReply),
 }
 
 impl Router {

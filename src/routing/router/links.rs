@@ -217,6 +217,12 @@ impl Links {
         !self.fading.is_empty()
     }
 
+    /// A link is told a weight apart from the others, so it may know something else than `fading`
+    /// says.
+    pub(super) fn note_listed(&mut self) {
+        self.has_listed = true;
+    }
+
     /// The interest whose end the links have not been told.
     pub(super) fn fading(&self) -> impl Iterator<Item = Entry<'_>> {
         self.fading.keys().map(Change::entry)

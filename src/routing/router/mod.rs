@@ -107,7 +107,7 @@ pub use outbox::{
 };
 pub use publishing::{Published, Publisher};
 pub use receivers::{OtherResponders, PULL_MARK};
-pub use relay::{API_GROUP_PREFIX, ApiTurn, Edge, LOOP_PREFIX, RelayCursor, Relayed};
+pub use relay::{API_GROUP_PREFIX, ApiTurn, Edge, LOOP_PREFIX, MarkedReply, RelayCursor, Relayed};
 pub use series::Series;
 pub use terms::{Border, LinkTerms, SystemApi};
 pub use train::{TrainTaken, TrainTries};

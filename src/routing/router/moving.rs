@@ -2,7 +2,7 @@
 //! message.*
 
 use super::outbox::Passage;
-use super::{Outboxes, Router, SubscriptionId, Wish};
+use super::{MovedOutbox, Outboxes, Router, SubscriptionId, Wish};
 use crate::interest::{Answer, Recipients};
 use trunkline_base::ids::Slot;
 
@@ -10,6 +10,14 @@ impl Router {
     /// Adds a subscription that comes with its connection from another shard.
     pub fn subscribe_moved(&mut self, wish: &Wish<'_>) -> SubscriptionId {
         self.change(|interest, mut announce| interest.subscribe_moved(wish, &mut announce))
+    }
+
+    /// See [`Outboxes::add_rest`]. A link keeps its own limit.
+    pub fn add_rest(&mut self, slot: Slot, rest: MovedOutbox) {
+        match self.links.get(slot) {
+            Some(link) => link.fill(&mut self.outboxes, |all| all.add_rest(slot, rest)),
+            None => self.outboxes.add_rest(slot, rest),
+        }
     }
 
     /// Counts messages that a subscription of a connection got on another shard.

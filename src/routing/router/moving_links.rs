@@ -16,7 +16,7 @@ use super::awaited::OfLink;
 use super::delivering::Delivering;
 use super::outbox::Passage;
 use super::relay::{Name, name_of};
-use super::{LinkMail, OpenLink, Router, Watch};
+use super::{LinkMail, Links, OpenLink, Router, Watch};
 use crate::interest::{
     Answer, Entry, Interest, LinkInterest, LinkLayer, LinkPlace, OwnedWish, Wants,
 };
@@ -144,6 +144,22 @@ impl MovingLinks {
     }
 }
 
+impl Links {
+    /// Begins to note names for a link. From the start, these are the names in which what this
+    /// shard has told may differ from what the other one would have.
+    fn begin_move(&mut self, link: &OpenLink, has_left: bool) {
+        let mut moving = std::mem::take(&mut self.moving);
+        moving.begin(link, has_left);
+        self.fading().for_each(|one| moving.note_of_clients(one));
+        if let Some((account, _)) = link.leaf_of().filter(|_| link.kind == LinkKind::Spoke) {
+            for reply in self.ways_back_in(account) {
+                moving.note(link.id.slot, (account, reply, None));
+            }
+        }
+        self.moving = moving;
+    }
+}
+
 impl<W: Watch> Delivering<'_, W> {
     /// Whether a link is between two shards, and gets this message from the other one.
     #[inline]
@@ -176,7 +192,7 @@ impl Router {
     /// The session of a link leaves. The link stays until [`Router::finish_link_move`].
     pub fn depart_link(&mut self, slot: Slot, wanted: &LinkInterest) -> MovedLink {
         let link = self.links.get(slot).expect("it was found movable").clone();
-        self.links.moving.begin(&link, true);
+        self.links.begin_move(&link, true);
         MovedLink {
             layer: wanted.layer(),
             wishes: wanted.wishes(&self.interest),
@@ -189,10 +205,8 @@ impl Router {
     /// All messages have come that this shard gives to a link.
     pub fn finish_link_move(&mut self, moved: Move, mut wanted: LinkInterest) -> LinkRest {
         let (slot, links) = (moved.old_id.slot, &mut self.links);
-        let mut moving = std::mem::take(&mut links.moving);
-        links.fading().for_each(|one| moving.note_of_clients(one));
-        let touched = moving.end(slot);
-        let (shards, until) = &mut moving.left_for;
+        let touched = links.moving.end(slot);
+        let (shards, until) = &mut links.moving.left_for;
         let lately = if self.now < *until {
             *shards
         } else {
@@ -202,7 +216,6 @@ impl Router {
             lately.union(ShardSet::only(moved.to)),
             self.now.after(HEARD_AFTER),
         );
-        links.moving = moving;
         let dropped = links.get(slot).map_or(0, |link| link.dropped);
         if let Some(name) = self.remove_link(slot) {
             self.renew_ways_back_on(name);
@@ -257,7 +270,7 @@ impl Router {
         (link.id, link.dropped) = (moved.new_id, 0);
         let shared = link.for_directory();
         self.add_listed_link(link, renew);
-        self.links.moving.begin(&shared, false);
+        self.links.begin_move(&shared, false);
         if let Some((account, _)) = shared.leaf_of() {
             let own = self.links.implicit_interest_of(&shared);
             for name in own.symmetric_difference(&implicit) {

@@ -95,9 +95,16 @@ impl Router {
             if is_missed && !is_filtered {
                 delivering.counters.dropped_interest_gone += (count - reached) as u64;
             }
+            let gone = match copy.is_routed() {
+                true => delivering.unserved_picks(carried, answer),
+                false => Vec::new(),
+            };
             self.finish_shown(&copy, is_filtered, no_echo, &mut watch);
             if reached == 0 && is_missed {
                 self.report_strays(&copy, count, &watch);
+            }
+            if !gone.is_empty() {
+                self.hand_to_other_servers(copy, &gone, &watch);
             }
             watch.conclude(&self.interest, subject);
             return Some(Received { count, is_response });

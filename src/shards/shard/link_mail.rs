@@ -7,6 +7,7 @@ use crate::session::route::{Route, RouteRecord};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{ClientNumber, ConnectionId, ShardId, ShardSet};
 use trunkline_routing::interest::LinkPlace;
@@ -62,8 +63,11 @@ impl Sessions {
         let router = &mut self.router;
         match mail {
             LinkMail::Open(link) => {
+                let is_new = router.links.shard_of(link.name()).is_none();
                 router.note_open_link(shard, Arc::clone(&link));
-                self.judge_twins_of(&link);
+                if is_new {
+                    self.judge_twins_of(&link);
+                }
             }
             LinkMail::Closed(slot) => router.note_closed_link(LinkPlace { shard, slot }),
             LinkMail::Moved(news) => self.note_link_move(&news),
@@ -81,17 +85,13 @@ impl Sessions {
             LinkMail::Introduced => router.note_introduced(shard),
             LinkMail::Prepared => router.note_prepared(shard),
             LinkMail::Order(number, order) => self.follow_link_order(number, &order),
-            LinkMail::Count(route) => router.count_for_reply(route),
-            LinkMail::Reply(route, lines, was_counted) => {
-                router.write_reply(route, &lines, was_counted);
-            }
+            LinkMail::Reply(reply) => router.write_reply(&reply),
         }
     }
 
     fn note_link_move(&mut self, news: &LinkMove) {
         self.router.note_link_move(news);
         self.note_move(news.moved.to, news.moved);
-        self.judge_twins_of(&news.link);
         for (number, order) in std::mem::take(&mut self.waiting.links.orders) {
             self.follow_link_order(number, &order);
         }
@@ -99,12 +99,13 @@ impl Sessions {
 
     /// Judges the leaf nodes of this shard that lead to the same cluster as one of another shard.
     fn judge_twins_of(&mut self, link: &OpenLink) {
-        let links = &self.router.links;
-        let twins = link.leaf_of().into_iter();
-        let twins = twins.flat_map(|(account, origin)| links.of_origin(account, origin));
-        let own = twins.filter_map(|twin| Some(links.named(twin.name())?.id));
-        for id in own.collect::<Vec<_>>() {
-            self.step_route(id, |route, context| route.judge_twins(context));
+        let Some((account, origin)) = link.leaf_of() else {
+            return;
+        };
+        let own = self.router.links.own_of_origin(account, origin);
+        for id in own.map(|twin| twin.id).collect::<Vec<_>>() {
+            self.router.charge(price::OPERATION);
+            self.step_route(id, |route, context| route.judge_twin(link, context));
         }
     }
 

@@ -225,7 +225,9 @@ impl Sessions {
             self.router.outboxes.has_gate(id.slot) || self.waiting.transit.has_arrived(id);
         // It may be a slow consumer that is not closed yet.
         let may_be_slow = self.router.outboxes.has_overflowed();
-        match is_limited || is_moving || may_be_slow || self.settings_before.is_some() {
+        // The driver has yet to switch its compression.
+        let switches = self.requests.compressions.iter().any(|(it, _)| *it == id);
+        match is_limited || is_moving || may_be_slow || switches || self.settings_before.is_some() {
             true => Err(Immovable::Busy),
             false => Ok(subscriptions),
         }
@@ -446,6 +448,10 @@ impl Sessions {
             // What has caused its unread bytes may still be on a lane.
             return;
         }
+        if self.settings_before.is_some() {
+            // A link that the reload closes must still be found among those that have arrived.
+            self.take_settings(id);
+        }
         let is_complete = |arrived: &mut Arrived| arrived.id == id && arrived.rest.is_some();
         let complete = self
             .waiting
@@ -468,13 +474,13 @@ impl Sessions {
             }
             self.waiting.end_later(session);
         }
-        if !self.slots.is_current(id) {
+        if !self.slots.has_socket(id) {
             return;
         }
         for (subscription, deliveries) in subscriptions.into_iter().zip(rest.deliveries) {
             self.router.count_earlier(subscription, id.slot, deliveries);
         }
-        self.router.outboxes.add_rest(id.slot, rest.outbox);
+        self.router.add_rest(id.slot, rest.outbox);
         let (news, link) = (rest.news, rest.link);
         self.step(id, |session, context| {
             for reply in &news.requests {

@@ -68,12 +68,20 @@ impl Sessions {
     /// Follows an order, or passes it on to the shard to which the link has moved.
     pub(super) fn follow_link_order(&mut self, number: ClientNumber, order: &LinkOrder) {
         let shard = self.router.links.shard_of(ordered(number));
+        let leaving = self
+            .router
+            .links
+            .named(ordered(number))
+            .map(|it| it.id.slot);
         if let Some(id) = self.numbered_link(number) {
             self.step_route(id, |route, context| route.follow(order, context));
+        } else if let (Some(slot), LinkOrder::Send(line)) = (leaving, order) {
+            // Later lines may go straight to its new shard.
+            self.router.write_to_link(slot, line);
         } else if let Some(shard) = shard {
             let mail = LinkMail::Order(number, order.clone());
             self.router.mail(shard, mail);
-        } else if self.router.links.named(ordered(number)).is_some() {
+        } else if leaving.is_some() {
             self.waiting.links.keep_order(number, order.clone());
         } else if let LinkOrder::Close(_) = order
             && let Some(id) = self.requests.replica_links.numbered(number)

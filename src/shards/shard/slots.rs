@@ -159,6 +159,15 @@ impl Slots {
         self.has_reuse_of(id) && self.entries.get(id.slot.0).is_some()
     }
 
+    /// Whether the driver has not closed the socket of this connection yet.
+    pub(super) fn has_socket(&self, id: ConnectionId) -> bool {
+        let is_open = |entry: &Entry| match entry {
+            Entry::Open(_) => true,
+            Entry::Closing(closing) => closing.has_socket,
+        };
+        self.has_reuse_of(id) && self.entries.get(id.slot.0).is_some_and(is_open)
+    }
+
     /// Notes that the session of a connection follows these settings; says whether it did not yet.
     pub(super) fn take_settings(&mut self, id: ConnectionId, number: u32) -> bool {
         let settings = &mut self.uses[id.slot.index()].settings;

@@ -47,6 +47,7 @@ use ways_back::WaysBack;
 pub use book::LOOP_PREFIX;
 pub(super) use book::{Name, name_of};
 pub use line_facts::{API_GROUP_PREFIX, ApiTurn};
+pub use marked_replies::MarkedReply;
 pub(super) use mqtt_copies::{NotedTail, imports_copy};
 pub use sharing::Relayed;
 pub use telling::RelayCursor;
@@ -66,8 +67,6 @@ pub(super) struct Relay {
     passing: Passing,
     /// Of the next message from each shard.
     passing_from: Vec<Passing>,
-    /// The messages that a route had got when a marked reply for it was published.
-    counted: u64,
     /// Only leaf nodes hear of the subscriptions of other clusters.
     may_have_leafs: bool,
 }
@@ -163,22 +162,29 @@ impl Links {
 
     /// The leaf nodes of an account that have this origin, on all shards. One that is moving may
     /// come twice.
-    pub fn of_origin(&self, account: AccountId, origin: &Arc<[u8]>) -> Vec<&OpenLink> {
-        let leafs = self
-            .relay
-            .as_ref()
-            .and_then(|relay| relay.leafs.get(&account));
-        let range = (Arc::clone(origin), Slot(0))..=(Arc::clone(origin), Slot(u32::MAX));
-        let found = leafs
-            .into_iter()
-            .flat_map(|leafs| leafs.by_origin.range(range.clone()));
+    pub fn of_origin(
+        &self,
+        account: AccountId,
+        origin: &Arc<[u8]>,
+    ) -> impl Iterator<Item = &OpenLink> {
         let elsewhere = self.directory.leafs_from(account, Arc::clone(origin));
         let elsewhere = elsewhere.take_while(|link| *link.origin() == **origin);
-        let own = found.filter_map(|(_, slot)| self.get(*slot));
-        own.chain(elsewhere).collect()
+        self.own_of_origin(account, origin).chain(elsewhere)
     }
 
-    /// Those of this shard.
+    /// Those of them that are on this shard.
+    pub fn own_of_origin(
+        &self,
+        account: AccountId,
+        origin: &Arc<[u8]>,
+    ) -> impl Iterator<Item = &OpenLink> {
+        let leafs = self.relay.as_ref().and_then(|it| it.leafs.get(&account));
+        let range = (Arc::clone(origin), Slot(0))..=(Arc::clone(origin), Slot(u32::MAX));
+        let found = leafs.map(|leafs| leafs.by_origin.range(range));
+        (found.into_iter().flatten()).filter_map(|(_, slot)| self.get(*slot))
+    }
+
+    /// The gateways of this shard.
     pub fn gateways(&self) -> impl Iterator<Item = &OpenLink> {
         let relay = self.relay.iter();
         let slots = relay.flat_map(|relay| relay.outbound.iter().chain(&relay.inbound));

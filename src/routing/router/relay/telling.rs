@@ -204,6 +204,7 @@ impl Router {
         origin: Option<&[u8]>,
     ) {
         let entry = entry_of(account, name);
+        self.links.note_listed();
         let of_responses = u32::from(self.interest.is_for_responses(entry));
         let of_clients = u64::from(self.weight_on_links(entry).max(of_responses));
         let relay = self.links.relay.take();

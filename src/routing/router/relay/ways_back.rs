@@ -10,13 +10,14 @@
 //! it goes to that gateway alone, and the others get what the requester's server publishes.
 //!
 //! The request, the link and the responder may be on three shards. So the shard of the request
-//! announces the way back before it passes the request on, and each shard ends it by its own clock.
+//! announces the way back before it passes the request on, and each shard ends it at the same time.
 
 use super::passing::UNKNOWN_FOR;
 use super::{LinkName, Links, OpenLink, Router};
 use crate::interest::{Layer, Memo, Recipients, Scope, Wants, WayBack};
 use crate::links::{LinkKind, Source};
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::codec::{Put, Take};
@@ -76,6 +77,13 @@ impl Links {
         Some(self.ways_back()?.ends.front()?.0)
     }
 
+    /// The subjects of an account's ways back. The books of two shards may differ in these.
+    pub(in crate::router) fn ways_back_in(&self, account: AccountId) -> Vec<Box<[u8]>> {
+        let all = self.ways_back().into_iter().flat_map(|ways| &ways.all);
+        let own = all.filter(|(_, ways)| ways.iter().any(|way| way.account == account));
+        own.map(|(reply, _)| reply.clone()).collect()
+    }
+
     #[inline]
     fn ways_back(&self) -> Option<&WaysBack> {
         Some(&self.relay.as_ref()?.ways_back)
@@ -97,8 +105,12 @@ impl Router {
         let (name, is_gateway) = (link.name(), leaf.is_none());
         // nats-server does not do that with the responses of service imports.
         let publishes_anew = is_gateway && !link.is_trunkline && !is_imported_reply(reply);
+        // Only the shard of the link knows whether the way back has been replaced.
+        let is_here = self.links.named(name).is_some();
         let ways = self.links.ways_back();
-        if ways.is_none_or(|ways| ways.find(name, account, reply).is_some()) {
+        if ways.is_none_or(|ways| is_here && ways.find(name, account, reply).is_some())
+            || !is_here && self.is_told_elsewhere(name, account, reply)
+        {
             return;
         }
         // A wildcard that is known may be of another client than the requester.
@@ -108,10 +120,24 @@ impl Router {
         }
         let mut facts = mark.to_bytes().as_flattened().to_vec();
         let flags = [name.is_accepted_leaf, publishes_anew && has_others].map(u64::from);
-        facts.numbers(&[name.number.0, flags[0], flags[1]]);
+        let ends_at = self.now.after(UNKNOWN_FOR).nanos();
+        facts.numbers(&[name.number.0, flags[0], flags[1], ends_at]);
         let wants = Wants::new(Layer::ways_back(account), reply, &facts, 1);
         self.lanes.announce_change(&wants);
         self.note_way_back(&wants);
+    }
+
+    /// Whether the gateway of another shard is known to have told of exactly this subject. That shard
+    /// announces what its gateways want together, so it must have no other one.
+    fn is_told_elsewhere(&self, gateway: LinkName, account: AccountId, reply: &[u8]) -> bool {
+        let shard = self.links.shard_of(gateway);
+        let dialled = self
+            .links
+            .peers()
+            .filter(|it| it.kind == LinkKind::GatewayOut);
+        let there = dialled.filter(|link| self.links.shard_of(link.name()) == shard);
+        let wanting = self.interest.shards_with_gateway_for(account, reply);
+        shard.is_some_and(|shard| wanting.contains(shard)) && there.count() == 1
     }
 
     /// Whether a link is known to get a reply, and whether the reply may have other recipients.
@@ -139,13 +165,17 @@ impl Router {
     pub(in crate::router) fn note_way_back(&mut self, wants: &Wants<'_>) {
         let (account, reply) = (wants.layer.account(), wants.pattern);
         let (mark, mut facts) = Mark::from_bytes(wants.queue).expect("a shard has packed it");
-        let [number, is_accepted_leaf, is_detour] = facts.numbers().expect("they follow the mark");
+        let numbers = facts.numbers().expect("they follow the mark");
+        let [number, is_accepted_leaf, is_detour, ends_at] = numbers;
+        let ends_at = Now::ZERO.after(Duration::from_nanos(ends_at));
         let link = LinkName {
             number: ClientNumber(number),
             is_accepted_leaf: is_accepted_leaf > 0,
         };
         let is_in_book = self.links.keeps_books();
         let ways = self.links.relay.as_mut().map(|relay| &mut relay.ways_back);
+        // A shard without sessions may have slept through it.
+        let ways = ways.filter(|_| self.now < ends_at);
         let Some(ways) = ways.filter(|ways| ways.find(link, account, reply).is_none()) else {
             return;
         };
@@ -157,7 +187,6 @@ impl Router {
             is_in_book,
         });
         *ways.counts.entry(link).or_default() += 1;
-        let ends_at = self.now.after(UNKNOWN_FOR);
         ways.ends.push_back((ends_at, link, account, reply.into()));
         self.renew_way_back(account, reply);
         self.shift_inner(account, reply, Source::Gateway, [0, is_in_book.into()]);

@@ -98,7 +98,7 @@ impl Route {
             subject,
             ..*message
         };
-        context.router.forward_reply((account, to), &message, false)
+        context.router.forward_reply((account, to), &message, None)
     }
 
     #[inline]
@@ -222,7 +222,7 @@ impl Route {
                 router.counters.dropped_no_interest += 1;
                 return;
             }
-            if is_from_gateway && !is_usual && router.forward_reply((name, to), message, false) {
+            if is_from_gateway && !is_usual && router.forward_reply((name, to), message, None) {
                 return;
             }
         }
@@ -249,22 +249,20 @@ impl Route {
             &mut tail,
         );
         context.router.set_mark(mark);
-        // The server of the requester may not have told this one of the subscription yet.
-        let may_miss = to.filter(|_| is_usual && self.is_plain(groups));
-        if let Some(to) = may_miss {
-            context.router.count_before_reply(name, to);
-        }
         if to.is_some() && !is_usual {
             self.publish_to_all(account, &unmarked, context);
         } else {
             self.publish_unmarked(account, &Run::of_one(unmarked), None, groups, context);
         }
-        if let Some(to) = may_miss {
+        // The server of the requester may not have told this one of the subscription yet.
+        if let Some(to) = to.filter(|_| is_usual && self.is_plain(groups)) {
             let message = Message {
                 subject,
                 ..*message
             };
-            context.router.forward_reply((name, to), &message, true);
+            context
+                .router
+                .forward_reply((name, to), &message, Some(account));
         }
         context.router.set_mark(None);
     }

@@ -13,6 +13,7 @@ use crate::session::close::CloseReason;
 use crate::session::role::{Context, Handled};
 use std::sync::Arc;
 use std::time::Duration;
+use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_routing::links::LinkKind;
@@ -68,6 +69,24 @@ fn opened_at(link: &OpenLink) -> Now {
     link.edge.as_ref().map_or(Now::ZERO, |edge| edge.opened_at)
 }
 
+/// The verdict on an open link beside another one.
+///
+/// # Errors
+/// If the other one replaces it.
+fn beside(link: &OpenLink, other: &OpenLink) -> Result<Verdict, CloseReason> {
+    let both = Twin::of(link).zip(Twin::of(other));
+    let Some((own, twin)) = both.filter(|_| other.name() != link.name()) else {
+        return Ok(Verdict::Joins);
+    };
+    if (opened_at(other), other.name()) < (opened_at(link), link.name()) {
+        return Ok(own.after(twin));
+    }
+    match twin.after(own) {
+        Verdict::Replaces => Err(CloseReason::DuplicateLeafnode),
+        _ => Ok(Verdict::Joins),
+    }
+}
+
 impl Route {
     /// Judges a link that is about to open, and closes those of this shard that it replaces.
     /// Returns a time by which it is newer than all known twins.
@@ -99,27 +118,25 @@ impl Route {
         Ok(now)
     }
 
-    /// Judges an open link against the twins that its shard knows now.
-    pub fn judge_twins(&self, context: &mut Context<'_>) -> Handled {
+    /// Judges an open link against a twin that has begun on another shard.
+    pub fn judge_twin(&self, twin: &OpenLink, context: &mut Context<'_>) -> Handled {
+        let link = context.router.links.get(self.endpoint.id.slot);
+        let verdict = link.map_or(Ok(Verdict::Joins), |link| beside(link, twin))?;
+        self.follow_verdict(verdict, context)
+    }
+
+    /// Judges a link against all its twins. It may have missed some while it was moving.
+    pub(super) fn judge_twins(&self, context: &mut Context<'_>) -> Handled {
         let links = &context.router.links;
-        let Some(link) = links.get(self.endpoint.id.slot) else {
-            return Ok(());
-        };
-        let Some(((account, origin), own)) = link.leaf_of().zip(Twin::of(link)) else {
-            return Ok(());
-        };
-        let age = |link: &OpenLink| (opened_at(link), link.name());
-        let mut worst = Verdict::Joins;
-        for other in links.of_origin(account, origin) {
-            let Some(twin) = Twin::of(other).filter(|_| other.name() != link.name()) else {
-                continue;
-            };
-            if age(other) < age(link) {
-                worst = worst.max(own.after(twin));
-            } else if twin.after(own) == Verdict::Replaces {
-                return Err(CloseReason::DuplicateLeafnode);
+        let link = links.get(self.endpoint.id.slot);
+        let (mut worst, mut steps) = (Verdict::Joins, 0);
+        if let Some((link, (account, origin))) = link.zip(link.and_then(OpenLink::leaf_of)) {
+            for twin in links.of_origin(account, origin) {
+                worst = worst.max(beside(link, twin)?);
+                steps += price::OPERATION;
             }
         }
+        context.router.charge(steps);
         self.follow_verdict(worst, context)
     }
 
