@@ -1,9 +1,9 @@
 //! The shard on which a link begins that the server has dialled, or accepted from a route or a
 //! gateway. Leaf nodes that dial are placed as clients are.
 //!
-//! Under `placement: pack` it is the first shard, and load moves the link later. Under `spread` it is
-//! the shard with the fewest links of the same use. One busy account keeps one link to each server
-//! busy, so counting all links alike could put all busy ones together.
+//! Under `placement: pack` it is the first shard, and load moves the link later. Under `spread` it
+//! is the shard with the fewest links of the same use. One busy account keeps one link to each
+//! server busy, so counting all links alike could put all busy ones together.
 
 use super::{FIRST_LINK_SHARD, LinkFacts, LinkKind, RouteSlot};
 use std::collections::BTreeMap;

@@ -1,19 +1,20 @@
 //! The links of the other shards. *Hot path: the link that has brought a message.*
 //!
 //! Each shard has a copy of what the router knows of every link. It needs the kind and the origin
-//! of a link for the messages that have come on it, and its terms to pick a member of a queue group.
+//! of a link for the messages that have come on it, and its terms to pick a member of a queue
+//! group.
 //!
 //! Invariant: a link is in a shard's directory from before its first message until after its last
 //! one, because both travel on the same lane.
 
 use super::{LinkMail, Links, OpenLink, Router};
 use crate::interest::LinkPlace;
-use crate::links::LinkName;
+use crate::links::{LinkKind, LinkName};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trunkline_base::budget::price;
-use trunkline_base::ids::{AccountId, ShardId, Slot};
+use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
 use trunkline_base::key_map::KeyMap;
 use trunkline_base::slab::Slab;
 
@@ -121,6 +122,15 @@ impl Links {
     /// The other shard that has a link.
     pub fn shard_of(&self, name: LinkName) -> Option<ShardId> {
         Some(self.directory.place_of(name)?.shard)
+    }
+
+    /// The other shards that have a route or a gateway of this kind.
+    pub fn other_shards_with(&self, kind: LinkKind) -> ShardSet {
+        let has_kind = |at: &&LinkPlace| self.directory.get(**at).is_some_and(|it| it.kind == kind);
+        let places = self.directory.peers.iter().filter(has_kind);
+        places.fold(ShardSet::EMPTY, |all, at| {
+            all.union(ShardSet::only(at.shard))
+        })
     }
 
     /// The routes and gateways of all shards. One that is moving may come twice.

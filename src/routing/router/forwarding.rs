@@ -298,7 +298,8 @@ impl<W: Watch> Delivering<'_, W> {
         self.deliver_to_links(copy, fanout, plain)
     }
 
-    /// Notes a link of this shard with far members of a group. Returns whether one takes the message.
+    /// Notes a link of this shard with far members of a group. Returns whether one takes the
+    /// message.
     fn pick_far_here(&mut self, copy: &Copy<'_>, fanout: &Fanout, index: usize) -> bool {
         let far = self.pick_far(copy, fanout, &fanout.groups[index], Among::Own);
         if let Some(Far::Link(slot)) = far {

@@ -1,7 +1,7 @@
 //! Links that move to another shard. *Per move, not per message.*
 //!
-//! A link moves as a client does (`shard::moving`): for a moment it is on both shards, and the gates
-//! of its two outboxes decide which of them gives it a message. Three things are special.
+//! A link moves as a client does (`shard::moving`): for a moment it is on both shards, and the
+//! gates of its two outboxes decide which of them gives it a message. Three things are special.
 //!
 //! - **Its queue groups** change their place in one step on each shard, with the [`Move`]. So no
 //!   shard picks the link where it would not get the message.

@@ -14,6 +14,7 @@ use super::latency::{Measured, Outcome, nanos};
 use super::recent::Recent;
 use super::{Services, is_measured};
 use crate::interest::Scope;
+use crate::links::LinkKind;
 use crate::router::Router;
 use serde::{Deserialize, Serialize};
 use trunkline_base::budget::price;
@@ -135,7 +136,8 @@ impl Services {
         }
     }
 
-    /// Tells the shards that get a response who publishes it.
+    /// Tells the shards that get a response who publishes it. A gateway brings the request on
+    /// another link than the response takes, so the shards of those links are told too.
     pub(super) fn spread_responder(
         &mut self,
         router: &mut Router,
@@ -143,7 +145,11 @@ impl Services {
         subject: &[u8],
         responder: Responder,
     ) {
-        for peer in router.peers_for(Scope::published(account), subject).iter() {
+        let mut peers = router.peers_for(Scope::published(account), subject);
+        if responder.service.is_none() {
+            peers = peers.union(router.links.other_shards_with(LinkKind::GatewayIn));
+        }
+        for peer in peers.iter() {
             let info = serde_json::to_vec(&responder).expect("plain data turns into JSON");
             router.lanes.introduce(peer, account, subject, &info);
         }

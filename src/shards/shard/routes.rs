@@ -176,7 +176,8 @@ impl Sessions {
         newest
     }
 
-    /// The session of a link that the membership knows. That is none of a leaf node that has dialled.
+    /// The session of a link that the membership knows. That is none of a leaf node that has
+    /// dialled.
     pub(super) fn numbered_link(&self, number: ClientNumber) -> Option<ConnectionId> {
         let open = self.router.links.named(ordered(number)).map(|link| link.id);
         let is_it = |id: &ConnectionId| {

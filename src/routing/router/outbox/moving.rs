@@ -143,7 +143,8 @@ impl Outboxes {
         self.gates.iter().any(|gate| gate.id.slot == slot)
     }
 
-    /// Lets `act` deliver to an outbox, also through its gate. The caller has asked for the passage.
+    /// Lets `act` deliver to an outbox, also through its gate. The caller has asked for the
+    /// passage.
     #[inline]
     pub(in crate::router) fn past_gate<T>(
         &mut self,

@@ -1,5 +1,5 @@
-//! What the line of a message has said beside the message. *Hot path* of a server with leaf nodes or
-//! gateways.
+//! What the line of a message has said beside the message. *Hot path* of a server with leaf nodes
+//! or gateways.
 //!
 //! The session of a link sets these facts before it routes the message, and resets them afterwards.
 //! The link that gets the message may be on another shard, so they travel on the lanes too.

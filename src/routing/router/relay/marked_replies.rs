@@ -1,7 +1,7 @@
 //! Replies of other clusters for the server of this one whose mark they have. *Off the hot path.*
 //!
-//! The route to that server may be on another shard than the gateway. That shard then gets the lines
-//! by mail, in order with the messages.
+//! The route to that server may be on another shard than the gateway. That shard then gets the
+//! lines by mail, in order with the messages.
 
 use super::{LinkName, Links, OpenLink, Router};
 use crate::interest::{Audience, Memo, Recipients, Scope};
@@ -17,8 +17,8 @@ use trunkline_protocols::protocol::route::writer;
 pub struct MarkedReply {
     route: LinkName,
     lines: Vec<u8>,
-    /// Its account and subject, if it has just been published to that shard too. It is not needed if
-    /// the route wants these.
+    /// Its account and subject, if it has just been published to that shard too. It is not needed
+    /// if the route wants these.
     published: Option<(AccountId, Box<[u8]>)>,
 }
 
@@ -39,8 +39,8 @@ impl Links {
 
 impl Router {
     /// Gives a marked reply to the server of this cluster that it is for. Returns whether a route
-    /// leads there. If it has just been published as usual, in the account `published_in`, the route
-    /// gets it only if it has not got it in that way.
+    /// leads there. If it has just been published as usual, in the account `published_in`, the
+    /// route gets it only if it has not got it in that way.
     pub fn forward_reply(
         &mut self,
         (account, to): (&str, Mark),
@@ -91,7 +91,8 @@ impl Router {
         }
     }
 
-    /// Whether a message of a gateway goes to a route of this shard, or else to the route's `shard`.
+    /// Whether a message of a gateway goes to a route of this shard, or else to the route's
+    /// `shard`.
     fn is_published_towards(
         &mut self,
         route: LinkName,

@@ -194,8 +194,8 @@ impl Links {
 
 impl Router {
     /// From now on the server can have leaf nodes, if it `may_have_leafs`, and gateways. At the
-    /// first call it must have no routes yet. `gateway` has the name of the server's gateway and the
-    /// id of the server.
+    /// first call it must have no routes yet. `gateway` has the name of the server's gateway and
+    /// the id of the server.
     pub fn begin_relaying(&mut self, gateway: Option<(&str, &str)>, may_have_leafs: bool) {
         if let Some(relay) = &mut self.links.relay {
             relay.may_have_leafs |= may_have_leafs;

@@ -127,8 +127,8 @@ impl Router {
         self.note_way_back(&wants);
     }
 
-    /// Whether the gateway of another shard is known to have told of exactly this subject. That shard
-    /// announces what its gateways want together, so it must have no other one.
+    /// Whether the gateway of another shard is known to have told of exactly this subject. That
+    /// shard announces what its gateways want together, so it must have no other one.
     fn is_told_elsewhere(&self, gateway: LinkName, account: AccountId, reply: &[u8]) -> bool {
         let shard = self.links.shard_of(gateway);
         let dialled = self

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
+use trunkline_base::ids::ClientNumber;
 use trunkline_routing::links::Link;
 use trunkline_shards::session::route::{RemoteSubscription, RouteRecord};
 use trunkline_shards::shard::command::{Command, Outcome};
@@ -33,18 +34,28 @@ impl Surveyor {
     /// Waits until the other servers have all subscriptions that this one has now. A link that ends
     /// is not waited for: the next one begins with all subscriptions.
     pub(in crate::monitor) async fn flush_links(&self) -> Result<(), Refusal> {
-        let mut ends = BTreeMap::new();
-        // A link may move to a shard that has been asked already.
-        for shard in self.shards().chain(self.shards()) {
-            if let Outcome::Flushing(some) = self.run(shard, Command::FlushRoutes).await? {
-                ends.extend(some);
-            }
+        let mut ends = self.begin_flushes().await?;
+        let is_missed = |one: &RouteRecord| !ends.contains_key(&one.facts.link.number);
+        // A link may have been between two shards.
+        if self.links().await?.iter().any(is_missed) {
+            ends = self.begin_flushes().await?;
         }
         let is_behind = |one: &RouteRecord| ends.get(&one.facts.link.number) > Some(&one.flushed);
         while self.links().await?.iter().any(is_behind) {
             sleep(FLUSH_CHECKED_EVERY).await;
         }
         Ok(())
+    }
+
+    /// Returns the routes, each with the end of its flush.
+    async fn begin_flushes(&self) -> Result<BTreeMap<ClientNumber, u64>, Refusal> {
+        let mut ends = BTreeMap::new();
+        for shard in self.shards() {
+            if let Outcome::Flushing(some) = self.run(shard, Command::FlushRoutes).await? {
+                ends.extend(some);
+            }
+        }
+        Ok(ends)
     }
 }
 
