@@ -223,6 +223,14 @@ impl Links {
         self.has_listed = true;
     }
 
+    pub(super) fn is_fading(&self, entry: Entry<'_>) -> bool {
+        self.fading.contains_key(&Change {
+            account: entry.account,
+            pattern: entry.pattern.into(),
+            queue: entry.queue.into(),
+        })
+    }
+
     /// The interest whose end the links have not been told.
     pub(super) fn fading(&self) -> impl Iterator<Item = Entry<'_>> {
         self.fading.keys().map(Change::entry)

@@ -7,7 +7,8 @@
 //!   shard picks the link where it would not get the message.
 //! - **Lines of interest** are written by both shards meanwhile, and each of them hears of changes
 //!   in its own order. So both note the names that have changed, and when the move is over, the new
-//!   shard tells these once more.
+//!   shard tells these once more. It takes a name back only if it has seen that end itself, or
+//!   the old shard has not got round to it: the old shard may have heard of a beginning first.
 //! - **The books** do not change: they have no place for a link.
 //!
 //! Invariant: what a link wants does not change before all shards have taken in its [`Move`].
@@ -22,7 +23,7 @@ use crate::interest::{
 };
 use crate::lanes::Move;
 use crate::links::{LinkKind, Source};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -52,9 +53,9 @@ struct Moving {
     touched: Touched,
 }
 
-/// Names of which a link may know a wrong weight.
+/// Names of which a link may know a wrong weight, and whether each may have to be taken back.
 #[derive(Debug, Default)]
-pub struct Touched(BTreeSet<TouchedName>);
+pub struct Touched(BTreeMap<TouchedName, bool>);
 
 /// For a route, the subscriptions of leaf nodes have an origin too.
 type TouchedName = (AccountId, Name, Option<Arc<[u8]>>);
@@ -89,6 +90,16 @@ impl Touched {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
+
+    fn add(&mut self, name: TouchedName, may_be_stale: bool) {
+        *self.0.entry(name).or_default() |= may_be_stale;
+    }
+}
+
+impl Moving {
+    fn hears_of_clients(&self, account: AccountId) -> bool {
+        self.kind.is_told_of(Source::Clients) && self.account.is_none_or(|own| own == account)
+    }
 }
 
 impl MovingLinks {
@@ -106,13 +117,10 @@ impl MovingLinks {
     /// The clients of this server have begun or ended such subscriptions.
     #[inline]
     pub(super) fn note_of_clients(&mut self, entry: Entry<'_>) {
-        let hears = |one: &&mut Moving| {
-            one.kind.is_told_of(Source::Clients)
-                && one.account.is_none_or(|own| own == entry.account)
-        };
-        for one in self.all.iter_mut().filter(hears) {
-            let name = name_of(entry.pattern, entry.queue);
-            one.touched.0.insert((entry.account, name, None));
+        for one in &mut self.all {
+            if one.hears_of_clients(entry.account) {
+                one.touched.add(of_clients(entry), !one.has_left);
+            }
         }
     }
 
@@ -124,40 +132,52 @@ impl MovingLinks {
     /// The books have another weight for a link.
     pub(super) fn note(&mut self, slot: Slot, name: TouchedName) {
         if let Some(one) = self.all.iter_mut().find(|one| one.slot == slot) {
-            one.touched.0.insert(name);
+            one.touched.add(name, !one.has_left);
         }
     }
 
-    fn begin(&mut self, link: &OpenLink, has_left: bool) {
-        self.all.push(Moving {
+    pub(super) fn end(&mut self, slot: Slot) -> Touched {
+        self.take(slot).map(|one| one.touched).unwrap_or_default()
+    }
+
+    fn take(&mut self, slot: Slot) -> Option<Moving> {
+        self.all.extract_if(.., |one| one.slot == slot).next()
+    }
+}
+
+impl Links {
+    /// Begins to note names for a link.
+    fn begin_move(&mut self, link: &OpenLink, has_left: bool) {
+        let mut own = Moving {
             slot: link.id.slot,
             kind: link.kind,
             account: link.leaf_of().map(|(account, _)| account),
             has_left,
             touched: Touched::default(),
-        });
+        };
+        if !has_left {
+            self.touch_fading(&mut own);
+        }
+        if let Some(account) = own.account.filter(|_| link.kind == LinkKind::Spoke) {
+            for reply in self.ways_back_in(account) {
+                own.touched.add((account, reply, None), true);
+            }
+        }
+        self.moving.all.push(own);
     }
 
-    pub(super) fn end(&mut self, slot: Slot) -> Touched {
-        let one = self.all.extract_if(.., |one| one.slot == slot).next();
-        one.map(|one| one.touched).unwrap_or_default()
+    /// Notes the ends that this shard has not told yet, and the other one may have.
+    fn touch_fading(&self, link: &mut Moving) {
+        for entry in self.fading() {
+            if link.hears_of_clients(entry.account) {
+                link.touched.add(of_clients(entry), true);
+            }
+        }
     }
 }
 
-impl Links {
-    /// Begins to note names for a link. From the start, these are the names in which what this
-    /// shard has told may differ from what the other one would have.
-    fn begin_move(&mut self, link: &OpenLink, has_left: bool) {
-        let mut moving = std::mem::take(&mut self.moving);
-        moving.begin(link, has_left);
-        self.fading().for_each(|one| moving.note_of_clients(one));
-        if let Some((account, _)) = link.leaf_of().filter(|_| link.kind == LinkKind::Spoke) {
-            for reply in self.ways_back_in(account) {
-                moving.note(link.id.slot, (account, reply, None));
-            }
-        }
-        self.moving = moving;
-    }
+fn of_clients(entry: Entry<'_>) -> TouchedName {
+    (entry.account, name_of(entry.pattern, entry.queue), None)
 }
 
 impl<W: Watch> Delivering<'_, W> {
@@ -205,7 +225,9 @@ impl Router {
     /// All messages have come that this shard gives to a link.
     pub fn finish_link_move(&mut self, moved: Move, mut wanted: LinkInterest) -> LinkRest {
         let (slot, links) = (moved.old_id.slot, &mut self.links);
-        let touched = links.moving.end(slot);
+        let mut own = links.moving.take(slot).expect("it has departed");
+        links.touch_fading(&mut own);
+        let touched = own.touched;
         let (shards, until) = &mut links.moving.left_for;
         let lately = if self.now < *until {
             *shards
@@ -304,14 +326,16 @@ impl Router {
         if let Some(link) = self.links.get_mut(slot) {
             link.dropped += rest.dropped;
         }
-        rest.touched.0.append(&mut self.links.moving.end(slot).0);
+        for (name, may_be_stale) in self.links.moving.end(slot).0 {
+            rest.touched.add(name, may_be_stale);
+        }
         rest.touched
     }
 
     /// Tells a link the present weight of one of these names.
     pub fn tell_again(&mut self, slot: Slot, touched: &mut Touched) {
-        if let Some((account, name, origin)) = touched.0.pop_first() {
-            self.tell_weight(slot, account, &name, origin.as_deref());
+        if let Some(((account, name, origin), may_be_stale)) = touched.0.pop_first() {
+            self.tell_weight(slot, (account, &name, origin.as_deref()), may_be_stale);
         }
     }
 }

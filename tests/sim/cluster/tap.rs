@@ -25,7 +25,7 @@ pub(super) enum Mutant {
     /// The servers are not told what leaf nodes are denied.
     NothingIsDenied,
     NobodyIsIsolated,
-    /// The messages of leaf nodes come twice.
+    /// The messages of leaf nodes for queue groups come twice.
     LeafsRepeatThemselves,
 }
 
@@ -122,7 +122,8 @@ impl Tap {
                 }
                 (Mutant::LeafsRepeatThemselves, "LMS") if self.is_leaf => {
                     let message = [line, lines.next().unwrap_or_default()].concat();
-                    passed.extend(message.repeat(2).bytes());
+                    let has_groups = line.contains(" | ") || line.contains(" + ");
+                    passed.extend(message.repeat(1 + usize::from(has_groups)).bytes());
                 }
                 _ => passed.extend(line.bytes()),
             }

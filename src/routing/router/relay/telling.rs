@@ -195,18 +195,19 @@ impl Router {
     }
 
     /// Tells a link the present weight of a name, although that may be no news. For a route, it is
-    /// that of the leaf nodes of `origin`, or else that of the clients.
+    /// that of the leaf nodes of `origin`, or else that of the clients. A weight of 0 is told
+    /// only if it `takes_back`.
     pub(in crate::router) fn tell_weight(
         &mut self,
         slot: Slot,
-        account: AccountId,
-        name: &[u8],
-        origin: Option<&[u8]>,
+        (account, name, origin): (AccountId, &[u8], Option<&[u8]>),
+        takes_back: bool,
     ) {
         let entry = entry_of(account, name);
         self.links.note_listed();
         let of_responses = u32::from(self.interest.is_for_responses(entry));
         let of_clients = u64::from(self.weight_on_links(entry).max(of_responses));
+        let is_fading = self.links.is_fading(entry);
         let relay = self.links.relay.take();
         let book = relay.as_ref().and_then(|relay| relay.books.get(&account));
         let gateway = relay.as_ref().and_then(|relay| relay.gateway.as_ref());
@@ -216,18 +217,19 @@ impl Router {
             gateway: gateway.map_or("", |(name, _)| name),
             steps: price::LOOK_UP,
         };
-        match (self.links.get_mut(slot), origin) {
-            (None, _) => {}
-            (Some(route), Some(origin)) => {
-                let weight = book.map_or(0, |book| book.of_spokes(name, origin));
-                telling.tell_route(route, entry, origin, weight);
-            }
-            (Some(route), None) if route.kind == LinkKind::Route => {
-                telling.tell_route(route, entry, b"", of_clients);
-            }
-            (Some(link), None) => {
-                let weight = book.map_or(0, |book| book.weight(name, link.listener()));
-                telling.tell(link, entry, weight);
+        if let Some(link) = self.links.get_mut(slot) {
+            let weight = match (link.kind, origin) {
+                // Its subscriber may just be moving. The link is told when that is clear.
+                (LinkKind::Route, None) => Some(of_clients).filter(|_| !is_fading),
+                (_, Some(origin)) => Some(book.map_or(0, |book| book.of_spokes(name, origin))),
+                (_, None) => Some(book.map_or(0, |book| book.weight(name, link.listener()))),
+            };
+            match weight.filter(|weight| *weight > 0 || takes_back) {
+                Some(weight) if link.kind == LinkKind::Route => {
+                    telling.tell_route(link, entry, origin.unwrap_or_default(), weight);
+                }
+                Some(weight) => telling.tell(link, entry, weight),
+                None => {}
             }
         }
         let steps = telling.steps;
