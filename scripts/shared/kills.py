@@ -14,7 +14,7 @@ from pathlib import Path
 from scripts.shared.processes import Broker, free_port, wait_until
 
 
-def parse_options(program: str, description: str | None) -> argparse.Namespace:
+def option_parser(program: str, description: str | None) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog=program, description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -22,7 +22,7 @@ def parse_options(program: str, description: str | None) -> argparse.Namespace:
     parser.add_argument("--cluster", action="store_true", help="three servers")
     parser.add_argument("--kills", type=int, default=100)
     parser.add_argument("--shards", type=int, default=2)
-    return parser.parse_args()
+    return parser
 
 
 def settings_by_name(is_cluster: bool) -> dict[str, str]:

@@ -20,12 +20,14 @@ use super::layers::keys::{self, Unlocked};
 use super::removal::{self, DELETED_FILE};
 use super::streaming_files::{self, is_streaming_store};
 use super::{names, server_name};
+use bytes::Bytes;
 use std::fs::{self, DirBuilder, File, OpenOptions, ReadDir, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use trunkline_configuration::config::mqtt::FURTHER_STREAM_PREFIX;
 use trunkline_configuration::config::{RAFT_ACCOUNT, StoreKeys};
 use trunkline_log::StreamDirectory;
 use trunkline_os::ownership;
@@ -48,6 +50,7 @@ pub struct StoreDirectory {
     has_wal: bool,
     has_layers: AtomicBool,
     has_sessions: AtomicBool,
+    has_further_stores: AtomicBool,
     #[allow(
         clippy::disallowed_types,
         reason = "only threads that may wait raise the format"
@@ -207,6 +210,7 @@ impl StoreDirectory {
     /// Gives the store a format of earlier versions, and returns its number.
     pub(super) fn end_wal(&mut self) -> io::Result<u8> {
         self.has_wal = false;
+        *self.has_further_stores.get_mut() = false;
         self.format().write(&self.format_file.0)?;
         Ok(self.format().number())
     }
@@ -217,6 +221,7 @@ impl StoreDirectory {
             is_replicated: self.is_replicated,
             has_layers: self.has_layers(),
             has_sessions: self.has_sessions.load(Ordering::SeqCst),
+            has_further_stores: self.has_further_stores(),
         }
     }
 
@@ -232,10 +237,32 @@ impl StoreDirectory {
 
     /// Raises the format before a stream gets a file, if it is that of MQTT clients.
     pub(super) fn admit(&self, directory: &StreamDirectory) -> io::Result<()> {
-        match directory.stream == trunkline_mqtt::STREAM {
-            true => self.raise(&self.has_sessions, |format| format.has_sessions = true),
+        match trunkline_mqtt::layout::index_of(&directory.stream) {
+            Some(0) => self.raise(&self.has_sessions, |format| format.has_sessions = true),
+            Some(_) => self.begin_further_stores(),
+            None => Ok(()),
+        }
+    }
+
+    /// Raises the format before the catalog of a cluster names a further MQTT session store. This
+    /// server may have no replica of it, and still one of the first store.
+    pub(super) fn admit_to_catalog(&self, pieces: &[Bytes]) -> io::Result<()> {
+        let name = format!("\"name\":\"{FURTHER_STREAM_PREFIX}1\"");
+        let names_it = |piece: &Bytes| piece.windows(name.len()).any(|it| it == name.as_bytes());
+        match !self.has_further_stores() && pieces.iter().any(names_it) {
+            true => self.begin_further_stores(),
             false => Ok(()),
         }
+    }
+
+    pub(super) fn has_further_stores(&self) -> bool {
+        self.has_further_stores.load(Ordering::SeqCst)
+    }
+
+    fn begin_further_stores(&self) -> io::Result<()> {
+        self.raise(&self.has_further_stores, |format| {
+            format.has_further_stores = true
+        })
     }
 
     fn raise(&self, is_raised: &AtomicBool, change: fn(&mut Format)) -> io::Result<()> {
@@ -267,6 +294,7 @@ impl StoreDirectory {
             has_wal: format.has_wal,
             has_layers: AtomicBool::new(format.has_layers),
             has_sessions: AtomicBool::new(format.has_sessions),
+            has_further_stores: AtomicBool::new(format.has_further_stores),
             raising: ().into(),
             key: None,
             format_file,

@@ -27,7 +27,13 @@ const LAST_NUMBERED: u8 = 10;
 const HEAD_BYTES: usize = 28;
 const FILE_BYTES_MAX: u32 = 4096;
 /// In the order in which they are written. The last one completes the change from a number.
-const FEATURES: [&str; 4] = ["replicated", "layers", "mqtt-sessions", "wal"];
+const FEATURES: [&str; 5] = [
+    "replicated",
+    "layers",
+    "mqtt-sessions",
+    "mqtt-stores",
+    "wal",
+];
 
 /// The features of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,6 +44,9 @@ pub(super) struct Format {
     pub(super) has_layers: bool,
     /// A stream may have the states of MQTT sessions, which earlier versions would remove.
     pub(super) has_sessions: bool,
+    /// An account may have several MQTT session stores, of which earlier versions would use one.
+    /// No numbered format has this.
+    pub(super) has_further_stores: bool,
     /// It may have a write-ahead log. A store without this feature has one of the formats 1 to 10.
     pub(super) has_wal: bool,
 }
@@ -114,12 +123,18 @@ impl Format {
                     unknown.trim_start_matches('+')
                 ));
             }
-            let [is_replicated, has_layers, has_sessions, has_wal] =
-                FEATURES.map(|feature| has_line(text, feature));
+            let [
+                is_replicated,
+                has_layers,
+                has_sessions,
+                has_further_stores,
+                has_wal,
+            ] = FEATURES.map(|feature| has_line(text, feature));
             return Ok(Format {
                 is_replicated,
                 has_layers,
                 has_sessions,
+                has_further_stores,
                 has_wal,
             });
         }
@@ -130,6 +145,7 @@ impl Format {
                     is_replicated: bits & 1 != 0,
                     has_layers: bits & 2 != 0,
                     has_sessions: bits & 4 != 0,
+                    has_further_stores: false,
                     has_wal: false,
                 })
             }
@@ -167,6 +183,7 @@ impl Format {
             self.is_replicated,
             self.has_layers,
             self.has_sessions,
+            self.has_further_stores,
             self.has_wal,
         ];
         FEATURES.into_iter().zip(has)

@@ -20,6 +20,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
+use trunkline_configuration::config::RAFT_ACCOUNT;
 use trunkline_log::{FileError, FileNumber, FileOp, FileResult, Ticket, Work};
 
 /// When written data goes to stable storage.
@@ -177,7 +178,12 @@ impl Chain<'_> {
             Work::SyncDirectory if matches!(self.syncs, Syncs::ByCaller) => {}
             Work::SyncDirectory => self.sync_directories()?,
             Work::Allocate { bytes } => self.writable(order)?.allocate(bytes)?,
-            Work::Write { offset, ref pieces } => self.writable(order)?.write(offset, pieces)?,
+            Work::Write { offset, ref pieces } => {
+                if order.directory.account == RAFT_ACCOUNT {
+                    store.admit_to_catalog(pieces)?;
+                }
+                self.writable(order)?.write(offset, pieces)?
+            }
             Work::Sync => {
                 match self.syncs {
                     _ if self.unnamed.is_some() => self.give_name(number)?,

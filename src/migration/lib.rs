@@ -564,9 +564,8 @@ impl Transfer {
             Store::Nats(_) if !entry.origins.is_empty() => Joined::open(self, entry, findings)?
                 .map(|reader| Box::new(reader) as Box<dyn Reader>),
             Store::Own(store) if !entry.origins.is_empty() => {
-                (store.open(entry, findings)?).map(|session_store| {
-                    Box::new(Split::new(self, entry, session_store)) as Box<dyn Reader>
-                })
+                Split::open(self, store, entry, findings)?
+                    .map(|reader| Box::new(reader) as Box<dyn Reader>)
             }
             Store::Nats(_) => NatsReader::open(entry, &self.keys, findings)?
                 .map(|reader| Box::new(reader) as Box<dyn Reader>),

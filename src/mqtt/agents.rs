@@ -24,6 +24,7 @@ pub(super) struct Agent {
     heard_at: Now,
     has_input: bool,
     owes_frame: bool,
+    is_welcomed: bool,
     /// The last answer, while equal ones may follow: handle, reason and count.
     answer: Option<(u64, u8, u32)>,
     /// The sessions of its connections.
@@ -52,12 +53,40 @@ impl Agent {
     }
 }
 
+fn send_reset(agent: u64, generation: u64, io: &mut Io<'_>) {
+    let reset = Channel::new(agent, generation).signal(Kind::Reset);
+    (io.say)(&io.log, [agent_subject(agent).as_bytes(), b"", b"", &reset]);
+}
+
 impl SessionStore {
     /// Takes a frame of an agent. [`SessionStore::run`] follows its requests.
     pub fn take(&mut self, bytes: &[u8], io: &mut Io<'_>) {
         let Some(frame) = Frame::read(bytes).filter(|_| self.is_loaded()) else {
             return;
         };
+        match frame.kind {
+            Kind::Data | Kind::Beat | Kind::Reset => self.take_frame(frame, io),
+            Kind::Open | Kind::OpenSpread => {
+                if self.admits(&frame, io) {
+                    self.take_frame(frame.as_open(), io);
+                }
+            }
+            Kind::Wish => self.take_wish(frame.record().unwrap_or(0), io.time.now),
+            Kind::Layout => {}
+        }
+    }
+
+    /// Takes a frame of a store that gives to this one. [`SessionStore::run`] must follow.
+    pub fn take_from_giver(&mut self, bytes: &[u8], io: &mut Io<'_>) {
+        if let Some(frame) = Frame::read(bytes)
+            && self.is_loaded()
+            && self.place.is_receiving()
+        {
+            self.take_frame(frame, io);
+        }
+    }
+
+    fn take_frame(&mut self, frame: Frame<'_>, io: &mut Io<'_>) {
         let (id, now) = (frame.agent, io.time.now);
         let known = self.agents.get(&id).map(|agent| agent.channel.generation);
         if frame.kind == Kind::Open && known.is_none_or(|own| own < frame.generation) {
@@ -67,13 +96,12 @@ impl SessionStore {
                 heard_at: now,
                 has_input: false,
                 owes_frame: false,
+                is_welcomed: false,
                 answer: None,
                 sessions: BTreeSet::new(),
                 waiting: BTreeSet::new(),
             };
             self.agents.insert(id, agent);
-            let (store_id, witness) = (self.id, self.leases.witness);
-            self.tell_agent(id, &Briefing::Welcome { store_id, witness });
             self.review_at = self.review_at.min(now.after(SILENCE_MAX));
         }
         let is_own = |agent: &&mut Agent| agent.channel.generation == frame.generation;
@@ -82,6 +110,11 @@ impl SessionStore {
                 (agent.heard_at, agent.has_input) = (now, true);
                 // On a narrow link, the beats are behind the frames of a long record.
                 agent.owes_frame |= frame.kind != Kind::Data || frame.is_large();
+                // The answer to `Open` has no bytes, so that its loss costs the agent nothing.
+                if frame.kind != Kind::Open && !std::mem::replace(&mut agent.is_welcomed, true) {
+                    let (store_id, witness) = (self.id, self.leases.witness);
+                    agent.channel.push(&Briefing::Welcome { store_id, witness });
+                }
                 self.speaking.insert(id);
                 if !agent.channel.is_congested() {
                     std::mem::take(&mut agent.waiting)
@@ -92,8 +125,7 @@ impl SessionStore {
             }
             self.lose_agent(id, io);
         }
-        let reset = Channel::new(id, frame.generation).signal(Kind::Reset);
-        (io.say)(&io.log, [agent_subject(id).as_bytes(), b"", b"", &reset]);
+        send_reset(id, frame.generation, io);
     }
 
     /// Does one slice of the requests that have come.
@@ -127,10 +159,25 @@ impl SessionStore {
 
     fn follow(&mut self, agent: u64, request: Request<'_>, io: &mut Io<'_>) {
         let token = match request {
+            Request::GiveSession { from, heir } => return self.take_session(from, &heir, io),
+            Request::GiveRetained { from, content } => {
+                return self.take_retained(from, content, io);
+            }
+            Request::Given { from } => return self.note_given(from, io),
+            _ if !self.place.is_serving() => return,
+            Request::Join { claim, join } => {
+                return self.claim(agent, claim, Some(&join), Arrival::New, io);
+            }
+            Request::Retain { content } => {
+                if self.store(content, io) == Reason::SUCCESS {
+                    self.tell_peers(content, io);
+                }
+                return;
+            }
             Request::Claim { claim, alone_since } => {
                 return match alone_since.0 {
-                    0 => self.claim(agent, &claim, Arrival::New, io),
-                    since => self.claim(agent, &claim, Arrival::Late(since), io),
+                    0 => self.claim(agent, claim, None, Arrival::New, io),
+                    since => self.claim(agent, claim, None, Arrival::Late(since), io),
                 };
             }
             Request::Renew { version, asked_at } => {
@@ -143,6 +190,8 @@ impl SessionStore {
                 mut will,
                 is_published,
             } => {
+                will.take_if(|will| !self.place.owns(will.content.subject));
+                self.decide_will(token, will.map(|_| is_published.0), io);
                 if let Some(will) = will.take_if(|_| is_published.0) {
                     self.take_local_will((token, id), will.content, io);
                 }
@@ -161,6 +210,7 @@ impl SessionStore {
             | Request::Unsubscribe { token, .. }
             | Request::Received { token, .. }
             | Request::Done { token, .. }
+            | Request::Resume { token }
             | Request::Drained { token } => token,
         };
         // Any other connection has been told that it is dismissed.
@@ -182,6 +232,7 @@ impl SessionStore {
             }
             Request::Received { id, .. } => return self.note_received(key, id, io),
             Request::Done { id, .. } => return self.note_done(key, id, io),
+            Request::Resume { .. } => return self.resume(key),
             _ => return self.note_drained(key),
         };
         self.answer(key, reason);
@@ -232,7 +283,7 @@ impl SessionStore {
     pub(super) fn has_credit(&mut self, key: Key) -> bool {
         let agent = self.sessions[key]
             .address
-            .filter(|_| !self.leases.is_waiting(key))
+            .filter(|_| !self.sessions[key].is_paused && !self.leases.is_waiting(key))
             .and_then(|(id, _)| self.agents.get_mut(&id));
         agent.is_some_and(|agent| {
             let is_congested = agent.channel.is_congested();
@@ -274,6 +325,14 @@ impl SessionStore {
             true => Now::NEVER,
             false => now.after(SILENCE_MAX / 4),
         };
+    }
+
+    /// Ends all channels, and tells their agents.
+    pub(super) fn lose_all_agents(&mut self, io: &mut Io<'_>) {
+        while let Some((&id, agent)) = self.agents.first_key_value() {
+            send_reset(id, agent.channel.generation, io);
+            self.lose_agent(id, io);
+        }
     }
 
     /// Forgets an agent whose channel has ended. Its connections may claim their sessions again.

@@ -13,7 +13,7 @@
 
 use super::records::Record;
 use trunkline_base::codec::{Put, Take};
-use trunkline_configuration::config::mqtt::PRIVATE_PREFIX;
+use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, SESSION_STORES_MAX};
 
 /// A side begins no new work while the other side has not taken this many of its bytes.
 const CREDIT_BYTES: u64 = 2 << 20;
@@ -32,6 +32,13 @@ pub enum Kind {
     Beat,
     /// The session store has no such channel.
     Reset,
+    /// As `Open`, with the layout of an account that is spread. Earlier releases ignore this kind
+    /// and the next ones.
+    OpenSpread,
+    /// The first store's answer to an agent that has another layout.
+    Layout,
+    /// The count of session stores that the agent's server asks for.
+    Wish,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -73,8 +80,41 @@ pub fn store_subject(domain: &str) -> String {
     }
 }
 
+/// The same for the store with this index.
+pub fn subject_of_store(domain: &str, index: u8) -> String {
+    match index {
+        0 => store_subject(domain),
+        _ => format!("{}.{index}", store_subject(domain)),
+    }
+}
+
+/// Where a store listens to the other stores of its account.
+pub(super) fn siblings_subject(index: u8) -> String {
+    format!("{}.{index}.siblings", store_subject(""))
+}
+
+/// Where a new store gets the frames of its givers.
+pub(super) fn gifts_subject(index: u8) -> String {
+    format!("{}.{index}.gifts", store_subject(""))
+}
+
+/// The generation of a channel to the store with this index. So the answers of all stores can come
+/// on one subject.
+pub fn generation_of(number: u64, index: u8) -> u64 {
+    number * u64::from(SESSION_STORES_MAX) + u64::from(index)
+}
+
+pub fn store_of_generation(generation: u64) -> u8 {
+    generation.to_le_bytes()[0] % SESSION_STORES_MAX
+}
+
 pub fn agent_subject(agent: u64) -> String {
     format!("{PRIVATE_PREFIX}agent.{agent:x}")
+}
+
+/// Where an agent or a session store gets the answers of JetStream's API.
+pub fn answers_subject(agent: u64) -> String {
+    agent_subject(agent) + ".api"
 }
 
 /// Where the agents of the session store with this subject listen to each other.
@@ -89,7 +129,15 @@ pub fn witness_subject(witness: u64) -> String {
 
 impl<'a> Frame<'a> {
     pub fn read(mut bytes: &'a [u8]) -> Option<Frame<'a>> {
-        let kinds = [Kind::Open, Kind::Data, Kind::Beat, Kind::Reset];
+        let kinds = [
+            Kind::Open,
+            Kind::Data,
+            Kind::Beat,
+            Kind::Reset,
+            Kind::OpenSpread,
+            Kind::Layout,
+            Kind::Wish,
+        ];
         let kind = *kinds.get(usize::from(bytes.byte()?))?;
         let [agent, generation, offset, taken] = bytes.numbers()?;
         Some(Frame {
@@ -100,6 +148,24 @@ impl<'a> Frame<'a> {
             taken,
             bytes,
         })
+    }
+
+    /// The record of [`Channel::signal_with`].
+    pub fn record<T: Record<'a>>(&self) -> Option<T> {
+        T::read(&mut { self.bytes })
+    }
+
+    /// The same frame as a plain request for a channel.
+    pub(super) fn as_open(&self) -> Frame<'a> {
+        Frame {
+            kind: Kind::Open,
+            bytes: b"",
+            ..*self
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
     }
 
     /// Whether it may be one of many that a long record takes.
@@ -205,6 +271,22 @@ impl Channel {
         let mut frame = vec![kind as u8];
         frame.numbers(&[self.agent, self.generation, self.sent, self.told]);
         frame
+    }
+
+    /// The same with a record that is no part of the stream of bytes.
+    pub fn signal_with<'a>(&self, kind: Kind, record: &impl Record<'a>) -> Vec<u8> {
+        let mut frame = self.signal(kind);
+        record.write(&mut frame);
+        frame
+    }
+
+    /// The records of a channel that has sent nothing.
+    pub fn into_unsent(self) -> Input {
+        assert_eq!(self.sent, 0, "the channel was never open");
+        Input {
+            bytes: self.output,
+            read: 0,
+        }
     }
 
     /// Sends all that was pushed, in one frame at least.

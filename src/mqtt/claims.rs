@@ -3,7 +3,7 @@
 //! Invariant: a will is published once, by the session store, unless its client has said goodbye or
 //! has come back within the delay, or a server that is cut off has published it (`wills`).
 
-use super::records::{Added, Claim, Content, News, Note, Record, SessionSettings, Will};
+use super::records::{Added, Claim, Content, Join, News, Note, Record, SessionSettings, Will};
 use super::session::{Kept, Session};
 use super::wills::stamped_headers;
 use super::{Io, Key, SECOND, SessionStore, state_of};
@@ -106,8 +106,18 @@ impl SessionStore {
         self.by_number.insert(self.last_number, key);
     }
 
-    /// Grants or refuses a claim.
-    pub(super) fn claim(&mut self, agent: u64, claim: &Claim<'_>, how: Arrival, io: &mut Io<'_>) {
+    /// Grants or refuses a claim. A further store gets the first one's grant as `join`.
+    pub(super) fn claim(
+        &mut self,
+        agent: u64,
+        mut claim: Claim<'_>,
+        join: Option<&Join<'_>>,
+        how: Arrival,
+        io: &mut Io<'_>,
+    ) {
+        claim
+            .will
+            .take_if(|will| !self.place.owns(will.content.subject));
         io.log.meter.count(price::SESSION);
         let (handle, is_persistent) = (claim.handle, claim.terms.expiry_seconds > 0);
         let mut known = self.with_id(claim.id);
@@ -120,7 +130,7 @@ impl SessionStore {
         };
         // Its dismissal may have been lost with a channel.
         let is_displaced = claim.is_renewal && (known.is_some() || is_persistent)
-            || is_late && known.is_some_and(|key| self.sessions[key].claimed_at > claimed_at)
+            || is_late && known.is_some_and(|key| self.sessions[key].stamp.claimed_at > claimed_at)
             || self.mourned.tokens.contains(&claim.token);
         let refusal = if claim.id.is_empty() || claim.id.contains(&0) {
             Some(Reason::INVALID_CLIENT_ID)
@@ -135,9 +145,11 @@ impl SessionStore {
         };
         if let Some(Reason(reason)) = refusal {
             return self.tell_agent(agent, &News::Dismissed { handle, reason });
+        } else if let Some(news) = join.and_then(|join| self.refuse_join(known, &claim, join)) {
+            return self.tell_agent(agent, &news);
         }
         if let Some(key) = known.filter(|_| !is_same) {
-            if how == Arrival::New && self.defer(key, agent, claim, io.time.now) {
+            if how == Arrival::New && self.defer(key, agent, (&claim, join), io.time.now) {
                 return;
             } else if is_late {
                 self.expect_local_will(key, io);
@@ -155,6 +167,11 @@ impl SessionStore {
                 self.mourned.insert(session.token, io.time.wall);
             }
         }
+        let stamp = match join {
+            _ if is_same => None,
+            Some(join) => Some(join.stamp),
+            None => Some(self.new_stamp(known, claimed_at, io)),
+        };
         let key = known.unwrap_or_else(|| self.begin(claim.id, is_persistent, io));
         self.detach(key);
         let held = Note::Held {
@@ -167,27 +184,35 @@ impl SessionStore {
         let is_unchanged = is_same && self.sessions[key].is_held();
         match known {
             Some(_) if is_unchanged => {}
-            Some(_) => self.note(key, held),
+            Some(_) => {
+                self.note(key, held);
+                stamp.into_iter().for_each(|it| self.note_stamp(key, it));
+            }
             None => {
+                self.sessions[key].stamp = stamp.expect("it is another connection");
                 self.sessions[key].apply(&held);
                 self.save(key, &mut io.log);
             }
+        }
+        if let Some(join) = join {
+            self.set_subscriptions(key, join.subscriptions, io);
         }
         // A connection claims again if its channel has ended before the answer.
         let session = &mut self.sessions[key];
         session.is_new = known.is_none() || is_same && session.is_new && !claim.is_renewal;
         session.outbox_bytes_max = claim.outbox_bytes_max;
-        if !is_same {
-            session.claimed_at = claimed_at;
-        }
         let has_session = !session.is_new;
         let walks = session.flow.as_ref().map_or(0, |flow| flow.walks.len());
         self.attach(key, (agent, handle));
         for shared in self.partners(key).collect::<Vec<_>>() {
             self.greet_peers(shared, io);
         }
-        let mut subscriptions = Vec::new();
-        let kept = self.sessions[key].kept.iter().filter(|_| !claim.is_renewal);
+        let (mut subscriptions, mut accepted) = (Vec::new(), Vec::new());
+        let grant = Added(self.pause(key, &mut accepted, io.time.now));
+        let kept = self.sessions[key]
+            .kept
+            .iter()
+            .filter(|_| !claim.is_renewal && join.is_none());
         for (subscription, _) in kept.flat_map(|kept| kept.subscriptions()) {
             subscription.write(&mut subscriptions);
         }
@@ -198,6 +223,7 @@ impl SessionStore {
             walks: u32::try_from(walks).expect("they have a limit"),
             subscriptions: &subscriptions,
             can_queue: Added(true),
+            grant,
         };
         self.tell_agent(agent, &granted);
     }
@@ -220,6 +246,7 @@ impl SessionStore {
         self.set_due(key, None);
         self.guests.remove_all_of(key);
         self.leases.forget_connection(key);
+        self.lagging.remove(&key);
         let session = &mut self.sessions[key];
         self.by_token
             .remove(self.hasher.hash_one(session.token), key);
@@ -346,7 +373,7 @@ impl SessionStore {
         }
     }
 
-    fn publish_will(&mut self, content: Content<'_>, io: &mut Io<'_>) {
+    pub(super) fn publish_will(&mut self, content: Content<'_>, io: &mut Io<'_>) {
         let headers = &*stamped_headers(content, io.time.wall);
         let (will, next) = (Content { headers, ..content }, io.log.next_sequence());
         self.inject(b"", will, false, io);

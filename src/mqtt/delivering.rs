@@ -7,6 +7,7 @@
 //!   before `PUBREL`. So no message of QoS 2 comes under two identifiers, or after its release.
 //! - Retained messages come behind those that were queued before their subscription.
 
+use super::layout::ids_of;
 use super::records::{Addition, Content, Delivery, News, Note, Retain, Sent};
 use super::session::{Flow, Session, Subscribed};
 use super::storing::Removal;
@@ -15,10 +16,10 @@ use trunkline_base::budget::price;
 use trunkline_base::fnv;
 use trunkline_jetstream::stream::Rest;
 use trunkline_log::{Lookup, Sequence, Stored};
+use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::properties::{self, Value};
 use trunkline_protocols::protocol::mqtt::topic;
-use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
 
 /// Bytes of unacknowledged messages from which on a client gets no further one.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
@@ -86,6 +87,15 @@ impl<'a> Loaded<'a> {
             .is_some_and(|seconds| seconds <= self.age_seconds)
     }
 
+    /// These headers for a store that counts the expiry anew.
+    pub(super) fn with_time_left(&self, block: Vec<u8>) -> Vec<u8> {
+        let Some(seconds) = self.envelope.expiry else {
+            return block;
+        };
+        let left = seconds.saturating_sub(self.age_seconds).to_string();
+        headers::with(&block, "Nmqtt-Expiry", left.as_bytes())
+    }
+
     /// The delivery for these subscriptions together. `None` if there is none.
     fn delivery(
         &self,
@@ -122,7 +132,8 @@ impl Session {
     }
 
     fn has_window(&self) -> bool {
-        let max = self.terms.in_flight_max.clamp(1, KEPT_ID_MAX - 1);
+        let ids = ids_of(self.store);
+        let max = self.terms.in_flight_max.clamp(1, ids.end() - ids.start());
         let is_open = |flow: &Flow| {
             flow.unsent == 0
                 && flow.in_flight.len() < max.into()
@@ -205,7 +216,10 @@ impl SessionStore {
             });
             match steps.find(|step| *step != Step::Done) {
                 Some(Step::Reading) => self.reading.push(key),
-                Some(_) => self.rest(key),
+                Some(_) => {
+                    self.rest(key);
+                    self.review_lag(key, io);
+                }
                 None => self.wake(key),
             }
         }
@@ -473,6 +487,7 @@ impl SessionStore {
         walk.found.pop();
         let message = stored.and_then(|stored| Loaded::of(&stored, wall));
         let message = message.filter(|it| topic::matches(&walk.pattern, it.content.subject));
+        let message = message.filter(|it| self.place.owns(it.content.subject));
         let subscribed = walk.subscribed;
         if walk.next.is_some() {
             self.note_addition(key, &Addition::WalkPassed { next: listed + 1 });

@@ -352,11 +352,8 @@ impl SessionStore {
 /// with the time that it has left.
 fn write_offered(message: &Loaded<'_>, id: &[u8], into: &mut Vec<u8>) {
     let only = format!("+{}", mark_of(id));
-    let mut block = headers::with(message.content.headers, GROUPS, only.trim_end().as_bytes());
-    if let Some(seconds) = message.envelope.expiry {
-        let left = seconds.saturating_sub(message.age_seconds).to_string();
-        block = headers::with(&block, "Nmqtt-Expiry", left.as_bytes());
-    }
+    let block = headers::with(message.content.headers, GROUPS, only.trim_end().as_bytes());
+    let block = message.with_time_left(block);
     let content = Content {
         headers: &block,
         ..message.content

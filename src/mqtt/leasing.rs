@@ -52,6 +52,9 @@ pub(super) struct Leases {
 struct Holder {
     until: Now,
     confirmed: u64,
+    /// The version at its last grant on this channel. It must confirm that for the next one, so an
+    /// agent behind a backlog delays no answer for more than two leases.
+    owed: u64,
     /// Whether it has got the filters on its present channel, and all changes since.
     is_briefed: bool,
 }
@@ -94,7 +97,7 @@ impl Leases {
 
     pub(super) fn forget_channel(&mut self, agent: u64) {
         if let Some(holder) = self.holders.get_mut(&agent) {
-            holder.is_briefed = false;
+            (holder.is_briefed, holder.owed) = (false, 0);
         }
     }
 
@@ -117,7 +120,7 @@ impl Leases {
 impl SessionStore {
     /// The start is over. Agents on other servers may still have leases of an earlier run.
     pub(super) fn inherit_leases(&mut self, io: &Io<'_>) {
-        if self.has_peers() && !self.leases.is_young(io.time.wall) {
+        if self.place.index == 0 && self.has_peers() && !self.leases.is_young(io.time.wall) {
             self.leases.inherited_until = io.time.now.after(LEASE);
         }
     }
@@ -205,9 +208,9 @@ impl SessionStore {
         if self.agents[&agent].untaken_bytes() > BEHIND_BYTES_MAX {
             return;
         }
-        let asked_at = asked_at.filter(|_| !is_too_early);
+        let asked_at = asked_at.filter(|_| !is_too_early && version >= holder.owed);
         if asked_at.is_some() {
-            holder.until = io.time.now.after(LEASE);
+            (holder.until, holder.owed) = (io.time.now.after(LEASE), self.leases.version);
         }
         if !std::mem::replace(&mut holder.is_briefed, true) {
             let mut all = Vec::new();

@@ -2,7 +2,8 @@
 //!
 //! The *session store* of an account's MQTT clients: it says who has a client id, and keeps
 //! persistent sessions, their messages, retained messages and wills. It is a part of the stream
-//! [`STREAM`], and runs where that stream leads (docs/decisions/0027).
+//! [`STREAM`], and runs where that stream leads (docs/decisions/0027). The topics of an account can
+//! be spread over further stores, each with a stream of its own (docs/decisions/0042).
 //!
 //! On each shard with clients, an *agent* speaks for them, over a *channel* of NATS messages.
 //!
@@ -28,6 +29,11 @@
 //! | `peers` | copies for, and from, the sessions of other JetStreams |
 //! | `sharing` | shared subscriptions with members in several JetStreams |
 //! | `handing_over` | their messages on the way to a store with a connected member |
+//! | [`layout`] | which of several stores has a topic or a packet identifier |
+//! | `joining` | one session in several stores |
+//! | `place` | a store's place among them, and its part in a spreading |
+//! | `growing` | the first store leads a spreading |
+//! | `giving` | sessions and retained messages on their way to new stores |
 //! | `loading` | the start from a log |
 //! | [`stored`] | the log as a migration reads and writes it |
 //!
@@ -57,12 +63,17 @@ mod claims;
 mod cover;
 mod delivering;
 mod expiring;
+mod giving;
+mod growing;
 mod guests;
 mod handing_over;
+mod joining;
+pub mod layout;
 pub mod lease;
 mod leasing;
 mod loading;
 mod peers;
+mod place;
 pub mod records;
 mod service;
 mod session;
@@ -82,7 +93,9 @@ use guests::Guests;
 use handing_over::Receipts;
 use hashbrown::HashMap;
 use leasing::Leases;
-use records::{ADDITION, Addition, Content, Note, Record, packed};
+use peers::WaitingCopies;
+use place::Place;
+use records::{ADDITION, Addition, Content, Note, Record, Standing, packed};
 use serde_json::{Value, json};
 pub use service::MqttFactory;
 use session::Session;
@@ -103,11 +116,13 @@ use trunkline_jetstream::patterns::Patterns;
 use trunkline_jetstream::stream::Rest;
 use trunkline_jetstream::stream::service::{Publish, ServiceLog};
 use trunkline_log::{Log, SavedState, Sequence};
+use wills::UndecidedWills;
 pub use wills::headers_of_local_will;
 
 pub const STREAM: &str = "$MQTT_keeper";
 
-/// The prefix of the name of a session's state in the log. The session's number follows.
+/// The prefix of the name of a session's state in the log. The session's number follows. The state
+/// with the number 0 has the [`Standing`] of the store.
 const STATE: &str = ".mqtt";
 
 const SECOND: u64 = 1_000_000_000;
@@ -120,6 +135,15 @@ pub struct SessionStore {
     /// The id of this session store. It is the same after a restart and on each replica, and never
     /// 0.
     id: u64,
+    place: Place,
+    /// The turn of the last claim that this run has stamped, or 0.
+    last_turn: u64,
+    /// How often this run has begun to give.
+    givings: u64,
+    /// The sessions whose connections await the end of their lag, and when they are looked at.
+    lagging: BTreeSet<Key>,
+    review_lag_at: Now,
+    copies: WaitingCopies,
     hasher: Keyed,
     sessions: Slab<Session>,
     by_id: KeyTable,
@@ -151,6 +175,7 @@ pub struct SessionStore {
     last_offer: u64,
     receipts: Receipts,
     mourned: Mourned,
+    undecided_wills: UndecidedWills,
     /// Bytes of the wills that were retained without room, since there last was some.
     will_overdraft: usize,
     takeovers: Takeovers,
@@ -193,10 +218,19 @@ impl std::fmt::Debug for Io<'_> {
 
 /// The configuration of [`STREAM`], as JetStream's API takes it.
 pub fn stream_config(replicas: usize) -> Value {
+    stream_config_of(0, replicas)
+}
+
+/// The same for the store with this index.
+pub fn stream_config_of(index: u8, replicas: usize) -> Value {
+    let subject = match index {
+        0 => format!("{PRIVATE_PREFIX}none"),
+        _ => format!("{PRIVATE_PREFIX}none.{index}"),
+    };
     json!({
-        "name": STREAM,
+        "name": layout::stream_of(index),
         "description": "Sessions, queued and retained messages of MQTT clients",
-        "subjects": [format!("{PRIVATE_PREFIX}none")],
+        "subjects": [subject],
         "storage": "file",
         "num_replicas": replicas,
         "duplicate_window": SECOND,
@@ -211,7 +245,7 @@ pub fn is_state(name: &[u8]) -> bool {
 
 /// Whether a start could read such a state.
 pub fn is_readable(saved: &SavedState) -> bool {
-    Session::read(0, saved).is_some()
+    Session::read(0, saved).is_some() || Standing::of_state(saved).is_some()
 }
 
 fn number_in(state: &[u8]) -> Option<u64> {
@@ -226,9 +260,23 @@ fn state_of(number: u64) -> Vec<u8> {
 impl SessionStore {
     /// `created` is the time of the stream, and `seed` a secret.
     pub fn new(log: &Log, created: i64, seed: u64) -> SessionStore {
-        let states = log.states().keys().filter(|name| is_state(name));
+        SessionStore::with_index(0, log, created, seed)
+    }
+
+    /// The same for any store of an account.
+    pub fn with_index(index: u8, log: &Log, created: i64, seed: u64) -> SessionStore {
+        let standing = Standing::of_log(log).map(|_| 0);
+        let states = log.states().keys();
+        let states = states.filter(|name| is_state(name) && number_in(name) != standing);
+        let place = Place::new(index, log, created.unsigned_abs());
         SessionStore {
-            id: created.unsigned_abs() % SECOND + 1,
+            id: place.standing.family % SECOND + 1,
+            place,
+            last_turn: 0,
+            givings: 0,
+            lagging: BTreeSet::new(),
+            review_lag_at: Now::NEVER,
+            copies: WaitingCopies::default(),
             hasher: Keyed::with_seed(seed),
             sessions: Slab::new(),
             by_id: KeyTable::new(),
@@ -255,6 +303,7 @@ impl SessionStore {
             last_offer: 0,
             receipts: Receipts::default(),
             mourned: Mourned::default(),
+            undecided_wills: UndecidedWills::default(),
             will_overdraft: 0,
             takeovers: Takeovers::default(),
             published: Vec::new(),
@@ -282,12 +331,21 @@ impl SessionStore {
         if !self.is_loaded() {
             return self.load_some(io);
         }
+        let mut rest = self.run_spreading(io);
         self.review_will_overdraft(io);
         self.review_agents(io);
-        let mut rest = self.follow_requests(io).or(self.run_due(io));
-        rest = rest.or(self.finish_late_takeovers(io));
-        self.review_leases(io);
-        rest = rest.or(self.deliver_some(io)).or(self.expire_some(io));
+        rest = rest.or(self.follow_requests(io));
+        let is_serving = self.place.is_serving();
+        if is_serving {
+            rest = rest.or(self.run_due(io)).or(self.finish_late_takeovers(io));
+            rest = rest
+                .or(self.publish_late_wills(io))
+                .or(self.store_some_copies(io));
+            self.review_leases(io);
+            self.wake_lagging(io);
+            rest = rest.or(self.deliver_some(io)).or(self.expire_some(io));
+            rest = rest.or(self.sweep_some(io));
+        }
         rest = rest.or(self.remove_some(io));
         for (number, notes) in std::mem::take(&mut self.notes) {
             io.log.change_state(&state_of(number), &notes);
@@ -309,7 +367,7 @@ impl SessionStore {
             self.by_number.len() <= self.sessions.len(),
             "each number has its session"
         );
-        if self.ready.is_empty() {
+        if self.ready.is_empty() || !is_serving {
             rest
         } else {
             Rest::More
@@ -318,12 +376,20 @@ impl SessionStore {
 
     /// When [`SessionStore::run`] has something to do, if no event comes first.
     pub fn next_time(&self, time: Moment) -> Now {
+        let always = self.review_at.min(self.place.repeat_at);
+        if !self.place.is_serving() {
+            return always;
+        }
         let wait = |at: u64| Duration::from_nanos(at.saturating_sub(time.wall));
         let all = [self.due.first().map(|(at, _)| *at), self.expiries.next()];
         let due = all.into_iter().flatten().min();
         let due = due.filter(|_| self.is_loaded()).map(wait);
-        let next = self.review_at.min(self.takeovers.next_time());
-        let next = next.min(self.leases.next_time());
+        let next = always
+            .min(self.takeovers.next_time())
+            .min(self.review_lag_at);
+        let next = next
+            .min(self.leases.next_time())
+            .min(self.undecided_wills.next_time());
         due.map_or(next, |wait| time.now.after(wait).min(next))
     }
 

@@ -39,13 +39,18 @@ impl SessionStore {
             for pattern in replaced_in(&self.sessions[key]) {
                 self.end_queueing(key, b"", &pattern, io);
             }
-            match &self.sessions[key] {
-                session if session.as_group().is_some() => self.wake(key),
-                session if session.is_held() => self.await_renewal(key, io.time.wall),
-                _ => self.plan_end(key),
-            }
+            self.plan_without_connection(key, io.time.wall);
         }
         Rest::More
+    }
+
+    /// Plans the next step of a session, when the store begins to serve.
+    pub(super) fn plan_without_connection(&mut self, key: Key, wall: u64) {
+        match &self.sessions[key] {
+            session if session.as_group().is_some() => self.wake(key),
+            session if session.is_held() => self.await_renewal(key, wall),
+            _ => self.plan_end(key),
+        }
     }
 
     fn load_session(&mut self, name: &[u8], io: &mut Io<'_>) {

@@ -1,14 +1,18 @@
 //! Copies for the sessions of other JetStreams, behind leaf nodes or on nats-servers.
 //!
 //! Their streams and this session store listen to the subjects under which nats-server stores
-//! messages, and the copies have its headers.
+//! messages, and the copies have its headers. Of several stores, only the first listens, and passes
+//! each copy on to the store of its topic.
 //!
 //! Invariant: a session store sends copies of its own clients' messages only, so none goes round.
 
-use super::records::Content;
+use super::records::{Content, Record, Sibling, packed};
 use super::sharing::PEERS;
 use super::storing::fits;
 use super::{Io, QUEUED, RETAINED, SessionStore};
+use std::collections::VecDeque;
+use trunkline_base::budget::price;
+use trunkline_jetstream::stream::Rest;
 use trunkline_log::MESSAGE_BYTES_MAX;
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::{self, Envelope};
@@ -18,6 +22,14 @@ use trunkline_protocols::protocol::mqtt::{Reason, topic};
 /// The flags of `PUBLISH` in hexadecimal, behind a minus for a deletion.
 const FLAGS: &str = "Nmqtt-RFlags";
 const TOPIC: &str = "Nmqtt-RTopic";
+const WAITING_BYTES_MAX: usize = 32 << 20;
+
+/// The copies that wait for the next run, or for the end of a spreading.
+#[derive(Debug, Default)]
+pub(super) struct WaitingCopies {
+    all: VecDeque<Box<[u8]>>,
+    bytes: usize,
+}
 
 impl SessionStore {
     /// Turns the copies on, for a server with links. `site` tells its JetStream from others, and is
@@ -69,11 +81,54 @@ impl SessionStore {
     /// Takes a message to one of the subjects for copies or words. [`SessionStore::run`] must
     /// follow.
     pub fn take_copy(&mut self, copy: Content<'_>, io: &mut Io<'_>) {
-        let mut envelope = Envelope::read(copy.headers);
+        let (envelope, is_serving) = (Envelope::read(copy.headers), self.place.is_serving());
         if !self.is_loaded() || envelope.store_id == self.id {
             return;
-        } else if copy.subject.starts_with(PEERS.as_bytes()) {
-            return self.take_part(copy.payload, io);
+        }
+        match copy.subject.starts_with(PEERS.as_bytes()) {
+            true if is_serving => self.take_part(copy.payload, io),
+            true => {}
+            false if is_serving && self.copies.all.is_empty() => {
+                self.store_copy(copy, envelope, io)
+            }
+            false => self.keep_copy(copy),
+        }
+    }
+
+    pub(super) fn keep_copy(&mut self, copy: Content<'_>) {
+        if self.copies.bytes > WAITING_BYTES_MAX {
+            return self
+                .warn("has no room for a message of another server, and drops it".to_owned());
+        }
+        let bytes = packed(&copy);
+        self.copies.bytes += bytes.len();
+        self.copies.all.push_back(bytes);
+    }
+
+    /// Does one slice of the copies that wait.
+    #[inline]
+    pub(super) fn store_some_copies(&mut self, io: &mut Io<'_>) -> Rest {
+        let slice = io.log.slice();
+        while let Some(bytes) = self.copies.all.pop_front() {
+            self.copies.bytes -= bytes.len();
+            io.log
+                .meter
+                .count(price::STORED + bytes.len() / price::COPIED);
+            let copy = Content::read(&mut &bytes[..]).expect("it was written here");
+            self.store_copy(copy, Envelope::read(copy.headers), io);
+            if io.log.meter.has_reached(slice) {
+                return Rest::More;
+            }
+        }
+        Rest::Idle
+    }
+
+    fn store_copy(&mut self, copy: Content<'_>, mut envelope: Envelope<'_>, io: &mut Io<'_>) {
+        let mut subjects = [QUEUED, RETAINED].into_iter();
+        let subject = subjects.find_map(|prefix| copy.subject.strip_prefix(prefix));
+        let index = self.place.layout().store_of(subject.unwrap_or_default());
+        if index != self.place.index {
+            return self.tell_sibling(index, &Sibling::Copy { content: copy }, io);
         } else if let Some(subject) = copy.subject.strip_prefix(QUEUED) {
             if self.store(Content { subject, ..copy }, io) == Reason::QUOTA_EXCEEDED {
                 self.warn("has no room for a message of another server, and drops it".to_owned());

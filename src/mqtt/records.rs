@@ -287,6 +287,133 @@ record! {
 }
 
 record! {
+    /// The session stores of an account.
+    struct Layout {
+        /// When the first stream was created. 0 if that is the only one.
+        family: u64,
+        count: u8,
+    }
+}
+
+record! {
+    /// The first session store's word on a connection and its session.
+    struct Stamp {
+        /// The turn of the connection with which the session has begun.
+        birth: u64,
+        /// Orders the connections of an account that is spread. Otherwise 0.
+        turn: u64,
+        /// When the connection has come, since the Unix epoch. 0 if that is unknown.
+        claimed_at: u64,
+    }
+}
+
+record! {
+    /// The session as the first store has granted it.
+    struct Join<'a> {
+        stamp: Stamp,
+        /// One [`Subscription`] after the other.
+        subscriptions: &'a [u8],
+    }
+}
+
+/// The part of a session that is older than the last spreading.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Lag {
+    #[default]
+    None = 0,
+    /// Messages whose topics may be with another store by now.
+    Messages = 1,
+    /// Also messages in flight with the packet identifiers of other stores.
+    Identifiers = 2,
+}
+
+impl<'a> Record<'a> for Lag {
+    fn write(&self, into: &mut Vec<u8>) {
+        into.push(*self as u8);
+    }
+
+    fn read(from: &mut &'a [u8]) -> Option<Lag> {
+        let all = [Lag::None, Lag::Messages, Lag::Identifiers];
+        all.get(usize::from(from.byte()?)).copied()
+    }
+}
+
+record! {
+    /// The state of a session in one of several stores.
+    struct Grant<'a> {
+        stamp: Stamp,
+        /// [`News::CaughtUp`] follows a lag.
+        lag: Lag,
+        /// The identifiers of the QoS 2 messages that the client has yet to release.
+        accepted: &'a [u8],
+    }
+}
+
+record! {
+    /// A session as a new store gets it.
+    struct Heir<'a> {
+        id: &'a [u8],
+        token: u64,
+        terms: SessionSettings,
+        /// As in [`Note::Held`]. `None` for a session that is not in the log.
+        left_at: Option<u64>,
+        will: Option<Will<'a>>,
+        stamp: Stamp,
+        subscriptions: &'a [u8],
+        /// One [`Addition::WalkBegun`] after the other.
+        walks: &'a [u8],
+    }
+}
+
+record! {
+    /// The log's record of a store's place among those of its account.
+    struct Standing {
+        family: u64,
+        count: u8,
+        /// Above `count` while the account is being spread.
+        target: u8,
+        /// The givers that have finished, one bit each.
+        received: u32,
+        /// The messages before this one are older than the last spreading.
+        since: u64,
+        /// How many runs of the first store have stamped claims.
+        runs: u32,
+    }
+}
+
+record! {
+    /// The first store's [`Standing`], and the index of the store that is to give now.
+    struct Plan {
+        family: u64,
+        count: u8,
+        target: u8,
+        giver: u8,
+        wants_report: bool,
+    }
+}
+
+record! {
+    /// The [`Standing`] of a further store.
+    struct Report {
+        index: u8,
+        family: u64,
+        target: u8,
+        received: u32,
+        wants_plan: bool,
+    }
+}
+
+record! {
+    /// A message between two session stores of one account. It travels in [`Part`]s.
+    enum Sibling {
+        Plan = 0 { plan: Plan },
+        Report = 1 { report: Report },
+        /// The copy of a message of another JetStream, for the store of its topic.
+        Copy = 2 { content: Content<'a> },
+    }
+}
+
+record! {
     /// An agent's request. `Publish` to `Unsubscribe` get one [`News::Answer`] each.
     enum Request {
         /// `alone_since`: when a server that was cut off has accepted the connection, or 0.
@@ -315,6 +442,16 @@ record! {
         /// The agent has this version of the filters. With the time of its own clock, it asks for a
         /// lease. Only after [`Briefing::Welcome`].
         Renew = 10 { version: u64, asked_at: Option<u64> },
+        /// The claim at a further store. It has a clean start unless the first one had the session.
+        Join = 11 { claim: Claim<'a>, join: Join<'a> },
+        /// One of several stores may begin to send messages.
+        Resume = 12 { token: u64 },
+        /// A retained message of QoS 0 that has waited while the layout has changed.
+        Retain = 13 { content: Content<'a> },
+        /// The requests of the store with the index `from`, which gives to a new one.
+        GiveSession = 14 { from: u8, heir: Heir<'a> },
+        GiveRetained = 15 { from: u8, content: Content<'a> },
+        Given = 16 { from: u8 },
     }
 }
 
@@ -358,10 +495,11 @@ record! {
     enum News {
         /// `subscriptions` has one [`Subscription`] after the other. So many `walks` of an earlier
         /// connection go on, and each ends with [`News::Walked`]. `can_queue`: the session store
-        /// knows the option of a subscription that asks for a queue.
+        /// knows the option of a subscription that asks for a queue. Each of several stores has a
+        /// `grant`.
         Granted = 0 {
             handle: u64, store_id: u64, has_session: bool, walks: u32, subscriptions: &'a [u8],
-            can_queue: Added<bool>
+            can_queue: Added<bool>, grant: Added<Option<Grant<'a>>>
         },
         /// The connection does not hold its session. With a reason code of MQTT 5.
         Dismissed = 1 { handle: u64, reason: u8 },
@@ -374,6 +512,10 @@ record! {
         Walked = 6 { handle: u64 },
         /// A shared subscription of the connection has a queue, which it must ask for too.
         Join = 7 { handle: u64, group: &'a [u8], pattern: &'a [u8] },
+        /// A further store lacks the session that is to be resumed.
+        Missing = 8 { handle: u64 },
+        /// The session has no [`Lag`] any more.
+        CaughtUp = 9 { handle: u64 },
     }
 }
 
@@ -416,6 +558,7 @@ record! {
         WalkPassed = 1 { next: u64 },
         /// The first walk for this pattern is over.
         WalkEnded = 2 { pattern: &'a [u8] },
+        Stamped = 3 { stamp: Stamp },
     }
 }
 
@@ -434,6 +577,8 @@ impl News<'_> {
         | News::Release { handle, .. }
         | News::Join { handle, .. }
         | News::Mark { handle }
+        | News::Missing { handle }
+        | News::CaughtUp { handle }
         | News::Walked { handle }) = *self;
         handle
     }

@@ -1,16 +1,25 @@
 //! Runs the session store as the service of its stream. *Hot path* of MQTT.
 
-use super::channel::{store_subject, witness_subject};
+use super::channel::{
+    agent_subject, answers_subject, gifts_subject, siblings_subject, subject_of_store,
+    witness_subject,
+};
+use super::layout::{each, index_of, stream_of};
 use super::records::Content;
-use super::{Io, PEERS, STREAM, SessionStore, is_readable, is_state, peer_subject};
+use super::{Io, PEERS, SessionStore, is_readable, is_state, peer_subject, stream_config_of};
+use serde_json::json;
 use std::collections::VecDeque;
 use trunkline_base::clock::Now;
 use trunkline_configuration::config::mqtt::COPY_PREFIXES;
+use trunkline_jetstream::api::SPREAD_SESSIONS_LEVEL;
+use trunkline_jetstream::config::StreamConfig;
 use trunkline_jetstream::consumer::Moment;
 use trunkline_jetstream::stream::service::{
     Service, ServiceContext, ServiceFactory, ServiceSubscription, StateFormat, Traffic,
 };
-use trunkline_jetstream::stream::{Publication, Rest, StreamEffect, StreamSubscription};
+use trunkline_jetstream::stream::{
+    OutboundMessage, Publication, Rest, StreamEffect, StreamSubscription,
+};
 
 /// Registers MQTT with JetStream.
 #[derive(Debug)]
@@ -18,11 +27,14 @@ pub struct MqttFactory;
 
 impl ServiceFactory for MqttFactory {
     fn claims(&self, stream: &str) -> bool {
-        stream == STREAM
+        index_of(stream).is_some()
     }
 
-    fn create(&self, _stream: &str) -> Box<dyn Service> {
-        Box::<MqttService>::default()
+    fn create(&self, stream: &str) -> Box<dyn Service> {
+        Box::new(MqttService {
+            index: index_of(stream).expect("it has claimed the stream"),
+            ..MqttService::default()
+        })
     }
 
     fn state_format(&self) -> Option<StateFormat> {
@@ -48,6 +60,13 @@ const PEERS_TO_OWN: StreamSubscription = subscription(5, Traffic::Copies);
 /// It gets no messages. Agents see by it that this run of the session store lasts.
 const WITNESS: StreamSubscription = subscription(6, Traffic::Frames);
 
+/// The other stores of the account: their messages, their frames as givers and as receivers.
+const SIBLINGS: StreamSubscription = subscription(7, Traffic::Siblings);
+const GIVERS: StreamSubscription = subscription(8, Traffic::Siblings);
+const RECEIVERS: StreamSubscription = subscription(9, Traffic::Siblings);
+/// JetStream's answers to the creation of their streams.
+const CREATIONS: StreamSubscription = subscription(10, Traffic::Answers);
+
 /// A subject that any listener for all copies matches.
 const SOME_COPY: &[u8] = b"$MQTT.msgs.any";
 
@@ -64,16 +83,20 @@ const fn subscription(kind: u8, traffic: Traffic) -> StreamSubscription {
 struct MqttService {
     /// `None` while the stream does not serve.
     store: Option<SessionStore>,
+    index: u8,
     is_listening: bool,
+    hears_siblings: bool,
+    /// The id under which it listens to other JetStreams, or 0.
+    peer_id: u64,
     effects: VecDeque<StreamEffect>,
 }
 
 impl Service for MqttService {
     fn run(&mut self, _account: &str, context: ServiceContext<'_>) -> Rest {
-        let server = context.server;
+        let (server, config, index) = (context.server, context.config, self.index);
         let store = self.store.get_or_insert_with(|| {
             let (created, seed) = (context.created.nanos(), context.random.next_u64());
-            let mut store = SessionStore::new(&context.log, created, seed);
+            let mut store = SessionStore::with_index(index, &context.log, created, seed);
             server.site.into_iter().for_each(|site| store.join(site));
             store
         });
@@ -81,26 +104,52 @@ impl Service for MqttService {
         if store.is_loaded() && !std::mem::replace(&mut self.is_listening, true) {
             let domain = Some(&*server.domain).filter(|it| !it.is_empty());
             self.effects.extend([
-                StreamEffect::Listen(AGENTS, Some(store_subject(""))),
-                StreamEffect::Listen(AGENTS_OF_DOMAIN, domain.map(store_subject)),
+                StreamEffect::Listen(AGENTS, Some(subject_of_store("", index))),
+                StreamEffect::Listen(
+                    AGENTS_OF_DOMAIN,
+                    domain.map(|it| subject_of_store(it, index)),
+                ),
                 StreamEffect::Listen(WITNESS, Some(witness_subject(store.leases.witness))),
             ]);
             let copies = [QUEUED_COPIES, RETAINED_COPIES]
                 .into_iter()
-                .zip(COPY_PREFIXES);
+                .zip(COPY_PREFIXES)
+                .filter(|_| index == 0);
             let effects =
                 copies.map(|(it, prefix)| StreamEffect::Listen(it, Some(format!("{prefix}>"))));
-            let effects = effects.chain([
-                StreamEffect::Listen(PEERS_TO_ALL, Some(PEERS.to_owned())),
-                StreamEffect::Listen(PEERS_TO_OWN, Some(peer_subject(store.id()))),
-            ]);
+            let effects =
+                effects.chain([StreamEffect::Listen(PEERS_TO_ALL, Some(PEERS.to_owned()))]);
             self.effects
                 .extend(effects.filter(|_| server.site.is_some()));
         }
-        let has_listeners = store.has_peers() && context.clients.has_further_recipient(SOME_COPY);
+        let has_listeners =
+            index == 0 && store.has_peers() && context.clients.has_further_recipient(SOME_COPY);
         let io = &mut io_of(context);
         store.note_peers(has_listeners, io);
-        store.run(io)
+        let rest = store.run(io);
+        if !self.is_listening {
+            return rest;
+        }
+        let witness = store.leases.witness;
+        if store.has_peers()
+            && std::mem::replace(&mut self.peer_id, store.peer_id()) != self.peer_id
+        {
+            let subject = peer_subject(self.peer_id);
+            self.effects
+                .push_back(StreamEffect::Listen(PEERS_TO_OWN, Some(subject)));
+        }
+        if store.place.has_siblings() && !std::mem::replace(&mut self.hears_siblings, true) {
+            self.effects.extend([
+                StreamEffect::Listen(SIBLINGS, Some(siblings_subject(index))),
+                StreamEffect::Listen(GIVERS, (index > 0).then(|| gifts_subject(index))),
+                StreamEffect::Listen(RECEIVERS, Some(agent_subject(witness))),
+                StreamEffect::Listen(CREATIONS, (index == 0).then(|| answers_subject(witness))),
+            ]);
+        }
+        let missing = each(store.take_streams_to_create());
+        self.effects
+            .extend(missing.map(|index| creation_of(index, config, witness)));
+        rest
     }
 
     fn handle_message(
@@ -113,8 +162,13 @@ impl Service for MqttService {
             return;
         };
         let io = &mut io_of(context);
-        if subscription.traffic == Traffic::Frames {
-            return store.take(message.payload, io);
+        match StreamSubscription::Service(subscription) {
+            _ if subscription.traffic == Traffic::Frames => return store.take(message.payload, io),
+            SIBLINGS => return store.take_from_sibling(message.payload, io),
+            GIVERS => return store.take_from_giver(message.payload, io),
+            RECEIVERS => return store.take_from_receiver(message.payload, io.time.now),
+            CREATIONS => return store.take_creation(message.payload, io.time.now),
+            _ => {}
         }
         let copy = Content {
             subject: message.subject.as_bytes(),
@@ -126,6 +180,7 @@ impl Service for MqttService {
 
     fn stop(&mut self) {
         (self.store, self.is_listening) = (None, false);
+        (self.hears_siblings, self.peer_id) = (false, 0);
         let all = [
             AGENTS,
             AGENTS_OF_DOMAIN,
@@ -134,6 +189,10 @@ impl Service for MqttService {
             PEERS_TO_ALL,
             PEERS_TO_OWN,
             WITNESS,
+            SIBLINGS,
+            GIVERS,
+            RECEIVERS,
+            CREATIONS,
         ];
         self.effects
             .extend(all.map(|it| StreamEffect::Listen(it, None)));
@@ -163,6 +222,21 @@ impl Service for MqttService {
     fn whole_state(&self, name: &[u8]) -> Option<Vec<u8>> {
         self.store.as_ref()?.whole_state(name)
     }
+}
+
+/// The request for a further stream, with the replicas and the placement of the first.
+fn creation_of(index: u8, first: &StreamConfig, witness: u64) -> StreamEffect {
+    let mut config = stream_config_of(index, first.num_replicas.try_into().unwrap_or(1));
+    if let Some(placement) = &first.placement {
+        config["placement"] = json!(placement);
+    }
+    StreamEffect::Send(OutboundMessage {
+        to: format!("$JS.API.STREAM.CREATE.{}", stream_of(index)).into_bytes(),
+        reply: answers_subject(witness),
+        headers: format!("NATS/1.0\r\nNats-Required-Api-Level: {SPREAD_SESSIONS_LEVEL}\r\n\r\n"),
+        payload: config.to_string().into_bytes(),
+        is_for_origin: true,
+    })
 }
 
 #[inline]

@@ -5,13 +5,14 @@
 
 use super::Key;
 use super::handing_over::Relief;
+use super::layout::ids_of;
 use super::records::{
-    ADDITION, Addition, NEVER, Note, Record, Sent, SessionSettings, Subscription, Will, packed,
+    ADDITION, Addition, NEVER, Note, Record, Sent, SessionSettings, Stamp, Subscription, Will,
+    packed,
 };
 use super::walking::Walk;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use trunkline_log::{SavedState, Sequence};
-use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
 use trunkline_protocols::protocol::mqtt::{SubscriptionOptions, topic};
 
 /// A group or a pattern.
@@ -28,8 +29,11 @@ pub(super) struct Session {
     pub(super) will: Option<Box<[u8]>>,
     /// [`super::records::Claim::outbox_bytes_max`] of that connection.
     pub(super) outbox_bytes_max: u32,
-    /// When that connection has come, since the Unix epoch. 0 if that is unknown.
-    pub(super) claimed_at: u64,
+    pub(super) stamp: Stamp,
+    /// The index of this store, if that connection has several.
+    pub(super) store: Option<u8>,
+    /// That connection has yet to ask this store for its messages.
+    pub(super) is_paused: bool,
     /// The time of the session's entry in [`super::SessionStore::due`], or 0.
     pub(super) due: u64,
     pub(super) is_ready: bool,
@@ -197,8 +201,10 @@ impl Session {
             }
             Note::Unsubscribed { group, mut pattern } if group == ADDITION => {
                 // One of a later version is ignored, as this one is by earlier versions.
-                if let Some(addition) = Addition::read(&mut pattern) {
-                    self.flow.get_or_insert_default().apply(&addition);
+                match Addition::read(&mut pattern) {
+                    Some(Addition::Stamped { stamp }) => self.stamp = stamp,
+                    Some(addition) => self.flow.get_or_insert_default().apply(&addition),
+                    None => {}
                 }
             }
             _ => self.kept.iter_mut().for_each(|kept| kept.apply(note)),
@@ -245,7 +251,9 @@ impl Session {
             );
         notes.for_each(|note| note.write(&mut state));
         let walks = self.flow.iter().flat_map(|flow| &flow.walks);
-        for addition in walks.filter_map(Walk::saved) {
+        let stamp = Some(self.stamp).filter(|it| *it != Stamp::default());
+        let stamped = stamp.map(|stamp| Addition::Stamped { stamp });
+        for addition in walks.filter_map(Walk::saved).chain(stamped) {
             let (group, pattern) = (ADDITION, &*packed(&addition));
             Note::Unsubscribed { group, pattern }.write(&mut state);
         }
@@ -254,9 +262,12 @@ impl Session {
 
     /// An identifier that is not in use. There is one, as the window is smaller than their number.
     pub(super) fn new_id(&self) -> u16 {
-        let mut id = self.last_id;
+        let (mut id, own) = (self.last_id, ids_of(self.store));
         loop {
-            id = id % KEPT_ID_MAX + 1;
+            id = id.wrapping_add(1);
+            if !own.contains(&id) {
+                id = *own.start();
+            }
             if (self.flow.as_ref()).is_none_or(|flow| !flow.sizes.contains_key(&id)) {
                 return id;
             }

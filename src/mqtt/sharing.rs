@@ -75,7 +75,7 @@ pub(super) struct Unfinished(VecDeque<(u64, Vec<u8>)>);
 
 impl Unfinished {
     /// Returns the word that a part completes. The sender of a word that is dropped tries again.
-    fn add(&mut self, part: &Part<'_>) -> Option<Vec<u8>> {
+    pub(super) fn add(&mut self, part: &Part<'_>) -> Option<Vec<u8>> {
         let place = self.0.iter().position(|(from, _)| *from == part.from);
         let begun = place.and_then(|place| self.0.remove(place));
         let mut word = match begun {
@@ -146,7 +146,8 @@ impl SessionStore {
         let word = packed(&Word::Queue {
             group,
             pattern,
-            is_served: self.is_served(shared),
+            // Offers keep their order if one store of an account takes them all.
+            is_served: self.place.index == 0 && self.is_served(shared),
             wants_answer,
         });
         self.send_word(to, &word, io);
@@ -157,10 +158,26 @@ impl SessionStore {
             ALL => PEERS.to_owned(),
             _ => peer_subject(to),
         };
-        let (mut offset, part_bytes) = (0, io.payload_max.min(PART_BYTES_MAX));
+        let part_bytes = io.payload_max.min(PART_BYTES_MAX);
+        self.send_parts((self.peer_id(), &subject), word, part_bytes, io);
+    }
+
+    /// The stores of an account have one id, and other JetStreams tell them apart by this one.
+    pub(super) fn peer_id(&self) -> u64 {
+        self.id + u64::from(self.place.index)
+    }
+
+    pub(super) fn send_parts(
+        &mut self,
+        (from, subject): (u64, &str),
+        word: &[u8],
+        part_bytes: usize,
+        io: &Io<'_>,
+    ) {
+        let mut offset = 0;
         for bytes in word.chunks(part_bytes.saturating_sub(PART_HEAD_BYTES).max(1)) {
             let part = Part {
-                from: self.id,
+                from,
                 offset: offset as u64,
                 is_last: offset + bytes.len() == word.len(),
                 bytes,
@@ -173,8 +190,9 @@ impl SessionStore {
 
     /// Takes a message of another session store.
     pub(super) fn take_part(&mut self, mut payload: &[u8], io: &mut Io<'_>) {
-        let Some(part) = Part::read(&mut payload).filter(|it| ![ALL, self.id].contains(&it.from))
-        else {
+        let own = self.id..self.id + u64::from(self.place.standing.target);
+        let is_peer = |it: &Part<'_>| it.from != ALL && !own.contains(&it.from);
+        let Some(part) = Part::read(&mut payload).filter(is_peer) else {
             return;
         };
         if let Some(word) = self.unfinished.add(&part) {

@@ -3,11 +3,11 @@
 //! The log has the messages under [`QUEUED`] and [`RETAINED`], and one state for each persistent
 //! session. A state is a run of [`Note`]s.
 
-use super::records::{Note, Sent, Subscription};
+use super::records::{Layout, Note, Sent, Standing, Subscription};
 use super::session::{Kept, Session};
 use super::{number_in, state_of};
 use trunkline_configuration::config::mqtt::{QUEUED_PREFIX, RETAINED_PREFIX};
-use trunkline_log::{SavedState, Sequence};
+use trunkline_log::{Log, SavedState, Sequence};
 
 /// The prefix of the subjects of queued messages, as in nats-server.
 pub const QUEUED: &[u8] = QUEUED_PREFIX.as_bytes();
@@ -21,6 +21,15 @@ pub fn session_state(number: u64, notes: &[Note<'_>]) -> (Vec<u8>, Vec<u8>) {
     session.kept.get_or_insert_default();
     notes.iter().for_each(|note| session.apply(note));
     (state_of(number), session.whole())
+}
+
+/// The session stores of an account, by the log of its first one. A spreading that is not finished
+/// does not count: the old stores still have all.
+pub fn layout_of(first: &Log) -> Layout {
+    match Standing::of_log(first) {
+        Some(Standing { family, count, .. }) if count > 1 => Layout { family, count },
+        _ => Layout::ONE,
+    }
 }
 
 /// A session or a shared subscription as the log has it. It is always persistent.
@@ -40,6 +49,11 @@ impl StoredSession {
     /// Returns the name and the pattern, if it is a shared subscription.
     pub fn as_group(&self) -> Option<(&[u8], &[u8])> {
         self.0.as_group()
+    }
+
+    /// Whether this session of a further store is a part of that one of the first store.
+    pub fn is_part_of(&self, first: &StoredSession) -> bool {
+        self.0.id == first.0.id && self.0.stamp.birth == first.0.stamp.birth
     }
 
     pub fn has_will(&self) -> bool {
@@ -75,6 +89,13 @@ impl StoredSession {
     pub fn subscriptions(&self) -> impl Iterator<Item = (Subscription<'_>, Sequence)> {
         let kept = self.kept();
         (kept.subscriptions()).map(|(subscription, since)| (subscription, kept.next.max(since)))
+    }
+
+    /// Returns where the queue of its own subscription to this pattern begins.
+    pub fn start_of(&self, pattern: &[u8]) -> Option<Sequence> {
+        let kept = self.kept();
+        let (.., own) = &kept.subscriptions[kept.find(b"", pattern).ok()?];
+        Some(kept.next.max(own.since))
     }
 
     /// Returns the deliveries that the client has not acknowledged, the oldest first.

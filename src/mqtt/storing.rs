@@ -8,9 +8,10 @@
 //!   a crash before the removal of the others brings nothing back.
 //! - A retained message stays while a delivery of it awaits its acknowledgement.
 
+use super::layout::stream_of;
 use super::records::{Content, News, Note, Sent};
 use super::sharing::GROUPS;
-use super::{Io, Key, QUEUED, RETAINED, STREAM, SessionStore};
+use super::{Io, Key, QUEUED, RETAINED, SessionStore};
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 use trunkline_base::subject::{Subject, has_white_space};
@@ -48,7 +49,7 @@ pub(super) enum Removal {
     Message(Sequence),
     /// The messages of this subject before a sequence, up to the first one that is pinned.
     Retained(Vec<u8>, Sequence),
-    /// A retained message, unless it is pinned or the last one of its subject.
+    /// A retained message, unless it is pinned or the last one of a topic that this store has.
     Replaced(Sequence),
     /// The queue of a session that has ended.
     Queue(VecDeque<Sequence>),
@@ -135,7 +136,8 @@ impl SessionStore {
             return;
         }
         if envelope.is_retained || io.log.next_sequence() > next {
-            let answer = format!(r#"{{"stream":"{STREAM}","seq":{}}}"#, io.log.state().last);
+            let (stream, last) = (stream_of(self.place.index), io.log.state().last);
+            let answer = format!(r#"{{"stream":"{stream}","seq":{last}}}"#);
             self.say(reply, b"", answer.as_bytes());
         } else if is_unheard {
             self.say(reply, &no_responders_headers(content.subject), b"");
@@ -415,8 +417,13 @@ impl SessionStore {
                     let Some((_, subject, _)) = io.log.sizes(*sequence).next() else {
                         return Rest::Reading;
                     };
+                    let (sequence, mut name) = (*sequence, Vec::new());
+                    if sequence < self.place.standing.since {
+                        io.log.subject_name(subject, &mut name);
+                    }
                     let state = io.log.subject_state(subject);
-                    Some(*sequence).filter(|it| state.is_some_and(|state| state.last > *it))
+                    let is_replaced = state.is_some_and(|state| state.last > sequence);
+                    (is_replaced || self.has_given(&name)).then_some(sequence)
                 }
                 Removal::Replaced(_) => None,
                 Removal::Queue(queue) => {

@@ -4,9 +4,10 @@
 //! ends with the last of them. A clean session comes into the log when it asks for a queue, and
 //! still ends with its connection.
 
-use super::records::{NEVER, Note, Subscription};
+use super::records::{NEVER, Note, Record, Subscription};
 use super::session::{Kept, Subscribed, group_id};
 use super::{Io, Key, SessionStore};
+use std::collections::BTreeSet;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::mqtt::Reason;
@@ -120,6 +121,31 @@ impl SessionStore {
             }
         }
         Reason::SUCCESS
+    }
+
+    /// Gives a session in the log the subscriptions that it has in the first store. A crash may
+    /// have come between the stores. No limit refuses them, because the first store has had room.
+    pub(super) fn set_subscriptions(&mut self, key: Key, mut all: &[u8], io: &mut Io<'_>) {
+        let mut wanted = BTreeSet::new();
+        while let Some(kept) = &self.sessions[key].kept
+            && let Some(one) = Subscription::read(&mut all)
+        {
+            io.log.meter.count(price::SUBSCRIPTION + one.pattern.len());
+            let place = kept.find(one.group, one.pattern).ok();
+            let before = place.map(|at| kept.subscriptions[at].2);
+            if Pattern::new(one.pattern).is_some() {
+                wanted.insert((one.group, one.pattern));
+                self.change_subscription(key, one, before, io);
+            }
+        }
+        let own = self.sessions[key]
+            .kept
+            .iter()
+            .flat_map(|kept| &kept.subscriptions);
+        let unwanted = own.filter(|(group, pattern, _)| !wanted.contains(&(&**group, &**pattern)));
+        for (group, pattern, _) in unwanted.cloned().collect::<Vec<_>>() {
+            self.unsubscribe(key, &group, &pattern, io);
+        }
     }
 
     /// Removes all subscriptions of a session that ends.

@@ -7,7 +7,7 @@
 //! Invariant: at most one claim waits for a client id, and its agent has the same channel still.
 
 use super::claims::Arrival;
-use super::records::{Claim, News, Record, packed};
+use super::records::{Claim, Join, News, Record, packed};
 use super::{Io, Key, SessionStore};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,6 +30,7 @@ pub(super) struct Takeovers {
 struct Takeover {
     agent: u64,
     claim: Box<[u8]>,
+    join: Option<Box<[u8]>>,
     deadline: Now,
 }
 
@@ -60,7 +61,13 @@ impl Takeovers {
 impl SessionStore {
     /// Makes a claim wait if another connection holds the session `key` with a will. Returns
     /// whether it waits. It takes the place of a claim that waits already.
-    pub(super) fn defer(&mut self, key: Key, agent: u64, claim: &Claim<'_>, now: Now) -> bool {
+    pub(super) fn defer(
+        &mut self,
+        key: Key,
+        agent: u64,
+        (claim, join): (&Claim<'_>, Option<&Join<'_>>),
+        now: Now,
+    ) -> bool {
         let (session, reason) = (&self.sessions[key], Reason::TAKEN_OVER.0);
         let deadline = if let Some(earlier) = self.takeovers.remove(claim.id) {
             let handle = earlier.claim().handle;
@@ -75,6 +82,7 @@ impl SessionStore {
         let takeover = Takeover {
             agent,
             claim: packed(claim),
+            join: join.map(packed),
             deadline,
         };
         self.takeovers.by_id.insert(claim.id.into(), takeover);
@@ -91,7 +99,17 @@ impl SessionStore {
     /// Answers the claim that waits for this client id, if there is one.
     pub(super) fn finish_takeover(&mut self, id: &[u8], io: &mut Io<'_>) {
         if let Some(takeover) = self.takeovers.remove(id) {
-            self.claim(takeover.agent, &takeover.claim(), Arrival::Deferred, io);
+            let join = takeover
+                .join
+                .as_deref()
+                .and_then(|mut it| Join::read(&mut it));
+            self.claim(
+                takeover.agent,
+                takeover.claim(),
+                join.as_ref(),
+                Arrival::Deferred,
+                io,
+            );
         }
     }
 

@@ -149,6 +149,7 @@ impl Flow {
                     walks.remove(place);
                 }
             }
+            Addition::Stamped { .. } => {}
         }
     }
 }

@@ -5,14 +5,37 @@
 //! router only, and persistent ones only from their queues, when the session store is back.
 
 use super::records::{Content, Record, Will};
-use super::{Io, Key, SessionStore};
+use super::{Io, Key, RETAINED, SessionStore};
 use std::borrow::Cow;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_jetstream::stream::Rest;
+use trunkline_log::Sequence;
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::{self, Envelope};
 use trunkline_protocols::protocol::mqtt::{Reason, sparkplug};
 
 /// No session store has this id, or its site.
 const ELSEWHERE: u64 = u64::MAX - 1;
+/// The agents of a server that was cut off all come back within this time.
+const FAREWELL_WAIT: Duration = Duration::from_secs(3);
+
+/// The wills of connections that were taken over while their agents were out of reach. Only their
+/// farewells tell whether they are cancelled, published or still due.
+#[derive(Debug, Default)]
+pub(super) struct UndecidedWills {
+    /// By token, each with the end of the log at the takeover.
+    by_token: BTreeMap<u64, (Box<[u8]>, Sequence)>,
+    deadlines: VecDeque<(Now, u64)>,
+}
+
+impl UndecidedWills {
+    pub(super) fn next_time(&self) -> Now {
+        self.deadlines.front().map_or(Now::NEVER, |(at, _)| *at)
+    }
+}
 
 /// The headers of a will that is published at this time of day.
 pub(super) fn stamped_headers(will: Content<'_>, wall: u64) -> Cow<'_, [u8]> {
@@ -47,17 +70,58 @@ impl SessionStore {
     }
 
     /// A connection from a server that was cut off takes a session over. If that is clean and out
-    /// of reach too, it has given way there, and its farewell is still on another channel.
+    /// of reach too, it may have ended there, with a farewell that is still on another channel.
     pub(super) fn expect_local_will(&mut self, key: Key, io: &mut Io<'_>) {
         let session = &mut self.sessions[key];
         let agent = session.address.map(|(id, _)| &self.agents[&id]);
         let is_local = session.terms.expiry_seconds == 0
             && agent.is_none_or(|agent| agent.may_be_cut_off(io.time.now));
         let (token, will) = (session.token, session.will.take_if(|_| is_local));
-        if let Some(will) = will.as_deref().and_then(|mut bytes| Will::read(&mut bytes)) {
+        if let Some(will) = will {
             self.mourned.insert(token, io.time.wall);
-            self.store_local_will(will.content, io);
+            let wills = &mut self.undecided_wills;
+            wills.by_token.insert(token, (will, io.log.next_sequence()));
+            (wills.deadlines).push_back((io.time.now.after(FAREWELL_WAIT), token));
         }
+    }
+
+    /// Settles the will of this token, if it is undecided. `is_published` is `None` if it is
+    /// cancelled.
+    pub(super) fn decide_will(&mut self, token: u64, is_published: Option<bool>, io: &mut Io<'_>) {
+        let undecided = self.undecided_wills.by_token.remove(&token);
+        let Some(((bytes, since), is_published)) = undecided.zip(is_published) else {
+            return;
+        };
+        let will = Will::read(&mut &bytes[..])
+            .expect("it was written here")
+            .content;
+        // A message that the next connection has retained meanwhile is newer.
+        let retained = io.log.subject(&[RETAINED, will.subject].concat());
+        let headers = &match retained.is_some_and(|(_, state)| state.last >= since) {
+            true => headers::with(will.headers, "Nmqtt-Retain", b"0"),
+            false => will.headers.to_vec(),
+        };
+        match is_published {
+            true => self.store_local_will(Content { headers, ..will }, io),
+            false => self.publish_will(Content { headers, ..will }, io),
+        }
+    }
+
+    /// Publishes one slice of the undecided wills whose farewells have not come.
+    #[inline]
+    pub(super) fn publish_late_wills(&mut self, io: &mut Io<'_>) -> Rest {
+        let slice = io.log.slice();
+        while let Some(&(at, token)) = self.undecided_wills.deadlines.front()
+            && at <= io.time.now
+        {
+            if io.log.meter.has_reached(slice) {
+                return Rest::More;
+            }
+            io.log.meter.count(price::STORED);
+            self.undecided_wills.deadlines.pop_front();
+            self.decide_will(token, Some(false), io);
+        }
+        Rest::Idle
     }
 
     fn store_local_will(&mut self, will: Content<'_>, io: &mut Io<'_>) {

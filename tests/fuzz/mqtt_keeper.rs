@@ -10,7 +10,7 @@ use trunkline::jetstream::stream::service::ServiceLog;
 use trunkline::log::Log;
 use trunkline::mqtt::channel::{Channel, Frame, Kind};
 use trunkline::mqtt::records::{
-    Added, Briefing, Claim, Content, News, Note, Notice, Record, Request, SessionSettings,
+    Added, Briefing, Claim, Content, News, Note, Notice, Record, Request, SessionSettings, Sibling,
     Subscription, Will, packed,
 };
 use trunkline::mqtt::{Io, SessionStore, is_readable};
@@ -33,7 +33,7 @@ pub fn read_records(bytes: &[u8]) {
             }
         )*};
     }
-    comes_back!(Request, News, Briefing, Notice, Note);
+    comes_back!(Request, News, Briefing, Notice, Note, Sibling);
     let mut log = Log::in_memory(1, 1);
     log.put_state(b".mqtt1", bytes);
     let mut pair = Pair::new(log);

@@ -131,13 +131,16 @@ impl Node {
 
     fn filled(&self, config: &str) -> String {
         let listen = |port| format!("listen: \"{}\"", self.address(port));
+        let stores = env::var("MQTT_SESSION_STORES").ok();
+        let stores = stores.filter(|_| self.is_trunkline() && !config.contains("session_stores"));
+        let stores = stores.map_or_else(String::new, |it| format!(", session_stores: {it}"));
         let own = format!("server_name: {}\n{}", self.name, listen(Port::Client));
         format!("{own}\n{config}")
             .replace("@route", &listen(Port::Route))
             .replace("@leaf", &listen(Port::Leaf))
             .replace("@gateway", &listen(Port::Gateway))
             .replace("@websocket", &listen(Port::Websocket))
-            .replace("@mqtt", &listen(Port::Mqtt))
+            .replace("@mqtt", &(listen(Port::Mqtt) + &stores))
             .replace("@store", &format!("store_dir: {:?}", self.store.path()))
     }
 

@@ -134,3 +134,19 @@ fn the_session_store_catches_up_with_a_leaf_node_that_was_cut_off() {
     }
     assert_eq!(stays.await_end(), None);
 }
+
+#[test]
+fn an_older_connection_ends_no_newer_session_after_a_restart_of_the_hub() {
+    let (mut hub, leaf, link) = hub_and_leaf_of(OURS[0], "js_api_timeout: 2s");
+    let _first = join(&Hello::clean("first"), &leaf);
+    cut(&leaf, &link);
+    Hello::clean("roams").at(&leaf).leave();
+    let hello = Hello::persistent("roams");
+    hello.at(&hub).leave();
+    hub.kill();
+    hub.run_again();
+    link.heal();
+    // Its claim is behind that of the visit.
+    join(&Hello::persistent("later"), &leaf);
+    assert!(hello.at(&hub).has_session);
+}

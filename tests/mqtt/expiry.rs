@@ -1,7 +1,7 @@
 //! A message whose expiry has passed is not sent, and takes no room.
 
 use super::device::{Hello, PUBACK, QOS_1, RETAIN, seconds};
-use super::{OURS, config, plain};
+use super::{OURS, config, messages_in, plain};
 use crate::links::nodes::Node;
 use crate::support::cluster::{eventually, require};
 use std::thread::sleep;
@@ -12,10 +12,9 @@ const RECEIVE_MAXIMUM: u8 = 0x21;
 const QUOTA_EXCEEDED: u8 = 0x97;
 
 fn await_messages(node: &Node, wanted: u64) {
-    let mut client = node.client();
     eventually("the expired messages are removed", || {
-        let state = client.state("$MQTT_keeper");
-        require(state["messages"] == wanted, state)
+        let found = messages_in(node);
+        require(found == wanted, found)
     });
 }
 

@@ -1,4 +1,7 @@
 //! MQTT with real processes. A test with [`BOTH`] also runs on nats-server, which has only 3.1.1.
+//!
+//! `MQTT_SESSION_STORES=4` gives each account so many session stores. `scripts/test` lists the
+//! tests that hold only for one.
 
 mod clean_members;
 mod consumers;
@@ -20,6 +23,7 @@ mod servers;
 mod sessions;
 mod shared;
 mod shared_over_leaf;
+mod spreading;
 mod version_5;
 mod watching;
 
@@ -39,4 +43,19 @@ pub(crate) fn server(brand: Brand, inside: &str, outside: &str) -> Node {
 
 fn plain(brand: Brand) -> Node {
     server(brand, "", "")
+}
+
+/// The names of the streams of all session stores.
+fn streams_of(node: &Node) -> Vec<String> {
+    let names = node.client().must("STREAM.NAMES", "")["streams"].take();
+    let names = names.as_array().into_iter().flatten();
+    let names = names.filter_map(|name| name.as_str().map(str::to_owned));
+    names.filter(|it| it.starts_with("$MQTT_keeper")).collect()
+}
+
+/// The queued and retained messages of all session stores.
+fn messages_in(node: &Node) -> u64 {
+    let mut client = node.client();
+    let count = |stream: &String| client.state(stream)["messages"].as_u64().expect("a count");
+    streams_of(node).iter().map(count).sum()
 }

@@ -3,14 +3,14 @@
 use super::device::{
     self, DISCONNECT, DUP, Hello, PUBACK, PUBCOMP, PUBREC, PUBREL, QOS_1, QOS_2, RETAIN,
 };
-use super::{BOTH, OURS, config, plain, server};
+use super::{BOTH, OURS, config, messages_in, plain, server, streams_of};
 use crate::links::nodes::{Node, each};
 use crate::support::cluster::{eventually, require};
 
 fn await_stored(node: &Node, count: u64) {
     eventually("the stream has so many messages", || {
-        let state = node.client().state("$MQTT_keeper");
-        require(state["messages"] == count, state)
+        let found = messages_in(node);
+        require(found == count, found)
     });
 }
 
@@ -215,7 +215,9 @@ fn devices_go_on_when_the_stream_is_purged_or_deleted() {
     Hello::clean("p")
         .at(&node)
         .publish(QOS_1 | RETAIN, "purged", "x");
-    node.client().must("STREAM.PURGE.$MQTT_keeper", "");
+    for stream in streams_of(&node) {
+        node.client().must(&format!("STREAM.PURGE.{stream}"), "");
+    }
     Hello::clean("p").at(&node).publish(QOS_1, "last", "x");
     let mut device = hello.at(&node);
     assert!(device.has_session && device.until_last().is_empty());

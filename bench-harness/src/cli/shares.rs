@@ -11,15 +11,13 @@ use crate::report::quantity::counted;
 use crate::scenario::Rate;
 use crate::server::table::TRUNKLINE;
 use crate::server::{Server, Topology};
-use crate::shares::{self, Addition, Load, Plan};
+use crate::shares::{self, Addition, BASELINE, Load, Plan};
 use clap::ValueEnum;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The name of the server of `--baseline`.
-const BASELINE: &str = "baseline";
 const CLIENTS_MAX: u32 = 60_000;
 const RATE_MAX: u32 = 100_000_000;
 /// No load but that of TLS has more connections.

@@ -16,6 +16,8 @@ const BLOCKS: [&str; 7] = [
     "tls",
 ];
 
+const SESSION_STORES_MAX: u8 = 32;
+
 /// Settings of the user for one block, written as `[SERVER:]BLOCK=SETTINGS`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Addition {
@@ -54,6 +56,8 @@ pub(super) struct Files<'a> {
     /// The name in the table of servers.
     pub(super) server: &'a str,
     pub(super) shards: u8,
+    /// Whether the server knows `session_stores`.
+    pub(super) has_session_stores: bool,
     /// Of each server: its port for links or for MQTT.
     pub(super) ports: &'a [u16],
     pub(super) additions: &'a [Addition],
@@ -85,6 +89,10 @@ impl Files<'_> {
             (Load::GatewayAccounts | Load::GatewayPeers, _) => {
                 let dial = format!("gateways: [{{ name: bench-0, url: {first} }}]");
                 self.block("gateway", &format!("name: {name}, {listen}, {dial}"))
+            }
+            (Load::MqttPersistent, _) if self.has_session_stores => {
+                let stores = self.shards.min(SESSION_STORES_MAX);
+                store() + &self.block("mqtt", &format!("{listen}\nsession_stores: {stores}"))
             }
             (Load::MqttClean | Load::MqttPersistent, _) => store() + &self.block("mqtt", &listen),
             (Load::TlsReconnect, _) => {
@@ -137,6 +145,7 @@ mod tests {
             load,
             server,
             shards: 8,
+            has_session_stores: server == "new",
             ports: &[1000, 1001],
             additions: &additions,
         };
@@ -156,6 +165,13 @@ mod tests {
             new.replace("a: 8\n", "")
         );
         assert!(!new.contains("c: 1"), "{new}");
+    }
+
+    #[test]
+    fn persistent_devices_get_a_session_store_for_each_shard() {
+        let has_stores =
+            |server| text(Load::MqttPersistent, server, 0, &[]).contains("session_stores: 8");
+        assert_eq!(["new", "old"].map(has_stores), [true, false]);
     }
 
     #[test]

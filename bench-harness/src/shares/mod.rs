@@ -32,6 +32,9 @@ pub use config::Addition;
 pub use loads::Load;
 pub use table::text;
 
+/// The name of the server of `--baseline`, which may be an earlier release.
+pub const BASELINE: &str = "baseline";
+
 /// The settings of all loads.
 #[derive(Debug)]
 pub struct Plan {

@@ -2,9 +2,9 @@
 //!
 //! Peers are real servers with one shard each. Leaf nodes are connections of the generator.
 
-use super::Plan;
 use super::config::{Files, user};
 use super::loads::{ACCOUNTS, Load};
+use super::{BASELINE, Plan};
 use crate::load::{Address, Credentials, Protocol, Target};
 use crate::server::table::TRUNKLINE;
 use crate::server::{Server, Started, free_port};
@@ -35,6 +35,7 @@ impl Site {
             load,
             server: &server.name,
             shards,
+            has_session_stores: has_shards(server) && server.name != BASELINE,
             ports: &ports,
             additions: &plan.additions,
         };

@@ -1,5 +1,7 @@
 """Trunkline and Mosquitto as processes on loopback."""
 
+import re
+import signal
 from pathlib import Path
 
 from scripts.shared.processes import Broker, free_port
@@ -15,6 +17,14 @@ def trunkline(binary: Path, folder: Path, shards: int, more: str = "") -> Broker
     """
     ready = r"MQTT clients on mqtt://127\.0\.0\.1:(\d+).*Server is ready"
     return Broker([str(binary.resolve()), "--shards", str(shards), "--placement", "spread"], folder, settings, ready)
+
+
+def set_session_stores(broker: Broker, count: int) -> None:
+    """Changes the configuration of a Trunkline, and reloads it if it runs."""
+    path = broker.folder / "conf"
+    path.write_text(re.sub(r"mqtt \{( session_stores: \d+,)?", f"mqtt {{ session_stores: {count},", path.read_text()))
+    if broker.process:
+        broker.process.send_signal(signal.SIGHUP)
 
 
 def mosquitto(folder: Path) -> Broker:

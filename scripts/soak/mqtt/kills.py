@@ -3,12 +3,14 @@
 One server starts again at once. Of three servers, one stays down until all devices go on with the
 other two. Some starts are killed too. The ledger checks that
   - each persistent subscriber, also one that is often away, gets each acknowledged message,
-  - it first gets each publisher's messages in their order,
+  - it first gets each publisher's messages in their order, or with --stores those of each topic,
   - a shared subscription gets each acknowledged message,
   - no subscriber, also none with a clean session, gets a message of QoS 2 twice,
   - no session is lost,
   - after each kill, a new subscription gets the first message behind its SUBACK, and
   - after each kill, each topic retains its last acknowledged message or a later one.
+With --spread, the account begins with one session store, and gets more right before each of the
+first kills.
 The files stay if a check fails. SIGKILL does not lose what the kernel has yet to write.
 """
 
@@ -142,12 +144,29 @@ class Run:
             publisher.start()
         self.await_progress(self.devices)
 
-    def kill_one(self) -> None:
+    def set_stores(self, count: int) -> None:
+        for server in self.servers:
+            brokers.set_session_stores(server, count)
+
+    def await_stream(self, name: str) -> None:
+        def exists() -> bool:
+            return f'"{name}"'.encode() in b"".join(kills.page(it, "/jsz?streams=true") or b"" for it in self.servers)
+
+        wait_until(exists, f"{name} is created")
+
+    def kill_one(self, stores: int | None) -> None:
+        """With a number of stores, the kill comes while the account is being spread over them."""
         is_cluster = len(self.servers) > 1
         self.sleeper.is_away = random.random() < 0.6
         keeper = kills.leader_of(KEEPER, self.servers) if is_cluster else None
         victim = keeper if keeper and random.random() < 0.4 else random.choice(self.servers)
-        kills.kill_soon(victim)
+        if stores:
+            self.set_stores(stores)
+            self.await_stream(f"{KEEPER}_{stores - 1}")
+            time.sleep(random.uniform(0, 0.03))
+            victim.kill()
+        else:
+            kills.kill_soon(victim)
         killed_at = time.monotonic()
         self.ledger.counts["kills"] += 1
         if victim is keeper:
@@ -183,16 +202,23 @@ class Run:
 
 
 def main() -> int:
-    options = kills.parse_options("scripts/soak/mqtt-kills", __doc__)
+    parser = kills.option_parser("scripts/soak/mqtt-kills", __doc__)
+    parser.add_argument("--stores", type=int, default=1, help="session stores of the account")
+    parser.add_argument("--spread", action="store_true", help="raise their number under load, one at a time")
+    options = parser.parse_args()
     folder = Path(tempfile.mkdtemp(prefix="mqtt-kills-"))
     settings = kills.settings_by_name(options.cluster).items()
     run = Run([brokers.trunkline(options.binary, folder / name, options.shards, more) for name, more in settings])
     ledger = run.ledger
+    ledger.is_spread = options.stores > 1
+    steps = iter(range(2, options.stores + 1) if options.spread else ())
+    if ledger.is_spread and not options.spread:
+        run.set_stores(options.stores)
     with contextlib.closing(run):
         try:
             run.begin()
             while ledger.counts["kills"] < options.kills and not ledger.faults:
-                run.kill_one()
+                run.kill_one(next(steps, None))
             run.finish()
         except (Failure, OSError) as failure:
             ledger.report(str(failure))

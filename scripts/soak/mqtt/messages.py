@@ -26,6 +26,8 @@ class MqttLedger(Ledger):
         self.retained: dict[str, int] = {}
         # The readers that must get each publisher's messages one after the other.
         self.ordered: set[str] = set()
+        # With several session stores, that holds only within each topic.
+        self.is_spread = False
         self.highest: Counter[tuple[str, str]] = Counter()
 
     def acknowledge_publish(self, publisher: str, qos: int, number: int) -> None:
@@ -49,10 +51,11 @@ class MqttLedger(Ledger):
                 self.report(f"{reader} gets message {number} of {publisher} twice at QoS 2")
             return
         with self.lock:
-            highest = self.highest[reader, publisher]
-            if reader in self.ordered and number != highest + 1:
+            lane = (reader, message.topic if self.is_spread else publisher)
+            highest = self.highest[lane]
+            if reader in self.ordered and (number < highest if self.is_spread else number != highest + 1):
                 self.report(f"{reader} gets message {number} of {publisher} after {highest}")
-            self.highest[reader, publisher] = max(number, highest)
+            self.highest[lane] = max(number, highest)
 
     def retained_now(self) -> dict[str, int]:
         with self.lock:

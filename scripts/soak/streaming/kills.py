@@ -108,7 +108,7 @@ class Run:
 
 
 def main() -> int:
-    options = kills.parse_options("scripts/soak/streaming-kills", __doc__)
+    options = kills.option_parser("scripts/soak/streaming-kills", __doc__).parse_args()
     folder = Path(tempfile.mkdtemp(prefix="streaming-kills-"))
     settings = kills.settings_by_name(options.cluster).items()
     run = Run([server_in(folder / name, options.binary, options.shards, len(settings), more) for name, more in settings])

@@ -25,6 +25,18 @@ pub const RETAINED_PREFIX: &str = "$MQTT.rmsgs.";
 /// them, and only patterns that begin with `$MQTT` match them.
 pub const COPY_PREFIXES: [&str; 2] = [QUEUED_PREFIX, RETAINED_PREFIX];
 
+/// Begins the names of the streams of an account's session stores, except the first.
+pub const FURTHER_STREAM_PREFIX: &str = "$MQTT_keeper_";
+
+pub const SESSION_STORES_MAX: u8 = 32;
+
+/// The index of the session store on this stream, if that is one behind the first.
+pub fn further_store_of(stream: &str) -> Option<u8> {
+    let digits = stream.strip_prefix(FURTHER_STREAM_PREFIX)?;
+    let index: u8 = digits.parse().ok()?;
+    (index < SESSION_STORES_MAX && !digits.starts_with(['0', '+'])).then_some(index)
+}
+
 #[inline]
 pub fn is_copy(subject: &[u8]) -> bool {
     COPY_PREFIXES
@@ -56,6 +68,8 @@ pub struct Mqtt {
     pub js_domain: String,
     /// 0: as many as there are routes, and 3 at most.
     pub stream_replicas: u8,
+    /// The session stores that an account is to have at least. 0 if it is not set.
+    pub session_stores: u8,
     pub rejects_qos2: bool,
     pub downgrades_qos2: bool,
     pub max_session_bytes: u64,
@@ -77,6 +91,7 @@ impl Default for Mqtt {
             max_ack_pending: 0,
             js_domain: String::new(),
             stream_replicas: 0,
+            session_stores: 0,
             rejects_qos2: false,
             downgrades_qos2: false,
             max_session_bytes: 1 << 30,

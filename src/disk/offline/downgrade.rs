@@ -17,6 +17,7 @@ use crate::wal::directory::WalDirectory;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use trunkline_configuration::config::mqtt::further_store_of;
 use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
 use trunkline_consensus::old_logs;
 use trunkline_jetstream::ids::{CATALOG_NAME, LogId, StreamId};
@@ -32,6 +33,17 @@ use trunkline_wal::Member;
 pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
     let mut store = StoreDirectory::take_over(parent, keys)?;
     let root = store.path().to_owned();
+    if store.has_further_stores() {
+        let streams = store.list().map_err(failure(&root))?.streams;
+        let mut names = streams.iter().map(|found| &found.directory.stream);
+        if store.is_replicated() || names.any(|name| further_store_of(name).is_some()) {
+            return Err(format!(
+                "{} cannot be downgraded: an account has had several MQTT session stores, which \
+                 earlier versions cannot use",
+                root.display()
+            ));
+        }
+    }
     let logger = Logger::start(&Options::default()).map_err(|error| error.to_string())?;
     let result = empty_wals(&store, &logger);
     logger.flush_and_stop();

@@ -353,6 +353,10 @@ impl Success {
     pub const DONE: Success = Success { success: true };
 }
 
+/// The level of the API that the creation of a further MQTT session store asks for. It is no
+/// number, so earlier releases refuse it.
+pub const SPREAD_SESSIONS_LEVEL: &str = "mqtt-stores";
+
 /// Whether the headers of a request ask for a higher level of the API than this server has.
 pub fn needs_higher_level(headers: &[u8]) -> bool {
     const NAME: &[u8] = b"Nats-Required-Api-Level";
@@ -361,6 +365,7 @@ pub fn needs_higher_level(headers: &[u8]) -> bool {
     required.is_some_and(|value| {
         let text = std::str::from_utf8(value).unwrap_or_default();
         !value.is_empty()
+            && text != SPREAD_SESSIONS_LEVEL
             && !text
                 .parse()
                 .is_ok_and(|level: i64| level <= API_LEVEL.into())

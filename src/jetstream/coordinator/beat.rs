@@ -54,6 +54,8 @@ pub(super) struct Beat {
     /// It can read the definitions of consumers that other coordinators send. Earlier versions
     /// cannot.
     pub(super) takes_definitions: bool,
+    /// It can run the MQTT sessions of an account on several streams. Earlier versions cannot.
+    pub(super) spreads_sessions: bool,
     /// Earlier versions report none.
     pub(super) room: Option<RoomReport>,
 }

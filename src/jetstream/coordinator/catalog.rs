@@ -16,6 +16,7 @@ use crate::patterns::Comparison;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use trunkline_configuration::config::mqtt::further_store_of;
 use trunkline_consensus::Peer;
 use trunkline_consensus::replica::Machine;
 use trunkline_log::{Change, Forgotten, Log};
@@ -34,6 +35,8 @@ pub(super) struct Catalog {
     pub(super) changed: BTreeSet<u64>,
     pub(super) have_servers_changed: bool,
     pub(super) definitions: Definitions,
+    /// The streams of MQTT session stores behind the first of their accounts.
+    pub(super) further_session_stores: usize,
     /// States that this version cannot read.
     pub(super) unreadable: BTreeSet<Box<[u8]>>,
 }
@@ -155,6 +158,7 @@ impl Catalog {
             changed: BTreeSet::new(),
             have_servers_changed: false,
             definitions: Definitions::default(),
+            further_session_stores: 0,
             unreadable: BTreeSet::new(),
         };
         for (name, state) in &states {
@@ -256,6 +260,11 @@ impl Catalog {
     fn count(&mut self, stream: &Assignment, is_added: bool) {
         if stream.phase == Phase::Deleted {
             return;
+        }
+        match further_store_of(stream.name()) {
+            Some(_) if is_added => self.further_session_stores += 1,
+            Some(_) => self.further_session_stores -= 1,
+            None => {}
         }
         let account = self.accounts.entry(stream.account.clone()).or_default();
         if let Some(origin) = stream

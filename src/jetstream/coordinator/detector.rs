@@ -69,6 +69,7 @@ impl FailureDetector {
     pub(super) fn handle_beat(
         &mut self,
         bytes: &[u8],
+        has_spread_sessions: bool,
         context: &mut Context,
     ) -> Option<(Peer, &mut Beat)> {
         let Some(beat) = messages::read::<Beat>(bytes) else {
@@ -78,6 +79,14 @@ impl FailureDetector {
             return None;
         };
         if beat.boot == context.boot {
+            return None;
+        } else if has_spread_sessions && !beat.spreads_sessions {
+            // It would serve the first stream of an account as if that were the only one.
+            context.outbox.log_once(&format!(
+                "Server {:?} runs an earlier release, and takes no part in JetStream: this cluster \
+                 has an account with several MQTT session stores",
+                beat.name
+            ));
             return None;
         }
         let (peer, now) = (Peer::named(&beat.name), context.time.now);

@@ -265,7 +265,12 @@ impl Coordinator {
     }
 
     fn handle_beat(&mut self, bytes: &[u8]) {
-        let Some((peer, beat)) = self.detector.handle_beat(bytes, &mut self.context) else {
+        let catalog = self.membership.catalog();
+        let is_spread = catalog.is_some_and(|it| it.further_session_stores > 0);
+        let Some((peer, beat)) = self
+            .detector
+            .handle_beat(bytes, is_spread, &mut self.context)
+        else {
             return;
         };
         if beat.cluster == self.context.known_peers.cluster {

@@ -40,6 +40,7 @@ impl Coordinator {
             figures: self.usage.take_unreported(),
             stepdowns: self.balancer.take_untold_stepdowns(),
             takes_definitions: true,
+            spreads_sessions: true,
             room: Some(room),
             ..Beat::default()
         };

@@ -1,17 +1,25 @@
-//! The log of a session store, as the MQTT streams of nats-server. *In `trunkline store export`.*
+//! The logs of an account's session stores, as the MQTT streams of nats-server. *In `trunkline
+//! store export`.*
 //!
 //! Queued and retained messages keep their sequences. Each subscription of QoS 1 or 2 gets a
 //! consumer that stands where its queue begins, and has its messages in flight as pending ones.
+//!
+//! The messages of a further store follow those of the store before it, so a topic keeps its order.
+//! A consumer then stands behind the last message that its session is done with, and has all
+//! earlier ones that the session still needs as pending ones.
 
 use crate::nats_mqtt::format::{self as theirs, Part, SessionRecord};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use trunkline_base::budget::Meter;
 use trunkline_base::subject::{self, Subject};
 use trunkline_jetstream::archive::nats_files::meta;
 use trunkline_jetstream::consumer::{PortablePending, PortableProgress};
 use trunkline_jetstream::json::{self, Time};
+use trunkline_jetstream::patterns::Patterns;
 use trunkline_jetstream::portable::{PortableConsumer, PortableStream};
 use trunkline_log::{Log, NewMessage, Sequence};
+use trunkline_mqtt::records::Layout;
 use trunkline_mqtt::stored::{QUEUED, RETAINED, StoredSession};
 use trunkline_protocols::events::server_hash;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
@@ -27,13 +35,22 @@ const PENDING_OF_SESSION_MAX: usize = 0xffff;
 
 type Each<'a, E> = dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), E> + 'a;
 
-/// Makes one of nats-server's five streams from the log of a session store.
+/// Makes one of nats-server's five streams from the logs of the session stores.
 #[derive(Debug)]
 pub(super) struct Export {
     part: Part,
     /// The new stream. Its end and its consumers are known after [`Export::finish`].
     pub(super) stream: PortableStream,
+    layout: Layout,
+    /// For each log, the number that is added to its sequences.
+    offsets: Vec<Sequence>,
+    /// The time of the last message.
+    time: u64,
     clients: Vec<Client>,
+    /// With several logs: the patterns of all readers, by their places in `readers`.
+    patterns: Patterns,
+    /// The place of a client, and that of a reader among its own.
+    readers: Vec<(usize, usize)>,
     /// The clients that have each message in flight.
     in_flight: BTreeMap<Sequence, Vec<usize>>,
     domain: String,
@@ -58,36 +75,58 @@ struct Reader {
     pattern: Vec<u8>,
     qos: u8,
     config: Value,
+    /// Where its queue begins in each log.
+    starts: Vec<Sequence>,
     next: Sequence,
+    /// With several logs, it also has the needed messages from `next` on, until the end.
     pending: Vec<Sequence>,
 }
 
 impl Export {
-    /// `source` is the stream in `log`. `domain` is that of nats-server's JetStream, or empty.
-    /// `now` is the time of day in nanoseconds.
+    /// `logs` has the first store first, and each with its stream. `domain` is that of
+    /// nats-server's JetStream, or empty. `now` is the time of day in nanoseconds.
     pub(super) fn new(
         part: Part,
-        (log, source): (&Log, &PortableStream),
+        (layout, logs): (Layout, &[(&Log, &PortableStream)]),
         domain: &str,
         now: u64,
     ) -> Self {
         let mut own = Export {
             part,
-            stream: part.stream(source.created),
+            stream: part.stream(logs[0].1.created),
+            layout,
+            offsets: Vec::new(),
+            time: 0,
             clients: Vec::new(),
+            patterns: Patterns::default(),
+            readers: Vec::new(),
             in_flight: BTreeMap::new(),
             domain: domain.to_owned(),
             now,
             left: BTreeMap::new(),
             notes: Vec::new(),
         };
-        if matches!(part, Part::Queued | Part::Retained) {
-            (own.stream.last, own.stream.last_time) = (source.last, source.last_time);
+        let (mut last, mut last_time) = (0, 0);
+        for (_, source) in logs {
+            own.offsets.push(last);
+            (last, last_time) = (last + source.last, last_time.max(source.last_time));
         }
-        for (name, saved) in log.states() {
-            if let Some(session) = StoredSession::read(name, saved) {
-                own.add_client(&session);
-            }
+        if own.needs_messages() {
+            (own.stream.last, own.stream.last_time) = (last, last_time);
+        }
+        let by_id = |log| {
+            sessions_of(log)
+                .map(|it| (it.client_id().to_vec(), it))
+                .collect()
+        };
+        let further: Vec<BTreeMap<_, _>> = logs[1..].iter().map(|(log, _)| by_id(log)).collect();
+        for session in sessions_of(logs[0].0) {
+            let parts = further.iter().map(|all| all.get(session.client_id()));
+            let parts = parts.map(|part| part.filter(|it| it.is_part_of(&session)));
+            own.add_client(
+                &session,
+                &Vec::from_iter([Some(&session)].into_iter().chain(parts)),
+            );
         }
         if part != Part::Sessions {
             own.notes.clear();
@@ -95,7 +134,9 @@ impl Export {
         own
     }
 
-    fn add_client(&mut self, session: &StoredSession) {
+    /// `parts` has the session as each log has it.
+    fn add_client(&mut self, session: &StoredSession, parts: &[Option<&StoredSession>]) {
+        let any = |has: fn(&StoredSession) -> bool| parts.iter().flatten().any(|it| has(it));
         let id = String::from_utf8_lossy(session.client_id());
         let mut leave = |what: &str| self.notes.push(format!("LEFT BEHIND: {what} {id:?}"));
         if let Some((group, pattern)) = session.as_group() {
@@ -103,7 +144,7 @@ impl Export {
             return self.notes.push(format!(
                 "LEFT BEHIND: the queue of the shared subscription {group:?} to {pattern:?}"
             ));
-        } else if session.has_will() {
+        } else if any(StoredSession::has_will) {
             leave("the will of");
         }
         if session.has_ended(self.now) {
@@ -114,10 +155,10 @@ impl Export {
         if session.expires() {
             leave("the expiry of the session");
         }
-        if session.has_replaced_queue() {
+        if any(StoredSession::has_replaced_queue) {
             leave("the queued messages of a subscription that has QoS 0 by now, for");
         }
-        if session.has_unreleased_publish() {
+        if any(StoredSession::has_unreleased_publish) {
             leave("what keeps a repeated message of QoS 2 from coming twice, for the publisher");
         }
         let mut client = Client {
@@ -126,16 +167,26 @@ impl Export {
             readers: Vec::new(),
             releases: Vec::new(),
         };
-        client.subscribe(session, &mut leave);
-        if session.in_flight().any(|it| it.pins_message()) {
+        client.subscribe(session, parts, &mut leave);
+        if any(|part| part.in_flight().any(|it| it.pins_message())) {
             leave("the repetition of unacknowledged retained messages to");
         }
-        for sent in session.in_flight() {
-            if sent.is_released {
-                client.releases.push(sent.id);
-            } else if sent.needs_message() {
-                let clients = self.in_flight.entry(sent.sequence).or_default();
-                clients.push(self.clients.len());
+        for (part, offset) in parts.iter().zip(&self.offsets) {
+            for sent in part.iter().flat_map(|it| it.in_flight()) {
+                if sent.is_released {
+                    client.releases.push(sent.id);
+                } else if sent.needs_message() {
+                    let clients = self.in_flight.entry(offset + sent.sequence).or_default();
+                    clients.push(self.clients.len());
+                }
+            }
+        }
+        if parts.len() > 1 {
+            for (place, reader) in client.readers.iter_mut().enumerate() {
+                let owner = u32::try_from(self.readers.len()).expect("they are in memory");
+                self.patterns.insert(&reader.pattern, owner);
+                self.readers.push((self.clients.len(), place));
+                reader.next = 1;
             }
         }
         client.record.id = id.into_owned();
@@ -153,14 +204,15 @@ impl Export {
         matches!(self.part, Part::Queued | Part::Retained)
     }
 
-    /// Takes a message of `log`, and passes it to `each` if the stream is to have it.
+    /// Takes a message of the log at `place`, whose store has this `index`, and passes it to `each`
+    /// if the stream is to have it.
     ///
     /// # Errors
     /// Those of `each`.
     pub(super) fn take<E>(
         &mut self,
-        log: &Log,
-        (sequence, message): (Sequence, &NewMessage<'_>),
+        (place, index, log): (usize, u8, &Log),
+        (own_sequence, message): (Sequence, &NewMessage<'_>),
         each: &mut Each<'_, E>,
     ) -> Result<(), E> {
         let (name, is_retained) = (message.subject.as_bytes(), self.part == Part::Retained);
@@ -169,7 +221,13 @@ impl Export {
         };
         let envelope = Envelope::read(message.headers);
         let ends_at = |seconds: u32| message.time.saturating_add(u64::from(seconds) * SECOND);
-        let is_last = || log.subject(name).is_some_and(|it| it.1.last == sequence);
+        let sequence = self.offsets[place] + own_sequence;
+        let is_last = || {
+            self.layout.store_of(subject) == index
+                && log
+                    .subject(name)
+                    .is_some_and(|it| it.1.last == own_sequence)
+        };
         if envelope.expiry.is_some_and(|it| ends_at(it) <= self.now)
             || is_retained && (message.payload.is_empty() || !is_last())
         {
@@ -191,8 +249,22 @@ impl Export {
                 ..Envelope::default()
             };
             plain.write(Properties::default(), &mut headers);
-            for place in self.in_flight.remove(&sequence).unwrap_or_default() {
-                let readers = self.clients[place].readers.iter_mut();
+            let mut in_flight = self.in_flight.remove(&sequence).unwrap_or_default();
+            if self.offsets.len() > 1 {
+                for owner in self.patterns.matching(subject, &Meter::default()) {
+                    let (client, reader) = self.readers[owner as usize];
+                    let reader = &mut self.clients[client].readers[reader];
+                    match reader.starts[place] <= own_sequence
+                        || in_flight.binary_search(&client).is_ok()
+                    {
+                        true => reader.pending.push(sequence),
+                        false => reader.next = sequence + 1,
+                    }
+                }
+                in_flight.clear();
+            }
+            for client in in_flight {
+                let readers = self.clients[client].readers.iter_mut();
                 let matching = readers.filter(|it| subject::matches(&it.pattern, subject));
                 match matching.max_by_key(|it| (it.next <= sequence, it.qos)) {
                     Some(reader) if reader.next <= sequence => {}
@@ -201,11 +273,13 @@ impl Export {
                 }
             }
         }
-        let headers = &headers;
+        // Times may not fall within a stream.
+        self.time = self.time.max(message.time);
         each(
             sequence,
             &NewMessage {
-                headers,
+                headers: &headers,
+                time: self.time,
                 ..*message
             },
         )
@@ -240,7 +314,8 @@ impl Export {
                 }
                 Part::Queued => {
                     for reader in &client.readers {
-                        self.add_consumer(&reader.config, reader.next, &reader.pending);
+                        let passed = reader.pending.partition_point(|it| *it < reader.next);
+                        self.add_consumer(&reader.config, reader.next, &reader.pending[..passed]);
                     }
                 }
                 Part::Retained | Part::Held => {}
@@ -305,7 +380,12 @@ impl Export {
 
 impl Client {
     /// `leave` gets what stays behind, as words before the id of the client.
-    fn subscribe(&mut self, session: &StoredSession, leave: &mut dyn FnMut(&str)) {
+    fn subscribe(
+        &mut self,
+        session: &StoredSession,
+        parts: &[Option<&StoredSession>],
+        leave: &mut dyn FnMut(&str),
+    ) {
         let consumers = 2 * session.subscriptions().count() + 1;
         for (own, next) in session.subscriptions() {
             let (pattern, qos) = (own.pattern, SubscriptionOptions(own.options).qos());
@@ -328,6 +408,13 @@ impl Client {
                     pattern: part.to_vec(),
                     qos,
                     config,
+                    starts: parts
+                        .iter()
+                        .map(|part| {
+                            part.and_then(|it| it.start_of(pattern))
+                                .unwrap_or(Sequence::MAX)
+                        })
+                        .collect(),
                     next,
                     pending: Vec::new(),
                 });
@@ -339,6 +426,11 @@ impl Client {
     fn release_subject(&self) -> String {
         format!("{}pubrel.{}", Part::Releases.prefix(), self.hash)
     }
+}
+
+fn sessions_of(log: &Log) -> impl Iterator<Item = StoredSession> {
+    let states = log.states().iter();
+    states.filter_map(|(name, saved)| StoredSession::read(name, saved))
 }
 
 /// `among` is the number of consumers that its session may have.

@@ -1,18 +1,18 @@
-//! The MQTT clients of an account have five streams in nats-server, and one here. A transfer reads
-//! the one kind as if it were the other.
+//! The MQTT clients of an account have five streams in nats-server, and here one for each session
+//! store. A transfer reads the one kind as if it were the other.
 //!
 //! | file | what is in it |
 //! |---|---|
 //! | [`format`](mod@format) | the five streams of nats-server, and their messages |
 //! | `import` | makes the log of a session store from them |
-//! | `export` | makes them from that log |
+//! | `export` | makes them from the logs of all session stores |
 
 mod export;
 pub mod format;
 mod import;
 
 use crate::nats_server::reader::NatsReader;
-use crate::own::OwnReader;
+use crate::own::{OwnReader, OwnStore};
 use crate::{EachMessage, Entry, Failure, Findings, Reader, Transfer};
 use export::Export;
 use format::Part;
@@ -20,6 +20,8 @@ use import::Import;
 use std::collections::BTreeMap;
 use trunkline_jetstream::portable::PortableStream;
 use trunkline_mqtt::STREAM;
+use trunkline_mqtt::layout::{each, index_of, stream_of};
+use trunkline_mqtt::stored::layout_of;
 use trunkline_os::clock::unix_seconds;
 
 /// The streams of nats-server as that of the session store.
@@ -29,10 +31,11 @@ pub(crate) struct Joined<'a> {
     stream: PortableStream,
 }
 
-/// The stream of the session store as one of nats-server's.
+/// The streams of the session stores as one of nats-server's.
 #[derive(Debug)]
 pub(crate) struct Split<'a> {
-    session_store: OwnReader<'a>,
+    /// Each with its index, the first store first.
+    session_stores: Vec<(u8, OwnReader<'a>)>,
     export: Export,
 }
 
@@ -60,15 +63,19 @@ pub(crate) fn join(entries: Vec<Entry>) -> Vec<Entry> {
     others
 }
 
-/// Replaces the entry of each session store with five entries.
+/// Replaces the entries of the session stores of each account with five entries.
 pub(crate) fn split(entries: Vec<Entry>) -> Vec<Entry> {
-    let (session_stores, mut others): (Vec<_>, _) =
-        entries.into_iter().partition(|it| it.name == STREAM);
-    for session_store in session_stores {
+    let (session_stores, mut others): (Vec<_>, _) = entries
+        .into_iter()
+        .partition(|it| index_of(&it.name).is_some());
+    for first in session_stores.iter().filter(|it| it.name == STREAM) {
+        let origins = session_stores
+            .iter()
+            .filter(|it| it.account == first.account);
         others.extend(Part::ALL.map(|part| Entry {
             name: part.name().to_owned(),
-            origins: vec![session_store.clone()],
-            ..session_store.clone()
+            origins: origins.clone().cloned().collect(),
+            ..first.clone()
         }));
     }
     others
@@ -137,18 +144,41 @@ impl Reader for Joined<'_> {
 }
 
 impl<'a> Split<'a> {
-    pub(crate) fn new(
+    pub(crate) fn open(
         transfer: &Transfer,
-        entry: &Entry,
-        session_store: OwnReader<'a>,
-    ) -> Split<'a> {
-        let part = Part::named(&entry.name).expect("`split` has named it");
-        let own = (session_store.log(), session_store.stream());
-        let export = Export::new(part, own, &transfer.domain, now());
-        Split {
-            session_store,
-            export,
+        store: &'a OwnStore,
+        entry: &'a Entry,
+        findings: &mut Findings,
+    ) -> Result<Option<Split<'a>>, Failure> {
+        let Some(first) = store.open(entry, findings)? else {
+            return Ok(None);
+        };
+        let (layout, mut session_stores) = (layout_of(first.log()), vec![(0, first)]);
+        for (index, name) in each(layout.all() & !1).map(|index| (index, stream_of(index))) {
+            let origin = entry.origins.iter().find(|it| it.name == name);
+            match origin
+                .map(|it| store.open(it, findings))
+                .transpose()?
+                .flatten()
+            {
+                Some(reader) => session_stores.push((index, reader)),
+                None => findings.lose(format_args!(
+                    "{name} has some of the topics, and is left out or not in this store"
+                ))?,
+            }
         }
+        let part = Part::named(&entry.name).expect("`split` has named it");
+        let logs = session_stores.iter().map(|(_, it)| (it.log(), it.stream()));
+        let export = Export::new(
+            part,
+            (layout, &logs.collect::<Vec<_>>()),
+            &transfer.domain,
+            now(),
+        );
+        Ok(Some(Split {
+            session_stores,
+            export,
+        }))
     }
 }
 
@@ -158,14 +188,13 @@ impl Reader for Split<'_> {
     }
 
     fn read(&mut self, findings: &mut Findings, each: &mut EachMessage<'_>) -> Result<(), Failure> {
-        let Split {
-            session_store,
-            export,
-        } = self;
+        let export = &mut self.export;
         if export.needs_messages() {
-            session_store.read_all(findings, &mut |sequence, message| {
-                export.take(session_store.log(), (sequence, message), each)
-            })?;
+            for (place, (index, store)) in self.session_stores.iter().enumerate() {
+                store.read_all(findings, &mut |sequence, message| {
+                    export.take((place, *index, store.log()), (sequence, message), each)
+                })?;
+            }
         }
         export.finish(each)?;
         findings.notes.append(&mut export.notes);

@@ -375,6 +375,17 @@ impl Router {
         answer.is_some_and(|known| !matches!(known.answer.recipients(), Recipients::None))
     }
 
+    /// Whether messages of a subject may have several recipients, or one on another shard.
+    pub fn is_heard_widely(&mut self, scope: Scope, subject: &[u8]) -> bool {
+        let known = self.interest.answer(scope, subject, &mut Memo::default());
+        known.is_some_and(|known| {
+            !matches!(
+                known.answer.recipients(),
+                Recipients::None | Recipients::One { .. }
+            )
+        })
+    }
+
     /// Whether an account has a subscription of exactly this subject, on any shard or server.
     /// Plain ones only, or those of queue groups too.
     pub fn has_subscription(&self, account: AccountId, subject: &[u8], is_plain: bool) -> bool {

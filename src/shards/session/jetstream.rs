@@ -41,7 +41,7 @@ use trunkline_jetstream::host::{HostMessage, Inherited, JetStreamAccount, Output
 use trunkline_jetstream::ids::StreamId;
 use trunkline_jetstream::interest::InterestId;
 use trunkline_protocols::events::client_info::ClientInfo;
-use trunkline_routing::interest::{Memo, Scope, SubscriptionId};
+use trunkline_routing::interest::{Scope, SubscriptionId};
 use trunkline_routing::router::{Origin, Router};
 use trunkline_routing::services::Services;
 
@@ -167,9 +167,8 @@ impl Interest for Clients<'_> {
     }
 
     fn has_further_recipient(&mut self, subject: &[u8]) -> bool {
-        let (scope, mut memo) = (Scope::published(self.account), Memo::default());
-        self.router.is_heard(scope, subject, &mut memo)
-            && self.router.interest().only_recipient(memo).is_none()
+        self.router
+            .is_heard_widely(Scope::published(self.account), subject)
     }
 
     fn exists_in_system(&mut self, subject: &[u8]) -> bool {

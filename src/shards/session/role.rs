@@ -3,7 +3,7 @@
 //! A role has a file or a folder of its own in `session`, and implements [`Role`] there. Most
 //! methods do nothing unless a role needs them.
 
-use super::client::mqtt::agent::Uplinks;
+use super::client::mqtt::uplink::Uplinks;
 use super::close::CloseReason;
 use super::description::Description;
 use super::endpoint::Endpoint;

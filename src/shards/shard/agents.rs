@@ -4,7 +4,7 @@
 use super::sessions::Sessions;
 use crate::session::Session;
 use crate::session::client::Client;
-use crate::session::client::mqtt::agent::Uplink;
+use crate::session::client::mqtt::uplink::Uplink;
 use crate::session::role::{Context, Handled};
 use crate::session::settings::Concerned;
 use std::collections::BTreeSet;
@@ -52,25 +52,36 @@ impl Sessions {
         self.requests.uplinks.by_account.get_mut(&account)
     }
 
-    /// Gives connections the session store's news, as far as the budget allows. Returns whether
-    /// all.
+    /// Gives connections the news of all session stores, as far as the budget allows. Returns
+    /// whether all.
     fn hand_out_news(&mut self, account: AccountId) -> bool {
-        let Some(uplink) = self.uplink(account).filter(|uplink| uplink.has_news) else {
+        let count = self.uplink(account).map_or(0, |uplink| uplink.stores.len());
+        // Each store gets a record through, so a busy one keeps no other from being heard.
+        let indexes = (0..).take(count);
+        indexes
+            .filter(|index| !self.hand_out_news_of(account, *index))
+            .count()
+            == 0
+    }
+
+    fn hand_out_news_of(&mut self, account: AccountId, index: u8) -> bool {
+        let store = self.uplink(account).map(|uplink| uplink.store(index));
+        let Some(store) = store.filter(|store| store.has_news) else {
             return true;
         };
-        let (mut input, mut is_all) = (uplink.channel.lend_input(), true);
+        let (mut input, mut is_all) = (store.channel.lend_input(), true);
         while let Some(mut bytes) = input.next_record() {
             self.router
                 .charge(price::STORED / 2 + bytes.len() / price::COPIED);
             if let Some(news) = News::read(&mut { bytes }) {
                 self.step_device(account, connection_of(news.handle()), |client, context| {
-                    client.hear_store(news, context)
+                    client.hear_store(index, news, context)
                 });
             } else {
                 self.router.charge(bytes.len());
                 if let Some(briefing) = Briefing::read(&mut bytes) {
                     let uplink = self.uplink(account).expect("only its agent ends it");
-                    uplink.handle_briefing(briefing);
+                    uplink.handle_briefing(index, briefing);
                 }
             }
             if self.router.is_spent() {
@@ -79,8 +90,9 @@ impl Sessions {
             }
         }
         let uplink = self.uplink(account).expect("only its agent ends it");
-        uplink.channel.give_back(input);
-        uplink.has_news = !is_all;
+        let store = uplink.store(index);
+        store.channel.give_back(input);
+        store.has_news = !is_all;
         is_all
     }
 

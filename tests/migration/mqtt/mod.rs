@@ -4,6 +4,7 @@
 //! archives with this version.
 
 mod scene;
+mod spread;
 
 use super::{LATEST, files, nats, text_of, trunkline};
 use crate::mqtt::device::{QOS_1, RETAIN, contains};

@@ -1,5 +1,6 @@
 //! MQTT clients (*devices*) on real shards with the real session store. Connections are lost and
-//! taken over, and the server crashes. One seed is one run.
+//! taken over, and the server crashes. In half of the runs, the account has several session stores
+//! from the beginning or after a crash. One seed is one run.
 //!
 //! `cargo test --test sim -- devices` runs some seeds, and the mutants. `SIM_SEED`, `SIM_SEEDS` and
 //! `SIM_TRACE` work as for streams.
@@ -40,7 +41,7 @@ use world::World;
 const SEEDS: u64 = 60;
 
 /// What the quick run must meet, so that its checks mean something.
-const CASES: [&str; 14] = [
+const CASES: [&str; 15] = [
     "crashes",
     "outages",
     "takeovers",
@@ -55,6 +56,7 @@ const CASES: [&str; 14] = [
     "forbidden publishes",
     "full windows",
     "full queues",
+    "starts with more session stores",
 ];
 
 #[test]

@@ -51,6 +51,11 @@ impl Server {
         }
     }
 
+    /// For a server that has ended: its next start has these options.
+    pub(super) fn set_options(&mut self, options: &Options) {
+        self.settings = settings_of(options);
+    }
+
     /// Ends the server. What the kernel has of its sockets stays.
     pub(super) fn end(&mut self, how: End, now: Now, rngs: &mut Rngs) {
         if how == End::Stopped {

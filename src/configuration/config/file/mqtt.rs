@@ -6,7 +6,7 @@ use super::addresses::{listen, port, text};
 use super::cluster::{number, span};
 use super::unused::why_without_effect;
 use super::{Field, Reader, tls, websocket};
-use crate::config::mqtt::Mqtt;
+use crate::config::mqtt::{Mqtt, SESSION_STORES_MAX};
 use crate::config::shown;
 use crate::config::subjects;
 use crate::model::Auth;
@@ -36,6 +36,9 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
                 mqtt.stream_replicas = number::<i64>(reader, &part, i64::MIN..=5)
                     .try_into()
                     .unwrap_or(0)
+            }
+            "session_stores" => {
+                mqtt.session_stores = number(reader, &part, 1..=SESSION_STORES_MAX.into())
             }
             "reject_qos2_publish" => mqtt.rejects_qos2 = part.switch(),
             "downgrade_qos2_subscribe" => mqtt.downgrades_qos2 = part.switch(),

@@ -55,4 +55,5 @@ const SETTINGS: &str = "
     connect_retries connect_backoff reject_unknown reject_unknown_cluster ack_wait ackwait
     js_api_timeout api_timeout max_ack_pending max_pending max_inflight js_domain stream_replicas
     consumer_replicas consumer_memory_storage consumer_inactive_threshold consumer_auto_cleanup
-    reject_qos2_publish downgrade_qos2_subscribe max_session_bytes max_session_expiry";
+    reject_qos2_publish downgrade_qos2_subscribe max_session_bytes max_session_expiry
+    session_stores";

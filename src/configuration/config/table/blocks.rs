@@ -451,6 +451,8 @@ pub static BLOCKS: &[Row] = &[
         "Unacknowledged messages of QoS 1 and 2 that a client may have").default("1024"),
     part(MQTT, &["mqtt.js_domain"], TEXT, "Domain with the stream of sessions, for a leaf node without JetStream").refused(),
     part(MQTT, &["mqtt.stream_replicas"], INTEGER, "Replicas of a new stream of sessions (default: one for each entry of `routes`, at most 3)"),
+    part(MQTT, &["mqtt.session_stores"], INTEGER, "Streams over which the topics of each account are spread, at most 32. The number cannot be lowered; only Trunkline has it")
+        .default("1"),
     part(MQTT, &["mqtt.reject_qos2_publish"], SWITCH, "Whether a client that publishes with QoS 2 is closed").default("false"),
     part(MQTT, &["mqtt.downgrade_qos2_subscribe"], SWITCH, "Whether subscriptions get QoS 1 at most").default("false"),
     part(MQTT, &["mqtt.max_session_bytes"], SIZE, "Bytes in the queue of one session, beyond which its oldest messages are dropped; only Trunkline has it")

@@ -86,6 +86,18 @@ impl RoundContext<'_> {
         (1..stream.active.len()).contains(&up.count())
     }
 
+    /// Whether no server of an earlier release is a member, or can become one.
+    pub(super) fn can_spread_sessions(&self) -> bool {
+        let known = &self.context.known_peers;
+        let can = |peer: Peer| {
+            let beat = self.view.detector.last_beat(peer);
+            peer == known.me || known.is_up(peer) && beat.is_some_and(|it| it.spreads_sessions)
+        };
+        let mut servers = self.catalog.servers.iter();
+        self.catalog.further_session_stores > 0
+            || servers.all(|(peer, record)| can(*peer) || record.is_removed && !known.is_up(*peer))
+    }
+
     /// Whether a server is up, or has only just gone.
     pub(super) fn may_return(&self, server: Peer) -> bool {
         let silence = self.view.detector.silence(server, self.context.time.now);

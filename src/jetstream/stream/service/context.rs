@@ -1,6 +1,7 @@
 //! The parts of its stream that a service may use during a call. *Hot path* of services.
 
 use crate::api::Server;
+use crate::config::StreamConfig;
 use crate::consumer::{Interest, Moment, Removal as Why};
 use crate::json::Time;
 use crate::stream::core::ObservedLog;
@@ -20,6 +21,7 @@ pub struct ServiceContext<'a> {
     pub publish: Publish<'a>,
     pub clients: &'a mut dyn Interest,
     pub server: &'a Server,
+    pub config: &'a StreamConfig,
     pub random: &'a mut Secrets,
     /// The memory that the stream may take in addition.
     pub allowance: &'a mut u64,

@@ -107,10 +107,12 @@ pub enum Traffic {
     Requests,
     /// Messages of publishers, who are held back by [`Service::waiting_bytes`].
     Publishes,
-    /// Answers and advisories of JetStream. Streams may send only to these and to `Deliveries`.
+    /// Answers and advisories of JetStream. Streams may send only to these and the next two.
     Answers,
     /// The deliveries of a consumer.
     Deliveries,
+    /// Messages of the same kind of service on another stream.
+    Siblings,
 }
 
 impl Traffic {
@@ -129,6 +131,9 @@ impl Traffic {
     }
 
     pub(crate) fn is_from_streams(self) -> bool {
-        matches!(self, Traffic::Answers | Traffic::Deliveries)
+        matches!(
+            self,
+            Traffic::Answers | Traffic::Deliveries | Traffic::Siblings
+        )
     }
 }

@@ -86,6 +86,7 @@ impl<'a> ServiceRunner<'a> {
             publish: &mut |log: &Log, message: [&[u8]; 4]| replies.publish(log, message),
             clients,
             server: &self.core.server,
+            config: &self.core.config,
             random: &mut self.core.random,
             allowance: &mut self.core.allowance,
             created: self.core.created,

@@ -29,7 +29,7 @@ pub enum Copied {
     /// It cannot pass a link, but the session store that makes it may be behind that. The sites
     /// decide.
     Unclear,
-    /// An import or a permission has left it behind.
+    /// An import or a permission has left it behind, or no session store has seen the message.
     Missing,
 }
 
@@ -79,6 +79,15 @@ impl Copied {
             tail,
         )
     }
+}
+
+/// Notes in the headers of a device's message that no session store makes a copy of it.
+#[inline]
+pub fn note_missing(block: &mut Vec<u8>) {
+    debug_assert!(block.ends_with(b"\r\n\r\n"));
+    block.truncate(block.len() - 2);
+    block.extend_from_slice(NOTE.as_bytes());
+    block.extend_from_slice(b":0\r\n\r\n");
 }
 
 /// Whether any of these messages may be one of MQTT with QoS 1 or 2.

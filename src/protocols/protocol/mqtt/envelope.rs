@@ -75,7 +75,7 @@ impl<'a> Envelope<'a> {
             is_republished |= name == OF_REPUBLISHED;
             match (name.strip_prefix(PREFIX).unwrap_or_default(), value) {
                 (b"Pub", [digit @ b'0'..=b'2']) => own.qos = digit - b'0',
-                (b"Retain", b"1") => own.is_retained = true,
+                (b"Retain", _) => own.is_retained = value == b"1",
                 (b"Stored", _) => own.store_id = number(value).unwrap_or(0),
                 (b"For", _) => {
                     own.subject = number(value).and_then(|it| it.try_into().ok()).unwrap_or(0);

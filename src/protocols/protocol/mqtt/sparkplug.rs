@@ -7,6 +7,9 @@ use crate::protocol::headers;
 /// The header with the time of a death that is a will, in milliseconds since the Unix epoch.
 pub const TIME: &str = "Nmqtt-Death-Time";
 
+/// Begins the subjects under which births are retained.
+pub const CERTIFICATES: &[u8] = b"$sparkplug.certificates.";
+
 const NAMESPACE: &[u8] = b"spBv1//0.";
 /// The tag of the first field of the payload, which is its time.
 const TIME_TAG: u8 = 0x08;
@@ -24,7 +27,7 @@ fn kind_of(subject: &[u8]) -> Option<&[u8]> {
 #[inline]
 pub fn certificate_of(subject: &[u8]) -> Option<Vec<u8>> {
     let is_birth = matches!(kind_of(subject)?, b"NBIRTH" | b"DBIRTH");
-    is_birth.then(|| [b"$sparkplug.certificates.", subject].concat())
+    is_birth.then(|| [CERTIFICATES, subject].concat())
 }
 
 #[inline]

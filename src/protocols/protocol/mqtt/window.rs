@@ -34,6 +34,8 @@ pub struct Window {
     terms: WindowSettings,
     /// How many lists of retained messages are to come.
     pub holds: u32,
+    /// While it is not 0, kept messages wait too.
+    pub kept_holds: u16,
     /// The time of the present call.
     pub now: Now,
     next_id: u16,
@@ -101,6 +103,7 @@ impl Window {
         Window {
             terms,
             holds: 0,
+            kept_holds: 0,
             now: Now::ZERO,
             next_id: u16::MAX,
             in_flight: VecDeque::new(),
@@ -253,6 +256,7 @@ impl Window {
             |all: &[VecDeque<Waiting>; 2]| all[..=queue].iter().any(|it| !it.is_empty());
         let must_wait = self.waiting.as_deref().is_some_and(is_behind)
             || !is_kept && self.holds > 0
+            || self.kept_holds > 0
             || delivery.qos > 0 && self.is_full();
         if delivery.qos > 0 && !is_kept && !must_wait {
             delivery.id = self.new_id();
@@ -359,7 +363,7 @@ impl Window {
     /// Sends what waits, as far as the client and the holds allow.
     #[inline]
     pub fn send_waiting(&mut self, into: &mut Vec<u8>) {
-        let Some(mut all) = self.waiting.take() else {
+        let Some(mut all) = self.waiting.take_if(|_| self.kept_holds == 0) else {
             return;
         };
         let [kept, live] = &mut *all;

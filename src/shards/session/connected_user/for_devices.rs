@@ -145,12 +145,15 @@ impl ConnectedUser {
                 .endpoint
                 .log_seldom("The keeper of MQTT sessions takes no message", context);
         }
-        uplink.channel.push(&Request::Inject {
-            reply,
-            content,
-            is_unheard: Added(is_unheard),
-        });
-        if uplink.channel.is_congested() {
+        uplink.push(
+            uplink.stores_of(content.subject),
+            &Request::Inject {
+                reply,
+                content,
+                is_unheard: Added(is_unheard),
+            },
+        );
+        if uplink.is_congested() {
             let own = Sender::new(context.router.lanes.shard(), self.endpoint.id);
             uplink.hold(own, context.router);
         }

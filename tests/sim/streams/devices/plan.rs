@@ -44,6 +44,8 @@ pub(super) struct Plan {
     pub(super) disk_speed: u32,
     pub(super) has_stalls: bool,
     pub(super) has_short_queues: bool,
+    /// The setting `session_stores` of the next start, and those of the starts after it.
+    pub(super) stores: &'static [u8],
     ack_wait: Duration,
     max_ack_pending: u16,
     cache_bytes_max: u64,
@@ -84,7 +86,7 @@ impl DevicePlan {
 }
 
 impl Plan {
-    pub(super) fn new(rng: &mut Rng, mutant: Mutant) -> Plan {
+    pub(super) fn new(rng: &mut Rng, seed: u64, mutant: Mutant) -> Plan {
         let mut devices: Vec<_> = (0..range(rng, 3, 6))
             .map(|_| DevicePlan::new(rng))
             .collect();
@@ -102,6 +104,15 @@ impl Plan {
             disk_speed: *pick(rng, &[15, 40, 90]),
             has_stalls: chance(rng, 30),
             has_short_queues: chance(rng, 10),
+            // A mutant must be caught within its seeds, whichever they are.
+            stores: match seed % 8 {
+                _ if mutant != Mutant::None => &[1],
+                1 => &[1, 3],
+                3 => &[4],
+                5 => &[1, 1, 4, 8],
+                7 => &[3, 8],
+                _ => &[1],
+            },
             ack_wait: Duration::from_millis(*pick(rng, &[10, 30_000])),
             max_ack_pending: *pick(rng, &[0, 0, 2]),
             cache_bytes_max: *pick(rng, &[0, 2_000, 1 << 30]),
@@ -122,6 +133,7 @@ impl Plan {
         let mut mqtt = Mqtt {
             ack_wait: Some(self.ack_wait),
             max_ack_pending: self.max_ack_pending,
+            session_stores: self.stores[0],
             ..Mqtt::default()
         };
         if self.has_short_queues && mutant != Mutant::EndlessQueue {

@@ -51,7 +51,7 @@ impl World {
     pub(super) fn new(seed: u64, mutant: Mutant) -> World {
         keyed::make_repeatable();
         let mut rngs = Rngs::new(seed);
-        let plan = Plan::new(&mut rngs.faults, mutant);
+        let plan = Plan::new(&mut rngs.faults, seed, mutant);
         let of_streams = super::super::mutant::Mutant::None;
         World {
             server: Server::new(rngs.faults.next_u64(), of_streams, &plan.options(mutant)),
@@ -226,6 +226,13 @@ impl World {
             self.give_up(device);
             self.devices[device].has_stray_claim = false;
         }
+        if let [_, later @ ..] = self.plan.stores
+            && !later.is_empty()
+        {
+            self.plan.stores = later;
+            self.server.set_options(&self.plan.options(self.mutant));
+            self.meet("starts with more session stores");
+        }
         self.server.host.sockets.clear();
         self.begin_server()
     }
@@ -352,13 +359,22 @@ impl World {
         })
     }
 
-    /// Asks as a NATS client how many messages the stream has for queues.
+    /// How many messages the streams of all session stores have for queues.
     fn queued(&mut self) -> Checked<u64> {
+        let mut sum = self.queued_in("$MQTT_keeper")?;
+        for index in 1..self.plan.stores[0] {
+            sum += self.queued_in(&format!("$MQTT_keeper_{index}"))?;
+        }
+        Ok(sum)
+    }
+
+    /// Asks one stream, as a NATS client.
+    fn queued_in(&mut self, stream: &str) -> Checked<u64> {
         let (socket, user) = (self.server.host.sockets.len(), USERS[0]);
         let body = r#"{"subjects_filter":"$MQTT.msgs.>"}"#;
         let says = format!(
             "CONNECT {{\"verbose\":false,\"user\":\"{user}\",\"pass\":\"{user}\"}}\r\n\
-             SUB $info 1\r\nPUB $JS.API.STREAM.INFO.$MQTT_keeper $info {}\r\n{body}\r\n",
+             SUB $info 1\r\nPUB $JS.API.STREAM.INFO.{stream} $info {}\r\n{body}\r\n",
             body.len()
         );
         self.server.host.connect(socket, &says, &mut self.rngs);
@@ -373,7 +389,11 @@ impl World {
                 own.has_ended = true;
                 own.to_client.clear();
                 let state = &answer["state"];
-                require(state.is_object(), Rule::Answers, || answer.to_string())?;
+                // Faults of the disk may have put the spreading off.
+                let may_lack = stream != "$MQTT_keeper" && self.plan.failures > 0;
+                require(state.is_object() || may_lack, Rule::Answers, || {
+                    answer.to_string()
+                })?;
                 let subjects = state["subjects"].as_object().into_iter().flatten();
                 return Ok(subjects.filter_map(|(_, count)| count.as_u64()).sum());
             }

@@ -33,6 +33,7 @@ use crate::json::{self, Time};
 use crate::patterns::Comparison;
 use crate::stream::Request;
 use trunkline_base::budget::Meter;
+use trunkline_configuration::config::mqtt::further_store_of;
 
 /// Decides the requests of one round, with the parts of the leader that bear on them.
 pub(super) struct Decider<'a> {
@@ -84,6 +85,11 @@ impl Decider<'_> {
             return Ok(Outcome::Later);
         }
         match call.kind {
+            Kind::StreamCreate | Kind::Restore
+                if further_store_of(call.stream).is_some() && !self.round.can_spread_sessions() =>
+            {
+                Err(errors::REQUIRED_API_LEVEL)
+            }
             Kind::StreamCreate | Kind::Restore => self.create(asked, &request, &limits, draft),
             Kind::StreamUpdate => self.update(asked, &request, &limits, draft, network),
             Kind::StreamDelete if !json::is_empty(request.body) => Err(errors::NOT_EMPTY_REQUEST),

@@ -27,6 +27,8 @@ pub(super) struct Mqtt<'a> {
     ack_wait: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     max_ack_pending: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    session_stores: Option<u8>,
 }
 
 impl<'a> Mqtt<'a> {
@@ -47,6 +49,7 @@ impl<'a> Mqtt<'a> {
             js_domain: &own.js_domain,
             ack_wait: own.ack_wait.map(nanos),
             max_ack_pending: Some(own.max_ack_pending).filter(|max| *max > 0),
+            session_stores: Some(own.session_stores).filter(|count| *count > 0),
         }
     }
 }

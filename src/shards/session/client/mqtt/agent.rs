@@ -2,14 +2,12 @@
 //! clients there (`trunkline_mqtt`). *Hot path* of QoS 1 and 2.
 //!
 //! Connections put their requests into its [`Uplink`]. The shard then lets the agent send them
-//! together, and hands the session store's news to the connections (`shard::agents`).
+//! together, and hands the news of the session stores to the connections (`shard::agents`).
 //!
-//! Invariants
-//! - Requests wait while the channel is not open. They are given up with their generation, except
-//!   for the farewells of connections.
-//! - A connection claims its session before any other request of a generation.
+//! Invariant: a connection claims its session before any other request on a channel.
 
-use super::cut_off::{self, Outage};
+use super::cut_off;
+use super::uplink::{StoreChannel, Uplink};
 use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
 use crate::session::jetstream::{NOWHERE, NUMBER};
@@ -17,7 +15,6 @@ use crate::session::role::{Context, Ending, Handled, Role};
 use crate::session::settings::Settings;
 use crate::session::subscriptions::{Subscribe, Subscriptions};
 use serde_json::Value;
-use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
@@ -25,10 +22,13 @@ use trunkline_base::ids::{AccountId, ConnectionId, Slot};
 use trunkline_base::log::Level;
 use trunkline_base::peer_address::PeerAddress;
 use trunkline_configuration::config::mqtt::{Mqtt, PRIVATE_PREFIX};
-use trunkline_mqtt::channel::{Channel, Frame, Kind, agent_subject, store_subject};
-use trunkline_mqtt::lease::{Lease, Takers};
-use trunkline_mqtt::records::{Briefing, Notice, Record, Request, packed};
-use trunkline_mqtt::{STREAM, stream_config};
+use trunkline_mqtt::channel::{
+    Frame, Kind, agent_subject, answers_subject, store_of_generation, subject_of_store,
+};
+use trunkline_mqtt::layout::{each, stream_of};
+use trunkline_mqtt::lease::CUT_OFF_SILENCE_MIN;
+use trunkline_mqtt::records::{Layout, Notice};
+use trunkline_mqtt::stream_config_of;
 use trunkline_protocols::protocol::message::Message;
 use trunkline_routing::interest::{Memo, Scope, SubscriptionId};
 use trunkline_routing::lanes::Pause;
@@ -46,9 +46,6 @@ const IDLE_MAX_BEHIND_LINK: Duration = Duration::from_secs(3600);
 const NAME_IN_USE: u64 = 10_058;
 /// JetStream's code while it has no leader.
 const NOT_AVAILABLE: u64 = 10_008;
-/// After so many refusals to create the stream, devices do not wait for it. A cluster that is just
-/// starting may refuse once.
-const REFUSALS_MAX: u32 = 2;
 
 /// The reason in the log while JetStream has not answered the request to create the stream.
 const UNANSWERED: &str = "JetStream has no leader, is not enabled for the account, or is behind a \
@@ -58,149 +55,17 @@ const UNANSWERED: &str = "JetStream has no leader, is not enabled for the accoun
 const FRAMES: u64 = 1;
 const ANSWERS: u64 = 2;
 const NOTICES: u64 = 3;
-
-/// The uplinks of a shard.
-#[derive(Debug, Default)]
-pub struct Uplinks {
-    pub(crate) by_account: BTreeMap<AccountId, Uplink>,
-    /// The accounts whose uplinks have something to do.
-    pub(crate) due: VecDeque<AccountId>,
-    /// Buffers for the subject, the headers and the tail of a published message.
-    pub(in crate::session) scratch: [Vec<u8>; 3],
-}
-
-/// What an agent and its connections share.
-#[derive(Debug, Default)]
-pub(crate) struct Uplink {
-    pub(crate) agent: Option<ConnectionId>,
-    pub(crate) channel: Channel,
-    pub(crate) lease: Lease,
-    /// Where the router has last found the witness of the lease.
-    witness_memo: Memo,
-    pub(crate) outage: Outage,
-    pub(crate) is_due: bool,
-    pub(crate) has_news: bool,
-    /// The next slot whose connection is told of a new generation, a refusal or a cut-off.
-    pub(crate) renews_from: Option<Slot>,
-    pub(in crate::session) connections: usize,
-    /// Whether the session store has answered on this channel, and when it last did.
-    pub(in crate::session) is_open: bool,
-    pub(in crate::session) heard_at: Now,
-    /// How often in a row JetStream has refused to create the stream.
-    refusals: u32,
-    /// The connections that are not read until the channel is not congested.
-    held: Vec<Sender>,
-    /// The unconfirmed `Leave` requests, each with the offset of the channel behind it.
-    pub(super) farewells: VecDeque<(u64, Box<[u8]>)>,
-    /// Why the stream could not be created.
-    pub(in crate::session) trouble: String,
-}
+const OWN_NOTICES: u64 = 4;
 
 #[derive(Debug)]
 pub struct Agent {
     endpoint: Endpoint,
     account: AccountId,
     subscriptions: Subscriptions,
-    store_subject: String,
-    memo: Memo,
-    pause: Duration,
-    /// When it sends a beat, or tries to open the channel.
+    /// The earliest [`StoreChannel::next_at`].
     next_at: Now,
-    may_create_at: Now,
     used_at: Now,
     ticked_at: Now,
-}
-
-impl Uplinks {
-    pub(crate) fn connections(&self) -> usize {
-        self.by_account.values().map(|one| one.connections).sum()
-    }
-
-    #[inline]
-    pub(in crate::session) fn of(&mut self, account: AccountId) -> &mut Uplink {
-        self.by_account.entry(account).or_default()
-    }
-
-    /// The uplink of an account, which is to be looked at.
-    #[inline]
-    pub(crate) fn touch(&mut self, account: AccountId) -> &mut Uplink {
-        let uplink = self.by_account.entry(account).or_default();
-        if !std::mem::replace(&mut uplink.is_due, true) {
-            self.due.push_back(account);
-        }
-        uplink
-    }
-}
-
-impl Uplink {
-    /// Sends the last request of a connection, on a later channel again if need be.
-    pub(in crate::session) fn say_farewell(&mut self, request: &Request<'_>) {
-        self.channel.push(request);
-        self.farewells
-            .push_back((self.channel.end(), packed(request)));
-    }
-
-    /// Reads no more from a connection, until it lifts that itself or the channel has room again.
-    pub(in crate::session) fn hold(&mut self, sender: Sender, router: &mut Router) {
-        router.outboxes.pause(sender, Pause::Held);
-        if self.channel.is_congested() && self.held.last() != Some(&sender) {
-            self.held.push(sender);
-        }
-    }
-
-    pub(crate) fn handle_briefing(&mut self, briefing: Briefing<'_>) {
-        self.outage.has_old_store = false;
-        self.lease.handle_briefing(briefing);
-    }
-
-    /// Lets each connection look at the state of the uplink.
-    pub(super) fn visit_connections(&mut self) {
-        self.renews_from = Some(Slot(0));
-    }
-
-    /// Whether the session store runs, and waits for this agent before it confirms a new filter.
-    #[inline]
-    pub(super) fn has_lease(&mut self, account: AccountId, router: &mut Router) -> bool {
-        let (scope, memo) = (Scope::published(account), &mut self.witness_memo);
-        let witness = self.lease.witness_at(router.now());
-        witness.is_some_and(|subject| router.is_heard(scope, subject, memo))
-    }
-
-    /// Whether a message with a QoS, which is not retained, must go to the session store.
-    #[inline]
-    pub(super) fn needs_store(
-        &mut self,
-        account: AccountId,
-        subject: &[u8],
-        router: &mut Router,
-    ) -> bool {
-        let takers = self.lease.takers_of(subject);
-        router.charge(self.lease.meter.take());
-        match takers {
-            Takers::Lasting => true,
-            _ if self.outage.is_cut_off => false,
-            Takers::Transient => true,
-            Takers::None => !self.has_lease(account, router),
-        }
-    }
-
-    /// Confirms the filters. Only an agent with connections asks for a lease, because new
-    /// subscriptions wait for each agent that has one.
-    fn renew_lease(&mut self, now: Now) {
-        let request = self.lease.renewal((self.connections > 0).then_some(now));
-        self.channel.push(&request);
-    }
-
-    /// Whether the stream does not exist, and cannot be created.
-    pub(in crate::session) fn is_refused(&self) -> bool {
-        self.refusals >= REFUSALS_MAX
-    }
-
-    /// Whether so much waits that no further connection is let in.
-    pub(in crate::session) fn is_overloaded(&self) -> bool {
-        const WAITING_BYTES_MAX: u64 = 32 << 20;
-        self.channel.end() - self.channel.confirmed() > WAITING_BYTES_MAX
-    }
 }
 
 /// A random number that is not 0.
@@ -236,15 +101,19 @@ impl Agent {
     ) -> Agent {
         context.router.outboxes.open_sink(id.slot);
         let (number, now) = (draw(context.router), context.now);
-        context.requests.uplinks.of(account).channel.agent = number;
+        context.requests.uplinks.of(account).store(0).channel.agent = number;
         let mut subscriptions = Subscriptions::new();
         let own = [
             (FRAMES, agent_subject(number)),
-            (ANSWERS, answers_of(number)),
+            (ANSWERS, answers_subject(number)),
         ];
-        let notices = cut_off::can_be_cut_off(account, context)
-            .then(|| (NOTICES, cut_off::subject_of_notices(account, context)));
-        for (key, subject) in own.into_iter().chain(notices) {
+        let notices = cut_off::can_be_cut_off(account, context).then(|| {
+            [
+                (NOTICES, cut_off::subject_of_notices(account, context)),
+                (OWN_NOTICES, cut_off::subject_of_own_notices(number)),
+            ]
+        });
+        for (key, subject) in own.into_iter().chain(notices.into_iter().flatten()) {
             let sid = key.to_string();
             let subscribe = Subscribe {
                 subject: subject.as_bytes(),
@@ -254,25 +123,24 @@ impl Agent {
             let added = subscriptions.add(account, id.slot, subscribe, context.router);
             added.expect("no limit refuses a literal subject");
         }
-        let name = context.settings.accounts.name(account);
         Agent {
             endpoint: Endpoint::new(id, NUMBER, PeerAddress::Network(NOWHERE), now),
             account,
             subscriptions,
-            store_subject: store_subject(context.settings.options.mqtt_domain(name)),
-            memo: Memo::default(),
-            pause: OPEN_EVERY[0],
             next_at: now,
-            may_create_at: now,
             used_at: now,
             ticked_at: now,
         }
     }
 
+    fn uplink<'a>(&self, context: &'a mut Context<'_>) -> &'a mut Uplink {
+        context.requests.uplinks.of(self.account)
+    }
+
     /// Sends the requests that wait, and lets held connections go on.
     pub fn send(&mut self, context: &mut Context<'_>) {
         let uplink = context.requests.uplinks.of(self.account);
-        if !uplink.channel.is_congested() {
+        if !uplink.is_congested() {
             let outboxes = &mut context.router.outboxes;
             uplink
                 .held
@@ -282,89 +150,111 @@ impl Agent {
         if uplink.lease.owes_confirmation() {
             uplink.renew_lease(context.now);
         }
-        if uplink.outage.is_cut_off {
-            cut_off::publish_wills(self.account, context);
-        } else if uplink.is_open && uplink.channel.has_news() {
-            // The answer to a beat confirms a farewell.
-            let kind = if uplink.farewells.is_empty() {
-                Kind::Data
-            } else {
-                Kind::Beat
-            };
-            self.flush(kind, context);
+        let is_cut_off = uplink.outage.is_cut_off;
+        for index in each(uplink.layout.all()) {
+            let store = self.uplink(context).store(index);
+            if store.is_open && store.channel.has_news() {
+                // The answer to a beat confirms a farewell.
+                let kind = if store.farewells.is_empty() {
+                    Kind::Data
+                } else {
+                    Kind::Beat
+                };
+                self.flush(index, kind, context);
+            } else if is_cut_off && !store.is_open {
+                cut_off::publish_wills(self.account, index, context);
+            }
         }
     }
 
-    fn flush(&mut self, kind: Kind, context: &mut Context<'_>) {
-        let (channel, mut is_heard) =
-            (&mut context.requests.uplinks.of(self.account).channel, true);
-        let send = |frame: &[u8]| is_heard &= self.publish(frame, context.router);
-        channel.flush(kind, context.settings.payload_max, send);
+    fn flush(&mut self, index: u8, kind: Kind, context: &mut Context<'_>) {
+        let store = context.requests.uplinks.of(self.account).store(index);
+        let (to, mut is_heard) = ((self.account, store.subject.as_bytes()), true);
+        let send = |frame: &[u8]| {
+            is_heard &= publish_privately(to, frame, &mut store.memo, context.router)
+        };
+        store
+            .channel
+            .flush(kind, context.settings.payload_max, send);
         if !is_heard {
-            self.reset(context);
+            self.reset(index, context);
         }
     }
 
-    /// Publishes a frame. Returns whether the session store seems to listen.
-    fn publish(&mut self, frame: &[u8], router: &mut Router) -> bool {
-        let to = (self.account, self.store_subject.as_bytes());
-        publish_privately(to, frame, &mut self.memo, router)
+    /// Publishes a frame without bytes. Returns whether the session store seems to listen.
+    fn signal(&self, index: u8, frame: &[u8], context: &mut Context<'_>) -> bool {
+        let store = context.requests.uplinks.of(self.account).store(index);
+        if store.subject.is_empty() {
+            let name = context.settings.accounts.name(self.account);
+            store.subject = subject_of_store(context.settings.options.mqtt_domain(name), index);
+        }
+        let to = (self.account, store.subject.as_bytes());
+        publish_privately(to, frame, &mut store.memo, context.router)
     }
 
-    /// Gives the channel up, and begins the next generation.
+    /// Asks the first store for as many stores as the configuration has.
+    fn wish(&self, context: &mut Context<'_>) {
+        let (wanted, uplink) = (wanted_stores(context), self.uplink(context));
+        if wanted > uplink.layout.count {
+            let frame = uplink.store(0).channel.signal_with(Kind::Wish, &wanted);
+            self.signal(0, &frame, context);
+        }
+    }
+
     #[cold]
-    fn reset(&mut self, context: &mut Context<'_>) {
-        (self.pause, self.next_at) = (OPEN_EVERY[0], context.now);
-        context.requests.changed.push(self.endpoint.id);
-        let uplink = context.requests.uplinks.touch(self.account);
-        uplink.channel = Channel::new(uplink.channel.agent, uplink.channel.generation + 1);
-        uplink.is_open = false;
-        uplink.lease.end();
-        uplink.visit_connections();
-        for (_, bytes) in std::mem::take(&mut uplink.farewells) {
-            uplink.say_farewell(&Request::read(&mut &bytes[..]).expect("it was written here"));
-        }
+    fn reset(&mut self, index: u8, context: &mut Context<'_>) {
+        context.requests.uplinks.touch(self.account).reset(index);
+        self.tick_soon(context);
     }
 
-    fn try_to_open(&mut self, context: &mut Context<'_>) {
-        let channel = &context.requests.uplinks.of(self.account).channel;
-        let (frame, number) = (channel.signal(Kind::Open), channel.agent);
-        let is_heard = self.publish(&frame, context.router);
-        if self.may_create_at <= context.now && (!is_heard || self.pause == OPEN_EVERY[1]) {
-            self.may_create_at = context.now.after(CREATE_EVERY);
-            self.create_stream(&answers_of(number), context);
+    fn tick_soon(&mut self, context: &mut Context<'_>) {
+        self.next_at = context.now;
+        context.requests.changed.push(self.endpoint.id);
+    }
+
+    fn try_to_open(&mut self, index: u8, context: &mut Context<'_>) {
+        if index == 0 {
+            self.wish(context);
         }
-        let knows_filters = context
-            .requests
-            .uplinks
-            .of(self.account)
-            .lease
-            .knows_filters();
-        if self.pause == OPEN_EVERY[1]
-            && !knows_filters
-            && cut_off::can_be_cut_off(self.account, context)
-        {
+        let (now, uplink) = (context.now, self.uplink(context));
+        let (layout, number) = (uplink.layout, uplink.number());
+        // Only the first store knows whether the account still has the others.
+        let may_create = index == 0 || uplink.store(0).is_open;
+        let lacks_filters = index == 0 && !uplink.lease.knows_filters();
+        let store = uplink.store(index);
+        store.pause = (store.pause * 2).clamp(OPEN_EVERY[0], OPEN_EVERY[1]);
+        store.next_at = now.after(store.pause);
+        let is_late = store.pause == OPEN_EVERY[1];
+        let frame = match layout.is_spread() {
+            true => store.channel.signal_with(Kind::OpenSpread, &layout),
+            false => store.channel.signal(Kind::Open),
+        };
+        let is_heard = self.signal(index, &frame, context);
+        let store = self.uplink(context).store(index);
+        if may_create && store.may_create_at <= now && (!is_heard || is_late) {
+            store.may_create_at = now.after(CREATE_EVERY);
+            self.create_stream(index, &answers_subject(number), context);
+        }
+        if is_late && lacks_filters && cut_off::can_be_cut_off(self.account, context) {
             cut_off::announce(
                 self.account,
                 &Notice::LacksFilters { agent: number },
                 context,
             );
         }
-        self.next_at = context.now.after(self.pause);
-        self.pause = (self.pause * 2).min(OPEN_EVERY[1]);
     }
 
-    fn create_stream(&self, reply: &str, context: &mut Context<'_>) {
-        let trouble = &mut context.requests.uplinks.of(self.account).trouble;
+    fn create_stream(&self, index: u8, reply: &str, context: &mut Context<'_>) {
+        let trouble = &mut self.uplink(context).trouble;
         if trouble.is_empty() {
             UNANSWERED.clone_into(trouble);
         }
-        let options = &context.settings.options;
+        let (options, stream) = (&context.settings.options, stream_of(index));
         let subject = match options.mqtt_domain(context.settings.accounts.name(self.account)) {
-            "" => format!("$JS.API.STREAM.CREATE.{STREAM}"),
-            domain => format!("$JS.{domain}.API.STREAM.CREATE.{STREAM}"),
+            "" => format!("$JS.API.STREAM.CREATE.{stream}"),
+            domain => format!("$JS.{domain}.API.STREAM.CREATE.{stream}"),
         };
-        let config = stream_config(options.mqtt_replicas());
+        let config = stream_config_of(index, options.mqtt_replicas());
         let (body, mut tail) = (config.to_string(), Vec::new());
         let request = Message::write(
             subject.as_bytes(),
@@ -387,7 +277,7 @@ impl Agent {
         let uplink = context.requests.uplinks.touch(self.account);
         uplink.trouble = format!("{why:.200}");
         let is_refusal = !why.is_empty() && answer["error"]["err_code"] != NOT_AVAILABLE;
-        uplink.refusals = match is_refusal && !uplink.is_open {
+        uplink.refusals = match is_refusal && !uplink.is_open() {
             true => uplink.refusals.saturating_add(1),
             false => 0,
         };
@@ -405,36 +295,102 @@ impl Agent {
     }
 
     fn hear_frame(&mut self, frame: &Frame<'_>, context: &mut Context<'_>) {
-        let uplink = context.requests.uplinks.touch(self.account);
-        if frame.generation != uplink.channel.generation {
+        let (index, uplink) = (
+            store_of_generation(frame.generation),
+            context.requests.uplinks.touch(self.account),
+        );
+        let store = uplink.stores.get_mut(usize::from(index));
+        let Some(store) = store.filter(|it| it.channel.generation == frame.generation) else {
             return;
+        };
+        (store.silence, store.farewells_seen) = (Duration::ZERO, 0);
+        if uplink.outage.is_cut_off {
+            uplink.outage.is_cut_off = uplink.longest_silence() >= CUT_OFF_SILENCE_MIN;
         }
-        let outage = &mut uplink.outage;
-        (outage.silence, outage.is_cut_off, outage.farewells_seen) = (Duration::ZERO, false, 0);
-        if frame.kind == Kind::Reset || !uplink.channel.receive(frame) {
-            return self.reset(context);
+        if frame.kind == Kind::Layout {
+            return self.hear_layout(frame.record(), context);
+        } else if index == 0 && !frame.is_empty() && !uplink.lease.is_offered() {
+            // Unless these bytes have its welcome.
+            uplink.outage.has_old_store = true;
         }
-        (uplink.has_news, uplink.heard_at) = (true, context.now);
-        let confirmed = uplink.channel.confirmed();
-        let done = uplink
+        let store = uplink.store(index);
+        if frame.kind == Kind::Reset || !store.channel.receive(frame) {
+            return self.reset(index, context);
+        }
+        (store.has_news, store.heard_at) = (true, context.now);
+        let confirmed = store.channel.confirmed();
+        let done = store
             .farewells
             .partition_point(|(end, _)| *end <= confirmed);
-        uplink.farewells.drain(..done);
-        if !std::mem::replace(&mut uplink.is_open, true) {
-            uplink.refusals = 0;
-            uplink.trouble.clear();
-            // Until its welcome is read.
-            uplink.outage.has_old_store = true;
-            // Clean sessions may have put their claims off.
-            uplink.visit_connections();
-            self.next_at = context.now.after(BEAT_EVERY);
-            context.requests.changed.push(self.endpoint.id);
+        store.farewells.drain(..done);
+        if !std::mem::replace(&mut store.is_open, true) {
+            // The welcome comes for the first beat.
+            store.next_at = context.now;
+            if uplink.is_open() {
+                uplink.refusals = 0;
+                uplink.trouble.clear();
+                // Clean sessions may have put their claims off.
+                uplink.visit_connections();
+            }
+            self.tick_soon(context);
+        }
+    }
+
+    /// The first store has refused a channel, because the account has other stores by now.
+    #[cold]
+    fn hear_layout(&mut self, layout: Option<Layout>, context: &mut Context<'_>) {
+        let uplink = self.uplink(context);
+        let is_news = |it: &Layout| it.is_valid() && *it != uplink.layout;
+        let Some(layout) = layout.filter(is_news).filter(|_| !uplink.stores[0].is_open) else {
+            return;
+        };
+        let bytes = uplink.change_layout(layout);
+        (uplink.outage.is_cut_off, uplink.outage.has_old_store) = (false, false);
+        context
+            .router
+            .charge(usize::try_from(bytes).unwrap_or(usize::MAX) / price::COPIED);
+        self.tick_soon(context);
+        if (1..layout.count).contains(&wanted_stores(context)) {
+            let text = format!(
+                "Account {:?} keeps its {} MQTT session stores: session_stores cannot be lowered",
+                context.settings.accounts.name(self.account),
+                layout.count
+            );
+            (context.log).add_seldom(context.now, Level::Warn, &text, text.clone());
+        }
+    }
+
+    /// Tries to open the channel to a store, gives it up, or sends a beat.
+    fn tick_store(&mut self, index: u8, timeout: Duration, context: &mut Context<'_>) {
+        let (now, uplink) = (context.now, self.uplink(context));
+        let StoreChannel {
+            is_open,
+            heard_at,
+            next_at,
+            ..
+        } = *uplink.store(index);
+        if next_at > now {
+            // Another store's time has come.
+        } else if !is_open {
+            self.try_to_open(index, context);
+            cut_off::review_silence(self.account, timeout, context);
+        } else if now.since(heard_at) > BEAT_EVERY + timeout {
+            self.reset(index, context);
+        } else {
+            uplink.store(index).next_at = now.after(BEAT_EVERY);
+            if index == 0 {
+                if uplink.lease.is_offered() && uplink.connections > 0 {
+                    uplink.renew_lease(now);
+                }
+                self.wish(context);
+            }
+            self.flush(index, Kind::Beat, context);
         }
     }
 }
 
-fn answers_of(agent: u64) -> String {
-    agent_subject(agent) + ".api"
+fn wanted_stores(context: &Context<'_>) -> u8 {
+    (context.settings.options.mqtt.as_ref()).map_or(0, |mqtt| mqtt.session_stores)
 }
 
 /// Whether an agent gets JetStream's answers at this subject. It reads no frames there.
@@ -472,7 +428,7 @@ impl Role for Agent {
                 match Frame::read(message.payload) {
                     _ if message.key == ANSWERS => self.hear_answer(message.payload, context),
                     _ if message.sender.origin() == Origin::Client => {}
-                    _ if message.key == NOTICES => {
+                    _ if matches!(message.key, NOTICES | OWN_NOTICES) => {
                         cut_off::handle_notice(self.account, message.payload, context)
                     }
                     Some(frame) => self.hear_frame(&frame, context),
@@ -497,38 +453,36 @@ impl Role for Agent {
         } else {
             IDLE_MAX
         };
-        if uplink.connections > 0
-            || uplink.is_open && uplink.channel.end() > uplink.channel.confirmed()
-            || uplink.outage.is_cut_off && (keeps_filters || !uplink.farewells.is_empty())
-        {
+        let is_cut_off = uplink.outage.is_cut_off;
+        let has_work = |store: &StoreChannel| {
+            store.is_open && store.waiting_bytes() > 0
+                || is_cut_off && (keeps_filters || !store.farewells.is_empty())
+        };
+        if uplink.connections > 0 || uplink.stores.iter().any(has_work) {
             self.used_at = now;
         } else if now.since(self.used_at) >= idle_max {
             return Err(CloseReason::ClientClosed);
         }
         // A pause of this server does not count as a silence of the session store.
-        let since = std::mem::replace(&mut self.ticked_at, now).max(uplink.heard_at);
-        uplink.outage.silence += now.since(since).min(BEAT_EVERY);
-        let (is_open, heard_at) = (uplink.is_open, uplink.heard_at);
+        let ticked_at = std::mem::replace(&mut self.ticked_at, now);
+        for store in &mut uplink.stores {
+            store.silence += now.since(ticked_at.max(store.heard_at)).min(BEAT_EVERY);
+        }
         let timeout = context
             .settings
             .options
             .mqtt
             .as_ref()
             .map(Mqtt::session_store_timeout);
-        if self.next_at > now {
-            return Ok(());
-        } else if !is_open {
-            self.try_to_open(context);
-            cut_off::review_silence(self.account, timeout.unwrap_or_default(), context);
-        } else if now.since(heard_at) > BEAT_EVERY + timeout.unwrap_or_default() {
-            self.reset(context);
-        } else {
-            self.next_at = now.after(BEAT_EVERY);
-            if uplink.lease.is_offered() && uplink.connections > 0 {
-                uplink.renew_lease(now);
-            }
-            self.flush(Kind::Beat, context);
+        for index in each(uplink.layout.all()) {
+            self.tick_store(index, timeout.unwrap_or_default(), context);
         }
+        let times = self
+            .uplink(context)
+            .stores
+            .iter()
+            .map(|store| store.next_at);
+        self.next_at = times.min().expect("it has a store").max(now);
         Ok(())
     }
 

@@ -5,6 +5,7 @@
 
 use super::cut_off::can_be_cut_off;
 use super::publish::{ALIASES_MAX, TOO_LARGE};
+use super::session_store::NO_ANSWER;
 use super::{PENDING_MAX, Stage, options_of};
 use crate::session::client::Client;
 use crate::session::client::mqtt::agent;
@@ -252,6 +253,9 @@ impl Client {
                 ),
                 context,
             ));
+        } else if uplink.outage.is_cut_off && !self.device().is_clean() {
+            // Its claim would wait, and later displace the connection that it has found elsewhere.
+            return Err(self.fail(NO_ANSWER, context));
         }
         uplink.connections += 1;
         (uplink.outage.by_id).extend(is_behind_link.then(|| self.id_entry()));
@@ -265,8 +269,10 @@ impl Client {
             && uplink.has_lease(account, context.router);
         if is_certain {
             (device.store_id, device.can_queue) = (uplink.lease.store_id, true);
-            self.claim_session(context);
+            device.begin_layout(uplink.layout);
+            let all = uplink.layout.all();
             self.accept_device(false, context);
+            self.claim_at(all, false, context);
             return Ok(());
         }
         self.begin_to_wait(context);

@@ -10,8 +10,9 @@
 //! - Of two connections with one client id that hear of each other, exactly one ends.
 //! - A will that the agent has published is only stored by the session store.
 
-use super::agent::{Uplink, publish_privately};
-use super::{Device, Stage};
+use super::agent::publish_privately;
+use super::uplink::Uplink;
+use super::{Device, Stage, UNCLAIMED};
 use crate::session::client::Client;
 use crate::session::role::Context;
 use std::collections::{BTreeSet, VecDeque};
@@ -19,9 +20,9 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
-use trunkline_mqtt::channel::{notice_subject, store_subject};
+use trunkline_mqtt::channel::{agent_subject, notice_subject, store_subject};
 use trunkline_mqtt::lease::CUT_OFF_SILENCE_MIN;
-use trunkline_mqtt::records::{Added, Notice, Record, Request, packed};
+use trunkline_mqtt::records::{Added, Content, Notice, Record, Request, packed};
 use trunkline_mqtt::{from_of, headers_of_local_will};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::mqtt::Fault;
@@ -42,14 +43,10 @@ pub(crate) struct Outage {
     pub(super) is_cut_off: bool,
     /// Whether the last session store was of an earlier release, which tells no filters.
     pub(super) has_old_store: bool,
-    /// For how long the agent has run without hearing the session store.
-    pub(super) silence: Duration,
     /// The hash of the client id and the handle of each connection.
     pub(super) by_id: BTreeSet<(u64, u64)>,
     /// Connections whose client id another one has announced: their handles, and its rank.
     pub(crate) rivals: VecDeque<(u64, Rank)>,
-    /// The wills of so many farewells are dealt with.
-    pub(super) farewells_seen: usize,
 }
 
 /// Orders the connections of one client id: the time of the announcement, then the token.
@@ -67,8 +64,17 @@ pub(super) fn subject_of_notices(account: AccountId, context: &Context<'_>) -> S
     notice_subject(&store_subject(context.settings.options.mqtt_domain(name)))
 }
 
+/// The subject of the notices to one agent.
+pub(super) fn subject_of_own_notices(agent: u64) -> String {
+    agent_subject(agent) + ".notices"
+}
+
 pub(super) fn announce(account: AccountId, notice: &Notice<'_>, context: &mut Context<'_>) {
-    let (subject, payload) = (subject_of_notices(account, context), packed(notice));
+    let subject = match notice {
+        Notice::Filters { agent, .. } => subject_of_own_notices(*agent),
+        _ => subject_of_notices(account, context),
+    };
+    let payload = packed(notice);
     if payload.len() <= context.settings.payload_max {
         let to = (account, subject.as_bytes());
         publish_privately(to, &payload, &mut Memo::default(), context.router);
@@ -89,15 +95,21 @@ impl Uplink {
     /// discards an earlier session of that client id, and stores the will.
     pub(super) fn has_room_for_visit(&self, has_will: bool) -> bool {
         match has_will {
-            true => !self.channel.is_congested(),
-            false => self.channel.end() - self.channel.confirmed() <= VISITS_BYTES_MAX,
+            true => !self.is_congested(),
+            false => (self.stores.iter()).all(|store| store.waiting_bytes() <= VISITS_BYTES_MAX),
         }
+    }
+
+    /// Of the stores whose channels are not open.
+    pub(super) fn longest_silence(&self) -> Duration {
+        let closed = self.stores.iter().filter(|store| !store.is_open);
+        closed.map(|store| store.silence).max().unwrap_or_default()
     }
 }
 
-/// Lets the devices go on alone if the channel is not open, and the silence has lasted too long.
+/// Lets the devices go on alone if a channel is not open, and the silence has lasted too long.
 pub(super) fn review_silence(account: AccountId, timeout: Duration, context: &mut Context<'_>) {
-    if context.requests.uplinks.of(account).outage.silence >= timeout.max(CUT_OFF_SILENCE_MIN) {
+    if context.requests.uplinks.of(account).longest_silence() >= timeout.max(CUT_OFF_SILENCE_MIN) {
         begin(account, context);
     }
 }
@@ -105,7 +117,7 @@ pub(super) fn review_silence(account: AccountId, timeout: Duration, context: &mu
 fn begin(account: AccountId, context: &mut Context<'_>) {
     let is_possible = can_be_cut_off(account, context);
     let uplink = context.requests.uplinks.of(account);
-    if !is_possible || uplink.is_open || !uplink.may_become_cut_off() {
+    if !is_possible || uplink.is_open() || !uplink.may_become_cut_off() {
         return;
     }
     uplink.outage.is_cut_off = true;
@@ -147,7 +159,7 @@ pub(super) fn handle_notice(account: AccountId, mut payload: &[u8], context: &mu
             agent,
             store_id,
             all,
-        }) if agent == uplink.channel.agent && !uplink.is_open => {
+        }) if agent == uplink.number() && !uplink.stores[0].is_open => {
             context.router.charge(all.len());
             uplink.lease.adopt(store_id, all);
             begin(account, context);
@@ -156,15 +168,23 @@ pub(super) fn handle_notice(account: AccountId, mut payload: &[u8], context: &mu
     }
 }
 
-/// Publishes a slice of the wills of the clean sessions whose farewells wait for the session store.
-pub(super) fn publish_wills(account: AccountId, context: &mut Context<'_>) {
-    let wall = wall_of(context);
+/// Publishes a will without the session store.
+pub(super) fn publish_will(account: AccountId, will: Content<'_>, context: &mut Context<'_>) {
+    let (headers, mut tail) = (headers_of_local_will(will, wall_of(context)), Vec::new());
+    let will = Message::write(will.subject, b"", &headers, will.payload, &mut tail);
+    (context.services).publish_as_server(context.router, account, &will);
+}
+
+/// Publishes a slice of the wills of the clean sessions whose farewells wait for the session store
+/// with this index.
+pub(super) fn publish_wills(account: AccountId, index: u8, context: &mut Context<'_>) {
     loop {
         let uplink = context.requests.uplinks.of(account);
-        let Some((end, bytes)) = uplink.farewells.get_mut(uplink.outage.farewells_seen) else {
+        let (layout, store) = (uplink.layout, uplink.store(index));
+        let Some((end, bytes)) = store.farewells.get_mut(store.farewells_seen) else {
             return;
         };
-        uplink.outage.farewells_seen += 1;
+        store.farewells_seen += 1;
         context.router.charge(price::OPERATION);
         let written = bytes.clone();
         if let Some(Request::Leave {
@@ -174,6 +194,7 @@ pub(super) fn publish_wills(account: AccountId, context: &mut Context<'_>) {
             will: Some(will),
             is_published: Added(false),
         }) = Request::read(&mut &written[..])
+            && layout.store_of(will.content.subject) == index
         {
             *bytes = packed(&Request::Leave {
                 token,
@@ -182,11 +203,8 @@ pub(super) fn publish_wills(account: AccountId, context: &mut Context<'_>) {
                 will: Some(will),
                 is_published: Added(true),
             });
-            uplink.channel.amend(*end, bytes);
-            let (content, mut tail) = (will.content, Vec::new());
-            let headers = headers_of_local_will(content, wall);
-            let will = Message::write(content.subject, b"", &headers, content.payload, &mut tail);
-            (context.services).publish_as_server(context.router, account, &will);
+            store.channel.amend(*end, bytes);
+            publish_will(account, will.content, context);
         }
         if context.router.is_spent() {
             context.requests.uplinks.touch(account);
@@ -221,6 +239,14 @@ impl Client {
         let device = self.device();
         (device.alone_since, device.waits_since) = (wall_of(context).max(1), context.now);
         device.store_id = store_id;
+        if let Some(spread) = &mut device.spread {
+            spread.joining = None;
+            if device.generation != UNCLAIMED {
+                // Some stores may know it already, and the others would wait for its join.
+                let all = device.layout().all();
+                self.claim_session(all, context);
+            }
+        }
         self.announce_id(context);
         self.check_within(ANNOUNCEMENT_WAIT, context);
     }

@@ -9,9 +9,12 @@
 //! | `connect` | `CONNECT` and `AUTH`, up to `CONNACK` |
 //! | `publish` | `PUBLISH` and acknowledgements |
 //! | `subscribe` | filters |
-//! | `session_store` | requests to the store, and its news |
+//! | `session_store` | the claim of the session, and the news of the store |
+//! | `requests` | further requests, and the answers that wait for them |
 //! | `cut_off` | clean sessions while the store is out of reach |
-//! | `agent` | the session that speaks to the store for all devices of an account, and its uplink |
+//! | `spread` | one session in several stores |
+//! | `agent` | the session that speaks to the stores for all devices of an account |
+//! | `uplink` | the channels and the lease that it shares with them |
 //!
 //! Invariants
 //! - Answers leave in the order of their packets, each after the session store's answer if it needs
@@ -23,13 +26,17 @@ pub(crate) mod agent;
 mod connect;
 mod cut_off;
 mod publish;
+mod requests;
 mod session_store;
+mod spread;
 mod subscribe;
+pub(crate) mod uplink;
 
 use super::Client;
 use crate::session::close::CloseReason;
 use crate::session::role::{Context, Handled};
-use session_store::Pending;
+use requests::Pending;
+use spread::Spread;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use subscribe::Filter;
@@ -42,6 +49,7 @@ use trunkline_protocols::protocol::mqtt::packet::{self, Head, Packet};
 use trunkline_protocols::protocol::mqtt::properties::{self, Properties, Value};
 use trunkline_protocols::protocol::mqtt::{Fault, Reason, Version, write};
 use trunkline_routing::router::Sender;
+use uplink::StoreChannel;
 
 /// The time for `CONNECT` where no credentials are wanted. Otherwise the time to log in holds.
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
@@ -52,7 +60,7 @@ const PACKET_EXTRA_BYTES: usize = 4096;
 const PENDING_MAX: u16 = 1024;
 /// The upper half of the first byte of a `PUBLISH`.
 const PUBLISH_TYPE: u8 = 3;
-/// In place of the generation of a channel.
+/// In place of the generation of an uplink.
 const UNCLAIMED: u64 = u64::MAX;
 
 #[derive(Debug)]
@@ -81,7 +89,7 @@ pub(super) struct Device {
     packet_bytes_max: u32,
     terms: SessionSettings,
     token: u64,
-    /// The generation of the channel on which it has claimed its session, or [`UNCLAIMED`].
+    /// The generation of the uplink at which it has claimed its session, or [`UNCLAIMED`].
     generation: u64,
     /// The time of day at which it has connected to a server that was cut off. Otherwise 0, and
     /// also once the session store has granted its session.
@@ -99,6 +107,8 @@ pub(super) struct Device {
     /// How many of these are [`Pending::is_awaited`].
     awaited: u32,
     rare: Option<Box<Rare>>,
+    /// `None` if its account has one session store.
+    spread: Option<Box<Spread>>,
 }
 
 /// The fields that few devices need. They are boxed to keep an idle device small.
@@ -159,6 +169,7 @@ impl Device {
             pending: VecDeque::new(),
             awaited: 0,
             rare: None,
+            spread: None,
         })
     }
 
@@ -283,8 +294,9 @@ impl Client {
         }
         let uplink = context.requests.uplinks.of(account);
         // Messages of QoS 0 go on while the session store is away.
-        (uplink.is_open || device.awaited > 0)
-            && (device.pending.len() >= PENDING_MAX.into() || uplink.channel.is_congested())
+        let counts = |store: &StoreChannel| store.is_open || device.awaited > 0;
+        device.pending.len() >= PENDING_MAX.into() && uplink.stores.iter().all(counts)
+            || (uplink.stores.iter()).any(|store| store.channel.is_congested() && counts(store))
     }
 
     /// Returns how many bytes the whole packets have that could be handled.

@@ -8,23 +8,24 @@
 //! publishes it when it is durable. So no subscriber gets it twice, also after a crash.
 
 use super::connect::QOS_2_REJECTED;
-use super::session_store::{Answer, NO_ANSWER, Pending};
+use super::requests::{Answer, Pending, To};
+use super::session_store::NO_ANSWER;
 use super::{PENDING_MAX, options_of};
 use crate::session::client::Client;
 use crate::session::connected_user::{Withheld, is_reserved_reply};
 use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
-use std::borrow::Cow;
 use trunkline_base::budget::price;
 use trunkline_mqtt::from_of;
+use trunkline_mqtt::layout::Stores;
 use trunkline_mqtt::records::{Added, Content, Request};
 use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::mqtt::delivery::{self, RESPONSES_SID};
-use trunkline_protocols::protocol::mqtt::envelope::{Envelope, hash_of};
+use trunkline_protocols::protocol::mqtt::envelope::{Envelope, hash_of, site_of};
 use trunkline_protocols::protocol::mqtt::packet::Publish;
 use trunkline_protocols::protocol::mqtt::properties::{self as kind, Properties};
 use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
-use trunkline_protocols::protocol::mqtt::{Ack, Fault, Reason, Version, sparkplug, topic};
+use trunkline_protocols::protocol::mqtt::{Ack, Fault, Reason, Version, copies, sparkplug, topic};
 
 pub(super) const ALIASES_MAX: u32 = 32;
 pub(super) const TOO_LARGE: Fault = Fault(Reason::TOO_LARGE, "maximum payload exceeded");
@@ -65,15 +66,60 @@ impl Client {
         } = publish;
         self.write_subject(&publish, subject)?;
         let (is_persistent, store_id) = (self.device().is_persistent, self.device().store_id);
-        let mut envelope = Envelope {
+        if payload.len() > self.user.member.rules.payload_max {
+            return Err(TOO_LARGE);
+        }
+        self.active_at = context.now;
+        self.user.member.published.count(payload.len());
+        context.router.counters.published.count(payload.len());
+        let answer = [
+            Answer::None,
+            Answer::Ack(Ack::Puback),
+            Answer::Ack(Ack::Pubrec),
+        ][usize::from(qos)];
+        let (pending, is_once) = (
+            Pending::now(answer, id, Reason::SUCCESS),
+            qos == 2 && is_persistent,
+        );
+        if qos == 2 && !self.accept_id(id, context)? && !is_persistent
+            || is_once && self.holders_of(id, context)? != 0
+        {
+            return self.answer_in_turn(pending, context);
+        }
+        let subject = match self.user.admit(subject, context) {
+            Ok(subject) => subject,
+            Err(Withheld::Unmapped) => return self.answer_in_turn(pending, context),
+            Err(Withheld::Forbidden) => {
+                let refusal = Pending::now(answer, id, Reason::NOT_AUTHORIZED);
+                return self.answer_in_turn(refusal, context);
+            }
+        };
+        let mut is_for_store = publish.is_retained || sparkplug::certificate_of(&subject).is_some();
+        let mut names_store = publish.is_retained;
+        if qos > 0 {
+            let account = self.user.account();
+            let uplink = context.requests.uplinks.of(account);
+            is_for_store = is_for_store
+                || is_once
+                || self.device().is_taken_over
+                || uplink.needs_store(account, &subject, context.router);
+            // During an outage, clean sessions that have a queue must take it from the router.
+            names_store = is_for_store || !uplink.outage.is_cut_off;
+            // The headers must name the session store, which this device may never have heard of.
+            // And a message that its client will send again must not wait through an outage.
+            if is_for_store
+                && (store_id == 0
+                    || uplink.outage.is_cut_off
+                        && !uplink.store(uplink.layout.store_of(&subject)).is_open)
+            {
+                return Err(NO_ANSWER);
+            }
+        }
+        let envelope = Envelope {
             qos,
             is_retained: publish.is_retained,
-            store_id: if qos > 0 || publish.is_retained {
-                store_id
-            } else {
-                0
-            },
-            subject: if qos > 0 { hash_of(subject) } else { 0 },
+            store_id: if names_store { store_id } else { 0 },
+            subject: if qos > 0 { hash_of(&subject) } else { 0 },
             from: if qos > 0 && self.device().is_kept {
                 from_of(self.user.profile.options.name.as_bytes())
             } else {
@@ -83,63 +129,14 @@ impl Client {
             properties: None,
         };
         envelope.write(properties, headers);
+        if qos > 0 && !is_for_store && site_of(envelope.store_id) != 0 {
+            // The session store may not have noticed a JetStream behind a link yet.
+            copies::note_missing(headers);
+        }
         if headers.len() + payload.len() > self.user.member.rules.payload_max {
             return Err(TOO_LARGE);
         }
         context.router.charge(headers.len() / price::HEADER_BYTES);
-        self.active_at = context.now;
-        self.user.member.published.count(payload.len());
-        context.router.counters.published.count(payload.len());
-        let answer = [
-            Answer::None,
-            Answer::Ack(Ack::Puback),
-            Answer::Ack(Ack::Pubrec),
-        ][usize::from(qos)];
-        let pending = Pending {
-            answer,
-            id,
-            reason: Reason::SUCCESS,
-            is_asked: false,
-        };
-        if qos == 2 && !self.accept_id(id, context)? && !is_persistent {
-            return self.answer_in_turn(pending, context);
-        }
-        let subject = match self.user.admit(subject, context) {
-            Ok(subject) => subject,
-            Err(Withheld::Unmapped) => return self.answer_in_turn(pending, context),
-            Err(Withheld::Forbidden) => {
-                return self.answer_in_turn(
-                    Pending {
-                        reason: Reason::NOT_AUTHORIZED,
-                        ..pending
-                    },
-                    context,
-                );
-            }
-        };
-        let is_once = qos == 2 && is_persistent;
-        let is_retained = publish.is_retained || sparkplug::certificate_of(&subject).is_some();
-        let (mut is_for_store, mut is_changed) = (is_retained, matches!(subject, Cow::Owned(_)));
-        if qos > 0 {
-            let account = self.user.account();
-            let uplink = context.requests.uplinks.of(account);
-            is_for_store = is_once
-                || is_retained
-                || self.device().is_taken_over
-                || uplink.needs_store(account, &subject, context.router);
-            if is_for_store && store_id == 0 {
-                // The headers must name the session store, and this device has never heard of it.
-                return Err(NO_ANSWER);
-            } else if !is_for_store && uplink.outage.is_cut_off {
-                // Clean sessions that have a queue must take it from the router.
-                (envelope.store_id, is_changed) = (0, true);
-            }
-        }
-        if qos > 0 && is_changed {
-            envelope.subject = hash_of(&subject);
-            headers.clear();
-            envelope.write(properties, headers);
-        }
         let reply = match properties.is_empty() {
             true => None,
             false => self.reply_subject(properties, context),
@@ -149,7 +146,7 @@ impl Client {
             let message = Message::write(&subject, reply, headers, payload, tail);
             self.user.route(&Run::of_one(message), None, context);
         }
-        if qos == 0 && (!is_for_store || self.cannot_retain(context)) {
+        if qos == 0 && (!is_for_store || self.cannot_retain(&subject, context)) {
             return Ok(());
         } else if !is_for_store {
             return self.answer_in_turn(pending, context);
@@ -164,13 +161,24 @@ impl Client {
             },
             reply: Added(if is_once { reply } else { &[] }),
         };
-        self.ask(&request, pending, context)
+        let store = self.ask(To::Topic(&subject), &request, pending, context)?;
+        if is_once && let Some(spread) = &mut self.device().spread {
+            spread.hold_id(id, store);
+        }
+        Ok(())
+    }
+
+    /// Of several session stores, those that hold this identifier of the client's QoS 2 message.
+    fn holders_of(&mut self, id: u16, context: &mut Context<'_>) -> Result<Stores, Fault> {
+        self.renew(context)?;
+        (self.device().spread.as_ref()).map_or(Ok(0), |spread| spread.holders_of(id))
     }
 
     /// Whether the session store is away, and no further message of QoS 0 can wait for it.
-    fn cannot_retain(&self, context: &mut Context<'_>) -> bool {
+    fn cannot_retain(&self, subject: &[u8], context: &mut Context<'_>) -> bool {
         let uplink = context.requests.uplinks.of(self.user.account());
-        let is_full = !uplink.is_open && uplink.channel.is_congested();
+        let store = uplink.store(uplink.layout.store_of(subject));
+        let is_full = !store.is_open && store.channel.is_congested();
         if is_full {
             let text = "A message of QoS 0 is not retained: the stream of MQTT sessions is away";
             self.user.endpoint.log_seldom(text, context);
@@ -273,7 +281,8 @@ impl Client {
             Ack::Pubrel => self.release_id(id, context),
             Ack::Pubrec if !reason.is_failure() && is_kept => {
                 outboxes.with_window(slot, |window, _, _| window.note_received(id));
-                self.tell_store(&Request::Received { token, id }, context)
+                self.tell_store(To::SenderOf(id), &Request::Received { token, id }, context)
+                    .map(drop)
             }
             Ack::Pubrec if !reason.is_failure() => {
                 outboxes.with_window(slot, |window, _, into| window.release(id, into));
@@ -283,12 +292,12 @@ impl Client {
                 let passed = outboxes.with_window(slot, |window, _, into| window.finish(id, into));
                 context.router.charge(passed.unwrap_or(0) / 8);
                 if is_kept {
-                    self.tell_store(&Request::Done { token, id }, context)?;
+                    self.tell_store(To::SenderOf(id), &Request::Done { token, id }, context)?;
                 }
                 while let Some(Some(id)) = (context.router.outboxes)
                     .with_window(slot, |window, _, into| window.drop_expired(into))
                 {
-                    self.tell_store(&Request::Done { token, id }, context)?;
+                    self.tell_store(To::SenderOf(id), &Request::Done { token, id }, context)?;
                 }
                 Ok(())
             }
@@ -298,20 +307,21 @@ impl Client {
     fn release_id(&mut self, id: u16, context: &mut Context<'_>) -> Result<(), Fault> {
         let device = self.device();
         let was_accepted = device.rare().accepted.remove(&id);
-        let pending = Pending {
-            answer: Answer::Ack(Ack::Pubcomp),
-            id,
-            reason: if was_accepted || device.is_persistent {
-                Reason::SUCCESS
-            } else {
-                Reason::ID_NOT_FOUND
-            },
-            is_asked: false,
+        let reason = match was_accepted || device.is_persistent {
+            true => Reason::SUCCESS,
+            false => Reason::ID_NOT_FOUND,
         };
-        let token = device.token;
-        match device.is_persistent {
-            true => self.ask(&Request::Release { token, id }, pending, context),
-            false => self.answer_in_turn(pending, context),
+        let (token, pending) = (
+            device.token,
+            Pending::now(Answer::Ack(Ack::Pubcomp), id, reason),
+        );
+        if !device.is_persistent {
+            return self.answer_in_turn(pending, context);
         }
+        // The first store answers for an identifier that none has.
+        let holders = To::Stores(self.holders_of(id, context)?.max(1));
+        (self.device().spread.iter_mut()).for_each(|spread| spread.free_id(id));
+        self.ask(holders, &Request::Release { token, id }, pending, context)
+            .map(drop)
     }
 }

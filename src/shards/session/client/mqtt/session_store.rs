@@ -1,20 +1,22 @@
-//! What a device asks of the session store, and what it does with its news. *Hot path* of QoS 1 and
-//! 2.
+//! The claim of a device at its session stores, and its handling of their news. *Hot path* of QoS 1
+//! and 2.
 
-use super::cut_off::{ANNOUNCEMENT_WAIT, Rank, can_be_cut_off};
+use super::cut_off::{ANNOUNCEMENT_WAIT, Rank, can_be_cut_off, publish_will};
+use super::requests::To;
 use super::{Stage, UNCLAIMED, options_of};
 use crate::session::client::Client;
 use crate::session::role::{Context, Handled};
-use std::collections::VecDeque;
 use std::time::Duration;
+use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_base::log::Level;
+use trunkline_mqtt::layout::Stores;
 use trunkline_mqtt::records::{self, Added, Claim, News, Record, Request, SessionSettings, Will};
 use trunkline_protocols::protocol::mqtt::delivery::Delivery;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::window::Taken;
-use trunkline_protocols::protocol::mqtt::{Ack, Fault, Reason, Version, write};
+use trunkline_protocols::protocol::mqtt::{Fault, Reason, Version};
 use trunkline_routing::lanes::Pause;
 
 /// Retained and repeated messages go on when less than this waits for the client.
@@ -33,7 +35,7 @@ pub(super) const NO_ANSWER: Fault = Fault(
     Reason::UNAVAILABLE,
     "the stream of MQTT sessions does not answer",
 );
-const LOST: Fault = Fault(
+pub(super) const LOST: Fault = Fault(
     Reason::UNAVAILABLE,
     "the stream of MQTT sessions was lost during a request",
 );
@@ -42,58 +44,10 @@ const NO_STREAM: Fault = Fault(
     "the stream of MQTT sessions cannot be created",
 );
 const SESSION_LOST: &str = "the stream of MQTT sessions has lost this session";
-const FULL: Fault = Fault(
+pub(super) const FULL: Fault = Fault(
     Reason::QUOTA_EXCEEDED,
     "the stream of MQTT sessions has no room",
 );
-
-/// A packet, or one filter of it, whose answer has not left.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Pending {
-    pub(super) answer: Answer,
-    pub(super) id: u16,
-    /// The reason code of the answer, unless the session store refuses the request.
-    pub(super) reason: Reason,
-    /// Whether the answer waits for the session store. Otherwise it waits for the answers before
-    /// it.
-    pub(super) is_asked: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Answer {
-    None,
-    Ack(Ack),
-    /// One code of the next [`Answer::Filters`].
-    Code,
-    Subscribed {
-        number: u32,
-        wants_retained: bool,
-        /// The filter is out of the router until this answer.
-        is_dormant: bool,
-    },
-    /// The server has asked for the queue of a shared subscription. The client gets no packet.
-    Joined,
-    /// The server has asked for the retained messages that the client has missed.
-    CaughtUp,
-    /// `SUBACK` or `UNSUBACK`, given by its first byte.
-    Filters(u8),
-}
-
-impl Pending {
-    pub(super) fn now(answer: Answer, id: u16, reason: Reason) -> Pending {
-        Pending {
-            answer,
-            id,
-            reason,
-            is_asked: false,
-        }
-    }
-
-    /// Whether the connection cannot go on without the session store's answer.
-    fn is_awaited(&self) -> bool {
-        self.is_asked && self.answer != Answer::None
-    }
-}
 
 impl Client {
     /// Whether it is a device that has asked for its session in this account.
@@ -122,7 +76,7 @@ impl Client {
         let is_new = device.stage == Stage::Claiming;
         let can_wait = device.is_clean()
             && (is_new || device.generation == UNCLAIMED)
-            && !context.requests.uplinks.of(account).is_open
+            && !context.requests.uplinks.of(account).is_open()
             && can_be_cut_off(account, context);
         if !can_wait {
             return self.renew(context);
@@ -144,43 +98,77 @@ impl Client {
         u64::from(id.slot.0) << 32 | u64::from(id.reuse)
     }
 
+    /// Claims its session on each channel that is newer than its last claim.
     #[inline]
-    fn renew(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
-        let generation = context
-            .requests
-            .uplinks
-            .of(self.user.account())
-            .channel
-            .generation;
-        let device = self.device();
-        if device.generation == generation {
-            return Ok(());
+    pub(super) fn renew(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
+        let generation = context.requests.uplinks.of(self.user.account()).generation;
+        match self.device().generation == generation {
+            true => Ok(()),
+            false => self.renew_now(context),
         }
-        if device.awaited > 0 || device.walks > 0 {
+    }
+
+    fn renew_now(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
+        let (uplink, device) = (
+            context.requests.uplinks.of(self.user.account()),
+            self.device(),
+        );
+        let (layout, is_same_layout) = (uplink.layout, uplink.layout == device.layout());
+        let lost = match is_same_layout && device.generation != UNCLAIMED {
+            true => uplink.reset_since(device.generation),
+            false => Stores::MAX,
+        };
+        let is_joining = (device.spread.as_ref()).is_some_and(|it| it.joining.is_some());
+        if device.walks > 0
+            || device
+                .pending
+                .iter()
+                .any(|it| it.is_awaited() && it.asked & lost != 0)
+            || is_joining && !is_same_layout
+        {
             return Err(LOST);
+        } else if !is_same_layout {
+            device.begin_layout(layout);
         }
+        (device.spread.iter_mut()).for_each(|spread| spread.forget(lost));
         // A retained message of QoS 0 has no promise to keep, so the answers behind it leave.
-        for pending in std::mem::take(&mut device.pending) {
-            self.answer(pending, context);
-        }
-        self.claim_session(context);
+        device.pending.iter_mut().for_each(|it| it.asked &= !lost);
+        self.claim_session(lost & layout.all(), context);
+        self.answer_those_in_turn(context)?;
         self.go_on_if_held(context);
         Ok(())
     }
 
-    pub(super) fn claim_session(&mut self, context: &mut Context<'_>) {
+    /// Claims its session at these stores. A new connection asks the first store, and the others
+    /// when it has its grant.
+    pub(super) fn claim_session(&mut self, mut stores: Stores, context: &mut Context<'_>) {
+        let device = self.device();
+        let is_joining = (device.spread.as_ref()).is_some_and(|it| it.joining.is_some());
+        if device.stage == Stage::Claiming && device.alone_since == 0 && !is_joining {
+            stores &= 1;
+        }
+        let is_renewal = device.stage == Stage::Connected && device.alone_since == 0;
+        self.claim_at(stores, is_renewal, context);
+    }
+
+    pub(super) fn claim_at(
+        &mut self,
+        mut stores: Stores,
+        is_renewal: bool,
+        context: &mut Context<'_>,
+    ) {
         let (handle, uplink) = (
             self.agent_handle(),
             context.requests.uplinks.touch(self.user.account()),
         );
         let device = self.device.as_deref_mut().expect("it speaks MQTT");
-        device.generation = uplink.channel.generation;
+        device.generation = uplink.generation;
         let claim = Claim {
             token: device.token,
             handle,
             id: self.user.profile.options.name.as_bytes(),
             is_clean_start: device.is_clean_start,
-            is_renewal: device.stage == Stage::Connected && device.alone_since == 0,
+            is_renewal,
             // A session store refuses the renewal of a session with an expiry if it has lost that
             // session. That is right for a clean one with a queue too. A renewal changes no terms.
             terms: SessionSettings {
@@ -191,15 +179,24 @@ impl Client {
                 .will
                 .as_deref()
                 .and_then(|mut bytes| Will::read(&mut bytes)),
-            outbox_bytes_max: context
-                .settings
-                .outbox
-                .pending
+            // The stores share the outbox.
+            outbox_bytes_max: (context.settings.outbox.pending / uplink.stores.len())
                 .try_into()
                 .unwrap_or(u32::MAX),
         };
         let alone_since = Added(device.alone_since);
-        uplink.channel.push(&Request::Claim { claim, alone_since });
+        if let Some(joining) = device.spread.as_ref().and_then(|it| it.joining.as_ref()) {
+            let (is_clean_start, join) = (!joining.has_session, joining.join());
+            let claim = Claim {
+                is_clean_start,
+                ..claim
+            };
+            let bytes = stores.count_ones() as usize * join.subscriptions.len();
+            context.router.charge(bytes / price::COPIED);
+            uplink.push(stores & !1, &Request::Join { claim, join });
+            stores &= 1;
+        }
+        uplink.push(stores, &Request::Claim { claim, alone_since });
     }
 
     pub(super) fn leave_store(&mut self, context: &mut Context<'_>) {
@@ -209,15 +206,17 @@ impl Client {
             uplink.outage.by_id.remove(&self.id_entry());
         }
         let device = self.device();
+        let mut is_told = true;
         if device.generation == UNCLAIMED {
             let has_will = device.will.is_some();
-            if device.stage != Stage::Connected
-                || device.has_assigned_id && !has_will
-                || !uplink.has_room_for_visit(has_will)
-            {
+            if device.stage != Stage::Connected || device.has_assigned_id && !has_will {
                 return;
             }
-            self.claim_session(context);
+            is_told = uplink.has_room_for_visit(has_will);
+            if is_told {
+                let all = uplink.layout.all();
+                self.claim_session(all, context);
+            }
         }
         let device = self.device.as_deref().expect("it speaks MQTT");
         let will = device
@@ -233,6 +232,12 @@ impl Client {
             .map(|granted| granted.permissions());
         let will =
             will.filter(|will| granted.is_none_or(|it| it.may_publish(will.content.subject)));
+        if !is_told {
+            if let Some(will) = will {
+                publish_will(self.user.account(), will.content, context);
+            }
+            return;
+        }
         let uplink = context.requests.uplinks.touch(self.user.account());
         uplink.say_farewell(&Request::Leave {
             token: device.token,
@@ -243,120 +248,13 @@ impl Client {
         });
     }
 
-    /// Sends a request that gets no answer.
-    #[inline]
-    pub(super) fn tell_store(
-        &mut self,
-        request: &Request<'_>,
-        context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
-        self.renew(context)?;
-        let uplink = context.requests.uplinks.touch(self.user.account());
-        if uplink.is_overloaded()
-            && self.device().pending.is_empty()
-            && !matches!(request, Request::Publish { .. })
-        {
-            return Err(NO_ANSWER);
-        }
-        uplink.channel.push(request);
-        Ok(())
+    /// No live message overtakes the retained ones that are to come.
+    pub(super) fn expect_walks(&mut self, count: u32, context: &mut Context<'_>) {
+        self.device().walks += count;
+        (0..count).for_each(|_| self.hold_deliveries(context));
     }
 
-    /// Sends a request. The client gets its answer after that of the session store.
-    #[inline]
-    pub(super) fn ask(
-        &mut self,
-        request: &Request<'_>,
-        pending: Pending,
-        context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
-        self.tell_store(request, context)?;
-        let pending = Pending {
-            is_asked: true,
-            ..pending
-        };
-        if pending.is_awaited() && self.device().awaited == 0 {
-            self.begin_to_wait(context);
-        }
-        self.device().awaited += u32::from(pending.is_awaited());
-        self.device().pending.push_back(pending);
-        Ok(())
-    }
-
-    /// Answers the client when all earlier packets have their answers.
-    #[inline]
-    pub(super) fn answer_in_turn(
-        &mut self,
-        pending: Pending,
-        context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
-        if self.device().pending.is_empty() {
-            self.answer(pending, context);
-        } else if self.device().awaited == 0
-            && !context.requests.uplinks.of(self.user.account()).is_open
-        {
-            self.renew(context)?;
-            self.answer(pending, context);
-        } else {
-            self.device().pending.push_back(pending);
-        }
-        Ok(())
-    }
-
-    #[inline]
-    fn answer(
-        &mut self,
-        Pending {
-            answer, id, reason, ..
-        }: Pending,
-        context: &mut Context<'_>,
-    ) {
-        let version = self.device().version;
-        match answer {
-            Answer::None | Answer::Joined => {}
-            Answer::CaughtUp if reason.is_failure() => self.end_walk(context),
-            Answer::CaughtUp => {}
-            Answer::Ack(ack) => {
-                if ack == Ack::Pubrec && reason.is_failure() {
-                    self.device().rare().accepted.remove(&id);
-                }
-                self.send_packet(context, |into| write::ack(version, ack, id, reason, into));
-            }
-            Answer::Code => self.device().rare().codes.push(reason.0),
-            Answer::Subscribed {
-                number,
-                wants_retained,
-                is_dormant,
-            } => {
-                let reason = match is_dormant && !reason.is_failure() {
-                    true => self.wake_filter(number, context).err().unwrap_or(reason),
-                    false => reason,
-                };
-                self.device().rare().codes.push(reason.0);
-                if reason.is_failure() {
-                    self.take_filter_back(number, context);
-                    if wants_retained {
-                        self.end_walk(context);
-                    }
-                }
-            }
-            Answer::Filters(first) => {
-                let device = self.device();
-                let codes = std::mem::take(&mut device.rare().codes);
-                device.rare.take_if(|it| {
-                    it.accepted.is_empty() && it.aliases.is_empty() && !it.awaits_drain
-                });
-                self.send_packet(context, |into| {
-                    write::filters_ack(version, first, id, &codes, into)
-                });
-                if first == write::SUBACK {
-                    self.release_deliveries(context);
-                }
-            }
-        }
-    }
-
-    fn end_walk(&mut self, context: &mut Context<'_>) {
+    pub(super) fn end_walk(&mut self, context: &mut Context<'_>) {
         self.device().walks = self.device().walks.saturating_sub(1);
         self.release_deliveries(context);
     }
@@ -381,7 +279,7 @@ impl Client {
     pub(super) fn check_waits(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
         let is_behind_link = can_be_cut_off(self.user.account(), context);
         let uplink = context.requests.uplinks.of(self.user.account());
-        let (heard_at, is_cut_off) = (uplink.heard_at, uplink.outage.is_cut_off);
+        let (heard_at, is_cut_off) = (uplink.heard_at(), uplink.outage.is_cut_off);
         let may_begin_alone = is_behind_link && (is_cut_off || uplink.may_become_cut_off());
         let device = self.device();
         if device.is_taken_over {
@@ -391,6 +289,11 @@ impl Client {
                 at if at > context.now => device.check_at = at,
                 _ => {
                     self.accept_device(false, context);
+                    // Of several stores, some may have granted it meanwhile.
+                    if self.device().spread.is_some() {
+                        self.renew(context)?;
+                        self.resume_stores(context);
+                    }
                     self.go_on_if_held(context);
                 }
             }
@@ -428,10 +331,11 @@ impl Client {
             return Ok(());
         }
         let token = self.device().token;
-        self.tell_store(&Request::Drained { token }, context)
+        self.tell_store(To::ALL, &Request::Drained { token }, context)
+            .map(drop)
     }
 
-    fn go_on_if_held(&mut self, context: &mut Context<'_>) {
+    pub(super) fn go_on_if_held(&mut self, context: &mut Context<'_>) {
         if self.device().is_held && !self.must_wait(context) {
             self.device().is_held = false;
             context
@@ -441,9 +345,15 @@ impl Client {
         }
     }
 
+    /// Takes news of the session store with this index.
     #[inline]
-    pub fn hear_store(&mut self, news: News<'_>, context: &mut Context<'_>) -> Handled {
+    pub fn hear_store(&mut self, index: u8, news: News<'_>, context: &mut Context<'_>) -> Handled {
         let slot = self.user.endpoint.id.slot;
+        if self.device().spread.is_some() {
+            // The channel to another store may be a new one.
+            self.renew(context)
+                .map_err(|fault| self.fail(fault, context))?;
+        }
         let heard = match news {
             News::Granted {
                 store_id,
@@ -451,11 +361,11 @@ impl Client {
                 walks,
                 subscriptions,
                 can_queue,
+                grant,
                 ..
             } => {
                 let device = self.device();
                 (device.store_id, device.can_queue) = (store_id, can_queue.0);
-                device.alone_since = 0;
                 if device.misses_retained() {
                     device.catches_up_at = context.now.after(CATCH_UP_AFTER);
                     self.check_within(CATCH_UP_AFTER, context);
@@ -468,26 +378,34 @@ impl Client {
                 {
                     return Err(self.fail(Fault(Reason::UNAVAILABLE, SESSION_LOST), context));
                 }
-                let is_new = self.device().stage == Stage::Claiming;
-                if is_new {
-                    self.accept_device(has_session, context);
+                match grant.0.filter(|_| self.device().spread.is_some()) {
+                    Some(grant) => self.hear_grant(
+                        (index, grant),
+                        (has_session, walks),
+                        subscriptions,
+                        context,
+                    ),
+                    None => self.hear_only_grant((has_session, walks), subscriptions, context),
                 }
-                // No live message overtakes the retained ones that are left.
-                self.device().walks += walks;
-                (0..walks).for_each(|_| self.hold_deliveries(context));
-                if is_new {
-                    self.restore_filters(subscriptions, context);
-                    self.go_on_if_held(context);
-                }
-                self.name_shared_filters(context)
+            }
+            News::Missing { .. } => self.hear_missing(index, context),
+            News::CaughtUp { .. } => {
+                self.hear_caught_up(index, context);
+                Ok(())
             }
             News::Join { group, pattern, .. } => self.join_queue(group, pattern, context),
             News::Dismissed { reason, .. } if Reason(reason) == Reason::TAKEN_OVER => {
-                self.give_way(context)
+                // Each of several stores says so.
+                match self.device().is_taken_over && self.device().spread.is_some() {
+                    true => Ok(()),
+                    false => self.give_way(context),
+                }
             }
             News::Dismissed { reason, .. } if Reason(reason) == FULL.0 => Err(FULL),
             News::Dismissed { reason, .. } => Err(Fault(Reason(reason), SESSION_LOST)),
-            News::Answer { reason, count, .. } => self.hear_answers(Reason(reason), count, context),
+            News::Answer { reason, count, .. } => {
+                self.hear_answers(1 << index, Reason(reason), count, context)
+            }
             News::Deliver { delivery, .. } => self.deliver(&delivery, context),
             News::Release { id, .. } => {
                 context
@@ -503,6 +421,26 @@ impl Client {
             }
         };
         heard.map_err(|fault| self.fail(fault, context))
+    }
+
+    /// The only session store of the account has granted the session.
+    fn hear_only_grant(
+        &mut self,
+        (has_session, walks): (bool, u32),
+        subscriptions: &[u8],
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        self.device().alone_since = 0;
+        let is_new = self.device().stage == Stage::Claiming;
+        if is_new {
+            self.accept_device(has_session, context);
+        }
+        self.expect_walks(walks, context);
+        if is_new {
+            self.restore_filters(subscriptions, context);
+            self.go_on_if_held(context);
+        }
+        self.name_shared_filters(1, context)
     }
 
     /// Ends the connection for one with the same client id, now or after [`LAST_READ`].
@@ -526,47 +464,6 @@ impl Client {
             Reason::TAKEN_OVER,
             "another connection has the same client ID",
         )
-    }
-
-    fn hear_answers(
-        &mut self,
-        reason: Reason,
-        count: u32,
-        context: &mut Context<'_>,
-    ) -> Result<(), Fault> {
-        let mut left = count;
-        while let Some(next) = self
-            .device()
-            .pending
-            .front()
-            .copied()
-            .filter(|it| left > 0 || !it.is_asked)
-        {
-            self.device().pending.pop_front();
-            self.device().awaited -= u32::from(next.is_awaited());
-            left -= u32::from(next.is_asked);
-            let is_refused = next.is_asked && reason.is_failure();
-            let is_publish = matches!(next.answer, Answer::Ack(Ack::Puback | Ack::Pubrec));
-            // The acknowledgements of 3.1.1 cannot say no.
-            let is_mute = is_publish && self.device().version == Version::V311;
-            if is_refused && (is_mute || next.answer == Answer::Joined) {
-                return Err(FULL);
-            }
-            self.answer(
-                Pending {
-                    reason: if is_refused { reason } else { next.reason },
-                    ..next
-                },
-                context,
-            );
-        }
-        let device = self.device();
-        device.waits_since = context.now;
-        if device.pending.is_empty() {
-            device.pending = VecDeque::new();
-        }
-        self.go_on_if_held(context);
-        Ok(())
     }
 
     #[inline]
@@ -614,12 +511,17 @@ impl Client {
                         true => Request::Received { token, id: kept.id },
                         false => Request::Done { token, id: kept.id },
                     };
-                    return self.tell_store(&request, context);
+                    return self
+                        .tell_store(To::SenderOf(kept.id), &request, context)
+                        .map(drop);
                 }
             }
             Some(Taken::Received) => {
                 let token = self.device().token;
-                return self.tell_store(&Request::Received { token, id: kept.id }, context);
+                let request = Request::Received { token, id: kept.id };
+                return self
+                    .tell_store(To::SenderOf(kept.id), &request, context)
+                    .map(drop);
             }
             Some(Taken::Skipped) | None => {}
         }

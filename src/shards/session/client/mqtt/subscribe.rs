@@ -12,13 +12,14 @@
 //! would depend on the copies of other session stores, and an older server does not say whether
 //! they come.
 
-use super::session_store::{Answer, Pending};
+use super::requests::{Answer, Pending, To};
 use super::{Device, options_of};
 use crate::session::client::Client;
 use crate::session::role::Context;
 use crate::session::subscriptions::Subscribe;
 use trunkline_base::budget::price;
 use trunkline_configuration::config::mqtt::RESERVED_PREFIX;
+use trunkline_mqtt::layout::Stores;
 use trunkline_mqtt::records::{Record, Request, Subscription, packed};
 use trunkline_protocols::protocol::mqtt::delivery::{self, Queued};
 use trunkline_protocols::protocol::mqtt::packet::Filters;
@@ -109,7 +110,7 @@ impl Client {
     ) -> Result<(), Fault> {
         check_count(filters)?;
         self.active_at = context.now;
-        self.hold_deliveries(context);
+        self.hold_for_suback(context);
         let identifier = properties.number(properties::SUBSCRIPTION_ID).unwrap_or(0);
         for (filter, options) in filters {
             self.subscribe_one(filter, options, identifier, context)?;
@@ -190,19 +191,20 @@ impl Client {
             0,
             Reason(options.qos()),
         );
-        if wants_retained {
-            self.device().walks += 1;
-            self.hold_deliveries(context);
-        } else if !self.device().is_kept && !options.asks_for_queue() && group.is_empty() {
+        if !wants_retained
+            && !self.device().is_kept
+            && !options.asks_for_queue()
+            && group.is_empty()
+        {
             return self.answer_in_turn(pending, context);
         }
-        self.ask_to_subscribe(subscription, wants_retained, pending, context)
+        self.ask_to_subscribe((To::ALL, subscription), wants_retained, pending, context)
     }
 
     /// Asks for the retained messages of the filters that were made while the server was cut off.
     /// These filters stay without a queue, because messages would be lost in the change.
     pub(super) fn catch_up(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
-        if !context.requests.uplinks.of(self.user.account()).is_open {
+        if !context.requests.uplinks.of(self.user.account()).is_open() {
             // The grant on the next channel plans it anew.
             return Ok(());
         }
@@ -221,9 +223,7 @@ impl Client {
                 ..own.subscription()
             };
             let pending = Pending::now(Answer::CaughtUp, 0, Reason::SUCCESS);
-            self.ask_to_subscribe(subscription, true, pending, context)?;
-            self.device().walks += 1;
-            self.hold_deliveries(context);
+            self.ask_to_subscribe((To::ALL, subscription), true, pending, context)?;
         }
         Ok(())
     }
@@ -255,7 +255,7 @@ impl Client {
 
     fn ask_to_subscribe(
         &mut self,
-        mut subscription: Subscription<'_>,
+        (to, mut subscription): (To<'_>, Subscription<'_>),
         wants_retained: bool,
         pending: Pending,
         context: &mut Context<'_>,
@@ -270,7 +270,10 @@ impl Client {
             subscription,
             wants_retained,
         };
-        self.ask(&request, pending, context)?;
+        let stores = self.ask(to, &request, pending, context)?;
+        if wants_retained {
+            self.expect_walks(stores.count_ones(), context);
+        }
         self.device().is_kept |= options.asks_for_queue();
         Ok(())
     }
@@ -330,11 +333,15 @@ impl Client {
         let added = self.add_filter(subscription, context);
         added.map_err(|reason| Fault(reason, "a shared subscription cannot be renewed"))?;
         let pending = Pending::now(Answer::Joined, 0, Reason::SUCCESS);
-        self.ask_to_subscribe(subscription, false, pending, context)
+        self.ask_to_subscribe((To::ALL, subscription), false, pending, context)
     }
 
-    /// Tells the session store of the shared subscriptions without a queue, on each new channel.
-    pub(super) fn name_shared_filters(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
+    /// Tells these session stores of the shared subscriptions without a queue, on each new channel.
+    pub(super) fn name_shared_filters(
+        &mut self,
+        stores: Stores,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
         let device = self.device();
         let is_guest = |own: &&Filter| own.queued == Queued::None && own.name.contains(&b' ');
         let guests = device.filters.iter().filter(is_guest);
@@ -350,7 +357,7 @@ impl Client {
                 self.join_queue(own.group, own.pattern, context)?;
             } else {
                 let pending = Pending::now(Answer::None, 0, Reason::SUCCESS);
-                self.ask_to_subscribe(own, false, pending, context)?;
+                self.ask_to_subscribe((To::Stores(stores), own), false, pending, context)?;
             }
         }
         Ok(())
@@ -445,16 +452,34 @@ impl Client {
         }
     }
 
-    /// Removes the filter with this number, which the session store has refused.
-    pub(super) fn take_filter_back(&mut self, number: u32, context: &mut Context<'_>) {
-        if let Some(place) = self
-            .device()
-            .filters
-            .iter()
-            .position(|own| own.number == number)
-        {
-            self.remove_filter(place, context);
+    /// Removes the filter with this number, which a session store has refused. Other stores may
+    /// have taken it.
+    pub(super) fn take_filter_back(
+        &mut self,
+        number: u32,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let device = self.device();
+        let Some(place) = device.filters.iter().position(|own| own.number == number) else {
+            return Ok(());
+        };
+        let (token, own) = (device.token, device.filters[place].clone());
+        self.remove_filter(place, context);
+        if self.device().spread.is_some() {
+            let Subscription { group, pattern, .. } = own.subscription();
+            let unanswered = Pending::now(Answer::None, 0, Reason::SUCCESS);
+            self.ask(
+                To::ALL,
+                &Request::Unsubscribe {
+                    token,
+                    group,
+                    pattern,
+                },
+                unanswered,
+                context,
+            )?;
         }
+        Ok(())
     }
 
     /// Subscribes to what a persistent session has. What this user may not have stays with the
@@ -504,11 +529,11 @@ impl Client {
             };
             let is_known = self.device().is_kept || !group.is_empty();
             if is_known && !self.is_served_alone(context) {
-                self.ask(&request, pending, context)?;
+                self.ask(To::ALL, &request, pending, context)?;
                 continue;
             } else if had_queue {
                 let unanswered = Pending::now(Answer::None, 0, Reason::SUCCESS);
-                self.ask(&request, unanswered, context)?;
+                self.ask(To::ALL, &request, unanswered, context)?;
             }
             self.answer_in_turn(pending, context)?;
         }
@@ -543,6 +568,26 @@ impl Client {
                 context.router.charge(permissions.price_of_subscribe());
                 !permissions.may_subscribe(pattern, group)
             })
+    }
+
+    /// Holds messages back until [`Client::release_for_suback`]. Of several session stores, one may
+    /// send before another has answered.
+    fn hold_for_suback(&mut self, context: &mut Context<'_>) {
+        let (slot, is_spread) = (self.user.endpoint.id.slot, self.device().spread.is_some());
+        context.router.outboxes.with_window(slot, |window, _, _| {
+            window.holds += 1;
+            window.kept_holds = window.kept_holds.saturating_add(is_spread.into());
+        });
+    }
+
+    pub(super) fn release_for_suback(&self, context: &mut Context<'_>) {
+        context
+            .router
+            .outboxes
+            .with_window(self.user.endpoint.id.slot, |window, _, _| {
+                window.kept_holds = window.kept_holds.saturating_sub(1);
+            });
+        self.release_deliveries(context);
     }
 
     /// Holds live messages back until [`Client::release_deliveries`].

@@ -1,0 +1,243 @@
+//! The first session store leads the spreading of its account over more stores. *Control path.*
+//!
+//! 1. An agent wishes for more stores. The first one has their streams created, and goes on serving
+//!    until each has reported.
+//! 2. It writes the target, from which on there is no way back, and names one giver after the
+//!    other.
+//! 3. When each new store has reported all givers, it writes the count.
+//!
+//! Invariant: the log has only the target and the count. All else comes again from the reports.
+
+use super::layout::{Stores, before, each};
+use super::place::{NO_GIVER, REPEAT_EVERY};
+use super::records::{Plan, Report, Sibling, Standing};
+use super::{Io, SessionStore};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_configuration::config::mqtt::SESSION_STORES_MAX;
+use trunkline_jetstream::errors;
+
+/// An agent repeats its wish each second.
+const WISH_LASTS: Duration = Duration::from_secs(5);
+/// The first agents of a store wait so long for the spreading, which would interrupt their devices.
+const HOLD_MAX: Duration = Duration::from_secs(3);
+const CREATE_EVERY: Duration = Duration::from_secs(1);
+const REPORT_LASTS: Duration = Duration::from_secs(2);
+const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(15);
+/// JetStream's code while it has no leader.
+const NOT_AVAILABLE: u16 = 10_008;
+
+#[derive(Debug, Default)]
+pub(super) struct Growth {
+    wish: Option<Wish>,
+    /// The last report of each store, and when it has come.
+    reports: BTreeMap<u8, (Report, Now)>,
+    giver: Option<u8>,
+    may_create_at: Now,
+    /// The streams that the service is to create.
+    to_create: Stores,
+}
+
+#[derive(Debug)]
+struct Wish {
+    count: u8,
+    heard_at: Now,
+    holds_until: Now,
+    paused_until: Now,
+    /// JetStream has accepted a further stream, so all its servers know them.
+    is_allowed: bool,
+}
+
+impl Growth {
+    pub(super) fn is_wished(&self) -> bool {
+        self.wish.is_some()
+    }
+
+    pub(super) fn holds_agents(&self, now: Now) -> bool {
+        self.wish.as_ref().is_some_and(|it| now < it.holds_until)
+    }
+
+    /// The further stores below `count` that have not reported lately.
+    fn silent(&self, count: u8, now: Now) -> Stores {
+        let reports = self.reports.iter();
+        let heard = reports.filter(|(_, (_, at))| now.since(*at) < REPORT_LASTS);
+        heard.fold(before(count) & !1, |rest, (index, _)| rest & !(1 << index))
+    }
+
+    /// The givers that a new store lacks. `None` while one has not reported for this target.
+    fn lacking(&self, own: &Standing) -> Option<Stores> {
+        (own.count..own.target).try_fold(0, |lacking, index| {
+            let (report, _) = self.reports.get(&index)?;
+            let is_current = report.family == own.family && report.target == own.target;
+            is_current.then(|| lacking | before(own.count) & !report.received)
+        })
+    }
+}
+
+impl SessionStore {
+    /// The configuration of an agent's server asks for so many stores.
+    pub(super) fn take_wish(&mut self, count: u8, now: Now) {
+        let place = &mut self.place;
+        let is_higher = (place.standing.count + 1..=SESSION_STORES_MAX).contains(&count);
+        if place.index > 0 || !place.is_serving() || !is_higher {
+            return;
+        }
+        let wish = place.growth.wish.get_or_insert_with(|| Wish {
+            count,
+            heard_at: now,
+            holds_until: match self.agents.is_empty() {
+                true => now.after(HOLD_MAX),
+                false => now,
+            },
+            paused_until: now,
+            is_allowed: false,
+        });
+        if count >= wish.count {
+            (wish.count, wish.heard_at, place.has_news) = (count, now, true);
+        }
+    }
+
+    /// The further streams that are to be created now.
+    pub(super) fn take_streams_to_create(&mut self) -> Stores {
+        std::mem::take(&mut self.place.growth.to_create)
+    }
+
+    /// Takes JetStream's answer to the creation of a further stream.
+    pub(super) fn take_creation(&mut self, answer: &[u8], now: Now) {
+        let answer: Value = serde_json::from_slice(answer).unwrap_or_default();
+        let (error, code) = (&answer["error"], &answer["error"]["err_code"]);
+        if answer["config"].is_object() || *code == errors::STREAM_NAME_IN_USE.err_code {
+            let wish = self.place.growth.wish.iter_mut();
+            wish.for_each(|wish| wish.is_allowed = true);
+            self.place.has_news = true;
+        } else if *code == errors::REQUIRED_API_LEVEL.err_code {
+            self.put_wish_off(
+                "a server of the cluster is down, or runs an earlier release",
+                now,
+            );
+        } else if let Some(why) = error["description"]
+            .as_str()
+            .filter(|_| *code != NOT_AVAILABLE)
+        {
+            self.put_wish_off(why, now);
+        }
+    }
+
+    fn put_wish_off(&mut self, why: &str, now: Now) {
+        let wish = self.place.growth.wish.as_mut();
+        if let Some(wish) = wish.filter(|it| it.paused_until <= now) {
+            (wish.holds_until, wish.paused_until) = (now, now.after(PAUSE_AFTER_REFUSAL));
+            let count = wish.count;
+            self.warn(format!(
+                "cannot be spread over {count} session stores yet: {why:.200}"
+            ));
+        }
+    }
+
+    pub(super) fn take_report(&mut self, report: Report, io: &Io<'_>) {
+        if !(1..SESSION_STORES_MAX).contains(&report.index) {
+            return;
+        }
+        (self.place.growth.reports).insert(report.index, (report, io.time.now));
+        self.place.has_news = true;
+        if report.wants_plan {
+            self.send_plan(1 << report.index, false, io);
+        }
+    }
+
+    fn plan(&self, wants_report: bool) -> Plan {
+        let standing = self.place.standing;
+        Plan {
+            family: standing.family,
+            count: standing.count,
+            target: standing.target,
+            giver: self.place.growth.giver.unwrap_or(NO_GIVER),
+            wants_report,
+        }
+    }
+
+    fn send_plan(&mut self, to: Stores, wants_report: bool, io: &Io<'_>) {
+        let plan = self.plan(wants_report);
+        for index in each(to & !1) {
+            self.tell_sibling(index, &Sibling::Plan { plan }, io);
+        }
+    }
+
+    /// Follows a new plan, and tells the other stores.
+    fn decide(&mut self, plan: Plan, io: &mut Io<'_>) {
+        self.place.growth.giver = Some(plan.giver).filter(|it| *it != NO_GIVER);
+        self.follow_plan(&plan, io);
+        self.send_plan(before(plan.target), plan.count < plan.target, io);
+    }
+
+    /// Does the next step. Returns after which time it has more to do.
+    pub(super) fn lead(&mut self, is_repeat: bool, io: &mut Io<'_>) -> Option<Duration> {
+        let (standing, now) = (self.place.standing, io.time.now);
+        if standing.count == standing.target {
+            return self.prepare(is_repeat, io);
+        }
+        let (plan, growth) = (self.plan(true), &self.place.growth);
+        match growth.lacking(&standing).map(|it| each(it).next()) {
+            Some(None) => {
+                let (count, giver) = (plan.target, NO_GIVER);
+                self.decide(
+                    Plan {
+                        count,
+                        giver,
+                        ..plan
+                    },
+                    io,
+                );
+                return None;
+            }
+            Some(Some(giver)) if giver != plan.giver => self.decide(Plan { giver, ..plan }, io),
+            _ if is_repeat => {
+                self.send_plan(before(plan.target), true, io);
+                // An operator may have deleted a stream whose server is gone for good.
+                self.create(self.place.growth.silent(plan.target, now), now);
+            }
+            _ => {}
+        }
+        Some(REPEAT_EVERY)
+    }
+
+    fn prepare(&mut self, is_repeat: bool, io: &mut Io<'_>) -> Option<Duration> {
+        let (growth, now) = (&mut self.place.growth, io.time.now);
+        growth
+            .wish
+            .take_if(|it| now.since(it.heard_at) > WISH_LASTS);
+        let wish = growth.wish.as_ref()?;
+        let (target, is_allowed) = (wish.count, wish.is_allowed);
+        let silent = growth.silent(target, now);
+        if now < wish.paused_until {
+            return Some(WISH_LASTS);
+        } else if !io.may_grow || io.room < io.log.bytes() {
+            // For a while, the retained messages take their room twice.
+            self.put_wish_off("it has less room left than it uses", now);
+        } else if is_allowed && silent == 0 {
+            growth.wish = None;
+            self.decide(
+                Plan {
+                    target,
+                    ..self.plan(true)
+                },
+                io,
+            );
+        } else {
+            self.create(silent | Stores::from(!is_allowed) << 1, now);
+            if is_repeat {
+                self.send_plan(before(target), true, io);
+            }
+        }
+        Some(REPEAT_EVERY)
+    }
+
+    fn create(&mut self, streams: Stores, now: Now) {
+        let growth = &mut self.place.growth;
+        if streams != 0 && growth.may_create_at <= now {
+            (growth.to_create, growth.may_create_at) = (streams, now.after(CREATE_EVERY));
+        }
+    }
+}

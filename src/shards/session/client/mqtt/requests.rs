@@ -1,0 +1,263 @@
+//! The requests of a device to its session stores, and the answers to its client that wait for
+//! them. *Hot path* of QoS 1 and 2.
+
+use super::session_store::{FULL, NO_ANSWER};
+use crate::session::client::Client;
+use crate::session::role::Context;
+use std::collections::VecDeque;
+use trunkline_mqtt::layout::Stores;
+use trunkline_mqtt::records::Request;
+use trunkline_protocols::protocol::mqtt::{Ack, Fault, Reason, Version, write};
+
+/// A packet, or one filter of it, whose answer has not left.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pending {
+    pub(super) answer: Answer,
+    pub(super) id: u16,
+    /// The reason code of the answer, unless the session store refuses the request.
+    pub(super) reason: Reason,
+    /// The session stores that the answer still waits for. Then it waits for the answers before it.
+    pub(super) asked: Stores,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Answer {
+    None,
+    Ack(Ack),
+    /// One code of the next [`Answer::Filters`].
+    Code,
+    Subscribed {
+        number: u32,
+        wants_retained: bool,
+        /// The filter is out of the router until this answer.
+        is_dormant: bool,
+    },
+    /// The server has asked for the queue of a shared subscription. The client gets no packet.
+    Joined,
+    /// The server has asked for the retained messages that the client has missed.
+    CaughtUp,
+    /// `SUBACK` or `UNSUBACK`, given by its first byte.
+    Filters(u8),
+}
+
+/// The session stores that get a request.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum To<'a> {
+    Topic(&'a [u8]),
+    /// The one that has sent the message with this identifier.
+    SenderOf(u16),
+    Stores(Stores),
+}
+
+impl To<'_> {
+    pub(super) const ALL: To<'static> = To::Stores(Stores::MAX);
+}
+
+impl Pending {
+    pub(super) fn now(answer: Answer, id: u16, reason: Reason) -> Pending {
+        Pending {
+            answer,
+            id,
+            reason,
+            asked: 0,
+        }
+    }
+
+    /// Whether the connection cannot go on without the session store's answer.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.asked != 0 && self.answer != Answer::None
+    }
+}
+
+impl Client {
+    /// Sends a request that gets no answer. Returns the stores that get it.
+    #[inline]
+    pub(super) fn tell_store(
+        &mut self,
+        to: To<'_>,
+        request: &Request<'_>,
+        context: &mut Context<'_>,
+    ) -> Result<Stores, Fault> {
+        self.renew(context)?;
+        let (uplink, device) = (
+            context.requests.uplinks.touch(self.user.account()),
+            self.device(),
+        );
+        if uplink.is_overloaded()
+            && device.pending.is_empty()
+            && !matches!(request, Request::Publish { .. })
+        {
+            return Err(NO_ANSWER);
+        }
+        let stores = match to {
+            To::Topic(subject) => uplink.stores_of(subject),
+            To::SenderOf(id) => device.sender_of(id),
+            To::Stores(stores) => stores & uplink.layout.all(),
+        };
+        uplink.push(stores, request);
+        Ok(stores)
+    }
+
+    /// Sends a request. The client gets its answer after those of the stores that it returns.
+    #[inline]
+    pub(super) fn ask(
+        &mut self,
+        to: To<'_>,
+        request: &Request<'_>,
+        pending: Pending,
+        context: &mut Context<'_>,
+    ) -> Result<Stores, Fault> {
+        let asked = self.tell_store(to, request, context)?;
+        debug_assert!(asked != 0, "a store answers");
+        let pending = Pending { asked, ..pending };
+        if pending.is_awaited() && self.device().awaited == 0 {
+            self.begin_to_wait(context);
+        }
+        self.device().awaited += u32::from(pending.is_awaited());
+        self.device().pending.push_back(pending);
+        Ok(asked)
+    }
+
+    /// Answers the client when all earlier packets have their answers.
+    #[inline]
+    pub(super) fn answer_in_turn(
+        &mut self,
+        pending: Pending,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        if self.device().pending.is_empty() {
+            return self.answer(pending, context);
+        } else if self.device().awaited == 0
+            && !context.requests.uplinks.of(self.user.account()).is_open()
+        {
+            self.renew(context)?;
+            return self.answer(pending, context);
+        }
+        self.device().pending.push_back(pending);
+        Ok(())
+    }
+
+    /// Sends the answers that wait for no store and for no earlier answer.
+    #[inline]
+    pub(super) fn answer_those_in_turn(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
+        while let Some(next) = self
+            .device()
+            .pending
+            .front()
+            .copied()
+            .filter(|it| it.asked == 0)
+        {
+            self.device().pending.pop_front();
+            self.answer(next, context)?;
+        }
+        let (account, device) = (self.user.account(), self.device());
+        if device.pending.is_empty() {
+            device.pending = VecDeque::new();
+        } else if device.awaited == 0 && !context.requests.uplinks.of(account).is_open() {
+            // Later answers will not wait for the store that is away, so these cannot either.
+            context.router.charge(device.pending.len() / 8);
+            let all = std::mem::take(&mut device.pending).into_iter();
+            let (asked, ready): (VecDeque<_>, _) = all.partition(|it| it.asked != 0);
+            device.pending = asked;
+            ready
+                .into_iter()
+                .try_for_each(|it| self.answer(it, context))?;
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn answer(
+        &mut self,
+        Pending {
+            answer, id, reason, ..
+        }: Pending,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let version = self.device().version;
+        match answer {
+            Answer::None | Answer::Joined | Answer::CaughtUp => {}
+            Answer::Ack(ack) => {
+                if ack == Ack::Pubrec && reason.is_failure() {
+                    self.device().rare().accepted.remove(&id);
+                    (self.device().spread.iter_mut()).for_each(|spread| spread.free_id(id));
+                }
+                self.send_packet(context, |into| write::ack(version, ack, id, reason, into));
+            }
+            Answer::Code => self.device().rare().codes.push(reason.0),
+            Answer::Subscribed {
+                number, is_dormant, ..
+            } => {
+                let reason = match is_dormant && !reason.is_failure() {
+                    true => self.wake_filter(number, context).err().unwrap_or(reason),
+                    false => reason,
+                };
+                self.device().rare().codes.push(reason.0);
+                if reason.is_failure() {
+                    self.take_filter_back(number, context)?;
+                }
+            }
+            Answer::Filters(first) => {
+                let device = self.device();
+                let codes = std::mem::take(&mut device.rare().codes);
+                device.rare.take_if(|it| {
+                    it.accepted.is_empty() && it.aliases.is_empty() && !it.awaits_drain
+                });
+                self.send_packet(context, |into| {
+                    write::filters_ack(version, first, id, &codes, into)
+                });
+                if first == write::SUBACK {
+                    self.release_for_suback(context);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// A store has answered its next `count` requests.
+    pub(super) fn hear_answers(
+        &mut self,
+        store: Stores,
+        reason: Reason,
+        count: u32,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let (mut left, mut place) = (count, 0);
+        while left > 0
+            && let device = self.device()
+            && let Some(next) = device.pending.get_mut(place)
+        {
+            place += 1;
+            if next.asked & store == 0 {
+                continue;
+            }
+            left -= 1;
+            next.asked &= !store;
+            device.awaited -= u32::from(next.asked == 0 && next.answer != Answer::None);
+            if !reason.is_failure() {
+                continue;
+            }
+            next.reason = reason;
+            match next.answer {
+                // The acknowledgements of 3.1.1 cannot say no.
+                Answer::Ack(Ack::Puback | Ack::Pubrec) if device.version == Version::V5 => {}
+                Answer::Ack(Ack::Puback | Ack::Pubrec) | Answer::Joined => {
+                    device.pending.truncate(place - 1);
+                    self.answer_those_in_turn(context)?;
+                    return Err(FULL);
+                }
+                Answer::CaughtUp
+                | Answer::Subscribed {
+                    wants_retained: true,
+                    ..
+                } => self.end_walk(context),
+                _ => {}
+            }
+        }
+        context.router.charge(place / 8);
+        self.device().waits_since = context.now;
+        self.answer_those_in_turn(context)?;
+        self.go_on_if_held(context);
+        Ok(())
+    }
+}

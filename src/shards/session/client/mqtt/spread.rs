@@ -1,0 +1,236 @@
+//! A device whose account has several session stores (docs/decisions/0042). *Per connection.*
+//!
+//! Invariants
+//! - `CONNACK` leaves when all stores have granted the session, and no message comes before it.
+//! - A store sends only when the stores before it have no older messages, which may be of the same
+//!   topics.
+//! - A message of QoS 2 whose identifier any store holds goes to no store again.
+
+use super::session_store::LOST;
+use super::{Device, Stage, agent};
+use crate::session::client::Client;
+use crate::session::role::Context;
+use std::collections::BTreeMap;
+use trunkline_mqtt::layout::{Stores, before, each};
+use trunkline_mqtt::records::{Added, Grant, Join, Lag, Layout, Record, Request, packed};
+use trunkline_protocols::protocol::mqtt::Fault;
+
+#[derive(Debug, Default)]
+pub(super) struct Spread {
+    layout: Layout,
+    /// The stores that have answered the claim on their present channels, those of them that lack
+    /// the session, and those that were asked to send.
+    answered: Stores,
+    missing: Stores,
+    resumed: Stores,
+    /// The stores that have ever granted it, and those without older messages.
+    known: Stores,
+    caught_up: Stores,
+    /// The first store may await any packet identifier.
+    has_old_ids: bool,
+    /// The stores that hold the identifier of each message of QoS 2 from the client.
+    unreleased: BTreeMap<u16, Stores>,
+    /// From the grant of the first store until `CONNACK`.
+    pub(super) joining: Option<Box<Joining>>,
+}
+
+#[derive(Debug)]
+pub(super) struct Joining {
+    join: Box<[u8]>,
+    pub(super) has_session: bool,
+    /// The lists of retained messages that an earlier connection has left, in all stores.
+    walks: u32,
+}
+
+impl Joining {
+    pub(super) fn join(&self) -> Join<'_> {
+        Join::read(&mut &self.join[..]).expect("it was written here")
+    }
+}
+
+impl Spread {
+    /// The channels to these stores are new ones.
+    pub(super) fn forget(&mut self, stores: Stores) {
+        for set in [&mut self.answered, &mut self.missing, &mut self.resumed] {
+            *set &= !stores;
+        }
+    }
+
+    /// The stores that hold an identifier of the client. Right after a spreading, that is unknown.
+    pub(super) fn holders_of(&self, id: u16) -> Result<Stores, Fault> {
+        match self.known == self.layout.all() {
+            true => Ok(self.unreleased.get(&id).copied().unwrap_or(0)),
+            false => Err(LOST),
+        }
+    }
+
+    pub(super) fn hold_id(&mut self, id: u16, stores: Stores) {
+        *self.unreleased.entry(id).or_default() |= stores;
+    }
+
+    pub(super) fn free_id(&mut self, id: u16) {
+        self.unreleased.remove(&id);
+    }
+}
+
+impl Device {
+    #[inline]
+    pub(super) fn layout(&self) -> Layout {
+        self.spread.as_ref().map_or(Layout::ONE, |it| it.layout)
+    }
+
+    fn spread(&mut self) -> &mut Spread {
+        self.spread.as_deref_mut().expect("it has several stores")
+    }
+
+    /// Forgets the stores so far.
+    pub(super) fn begin_layout(&mut self, layout: Layout) {
+        let has_old_ids = self.spread.as_ref().is_none_or(|it| it.has_old_ids);
+        self.spread = layout.is_spread().then(|| {
+            Box::new(Spread {
+                layout,
+                has_old_ids,
+                ..Spread::default()
+            })
+        });
+    }
+
+    /// The store that has sent the message with this identifier, as a set.
+    #[inline]
+    pub(super) fn sender_of(&self, id: u16) -> Stores {
+        let spread = self.spread.as_ref().filter(|it| !it.has_old_ids);
+        1 << spread.map_or(0, |it| it.layout.store_of_id(id))
+    }
+}
+
+impl Client {
+    /// One of several stores has granted the session. Only the first names its `subscriptions`.
+    pub(super) fn hear_grant(
+        &mut self,
+        (index, grant): (u8, Grant<'_>),
+        (has_session, walks): (bool, u32),
+        subscriptions: &[u8],
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let (store, device) = (1 << index, self.device());
+        let (is_claiming, is_alone) = (device.stage == Stage::Claiming, device.alone_since != 0);
+        let spread = device.spread();
+        let is_first_grant = spread.known & store == 0;
+        (spread.known, spread.answered) = (spread.known | store, spread.answered | store);
+        spread.caught_up |= if grant.lag == Lag::None { store } else { 0 };
+        if index == 0 {
+            spread.has_old_ids = grant.lag == Lag::Identifiers;
+        }
+        // A later list may have identifiers whose releases are on their way.
+        let mut accepted = if is_first_grant { grant.accepted } else { b"" };
+        while let Some(id) = u16::read(&mut accepted) {
+            spread.hold_id(id, store);
+        }
+        if !is_claiming {
+            if spread.answered == spread.layout.all() {
+                device.alone_since = 0;
+            }
+            self.expect_walks(walks, context);
+            self.resume_stores(context);
+            return self.name_shared_filters(store, context);
+        }
+        let stamp = grant.stamp;
+        match &mut spread.joining {
+            // Another connection has had the session since the first grant.
+            Some(joining) if index == 0 && joining.join().stamp != stamp => return Err(LOST),
+            Some(joining) => joining.walks += if is_first_grant { walks } else { 0 },
+            None if is_alone => {}
+            None => {
+                spread.joining = Some(Box::new(Joining {
+                    join: packed(&Join {
+                        stamp,
+                        subscriptions,
+                    }),
+                    has_session,
+                    walks,
+                }));
+                let others = spread.layout.all() & !1;
+                self.claim_session(others, context);
+            }
+        }
+        self.finish_joining(context)
+    }
+
+    pub(super) fn hear_missing(
+        &mut self,
+        index: u8,
+        context: &mut Context<'_>,
+    ) -> Result<(), Fault> {
+        let device = self.device();
+        let Some(spread) = device.spread.as_mut().filter(|it| it.joining.is_some()) else {
+            return Err(LOST);
+        };
+        spread.answered |= 1 << index;
+        spread.missing |= 1 << index;
+        self.finish_joining(context)
+    }
+
+    fn finish_joining(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
+        let spread = self.device().spread();
+        let all = spread.layout.all();
+        if spread.answered != all {
+            return Ok(());
+        } else if spread.missing != 0 {
+            self.claim_anew(context);
+            return Ok(());
+        }
+        let joining = spread.joining.take();
+        self.device().alone_since = 0;
+        self.accept_device(joining.as_ref().is_some_and(|it| it.has_session), context);
+        if let Some(joining) = joining {
+            self.expect_walks(joining.walks, context);
+            self.restore_filters(joining.join().subscriptions, context);
+        }
+        self.resume_stores(context);
+        self.go_on_if_held(context);
+        self.name_shared_filters(all, context)
+    }
+
+    /// Ends a session that some store lacks, and begins a new one.
+    #[cold]
+    fn claim_anew(&mut self, context: &mut Context<'_>) {
+        let text = "Its session begins anew, because one of the session stores does not have it";
+        self.user.endpoint.log_seldom(text, context);
+        let token = std::mem::replace(&mut self.device().token, agent::draw(context.router));
+        let uplink = context.requests.uplinks.touch(self.user.account());
+        uplink.say_farewell(&Request::Leave {
+            token,
+            id: self.user.profile.options.name.as_bytes(),
+            expiry_seconds: 0,
+            will: None,
+            is_published: Added(false),
+        });
+        self.device().begin_layout(uplink.layout);
+        self.claim_session(1, context);
+    }
+
+    pub(super) fn hear_caught_up(&mut self, index: u8, context: &mut Context<'_>) {
+        let device = self.device();
+        let is_connected = device.stage == Stage::Connected;
+        if let Some(spread) = &mut device.spread {
+            spread.caught_up |= 1 << index;
+            spread.has_old_ids &= index > 0;
+            if is_connected {
+                self.resume_stores(context);
+            }
+        }
+    }
+
+    /// Asks those stores for their messages whose turn has come.
+    pub(super) fn resume_stores(&mut self, context: &mut Context<'_>) {
+        let (account, device) = (self.user.account(), self.device());
+        let (token, Some(spread)) = (device.token, &mut device.spread) else {
+            return;
+        };
+        let may_send = |index: &u8| before(*index) & !spread.caught_up == 0;
+        let due = each(spread.answered & !spread.resumed).filter(may_send);
+        let due: Stores = due.map(|index| 1 << index).sum();
+        spread.resumed |= due;
+        (context.requests.uplinks.touch(account)).push(due, &Request::Resume { token });
+    }
+}

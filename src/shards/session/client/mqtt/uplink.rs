@@ -1,0 +1,346 @@
+//! The state that an agent and its connections share: a channel to each session store of their
+//! account. *Hot path* of QoS 1 and 2.
+//!
+//! Invariants
+//! - Requests wait while their channel is not open. They are given up with their generation, except
+//!   for the farewells of connections.
+//! - A channel that is not open has sent nothing.
+
+use super::cut_off::Outage;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{AccountId, ConnectionId, Slot};
+use trunkline_mqtt::channel::{Channel, generation_of};
+use trunkline_mqtt::layout::{Stores, before, each};
+use trunkline_mqtt::lease::{Lease, Takers};
+use trunkline_mqtt::records::{Briefing, Layout, Record, Request, packed};
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
+use trunkline_routing::interest::{Memo, Scope};
+use trunkline_routing::lanes::Pause;
+use trunkline_routing::router::{Router, Sender};
+
+/// After so many refusals to create the stream, devices do not wait for it. A cluster that is just
+/// starting may refuse once.
+const REFUSALS_MAX: u32 = 2;
+
+/// The uplinks of a shard.
+#[derive(Debug, Default)]
+pub struct Uplinks {
+    pub(crate) by_account: BTreeMap<AccountId, Uplink>,
+    /// The accounts whose uplinks have something to do.
+    pub(crate) due: VecDeque<AccountId>,
+    /// Buffers for the subject, the headers and the tail of a published message.
+    pub(in crate::session) scratch: [Vec<u8>; 3],
+}
+
+#[derive(Debug)]
+pub(crate) struct Uplink {
+    pub(crate) agent: Option<ConnectionId>,
+    /// As the first session store has last told it.
+    pub(super) layout: Layout,
+    /// By the index of their store.
+    pub(crate) stores: Vec<StoreChannel>,
+    /// Rises with each new channel to any store.
+    pub(super) generation: u64,
+    /// From the first store, which knows all filters.
+    pub(crate) lease: Lease,
+    /// Where the router has last found the witness of the lease.
+    witness_memo: Memo,
+    pub(crate) outage: Outage,
+    pub(crate) is_due: bool,
+    /// The next slot whose connection is told of a new generation, a refusal or a cut-off.
+    pub(crate) renews_from: Option<Slot>,
+    pub(in crate::session) connections: usize,
+    /// How often in a row JetStream has refused to create a stream.
+    pub(super) refusals: u32,
+    /// The connections that are not read until no channel is congested.
+    pub(super) held: Vec<Sender>,
+    /// Why a stream could not be created.
+    pub(in crate::session) trouble: String,
+}
+
+/// The agent's end of the channel to one session store.
+#[derive(Debug, Default)]
+pub(crate) struct StoreChannel {
+    pub(crate) channel: Channel,
+    pub(crate) has_news: bool,
+    /// Whether the store has answered on this channel, and when it last did.
+    pub(super) is_open: bool,
+    pub(super) heard_at: Now,
+    /// For how long the agent has run without hearing the store.
+    pub(super) silence: Duration,
+    /// When the agent sends a beat, or tries to open the channel.
+    pub(super) next_at: Now,
+    /// The pause after its last attempt to open the channel.
+    pub(super) pause: Duration,
+    pub(super) may_create_at: Now,
+    /// The subject of the store. Empty until the first frame leaves.
+    pub(super) subject: String,
+    pub(super) memo: Memo,
+    /// The unconfirmed `Leave` requests, each with the offset of the channel behind it.
+    pub(super) farewells: VecDeque<(u64, Box<[u8]>)>,
+    /// While the server is cut off: the wills of so many farewells are dealt with.
+    pub(super) farewells_seen: usize,
+}
+
+impl Uplinks {
+    pub(crate) fn connections(&self) -> usize {
+        self.by_account.values().map(|one| one.connections).sum()
+    }
+
+    #[inline]
+    pub(in crate::session) fn of(&mut self, account: AccountId) -> &mut Uplink {
+        self.by_account.entry(account).or_default()
+    }
+
+    /// The uplink of an account, which is to be looked at.
+    #[inline]
+    pub(crate) fn touch(&mut self, account: AccountId) -> &mut Uplink {
+        let uplink = self.by_account.entry(account).or_default();
+        if !std::mem::replace(&mut uplink.is_due, true) {
+            self.due.push_back(account);
+        }
+        uplink
+    }
+}
+
+impl StoreChannel {
+    /// The bytes that the store has yet to take.
+    pub(super) fn waiting_bytes(&self) -> u64 {
+        self.channel.end() - self.channel.confirmed()
+    }
+
+    fn say_farewell(&mut self, request: &Request<'_>) {
+        self.channel.push(request);
+        self.farewells
+            .push_back((self.channel.end(), packed(request)));
+    }
+}
+
+impl Default for Uplink {
+    fn default() -> Uplink {
+        Uplink {
+            agent: None,
+            layout: Layout::ONE,
+            stores: vec![StoreChannel::default()],
+            generation: 0,
+            lease: Lease::default(),
+            witness_memo: Memo::default(),
+            outage: Outage::default(),
+            is_due: false,
+            renews_from: None,
+            connections: 0,
+            refusals: 0,
+            held: Vec::new(),
+            trouble: String::new(),
+        }
+    }
+}
+
+impl Uplink {
+    /// The number by which session stores know its agent.
+    pub(super) fn number(&self) -> u64 {
+        self.stores[0].channel.agent
+    }
+
+    #[inline]
+    pub(crate) fn store(&mut self, index: u8) -> &mut StoreChannel {
+        &mut self.stores[usize::from(index)]
+    }
+
+    /// The store of a topic, as a set.
+    #[inline]
+    pub(in crate::session) fn stores_of(&self, subject: &[u8]) -> Stores {
+        1 << self.layout.store_of(subject)
+    }
+
+    #[inline]
+    pub(in crate::session) fn push(&mut self, to: Stores, request: &Request<'_>) {
+        each(to).for_each(|index| self.store(index).channel.push(request));
+    }
+
+    /// Sends the last request of a connection to all stores, on a later channel again if need be.
+    pub(super) fn say_farewell(&mut self, request: &Request<'_>) {
+        (self.stores.iter_mut()).for_each(|store| store.say_farewell(request));
+    }
+
+    /// Whether all stores have answered on their channels.
+    #[inline]
+    pub(super) fn is_open(&self) -> bool {
+        self.stores.iter().all(|store| store.is_open)
+    }
+
+    #[inline]
+    pub(in crate::session) fn is_congested(&self) -> bool {
+        self.stores.iter().any(|store| store.channel.is_congested())
+    }
+
+    /// When the most silent store was last heard.
+    pub(super) fn heard_at(&self) -> Now {
+        let all = self.stores.iter().map(|store| store.heard_at);
+        all.min().expect("it has a store")
+    }
+
+    /// The stores whose channels are newer than this generation.
+    pub(super) fn reset_since(&self, generation: u64) -> Stores {
+        let is_newer = |index: &u8| {
+            self.stores[usize::from(*index)].channel.generation > generation_of(generation, *index)
+        };
+        each(self.layout.all())
+            .filter(is_newer)
+            .map(|index| 1 << index)
+            .sum()
+    }
+
+    /// Gives the channel to a store up, and begins its next generation.
+    pub(super) fn reset(&mut self, index: u8) {
+        self.generation += 1;
+        let channel = Channel::new(self.number(), generation_of(self.generation, index));
+        let store = self.store(index);
+        (store.channel, store.is_open, store.farewells_seen) = (channel, false, 0);
+        (store.pause, store.next_at) = (Duration::ZERO, Now::ZERO);
+        for (_, bytes) in std::mem::take(&mut store.farewells) {
+            store.say_farewell(&Request::read(&mut &bytes[..]).expect("it was written here"));
+        }
+        if index == 0 {
+            self.lease.end();
+        }
+        self.visit_connections();
+    }
+
+    /// Begins channels to the stores of another layout. Of the requests that wait, those go along
+    /// that no connection will repeat. Returns the bytes that it has looked at.
+    pub(super) fn change_layout(&mut self, layout: Layout) -> u64 {
+        for index in each(self.layout.all()) {
+            if self.store(index).is_open {
+                self.reset(index);
+            }
+        }
+        self.generation += 1;
+        let (number, generation) = (self.number(), self.generation);
+        let new = each(layout.all()).map(|index| StoreChannel {
+            channel: Channel::new(number, generation_of(generation, index)),
+            ..StoreChannel::default()
+        });
+        let old_stores = std::mem::replace(&mut self.stores, new.collect());
+        let old_layout = std::mem::replace(&mut self.layout, layout);
+        let bytes = old_stores.iter().map(StoreChannel::waiting_bytes).sum();
+        for (store, index) in old_stores.into_iter().zip(0..) {
+            self.take_along(store, (old_layout, index));
+        }
+        self.visit_connections();
+        bytes
+    }
+
+    fn take_along(&mut self, store: StoreChannel, (old_layout, index): (Layout, u8)) {
+        let token_of = |(_, bytes): &(u64, Box<[u8]>)| match Request::read(&mut &bytes[..]) {
+            Some(Request::Leave { token, .. }) => token,
+            _ => unreachable!("only farewells are kept"),
+        };
+        let gone: BTreeSet<u64> = store.farewells.iter().map(token_of).collect();
+        let layout = self.layout;
+        // Each old store has got a claim or a farewell. That of the will's store goes to the new
+        // ones, because it knows whether the will is published.
+        let heirs = |will: Option<&[u8]>| {
+            let further = match will.map_or(0, |it| old_layout.store_of(it)) == index {
+                true => !before(old_layout.count) | will.map_or(0, |it| 1 << layout.store_of(it)),
+                false => 0,
+            };
+            (further | 1 << index) & layout.all()
+        };
+        let mut unsent = store.channel.into_unsent();
+        while let Some(mut bytes) = unsent.next_record() {
+            let request = Request::read(&mut bytes).expect("it was written here");
+            match request {
+                Request::Inject { content, .. } | Request::Retain { content } => {
+                    self.push(self.stores_of(content.subject), &request);
+                }
+                Request::Publish { content, .. } if Envelope::read(content.headers).qos == 0 => {
+                    self.push(
+                        self.stores_of(content.subject),
+                        &Request::Retain { content },
+                    );
+                }
+                // A visit to a server that was cut off.
+                Request::Claim { claim, alone_since }
+                    if alone_since.0 != 0 && gone.contains(&claim.token) =>
+                {
+                    self.push(heirs(claim.will.map(|it| it.content.subject)), &request);
+                }
+                Request::Leave { will, .. } => {
+                    for heir in each(heirs(will.map(|it| it.content.subject))) {
+                        self.store(heir).say_farewell(&request);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Reads no more from a connection, until it lifts that itself or the channels have room again.
+    pub(in crate::session) fn hold(&mut self, sender: Sender, router: &mut Router) {
+        router.outboxes.pause(sender, Pause::Held);
+        if self.is_congested() && self.held.last() != Some(&sender) {
+            self.held.push(sender);
+        }
+    }
+
+    pub(crate) fn handle_briefing(&mut self, index: u8, briefing: Briefing<'_>) {
+        if index == 0 {
+            self.outage.has_old_store = false;
+            self.lease.handle_briefing(briefing);
+        }
+    }
+
+    /// Lets each connection look at the state of the uplink.
+    pub(super) fn visit_connections(&mut self) {
+        self.renews_from = Some(Slot(0));
+    }
+
+    /// Whether the session store runs, and waits for this agent before it confirms a new filter.
+    #[inline]
+    pub(super) fn has_lease(&mut self, account: AccountId, router: &mut Router) -> bool {
+        let (scope, memo) = (Scope::published(account), &mut self.witness_memo);
+        let witness = self.lease.witness_at(router.now());
+        witness.is_some_and(|subject| router.is_heard(scope, subject, memo))
+    }
+
+    /// Whether a message with a QoS, which is not retained, must go to the session store.
+    #[inline]
+    pub(super) fn needs_store(
+        &mut self,
+        account: AccountId,
+        subject: &[u8],
+        router: &mut Router,
+    ) -> bool {
+        let takers = self.lease.takers_of(subject);
+        router.charge(self.lease.meter.take());
+        match takers {
+            Takers::Lasting => true,
+            _ if self.outage.is_cut_off => false,
+            Takers::Transient => true,
+            Takers::None => !self.has_lease(account, router),
+        }
+    }
+
+    /// Confirms the filters. Only an agent with connections asks for a lease, because new
+    /// subscriptions wait for each agent that has one.
+    pub(super) fn renew_lease(&mut self, now: Now) {
+        let request = self.lease.renewal((self.connections > 0).then_some(now));
+        self.store(0).channel.push(&request);
+    }
+
+    /// Whether a stream does not exist, and cannot be created.
+    pub(in crate::session) fn is_refused(&self) -> bool {
+        self.refusals >= REFUSALS_MAX
+    }
+
+    /// Whether so much waits that no further connection is let in.
+    pub(in crate::session) fn is_overloaded(&self) -> bool {
+        const WAITING_BYTES_MAX: u64 = 32 << 20;
+        self.stores
+            .iter()
+            .any(|store| store.waiting_bytes() > WAITING_BYTES_MAX)
+    }
+}
