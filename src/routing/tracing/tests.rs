@@ -179,6 +179,7 @@ impl Routers {
                 | Item::Move(_)
                 | Item::Train(_)
                 | Item::Shown(..)
+                | Item::Passing(_)
                 | Item::InSeries(..) => {}
             }
         }
