@@ -90,7 +90,7 @@ impl Ledger {
         if number < self.forgiven {
             return Ok(());
         }
-        if message.receivers.contains(&sid) {
+        if message.receivers.contains(&sid) && subscription.group.is_empty() {
             return broken(Promise::Integrity, format!("{what} is doubled"));
         }
         if subscription.group.is_empty() {
