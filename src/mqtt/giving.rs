@@ -11,6 +11,7 @@
 use super::channel::{Channel, Frame, Kind, generation_of, gifts_subject, store_of_generation};
 use super::delivering::Loaded;
 use super::records::{Addition, Content, Heir, Note, Record, Request, Standing};
+use super::session::Session;
 use super::storing::Removal;
 use super::walking::Walk;
 use super::{Io, Key, RETAINED, SessionStore};
@@ -226,14 +227,20 @@ impl SessionStore {
             return;
         }
         io.log.meter.count(price::SESSION);
+        // A further store has no stamp of a clean session that has claimed its id there itself.
+        let is_it = |own: &Session| own.stamp.birth == heir.stamp.birth || own.token == heir.token;
         let key = match self.with_id(heir.id) {
-            Some(key) if self.sessions[key].stamp.birth == heir.stamp.birth => key,
+            Some(key) if is_it(&self.sessions[key]) => key,
             None if from == 0 => self.begin_given(heir, io),
             _ => return,
         };
         let session = &mut self.sessions[key];
         if from > 0 && session.token == heir.token && heir.will.is_some() {
             session.will = heir.will.as_ref().map(super::records::packed);
+            // The store of the will knows whether the farewell has come.
+            if let (Some(kept), Some(at)) = (&mut session.kept, heir.left_at) {
+                kept.left_at = at;
+            }
             self.save(key, &mut io.log);
         }
         let mut walks = heir.walks;

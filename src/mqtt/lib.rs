@@ -346,7 +346,10 @@ impl SessionStore {
             rest = rest.or(self.deliver_some(io)).or(self.expire_some(io));
             rest = rest.or(self.sweep_some(io));
         }
-        rest = rest.or(self.remove_some(io));
+        // A giver must not lose the empty message that says that a retained one is gone.
+        if is_serving || self.place.is_receiving() {
+            rest = rest.or(self.remove_some(io));
+        }
         for (number, notes) in std::mem::take(&mut self.notes) {
             io.log.change_state(&state_of(number), &notes);
         }

@@ -7,7 +7,7 @@
 //! Invariant: a connection claims its session before any other request on a channel.
 
 use super::cut_off;
-use super::uplink::{StoreChannel, Uplink};
+use super::uplink::{BEATS_EVERY_BYTES, StoreChannel, Uplink};
 use crate::session::close::CloseReason;
 use crate::session::endpoint::Endpoint;
 use crate::session::jetstream::{NOWHERE, NUMBER};
@@ -168,10 +168,24 @@ impl Agent {
     }
 
     fn flush(&mut self, index: u8, kind: Kind, context: &mut Context<'_>) {
-        let store = context.requests.uplinks.of(self.account).store(index);
+        let has_links = context.settings.options.has_peers();
+        let uplink = context.requests.uplinks.of(self.account);
+        let beats = match has_links {
+            true => uplink.beats_beside(index),
+            false => Vec::new(),
+        };
+        let store = uplink.store(index);
         let (to, mut is_heard) = ((self.account, store.subject.as_bytes()), true);
         let send = |frame: &[u8]| {
-            is_heard &= publish_privately(to, frame, &mut store.memo, context.router)
+            is_heard &= publish_privately(to, frame, &mut store.memo, context.router);
+            store.sent_since_beats += frame.len() as u64;
+            if store.sent_since_beats >= BEATS_EVERY_BYTES && !beats.is_empty() {
+                store.sent_since_beats = 0;
+                for (subject, beat) in &beats {
+                    let to = (self.account, subject.as_bytes());
+                    publish_privately(to, beat, &mut Memo::default(), context.router);
+                }
+            }
         };
         store
             .channel
@@ -307,6 +321,9 @@ impl Agent {
         if uplink.outage.is_cut_off {
             uplink.outage.is_cut_off = uplink.longest_silence() >= CUT_OFF_SILENCE_MIN;
         }
+        if frame.is_large() {
+            uplink.excuse_silence(context.now);
+        }
         if frame.kind == Kind::Layout {
             return self.hear_layout(frame.record(), context);
         } else if index == 0 && !frame.is_empty() && !uplink.lease.is_offered() {
@@ -317,7 +334,7 @@ impl Agent {
         if frame.kind == Kind::Reset || !store.channel.receive(frame) {
             return self.reset(index, context);
         }
-        (store.has_news, store.heard_at) = (true, context.now);
+        (store.has_news, store.heard_at, store.excused) = (true, context.now, 0);
         let confirmed = store.channel.confirmed();
         let done = store
             .farewells

@@ -294,14 +294,21 @@ impl Client {
                 if is_kept {
                     self.tell_store(To::SenderOf(id), &Request::Done { token, id }, context)?;
                 }
-                while let Some(Some(id)) = (context.router.outboxes)
-                    .with_window(slot, |window, _, into| window.drop_expired(into))
-                {
-                    self.tell_store(To::SenderOf(id), &Request::Done { token, id }, context)?;
-                }
-                Ok(())
+                self.drop_expired(context)
             }
         }
+    }
+
+    /// Ends the queued messages that have expired while they waited in the window. Later ones wait
+    /// behind them.
+    pub(super) fn drop_expired(&mut self, context: &mut Context<'_>) -> Result<(), Fault> {
+        let (slot, token) = (self.user.endpoint.id.slot, self.device().token);
+        while let Some(Some(id)) =
+            (context.router.outboxes).with_window(slot, |window, _, into| window.drop_expired(into))
+        {
+            self.tell_store(To::SenderOf(id), &Request::Done { token, id }, context)?;
+        }
+        Ok(())
     }
 
     fn release_id(&mut self, id: u16, context: &mut Context<'_>) -> Result<(), Fault> {

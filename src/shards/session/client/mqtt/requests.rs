@@ -208,6 +208,7 @@ impl Client {
                 });
                 if first == write::SUBACK {
                     self.release_for_suback(context);
+                    self.drop_expired(context)?;
                 }
             }
         }

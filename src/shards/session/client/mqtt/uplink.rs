@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId, Slot};
-use trunkline_mqtt::channel::{Channel, generation_of};
+use trunkline_mqtt::channel::{Channel, Kind, generation_of};
 use trunkline_mqtt::layout::{Stores, before, each};
 use trunkline_mqtt::lease::{Lease, Takers};
 use trunkline_mqtt::records::{Briefing, Layout, Record, Request, packed};
@@ -19,6 +19,12 @@ use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_routing::interest::{Memo, Scope};
 use trunkline_routing::lanes::Pause;
 use trunkline_routing::router::{Router, Sender};
+
+/// After so many bytes for one store, the others get a beat. On a narrow link they would otherwise
+/// not hear the agent until all these bytes have passed.
+pub(super) const BEATS_EVERY_BYTES: u64 = 64 << 10;
+/// About so many large frames of one store can be on their way.
+const EXCUSES_A_STORE: usize = 64;
 
 /// After so many refusals to create the stream, devices do not wait for it. A cluster that is just
 /// starting may refuse once.
@@ -70,6 +76,10 @@ pub(crate) struct StoreChannel {
     pub(super) heard_at: Now,
     /// For how long the agent has run without hearing the store.
     pub(super) silence: Duration,
+    /// How many large frames have counted as signs of this store, since its last own one.
+    pub(super) excused: usize,
+    /// See [`BEATS_EVERY_BYTES`].
+    pub(super) sent_since_beats: u64,
     /// When the agent sends a beat, or tries to open the channel.
     pub(super) next_at: Now,
     /// The pause after its last attempt to open the channel.
@@ -176,6 +186,27 @@ impl Uplink {
         self.stores.iter().any(|store| store.channel.is_congested())
     }
 
+    /// The subjects and the beats of the other open stores, if they may become due while the store
+    /// with this index gets its waiting bytes.
+    pub(super) fn beats_beside(&self, index: u8) -> Vec<(String, Vec<u8>)> {
+        let own = &self.stores[usize::from(index)];
+        if own.sent_since_beats + own.waiting_bytes() < BEATS_EVERY_BYTES {
+            return Vec::new();
+        }
+        let others = (self.stores.iter().zip(0..)).filter(|(it, at)| it.is_open && *at != index);
+        let beat = |it: &StoreChannel| (it.subject.clone(), it.channel.signal(Kind::Beat));
+        others.map(|(store, _)| beat(store)).collect()
+    }
+
+    /// A large frame has come. On a narrow link, the answers of other stores wait behind such
+    /// frames.
+    pub(super) fn excuse_silence(&mut self, now: Now) {
+        let most = EXCUSES_A_STORE * self.stores.len();
+        for store in self.stores.iter_mut().filter(|it| it.excused < most) {
+            (store.heard_at, store.excused) = (now, store.excused + 1);
+        }
+    }
+
     /// When the most silent store was last heard.
     pub(super) fn heard_at(&self) -> Now {
         let all = self.stores.iter().map(|store| store.heard_at);
@@ -269,7 +300,9 @@ impl Uplink {
                     self.push(heirs(claim.will.map(|it| it.content.subject)), &request);
                 }
                 Request::Leave { will, .. } => {
-                    for heir in each(heirs(will.map(|it| it.content.subject))) {
+                    // A farewell that cancels a will does not say which store has had that.
+                    let cancels = will.map_or(!before(old_layout.count) & layout.all(), |_| 0);
+                    for heir in each(heirs(will.map(|it| it.content.subject)) | cancels) {
                         self.store(heir).say_farewell(&request);
                     }
                 }
