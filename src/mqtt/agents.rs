@@ -3,7 +3,8 @@
 use super::channel::{Channel, Frame, Kind, agent_subject};
 use super::claims::Arrival;
 use super::lease::CUT_OFF_SILENCE_MIN;
-use super::records::{Briefing, News, Record, Request};
+use super::recency::Late;
+use super::records::{Briefing, Content, News, Record, Request};
 use super::{Io, Key, SessionStore};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use trunkline_base::clock::Now;
 use trunkline_jetstream::stream::Rest;
 use trunkline_log::MESSAGE_BYTES_MAX;
 use trunkline_protocols::protocol::mqtt::Reason;
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
 /// An agent counts as lost after this silence. With connections, it sends a frame each second.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
@@ -71,7 +73,7 @@ impl SessionStore {
                     self.take_frame(frame.as_open(), io);
                 }
             }
-            Kind::Wish => self.take_wish(frame.record().unwrap_or(0), io.time.now),
+            Kind::Wish => self.take_wish(frame.agent, frame.record().unwrap_or(0), io.time.now),
             Kind::Layout => {}
         }
     }
@@ -144,7 +146,11 @@ impl SessionStore {
                 let bytes = record.map_or(0, <[u8]>::len);
                 io.log.meter.count(price::STORED + bytes / price::COPIED);
                 match record.map(|mut bytes| Request::read(&mut bytes)) {
-                    Some(Some(request)) => self.follow(id, request, io),
+                    Some(Some(request)) => {
+                        self.recency.late = Late::of(&request);
+                        self.follow(id, request, io);
+                        self.recency.late = None;
+                    }
                     Some(None) => self.warn("has got a request of a later version".to_owned()),
                     None => {}
                 }
@@ -168,12 +174,7 @@ impl SessionStore {
             Request::Join { claim, join } => {
                 return self.claim(agent, claim, Some(&join), Arrival::New, io);
             }
-            Request::Retain { content } => {
-                if self.store(content, io) == Reason::SUCCESS {
-                    self.tell_peers(content, io);
-                }
-                return;
-            }
+            Request::Retain { content, .. } => return self.store_unanswered(content, io),
             Request::Claim { claim, alone_since } => {
                 return match alone_since.0 {
                     0 => self.claim(agent, claim, None, Arrival::New, io),
@@ -189,6 +190,7 @@ impl SessionStore {
                 expiry_seconds,
                 mut will,
                 is_published,
+                ..
             } => {
                 will.take_if(|will| !self.place.owns(will.content.subject));
                 self.decide_will(token, will.map(|_| is_published.0), io);
@@ -201,6 +203,7 @@ impl SessionStore {
                 reply,
                 content,
                 is_unheard,
+                ..
             } => {
                 return self.inject(reply, content, is_unheard.0, io);
             }
@@ -215,6 +218,15 @@ impl SessionStore {
         };
         // Any other connection has been told that it is dismissed.
         let Some(key) = self.held_by(token) else {
+            // A later connection with the same client id may have come first, on another channel.
+            if let Request::Publish {
+                content, made_at, ..
+            } = request
+                && made_at.0 != 0
+                && Envelope::read(content.headers).qos == 0
+            {
+                self.store_unanswered(content, io);
+            }
             return;
         };
         let reason = match request {
@@ -236,6 +248,13 @@ impl SessionStore {
             _ => return self.note_drained(key),
         };
         self.answer(key, reason);
+    }
+
+    /// Stores a retained message of QoS 0 for which no connection awaits an answer.
+    fn store_unanswered(&mut self, content: Content<'_>, io: &mut Io<'_>) {
+        if self.store(content, io) == Reason::SUCCESS {
+            self.tell_peers(content, io);
+        }
     }
 
     #[inline]

@@ -281,6 +281,7 @@ impl SessionStore {
         let is_valid = Subject::new(content.subject).is_some() && !has_white_space(content.subject);
         if self.takes_gifts_of(from) && is_valid {
             self.retain(content, Envelope::read(content.headers).expiry, io);
+            self.recency.given_until = io.log.next_sequence();
         }
     }
 

@@ -1,7 +1,7 @@
 //! The first session store leads the spreading of its account over more stores. *Control path.*
 //!
-//! 1. An agent wishes for more stores. The first one has their streams created, and goes on serving
-//!    until each has reported.
+//! 1. An agent wishes for more stores. If the account may have so many streams, the first store has
+//!    them created, and goes on serving until each has reported.
 //! 2. It writes the target, from which on there is no way back, and names one giver after the
 //!    other.
 //! 3. When each new store has reported all givers, it writes the count.
@@ -21,9 +21,13 @@ use trunkline_jetstream::errors;
 
 /// An agent repeats its wish each second.
 const WISH_LASTS: Duration = Duration::from_secs(5);
-/// The first agents of a store wait so long for the spreading, which would interrupt their devices.
+/// After the wish of an agent without a channel, new channels wait so long for the spreading, which
+/// would interrupt their devices.
 const HOLD_MAX: Duration = Duration::from_secs(3);
 const CREATE_EVERY: Duration = Duration::from_secs(1);
+/// Without an answer about the account's limits, the streams are created after this time.
+const LIMITS_WAIT: Duration = Duration::from_secs(1);
+const ACCOUNT_INFO: &str = "io.nats.jetstream.api.v1.account_info_response";
 const REPORT_LASTS: Duration = Duration::from_secs(2);
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(15);
 /// JetStream's code while it has no leader.
@@ -38,6 +42,8 @@ pub(super) struct Growth {
     may_create_at: Now,
     /// The streams that the service is to create.
     to_create: Stores,
+    /// Whether the service is to ask for the limits of the account.
+    pub(super) wants_limits: bool,
 }
 
 #[derive(Debug)]
@@ -46,6 +52,8 @@ struct Wish {
     heard_at: Now,
     holds_until: Now,
     paused_until: Now,
+    /// `None` until this attempt has asked for the limits of the account.
+    creates_from: Option<Now>,
     /// JetStream has accepted a further stream, so all its servers know them.
     is_allowed: bool,
 }
@@ -78,7 +86,7 @@ impl Growth {
 
 impl SessionStore {
     /// The configuration of an agent's server asks for so many stores.
-    pub(super) fn take_wish(&mut self, count: u8, now: Now) {
+    pub(super) fn take_wish(&mut self, agent: u64, count: u8, now: Now) {
         let place = &mut self.place;
         let is_higher = (place.standing.count + 1..=SESSION_STORES_MAX).contains(&count);
         if place.index > 0 || !place.is_serving() || !is_higher {
@@ -87,13 +95,17 @@ impl SessionStore {
         let wish = place.growth.wish.get_or_insert_with(|| Wish {
             count,
             heard_at: now,
-            holds_until: match self.agents.is_empty() {
-                true => now.after(HOLD_MAX),
-                false => now,
+            holds_until: match self.agents.contains_key(&agent) {
+                true => now,
+                false => now.after(HOLD_MAX),
             },
             paused_until: now,
+            creates_from: None,
             is_allowed: false,
         });
+        if count > wish.count {
+            wish.creates_from = None;
+        }
         if count >= wish.count {
             (wish.count, wish.heard_at, place.has_news) = (count, now, true);
         }
@@ -104,11 +116,14 @@ impl SessionStore {
         std::mem::take(&mut self.place.growth.to_create)
     }
 
-    /// Takes JetStream's answer to the creation of a further stream.
-    pub(super) fn take_creation(&mut self, answer: &[u8], now: Now) {
+    /// Takes JetStream's answer about the account, or to the creation of a further stream.
+    pub(super) fn take_api_answer(&mut self, answer: &[u8], replicas: i64, now: Now) {
         let answer: Value = serde_json::from_slice(answer).unwrap_or_default();
         let (error, code) = (&answer["error"], &answer["error"]["err_code"]);
-        if answer["config"].is_object() || *code == errors::STREAM_NAME_IN_USE.err_code {
+        if answer["type"] == ACCOUNT_INFO {
+            let tier = answer["tiers"].get(format!("R{replicas}"));
+            self.take_limits(tier.unwrap_or(&answer), now);
+        } else if answer["config"].is_object() || *code == errors::STREAM_NAME_IN_USE.err_code {
             let wish = self.place.growth.wish.iter_mut();
             wish.for_each(|wish| wish.is_allowed = true);
             self.place.has_news = true;
@@ -125,10 +140,27 @@ impl SessionStore {
         }
     }
 
+    /// Creates no stream unless all fit, because a part of them would only use up the limit.
+    fn take_limits(&mut self, tier: &Value, now: Now) {
+        let (count, growth) = (self.place.standing.count, &mut self.place.growth);
+        let Some(wish) = growth.wish.as_mut().filter(|it| it.creates_from.is_some()) else {
+            return;
+        };
+        let missing = (count..wish.count).filter(|it| !growth.reports.contains_key(it));
+        let needed = tier["streams"].as_u64().unwrap_or(0) + missing.count() as u64;
+        let max = tier["limits"]["max_streams"].as_u64();
+        if max.is_some_and(|max| max > 0 && needed > max) {
+            self.put_wish_off("maximum number of streams reached", now);
+        } else {
+            (wish.creates_from, self.place.has_news) = (Some(now), true);
+        }
+    }
+
     fn put_wish_off(&mut self, why: &str, now: Now) {
         let wish = self.place.growth.wish.as_mut();
         if let Some(wish) = wish.filter(|it| it.paused_until <= now) {
             (wish.holds_until, wish.paused_until) = (now, now.after(PAUSE_AFTER_REFUSAL));
+            wish.creates_from = None;
             let count = wish.count;
             self.warn(format!(
                 "cannot be spread over {count} session stores yet: {why:.200}"
@@ -167,6 +199,12 @@ impl SessionStore {
 
     /// Follows a new plan, and tells the other stores.
     fn decide(&mut self, plan: Plan, io: &mut Io<'_>) {
+        let (standing, count) = (self.place.standing, plan.target);
+        if plan.target > standing.target {
+            (self.notices).push_back(format!("is being spread over {count} session stores"));
+        } else if plan.count > standing.count {
+            (self.notices).push_back(format!("is now spread over {count} session stores"));
+        }
         self.place.growth.giver = Some(plan.giver).filter(|it| *it != NO_GIVER);
         self.follow_plan(&plan, io);
         self.send_plan(before(plan.target), plan.count < plan.target, io);
@@ -208,9 +246,9 @@ impl SessionStore {
         growth
             .wish
             .take_if(|it| now.since(it.heard_at) > WISH_LASTS);
-        let wish = growth.wish.as_ref()?;
+        let silent = growth.silent(growth.wish.as_ref()?.count, now);
+        let wish = growth.wish.as_mut()?;
         let (target, is_allowed) = (wish.count, wish.is_allowed);
-        let silent = growth.silent(target, now);
         if now < wish.paused_until {
             return Some(WISH_LASTS);
         } else if !io.may_grow || io.room < io.log.bytes() {
@@ -225,8 +263,14 @@ impl SessionStore {
                 },
                 io,
             );
+        } else if wish.creates_from.is_none() {
+            (wish.creates_from, growth.wants_limits) = (Some(now.after(LIMITS_WAIT)), true);
+            // Streams that exist already report, and need no further room.
+            self.send_plan(before(target), true, io);
         } else {
-            self.create(silent | Stores::from(!is_allowed) << 1, now);
+            if wish.creates_from.is_some_and(|at| at <= now) {
+                self.create(silent | Stores::from(!is_allowed) << 1, now);
+            }
             if is_repeat {
                 self.send_plan(before(target), true, io);
             }

@@ -23,6 +23,7 @@
 //! | [`lease`] | an agent's copy of them |
 //! | `guests` | members of shared subscriptions that have no queue yet |
 //! | `storing` | published messages, and their removal |
+//! | `recency` | which retained message is the later one, when one has waited in an agent |
 //! | `expiring` | the removal of messages whose expiry has passed |
 //! | `delivering` | queued and retained messages on their way to a client |
 //! | `walking` | the search for the retained messages of a subscription |
@@ -74,6 +75,7 @@ mod leasing;
 mod loading;
 mod peers;
 mod place;
+mod recency;
 pub mod records;
 mod service;
 mod session;
@@ -95,6 +97,7 @@ use hashbrown::HashMap;
 use leasing::Leases;
 use peers::WaitingCopies;
 use place::Place;
+use recency::Recency;
 use records::{ADDITION, Addition, Content, Note, Record, Standing, packed};
 use serde_json::{Value, json};
 pub use service::MqttFactory;
@@ -166,6 +169,7 @@ pub struct SessionStore {
     /// Retained messages that await acknowledgements, and how many. They outlast their successors.
     pinned: BTreeMap<Sequence, u32>,
     removals: VecDeque<Removal>,
+    recency: Recency,
     expiries: Expiries,
     guests: Guests,
     /// The shared subscriptions that the last stored message has matched, on a server with links.
@@ -195,6 +199,8 @@ pub struct SessionStore {
     has_unreadable: bool,
     /// Lines for the log, each the rest of a sentence about the stream.
     pub warnings: Vec<String>,
+    /// Such lines that tell of no trouble.
+    notices: VecDeque<String>,
 }
 
 /// The log, the time and the limits that the session store has during a call.
@@ -296,6 +302,7 @@ impl SessionStore {
             needed: HashMap::with_hasher(Keyed::with_seed(!seed)),
             pinned: BTreeMap::new(),
             removals: VecDeque::new(),
+            recency: Recency::default(),
             expiries: Expiries::new(log),
             guests: Guests::default(),
             matched_groups: Vec::new(),
@@ -314,6 +321,7 @@ impl SessionStore {
             last_number: 0,
             has_unreadable: false,
             warnings: Vec::new(),
+            notices: VecDeque::new(),
         }
     }
 

@@ -60,6 +60,7 @@ impl SessionStore {
         }
         let mut topic = Vec::new();
         if envelope.is_retained
+            && !self.is_outdated(subject, io)
             && topic::to_topic(subject, &mut topic)
             && !topic.iter().any(u8::is_ascii_control)
         {

@@ -415,6 +415,8 @@ record! {
 
 record! {
     /// An agent's request. `Publish` to `Unsubscribe` get one [`News::Answer`] each.
+    ///
+    /// `made_at` is the time of day of a request that has waited for its channel, or 0.
     enum Request {
         /// `alone_since`: when a server that was cut off has accepted the connection, or 0.
         Claim = 0 { claim: Claim<'a>, alone_since: Added<u64> },
@@ -422,11 +424,13 @@ record! {
         /// cut off has published it.
         Leave = 1 {
             token: u64, id: &'a [u8], expiry_seconds: u32, will: Option<Will<'a>>,
-            is_published: Added<bool>
+            is_published: Added<bool>, made_at: Added<u64>
         },
         /// `id` is that of a QoS 2 message of a persistent session, or 0. With one, the session
         /// store also publishes the message, once, with the reply subject `reply`.
-        Publish = 2 { token: u64, id: u16, content: Content<'a>, reply: Added<&'a [u8]> },
+        Publish = 2 {
+            token: u64, id: u16, content: Content<'a>, reply: Added<&'a [u8]>, made_at: Added<u64>
+        },
         Release = 3 { token: u64, id: u16 },
         /// With `wants_retained`, [`News::Walked`] follows those messages.
         Subscribe = 4 { token: u64, subscription: Subscription<'a>, wants_retained: bool },
@@ -438,7 +442,9 @@ record! {
         Drained = 8 { token: u64 },
         /// A NATS client wants the session store to store and to publish a message. `is_unheard`:
         /// it has no subscriber, and the client wants "no responders" unless it is stored.
-        Inject = 9 { reply: &'a [u8], content: Content<'a>, is_unheard: Added<bool> },
+        Inject = 9 {
+            reply: &'a [u8], content: Content<'a>, is_unheard: Added<bool>, made_at: Added<u64>
+        },
         /// The agent has this version of the filters. With the time of its own clock, it asks for a
         /// lease. Only after [`Briefing::Welcome`].
         Renew = 10 { version: u64, asked_at: Option<u64> },
@@ -447,7 +453,7 @@ record! {
         /// One of several stores may begin to send messages.
         Resume = 12 { token: u64 },
         /// A retained message of QoS 0 that has waited while the layout has changed.
-        Retain = 13 { content: Content<'a> },
+        Retain = 13 { content: Content<'a>, made_at: Added<u64> },
         /// The requests of the store with the index `from`, which gives to a new one.
         GiveSession = 14 { from: u8, heir: Heir<'a> },
         GiveRetained = 15 { from: u8, content: Content<'a> },

@@ -64,7 +64,7 @@ const WITNESS: StreamSubscription = subscription(6, Traffic::Frames);
 const SIBLINGS: StreamSubscription = subscription(7, Traffic::Siblings);
 const GIVERS: StreamSubscription = subscription(8, Traffic::Siblings);
 const RECEIVERS: StreamSubscription = subscription(9, Traffic::Siblings);
-/// JetStream's answers to the creation of their streams.
+/// JetStream's answers about the account's limits, and to the creation of their streams.
 const CREATIONS: StreamSubscription = subscription(10, Traffic::Answers);
 
 /// A subject that any listener for all copies matches.
@@ -146,6 +146,9 @@ impl Service for MqttService {
                 StreamEffect::Listen(CREATIONS, (index == 0).then(|| answers_subject(witness))),
             ]);
         }
+        if std::mem::take(&mut store.place.growth.wants_limits) {
+            self.effects.push_back(request_for_limits(witness));
+        }
         let missing = each(store.take_streams_to_create());
         self.effects
             .extend(missing.map(|index| creation_of(index, config, witness)));
@@ -161,13 +164,14 @@ impl Service for MqttService {
         let Some(store) = &mut self.store else {
             return;
         };
+        let replicas = context.config.num_replicas;
         let io = &mut io_of(context);
         match StreamSubscription::Service(subscription) {
             _ if subscription.traffic == Traffic::Frames => return store.take(message.payload, io),
             SIBLINGS => return store.take_from_sibling(message.payload, io),
             GIVERS => return store.take_from_giver(message.payload, io),
             RECEIVERS => return store.take_from_receiver(message.payload, io.time.now),
-            CREATIONS => return store.take_creation(message.payload, io.time.now),
+            CREATIONS => return store.take_api_answer(message.payload, replicas, io.time.now),
             _ => {}
         }
         let copy = Content {
@@ -199,8 +203,11 @@ impl Service for MqttService {
     }
 
     fn poll_effect(&mut self) -> Option<StreamEffect> {
-        let warning = || Some(StreamEffect::Warn(self.store.as_mut()?.warnings.pop()?));
-        self.effects.pop_front().or_else(warning)
+        self.effects.pop_front().or_else(|| {
+            let store = self.store.as_mut()?;
+            let warning = store.warnings.pop().map(StreamEffect::Warn);
+            warning.or_else(|| store.notices.pop_front().map(StreamEffect::Inform))
+        })
     }
 
     fn next_time(&self, time: Moment) -> Now {
@@ -222,6 +229,16 @@ impl Service for MqttService {
     fn whole_state(&self, name: &[u8]) -> Option<Vec<u8>> {
         self.store.as_ref()?.whole_state(name)
     }
+}
+
+fn request_for_limits(witness: u64) -> StreamEffect {
+    StreamEffect::Send(OutboundMessage {
+        to: b"$JS.API.INFO".to_vec(),
+        reply: answers_subject(witness),
+        headers: String::new(),
+        payload: Vec::new(),
+        is_for_origin: true,
+    })
 }
 
 /// The request for a further stream, with the replicas and the placement of the first.

@@ -267,13 +267,17 @@ impl SessionStore {
     }
 
     pub(super) fn retain(&mut self, content: Content<'_>, expiry: Option<u32>, io: &mut Io<'_>) {
+        if self.is_outdated(content.subject, io) {
+            return;
+        }
         let name = [RETAINED, content.subject].concat();
         let earlier = io.log.subject(&name).map(|(_, state)| state);
         let is_deletion = content.payload.is_empty();
         if earlier.is_none() && is_deletion {
-            return;
+            return self.note_retained(content.subject, is_deletion, io);
         }
         let end = self.append(&name, content, expiry, io) + u64::from(is_deletion);
+        self.note_retained(content.subject, is_deletion, io);
         if let Some(SubjectState { first, last, .. }) = earlier {
             self.removals
                 .extend((first != last).then_some(Removal::Replaced(last)));

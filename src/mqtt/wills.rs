@@ -125,6 +125,11 @@ impl SessionStore {
     }
 
     fn store_local_will(&mut self, will: Content<'_>, io: &mut Io<'_>) {
+        let is_outdated =
+            Envelope::read(will.headers).is_retained && self.is_outdated(will.subject, io);
+        let unretained = is_outdated.then(|| headers::with(will.headers, "Nmqtt-Retain", b"0"));
+        let headers = unretained.as_deref().unwrap_or(will.headers);
+        let will = Content { headers, ..will };
         let headers = &*headers_of_local_will(will, io.time.wall);
         if self.store(Content { headers, ..will }, io) != Reason::SUCCESS {
             return self.retain_refused_will(will, io);

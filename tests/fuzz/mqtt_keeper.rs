@@ -176,12 +176,14 @@ impl Pair {
                 expiry_seconds,
                 will: will(input)?,
                 is_published: Added(id == 0),
+                made_at: Added(id.into()),
             },
             2 => Request::Publish {
                 token,
                 id,
                 content: content(input)?,
                 reply: Added(group),
+                made_at: Added(expiry_seconds.into()),
             },
             3 => Request::Release { token, id },
             4 => Request::Subscribe {
@@ -206,6 +208,7 @@ impl Pair {
                 reply: group,
                 content: content(input)?,
                 is_unheard: Added(id == 0),
+                made_at: Added(expiry_seconds.into()),
             },
             14 => Request::Renew {
                 version: input.arbitrary::<u8>()?.into(),

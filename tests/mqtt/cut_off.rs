@@ -150,3 +150,66 @@ fn an_older_connection_ends_no_newer_session_after_a_restart_of_the_hub() {
     join(&Hello::persistent("later"), &leaf);
     assert!(hello.at(&hub).has_session);
 }
+
+/// Retains a message of QoS 0, and waits until the server has taken it.
+fn retain(device: &mut Device, topic: &str, payload: &str) {
+    device.offer(RETAIN, 0, topic, &[], payload);
+    device.ping();
+}
+
+/// Waits until the hub has all that these devices have published. Returns its retained messages.
+fn retained_after(devices: &mut [Device], hub: &Node) -> Vec<String> {
+    for (number, device) in devices.iter_mut().enumerate() {
+        retain(device, &format!("done/{number}"), "x");
+        eventually("the hub has stored it", || {
+            let body = format!(r#"{{"last_by_subj":"$MQTT.rmsgs.done.{number}"}}"#);
+            let answer = hub.client().api("STREAM.MSG.GET.$MQTT_keeper", &body);
+            require(answer["message"].is_object(), answer)
+        });
+    }
+    let mut reader = Hello::clean("").at(hub).subscribed("+", 0);
+    Hello::clean("").at(hub).publish(QOS_1, "last", "");
+    let all = std::iter::repeat_with(|| reader.take()).take_while(|it| it.topic != "last");
+    let mut all = Vec::from_iter(all.map(|it| format!("{}={}", it.topic, it.payload)));
+    all.sort();
+    all
+}
+
+#[test]
+fn the_last_retained_message_of_an_outage_wins_on_whichever_shard_it_has_waited() {
+    let (hub, leaf, link) = hub_and_leaf_of(OURS[1], "js_api_timeout: 2s");
+    let _first = join(&Hello::clean("first"), &leaf);
+    cut(&leaf, &link);
+    let mut devices = ["a", "b", "c", "d"].map(|id| Hello::clean(id).at(&leaf));
+    for last in 0..devices.len() {
+        for (topic, payload) in [(format!("set{last}"), "new"), (format!("gone{last}"), "")] {
+            (devices.iter_mut()).for_each(|device| retain(device, &topic, "old"));
+            retain(&mut devices[last], &topic, payload);
+        }
+    }
+    link.heal();
+    assert_eq!(
+        retained_after(&mut devices, &hub),
+        ["set0=new", "set1=new", "set2=new", "set3=new"]
+    );
+}
+
+#[test]
+fn a_retained_message_that_has_waited_replaces_only_older_ones() {
+    let (hub, leaf, link) = hub_and_leaf_of(OURS[0], "js_api_timeout: 2s");
+    let _first = join(&Hello::clean("first"), &leaf);
+    let mut near = join(&Hello::clean("near"), &hub);
+    near.publish(QOS_1 | RETAIN, "older", "hub");
+    cut(&leaf, &link);
+    let mut far = Hello::clean("far").at(&leaf);
+    for topic in ["older", "newer", "deleted"] {
+        retain(&mut far, topic, "leaf");
+    }
+    near.publish(QOS_1 | RETAIN, "newer", "hub");
+    near.publish(QOS_1 | RETAIN, "deleted", "");
+    link.heal();
+    assert_eq!(
+        retained_after(&mut [far], &hub),
+        ["newer=hub", "older=leaf"]
+    );
+}

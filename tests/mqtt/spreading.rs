@@ -2,7 +2,7 @@
 
 use super::device::{DUP, Device, Hello, PUBACK, PUBCOMP, PUBREC, PUBREL, QOS_1, QOS_2, RETAIN};
 use super::servers::join;
-use super::{OURS, config, messages_in};
+use super::{OURS, config, messages_in, streams_of};
 use crate::links::nodes::{Node, Port, cluster, dialling, each, settle_all};
 use crate::links::peers;
 use crate::support::cluster::{eventually, require};
@@ -210,12 +210,36 @@ fn a_session_that_one_store_has_lost_is_not_present() {
 
 #[test]
 fn an_account_without_room_for_more_streams_goes_on_with_one_store() {
-    let account = "accounts { A { jetstream { max_streams: 2 }, users: [{ user: a, password: p }] } }, no_auth_user: a";
+    let account = "accounts { A { jetstream { max_streams: 3 }, users: [{ user: a, password: p }] } }, no_auth_user: a";
     let node = Node::start(OURS[0], "one", &with_stores(4, account));
     let mut device = Hello::persistent("s").at(&node).subscribed("t/+", 1);
     node.await_log("cannot be spread over 4 session stores yet: maximum number of streams");
     publish_round(&node, "x");
     assert_rounds(&mut device, &["x"]);
+    assert_eq!(streams_of(&node), ["$MQTT_keeper"]);
+}
+
+#[test]
+fn an_account_with_just_enough_streams_is_spread() {
+    let account = "accounts { A { jetstream { max_streams: 4 }, users: [{ user: a, password: p }] } }, no_auth_user: a";
+    let node = Node::start(OURS[0], "one", &with_stores(4, account));
+    publish_round(&node, "x");
+    await_spread(&node, 3);
+}
+
+#[test]
+fn the_first_device_of_a_hub_waits_for_the_spreading_that_it_causes() {
+    let of_hub = with_stores(4, "").replace("@store", "@store, domain: hub");
+    let hub = Node::hub(OURS[0], &of_hub);
+    let remote = dialling(&hub.url(Port::Leaf, ""), "");
+    let of_leaf = format!("mqtt {{ @mqtt, js_domain: hub }}\n{remote}");
+    let leaf = Node::start(OURS[0], "leaf", &of_leaf);
+    publish_round(&leaf, "x");
+    assert_eq!(streams_of(&hub).len(), 1);
+    let mut device = Hello::clean("first").at(&hub).subscribed("t/+", 1);
+    assert_rounds(&mut device, &["x"]);
+    hub.await_log("is being spread over 4 session stores");
+    hub.await_log("is now spread over 4 session stores");
 }
 
 #[test]

@@ -149,6 +149,11 @@ impl StreamView<'_> {
                         format!("JetStream stream {name:?} of account {account:?} {what}");
                     self.context.refusals.warnings.push(warning);
                 }
+                StreamEffect::Inform(what) => {
+                    let (name, account) = (&slot.name, &self.context.responder.account);
+                    let line = format!("JetStream stream {name:?} of account {account:?} {what}");
+                    self.context.refusals.notices.push(line);
+                }
                 // In a cluster these two do nothing: the stream's replica tells the catalog.
                 StreamEffect::Open => {
                     let subjects = slot.config().map_or(Vec::new(), |it| it.subjects.clone());

@@ -32,6 +32,8 @@ pub(super) struct Refusals {
     pub(super) counts: [u64; Limit::ALL.len()],
     /// Lines for the log, each once.
     pub(super) warnings: Vec<String>,
+    /// Lines for the log that tell of no trouble.
+    pub(super) notices: Vec<String>,
 }
 
 impl Limit {

@@ -20,7 +20,7 @@ pub enum Output {
     /// A warning for the log, about a limit. It comes again while the limit is reached.
     Warning(String),
     /// A line for the log that tells of no trouble.
-    Notice(&'static str),
+    Notice(String),
     Interest(InterestChange),
     Gate(Gate),
     /// For the same account on another shard.
@@ -52,8 +52,11 @@ impl JetStreamAccount {
         while let Some(line) = context.refusals.warnings.pop() {
             take(Output::Warning(line));
         }
-        if let Some(line) = self.founding.as_mut().and_then(|own| own.notice.take()) {
+        for line in context.refusals.notices.drain(..) {
             take(Output::Notice(line));
+        }
+        if let Some(line) = self.founding.as_mut().and_then(|own| own.notice.take()) {
+            take(Output::Notice(line.to_owned()));
         }
         while let Some(change) = (context.interests.next_change())
             .or_else(|| front.as_mut()?.interests.next_change())

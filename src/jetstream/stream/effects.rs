@@ -28,6 +28,8 @@ pub enum StreamEffect {
     AnswerFor(Option<String>),
     /// The rest of a sentence about the stream, for the log.
     Warn(String),
+    /// The same for a line that tells of no trouble.
+    Inform(String),
     /// The stream is restored, and takes messages.
     Open,
     /// Its restore has failed, so it must be deleted.

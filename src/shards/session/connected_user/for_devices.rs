@@ -2,6 +2,7 @@
 //! of messages that are allowed. *Hot path* of MQTT.
 
 use super::ConnectedUser;
+use crate::session::client::mqtt::cut_off::time_if_waiting;
 use crate::session::port::is_for_session_stores;
 use crate::session::role::Context;
 use std::borrow::Cow;
@@ -138,6 +139,7 @@ impl ConnectedUser {
         if self.profile.options.verbose {
             self.endpoint.send(reply::OK, context);
         }
+        let made_at = time_if_waiting(self.account(), content.subject, context);
         let uplink = context.requests.uplinks.touch(self.account());
         if uplink.is_overloaded() {
             context.router.counters.dropped_no_interest += 1;
@@ -151,6 +153,7 @@ impl ConnectedUser {
                 reply,
                 content,
                 is_unheard: Added(is_unheard),
+                made_at,
             },
         );
         if uplink.is_congested() {

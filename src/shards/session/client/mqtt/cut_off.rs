@@ -81,8 +81,22 @@ pub(super) fn announce(account: AccountId, notice: &Notice<'_>, context: &mut Co
     }
 }
 
-fn wall_of(context: &Context<'_>) -> u64 {
+pub(super) fn wall_of(context: &Context<'_>) -> u64 {
     u64::try_from(context.status.wall.at(context.now).as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// The time of day for a message that must wait for the store of its subject, or else 0.
+#[inline]
+pub(in crate::session) fn time_if_waiting(
+    account: AccountId,
+    subject: &[u8],
+    context: &mut Context<'_>,
+) -> Added<u64> {
+    let uplink = context.requests.uplinks.of(account);
+    match uplink.is_open() || uplink.store(uplink.layout.store_of(subject)).is_open {
+        true => Added(0),
+        false => Added(wall_of(context)),
+    }
 }
 
 impl Uplink {
@@ -193,6 +207,7 @@ pub(super) fn publish_wills(account: AccountId, index: u8, context: &mut Context
             expiry_seconds: 0,
             will: Some(will),
             is_published: Added(false),
+            made_at,
         }) = Request::read(&mut &written[..])
             && layout.store_of(will.content.subject) == index
         {
@@ -202,6 +217,7 @@ pub(super) fn publish_wills(account: AccountId, index: u8, context: &mut Context
                 expiry_seconds: 0,
                 will: Some(will),
                 is_published: Added(true),
+                made_at,
             });
             store.channel.amend(*end, bytes);
             publish_will(account, will.content, context);

@@ -24,7 +24,7 @@
 
 pub(crate) mod agent;
 mod connect;
-mod cut_off;
+pub(in crate::session) mod cut_off;
 mod publish;
 mod requests;
 mod session_store;

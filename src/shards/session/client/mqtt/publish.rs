@@ -8,6 +8,7 @@
 //! publishes it when it is durable. So no subscriber gets it twice, also after a crash.
 
 use super::connect::QOS_2_REJECTED;
+use super::cut_off::time_if_waiting;
 use super::requests::{Answer, Pending, To};
 use super::session_store::NO_ANSWER;
 use super::{PENDING_MAX, options_of};
@@ -160,6 +161,7 @@ impl Client {
                 payload,
             },
             reply: Added(if is_once { reply } else { &[] }),
+            made_at: time_if_waiting(self.user.account(), &subject, context),
         };
         let store = self.ask(To::Topic(&subject), &request, pending, context)?;
         if is_once && let Some(spread) = &mut self.device().spread {

@@ -1,7 +1,7 @@
 //! The claim of a device at its session stores, and its handling of their news. *Hot path* of QoS 1
 //! and 2.
 
-use super::cut_off::{ANNOUNCEMENT_WAIT, Rank, can_be_cut_off, publish_will};
+use super::cut_off::{ANNOUNCEMENT_WAIT, Rank, can_be_cut_off, publish_will, wall_of};
 use super::requests::To;
 use super::{Stage, UNCLAIMED, options_of};
 use crate::session::client::Client;
@@ -238,6 +238,7 @@ impl Client {
             }
             return;
         }
+        let made_at = Added(wall_of(context));
         let uplink = context.requests.uplinks.touch(self.user.account());
         uplink.say_farewell(&Request::Leave {
             token: device.token,
@@ -245,6 +246,7 @@ impl Client {
             expiry_seconds: device.terms.expiry_seconds,
             will,
             is_published: Added(false),
+            made_at,
         });
     }
 

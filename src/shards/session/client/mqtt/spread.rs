@@ -204,6 +204,7 @@ impl Client {
             expiry_seconds: 0,
             will: None,
             is_published: Added(false),
+            made_at: Added(0),
         });
         self.device().begin_layout(uplink.layout);
         self.claim_session(1, context);

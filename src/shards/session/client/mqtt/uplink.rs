@@ -14,7 +14,7 @@ use trunkline_base::ids::{AccountId, ConnectionId, Slot};
 use trunkline_mqtt::channel::{Channel, Kind, generation_of};
 use trunkline_mqtt::layout::{Stores, before, each};
 use trunkline_mqtt::lease::{Lease, Takers};
-use trunkline_mqtt::records::{Briefing, Layout, Record, Request, packed};
+use trunkline_mqtt::records::{Added, Briefing, Layout, Record, Request, packed};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_routing::interest::{Memo, Scope};
 use trunkline_routing::lanes::Pause;
@@ -122,7 +122,14 @@ impl StoreChannel {
     }
 
     fn say_farewell(&mut self, request: &Request<'_>) {
-        self.channel.push(request);
+        let mut sent = *request;
+        if self.is_open
+            && let Request::Leave { made_at, .. } = &mut sent
+        {
+            // The clock of this server counts only if the farewell has to wait.
+            *made_at = Added(0);
+        }
+        self.channel.push(&sent);
         self.farewells
             .push_back((self.channel.end(), packed(request)));
     }
@@ -284,13 +291,15 @@ impl Uplink {
         while let Some(mut bytes) = unsent.next_record() {
             let request = Request::read(&mut bytes).expect("it was written here");
             match request {
-                Request::Inject { content, .. } | Request::Retain { content } => {
+                Request::Inject { content, .. } | Request::Retain { content, .. } => {
                     self.push(self.stores_of(content.subject), &request);
                 }
-                Request::Publish { content, .. } if Envelope::read(content.headers).qos == 0 => {
+                Request::Publish {
+                    content, made_at, ..
+                } if Envelope::read(content.headers).qos == 0 => {
                     self.push(
                         self.stores_of(content.subject),
-                        &Request::Retain { content },
+                        &Request::Retain { content, made_at },
                     );
                 }
                 // A visit to a server that was cut off.
@@ -301,7 +310,8 @@ impl Uplink {
                 }
                 Request::Leave { will, .. } => {
                     // A farewell that cancels a will does not say which store has had that.
-                    let cancels = will.map_or(!before(old_layout.count) & layout.all(), |_| 0);
+                    let new_stores = !before(old_layout.count) & layout.all();
+                    let cancels = will.map_or(new_stores, |_| 0);
                     for heir in each(heirs(will.map(|it| it.content.subject)) | cancels) {
                         self.store(heir).say_farewell(&request);
                     }

@@ -1,0 +1,101 @@
+//! Decides which of two retained messages is the later one, when one has waited in an agent. *Hot
+//! path* of retained messages.
+//!
+//! A request that has waited names the time of day at which it was made. The log has the time of
+//! any other retained message. The times of late messages and of deletions are only in memory.
+//!
+//! Invariant: a message whose sender gets an acknowledgement never yields to another one.
+
+use super::records::Request;
+use super::{Io, RETAINED, SessionStore};
+use std::collections::BTreeMap;
+use trunkline_base::budget::price;
+use trunkline_log::Sequence;
+use trunkline_protocols::protocol::mqtt::envelope::Envelope;
+
+/// The times of at least so many topics are kept, and of at most twice as many.
+const TOPICS_KEPT: usize = 1 << 15;
+
+/// A request that has waited for the session store.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Late {
+    /// Nanoseconds since the Unix epoch, by the clock of its server.
+    made_at: u64,
+    /// Whether a later retained message stays.
+    yields: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Recency {
+    /// Set while the session store follows such a request.
+    pub(super) late: Option<Late>,
+    /// The messages before this one are from another store, so the log does not have their times.
+    pub(super) given_until: Sequence,
+    /// By the hash of a topic: the time of a change, and the end of the log after it. The first map
+    /// has the newer entries.
+    times: [BTreeMap<u64, (u64, Sequence)>; 2],
+}
+
+impl Late {
+    #[inline]
+    pub(super) fn of(request: &Request<'_>) -> Option<Late> {
+        let (made_at, yields) = match *request {
+            Request::Publish {
+                content, made_at, ..
+            }
+            | Request::Retain { content, made_at } => (
+                made_at.0,
+                made_at.0 != 0 && Envelope::read(content.headers).qos == 0,
+            ),
+            Request::Leave {
+                is_published,
+                made_at,
+                ..
+            } => (made_at.0, is_published.0),
+            // Subscribers get these messages, and the will of a displaced connection, only now.
+            Request::Inject { made_at, .. } => (made_at.0, false),
+            Request::Claim { alone_since, .. } => (alone_since.0, false),
+            _ => return None,
+        };
+        (made_at != 0).then_some(Late { made_at, yields })
+    }
+}
+
+impl SessionStore {
+    /// Whether the retained message of this subject has changed since the present request was made,
+    /// and stays as it is.
+    #[inline]
+    pub(super) fn is_outdated(&self, subject: &[u8], io: &Io<'_>) -> bool {
+        let Some(Late { made_at, .. }) = self.recency.late.filter(|it| it.yields) else {
+            return false;
+        };
+        io.log.meter.count(price::LOOK_UP);
+        let retained = io.log.subject(&[RETAINED, subject].concat());
+        let last = retained.map(|(_, state)| state.last);
+        let hash = self.hasher.hash_bytes(subject);
+        match self.recency.times.iter().find_map(|it| it.get(&hash)) {
+            Some(&(at, end)) if last.is_none_or(|last| last < end) => at > made_at,
+            _ => last.is_some_and(|last| {
+                let first_later = io.log.find_time(made_at.saturating_add(1));
+                last >= self.recency.given_until && first_later.is_some_and(|it| it <= last)
+            }),
+        }
+    }
+
+    /// The retained message of this subject has just changed. Keeps the time unless the log has it.
+    #[inline]
+    pub(super) fn note_retained(&mut self, subject: &[u8], is_deletion: bool, io: &Io<'_>) {
+        let at = match self.recency.late {
+            Some(late) => late.made_at,
+            None if is_deletion => io.time.wall,
+            None => return,
+        };
+        let [newer, older] = &mut self.recency.times;
+        if newer.len() >= TOPICS_KEPT {
+            *older = std::mem::take(newer);
+        }
+        io.log.meter.count(price::LOOK_UP);
+        let hash = self.hasher.hash_bytes(subject);
+        newer.insert(hash, (at, io.log.next_sequence()));
+    }
+}
