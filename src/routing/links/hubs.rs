@@ -26,6 +26,8 @@ use trunkline_protocols::protocol::route::greeting::RouteInfo;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// The longest pause is so many times the shortest, if that is less than [`PAUSE_MAX`].
 const GROWTH_MAX: u32 = 30;
+/// A dial that fails so soon without a connection has found no server there.
+const REFUSED_WITHIN: Duration = Duration::from_millis(500);
 /// URLs that one dial tries.
 const CANDIDATES_MAX: usize = 16;
 /// Refusals that a hub will repeat until an operator acts, each with the time to wait.
@@ -250,10 +252,14 @@ impl Hubs {
         if dial.candidates.len() < remote.urls.len() {
             remote.pass(dial.candidates.len() - 1);
         }
-        // An overloaded hub drops connections too, so a long pause shrinks only step by step.
-        if !has_left_out {
-            remote.retries.pause /= 2;
-        }
+        // An overloaded hub drops connections or lets them wait, so a long pause shrinks only step
+        // by step. It does not refuse them at once.
+        let is_absent = !dial.has_connected && now.since(dial.began) < REFUSED_WITHIN;
+        remote.retries.pause = match is_absent {
+            _ if has_left_out => remote.retries.pause,
+            true => Duration::ZERO,
+            false => remote.retries.pause / 2,
+        };
         let most = remote.retries.pause.max(self.pause_min.saturating_mul(2));
         let pause = between(&mut self.rng, self.pause_min, most);
         // The time that the dial has waited for an answer is a part of the pause.
@@ -534,7 +540,7 @@ mod tests {
         }
         assert!(pause > 5 * SECOND, "{pause:?} on average");
         let gaps = outage(&mut hubs, Duration::ZERO);
-        assert!(gaps[3..].iter().all(|gap| *gap < 2 * SECOND));
+        assert!(gaps[1..].iter().all(|gap| *gap < 2 * SECOND));
     }
 
     #[test]

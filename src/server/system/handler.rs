@@ -374,7 +374,8 @@ impl RequestHandler {
             (Err(_), rid) => rid.ok().map(|rid| Mover::Route(ClientNumber(rid))),
         };
         let (Some(mover), Ok(shard)) = (mover, number("shard")) else {
-            return Content::BadRequest("cid and shard are required".to_owned());
+            let key = if number("rid").is_ok() { "rid" } else { "cid" };
+            return Content::BadRequest(format!("{key} and shard are required"));
         };
         // A number that no shard can have is that of none.
         let shard = ShardId(u8::try_from(shard).unwrap_or(u8::MAX));
