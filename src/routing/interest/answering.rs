@@ -187,7 +187,8 @@ impl Interest {
             let is_asked = |layer: &LinkLayer| scope.audience().has(*layer);
             for layer in remote.layers().filter(is_asked) {
                 let layer = layer.of(account);
-                shards = shards.union(remote.digest.shards_for(layer, bytes));
+                let digested = remote.digest.shards_for(layer, bytes);
+                shards = shards.union(remote.counting(layer, digested));
                 scratch.match_layer(patterns, layer, subject, hash);
                 patterns.match_prefixed(layer, bytes, &mut scratch.patterns);
             }
@@ -211,7 +212,7 @@ impl Interest {
         let (mut has_groups, mut far_stream) = (false, FarStream::None);
         for id in &scratch.patterns {
             let wanted = &patterns[*id];
-            shards = shards.union(wanted.shards);
+            shards = shards.union(remote.counting(wanted.layer(), wanted.shards));
             has_groups |= own.groups.count(*id) > 0;
             if wanted.layer().is_links() {
                 let first = scratch.links.len();

@@ -18,7 +18,7 @@ use super::patterns::Key;
 use super::{Interest, Layer, LinkLayer, NONE, PatternId, TooMuch, Wants};
 use std::hash::BuildHasher;
 use trunkline_base::budget::price;
-use trunkline_base::ids::{AccountId, Slot};
+use trunkline_base::ids::{AccountId, ShardId, ShardSet, Slot};
 use trunkline_base::key_map::KeyMap;
 use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::Keyed;
@@ -40,6 +40,9 @@ pub(super) struct Remote {
     /// How many patterns each layer of links has, with those of the digest, and all of them.
     of_layers: [usize; LinkLayer::ALL.len()],
     patterns: usize,
+    /// For each layer, the shards whose last link of it has ended. They take its patterns back one
+    /// by one, and none of these counts meanwhile.
+    deserted: [ShardSet; LinkLayer::ALL.len()],
     /// How many patterns and queue groups the links of this shard have announced, in each account
     /// and in all.
     pub(super) by_account: KeyMap<AccountId, usize>,
@@ -94,6 +97,7 @@ impl Remote {
             leaders: Leaders::new(),
             of_layers: Default::default(),
             patterns: 0,
+            deserted: Default::default(),
             by_account: KeyMap::new(),
             announced: 0,
         }
@@ -109,6 +113,13 @@ impl Remote {
     pub(super) fn layers(&self) -> impl Iterator<Item = LinkLayer> + use<> {
         let all = LinkLayer::ALL.into_iter().zip(self.of_layers);
         all.filter_map(|(layer, count)| (count > 0).then_some(layer))
+    }
+
+    /// Those of the shards that want a pattern of a layer whose wish counts.
+    #[inline]
+    pub(super) fn counting(&self, layer: Layer, shards: ShardSet) -> ShardSet {
+        let deserted = layer.place_among_links().map(|place| self.deserted[place]);
+        shards.without(deserted.unwrap_or(ShardSet::EMPTY))
     }
 
     /// Counts a new pattern, if it is in a layer of links.
@@ -168,6 +179,17 @@ impl Remote {
             (before, at) = (at, next);
         }
         first
+    }
+}
+
+impl Interest {
+    /// Says whether another shard has links of a layer.
+    pub fn set_has_links(&mut self, shard: ShardId, layer: LinkLayer, has_links: bool) {
+        let deserted = &mut self.remote.deserted[layer as usize];
+        if deserted.contains(shard) == has_links {
+            deserted.set(shard, !has_links);
+            self.outdate_all();
+        }
     }
 }
 

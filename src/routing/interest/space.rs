@@ -27,7 +27,7 @@ use trunkline_base::ids::AccountId;
 pub struct Layer(u32);
 
 /// The layer of a kind of link.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LinkLayer {
     RoutesAndHubs = 0,
     Gateways = 1,

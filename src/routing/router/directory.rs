@@ -8,7 +8,7 @@
 //! one, because both travel on the same lane.
 
 use super::{LinkMail, Links, OpenLink, Router};
-use crate::interest::LinkPlace;
+use crate::interest::{LinkLayer, LinkPlace};
 use crate::links::{LinkKind, LinkName};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,12 +29,23 @@ pub(super) struct Directory {
     peers: BTreeSet<LinkPlace>,
     /// Leaf nodes, by account and origin.
     leafs: BTreeSet<(AccountId, Arc<[u8]>, LinkPlace)>,
+    /// How many links each shard has in each layer of patterns.
+    counts: KeyMap<(ShardId, LinkLayer), usize>,
 }
 
 const FIRST_PLACE: LinkPlace = LinkPlace {
     shard: ShardId(0),
     slot: Slot(0),
 };
+
+/// The layer of the patterns behind a kind of link.
+pub fn layer_of(kind: LinkKind) -> LinkLayer {
+    match kind {
+        LinkKind::Route | LinkKind::Hub => LinkLayer::RoutesAndHubs,
+        LinkKind::GatewayIn | LinkKind::GatewayOut => LinkLayer::Gateways,
+        LinkKind::Spoke => LinkLayer::Spokes,
+    }
+}
 
 impl OpenLink {
     pub fn name(&self) -> LinkName {
@@ -43,6 +54,11 @@ impl OpenLink {
             number: self.number,
             is_accepted_leaf: is_accepted && self.kind.is_leaf(),
         }
+    }
+
+    /// The layer of the patterns behind it. An inbound gateway has none.
+    fn layer(&self) -> Option<LinkLayer> {
+        (self.kind != LinkKind::GatewayIn).then(|| layer_of(self.kind))
     }
 
     /// The account and the origin of a leaf node.
@@ -79,12 +95,15 @@ impl Directory {
             Some((account, origin)) => self.leafs.insert((account, Arc::clone(origin), place)),
             None => self.peers.insert(place),
         };
+        if let Some(layer) = link.layer() {
+            *self.counts.get_or_default((shard, layer)) += 1;
+        }
         let key = self.all.insert((place, link));
         self.by_place.insert(place, key);
     }
 
-    /// Returns the name of the link, if there was one.
-    pub(super) fn remove(&mut self, place: LinkPlace) -> Option<LinkName> {
+    /// Returns the link, if there was one.
+    pub(super) fn remove(&mut self, place: LinkPlace) -> Option<Arc<OpenLink>> {
         let (_, link) = self.all.remove(self.by_place.remove(place)?)?;
         if self.place_of(link.name()) == Some(place) {
             self.named.remove(&link.name());
@@ -93,7 +112,10 @@ impl Directory {
             Some((account, origin)) => self.leafs.remove(&(account, Arc::clone(origin), place)),
             None => self.peers.remove(&place),
         };
-        Some(link.name())
+        if let Some(layer) = link.layer() {
+            *self.counts.get_or_default((place.shard, layer)) -= 1;
+        }
+        Some(link)
     }
 
     /// The routes and gateways.
@@ -168,16 +190,25 @@ impl Router {
     /// Follows [`LinkMail::Open`].
     pub fn note_open_link(&mut self, shard: ShardId, link: Arc<OpenLink>) {
         self.charge(price::SUBSCRIPTION);
-        let name = link.name();
-        self.links.directory.set(shard, link);
-        self.renew_ways_back_on(name);
+        self.links.directory.set(shard, Arc::clone(&link));
+        self.follow_directory(shard, &link);
     }
 
     /// Follows [`LinkMail::Closed`].
     pub fn note_closed_link(&mut self, place: LinkPlace) {
         self.charge(price::SUBSCRIPTION);
-        if let Some(name) = self.links.directory.remove(place) {
-            self.renew_ways_back_on(name);
+        if let Some(link) = self.links.directory.remove(place) {
+            self.follow_directory(place.shard, &link);
+        }
+    }
+
+    /// A link has come to another shard, or is not there any more.
+    fn follow_directory(&mut self, shard: ShardId, link: &OpenLink) {
+        self.renew_ways_back_on(link.name());
+        if let Some(layer) = link.layer() {
+            let count = self.links.directory.counts.get((shard, layer));
+            let has_links = count.is_some_and(|count| *count > 0);
+            self.interest.set_has_links(shard, layer, has_links);
         }
     }
 }

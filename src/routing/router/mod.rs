@@ -95,6 +95,7 @@ pub use crate::links::LinkName;
 pub use awaited::{LostRequest, RequestKind};
 pub use batch::Batch;
 pub use delivering::{Copy, SINK_SEES_SHOWN};
+pub use directory::layer_of;
 pub use far_holds::HoldNotice;
 pub use forwarding::Routed;
 pub use link_mail::LinkMail;

@@ -499,6 +499,25 @@ fn subscriptions_behind_links_count_on_each_shard() {
 }
 
 #[test]
+fn what_the_last_route_of_another_shard_has_wanted_ends_with_it_at_once() {
+    use crate::interest::LinkPlace;
+    let (account, shard, slot) = (AccountId::GLOBAL, ShardId(1), Slot(2));
+    let mut router = routers(2, 1 << 30).swap_remove(0);
+    for pattern in ["a", "*.b"] {
+        let wants = Wants::new(Layer::links(account), pattern.as_bytes(), b"", 1);
+        router.peer_wants(shard, &wants);
+    }
+    let wanted =
+        |router: &mut Router| ["a", "x.b"].map(|it| router.is_wanted(account, it.as_bytes()));
+    for _ in 0..2 {
+        router.note_open_link(shard, Arc::new(route(slot, 1)));
+        assert_eq!(wanted(&mut router), [true; 2]);
+        router.note_closed_link(LinkPlace { shard, slot });
+        assert_eq!(wanted(&mut router), [false; 2]);
+    }
+}
+
+#[test]
 fn a_direct_get_without_a_replica_is_lost_at_once() {
     let mut router = routers(1, 1 << 20).remove(0);
     for (subject, lost) in [("$JS.API.DIRECT.GET.S", 1), ("$JS.API.INFO", 0)] {

@@ -18,10 +18,10 @@ use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::route::{Announced, WEIGHT_MAX};
 use trunkline_routing::interest::{Entry, FAR, led_subject};
-use trunkline_routing::interest::{Interest, LinkInterest, LinkLayer, RemoteWish};
+use trunkline_routing::interest::{Interest, LinkInterest, RemoteWish};
 use trunkline_routing::lanes::Move;
 use trunkline_routing::links::LinkKind;
-use trunkline_routing::router::{LinkRest, Relayed, Router};
+use trunkline_routing::router::{LinkRest, Relayed, Router, layer_of};
 
 /// The memory of a pattern or a kept weight beside its names, and of one token in the trie.
 const ENTRY_BYTES: usize = 128;
@@ -424,14 +424,6 @@ impl LeftBehind {
             router.set_leader(*account, subject, moved.old_id.slot, false);
         }
         router.finish_link_move(moved, self.applied)
-    }
-}
-
-fn layer_of(kind: LinkKind) -> LinkLayer {
-    match kind {
-        LinkKind::Route | LinkKind::Hub => LinkLayer::RoutesAndHubs,
-        LinkKind::GatewayIn | LinkKind::GatewayOut => LinkLayer::Gateways,
-        LinkKind::Spoke => LinkLayer::Spokes,
     }
 }
 
