@@ -45,7 +45,7 @@ impl Shard {
         id
     }
 
-    /// The answer to [`Effect::MeasureSendQueue`](super::Effect::MeasureSendQueue).
+    /// The answer to [`Effect::MeasureSendQueue`].
     pub fn note_send_queue(&mut self, id: ConnectionId, queue: SendQueue) {
         self.sessions.step(id, |session, context| {
             if let Session::ReplicaLink(link) = session {
