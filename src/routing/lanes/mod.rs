@@ -174,7 +174,7 @@ struct Peer {
     steps_before: usize,
     /// Parcels of messages that found the lane full, oldest first.
     waiting: VecDeque<Parcel>,
-    /// What the last [`Item::Passing`] for it has said.
+    /// The content of the last [`Item::Passing`] for it.
     passing: Vec<u8>,
 }
 

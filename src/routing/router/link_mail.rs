@@ -1,4 +1,4 @@
-//! What shards tell each other about links. It travels in order with their messages. *Control
+//! News about links, from one shard to another. It travels in order with their messages. *Control
 //! path.*
 
 use super::{LinkMove, MarkedReply, OpenLink, Router};

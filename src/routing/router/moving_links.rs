@@ -60,18 +60,18 @@ pub struct Touched(BTreeMap<TouchedName, bool>);
 /// For a route, the subscriptions of leaf nodes have an origin too.
 type TouchedName = (AccountId, Name, Option<Arc<[u8]>>);
 
-/// What the router of a shard has had of a link, on its way to another one.
+/// The router's state of a link, on its way to another shard.
 #[derive(Debug)]
 pub struct MovedLink {
     link: OpenLink,
     layer: LinkLayer,
     wishes: Vec<OwnedWish>,
     awaited: Option<OfLink>,
-    /// What the account of a leaf node has taken from it without a subscription.
+    /// The patterns that the account of a leaf node has taken from it without a subscription.
     implicit: BTreeSet<Name>,
 }
 
-/// What the old shard has for a link when all others have taken in its move.
+/// The old shard's last news for a link, when all others have taken in its move.
 #[derive(Debug, Default)]
 pub struct LinkRest {
     touched: Touched,

@@ -1,4 +1,4 @@
-//! What a shard does for the links of other shards, and while it prepares for its own
+//! The work of a shard for the links of other shards, and while it prepares for its own
 //! (`router::preparing`). *Control path.*
 
 use super::Effect;

@@ -1,5 +1,5 @@
-//! What the line of a message has said beside the message. *Hot path* of a server with leaf nodes
-//! or gateways.
+//! The origin, the mark and the API turn of a message of a link. *Hot path* of a server with leaf
+//! nodes or gateways.
 //!
 //! The session of a link sets these facts before it routes the message, and resets them afterwards.
 //! The link that gets the message may be on another shard, so they travel on the lanes too.
@@ -10,7 +10,7 @@ use super::{Links, Router};
 use trunkline_base::ids::ShardId;
 use trunkline_protocols::protocol::route::marks::Mark;
 
-/// What the line of a message has said beside the message, while it is being routed.
+/// The facts of the message that is being routed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Passing {
     /// The leaf node that has given it to the other end of a route.

@@ -1,4 +1,5 @@
-//! What a link puts into the books. *When a subscription begins or ends behind it.*
+//! The subscriptions behind a link, in the books of all shards. *When a subscription begins or ends
+//! behind it.*
 //!
 //! Each shard that is prepared for links has books of its own, and is a *reader*. It hears of the
 //! clients of other shards as any shard does. Of their links it hears by the announcements here,
@@ -19,7 +20,7 @@ use trunkline_base::budget::price;
 use trunkline_base::codec::{Put, Take};
 use trunkline_base::ids::{AccountId, ShardSet};
 
-/// What one link has put into the books, so that it can be taken out.
+/// The weights that one link has put into the books, so that they can be taken out.
 #[derive(Debug)]
 pub struct Relayed {
     kind: LinkKind,
@@ -65,7 +66,7 @@ impl Relayed {
         all.map(|((account, name, tag), weight)| (entry_of(*account, name), &**tag, *weight))
     }
 
-    /// What it has from `first` on, by account and name.
+    /// Its entries from `first` on, by account and name.
     pub fn iter_from(&self, first: Entry<'_>) -> impl Iterator<Item = Entry<'_>> + use<'_> {
         let name = book::name_of(first.pattern, first.queue);
         let rest = self.weights.range((first.account, name, Box::default())..);

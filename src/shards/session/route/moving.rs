@@ -12,7 +12,7 @@ use trunkline_routing::interest::Memo;
 use trunkline_routing::lanes::Move;
 use trunkline_routing::router::{LinkRest, MovedLink, Router};
 
-/// What the old shard keeps of a link until all shards have taken in its move.
+/// The part of a link that its old shard keeps until all shards have taken in its move.
 #[derive(Debug)]
 pub(crate) struct DepartedLink(LeftBehind);
 

@@ -55,7 +55,7 @@ pub(super) struct RemoteInterest {
 
 type Led = BTreeSet<(AccountId, Box<[u8]>)>;
 
-/// What the old shard of a link has of it until the move is over.
+/// The interest that the old shard of a link keeps until the move is over.
 #[derive(Debug)]
 pub(super) struct LeftBehind {
     applied: LinkInterest,

@@ -19,7 +19,7 @@ use trunkline_base::ids::AccountId;
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::OpenLink;
 
-/// What decides between twins.
+/// The facts that decide between twins.
 #[derive(Clone, Copy, Debug)]
 struct Twin<'a> {
     kind: LinkKind,
@@ -28,7 +28,7 @@ struct Twin<'a> {
     is_dialled: bool,
 }
 
-/// What becomes of the newer one of two links. A later variant prevails over an earlier one.
+/// The fate of the newer one of two links. A later variant prevails over an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Verdict {
     Joins,
