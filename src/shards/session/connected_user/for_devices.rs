@@ -2,7 +2,6 @@
 //! of messages that are allowed. *Hot path* of MQTT.
 
 use super::ConnectedUser;
-use crate::session::client::mqtt::cut_off::time_if_waiting;
 use crate::session::port::is_for_session_stores;
 use crate::session::role::Context;
 use std::borrow::Cow;
@@ -139,8 +138,8 @@ impl ConnectedUser {
         if self.profile.options.verbose {
             self.endpoint.send(reply::OK, context);
         }
-        let made_at = time_if_waiting(self.account(), content.subject, context);
         let uplink = context.requests.uplinks.touch(self.account());
+        let made_at = uplink.time_if_waiting(content.subject, context.status.wall.at(context.now));
         if uplink.is_overloaded() {
             context.router.counters.dropped_no_interest += 1;
             return self

@@ -85,21 +85,16 @@ pub(super) fn wall_of(context: &Context<'_>) -> u64 {
     u64::try_from(context.status.wall.at(context.now).as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The time of day for a message that must wait for the store of its subject, or else 0.
-#[inline]
-pub(in crate::session) fn time_if_waiting(
-    account: AccountId,
-    subject: &[u8],
-    context: &mut Context<'_>,
-) -> Added<u64> {
-    let uplink = context.requests.uplinks.of(account);
-    match uplink.is_open() || uplink.store(uplink.layout.store_of(subject)).is_open {
-        true => Added(0),
-        false => Added(wall_of(context)),
-    }
-}
-
 impl Uplink {
+    /// The time of day for a message that must wait for the store of its subject, or else 0.
+    #[inline]
+    pub(in crate::session) fn time_if_waiting(&self, subject: &[u8], wall: Duration) -> Added<u64> {
+        match self.is_open() || self.store(self.layout.store_of(subject)).is_open {
+            true => Added(0),
+            false => Added(u64::try_from(wall.as_nanos()).unwrap_or(u64::MAX)),
+        }
+    }
+
     /// Whether the silence of the session store can still end in a cut-off.
     pub(super) fn may_become_cut_off(&self) -> bool {
         !self.outage.is_cut_off && !self.outage.has_old_store && !self.is_refused()

@@ -8,7 +8,6 @@
 //! publishes it when it is durable. So no subscriber gets it twice, also after a crash.
 
 use super::connect::QOS_2_REJECTED;
-use super::cut_off::time_if_waiting;
 use super::requests::{Answer, Pending, To};
 use super::session_store::NO_ANSWER;
 use super::{PENDING_MAX, options_of};
@@ -152,6 +151,8 @@ impl Client {
         } else if !is_for_store {
             return self.answer_in_turn(pending, context);
         }
+        let uplink = context.requests.uplinks.of(self.user.account());
+        let made_at = uplink.time_if_waiting(&subject, context.status.wall.at(context.now));
         let request = Request::Publish {
             token: self.device().token,
             id: if is_once { id } else { 0 },
@@ -161,7 +162,7 @@ impl Client {
                 payload,
             },
             reply: Added(if is_once { reply } else { &[] }),
-            made_at: time_if_waiting(self.user.account(), &subject, context),
+            made_at,
         };
         let store = self.ask(To::Topic(&subject), &request, pending, context)?;
         if is_once && let Some(spread) = &mut self.device().spread {
