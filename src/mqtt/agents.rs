@@ -16,7 +16,7 @@ use trunkline_protocols::protocol::mqtt::Reason;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
 /// An agent counts as lost after this silence. With connections, it sends a frame each second.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// An agent with more unread bytes is dropped. It may exceed its credit by one message only.
 const UNREAD_BYTES_MAX: u64 = 2 * MESSAGE_BYTES_MAX as u64;
 

@@ -3,6 +3,8 @@
 //! Invariant: a will is published once, by the session store, unless its client has said goodbye or
 //! has come back within the delay, or a server that is cut off has published it (`wills`).
 
+use super::agents::SILENCE_MAX;
+use super::recency::Late;
 use super::records::{Added, Claim, Content, Join, News, Note, Record, SessionSettings, Will};
 use super::session::{Kept, Session};
 use super::wills::stamped_headers;
@@ -407,7 +409,12 @@ impl SessionStore {
             } else if session.is_held() {
                 let (terms, will) = (session.terms, session.will.clone());
                 let will = will.as_deref().and_then(|mut bytes| Will::read(&mut bytes));
+                // The device may have gone on at a server that is cut off. Its later messages
+                // count.
+                let waited = RENEWAL_WAIT + SILENCE_MAX.as_secs() * SECOND;
+                self.recency.late = Some(Late::at(io.time.wall.saturating_sub(waited)));
                 self.release(key, terms, will, io);
+                self.recency.late = None;
             } else {
                 self.review_left(key, io);
             }

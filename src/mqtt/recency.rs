@@ -7,7 +7,7 @@
 //! Invariant: a message whose sender gets an acknowledgement never yields to another one.
 
 use super::records::Request;
-use super::{Io, RETAINED, SessionStore};
+use super::{Io, RETAINED, SECOND, SessionStore};
 use std::collections::BTreeMap;
 use trunkline_base::budget::price;
 use trunkline_log::Sequence;
@@ -37,6 +37,14 @@ pub(super) struct Recency {
 }
 
 impl Late {
+    /// For something that the session store does itself, and that counts as made at this time.
+    pub(super) fn at(made_at: u64) -> Late {
+        Late {
+            made_at,
+            yields: false,
+        }
+    }
+
     #[inline]
     pub(super) fn of(request: &Request<'_>) -> Option<Late> {
         let (made_at, yields) = match *request {
@@ -69,6 +77,10 @@ impl SessionStore {
         let Some(Late { made_at, .. }) = self.recency.late.filter(|it| it.yields) else {
             return false;
         };
+        // After the clock has stepped back, the stored times prove nothing.
+        if io.log.last_time() > io.time.wall.saturating_add(SECOND) {
+            return false;
+        }
         io.log.meter.count(price::LOOK_UP);
         let retained = io.log.subject(&[RETAINED, subject].concat());
         let last = retained.map(|(_, state)| state.last);

@@ -66,6 +66,14 @@ impl SessionStore {
         let holder = self.with_id(id).map(|key| self.sessions[key].token);
         if holder.is_none_or(|it| it == token) && self.mourned.insert(token, io.time.wall) {
             self.store_local_will(will, io);
+        } else if holder.is_none() && self.recency.late.is_some() {
+            // The session store has published it already, but perhaps before the device's last
+            // retained message has come.
+            let envelope = Envelope::read(will.headers);
+            if envelope.is_retained {
+                let headers = &*headers_of_local_will(will, io.time.wall);
+                self.retain(Content { headers, ..will }, envelope.expiry, io);
+            }
         }
     }
 

@@ -2,6 +2,7 @@
 
 use super::OURS;
 use super::device::{Device, Hello, PUBACK, QOS_1, QOS_2, RETAIN, dial};
+use super::full_store::{WILL_RETAIN, with_will};
 use super::narrow_links::{check_suback_holds, hub_and_leaf_of};
 use super::servers::join;
 use crate::links::nodes::Node;
@@ -212,4 +213,21 @@ fn a_retained_message_that_has_waited_replaces_only_older_ones() {
         retained_after(&mut [far], &hub),
         ["newer=hub", "older=leaf"]
     );
+}
+
+#[test]
+fn a_device_that_goes_on_during_a_long_outage_replaces_its_retained_will() {
+    let (hub, leaf, link) = hub_and_leaf_of(OURS[0], "js_api_timeout: 2s");
+    let mut watcher = join(&Hello::clean("watcher"), &hub).subscribed("state", 1);
+    let _first = join(&Hello::clean("first"), &leaf);
+    let _old = with_will(&leaf, "state", "gone", WILL_RETAIN);
+    // The hub has the will once it has answered a later request.
+    join(&Hello::persistent("later"), &leaf);
+    cut(&leaf, &link);
+    let mut device = Hello::clean("state").at(&leaf);
+    retain(&mut device, "state", "online");
+    let will = watcher.take_within(Duration::from_secs(70));
+    assert_eq!(will.expect("the hub gives the device up").payload, "gone");
+    link.heal();
+    assert_eq!(retained_after(&mut [device], &hub), ["state=online"]);
 }

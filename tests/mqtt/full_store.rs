@@ -8,7 +8,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 /// The flag of `CONNECT` that retains the will.
-const WILL_RETAIN: u8 = 0x20;
+pub(super) const WILL_RETAIN: u8 = 0x20;
 
 fn small_server() -> Node {
     let config = "jetstream { @store, max_file_store: 100KB }\nmqtt { @mqtt }";
@@ -16,7 +16,7 @@ fn small_server() -> Node {
 }
 
 /// Connects a device whose will has QoS 1. `flags` are further ones of `CONNECT`.
-fn with_will(node: &Node, topic: &str, payload: &str, flags: u8) -> TcpStream {
+pub(super) fn with_will(node: &Node, topic: &str, payload: &str, flags: u8) -> TcpStream {
     let hello = Hello {
         will: Some([string(topic), string(payload)].concat()),
         ..Hello::clean(&topic.replace('/', "-"))
