@@ -110,7 +110,7 @@ impl Server {
             router.outboxes.sent(ROUTE, batch.len());
             router.outboxes.finished(ROUTE, batch);
         }
-        router.remove_link(ROUTE);
+        router.close_link(ROUTE);
         router.set_now(Now::ZERO.after(Duration::from_secs(1)));
         (0..8).for_each(|_| lost.extend(router.take_lost_requests()));
         (bytes, lost)
