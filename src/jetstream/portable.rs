@@ -3,7 +3,7 @@
 
 use crate::config::StreamConfig;
 use crate::consumer::PortableProgress;
-use crate::consumer::config::ConsumerConfig;
+use crate::consumer::config::{ConsumerConfig, KeyRule};
 use crate::json::Time;
 use std::collections::BTreeMap;
 use trunkline_log::Sequence;
@@ -45,6 +45,19 @@ impl PortableStream {
             sessions: BTreeMap::new(),
             last: 0,
             last_time: 0,
+        }
+    }
+
+    /// The names of its consumers that keep each key in order.
+    pub fn consumers_with_key_order(&self) -> impl Iterator<Item = &str> {
+        let all = self.consumers.iter();
+        all.filter_map(|(name, one)| KeyRule::of(&one.config).map(|_| name.as_str()))
+    }
+
+    /// Makes the progress of its consumers one that a server without order by key can have.
+    pub fn forget_keys(&mut self) {
+        for progress in self.consumers.values_mut().flat_map(|it| &mut it.progress) {
+            *progress = progress.without_keys();
         }
     }
 

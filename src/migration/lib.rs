@@ -497,8 +497,19 @@ impl Transfer {
             status.show_messages(tally.add(sequence, message));
             (writer.as_mut()).map_or(Ok(()), |writer| writer.add(sequence, message))
         })?;
-        let stream = reader.stream().clone();
+        let mut stream = reader.stream().clone();
         drop(reader);
+        if self.is_export {
+            findings
+                .notes
+                .extend(stream.consumers_with_key_order().map(|name| {
+                format!(
+                    "WARNING: consumer {name:?} has trunkline.order_by, which nats-server ignores. \
+                     It goes on at its first deferred message, so later ones can come again"
+                )
+            }));
+            stream.forget_keys();
+        }
         if let Some((target, mut writer)) = target.zip(writer) {
             let written = Entry {
                 account: account.clone(),

@@ -7,6 +7,7 @@
 //! Invariant: a Raft log is replaced only while a WAL has its member. So after a kill at any step,
 //! a server of this version starts, and the command can be run again.
 
+use super::check::{Files, check_log};
 use super::copying::{failure, random};
 use super::detach::{do_orders, sync};
 use super::staging;
@@ -21,6 +22,7 @@ use trunkline_configuration::config::mqtt::further_store_of;
 use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
 use trunkline_consensus::old_logs;
 use trunkline_jetstream::ids::{CATALOG_NAME, LogId, StreamId};
+use trunkline_jetstream::portable::PortableStream;
 use trunkline_log::Log;
 use trunkline_os::logger::Logger;
 use trunkline_wal::Member;
@@ -44,6 +46,7 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
             ));
         }
     }
+    refuse_key_order(&store)?;
     let logger = Logger::start(&Options::default()).map_err(|error| error.to_string())?;
     let result = empty_wals(&store, &logger);
     logger.flush_and_stop();
@@ -55,6 +58,40 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
         root.display()
     ));
     Ok(is_whole)
+}
+
+/// Earlier versions cannot read the progress of a consumer that keeps each key in order.
+fn refuse_key_order(store: &StoreDirectory) -> Result<(), String> {
+    let (root, replay) = (store.path(), &Replay::read(store)?);
+    let streams = store.list().map_err(failure(root))?.streams;
+    for found in streams
+        .into_iter()
+        .filter(|it| !store.is_internal(&it.directory))
+    {
+        let (account, path) = (found.directory.account.clone(), &store.of(&found.directory));
+        let opened = check_log(
+            found,
+            Files {
+                store,
+                path,
+                replay,
+            },
+        )
+        .opened;
+        let stream = opened.and_then(|it| PortableStream::of(&it.log, crate::SERVICES));
+        if let Some(stream) = &stream
+            && let Some(consumer) = stream.consumers_with_key_order().next()
+        {
+            return Err(format!(
+                "{} cannot be downgraded: consumer {consumer:?} of stream {:?} in account \
+                 {account:?} has trunkline.order_by, which earlier versions cannot use. Delete \
+                 such consumers first",
+                root.display(),
+                stream.config.name
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether they were whole.

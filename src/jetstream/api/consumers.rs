@@ -2,9 +2,9 @@
 
 use super::Cluster;
 use super::Page;
-use crate::consumer::Stall;
-use crate::consumer::config::ConsumerConfig;
-use crate::consumer::{Consumer, Moment, Progress};
+use crate::config::add_key_order;
+use crate::consumer::config::{ConsumerConfig, ORDER_KEY};
+use crate::consumer::{Consumer, KeyCounts, Moment, Progress, Stall};
 use crate::json::{Nanos, Time, is_default};
 use serde::{Deserialize, Serialize};
 
@@ -69,6 +69,11 @@ pub struct ConsumerInfo {
     pub num_redelivered: u64,
     pub num_waiting: usize,
     pub num_pending: u64,
+    /// Those of `num_pending` that wait behind a message of their key.
+    #[serde(skip_serializing_if = "is_default")]
+    pub num_deferred: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    order_by: Option<Box<KeyOrder>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<Cluster>,
     #[serde(skip_serializing_if = "is_default")]
@@ -94,6 +99,44 @@ struct PriorityGroup {
     pinned_client_id: String,
     #[serde(rename = "pinned_ts")]
     pinned_since: Time,
+}
+
+/// The keys of a consumer that keeps each of them in order.
+#[derive(Clone, Debug, Serialize)]
+struct KeyOrder {
+    pattern: String,
+    blocked_keys: usize,
+    longest_blocked: Vec<LongestBlocked>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+struct LongestBlocked {
+    key: String,
+    /// The message in flight.
+    stream_seq: u64,
+    deliveries: u32,
+    since: Time,
+    num_deferred: u64,
+}
+
+impl KeyOrder {
+    fn new(config: &ConsumerConfig, counts: KeyCounts) -> Box<KeyOrder> {
+        let longest = counts
+            .longest_blocked
+            .into_iter()
+            .map(|one| LongestBlocked {
+                key: one.key,
+                stream_seq: one.sequence,
+                deliveries: one.deliveries,
+                since: Time::since_epoch(one.since),
+                num_deferred: one.deferred,
+            });
+        Box::new(KeyOrder {
+            pattern: config.metadata.get(ORDER_KEY).cloned().unwrap_or_default(),
+            blocked_keys: counts.blocked,
+            longest_blocked: longest.collect(),
+        })
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize)]
@@ -125,17 +168,25 @@ impl ConsumerInfo {
             }
         });
         let [delivered, acked] = consumer.last_active(time);
+        let keys = consumer.key_counts(time);
+        let num_deferred = keys.as_ref().map_or(0, |keys| keys.deferred);
+        let (order_by, mut shown) = (keys.map(|keys| KeyOrder::new(config, keys)), config.clone());
+        if let Some(order) = &order_by {
+            add_key_order(&mut shown.metadata, &order.pattern, num_deferred);
+        }
         ConsumerInfo {
             stream: stream.to_owned(),
             name: consumer.name().to_owned(),
             created,
-            config: config.clone(),
+            config: shown,
             delivered: Sequences::new(counts.delivered, delivered),
             ack_floor: Sequences::new(counts.ack_floor, acked),
             num_ack_pending: counts.ack_pending,
             num_redelivered: counts.redelivered,
             num_waiting: counts.waiting,
             num_pending: counts.pending,
+            num_deferred,
+            order_by,
             cluster: None,
             push_bound: counts.is_bound,
             paused: counts.pause_remaining.is_some(),

@@ -198,6 +198,9 @@ pub struct Cluster {
     /// The stream and its mirrors, if it has any.
     #[serde(skip)]
     pub alternates: Vec<Alternate>,
+    /// The name of a server of the cluster whose release has no order by key.
+    #[serde(skip)]
+    pub without_key_order: Option<String>,
 }
 
 /// Where a stream is going.

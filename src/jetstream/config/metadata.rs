@@ -11,6 +11,10 @@ const REQUIRED_LEVEL: &str = "_nats.req.level";
 /// Facts about the server. They are added to answers only.
 const VERSION: &str = "_nats.ver";
 const LEVEL: &str = "_nats.level";
+/// Facts about a consumer that keeps each key in order, for clients that know no field for them.
+/// They are added to answers only, and nats-server adds neither.
+const ORDER_BY: &str = "_nats.trunkline.order_by";
+const DEFERRED: &str = "_nats.trunkline.num_deferred";
 
 /// Sets the metadata that is stored, in place of what the client has sent. `level` is what the
 /// configuration needs.
@@ -25,9 +29,15 @@ pub fn add_server(metadata: &mut BTreeMap<String, String>, version: &str) {
     metadata.insert(LEVEL.to_owned(), API_LEVEL.to_string());
 }
 
+/// Adds what the answers about such a consumer have.
+pub fn add_key_order(metadata: &mut BTreeMap<String, String>, pattern: &str, deferred: u64) {
+    metadata.insert(ORDER_BY.to_owned(), pattern.to_owned());
+    metadata.insert(DEFERRED.to_owned(), deferred.to_string());
+}
+
 /// Removes all of the server's metadata. Clients send back what they have got from an answer.
 pub(super) fn remove_own(metadata: &mut BTreeMap<String, String>) {
-    for name in [REQUIRED_LEVEL, VERSION, LEVEL] {
+    for name in [REQUIRED_LEVEL, VERSION, LEVEL, ORDER_BY, DEFERRED] {
         metadata.remove(name);
     }
 }

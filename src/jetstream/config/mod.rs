@@ -34,7 +34,7 @@ use trunkline_log::Storage as Store;
 pub use checks::{check, is_asset_name, overlap};
 pub use limits::{AccountLimits, ServerLimits, check_reservation};
 pub use memory::memory_of;
-pub use metadata::{API_LEVEL, add_server, set_required_level};
+pub use metadata::{API_LEVEL, add_key_order, add_server, set_required_level};
 pub use sources::{External, StreamSource, check_origins};
 pub use transforms::{Republish, SubjectTransform};
 pub use update::{is_same, update};

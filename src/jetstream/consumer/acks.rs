@@ -39,6 +39,7 @@ impl Consumer {
         if matches!(ack, Ack::Done | Ack::Next(_) | Ack::Terminate(_)) {
             self.activity.acked(time.now);
         }
+        self.answer_for_lingering(sequence, &ack, time.now);
         match ack {
             Ack::Done => self.settle(numbers, true, time.now, outputs),
             Ack::Next(request) => {
@@ -204,17 +205,25 @@ impl Consumer {
         are_known: bool,
         now: Now,
     ) {
-        if (self.pending.first()).is_none_or(|oldest| first < oldest.sequence) {
+        if let Some(keys) = &mut self.keys {
+            (first..=last).for_each(|sequence| keys.settled(sequence));
+            self.move_floor();
+        } else if (self.pending.first()).is_none_or(|oldest| first < oldest.sequence) {
             self.move_floor();
         }
-        if are_known && last > self.floor.stream_sequence {
+        // With keys, the floor can go back again when a later ack of the same run frees its key.
+        if are_known && (last > self.floor.stream_sequence || self.orders_keys()) {
             self.progress_log.changes.settled.insert_range(first, last);
         }
         self.progress_log.changed(now);
     }
 
-    /// Moves the floor to just below the first pending message.
+    /// Moves the floor to just below the first pending or deferred message.
     pub(super) fn move_floor(&mut self) {
+        if let Some(keys) = &self.keys {
+            self.floor = self.floor_in_order(keys);
+            return;
+        }
         self.floor = match self.pending.first() {
             // An ack of a later one has settled it, and it is about to be taken out.
             Some(first) if first.sequence <= self.floor.stream_sequence => return,

@@ -1,9 +1,10 @@
 //! The progress of a consumer as nats-server has it in archives. *Control path.*
 
-use super::config::ConsumerConfig;
+use super::config::{ConsumerConfig, KeyRule};
 use super::portable::{PortablePending, PortableProgress};
-use super::state::{ConsumerState, Progress};
+use super::state::{ConsumerState, Malformed, Progress};
 use crate::json::is_default;
+use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use trunkline_log::Sequence;
@@ -18,6 +19,10 @@ pub struct ArchivedProgress {
     /// Deliveries but the first. A message that is here and not pending was given up.
     #[serde(skip_serializing_if = "is_default")]
     pub redelivered: BTreeMap<Sequence, u64>,
+    /// The whole record of a consumer that keeps each key in order, in Base64. Other servers ignore
+    /// it, and the fields above let them begin again at the first deferred message.
+    #[serde(skip_serializing_if = "is_default")]
+    pub trunkline_state: String,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,8 +44,16 @@ pub struct ArchivedDelivery {
 const NANOS_A_SECOND: u64 = 1_000_000_000;
 
 impl ArchivedProgress {
-    pub fn of(state: &ConsumerState, config: &ConsumerConfig) -> ArchivedProgress {
-        ArchivedProgress::of_portable(&PortableProgress::of(state, config), config)
+    /// # Errors
+    /// If `record` is no whole state.
+    pub fn of(record: &[u8], config: &ConsumerConfig) -> Result<ArchivedProgress, Malformed> {
+        let state = ConsumerState::read(record)?;
+        let plain = PortableProgress::of(&state, config).without_keys();
+        let mut own = ArchivedProgress::of_portable(&plain, config);
+        if state.keys.is_some() {
+            own.trunkline_state = BASE64.encode(record);
+        }
+        Ok(own)
     }
 
     pub fn of_portable(progress: &PortableProgress, config: &ConsumerConfig) -> ArchivedProgress {
@@ -79,6 +92,22 @@ impl ArchivedProgress {
         config: &ConsumerConfig,
         now_seconds: u64,
     ) -> Option<ConsumerState> {
+        let mut own = self.exact(config).or_else(|| self.portable(config))?;
+        own.fit(config, last);
+        ConsumerState::read(&own.to_state(config, now_seconds)).ok()
+    }
+
+    /// The progress in its own record, if it has one and still keeps its keys in order.
+    fn exact(&self, config: &ConsumerConfig) -> Option<PortableProgress> {
+        let record =
+            KeyRule::of(config).and(BASE64.decode(self.trunkline_state.as_bytes()).ok())?;
+        let mut exact = PortableProgress::of(&ConsumerState::read(&record).ok()?, config);
+        let delivered = &mut exact.delivered.consumer_sequence;
+        *delivered = (*delivered).min(u64::MAX >> 1);
+        Some(exact).filter(|exact| exact.delivered != Progress::default())
+    }
+
+    fn portable(&self, config: &ConsumerConfig) -> Option<PortableProgress> {
         if self.delivered == Sequences::default() {
             return None;
         }
@@ -96,7 +125,7 @@ impl ArchivedProgress {
             (*sequence, pending)
         });
         let is_given_up = |it: &Sequence| config.max_deliver > 0 && !self.pending.contains_key(it);
-        let mut own = PortableProgress {
+        Some(PortableProgress {
             delivered: progress(self.delivered),
             floor: progress(self.ack_floor),
             pending: pending.collect(),
@@ -106,8 +135,7 @@ impl ArchivedProgress {
                 .copied()
                 .filter(is_given_up)
                 .collect(),
-        };
-        own.fit(config, last);
-        ConsumerState::read(&own.to_state(config, now_seconds)).ok()
+            ..PortableProgress::default()
+        })
     }
 }

@@ -89,6 +89,13 @@ impl Consumer {
         let Some(entry) = self.pending.remove(sequence) else {
             return;
         };
+        if let Some(keys) = &mut self.keys
+            && let Some(ends_at) = entry.ack_deadline(&self.waits)
+        {
+            keys.linger(sequence, ends_at);
+            // Without the message, a restart cannot find out which key it holds.
+            self.progress_log.changed_urgently(time.now);
+        }
         self.removed_from_pending(&entry, time.now);
         if !entry.is_due() && !self.config.is_push() {
             // A client has worked on it until now.
@@ -117,8 +124,11 @@ impl Consumer {
         let before = (self.delivered, self.floor);
         self.cursor.skip_to(first);
         let delivered = &mut self.delivered.stream_sequence;
-        *delivered = (self.cursor.next().saturating_sub(1)).max(*delivered);
+        let may_defer = self.keys.as_ref().is_some_and(|keys| keys.may_defer());
+        let next = if may_defer { first } else { self.cursor.next() };
+        *delivered = next.saturating_sub(1).max(*delivered);
         match self.pending.first() {
+            _ if self.orders_keys() => self.move_floor(),
             None => self.floor = self.delivered,
             Some(pending) => {
                 let floor = &mut self.floor.stream_sequence;
@@ -142,6 +152,9 @@ impl Consumer {
             self.filtered_since = self.cursor.next();
             self.displaced.clear();
             self.cursor.set_filter(filter_of(&self.config));
+            if let Some(keys) = &mut self.keys {
+                keys.begin_count();
+            }
             // No record has the messages that the old filter has passed over.
             self.progress_log.changed(time.now);
         }
@@ -235,6 +248,7 @@ impl Consumer {
         self.unnoted_before = 0;
         self.reset_from = self.reset_from.max(self.cursor.next());
         self.cursor.restart(next);
+        self.begin_keys();
         self.delivered = Progress {
             consumer_sequence: 0,
             stream_sequence: next - 1,

@@ -98,6 +98,9 @@ impl Consumer {
             looked_up += 1;
         }
         claims.unsure |= ahead | pending;
+        if self.may_defer_up_to(last) {
+            claims.unsure |= claims.mask_from(self.floor.stream_sequence + 1);
+        }
         if !(is_done && self.config.is_worker()) {
             if self.filter().is_all() {
                 claims.needed |= ahead;

@@ -24,7 +24,8 @@ impl Consumer {
         }
         self.has_other_clients |= !reply.starts_with(BULK_CLIENT_PREFIX.as_bytes());
         let reply = ReplySubject::from(reply);
-        let ahead = self.cursor.left() + self.pending.again_len() as u64;
+        let ahead = self.cursor.left() + self.deliverable_deferred();
+        let (ahead, is_prepared) = (ahead + self.pending.again_len() as u64, self.is_prepared());
         let Side::Pull(requests) = &mut self.side else {
             return say_status(outputs, reply, Status::PushBased);
         };
@@ -44,9 +45,7 @@ impl Consumer {
             return say_status(outputs, reply, Status::PinMismatch);
         }
         // Until the messages are counted, a request that does not wait learns its fate in its turn.
-        if self.cursor.is_prepared()
-            && let Some(status) = refusal(&request, requests, ahead, interest)
-        {
+        if is_prepared && let Some(status) = refusal(&request, requests, ahead, interest) {
             return say_status(outputs, reply, status);
         }
         if !requests.make_room(time.now, interest)

@@ -118,13 +118,14 @@ impl Manner {
             pin,
             releases: self.releases,
             copy: message.copy.clone(),
+            removed: Vec::new(),
         };
         say(outputs, Action::Deliver(delivery));
     }
 }
 
 /// Why no message can be delivered now.
-enum Stop {
+pub(super) enum Stop {
     Rest(Rest),
     /// There are no further messages.
     End,
@@ -155,6 +156,7 @@ impl Consumer {
         // Requests expire and heartbeats go on while the count waits for a read.
         let has_more_due = self.do_due(time, interest, outputs);
         let stop = match prepared {
+            Rest::Idle if self.orders_keys() => self.deliver_in_order(time, log, interest, outputs),
             Rest::Idle => self.deliver(time, log, interest, outputs),
             rest => Stop::Rest(rest),
         };
@@ -199,6 +201,25 @@ impl Consumer {
             asked => asked > 1,
         };
         self.terms.has_replicas && self.awaits_acks() && is_replicated()
+    }
+
+    /// Delivers, beside the search for deferred messages.
+    fn deliver_in_order(
+        &mut self,
+        time: Moment,
+        log: &mut Log,
+        interest: &mut dyn Interest,
+        outputs: &mut Vec<Output>,
+    ) -> Stop {
+        let search = self.tend_keys(time.now, log);
+        let stop = self.deliver(time, log, interest, outputs);
+        let is_seeking = self.keys.as_ref().is_some_and(|keys| keys.is_seeking());
+        match (search, stop) {
+            (_, stop @ Stop::Rest(Rest::More)) => stop,
+            (Rest::Reading, _) => Stop::Rest(Rest::Reading),
+            _ if is_seeking => Stop::Rest(Rest::More),
+            (_, stop) => stop,
+        }
     }
 
     fn deliver(
@@ -260,12 +281,14 @@ impl Consumer {
     ) -> Result<u64, Stop> {
         let candidate = self.candidate(time, log, outputs)?;
         let (manner, ack_pending) = (self.manner(), self.pending.len());
+        // A client that helps out with a long queue cannot help with deferred messages.
+        let queued = (candidate.numbers.pending + 1).saturating_sub(self.deferred());
         let mut ended = Vec::new();
         match &mut self.side {
             Side::Push(receiver) => manner.say(&candidate, &receiver.subject, None, outputs),
             Side::Pull(requests) => {
                 let size = i64::try_from(candidate.size).unwrap_or(i64::MAX);
-                let has = (candidate.numbers.pending + 1, ack_pending);
+                let has = (queued, ack_pending);
                 let chosen = requests.choose(size, has, time.now, interest, steps, &mut ended);
                 say_ended(&mut ended, outputs);
                 let request = match chosen {
@@ -281,7 +304,7 @@ impl Consumer {
                 requests.serve(request, size, time.now, &mut ended);
             }
         }
-        self.note_delivery(&candidate, time.now);
+        self.note_delivery(&candidate, time.now, log);
         log.meter.count(self.pending.price_of_growth());
         say_ended(&mut ended, outputs);
         self.ask_if_half_full(candidate.size, time.now, outputs);
@@ -306,7 +329,7 @@ impl Consumer {
                     continue;
                 }
                 Some(entry) => (entry.sequence, entry.deliveries),
-                None => (self.next_new(log)?, 0),
+                None => (self.next_new(time.now, log)?, 0),
             };
             let is_again = self.pending.has_again();
             let numbers = |time| DeliveryNumbers {
@@ -314,8 +337,7 @@ impl Consumer {
                 stream_sequence: sequence,
                 consumer_sequence: self.delivered.consumer_sequence + 1,
                 time,
-                pending: (self.cursor.left() + self.displaced.len())
-                    .saturating_sub(u64::from(!is_again)),
+                pending: (self.left() + self.displaced.len()).saturating_sub(u64::from(!is_again)),
             };
             let copy = self.displaced.first().filter(|(at, _)| *at == sequence);
             if let Some((_, copy)) = copy {
@@ -335,7 +357,7 @@ impl Consumer {
                     continue;
                 }
                 Lookup::Gone | Lookup::Damaged => {
-                    self.cursor.pass(sequence);
+                    self.pass_over(sequence);
                     continue;
                 }
             };
@@ -393,10 +415,16 @@ impl Consumer {
     }
 
     /// The next message that was not delivered yet.
-    fn next_new(&mut self, log: &Log) -> Result<Sequence, Stop> {
-        if self.is_full() {
-            return Err(Stop::Full);
+    fn next_new(&mut self, now: Now, log: &Log) -> Result<Sequence, Stop> {
+        match self.orders_keys() {
+            _ if self.is_full() => Err(Stop::Full),
+            true => self.next_in_order(now, log),
+            false => self.next_ahead(log),
         }
+    }
+
+    /// The next message that the consumer has not looked at.
+    pub(super) fn next_ahead(&mut self, log: &Log) -> Result<Sequence, Stop> {
         let stored = self.cursor.peek(log);
         if let Some((sequence, copy)) = self.displaced.first()
             && (stored == Next::End || sequence < self.cursor.next())
@@ -416,7 +444,7 @@ impl Consumer {
         }
     }
 
-    fn note_delivery(&mut self, candidate: &Candidate, now: Now) {
+    fn note_delivery(&mut self, candidate: &Candidate, now: Now, log: &Log) {
         let DeliveryNumbers {
             deliveries,
             stream_sequence: sequence,
@@ -430,7 +458,7 @@ impl Consumer {
         };
         if candidate.copy.is_some() {
             self.displaced.remove_first();
-        } else if !candidate.is_again {
+        } else if !candidate.is_again && !self.hold_key(sequence, now, log) {
             self.cursor.pass(sequence);
             self.replay.delivered(sequence, time, now);
         }

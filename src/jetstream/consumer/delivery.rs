@@ -22,6 +22,8 @@ pub struct Delivery {
     pub pin: Option<Arc<str>>,
     /// The only message, if it is no longer in the log.
     pub copy: Option<Arc<MessageCopy>>,
+    /// Copies of those of its messages that the stream has removed before they could leave.
+    pub removed: Vec<(Sequence, Arc<MessageCopy>)>,
     /// No ack follows: the messages are released when they have left.
     pub releases: bool,
 }
@@ -105,6 +107,10 @@ impl Sequences {
 
     pub(super) fn last(&self) -> Sequence {
         self.last.end - 1
+    }
+
+    pub fn contains(&self, sequence: Sequence) -> bool {
+        sequence < self.last.end && self.ranges().any(|range| range.contains(&sequence))
     }
 
     /// The ranges without a gap, ascending. None is empty.

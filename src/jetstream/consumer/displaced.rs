@@ -63,6 +63,11 @@ impl MessageCopy {
         [subject, headers, payload]
     }
 
+    /// When it was stored.
+    pub fn time(&self) -> u64 {
+        self.time
+    }
+
     fn memory(&self) -> usize {
         COPY_BYTES + self.bytes.len()
     }
@@ -112,6 +117,7 @@ impl Consumer {
             && sequence >= self.cursor.next()
             && self.cursor.lasts_end() == 0
             && self.cursor.is_prepared()
+            && !self.orders_keys()
     }
 
     /// A message that it [keeps up with](Consumer::keeps_up_with) is about to be displaced.

@@ -28,6 +28,8 @@ impl Consumer {
             note_due,
             self.activity.next_look(),
             self.inactive_at(),
+            (self.keys.as_ref().and_then(|keys| keys.first_lingering()))
+                .map_or(Now::NEVER, |it| it.0),
             self.dead_letters
                 .as_ref()
                 .map_or(Now::NEVER, |own| own.next_time()),

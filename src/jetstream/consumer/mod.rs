@@ -9,6 +9,7 @@
 //! | `deliver` | the work of a consumer, in slices |
 //! | `runs`, `delivery` | first deliveries as runs; a run on its way to the clients |
 //! | `cursor` | the next message to deliver for the first time, and how many are left |
+//! | `in_order`, `keys` | deliveries that keep each key in order; the keys, and what waits behind them |
 //! | `displaced` | messages that newer ones have displaced before their delivery |
 //! | `replay` | replay with the pauses of the original |
 //! | `due` | timers: ack waits, heartbeats, expired requests, and the consumer's end |
@@ -48,7 +49,7 @@
 //!
 //! How to use a [`Consumer`]
 //! - The stream tells it what happens to messages that [`Consumer::filter`] lets through, with
-//!   [`Consumer::appended`] and [`Consumer::removed`].
+//!   [`Consumer::appended`], and with [`Consumer::before_removal`] and [`Consumer::removed`].
 //! - Clients talk to it through [`Consumer::handle_ack`], [`Consumer::handle_plain_acks`],
 //!   [`Consumer::request`] and [`Consumer::flow_control_answered`]; subscriptions through
 //!   [`Consumer::set_listening`].
@@ -61,7 +62,8 @@
 //! - No message is delivered before it is durable.
 //! - A message is pending from its first delivery until it is acknowledged, terminated, removed, or
 //!   delivered as often as allowed. One with a dead letter is pending until that is stored.
-//! - The ack floor is just below the first pending message, as soon as one was acknowledged.
+//! - The ack floor is just below the first pending or deferred message, as soon as one was
+//!   acknowledged.
 //! - The number of messages left is exact, and so is the one in each ack subject.
 //! - An ack that asks for an answer gets it when the ack is durable.
 
@@ -83,6 +85,8 @@ mod deliver;
 mod delivery;
 mod displaced;
 mod due;
+mod in_order;
+mod keys;
 mod output;
 mod pending;
 mod pin;
@@ -113,6 +117,7 @@ pub use deliver::Rest;
 pub use delivery::{Delivery, Recipients, Sequences};
 pub(crate) use displaced::KEEPING_UP_LEFT_MAX;
 pub use displaced::MessageCopy;
+pub use in_order::{BlockedKey, KeyCounts};
 pub use output::{Action, Event, Output, ReplySubject};
 pub use plain_ack::{AckPrefix, PlainAck};
 pub use portable::{PortablePending, PortableProgress};
@@ -120,7 +125,7 @@ pub use ranges::SequenceSet;
 pub use requests::Interest;
 pub use restart::ClientAck;
 pub use stall::Stall;
-pub use state::{ConsumerState, Malformed, Progress};
+pub use state::{ConsumerState, Malformed, Progress, SavedKeys};
 pub use status::{Status, Unfilled};
 
 use activity::Activity;
@@ -213,6 +218,8 @@ pub struct Consumer {
     displaced: Displaced,
     /// `None` while no dead letter waits.
     dead_letters: Option<Box<dead_letters::DeadLetters>>,
+    /// `None` unless it keeps each key in order.
+    keys: Option<Box<keys::Keys>>,
     progress_log: ProgressLog,
     side: Side,
     replay: Replay,
@@ -332,6 +339,7 @@ impl Consumer {
             early_acks: EarlyAcks::default(),
             displaced: Displaced::default(),
             dead_letters: None,
+            keys: None,
             progress_log: ProgressLog::default(),
             side,
             replay: Replay::default(),
@@ -342,6 +350,7 @@ impl Consumer {
         };
         consumer.progress_log.origin = Origin::of(time);
         consumer.apply_config(config, time);
+        consumer.begin_keys();
         consumer
     }
 
@@ -361,12 +370,22 @@ impl Consumer {
         if self.cursor.next() != before && self.progress_log.is_new() {
             self.set_start();
         }
-        rest
+        match rest {
+            Rest::Idle if !self.is_prepared() => self.prepare_keys(log),
+            rest => rest,
+        }
     }
 
     /// Whether [`Consumer::prepare`] is done.
+    #[inline]
     pub fn is_prepared(&self) -> bool {
-        self.cursor.is_prepared()
+        self.cursor.is_prepared() && self.keys.as_ref().is_none_or(|keys| keys.is_prepared())
+    }
+
+    /// The number of stored messages that it has yet to deliver for the first time.
+    #[inline]
+    fn left(&self) -> u64 {
+        self.cursor.left() + self.deferred()
     }
 
     pub fn name(&self) -> &str {
@@ -386,7 +405,8 @@ impl Consumer {
         let messages = self.pending.bytes() + self.given_up.bytes() + self.cursor.bytes();
         let copies = self.displaced.bytes() + self.early_acks.bytes;
         let letters = self.dead_letters.as_ref().map_or(0, |own| own.bytes());
-        OWN_BYTES + self.config_bytes + requests + messages + copies + letters
+        let keys = self.keys.as_ref().map_or(0, |keys| keys.bytes());
+        OWN_BYTES + self.config_bytes + requests + messages + copies + letters + keys
     }
 
     /// The messages that the consumer wants to hear of.
@@ -395,7 +415,7 @@ impl Consumer {
     }
 
     /// Whether a stream that keeps messages for its consumers must keep this one, which matches the
-    /// filter.
+    /// filter. It must also keep those that the consumer [defers](Consumer::defers).
     pub fn needs(&self, sequence: Sequence) -> bool {
         self.cursor.will_deliver(sequence)
             || self.given_up.contains(sequence)
@@ -406,7 +426,7 @@ impl Consumer {
     pub fn is_past(&self, last: Sequence) -> bool {
         let pending = self.pending.first().map(|entry| entry.sequence);
         let firsts = [pending, self.given_up.first(), Some(self.cursor.next())];
-        firsts.into_iter().flatten().all(|first| first > last)
+        firsts.into_iter().flatten().all(|first| first > last) && !self.may_defer_up_to(last)
     }
 
     /// The pending messages up to `last`, ascending.
@@ -449,7 +469,7 @@ impl Consumer {
             ack_pending: self.pending.len(),
             redelivered,
             waiting,
-            pending: self.cursor.left(),
+            pending: self.left(),
             is_bound,
             pause_remaining: until.map(|until| until.since(time.now)),
         }

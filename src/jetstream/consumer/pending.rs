@@ -4,16 +4,19 @@
 //! hash table and in lists, when anything but its ack happens to it, or when the ring is crowded.
 //!
 //! Invariants
-//! - The entries without a place in the ring are in `order`, and lie before all that have one.
+//! - The entries without a place in the ring are in `order`, and lie before all that have one. The
+//!   exceptions are [`Late`].
 //! - Messages are in stream order, and the first one marks the ack floor.
 //! - Each message waits in one place: for its ack, for the end of a delay, or for its next
 //!   delivery. An ack takes it out of there at once, so nothing is left behind for messages that
 //!   are gone.
 //! - Apart from short passes over the ring, no operation looks at messages that it does not return.
 
+mod late;
 mod ring;
 
 use super::chain::{Chain, Linked, Links};
+use late::Late;
 use ring::{Holds, Place, Ring};
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
@@ -107,6 +110,7 @@ pub(super) struct Pending {
     hasher: Keyed,
     /// The entries before the ring, in stream order.
     order: Chain<ORDER>,
+    late: Late,
     /// Those that a crowded ring has given up, oldest first. None is newer than a fresh message.
     first_acks: Chain<TURN>,
     /// Those that wait for their ack: a list for each step of the waits, oldest delivery first.
@@ -168,6 +172,12 @@ impl Linked<NEWS> for Unacked {
 }
 
 impl Unacked {
+    /// When the wait for its ack is over. `None` if no client works on it.
+    pub(super) fn ack_deadline(&self, waits: &AckWaits) -> Option<Now> {
+        matches!(self.awaiting, Awaiting::FirstAck | Awaiting::Ack(_))
+            .then(|| deadline(self, waits))
+    }
+
     /// How long the client has had it since its delivery, or since its last report of progress.
     pub(super) fn held_for(&self, now: Now) -> Duration {
         match self.wait {
@@ -225,6 +235,28 @@ impl Pending {
     /// The first message in stream order.
     #[inline]
     pub(super) fn first(&self) -> Option<Unacked> {
+        match self.late.is_empty() {
+            true => self.first_in_order(),
+            false => self.first_of_all(),
+        }
+    }
+
+    #[inline(never)]
+    fn first_of_all(&self) -> Option<Unacked> {
+        let late = self.late.slots().next().map(|slot| self.entries[slot]);
+        let firsts = [self.first_in_order(), late].into_iter().flatten();
+        firsts.min_by_key(|entry| entry.sequence)
+    }
+
+    /// The lowest consumer sequence of their first deliveries.
+    pub(super) fn first_consumer_sequence(&self) -> Option<u64> {
+        let in_order = self.first_in_order().map(|entry| entry.consumer_sequence);
+        let firsts = [in_order, self.late.first_consumer_sequence()];
+        firsts.into_iter().flatten().min()
+    }
+
+    #[inline]
+    fn first_in_order(&self) -> Option<Unacked> {
         match self.order.first() {
             Some(slot) => Some(self.entries[slot]),
             None => Some(Unacked::fresh(
@@ -236,6 +268,9 @@ impl Pending {
 
     #[inline]
     pub(super) fn get(&self, sequence: Sequence) -> Option<Unacked> {
+        if let Some(slot) = self.late.slot(sequence) {
+            return Some(self.entries[slot]);
+        }
         match self.ring.covers(sequence) {
             true => self.in_ring(self.ring.find(sequence)?),
             false => Some(self.entries[self.slot(sequence)?]),
@@ -245,7 +280,13 @@ impl Pending {
     /// All messages in stream order.
     pub(super) fn iter(&self) -> impl Iterator<Item = Unacked> {
         let before = (self.order.iter(&self.entries)).map(|slot| self.entries[slot]);
-        before.chain((0..self.ring.places().len()).filter_map(|at| self.in_ring(at)))
+        let in_ring = (0..self.ring.places().len()).filter_map(|at| self.in_ring(at));
+        let mut in_order = before.chain(in_ring).peekable();
+        let mut late = self.late.slots().map(|slot| self.entries[slot]).peekable();
+        std::iter::from_fn(move || {
+            let bound = late.peek().map_or(Sequence::MAX, |entry| entry.sequence);
+            (in_order.next_if(|entry| entry.sequence < bound)).or_else(|| late.next())
+        })
     }
 
     /// Notes the first deliveries of `count` messages, whose sequences follow each other in the
@@ -270,7 +311,7 @@ impl Pending {
         self.ring.push(first, consumer_sequence, count, nanos(now));
     }
 
-    /// Notes a delivery. The first ones of messages come in stream order.
+    /// Notes a delivery.
     pub(super) fn delivered(
         &mut self,
         sequence: Sequence,
@@ -281,7 +322,7 @@ impl Pending {
     ) {
         let last = self.ring.places().back().map(|last| last.sequence);
         let last = last.or_else(|| Some(self.entries[self.order.last()?].sequence));
-        if deliveries == 1 && last < Some(sequence) {
+        if deliveries == 1 && last < Some(sequence) && self.late.slot(sequence).is_none() {
             return self.delivered_run(sequence, consumer_sequence, 1, now);
         }
         let slot = match self.entry_of(sequence) {
@@ -289,6 +330,7 @@ impl Pending {
                 self.leave(slot);
                 slot
             }
+            None if last > Some(sequence) => self.insert_late(sequence, consumer_sequence),
             None => self.insert(sequence, consumer_sequence),
         };
         let entry = &mut self.entries[slot];
@@ -299,15 +341,19 @@ impl Pending {
     }
 
     /// Adds a message that the log remembers, in stream order. [`Pending::sort`] follows the last
-    /// one.
+    /// one. `may_be_late`: the consumer sequences need not ascend.
     pub(super) fn restore(
         &mut self,
         sequence: Sequence,
         consumer_sequence: u64,
         deliveries: u32,
         wait: Wait,
+        may_be_late: bool,
     ) {
-        let slot = self.insert(sequence, consumer_sequence);
+        let slot = match may_be_late {
+            true => self.insert_late(sequence, consumer_sequence),
+            false => self.insert(sequence, consumer_sequence),
+        };
         self.redelivered += usize::from(deliveries > 1);
         let entry = &mut self.entries[slot];
         (entry.deliveries, entry.wait, entry.is_known) = (deliveries, wait, true);
@@ -333,7 +379,11 @@ impl Pending {
     /// Takes a message out.
     #[inline]
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<Unacked> {
-        if !self.ring.covers(sequence) {
+        if let Some(slot) = self.late.slot(sequence) {
+            let entry = self.remove_entry(slot);
+            self.late.remove(sequence, entry.consumer_sequence, slot);
+            return Some(entry);
+        } else if !self.ring.covers(sequence) {
             return self.remove_before_ring(sequence);
         }
         let at = self.ring.find(sequence)?;
@@ -521,7 +571,9 @@ impl Pending {
 
     /// The slot of a message. A fresh one moves to an entry for that.
     fn entry_of(&mut self, sequence: Sequence) -> Option<u32> {
-        if !self.ring.covers(sequence) {
+        if let Some(slot) = self.late.slot(sequence) {
+            return Some(slot);
+        } else if !self.ring.covers(sequence) {
             return self.slot(sequence);
         }
         let at = self.ring.find(sequence)?;
@@ -593,8 +645,21 @@ impl Pending {
             last < Some(sequence),
             "first deliveries are in stream order"
         );
+        let slot = self.new_entry(sequence, consumer_sequence);
+        self.slots.insert(self.hasher.hash_one(sequence), slot);
+        self.order.push(&mut self.entries, slot);
+        slot
+    }
+
+    fn insert_late(&mut self, sequence: Sequence, consumer_sequence: u64) -> u32 {
+        let slot = self.new_entry(sequence, consumer_sequence);
+        self.late.insert(sequence, consumer_sequence, slot);
+        slot
+    }
+
+    fn new_entry(&mut self, sequence: Sequence, consumer_sequence: u64) -> u32 {
         self.count_new(1);
-        let slot = self.entries.insert(Unacked {
+        self.entries.insert(Unacked {
             sequence,
             consumer_sequence,
             deliveries: 0,
@@ -605,10 +670,7 @@ impl Pending {
             order: Links::UNLINKED,
             turn: Links::UNLINKED,
             news: Links::UNLINKED,
-        });
-        self.slots.insert(self.hasher.hash_one(sequence), slot);
-        self.order.push(&mut self.entries, slot);
-        slot
+        })
     }
 
     fn remove_before_ring(&mut self, sequence: Sequence) -> Option<Unacked> {

@@ -1,8 +1,10 @@
 //! The progress of a consumer as far as nats-server has it too, so that it can move between the
 //! two. *In commands that move a store.*
 
-use super::config::ConsumerConfig;
-use super::state::{self, Changes, ConsumerState, Delivered, Marks, NotedWait, Progress};
+use super::config::{ConsumerConfig, KeyRule};
+use super::state::{
+    self, Changes, ConsumerState, Delivered, Marks, NotedWait, Progress, SavedKeys,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_log::Sequence;
 
@@ -13,6 +15,8 @@ pub struct PortableProgress {
     pub pending: BTreeMap<Sequence, PortablePending>,
     /// Messages that were delivered as often as allowed.
     pub given_up: BTreeSet<Sequence>,
+    /// nats-server has none of these: see [`PortableProgress::without_keys`].
+    pub keys: SavedKeys,
 }
 
 /// A message without its ack.
@@ -46,7 +50,23 @@ impl PortableProgress {
             floor: state.marks.floor,
             pending: pending.map(|(at, one)| (*at, portable(one))).collect(),
             given_up: given_up.flat_map(|(first, last)| first..=last).collect(),
+            keys: state.keys.clone().unwrap_or_default(),
         }
+    }
+
+    /// The progress for a server that knows no deferred messages. It goes on at the first of them,
+    /// so it skips none, and delivers later messages again.
+    #[must_use]
+    pub fn without_keys(&self) -> PortableProgress {
+        let mut plain = self.clone();
+        if let Some(first) = std::mem::take(&mut plain.keys).first_deferred() {
+            for mark in [&mut plain.delivered, &mut plain.floor] {
+                mark.stream_sequence = mark.stream_sequence.min(first - 1);
+            }
+            plain.pending.split_off(&first);
+            plain.given_up.split_off(&first);
+        }
+        plain
     }
 
     /// Removes what contradicts the rest, or a stream that ends at `last`. A consumer that is
@@ -56,6 +76,8 @@ impl PortableProgress {
         let end = last.max(config.opt_start_seq.saturating_sub(1));
         delivered.stream_sequence = delivered.stream_sequence.min(end);
         floor.stream_sequence = floor.stream_sequence.min(delivered.stream_sequence);
+        let below_deferred = self.keys.first_deferred().map_or(end, |first| first - 1);
+        floor.stream_sequence = floor.stream_sequence.min(below_deferred);
         floor.consumer_sequence = floor.consumer_sequence.min(delivered.consumer_sequence);
         let open = floor.stream_sequence + 1..=delivered.stream_sequence;
         self.pending.retain(|sequence, pending| {
@@ -77,7 +99,10 @@ impl PortableProgress {
             floor: self.floor,
             ..Marks::default()
         };
-        let mut whole = Changes::default();
+        let mut whole = Changes {
+            keys: KeyRule::of(config).map(|_| self.keys.clone()),
+            ..Changes::default()
+        };
         for sequence in &self.given_up {
             whole.given_up.insert(*sequence);
         }

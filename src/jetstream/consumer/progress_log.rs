@@ -98,6 +98,11 @@ impl ProgressLog {
         self.due.get_or_insert_with(|| now.after(EVERY));
     }
 
+    /// The next record should not wait.
+    pub(super) fn changed_urgently(&mut self, now: Now) {
+        self.due = Some(now);
+    }
+
     pub(super) fn answer(&mut self, to: &[u8], now: Now) {
         if !to.is_empty() {
             self.answers.push(to.into());
@@ -163,9 +168,12 @@ impl Consumer {
         }
     }
 
-    /// Whether other replicas hear of its deliveries at once. A feed notices a repeated one itself.
-    pub fn replicates_deliveries(&self) -> bool {
-        self.config.num_replicas != 1 && (self.awaits_acks() || !self.config.direct)
+    /// Whether the log hears of its deliveries at once: for the other replicas, or for the order of
+    /// its keys. A feed notices a repeated delivery itself.
+    #[inline]
+    pub fn notes_deliveries(&self, is_replicated: bool) -> bool {
+        let is_shared = is_replicated && self.config.num_replicas != 1;
+        is_shared && (self.awaits_acks() || !self.config.direct) || self.orders_keys()
     }
 
     /// Answers all acks so far, as soon as the log is durable up to `waits_for`.
@@ -193,6 +201,7 @@ impl Consumer {
         self.progress_log.changes = Changes::default();
         let whole = Changes {
             given_up: self.given_up.clone(),
+            keys: self.keys.as_mut().map(|keys| keys.take_record(true)),
             ..Changes::default()
         };
         let mut noted = self.progress_log.origin.noting();
@@ -205,7 +214,8 @@ impl Consumer {
 
     fn change(&mut self) -> Vec<u8> {
         let marks = self.marks();
-        let changes = std::mem::take(&mut self.progress_log.changes);
+        let mut changes = std::mem::take(&mut self.progress_log.changes);
+        changes.keys = self.keys.as_mut().map(|keys| keys.take_record(false));
         let (pending, mut noted) = (&mut self.pending, self.progress_log.origin.noting());
         state::write(&marks, &changes, pending.news_len(), |note| {
             pending.take_news(|entry| note(entry.sequence, noted(entry)));

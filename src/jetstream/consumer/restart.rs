@@ -91,7 +91,9 @@ impl Consumer {
                 NotedWait::Until(date) => Wait::Until(origin.nanos(date)),
             };
             let (first, deliveries) = (delivered.consumer_sequence, delivered.deliveries);
-            self.pending.restore(*sequence, first, deliveries, wait);
+            let may_be_late = self.orders_keys();
+            self.pending
+                .restore(*sequence, first, deliveries, wait, may_be_late);
         }
         self.pending.sort(&self.waits);
         let given_up = state.given_up.ranges();
@@ -100,10 +102,11 @@ impl Consumer {
                 self.given_up.insert(sequence);
             }
         }
+        self.unnoted_before = log.state().last + 1;
+        self.restore_keys(state, now);
         if are_gone {
             self.move_floor();
         }
-        self.unnoted_before = log.state().last + 1;
     }
 
     /// Whether a message that was delivered is in the log. Notes that it is gone, or that it may

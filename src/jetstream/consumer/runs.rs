@@ -9,9 +9,11 @@ use super::ack_subject::AckLength;
 use super::cursor::Ahead;
 use super::deliver::{Amount, Manner};
 use super::delivery::{Delivery, Recipients, Sequences};
+use super::in_order::{InOrder, Outcome};
+use super::requests::Ended;
 use super::{Action, Consumer, DeliveryNumbers, Interest, Output, Progress, Side, say, say_ended};
 use trunkline_base::clock::Now;
-use trunkline_log::{Log, Sequence};
+use trunkline_log::{Log, Sequence, Stored};
 
 /// Whether a recipient takes a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,10 +24,38 @@ pub(super) enum Taken {
     AsLast,
 }
 
+/// Where the messages of a run come from. They ascend.
+pub(super) trait Source<'a> {
+    /// The next message, if it can be read at once. The run ends unless it is taken.
+    fn offer(&mut self) -> Option<Stored<'a>>;
+
+    fn taken(&mut self, sequence: Sequence);
+}
+
+/// The messages ahead of the cursor, one after the other.
+struct Plain<'a> {
+    ahead: Ahead<'a>,
+    /// Where the search has stopped, if it has run out of messages.
+    searched_to: Option<Sequence>,
+}
+
+impl<'a> Source<'a> for Plain<'a> {
+    #[inline]
+    fn offer(&mut self) -> Option<Stored<'a>> {
+        let message = self.ahead.next();
+        if message.is_none() {
+            self.searched_to = self.ahead.searched_to();
+        }
+        message
+    }
+
+    #[inline]
+    fn taken(&mut self, _: Sequence) {}
+}
+
 /// Chooses the messages of a run.
 struct Gatherer<'a> {
     log: &'a Log,
-    ahead: Ahead<'a>,
     manner: Manner,
     /// The numbers of the first message, without its sequence and its time.
     numbers: DeliveryNumbers,
@@ -34,8 +64,6 @@ struct Gatherer<'a> {
     limit: Amount,
     /// It also ends before this sequence.
     end: Sequence,
-    /// Where the search has stopped, if it has run out of messages.
-    searched_to: Option<Sequence>,
 }
 
 /// The chosen messages.
@@ -46,15 +74,40 @@ struct Run {
     amount: Amount,
 }
 
-impl Gatherer<'_> {
+impl<'a> Gatherer<'a> {
+    /// Gathers a run for the clients, and returns it with those that get it.
+    #[inline]
+    fn share(
+        &mut self,
+        source: &mut impl Source<'a>,
+        side: &mut Side,
+        now: Now,
+        interest: &mut dyn Interest,
+        ended: &mut Vec<Ended>,
+    ) -> Option<(Run, Recipients)> {
+        match side {
+            Side::Push(receiver) => {
+                let run = self.gather(source, |_| Taken::Yes);
+                run.map(|run| (run, Recipients::only(&receiver.subject)))
+            }
+            Side::Pull(requests) => requests.round(now).and_then(|mut round| {
+                let run = self.gather(source, |size| round.offer(size, interest));
+                run.zip(round.finish(ended))
+            }),
+        }
+    }
+
     /// Offers the messages with their sizes, until a limit is reached. `None` if none is taken.
     #[inline]
-    fn gather(&mut self, mut offer: impl FnMut(u64) -> Taken) -> Option<Run> {
+    fn gather(
+        &mut self,
+        source: &mut impl Source<'a>,
+        mut offer: impl FnMut(u64) -> Taken,
+    ) -> Option<Run> {
         let (mut run, mut amount) = (None::<Run>, Amount::default());
         let durable = self.log.durable();
         while !amount.reaches(self.limit) {
-            let Some(message) = self.ahead.next() else {
-                self.searched_to = self.ahead.searched_to();
+            let Some(message) = source.offer() else {
                 break;
             };
             let sequence = message.sequence;
@@ -68,6 +121,7 @@ impl Gatherer<'_> {
             if taken == Taken::No {
                 break;
             }
+            source.taken(sequence);
             amount += Amount::one(size);
             match &mut run {
                 Some(run) => (run.sequences).push(sequence, self.limit.messages - amount.messages),
@@ -110,33 +164,42 @@ impl Consumer {
                 stream_sequence: 0,
                 consumer_sequence: self.delivered.consumer_sequence + 1,
                 time: 0,
-                pending: self.cursor.left() + self.displaced.len() - 1,
+                pending: self.left() + self.displaced.len() - 1,
             },
-            ahead: self.cursor.ahead(log),
             ack_length: AckLength::new(&self.ack_tokens, &self.name),
             limit,
             end,
-            searched_to: None,
         };
-        let (mut ended, mut pin) = (Vec::new(), None);
-        let gathered = match &mut self.side {
-            Side::Push(receiver) => {
-                let run = gatherer.gather(|_| Taken::Yes);
-                run.map(|run| (run, Recipients::only(&receiver.subject)))
-            }
-            Side::Pull(requests) => {
-                pin = requests.pins.as_ref().and_then(|pins| pins.id());
-                requests.round(now).and_then(|mut round| {
-                    let run = gatherer.gather(|size| round.offer(size, interest));
-                    run.zip(round.finish(&mut ended))
-                })
-            }
+        let pin = match &self.side {
+            Side::Pull(requests) => requests.pins.as_ref().and_then(|pins| pins.id()),
+            Side::Push(_) => None,
         };
-        let searched_to = gatherer.searched_to;
+        let (ahead, side, mut ended) = (self.cursor.ahead(log), &mut self.side, Vec::new());
+        let (gathered, outcome) = if let Some(keys) = &mut self.keys {
+            let mut source = InOrder::new(keys, ahead, log, now);
+            let gathered = gatherer.share(&mut source, side, now, interest, &mut ended);
+            (gathered, source.outcome)
+        } else {
+            let searched_to = None;
+            let mut source = Plain { ahead, searched_to };
+            let gathered = gatherer.share(&mut source, side, now, interest, &mut ended);
+            let run = gathered.as_ref().map(|(run, _)| run);
+            let outcome = Outcome {
+                late: 0,
+                passed: run.map_or(0, |run| run.amount.messages),
+                last: run.map_or(0, |run| run.sequences.last()),
+                searched_to: source.searched_to,
+            };
+            (gathered, outcome)
+        };
+        if outcome.passed > 0 {
+            self.cursor.pass_run(outcome.passed, outcome.last);
+            self.progress_log.changed(now);
+        }
         let mut amount = Amount::default();
         if let Some((run, to)) = gathered {
             amount = run.amount;
-            self.note_run(&run, now);
+            self.note_run(&run, outcome.late, now);
             let count = usize::try_from(amount.messages).expect("a run is short");
             log.meter.count(count * self.pending.price_of_growth());
             let delivery = Delivery {
@@ -146,13 +209,14 @@ impl Consumer {
                 headers_only: manner.headers_only,
                 pin,
                 copy: None,
+                removed: Vec::new(),
                 releases: manner.releases,
             };
             say(outputs, Action::Deliver(delivery));
             say_ended(&mut ended, outputs);
             self.ask_if_half_full(amount.bytes, now, outputs);
         }
-        if let Some(sequence) = searched_to {
+        if let Some(sequence) = outcome.searched_to {
             self.cursor.skip_to(sequence);
         }
         amount
@@ -162,14 +226,16 @@ impl Consumer {
     /// the next delivery cannot be part of one.
     #[inline]
     fn limits_of_run(&self, limit: Amount, log: &Log) -> Option<(Amount, Sequence)> {
-        let messages = (limit.messages.min(self.cursor.left())).min(self.room_for_pending());
+        let ready = self.deliverable_deferred().min(self.deferred());
+        let messages =
+            (limit.messages.min(self.cursor.left() + ready)).min(self.room_for_pending());
         let next = self.cursor.next();
         if messages == 0 || self.pending.has_again() || self.replay.paces(next) {
             return None;
         }
         // A copy leaves in stream order among the stored messages.
         let end = self.displaced.first().map_or(Sequence::MAX, |(at, _)| at);
-        if next >= end || log.position_of(next) > log.durable() {
+        if next >= end || ready == 0 && log.position_of(next) > log.durable() {
             return None;
         }
         let bytes = match &self.side {
@@ -179,18 +245,27 @@ impl Consumer {
         Some((Amount { messages, bytes }, end))
     }
 
-    fn note_run(&mut self, run: &Run, now: Now) {
+    /// The first `late` of its messages were deferred.
+    fn note_run(&mut self, run: &Run, late: u64, now: Now) {
         let (count, last) = (run.amount.messages, run.sequences.last());
-        self.cursor.pass_run(count, last);
         self.delivered = Progress {
             consumer_sequence: self.delivered.consumer_sequence + count,
             stream_sequence: self.delivered.stream_sequence.max(last),
         };
         if self.awaits_acks() {
             let mut consumer_sequence = run.numbers.consumer_sequence;
-            for range in run.sequences.ranges() {
+            let late_end = consumer_sequence + late;
+            for mut range in run.sequences.ranges() {
+                while consumer_sequence < late_end
+                    && let Some(sequence) = range.next()
+                {
+                    (self.pending).delivered(sequence, consumer_sequence, 1, now, &self.waits);
+                    consumer_sequence += 1;
+                }
                 let length = range.end - range.start;
-                (self.pending).delivered_run(range.start, consumer_sequence, length, now);
+                if length > 0 {
+                    (self.pending).delivered_run(range.start, consumer_sequence, length, now);
+                }
                 consumer_sequence += length;
             }
         } else if self.pending.is_empty() {

@@ -34,7 +34,8 @@ impl Consumer {
             Side::Push(receiver) => receiver.is_listening,
         };
         let [delivered, acked] = self.activity.quiet_since().map(|since| now.since(since));
-        let has_work = self.cursor.left() > 0 || self.pending.has_again();
+        let has_work =
+            self.cursor.left() + self.deliverable_deferred() > 0 || self.pending.has_again();
         // Clients that work on their messages do not pull meanwhile.
         let is_worked_on = self.pending.len() > self.pending.again_len();
         if has_work && !has_client && !is_worked_on && delivered.min(acked) >= PATIENCE {

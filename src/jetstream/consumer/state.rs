@@ -28,6 +28,34 @@ pub struct ConsumerState {
     pub(super) pending: BTreeMap<Sequence, Delivered>,
     /// Messages that were delivered as often as allowed.
     pub(super) given_up: SequenceSet,
+    /// Only if it keeps each key in order.
+    pub(super) keys: Option<SavedKeys>,
+}
+
+/// The keys that have deferred messages, or a lingering one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SavedKeys {
+    /// Before this sequence, only the last message of each subject can be deferred.
+    pub(super) lasts_end: Sequence,
+    /// In a change, a key with nothing is removed.
+    pub(super) keys: BTreeMap<Box<[u8]>, SavedKey>,
+}
+
+/// 0 stands for no message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct SavedKey {
+    /// The messages of the key are deferred from here up to the cursor.
+    pub(super) first_deferred: Sequence,
+    /// A message that the stream has removed while a client worked on it.
+    pub(super) lingering: Sequence,
+}
+
+impl SavedKeys {
+    /// No message before this one is deferred.
+    pub(super) fn first_deferred(&self) -> Option<Sequence> {
+        let firsts = self.keys.values().map(|key| key.first_deferred);
+        firsts.filter(|first| *first > 0).min()
+    }
 }
 
 /// The numbers that every record has.
@@ -40,8 +68,8 @@ pub(super) struct Marks {
     pub(super) floor: Progress,
     /// The end of the part in which only the last message of each subject is delivered.
     pub(super) lasts_end: Sequence,
-    /// Messages before this one were delivered before a reset. A record has it at its end, and only
-    /// while it lies behind `next`.
+    /// Messages before this one were delivered before a reset. A record without keys has it at its
+    /// end, and only while it lies behind `next`.
     pub(super) reset_from: Sequence,
 }
 
@@ -87,6 +115,7 @@ pub(super) struct Changes {
     /// Messages that are no longer pending, and no longer given up.
     pub(super) settled: SequenceSet,
     pub(super) given_up: SequenceSet,
+    pub(super) keys: Option<SavedKeys>,
 }
 
 /// A record that no consumer has written.
@@ -103,6 +132,9 @@ impl std::error::Error for Malformed {}
 
 /// Version 1 has no waits.
 const VERSION: u64 = 2;
+/// That of consumers that keep each key in order. Earlier releases cannot read it, so they take
+/// such a consumer offline. They would take its deferred messages for acknowledged ones.
+const VERSION_WITH_KEYS: u64 = 3;
 
 impl ConsumerState {
     /// Reads a whole state.
@@ -121,12 +153,15 @@ impl ConsumerState {
         let next = self.marks.next.max(log.first);
         let sequences = (log.last + 1).saturating_sub(next);
         let are_all_left = !has_filter && log.deleted() == 0 && self.marks.lasts_end <= next;
-        (self.pending.is_empty() && (sequences == 0 || are_all_left)).then_some(sequences)
+        let is_settled = self.pending.is_empty() && self.keys.iter().all(|it| it.keys.is_empty());
+        (is_settled && (sequences == 0 || are_all_left)).then_some(sequences)
     }
 
-    /// Whether no message needs an ack any more that was delivered in an earlier state.
+    /// Whether no message needs an ack any more that was delivered in an earlier state. With keys
+    /// that proves nothing, because a lost record may also have deferred messages.
     pub fn has_settled(&self, earlier: &ConsumerState) -> bool {
-        self.marks.floor.stream_sequence >= earlier.marks.delivered.stream_sequence
+        self.keys.is_none()
+            && self.marks.floor.stream_sequence >= earlier.marks.delivered.stream_sequence
     }
 
     /// Whether a record tells of deliveries, and of acks, since the record `before`.
@@ -154,7 +189,7 @@ impl ConsumerState {
     pub fn change(&mut self, record: &[u8]) -> Result<(), Malformed> {
         let mut record = Reader(record);
         let version = record.number()?;
-        if !(1..=VERSION).contains(&version) {
+        if !(1..=VERSION_WITH_KEYS).contains(&version) {
             return Err(Malformed);
         }
         self.marks = Marks {
@@ -196,6 +231,9 @@ impl ConsumerState {
         if version > 1 && !record.0.is_empty() {
             self.marks.reset_from = record.number()?;
         }
+        if version == VERSION_WITH_KEYS {
+            record.keys(self.keys.get_or_insert_default())?;
+        }
         if record.0.is_empty() {
             Ok(())
         } else {
@@ -212,7 +250,10 @@ pub(super) fn write(
     each: impl FnOnce(&mut dyn FnMut(Sequence, Delivered)),
 ) -> Vec<u8> {
     let mut record = Writer(Vec::with_capacity(24 + 5 * deliveries));
-    record.number(VERSION);
+    record.number(match changes.keys {
+        Some(_) => VERSION_WITH_KEYS,
+        None => VERSION,
+    });
     record.number(marks.next);
     record.progress(marks.delivered);
     record.progress(marks.floor);
@@ -229,8 +270,11 @@ pub(super) fn write(
         record.difference(before.2, time);
         before = (sequence, delivered.consumer_sequence, time);
     });
-    if marks.reset_from > marks.next {
+    if marks.reset_from > marks.next || changes.keys.is_some() {
         record.number(marks.reset_from);
+    }
+    if let Some(keys) = &changes.keys {
+        record.keys(keys);
     }
     record.0
 }
@@ -251,6 +295,16 @@ impl Writer {
     fn progress(&mut self, progress: Progress) {
         self.number(progress.consumer_sequence);
         self.number(progress.stream_sequence);
+    }
+
+    fn keys(&mut self, keys: &SavedKeys) {
+        self.number(keys.lasts_end);
+        self.number(keys.keys.len() as u64);
+        for (name, key) in &keys.keys {
+            self.0.string(name);
+            self.number(key.first_deferred);
+            self.number(key.lingering);
+        }
     }
 
     fn ranges(&mut self, set: &SequenceSet) {
@@ -283,6 +337,22 @@ impl Reader<'_> {
             consumer_sequence: self.number()?,
             stream_sequence: self.number()?,
         })
+    }
+
+    fn keys(&mut self, keys: &mut SavedKeys) -> Result<(), Malformed> {
+        keys.lasts_end = self.number()?;
+        for _ in 0..self.number()? {
+            let name = self.0.string().ok_or(Malformed)?;
+            let key = SavedKey {
+                first_deferred: self.number()?,
+                lingering: self.number()?,
+            };
+            match key == SavedKey::default() {
+                true => keys.keys.remove(name),
+                false => keys.keys.insert(name.into(), key),
+            };
+        }
+        Ok(())
     }
 
     fn ranges(&mut self) -> Result<Vec<(Sequence, Sequence)>, Malformed> {
@@ -354,6 +424,7 @@ mod tests {
         let change = Changes {
             settled: set(&[1, 6]),
             given_up: set(&[5]),
+            keys: None,
         };
         let change = record(marks(3), &change, &[(9, 6, 2)]);
         state.change(&change).expect("our own");
@@ -381,9 +452,12 @@ mod tests {
     proptest! {
         /// Any bytes, and records of our own with one wrong byte.
         #[test]
-        fn wrong_records_are_refused_or_read(bytes: Vec<u8>, at: prop::sample::Index, wrong: u8) {
+        fn wrong_records_are_refused_or_read(bytes: Vec<u8>, at: prop::sample::Index, wrong: u8, has_keys: bool) {
             let _ = ConsumerState::read(&bytes);
-            let changes = Changes { settled: set(&[1, 6]), given_up: set(&[5]) };
+            let key = SavedKey { first_deferred: 8, lingering: 4 };
+            let keys = SavedKeys { lasts_end: 2, keys: BTreeMap::from([(b"7"[..].into(), key)]) };
+            let keys = Some(keys).filter(|_| has_keys);
+            let changes = Changes { settled: set(&[1, 6]), given_up: set(&[5]), keys };
             let mut record = record(marks(3), &changes, &[(9, 6, 2), (7, 8, 1)]);
             let at = at.index(record.len());
             prop_assert_eq!(ConsumerState::read(&record[..at]), Err(Malformed));

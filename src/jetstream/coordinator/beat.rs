@@ -56,6 +56,8 @@ pub(super) struct Beat {
     pub(super) takes_definitions: bool,
     /// It can run the MQTT sessions of an account on several streams. Earlier versions cannot.
     pub(super) spreads_sessions: bool,
+    /// It can run consumers that keep each key in order. Earlier versions cannot.
+    pub(super) orders_keys: bool,
     /// Earlier versions report none.
     pub(super) room: Option<RoomReport>,
 }

@@ -41,6 +41,7 @@ impl Coordinator {
             stepdowns: self.balancer.take_untold_stepdowns(),
             takes_definitions: true,
             spreads_sessions: true,
+            orders_keys: true,
             room: Some(room),
             ..Beat::default()
         };

@@ -24,6 +24,7 @@ const BACKOFF_MAX: usize = 1024;
 pub fn check(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), ApiError> {
     check_names(config)?;
     check_replicas(config, around)?;
+    super::key_order::check(config)?;
     check_acks(config)?;
     refuse_if(
         config.description.len() > DESCRIPTION_BYTES_MAX,

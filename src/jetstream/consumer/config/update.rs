@@ -80,5 +80,6 @@ pub fn update(old: &ConsumerConfig, new: &ConsumerConfig, is_heard: bool) -> Res
     if old.max_waiting != new.max_waiting {
         return Err(errors::CONSUMER_CREATE.with("max waiting can not be updated"));
     }
+    super::key_order::check_update(old, new)?;
     check_backoff(new)
 }

@@ -1,5 +1,6 @@
 //! A consumer and its naive model get the same random operations, and must say and count the same.
 
+mod in_order;
 mod model;
 mod plain_acks;
 mod runs;

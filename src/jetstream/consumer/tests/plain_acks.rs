@@ -43,7 +43,7 @@ fn ack_singly(world: &mut World, acks: &[(DeliveryNumbers, &[u8])]) {
     }
 }
 
-fn ack_as_run(world: &mut World, acks: &[(DeliveryNumbers, &[u8])]) {
+pub(super) fn ack_as_run(world: &mut World, acks: &[(DeliveryNumbers, &[u8])]) {
     let subject_of = |numbers: &DeliveryNumbers| {
         let (deliveries, sequence) = (numbers.deliveries, numbers.stream_sequence);
         let (own, time, left) = (numbers.consumer_sequence, numbers.time, numbers.pending);

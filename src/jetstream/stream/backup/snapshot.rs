@@ -9,7 +9,7 @@ use crate::advisory::Transfer;
 use crate::api::{self, SnapshotRequest, SnapshotShown, StreamState};
 use crate::archive::{Entry, Writer};
 use crate::consumer::config::ConsumerConfig;
-use crate::consumer::{ArchivedProgress, ConsumerState, Interest};
+use crate::consumer::{ArchivedProgress, Interest};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Time};
 use crate::stream::core::Core;
@@ -341,11 +341,9 @@ impl Snapshot {
     #[inline]
     fn write_next(&mut self, stream: &mut Core) -> Result<bool, String> {
         if let Some((config, progress)) = self.consumers.pop() {
-            let state = ConsumerState::read(&progress).map_err(|error| format!("500 {error}"))?;
-            let (name, state) = (
-                format!("{CONSUMER_ENTRY}{}", config.name),
-                ArchivedProgress::of(&state, &config),
-            );
+            let state =
+                ArchivedProgress::of(&progress, &config).map_err(|error| format!("500 {error}"))?;
+            let name = format!("{CONSUMER_ENTRY}{}", config.name);
             let payload = &json::write(&ArchivedConsumer { config, state });
             stream.log.meter.count(payload.len() * price::JSON_BYTE);
             self.writer.add(&Entry {

@@ -3,13 +3,13 @@
 //! A delivery names its messages, and reads them when they leave.
 
 use super::sending::{Buffers, Halt, send_other};
-use crate::consumer::{Action, Output, ReplySubject, SequenceSet};
+use crate::consumer::{Action, MessageCopy, Output, ReplySubject, SequenceSet};
 use crate::stream::Outlet;
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::sync::Arc;
 use trunkline_log::buffers::shrink;
-use trunkline_log::{Log, Position, Sequence};
+use trunkline_log::{Log, Lookup, Position, Sequence};
 
 /// Something that a consumer wants to have done.
 #[derive(Debug)]
@@ -63,6 +63,21 @@ impl Outputs {
         match new.output.waits_for <= durable && !self.holds_deliveries {
             true => self.ready.push_back(new),
             false => self.held.push_back(new),
+        }
+    }
+
+    /// A message is about to be removed: the deliveries that name it get a copy.
+    pub(super) fn keep_copy(&mut self, sequence: Sequence, log: &mut Log) {
+        log.meter.count(self.ready.len() + self.held.len());
+        let position = log.position_of(sequence);
+        for said in self.ready.iter_mut().chain(&mut self.held) {
+            if let Action::Deliver(delivery) = &mut said.output.action
+                && delivery.sequences.contains(sequence)
+                && let Lookup::Ready(message) = log.get_again(sequence)
+            {
+                let copy = Arc::new(MessageCopy::of(&message, position));
+                delivery.removed.push((sequence, copy));
+            }
         }
     }
 

@@ -54,18 +54,24 @@ impl Consumers {
             && log
                 .time_of(sequence)
                 .is_some_and(|at| is_copied(why, at, time));
-        let (mut keeping_up, mut said) = (Vec::new(), Vec::new());
+        let (mut keeping_up, mut said, mut is_in_flight) = (Vec::new(), Vec::new(), false);
         self.filters.visit(&self.subject, &log.meter, |key| {
             let entry = &mut self.entries[key];
             if may_copy && entry.consumer.keeps_up_with(sequence) {
                 keeping_up.push(key);
             }
+            is_in_flight |= entry.consumer.has_in_flight(sequence);
+            entry.consumer.before_removal(sequence, log, time.now);
             entry.consumer.removed(sequence, why, time, &mut said);
             entry.make_ready(key, &mut self.ready);
             keep_events(entry, &mut said, &mut self.events);
         });
         if !keeping_up.is_empty() {
             self.copy_for(&keeping_up, log, sequence);
+        }
+        if is_in_flight {
+            // Its key waits for an answer, so a client must get it.
+            self.outputs.keep_copy(sequence, log);
         }
         if self.refiltered.is_empty() {
             return;
@@ -92,7 +98,7 @@ impl Consumers {
     }
 
     /// Whether the oldest messages may go at once. They must go one by one if more than
-    /// `pending_max` of them are pending, or if a consumer would get copies.
+    /// `pending_max` of them are pending, if a consumer would get copies, or if it needs their keys.
     pub(in crate::stream) fn allow_drop(
         &self,
         oldest: &Leading,
@@ -107,7 +113,9 @@ impl Consumers {
                 .pending_up_to(oldest.last)
                 .take(pending_max + 1)
                 .count();
-            pending <= pending_max && !(may_copy && consumer.keeps_up_with(oldest.last))
+            pending <= pending_max
+                && !consumer.needs_single_removals(oldest.last)
+                && !(may_copy && consumer.keeps_up_with(oldest.last))
         });
         meter.count(self.len() * price::LOOK_UP + pending);
         is_allowed
@@ -166,8 +174,9 @@ impl Consumers {
         self.find_subject(log, sequence);
         let mut is_needed = self.outputs.leaving.contains(sequence);
         self.filters.visit(&self.subject, &log.meter, |key| {
-            let consumer = &self.entries[key].consumer;
-            is_needed |= consumer.needs(sequence) && !(is_done && consumer.config().is_worker());
+            let consumer = &mut self.entries[key].consumer;
+            is_needed |= !(is_done && consumer.config().is_worker())
+                && (consumer.needs(sequence) || consumer.defers(sequence, log));
         });
         is_needed
     }

@@ -111,6 +111,10 @@ impl Sender<'_> {
         log: &mut Log,
         outlet: &mut impl Outlet,
     ) -> Result<(), Halt> {
+        let delivery = self.delivery;
+        if let Some((_, copy)) = delivery.removed.iter().find(|(at, _)| *at == sequence) {
+            return self.send(sequence, copy.time(), copy.parts(), outlet);
+        }
         match log.get_again(sequence) {
             Lookup::Ready(message) => return self.send_stored(&message, outlet),
             Lookup::Reading => return Err(Halt::Reading),

@@ -126,9 +126,8 @@ impl Consumers {
             log.meter.count(price::SLICE / 2);
         }
         // A new leader must know a delivery, or it would make it again at once.
-        let must_note = log.is_replicated()
-            && consumer.replicates_deliveries()
-            && self.said.iter().any(is_delivery);
+        let must_note =
+            consumer.notes_deliveries(log.is_replicated()) && self.said.iter().any(is_delivery);
         if consumer
             .note_due()
             .is_some_and(|due| must_note || due <= time.now)

@@ -1,0 +1,163 @@
+//! Order by key: the rule that gives the key of a subject. It is in the metadata, which every
+//! client can set. *The rule: hot path. The checks: control path.*
+//!
+//! [`KeyRule::of`] is the only reader of the setting, so another spelling of it is added there.
+
+use super::{AckPolicy, ConsumerConfig};
+use crate::errors::{ApiError, CONSUMER_KEY_ORDER_INVALID, CONSUMER_KEY_ORDER_NEEDS_EXPLICIT_ACKS};
+use std::fmt::Display;
+use trunkline_base::subject::{Pattern, tokens};
+
+pub const ORDER_KEY: &str = "trunkline.order_by";
+
+/// The value that makes the whole subject the key.
+const WHOLE_SUBJECT: &str = "subject";
+const PATTERN_BYTES_MAX: usize = 1024;
+
+/// Which part of a subject is its key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KeyRule {
+    Subject,
+    /// The tokens that the `*` tokens of this pattern match.
+    Tokens(Box<[Token]>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Token {
+    Literal(Box<[u8]>),
+    Key,
+    Rest,
+}
+
+impl KeyRule {
+    /// `None` without the setting, or with a wrong one that an earlier release has stored.
+    pub fn of(config: &ConsumerConfig) -> Option<KeyRule> {
+        let rule = KeyRule::parse(config.metadata.get(ORDER_KEY)?).ok();
+        rule.filter(|_| config.ack_policy == AckPolicy::Explicit && config.is_worker())
+    }
+
+    fn parse(text: &str) -> Result<KeyRule, &'static str> {
+        if text == WHOLE_SUBJECT {
+            return Ok(KeyRule::Subject);
+        } else if text.len() > PATTERN_BYTES_MAX {
+            return Err("is longer than 1024 bytes");
+        }
+        let is_word = !text.contains(|letter: char| letter.is_whitespace() || letter.is_control());
+        let pattern = Pattern::new(text.as_bytes()).filter(|_| is_word);
+        let pattern =
+            pattern.ok_or("must be \"subject\", or a valid pattern such as orders.*.>")?;
+        let token = |token: &[u8]| match token {
+            b"*" => Token::Key,
+            b">" => Token::Rest,
+            _ => Token::Literal(token.into()),
+        };
+        let all: Box<[Token]> = pattern.tokens().map(token).collect();
+        match all.contains(&Token::Key) {
+            true => Ok(KeyRule::Tokens(all)),
+            false => Err("must be \"subject\", or a pattern with a * for each token of the key"),
+        }
+    }
+
+    /// Writes the key of a subject over `key`. Returns `false` if the subject has none.
+    #[inline]
+    pub fn write_key(&self, subject: &[u8], key: &mut Vec<u8>) -> bool {
+        key.clear();
+        let KeyRule::Tokens(pattern) = self else {
+            key.extend_from_slice(subject);
+            return true;
+        };
+        let mut given = tokens(subject);
+        for wanted in pattern {
+            match (wanted, given.next()) {
+                (Token::Rest, Some(_)) => return true,
+                (Token::Literal(literal), Some(token)) if **literal == *token => {}
+                (Token::Key, Some(token)) => {
+                    if !key.is_empty() {
+                        key.push(b'.');
+                    }
+                    key.extend_from_slice(token);
+                }
+                _ => return false,
+            }
+        }
+        given.next().is_none()
+    }
+
+    /// A key as users see it: the filter that matches all its subjects.
+    pub fn show(&self, key: &[u8]) -> String {
+        let KeyRule::Tokens(pattern) = self else {
+            return String::from_utf8_lossy(key).into_owned();
+        };
+        let mut parts = tokens(key);
+        let filled = pattern.iter().map(|token| match token {
+            Token::Literal(literal) => &**literal,
+            Token::Key => parts.next().unwrap_or(b"*"),
+            Token::Rest => b">",
+        });
+        String::from_utf8_lossy(&filled.collect::<Vec<_>>().join(&b'.')).into_owned()
+    }
+}
+
+/// The error for a consumer with this setting that cannot be.
+pub fn key_order_refusal(cause: impl Display) -> ApiError {
+    CONSUMER_KEY_ORDER_INVALID.with(format_args!("{ORDER_KEY} {cause}"))
+}
+
+pub(super) fn check(config: &ConsumerConfig) -> Result<(), ApiError> {
+    let Some(text) = config.metadata.get(ORDER_KEY) else {
+        return Ok(());
+    };
+    if config.ack_policy != AckPolicy::Explicit {
+        return Err(CONSUMER_KEY_ORDER_NEEDS_EXPLICIT_ACKS.with(ORDER_KEY));
+    }
+    KeyRule::parse(text).map_err(key_order_refusal)?;
+    if config.max_ack_pending <= 0 {
+        Err(key_order_refusal("needs a limit in max_ack_pending"))
+    } else if !config.is_worker() {
+        Err(key_order_refusal("is not for mirrors and sources"))
+    } else {
+        Ok(())
+    }
+}
+
+/// The messages that wait are remembered by their keys, so another rule would lose them.
+pub(super) fn check_update(old: &ConsumerConfig, new: &ConsumerConfig) -> Result<(), ApiError> {
+    match KeyRule::of(old) == KeyRule::of(new) {
+        true => Ok(()),
+        false => Err(key_order_refusal(
+            "can not be added, changed or removed by an update; create a new consumer",
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(rule: &str, subject: &str) -> Option<String> {
+        let (rule, mut key) = (KeyRule::parse(rule).expect("a rule"), Vec::new());
+        let has_key = rule.write_key(subject.as_bytes(), &mut key);
+        has_key.then(|| rule.show(&key))
+    }
+
+    #[test]
+    fn the_wildcard_tokens_are_the_key() {
+        for (rule, subject, key) in [
+            ("subject", "a.b", Some("a.b")),
+            ("orders.*.>", "orders.7.paid.late", Some("orders.7.>")),
+            ("orders.*.>", "orders.7", None),
+            ("orders.*.>", "bills.7.paid", None),
+            ("*.x.*", "eu.x.7", Some("eu.x.7")),
+            ("*.x.*", "eu.x.7.8", None),
+        ] {
+            assert_eq!(shown(rule, subject).as_deref(), key, "{rule} {subject}");
+        }
+    }
+
+    #[test]
+    fn a_pattern_needs_a_key() {
+        for text in ["", "Subject", "orders.>", "a..*", "a.>.*", "a. *", "a.b*"] {
+            assert!(KeyRule::parse(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! The deferred messages of one key. *Hot path* of keys whose messages wait.
+//!
+//! They lie in three parts, in stream order: those whose sequences are known, those that are only
+//! counted, and, during a count, those that are not even that.
+
+use crate::consumer::state::SavedKey;
+use std::collections::VecDeque;
+use trunkline_base::clock::Now;
+use trunkline_log::Sequence;
+
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    known: VecDeque<Sequence>,
+    /// So many further ones lie at or behind `rest_from`.
+    rest: u64,
+    rest_from: Sequence,
+    /// During a count, where those begin that it has not reached. Otherwise 0.
+    uncounted_from: Sequence,
+    /// The message in flight that the stream has removed, or 0.
+    pub(super) lingering: Sequence,
+    pub(super) listed: Listed,
+    /// Whether a search for its next sequences is asked for or under way.
+    pub(super) is_sought: bool,
+    /// The last search that has found a message for which it had no room.
+    missed_in: u64,
+    /// Its last record, and whether the next one is asked for.
+    saved: SavedKey,
+    is_unsaved: bool,
+}
+
+/// Where the lists of the keys have a backlog.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Listed {
+    pub(super) ready: Option<Sequence>,
+    pub(super) unready: Option<Sequence>,
+    pub(super) blocked: Option<Now>,
+    pub(super) is_incomplete: bool,
+}
+
+/// One pass through a part of the stream.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pass {
+    /// From 1 on.
+    pub(super) number: u64,
+    pub(super) start: Sequence,
+}
+
+impl Backlog {
+    /// One whose messages are yet to be counted.
+    pub(super) fn restored(saved: SavedKey) -> Backlog {
+        Backlog {
+            uncounted_from: saved.first_deferred,
+            lingering: saved.lingering,
+            saved,
+            ..Backlog::default()
+        }
+    }
+
+    pub(super) fn len(&self) -> u64 {
+        self.known.len() as u64 + self.rest
+    }
+
+    /// The first deferred message. If its sequence is not known, a lower one that lies behind all
+    /// delivered messages of the key.
+    pub(super) fn head(&self) -> Option<Sequence> {
+        let rest = (self.rest > 0).then_some(self.rest_from);
+        let uncounted = Some(self.uncounted_from).filter(|from| *from > 0);
+        self.known.front().copied().or(rest).or(uncounted)
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.head().is_none() && self.lingering == 0
+    }
+
+    pub(super) fn lists(&self, has_pending: bool, since: Now) -> Listed {
+        let (head, is_held) = (self.head(), has_pending || self.lingering > 0);
+        let is_ready = !is_held && !self.known.is_empty();
+        Listed {
+            ready: head.filter(|_| is_ready),
+            unready: head.filter(|_| !is_ready && !has_pending),
+            blocked: (is_held && head.is_some()).then_some(since),
+            is_incomplete: self.rest > 0,
+        }
+    }
+
+    /// Whether it has a message of its key that lies behind the cursor.
+    pub(super) fn contains(&self, sequence: Sequence) -> bool {
+        self.is_uncounted(sequence)
+            || self.rest > 0 && sequence >= self.rest_from
+            || self.known.binary_search(&sequence).is_ok()
+    }
+
+    pub(super) fn is_uncounted(&self, sequence: Sequence) -> bool {
+        self.uncounted_from > 0 && sequence >= self.uncounted_from
+    }
+
+    /// Adds the next message. Returns whether it keeps the sequence.
+    pub(super) fn push(&mut self, sequence: Sequence, known_max: usize) -> bool {
+        if self.uncounted_from > 0 {
+            self.uncounted_from = sequence + 1;
+        }
+        if self.rest == 0 && self.known.len() < known_max {
+            debug_assert!(self.known.back() < Some(&sequence), "sequences ascend");
+            self.known.push_back(sequence);
+            return true;
+        }
+        if self.rest == 0 {
+            self.rest_from = sequence;
+        }
+        self.rest += 1;
+        false
+    }
+
+    /// Takes a message out. Returns whether its sequence was known, or `None` if it was not counted.
+    pub(super) fn remove(&mut self, sequence: Sequence) -> Option<bool> {
+        if self.is_uncounted(sequence) {
+            return None;
+        } else if self.rest > 0 && sequence >= self.rest_from {
+            self.rest -= 1;
+            return Some(false);
+        }
+        self.known.remove(self.known.binary_search(&sequence).ok()?);
+        if self.known.capacity() > 4 * self.known.len() + 8 {
+            self.known.shrink_to(2 * self.known.len());
+        }
+        Some(true)
+    }
+
+    /// Forgets its messages, so that they are counted anew. Returns where that begins.
+    pub(super) fn begin_count(&mut self) -> Option<Sequence> {
+        let head = self.head();
+        (self.known, self.rest) = (VecDeque::new(), 0);
+        self.uncounted_from = head.unwrap_or(0);
+        head
+    }
+
+    pub(super) fn end_count(&mut self) {
+        self.uncounted_from = 0;
+    }
+
+    /// Whether its next sequences should be looked for.
+    pub(super) fn runs_low(&self, known_max: usize) -> bool {
+        self.rest > 0 && self.known.len() * 2 <= known_max
+    }
+
+    /// Where a search for them must begin.
+    pub(super) fn rest_from(&self) -> Sequence {
+        self.rest_from
+    }
+
+    /// Whether the next message of its key that a pass finds at or behind `rest_from` is the first
+    /// of the rest.
+    pub(super) fn takes_part_in(&self, pass: Pass) -> bool {
+        self.rest > 0 && self.rest_from >= pass.start && self.missed_in != pass.number
+    }
+
+    /// A pass has found a message of its key. Returns whether it knows one more sequence now.
+    pub(super) fn found(&mut self, sequence: Sequence, pass: Pass, known_max: usize) -> bool {
+        if !self.takes_part_in(pass) || sequence < self.rest_from {
+            return false;
+        } else if self.known.len() >= known_max {
+            (self.missed_in, self.rest_from) = (pass.number, sequence);
+            return false;
+        }
+        self.known.push_back(sequence);
+        (self.rest, self.rest_from) = (self.rest - 1, sequence + 1);
+        true
+    }
+
+    /// A pass in which it takes part has ended before this sequence.
+    pub(super) fn passed_to(&mut self, end: Sequence) {
+        self.rest_from = self.rest_from.max(end);
+    }
+
+    /// A pass has reached the cursor without finding the rest, which damage has taken. Returns how
+    /// many messages these were.
+    pub(super) fn give_up_rest(&mut self) -> u64 {
+        std::mem::take(&mut self.rest)
+    }
+
+    fn record(&self) -> SavedKey {
+        SavedKey {
+            first_deferred: self.head().unwrap_or(0),
+            lingering: self.lingering,
+        }
+    }
+
+    pub(super) fn has_record(&self) -> bool {
+        self.saved != SavedKey::default()
+    }
+
+    /// Returns `true` once between two records, if the next one must have it.
+    pub(super) fn begins_to_differ_from_record(&mut self) -> bool {
+        self.record() != self.saved && !std::mem::replace(&mut self.is_unsaved, true)
+    }
+
+    pub(super) fn take_record(&mut self) -> SavedKey {
+        (self.saved, self.is_unsaved) = (self.record(), false);
+        self.saved
+    }
+}

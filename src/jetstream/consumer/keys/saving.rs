@@ -1,0 +1,66 @@
+//! The keys in the records of a consumer. *Once per record.*
+//!
+//! A record has only the first deferred sequence of a key, however long the backlog is. The keys of
+//! pending messages follow from their subjects.
+
+use super::Keys;
+use super::backlog::Backlog;
+use crate::consumer::state::{SavedKey, SavedKeys};
+use trunkline_base::clock::Now;
+use trunkline_log::Sequence;
+
+impl Keys {
+    /// Takes over a saved state and its pending messages, which ascend. The ack waits of lingering
+    /// messages end at `ends_at`.
+    pub(in crate::consumer) fn restore(
+        &mut self,
+        saved: &SavedKeys,
+        pending: Vec<Sequence>,
+        [now, ends_at]: [Now; 2],
+    ) {
+        self.lasts_end = self.lasts_end.max(saved.lasts_end);
+        for (name, key) in &saved.keys {
+            let mut key = *key;
+            self.name.clear();
+            self.name.extend_from_slice(name);
+            let slot = self.slot_of(self.find_name(), now).expect("it has a name");
+            // A record comes from a file, and may name one message twice.
+            let is_taken = pending.binary_search(&key.lingering).is_ok();
+            if is_taken || self.flight_of(key.lingering).is_some() {
+                key.lingering = 0;
+            } else if key.lingering > 0 {
+                self.add_flight(slot, key.lingering, Some(ends_at));
+                self.removed.insert((ends_at, key.lingering));
+            }
+            let entry = &mut self.entries[slot];
+            entry.blocker = key.lingering;
+            entry.backlog = Some(Box::new(Backlog::restored(key)));
+        }
+        self.begin_count();
+        self.begin_keying(pending, now);
+    }
+
+    /// What has changed since the last record, or else all of it.
+    pub(in crate::consumer) fn take_record(&mut self, is_whole: bool) -> SavedKeys {
+        let mut record = SavedKeys {
+            lasts_end: self.lasts_end,
+            ..SavedKeys::default()
+        };
+        let (ended, mut slots) = (
+            std::mem::take(&mut self.ended),
+            std::mem::take(&mut self.unsaved),
+        );
+        match is_whole {
+            true => slots = self.with_backlogs(),
+            false => (record.keys).extend(ended.into_iter().map(|it| (it, SavedKey::default()))),
+        }
+        for slot in slots {
+            if let Some(key) = self.entries.get_mut(slot)
+                && let Some(backlog) = &mut key.backlog
+            {
+                record.keys.insert(key.name.clone(), backlog.take_record());
+            }
+        }
+        record
+    }
+}

@@ -1,0 +1,255 @@
+//! Finds deferred messages again, in the index of the stream and in slices. *Off the hot path.*
+//!
+//! A *count* follows a restart or a new filter, and goes from the first deferred message to the
+//! cursor. A *refill* finds the next sequences of a backlog that has run low. It fills all other
+//! backlogs that it passes, so keys that advance together share one pass.
+
+use super::backlog::Pass;
+use super::{Keys, Turn};
+use crate::consumer::Rest;
+use std::collections::VecDeque;
+use trunkline_base::clock::Now;
+use trunkline_log::{Filter, Log, Sequence, SubjectId};
+
+#[derive(Debug, Default)]
+pub(super) struct Search {
+    /// Pending messages from before a restart whose keys are not known yet, the last one first.
+    unkeyed: Vec<Sequence>,
+    restored_at: Now,
+    /// Where the count goes on.
+    count: Option<Sequence>,
+    /// The keys that wait for a refill, in turn.
+    sought: VecDeque<u32>,
+    refill: Option<Refill>,
+    passes: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Refill {
+    /// The key for which it has begun.
+    slot: u32,
+    pass: Pass,
+    next: Sequence,
+    /// Here it gives way to other keys, however few messages it has found.
+    end: Sequence,
+}
+
+/// The sequences that one refill passes for its key at most.
+const REFILL_SPAN: u64 = if cfg!(test) { 8 } else { 1 << 18 };
+
+impl Search {
+    pub(super) fn ask_for(&mut self, slot: u32) {
+        self.sought.push_back(slot);
+    }
+}
+
+impl Keys {
+    /// Whether all keys and their numbers are known. Nothing is delivered before that.
+    pub(in crate::consumer) fn is_prepared(&self) -> bool {
+        self.search.unkeyed.is_empty() && self.search.count.is_none()
+    }
+
+    /// Whether a backlog waits for a refill.
+    pub(in crate::consumer) fn is_seeking(&self) -> bool {
+        self.search.refill.is_some() || !self.search.sought.is_empty()
+    }
+
+    /// Lets [`Keys::prepare`] find the keys of these pending messages, which ascend.
+    pub(super) fn begin_keying(&mut self, mut pending: Vec<Sequence>, now: Now) {
+        pending.reverse();
+        (self.search.unkeyed, self.search.restored_at) = (pending, now);
+    }
+
+    /// Lets [`Keys::prepare`] count the deferred messages anew.
+    pub(in crate::consumer) fn begin_count(&mut self) {
+        (self.deferred, self.known, self.search.count) = (0, 0, None);
+        if let Some(refill) = self.search.refill.take() {
+            self.search.ask_for(refill.slot);
+        }
+        for slot in self.with_backlogs() {
+            let backlog = self.entries[slot].backlog.as_mut().expect("it has one");
+            let starts = [backlog.begin_count(), self.search.count];
+            self.search.count = starts.into_iter().flatten().min();
+            self.review(slot);
+        }
+    }
+
+    pub(super) fn with_backlogs(&self) -> Vec<u32> {
+        let all = self.entries.iter().filter(|(_, key)| key.backlog.is_some());
+        all.map(|(slot, _)| slot).collect()
+    }
+
+    /// Does one slice of the work before the first delivery. `cursor` is the first message that the
+    /// consumer has not looked at.
+    pub(in crate::consumer) fn prepare(
+        &mut self,
+        filter: &Filter,
+        cursor: Sequence,
+        log: &Log,
+        is_pending: impl Fn(Sequence) -> bool,
+    ) -> Rest {
+        let slice = log.slice();
+        while let Some(&sequence) = self.search.unkeyed.last() {
+            if log.meter.has_reached(slice) {
+                return Rest::More;
+            } else if is_pending(sequence) {
+                if !log.is_indexed(sequence) {
+                    return Rest::Reading;
+                }
+                let turn = self.look_up_stored(sequence, log);
+                self.delivered(turn, sequence, self.search.restored_at);
+            }
+            self.search.unkeyed.pop();
+        }
+        self.search.unkeyed = Vec::new();
+        let Some(mut next) = self.search.count else {
+            return Rest::Idle;
+        };
+        let rest = self.visit(
+            &mut next,
+            cursor,
+            filter,
+            log,
+            |keys, slot, sequence, id| {
+                let is_last = || log.subject_state(id).is_some_and(|it| it.last == sequence);
+                let backlog = keys.entries[slot].backlog.as_ref();
+                if backlog.is_some_and(|backlog| backlog.is_uncounted(sequence))
+                    && (sequence >= keys.lasts_end || is_last())
+                {
+                    keys.defer(slot, sequence);
+                }
+                true
+            },
+        );
+        self.search.count = Some(next).filter(|_| rest != Rest::Idle);
+        if rest == Rest::Idle {
+            for slot in self.with_backlogs() {
+                let backlog = self.entries[slot].backlog.as_mut().expect("it has one");
+                backlog.end_count();
+                self.review(slot);
+            }
+        }
+        rest
+    }
+
+    /// Does one slice of the refills.
+    pub(in crate::consumer) fn refill(
+        &mut self,
+        filter: &Filter,
+        cursor: Sequence,
+        log: &Log,
+    ) -> Rest {
+        let slice = log.slice();
+        while let Some(mut refill) = self.search.refill.take().or_else(|| self.begin_refill(log)) {
+            let (own, pass, end) = (refill.slot, refill.pass, refill.end.min(cursor));
+            if self.takes_part(own, pass) {
+                let found = |keys: &mut Keys, slot: u32, sequence: Sequence, _: SubjectId| {
+                    let known_max = keys.known_max();
+                    let backlog = keys.entries[slot].backlog.as_mut();
+                    if backlog.is_some_and(|it| it.found(sequence, pass, known_max)) {
+                        keys.known += 1;
+                        keys.review(slot);
+                    }
+                    slot != own || keys.takes_part(own, pass)
+                };
+                let rest = self.visit(&mut refill.next, end, filter, log, found);
+                if rest != Rest::Idle {
+                    self.search.refill = Some(refill);
+                    return rest;
+                }
+            }
+            self.end_refill(refill, cursor);
+            if log.meter.has_reached(slice) && self.is_seeking() {
+                return Rest::More;
+            }
+        }
+        Rest::Idle
+    }
+
+    fn takes_part(&self, slot: u32, pass: Pass) -> bool {
+        let backlog = self.entries.get(slot).and_then(|key| key.backlog.as_ref());
+        backlog.is_some_and(|backlog| backlog.takes_part_in(pass))
+    }
+
+    fn begin_refill(&mut self, log: &Log) -> Option<Refill> {
+        let known_max = self.known_max();
+        loop {
+            let slot = self.search.sought.pop_front()?;
+            let key = self.entries.get_mut(slot);
+            let Some(backlog) = key.and_then(|key| key.backlog.as_mut()) else {
+                continue;
+            };
+            // The refill of another key may have served it.
+            backlog.is_sought = backlog.runs_low(known_max);
+            if backlog.is_sought {
+                // It begins a little earlier, for the keys that are a little behind this one.
+                let before = (self.incomplete - 1) * known_max / 4;
+                let start = backlog.rest_from().saturating_sub(before as u64);
+                self.search.passes += 1;
+                let number = self.search.passes;
+                return Some(Refill {
+                    slot,
+                    pass: Pass { number, start },
+                    next: start.max(log.state().first),
+                    end: backlog.rest_from().max(log.state().first) + REFILL_SPAN,
+                });
+            }
+        }
+    }
+
+    fn end_refill(&mut self, refill: Refill, cursor: Sequence) {
+        let key = self.entries.get_mut(refill.slot);
+        let Some(backlog) = key.and_then(|key| key.backlog.as_mut()) else {
+            return;
+        };
+        backlog.is_sought = false;
+        if backlog.takes_part_in(refill.pass) {
+            backlog.passed_to(refill.next);
+            if refill.next >= cursor {
+                self.deferred -= backlog.give_up_rest();
+            }
+        }
+        self.review(refill.slot);
+    }
+
+    /// Gives `found` each message from `next` to before `end` that matches and has a busy key, with
+    /// the slot of that key, for one slice and while it returns `true`. [`Rest::Idle`]: it is done.
+    fn visit(
+        &mut self,
+        next: &mut Sequence,
+        end: Sequence,
+        filter: &Filter,
+        log: &Log,
+        mut found: impl FnMut(&mut Keys, u32, Sequence, SubjectId) -> bool,
+    ) -> Rest {
+        if *next >= end {
+            return Rest::Idle;
+        }
+        let (slice, mut last) = (log.slice(), None);
+        for (sequence, id, _) in log.sizes(*next) {
+            if sequence >= end {
+                *next = end;
+                return Rest::Idle;
+            } else if log.meter.has_reached(slice) {
+                return Rest::More;
+            }
+            log.meter.count(1 + filter.patterns().len());
+            let slot = match last {
+                Some((same, slot)) if same == id => slot,
+                _ => match self.look_up_subject(id, log) {
+                    Turn::Busy(slot) if filter.matches(&self.subject) => Some(slot),
+                    _ => None,
+                },
+            };
+            (last, *next) = (Some((id, slot)), sequence + 1);
+            if slot.is_some_and(|slot| !found(self, slot, sequence, id)) {
+                return Rest::Idle;
+            }
+        }
+        if *next < end && log.awaits_index() {
+            return Rest::Reading;
+        }
+        *next = end;
+        Rest::Idle
+    }
+}

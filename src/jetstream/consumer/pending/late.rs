@@ -1,0 +1,44 @@
+//! Pending messages that were delivered after later ones of the stream. Only a consumer that keeps
+//! each key in order has any. *Hot path* of its deferred messages.
+
+use std::collections::{BTreeMap, BTreeSet};
+use trunkline_log::Sequence;
+
+#[derive(Debug, Default)]
+pub(super) struct Late {
+    /// The slots of their entries.
+    slots: BTreeMap<Sequence, u32>,
+    /// The consumer sequences of their first deliveries, with the slots.
+    firsts: BTreeSet<(u64, u32)>,
+}
+
+impl Late {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.slots.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn slot(&self, sequence: Sequence) -> Option<u32> {
+        self.slots.get(&sequence).copied()
+    }
+
+    /// The slots in stream order.
+    pub(super) fn slots(&self) -> impl Iterator<Item = u32> {
+        self.slots.values().copied()
+    }
+
+    pub(super) fn first_consumer_sequence(&self) -> Option<u64> {
+        self.firsts.first().map(|(first, _)| *first)
+    }
+
+    pub(super) fn insert(&mut self, sequence: Sequence, consumer_sequence: u64, slot: u32) {
+        self.slots.insert(sequence, slot);
+        self.firsts.insert((consumer_sequence, slot));
+    }
+
+    pub(super) fn remove(&mut self, sequence: Sequence, consumer_sequence: u64, slot: u32) {
+        self.slots.remove(&sequence);
+        self.firsts.remove(&(consumer_sequence, slot));
+    }
+}
