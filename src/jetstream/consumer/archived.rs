@@ -99,8 +99,8 @@ impl ArchivedProgress {
 
     /// The progress in its own record, if it has one and still keeps its keys in order.
     fn exact(&self, config: &ConsumerConfig) -> Option<PortableProgress> {
-        let record =
-            KeyRule::of(config).and(BASE64.decode(self.trunkline_state.as_bytes()).ok())?;
+        KeyRule::of(config)?;
+        let record = BASE64.decode(self.trunkline_state.as_bytes()).ok()?;
         let mut exact = PortableProgress::of(&ConsumerState::read(&record).ok()?, config);
         let delivered = &mut exact.delivered.consumer_sequence;
         *delivered = (*delivered).min(u64::MAX >> 1);

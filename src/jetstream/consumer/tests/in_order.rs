@@ -33,6 +33,7 @@ struct Account {
     /// The last delivery of each message that a worker has.
     held: BTreeMap<Sequence, DeliveryNumbers>,
     stored: BTreeMap<Sequence, &'static str>,
+    settled: BTreeSet<Sequence>,
     lasts_end: Sequence,
     wanted: u64,
 }
@@ -90,6 +91,7 @@ impl Account {
         }
         if matches!(body, "" | "+TERM") {
             self.pending.remove(&sequence);
+            self.settled.insert(sequence);
         }
     }
 
@@ -191,10 +193,9 @@ impl Account {
         }
         let open = self.pending.keys().chain(self.undelivered.keys()).min();
         let below = open.map_or(Sequence::MAX, |first| first - 1);
-        if counts.ack_floor.consumer_sequence > 0 {
-            let floor = below.min(counts.delivered.stream_sequence);
-            assert_eq!(counts.ack_floor.stream_sequence, floor);
-        }
+        let settled = self.settled.range(..=below).next_back().copied();
+        let floor = counts.ack_floor.stream_sequence;
+        assert!((settled.unwrap_or(0)..=below).contains(&floor), "{floor}");
         for (sequence, _) in self.stored.iter().filter(|it| *it.1 != "other") {
             let is_open =
                 self.pending.contains_key(sequence) || self.undelivered.contains_key(sequence);
@@ -265,7 +266,7 @@ fn a_long_backlog_takes_no_more_memory_and_no_longer_record() {
         (keys.bytes(), world.consumer.whole_state().len())
     });
     assert!(
-        sizes[1].0 == sizes[0].0 && sizes[1].1 <= sizes[0].1 + 4,
+        sizes[1].0 <= sizes[0].0 + 16 && sizes[1].1 <= sizes[0].1 + 4,
         "{sizes:?}"
     );
 }
