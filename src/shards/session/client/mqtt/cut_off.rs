@@ -89,7 +89,7 @@ impl Uplink {
     /// The time of day for a message that must wait for the store of its subject, or else 0.
     #[inline]
     pub(in crate::session) fn time_if_waiting(&self, subject: &[u8], wall: Duration) -> Added<u64> {
-        match self.is_open() || self.store(self.layout.store_of(subject)).is_open {
+        match self.is_open() || self.stores[usize::from(self.layout.store_of(subject))].is_open {
             true => Added(0),
             false => Added(u64::try_from(wall.as_nanos()).unwrap_or(u64::MAX)),
         }
