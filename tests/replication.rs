@@ -54,6 +54,7 @@ mod cases {
     mod groups;
     mod imports;
     mod jepsen;
+    mod key_order;
     mod killed;
     mod left_out;
     mod limits;

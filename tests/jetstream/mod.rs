@@ -3,7 +3,7 @@
 
 mod catalog;
 mod conformance;
-mod consumers;
+pub(crate) mod consumers;
 pub(crate) mod copies;
 mod dialogue;
 mod disks;

@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod content;
+mod key_order;
 mod mqtt;
 mod streaming;
 mod ways;

@@ -4,6 +4,7 @@ mod ack_runs;
 mod activity;
 mod clients;
 mod dead_letters;
+pub(crate) mod key_order;
 mod restarts;
 mod retention;
 mod runs;
