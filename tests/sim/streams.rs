@@ -15,6 +15,7 @@
 //! | `ledger`, `consumer`, `other` | what clients know, and what follows from it |
 //! | `gets`, `neighbours` | the same for single messages, and for streams on other shards |
 //! | `flood` | publishers that are faster than the disk |
+//! | `key_order` | workers of a consumer that keeps each key in order, in runs of their own |
 //! | `picture` | what the server shows at rest, compared with that |
 //! | `mutant`, `mutants` | mistakes that must be noticed |
 //! | `replicas` | the same disks in a cluster, with a simulator of its own |
@@ -32,6 +33,8 @@ mod disks;
 mod flood;
 #[path = "streams/gets.rs"]
 mod gets;
+#[path = "streams/key_order.rs"]
+mod key_order;
 #[path = "streams/ledger.rs"]
 mod ledger;
 #[path = "streams/mutant.rs"]

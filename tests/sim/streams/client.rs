@@ -2,6 +2,7 @@
 
 use super::consumer::{Consumer, Deletion, Numbers};
 use super::gets::Get;
+use super::key_order::workers::Workers;
 use super::ledger::{Ledger, Message, Removal, Removed};
 use super::mutant::Mutant;
 use super::neighbours::Place;
@@ -83,6 +84,9 @@ impl World {
     /// What a client subscribes to when it connects.
     pub(super) fn first_words(&self, client: usize) -> String {
         let mut words = format!("SUB in.{client}.* 1\r\nSUB pull.{client} 2\r\n");
+        if self.workers.is_some() {
+            words += &Workers::subscriptions(client);
+        }
         for consumer in &self.ledger.consumers {
             if consumer.plan.is_push && consumer.subscriber == client && consumer.may_exist() {
                 let name = &consumer.name;
@@ -92,7 +96,7 @@ impl World {
         words
     }
 
-    fn say(&mut self, client: usize, text: &[u8]) {
+    pub(super) fn say(&mut self, client: usize, text: &[u8]) {
         self.server.host.sockets[client].to_server.extend(text);
     }
 
@@ -129,7 +133,7 @@ impl World {
     }
 
     /// Shows what goes on, with `SIM_TRACE=1`.
-    fn trace(&self, client: usize, what: &str, bytes: &[u8]) {
+    pub(super) fn trace(&self, client: usize, what: &str, bytes: &[u8]) {
         if self.is_traced {
             let (step, now) = (self.ledger.step, self.ledger.now.nanos() / 1000);
             let text = String::from_utf8_lossy(&bytes[..bytes.len().min(300)]);
@@ -147,6 +151,9 @@ impl World {
 
     /// A client does something of its own accord.
     pub(super) fn act(&mut self, client: usize) {
+        if let Some(workers) = &mut self.workers {
+            return workers.act();
+        }
         if self.plan().asks_nobody {
             for subject in ["$JS.ACK.S.X.1.1.1.1.0", "$JS.API.CONSUMER.MSG.NEXT.S.X"] {
                 let reply = self.await_answer(client, Request::Nobody);
@@ -471,6 +478,10 @@ impl World {
     }
 
     fn take(&mut self, client: usize, message: &server_lines::Message<'_>) -> Checked {
+        if let Some(workers) = &mut self.workers {
+            workers.hear(message);
+            return Ok(());
+        }
         let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
         let (subject, reply) = (text(message.subject), text(message.reply));
         if reply.starts_with("$JS.ACK.") {

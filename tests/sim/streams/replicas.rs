@@ -18,6 +18,7 @@
 //! | `answers` | whether each request has got an answer |
 //! | `faults`, `slowness` | the storm |
 //! | `world` | the run, and what is compared at its end |
+//! | `key_order` | runs with the workers of a consumer that keeps each key in order |
 
 #[path = "replicas/answers.rs"]
 mod answers;
@@ -27,6 +28,8 @@ mod clients;
 mod cluster;
 #[path = "replicas/faults.rs"]
 mod faults;
+#[path = "replicas/key_order.rs"]
+mod key_order;
 #[path = "replicas/ledger.rs"]
 mod ledger;
 #[path = "replicas/links.rs"]

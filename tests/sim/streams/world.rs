@@ -5,6 +5,7 @@ use super::client::{Client, OTHERS, Request};
 use super::consumer::Consumer;
 use super::disks::{End, Stall};
 use super::flood::Flood;
+use super::key_order::workers::Workers;
 use super::ledger::{Ledger, Removed};
 use super::mutant::Mutant;
 use super::other::Other;
@@ -32,6 +33,8 @@ pub(super) struct World {
     pub(super) is_describing: bool,
     pub(super) picture: Picture,
     pub(super) flood: Flood,
+    /// In a run of `key_order`, the clients act for these alone.
+    pub(super) workers: Option<Workers>,
     /// Clients only finish what they have begun.
     pub(super) is_resting: bool,
     pub(super) is_traced: bool,
@@ -96,6 +99,7 @@ impl World {
             is_describing: false,
             picture: Picture::default(),
             flood: Flood::default(),
+            workers: None,
             is_resting: false,
             is_traced: std::env::var("SIM_TRACE").is_ok(),
             wall: 1_700_000_000,
@@ -164,7 +168,7 @@ impl World {
         Ok(self.work)
     }
 
-    fn step(&mut self) -> Checked {
+    pub(super) fn step(&mut self) -> Checked {
         self.ledger.step += 1;
         let micros = match chance(&mut self.rngs.clock, 3) {
             true => range(&mut self.rngs.clock, 500, 10_000),
@@ -230,7 +234,7 @@ impl World {
         }
     }
 
-    fn begin_server(&mut self) -> Checked {
+    pub(super) fn begin_server(&mut self) -> Checked {
         let (wall, now) = (wall_clock(self.wall, self.ledger.now), self.ledger.now);
         // The power may also go while the server begins.
         let crashes = if self.plan().crashes > 0 { 20 } else { 0 };
