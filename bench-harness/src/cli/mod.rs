@@ -5,7 +5,7 @@
 //! | `run` | `run`: one scenario against one server |
 //! | `compare` | `compare`: several servers in turns |
 //! | `crash` | `crash`: a server that is killed again and again |
-//! | `trial` | `storm`, `failover`, `idle`, `leaves`, `outage`, `mqtt` and `streaming` |
+//! | `trial` | `storm`, `failover`, `idle`, `leaves`, `outage`, `mqtt`, `streaming` and `order` |
 //! | `shares` | `shares`: the busiest thread's share under each kind of load |
 //! | `listing` | `scenarios` and `servers` |
 //! | `choice` | which server binaries to use; shared by the commands that start servers |
@@ -78,6 +78,8 @@ enum Command {
     Mqtt(Box<trial::MqttArguments>),
     /// Measure a publisher and a durable subscriber of NATS Streaming
     Streaming(Box<trial::StreamingArguments>),
+    /// Measure workers that keep each key in order: their CPU, and the other keys beside a hot one
+    Order(Box<trial::OrderArguments>),
     /// Measure the busiest thread's share of a server's CPU, under each kind of load
     Shares(Box<shares::Arguments>),
     /// Write results as Markdown, HTML or comma-separated values
@@ -159,6 +161,7 @@ pub fn main() -> ExitCode {
         Command::Outage(arguments) => trial::outage(&arguments),
         Command::Mqtt(arguments) => trial::mqtt(&arguments),
         Command::Streaming(arguments) => trial::streaming(&arguments),
+        Command::Order(arguments) => trial::order(&arguments),
         Command::Shares(arguments) => shares::run(&arguments),
         Command::Report(arguments) if arguments.brief => report::run_brief(&arguments.inputs)
             .map(|()| ExitCode::SUCCESS)

@@ -1,5 +1,5 @@
-//! `storm`, `failover`, `idle`, `leaves`, `outage`, `mqtt` and `streaming`: servers in turns, new
-//! ones for each trial.
+//! `storm`, `failover`, `idle`, `leaves`, `outage`, `mqtt`, `streaming` and `order`: servers in
+//! turns, new ones for each trial.
 
 use super::choice::{Choice, Links, cluster_size, replicas};
 use super::run::Place;
@@ -11,8 +11,8 @@ use crate::scenario::quantity::{Count, Seconds, Written};
 use crate::server::Topology;
 use crate::server::table::TRUNKLINE;
 use crate::trial::{
-    self, Failover, Filters, Idle, IdleDevices, LeaderLoss, Leaves, Outage, Plan, Retained,
-    Sessions, Storm, Streaming, Trial,
+    self, Failover, Filters, Idle, IdleDevices, KeyOrder, LeaderLoss, Leaves, Outage, Plan,
+    Retained, Sessions, Storm, Streaming, Trial,
 };
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -29,6 +29,8 @@ const LEAVES_MAX: u32 = 25_000;
 const MQTT_COUNT_MAX: u32 = 1_000_000;
 /// A channel keeps a million messages by default, and the trial adds two.
 const STREAMING_COUNT_MAX: u32 = 999_000;
+/// The generator needs some 30 bytes for each message, and 80 for each key.
+const ORDER_COUNT_MAX: u32 = 10_000_000;
 /// The files of the generator, or of a server, that are not devices.
 pub(super) const OTHER_FILES: u64 = 256;
 
@@ -166,6 +168,30 @@ pub(super) struct StreamingArguments {
 }
 
 #[derive(Debug, clap::Args)]
+pub(super) struct OrderArguments {
+    /// Number of keys, beside the hot one
+    #[arg(long, value_name = "COUNT", default_value = "10k", value_parser = order_count)]
+    keys: u32,
+    /// Number of workers, and of the partitions on a server without order by key
+    #[arg(long, value_name = "COUNT", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=200))]
+    workers: u32,
+    /// Stored messages for the CPU figures; they are read twice with order, and twice without
+    #[arg(long, value_name = "COUNT", default_value = "250k", value_parser = order_count)]
+    count: u32,
+    /// Time that a worker needs for a message in the run with the hot key
+    #[arg(long, value_name = "TIME", default_value = "5ms", value_parser = time)]
+    handler: Duration,
+    /// Messages a second in that run; half of them have the hot key
+    #[arg(long, value_name = "RATE", default_value = "4k", value_parser = order_count)]
+    rate: u32,
+    /// Duration of that run
+    #[arg(long, value_name = "TIME", default_value = "4s", value_parser = time)]
+    duration: Duration,
+    #[command(flatten)]
+    rounds: Rounds,
+}
+
+#[derive(Debug, clap::Args)]
 struct Rounds {
     /// The server to measure (see `trunkline-bench servers`)
     #[arg(long, value_name = "NAME", default_value = TRUNKLINE, visible_alias = "start")]
@@ -291,6 +317,24 @@ pub(super) fn streaming(arguments: &StreamingArguments) -> Result<ExitCode, Fail
     arguments.rounds.run(&Streaming { count, window }, 1)
 }
 
+pub(super) fn order(arguments: &OrderArguments) -> Result<ExitCode, Failure> {
+    let messages = arguments.duration.as_secs_f64() * f64::from(arguments.rate);
+    if !(2.0..=f64::from(ORDER_COUNT_MAX)).contains(&messages) {
+        return Err(failure(
+            "use a --rate and a --duration that give 2 to 10M messages",
+        ));
+    }
+    let order = KeyOrder {
+        keys: arguments.keys,
+        workers: arguments.workers,
+        count: arguments.count,
+        handler: arguments.handler,
+        rate: arguments.rate,
+        duration: arguments.duration,
+    };
+    arguments.rounds.run(&order, 1)
+}
+
 impl Rounds {
     fn run(&self, trial: &dyn Trial, cluster_size: u16) -> Result<ExitCode, Failure> {
         self.run_with(trial, cluster_size, Topology::Routes)
@@ -348,6 +392,10 @@ fn mqtt_count(text: &str) -> Result<u32, String> {
 
 fn streaming_count(text: &str) -> Result<u32, String> {
     count(text, STREAMING_COUNT_MAX, "use 1 to 999k messages")
+}
+
+fn order_count(text: &str) -> Result<u32, String> {
+    count(text, ORDER_COUNT_MAX, "use 1 to 10M")
 }
 
 pub(super) fn time(text: &str) -> Result<Duration, String> {

@@ -14,13 +14,14 @@
 //! | `retained` | many retained messages of MQTT |
 //! | `filters` | filters with a wildcard over them |
 //! | `streaming` | a publisher and a durable subscriber of NATS Streaming |
+//! | `order` | workers that keep each key in order |
 //! | `writer` | a client that publishes to a replicated stream, with a ledger |
 //! | `requests` | many requests, each repeated until it succeeds |
 //! | `probes` | messages that show whether a server knows a subscription |
 //! | `bystanders` | the latency of other clients meanwhile |
 //! | `table` | the result as text |
 //!
-//! For each figure, less is better. If a trial fails, there is no result.
+//! For each figure but a rate, less is better. If a trial fails, there is no result.
 
 mod bystanders;
 mod devices;
@@ -30,6 +31,7 @@ mod filters;
 mod idle;
 mod leader_loss;
 mod leaves;
+mod order;
 mod outage;
 mod probes;
 mod requests;
@@ -56,6 +58,7 @@ pub use filters::Filters;
 pub use idle::Idle;
 pub use leader_loss::LeaderLoss;
 pub use leaves::Leaves;
+pub use order::KeyOrder;
 pub use outage::Outage;
 pub use retained::Retained;
 pub use storm::Storm;
@@ -88,7 +91,7 @@ pub struct Stage<'a> {
 
 #[derive(Debug, Clone, Copy)]
 pub struct Figure {
-    /// The name in JSON, which ends with the unit: `_ns` or `_bytes`.
+    /// The name in JSON, which ends with the unit: `_ns`, `_bytes`, `_per_s` or `_ratio`.
     key: &'static str,
     title: &'static str,
 }
@@ -199,7 +202,11 @@ fn ratios(
 ) -> BTreeMap<String, Spread> {
     let spread = |figure: &Figure| {
         let ratio = |round| {
-            let (above, below) = (figure.of(round, other)?, figure.of(round, first)?);
+            let (own, others) = (figure.of(round, first)?, figure.of(round, other)?);
+            let (above, below) = match figure.is_rate() {
+                true => (own, others),
+                false => (others, own),
+            };
             (above > 0.0 && below > 0.0).then(|| above / below)
         };
         let each: Vec<f64> = rounds.iter().filter_map(ratio).collect();
@@ -211,6 +218,10 @@ fn ratios(
 impl Figure {
     const fn new(key: &'static str, title: &'static str) -> Figure {
         Figure { key, title }
+    }
+
+    fn is_rate(&self) -> bool {
+        self.key.ends_with("_per_s")
     }
 
     fn of(&self, round: &Round, server: &str) -> Option<f64> {
@@ -237,5 +248,13 @@ mod tests {
         let spread = Spread::of(&[2.0, 4.0]).unwrap();
         let expected = [("a_ns".to_owned(), spread)].into();
         assert_eq!(ratios(&figures, &rounds, "first", "other"), expected);
+    }
+
+    #[test]
+    fn of_a_rate_more_is_better() {
+        let side = |name: &str, value| (name.to_owned(), [("a_per_s".to_owned(), value)].into());
+        let rounds: [Round; 1] = [[side("first", 6.0), side("other", 2.0)].into()];
+        let all = ratios(&[Figure::new("a_per_s", "a")], &rounds, "first", "other");
+        assert_eq!(all["a_per_s"], Spread::of(&[3.0]).unwrap());
     }
 }

@@ -4,7 +4,7 @@ use super::{Figure, Trial};
 use crate::columns::{Row, align};
 use crate::record::{Spread, Trials};
 use crate::report::difference::Difference;
-use crate::report::quantity::{ABSENT, bytes, counted, time};
+use crate::report::quantity::{ABSENT, bytes, counted, plain, rate, time};
 
 /// The whole result.
 pub fn text(trial: &dyn Trial, trials: &Trials) -> String {
@@ -35,11 +35,13 @@ pub fn text(trial: &dyn Trial, trials: &Trials) -> String {
     )
 }
 
-/// `None` if the figure was not measured.
+/// `None` if the figure was not measured for the first server.
 fn row(figure: &Figure, trials: &Trials) -> Option<Row> {
-    let show = match figure.key.ends_with("_bytes") {
-        true => bytes,
-        false => time,
+    let show = match figure.key.rsplit('_').next() {
+        _ if figure.is_rate() => rate,
+        Some("bytes") => bytes,
+        Some("ratio") => plain,
+        _ => time,
     };
     let mut row = vec![figure.title.to_owned()];
     for server in &trials.servers {
@@ -47,13 +49,15 @@ fn row(figure: &Figure, trials: &Trials) -> Option<Row> {
         let each: Vec<f64> = rounds
             .filter_map(|round| figure.of(round, server))
             .collect();
-        row.push(show(Spread::of(&each)?.median));
+        let median = Spread::of(&each).map(|spread| show(spread.median));
         let Some(ratios) = trials.ratios.get(server) else {
+            row.push(median?);
             continue;
         };
+        row.push(median.unwrap_or_else(|| ABSENT.to_owned()));
         row.extend(match ratios.get(figure.key) {
             Some(ratio) => {
-                let difference = Difference::of(ratio, false);
+                let difference = Difference::of(ratio, figure.is_rate());
                 [difference.words(), difference.range]
             }
             None => [ABSENT.to_owned(), ABSENT.to_owned()],

@@ -24,6 +24,7 @@ mod load_refusals;
 mod load_whole_scenarios;
 mod micro_command;
 mod mqtt;
+mod order;
 mod replicas;
 mod report_files;
 mod report_html;

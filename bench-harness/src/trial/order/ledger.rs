@@ -1,0 +1,170 @@
+//! The messages of a run, and what the workers have done with them. All workers share it.
+//!
+//! A worker *begins* a message when it arrives, and *finishes* it before it sends the ack. So a
+//! server that keeps the order lets a message begin only when the one before it is finished.
+
+use std::sync::OnceLock;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize};
+use std::time::{Duration, Instant};
+
+const PAYLOAD_BYTES: usize = 128;
+
+#[derive(Debug)]
+pub(super) struct Ledger {
+    /// In the order of the stream.
+    messages: Vec<Entry>,
+    keys: Vec<Key>,
+    is_ordered: bool,
+    handled: AtomicUsize,
+    begun: Instant,
+    /// The first thing that has gone wrong.
+    failure: OnceLock<String>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    key: usize,
+    /// How many earlier messages its key has.
+    place: u32,
+    has_arrived: AtomicBool,
+    /// Since the ledger was made. 0: not yet.
+    finished_ns: AtomicU64,
+}
+
+#[derive(Debug)]
+struct Key {
+    subject: String,
+    finished: AtomicU32,
+}
+
+impl Ledger {
+    /// `keys` has the key of each message.
+    pub(super) fn new(keys: &[u32], partitions: u32, is_ordered: bool) -> Ledger {
+        let highest = keys.iter().copied().max().unwrap_or(0);
+        let mut counts = vec![0; highest as usize + 1];
+        let entry = |key: &u32| {
+            let key = *key as usize;
+            counts[key] += 1;
+            Entry {
+                key,
+                place: counts[key] - 1,
+                has_arrived: AtomicBool::new(false),
+                finished_ns: AtomicU64::new(0),
+            }
+        };
+        let key = |key| Key {
+            subject: format!("orders.{}.{key}.placed", key % partitions),
+            finished: AtomicU32::new(0),
+        };
+        Ledger {
+            messages: keys.iter().map(entry).collect(),
+            keys: (0..=highest).map(key).collect(),
+            is_ordered,
+            handled: AtomicUsize::new(0),
+            begun: Instant::now(),
+            failure: OnceLock::new(),
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.messages.len()
+    }
+
+    pub(super) fn age(&self) -> Duration {
+        self.begun.elapsed()
+    }
+
+    /// The subject and the payload of a message.
+    pub(super) fn message(&self, index: usize) -> (&str, [u8; PAYLOAD_BYTES]) {
+        let mut payload = [b'x'; PAYLOAD_BYTES];
+        payload[..size_of::<usize>()].copy_from_slice(&index.to_le_bytes());
+        (&self.keys[self.messages[index].key].subject, payload)
+    }
+
+    /// A message has arrived. Returns its index.
+    pub(super) fn begin(&self, subject: &[u8], payload: &[u8]) -> Result<usize, String> {
+        let index = payload.first_chunk().copied().map(usize::from_le_bytes);
+        let index = index.filter(|index| *index < self.len()).filter(|index| {
+            let (own_subject, own_payload) = self.message(*index);
+            own_subject.as_bytes() == subject && own_payload == payload
+        });
+        let subject = subject.escape_ascii();
+        let index = index.ok_or_else(|| format!("a message on {subject} is damaged"))?;
+        let entry = &self.messages[index];
+        let number = entry.place + 1;
+        if entry.has_arrived.swap(true, Relaxed) {
+            return Err(format!("message {number} of {subject} has come twice"));
+        }
+        let finished = self.keys[entry.key].finished.load(Acquire);
+        match self.is_ordered && finished != entry.place {
+            true => Err(format!(
+                "message {number} of {subject} has come before message {} was acknowledged",
+                finished + 1
+            )),
+            false => Ok(index),
+        }
+    }
+
+    pub(super) fn finish(&self, index: usize) {
+        let entry = &self.messages[index];
+        let now_ns = u64::try_from(self.age().as_nanos()).unwrap_or(u64::MAX);
+        entry.finished_ns.store(now_ns.max(1), Relaxed);
+        self.keys[entry.key].finished.fetch_add(1, Release);
+        self.handled.fetch_add(1, Relaxed);
+    }
+
+    /// How many messages are finished.
+    pub(super) fn handled(&self) -> usize {
+        self.handled.load(Relaxed)
+    }
+
+    /// The [age](Self::age) at which a message was finished.
+    pub(super) fn handled_at(&self, index: usize) -> Option<Duration> {
+        let ns = self.messages[index].finished_ns.load(Relaxed);
+        (ns > 0).then(|| Duration::from_nanos(ns))
+    }
+
+    pub(super) fn fail(&self, why: String) {
+        self.failure.get_or_init(|| why);
+    }
+
+    pub(super) fn verdict(&self) -> Result<(), String> {
+        self.failure.get().cloned().map_or(Ok(()), Err)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn begin(ledger: &Ledger, index: usize) -> Result<usize, String> {
+        let (subject, payload) = ledger.message(index);
+        ledger.begin(subject.as_bytes(), &payload)
+    }
+
+    #[test]
+    fn a_message_may_begin_only_when_the_one_before_it_of_its_key_is_finished() {
+        let ledger = Ledger::new(&[7, 7, 3, 7], 4, true);
+        assert_eq!([2, 0].map(|index| begin(&ledger, index)), [Ok(2), Ok(0)]);
+        ledger.finish(0);
+        assert_eq!(begin(&ledger, 1), Ok(1));
+        assert_eq!(
+            begin(&ledger, 3).unwrap_err(),
+            "message 3 of orders.3.7.placed has come before message 2 was acknowledged"
+        );
+    }
+
+    #[test]
+    fn without_order_each_message_must_still_come_once_and_unchanged() {
+        let ledger = Ledger::new(&[0, 0], 1, false);
+        assert_eq!(begin(&ledger, 1), Ok(1));
+        assert!(begin(&ledger, 1).unwrap_err().contains("twice"));
+        let (subject, mut payload) = ledger.message(0);
+        payload[100] ^= 1;
+        for wrong in [&payload[..], b"x"] {
+            let error = ledger.begin(subject.as_bytes(), wrong).unwrap_err();
+            assert!(error.contains("damaged"), "{error}");
+        }
+    }
+}
