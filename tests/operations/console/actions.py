@@ -116,6 +116,40 @@ async def on_streams_and_consumers(stage):
     await expect(page.get_by_role("button", name="New stream")).to_have_count(0)
 
 
+async def on_blocked_keys(stage):
+    broker = await stage.broker("east-1", CONFIG)
+    client = await stage.client(broker, user="admin", password="p")
+    await add_stream(client, "S", "s.>")
+    page = await logged_in(stage, broker, "admin", "stream?acc=SHOP&stream=S", "narrow")
+    await act(page, "New consumer", "Create", {"durable_name": "C", "order_by": "s.>"}, fails="trunkline.order_by")
+    await act(page, "New consumer", "Create", {"durable_name": "C", "order_by": "s.*.>"})
+    await region(page, "Consumers").get_by_role("link", name="C", exact=True).click()
+    await expect(region(page, "Consumer")).to_contain_text(re.compile(r"Order by key\s*s\.\*\.>"))
+    await expect(region(page, "Blocked keys")).to_contain_text("No key holds back a message")
+    await act(page, "Edit", "Save", {"ack_wait": "1h"})
+
+    # The stream's page would begin with the last 20 messages.
+    for number, key in enumerate([HOSTILE, "b", "b", *[HOSTILE] * 30], 1):
+        await client.request(f"s.{key}.x", f"message {number}".encode(), timeout=10)
+    pulled = await client.subscribe("pulled")
+    await client.publish("$JS.API.CONSUMER.MSG.NEXT.S.C", b"9", reply="pulled")
+    for _ in range(2):
+        await pulled.next_msg(timeout=10)
+    await expect(region(page, "Consumer")).to_contain_text(re.compile(r"Of these, deferred\s*31"))
+    keys = region(page, "Blocked keys")
+    shown = HOSTILE.replace("\u202e", "\ufffd")
+    for title, cells in [("Key", [f"s.{shown}.>", "s.b.>"]), ("Deliveries", ["1", "1"]), ("Deferred", ["30", "1"])]:
+        await expect(keys.locator(f"td[data-title={title}]")).to_have_text(cells)
+    await stage.inspect(page, "blocked-keys-narrow")
+    await keys.get_by_role("link", name="#2").click()
+    await expect(page.locator("article .payload").first).to_have_text("message 2")
+    await expect(page.locator("article").first).to_be_in_viewport()
+
+    await api(client, "STREAM.MSG.DELETE.S", {"seq": 1})
+    page = await logged_in(stage, broker, "admin", "stream?acc=SHOP&stream=S&from=1")
+    await expect(region(page, "Messages")).to_contain_text("Message #1 is no longer in the stream")
+
+
 async def on_unusual_streams(stage):
     broker = await stage.broker("east-1", CONFIG)
     client = await stage.client(broker, user="admin", password="p")

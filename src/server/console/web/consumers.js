@@ -9,7 +9,7 @@ import { changeStream, checkedName, subjectsIn } from "./jetstream.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { TROUBLE, TroubleLine } from "./overview.js";
 import { useList } from "./polling.js";
-import { Facts, List, number, Pending, text } from "./table.js";
+import { Facts, List, number, Pending, Table, text } from "./table.js";
 import { amount, duration } from "./units.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -18,6 +18,7 @@ import { amount, duration } from "./units.js";
 /** @typedef {import("./vendor/views.js").View} View */
 
 const DEAD_LETTER_KEY = "trunkline.dead_letter_subject";
+const ORDER_KEY = "trunkline.order_by";
 
 /** @type {import("./table.js").Column[]} */
 export const CONSUMER_COLUMNS = [
@@ -47,6 +48,11 @@ const SETTINGS = [
     },
   },
   { label: "Begin with", key: "deliver_policy", options: ["all", "new", "last", "last_per_subject"], isFixed: true },
+  {
+    label: "Order by key, such as orders.*.> (empty: off)", key: "order_by", isFixed: true,
+    get: config => config.metadata?.[ORDER_KEY],
+    set: (config, text) => config.metadata = { ...config.metadata, [ORDER_KEY]: text || undefined },
+  },
   duration("Ack wait", "ack_wait"),
   amount("Max deliveries", "max_deliver"),
   amount("Max ack pending", "max_ack_pending"),
@@ -99,6 +105,25 @@ function Actions({ session, stream, info }) {
     <//>`;
 }
 
+/** The keys that are blocked longest, of a consumer with order by key. @type {(props: {acc: string, stream: string, order: Row}) => View} */
+function BlockedKeys({ acc, stream, order }) {
+  /** @type {Row[]} */
+  const rows = order.longest_blocked ?? [];
+  /** @type {import("./table.js").Column[]} */
+  const columns = [
+    text("Key", "key"),
+    { title: "Message in flight", cell: row => link(`#${row.stream_seq}`, "stream", { acc, stream, from: row.stream_seq }) },
+    number("Deliveries", "deliveries"),
+    { title: "Since", cell: row => time(row.since) },
+    number("Deferred", "num_deferred"),
+  ];
+  return html`<section aria-label="Blocked keys">
+    <h2>Blocked keys <span class="quiet">${count(order.blocked_keys ?? 0)}</span></h2>
+    <p class="quiet">${rows.length ? "These are blocked longest. The later messages of a key wait until its message in flight is finished." : "No key holds back a message."}</p>
+    <${Table} columns=${columns} rows=${rows} />
+  </section>`;
+}
+
 /** @type {(props: {place: Place}) => View} */
 export function Consumer({ place: { acc, stream, consumer } }) {
   const answer = useList("consumers", { acc, stream, consumer, detail: true, limit: 1 });
@@ -119,6 +144,7 @@ export function Consumer({ place: { acc, stream, consumer } }) {
       ${row.trouble && html`<ul class="troubles"><${TroubleLine} trouble=${row.trouble} /></ul>`}
       <${Facts} facts=${[
         ["Waiting", count(info.num_pending)],
+        ["Of these, deferred", info.order_by && count(info.num_deferred ?? 0)],
         ["Without ack", `${count(info.num_ack_pending)} of ${limit(config.max_ack_pending)}`],
         ["Redelivered", count(info.num_redelivered)],
         row.is_push ? ["Pushes to", `${plain(config.deliver_subject)}${info.push_bound ? "" : ", no subscriber"}`] : ["Waiting pulls", count(info.num_waiting)],
@@ -130,9 +156,11 @@ export function Consumer({ place: { acc, stream, consumer } }) {
         ["Subjects", plain(filtersOf(config).join(" ")) || "all"],
         ["Acks", config.ack_wait ? `${config.ack_policy}, within ${span(config.ack_wait / 1e9)}` : config.ack_policy],
         ["Max deliveries", limit(config.max_deliver)],
+        ["Order by key", plain(info.order_by?.pattern) || "off"],
         ["Dead letters", row.dead_letter_subject ? link(row.dead_letter_subject, "letters", { acc, subject: row.dead_letter_subject }) : "off"],
         ["Description", plain(config.description?.replace(/\s+/g, " "))],
       ]} />
     </section>
+    ${info.order_by && html`<${BlockedKeys} acc=${acc} stream=${stream} order=${info.order_by} />`}
     <${Chart} title="Lag" lines=${["messages"]} show=${count} data=${[lags.map(([at]) => at), lags.map(([, lag]) => lag)]} />`;
 }

@@ -1,6 +1,6 @@
 // Messages as text, and the messages of a stream, some at a time.
 
-import { html, useState } from "./vendor/views.js";
+import { html, useEffect, useRef, useState } from "./vendor/views.js";
 import { Ask } from "./dialogs.js";
 import { bytes, plain, some, time } from "./format.js";
 import { api, changeStream, checkedSubject, getMessage, headerOf, store, useLoaded } from "./jetstream.js";
@@ -72,10 +72,13 @@ async function startBefore(next, end) {
   return Math.max(1, low - PAGE_MESSAGES + 1);
 }
 
-/** Without `subject` it begins with the newest messages. @type {(props: {session: Session, stream: Row, subject?: string}) => View} */
-export function Messages({ session, stream, subject = "" }) {
+/**
+ * Without `subject` it begins with the newest messages. `first` is a message that a link has led to.
+ * @type {(props: {session: Session, stream: Row, subject?: string, first?: number}) => View}
+ */
+export function Messages({ session, stream, subject = "", first = 0 }) {
   const newest = { before: stream.last_seq + 1 };
-  const [wanted, want] = useState(/** @type {Row} */ ({ ...subject ? { from: 1 } : newest, filter: subject }));
+  const [wanted, want] = useState(/** @type {Row} */ ({ ...subject || first ? { from: first || 1 } : newest, filter: subject }));
   const { data, error, reload } = useLoaded(async () => {
     const messages = [];
     const next_by_subj = checkedSubject(wanted.filter || ">", true);
@@ -89,6 +92,10 @@ export function Messages({ session, stream, subject = "" }) {
     }
     return { messages, from };
   }, [session, wanted]);
+  const section = useRef(/** @type {HTMLElement | null} */ (null));
+  useEffect(() => {
+    if (first && data) section.current?.scrollIntoView();
+  }, [first, Boolean(data)]);
   /** @type {Message[]} */
   const messages = data?.messages ?? [];
   const letters = messages.filter(message => headerOf(message, `${LETTER}Subject`));
@@ -115,7 +122,7 @@ export function Messages({ session, stream, subject = "" }) {
   /** @type {(place: Row) => () => void} */
   const go = place => () => want({ ...place, filter: wanted.filter });
   const from = data?.from ?? 1;
-  return html`<section aria-label="Messages">
+  return html`<section aria-label="Messages" ref=${section}>
     <form class="row" key=${from} onSubmit=${submit}>
       <h3>Messages</h3>
       <label>From <input name="from" type="number" min="1" defaultValue=${from} /></label>
@@ -130,6 +137,7 @@ export function Messages({ session, stream, subject = "" }) {
       ${letters.length > 1 && resend(letters, `Send these ${letters.length} again`)}
     </div>
     ${error && html`<p class="critical" role="alert">${error}</p>`}
+    ${first > 0 && data?.from === first && !wanted.filter && messages[0]?.seq !== first && html`<p class="warning">Message #${first} is no longer in the stream.</p>`}
     ${data && !messages.length && html`<p class="quiet">No messages from here on.</p>`}
     ${messages.map(message => html`<${MessageView} key=${message.seq} message=${message}>
       ${letters.includes(message) && resend([message], "Send again")} ${remove(message)}

@@ -139,5 +139,5 @@ export function Stream({ place }) {
     <${List} of="consumers" title="Consumers" sort="trouble" place=${place} only=${{ acc, stream }} empty="It has no consumers."
       columns=${CONSUMER_COLUMNS.filter(({ title }) => !["Stream", "Account"].includes(title))}
       tools=${session && html`<${NewConsumer} session=${session} stream=${row} />`} />
-    ${session && html`<${Messages} session=${session} stream=${row} />`}`;
+    ${session && html`<${Messages} session=${session} stream=${row} first=${Number(place.from) || 0} />`}`;
 }
