@@ -326,6 +326,28 @@ def jetstream_report(side):
     return side.app("server", "check", "jetstream") + side.system("server", "report", "jetstream")
 
 
+def order_by_key(side):
+    side.app("stream", "add", "KEYED", "--subjects=keyed.>", "--defaults")
+    setting = "trunkline.order_by=keyed.*.>"
+    side.app("consumer", "add", "KEYED", "workers", "--pull", "--wait=1h", "--defaults", "--metadata", setting)
+    for key, body in [("a", "a1"), ("a", "a2"), ("b", "b1"), ("b", "b2")]:
+        side.app("pub", f"keyed.{key}.x", body, "--jetstream")
+    take = ["consumer", "next", "KEYED", "workers", "--raw"]
+    bodies = (side.app(*take, "--no-ack") + side.app(*take, "--count=2")).split()
+    if bodies != ["a1", "b1", "b2"]:
+        raise Failure(f"the messages are {bodies}")
+    # The command line sends back the metadata that the server has added.
+    side.app("consumer", "edit", "KEYED", "workers", "--description=changed", "--force")
+    info = side.app("consumer", "info", "KEYED", "workers", "--json")
+    metadata = json.loads(info)["config"]["metadata"]
+    if [metadata.get(f"_nats.trunkline.{name}") for name in ("order_by", "num_deferred")] != ["keyed.*.>", "1"]:
+        raise Failure(f"the info is {info}")
+    side.app("stream", "rm", "KEYED", "--force")
+
+
+# These use what nats-server does not have, so they check their output themselves.
+ONLY_TRUNKLINE = [order_by_key]
+
 # The numbers of messages and bytes are compared as long as the servers have sent nothing of their
 # own, and as long as nothing was traced: nats-server also counts messages that it only traces.
 COMMANDS = [
@@ -378,6 +400,7 @@ class Comparison:
 
 def main(command):
     comparison = Comparison()
+    own = [] if os.path.basename(command[0]) == "nats-server" else ONLY_TRUNKLINE
     failed = 0
 
     def report(name, started, reason):
@@ -402,10 +425,17 @@ def main(command):
                 for side in sides:
                     side.end_commands()
                 report(use.__name__, started, reason)
+            for use in own:
+                started, reason = time.monotonic(), ""
+                try:
+                    use(sides[0])
+                except Failure as failure:
+                    reason = str(failure)
+                report(use.__name__, started, reason)
         finally:
             for side in sides:
                 side.close()
-    total = len(COMMANDS)
+    total = len(COMMANDS) + len(own)
     if os.path.basename(command[0]) != "nats-server":
         total += 1
         report("exceptions_are_needed", time.monotonic(), "; ".join(comparison.not_needed()))

@@ -12,6 +12,7 @@ package main
 import (
 	"fmt"
 	"os"
+	"path/filepath"
 	"strings"
 	"time"
 )
@@ -65,6 +66,11 @@ var behaviours = []behaviour{
 	{"auth_callout", authCallout},
 }
 
+// trunklineBehaviours use what nats-server does not have.
+var trunklineBehaviours = []behaviour{
+	{"order_by_key", orderByKey},
+}
+
 // failure is why a behaviour failed: the server, or the client talking to it, did something else
 // than promised.
 type failure string
@@ -85,6 +91,9 @@ func main() {
 	if len(command) == 0 {
 		fmt.Fprintln(os.Stderr, "usage: suite [--streaming] SERVER_BINARY [server flags...]")
 		os.Exit(2)
+	}
+	if suite == "go" && filepath.Base(command[0]) != "nats-server" {
+		behaviours = append(behaviours, trunklineBehaviours...)
 	}
 	failed := 0
 	for _, behaviour := range behaviours {

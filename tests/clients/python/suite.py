@@ -39,6 +39,7 @@ from jetstream import (
     stream_limits,
     streams,
 )
+from key_order import order_by_key
 
 BEHAVIOUR_SECONDS_MAX = 30
 FLOW_MESSAGES = 100_000
@@ -452,6 +453,8 @@ BEHAVIOURS = [
     object_store,
     stored_and_killed,
 ]
+# These use what nats-server does not have.
+ONLY_TRUNKLINE = [order_by_key]
 
 
 async def run(behaviour, command):
@@ -489,4 +492,5 @@ async def main(command, name, behaviours):
 if __name__ == "__main__":
     if len(sys.argv) < 2:
         sys.exit(__doc__)
-    sys.exit(asyncio.run(main(sys.argv[1:], "python", BEHAVIOURS)))
+    own = [] if os.path.basename(sys.argv[1]) == "nats-server" else ONLY_TRUNKLINE
+    sys.exit(asyncio.run(main(sys.argv[1:], "python", BEHAVIOURS + own)))
