@@ -31,6 +31,7 @@ PAGES = [
     "docs/concepts/choosing.md",
     "docs/building/requests.md",
     "docs/building/work-queues.md",
+    "docs/building/order-by-key.md",
     "docs/building/key-value.md",
     "docs/building/exactly-once.md",
 ]
@@ -40,8 +41,8 @@ RUN_COMMAND = re.compile(r"^ *cargo run .*? -- ([^#\n]*)", re.MULTILINE)
 READY = r"Listening for client connections on 127\.0\.0\.1:(\d+).*Server is ready"
 PRINTED_ADDRESS = "nats://127.0.0.1:4222"
 PRINTED_MONITORING_PORT = "8222"
-# nats-server ignores this metadata, so a program that has it would wait for letters in vain.
-ONLY_TRUNKLINE = "trunkline.dead_letter_subject"
+# nats-server ignores the metadata that begins with this, so a program that has it would fail there.
+ONLY_TRUNKLINE = '"trunkline.'
 
 
 @dataclass(frozen=True)
@@ -135,7 +136,7 @@ def main() -> int:
             continue
         for program in programs:
             if binary.name.startswith("nats-server") and ONLY_TRUNKLINE in program.code:
-                print(f"skip {program.place}: nats-server has no dead letters")
+                print(f"skip {program.place}: nats-server ignores its metadata")
             else:
                 results.append(report(program.place, faults_of(program, str(binary))))
     if not arguments.pages:
