@@ -4,8 +4,8 @@
 //! version | kind | group, the sender's server, the sender, the receiver | the rest, by its kind
 //! ```
 
-use super::Peer;
 use super::window::{NUMBER_MAX, read_entries_with};
+use super::{Peer, ReadIndex};
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use trunkline_base::codec::{Put, Take};
@@ -34,6 +34,16 @@ pub enum Body {
     Invite,
     /// A step of the copy with this number.
     Copy(u64, CopyStep),
+    /// The sender is in this term, and asks its leader for the read index.
+    ReadQuestion {
+        round: u64,
+        term: u64,
+    },
+    /// The answer of the leader of this term.
+    ReadAnswer {
+        answer: ReadIndex,
+        term: u64,
+    },
 }
 
 #[derive(Clone, Debug)]
@@ -71,6 +81,8 @@ const OFFER: u8 = 19;
 const ACCEPT: u8 = 20;
 const PIECE: u8 = 21;
 const TAKEN: u8 = 22;
+const READ_QUESTION: u8 = 23;
+const READ_ANSWER: u8 = 24;
 
 /// Bytes of the context of a message: the number of a read, or the library's word for a transfer.
 const CONTEXT_BYTES_MAX: usize = 32;
@@ -104,6 +116,8 @@ impl Frame {
             Body::Copy(_, CopyStep::Accept { .. }) => ACCEPT,
             Body::Copy(_, CopyStep::Piece { .. }) => PIECE,
             Body::Copy(_, CopyStep::Taken(_)) => TAKEN,
+            Body::ReadQuestion { .. } => READ_QUESTION,
+            Body::ReadAnswer { .. } => READ_ANSWER,
         };
         out.extend([VERSION, kind]);
         out.numbers(&[self.group, self.peer.0, self.from, self.to]);
@@ -134,6 +148,8 @@ impl Frame {
                 put(out, bytes);
             }
             Body::Copy(copy, CopyStep::Taken(pieces)) => out.numbers(&[copy, pieces]),
+            Body::ReadQuestion { round, term } => out.numbers(&[round, term]),
+            Body::ReadAnswer { answer, term } => out.numbers(&[answer.round, answer.index, term]),
         }
         Some(())
     }
@@ -189,6 +205,17 @@ impl Frame {
             TAKEN => {
                 let [copy, pieces] = rest.numbers()?;
                 Body::Copy(copy, CopyStep::Taken(pieces))
+            }
+            READ_QUESTION => {
+                let [round, term] = rest.numbers()?;
+                Body::ReadQuestion { round, term }
+            }
+            READ_ANSWER => {
+                let [round, index, term] = rest.numbers()?;
+                // The library takes the term 0 for that of each entry that it does not have.
+                (term > 0).then_some(())?;
+                let answer = ReadIndex { round, index };
+                Body::ReadAnswer { answer, term }
             }
             kind => Body::Raft(message(
                 *MESSAGES.get(usize::from(kind))?,

@@ -9,6 +9,7 @@
 use super::budget::Share;
 use super::commit_notice::CommitNotice;
 use super::proposal::entries_of;
+use super::read_index::Rounds;
 use super::timing::Timing;
 use super::window::{PART, Window, members_in};
 use super::{Body, Frame, Members, Peer, Proposal, RaftLog, Saved};
@@ -48,6 +49,8 @@ pub struct Group {
     restoring: Option<u64>,
     /// The last read that was asked for, and the last one that a majority has confirmed.
     reads: (u64, u64),
+    /// `None` until a member has asked for a read index.
+    pub(super) rounds: Option<Box<Rounds>>,
     /// Members that ask to join, for the leader.
     pub(super) joining: Vec<(Peer, u64)>,
     pub(super) timing: Timing,
@@ -144,6 +147,7 @@ impl Group {
             restored: Members::default(),
             restoring: None,
             reads: (0, 0),
+            rounds: None,
             joining: Vec::new(),
             timing: Timing::new(seed),
             share: Share::default(),
@@ -333,6 +337,8 @@ impl Group {
             Body::Join => self.hear_join(frame.peer, frame.from, now),
             Body::Invite if self.leader().is_none() => self.send_to(frame.peer, 0, Body::Join),
             Body::Invite => {}
+            Body::ReadQuestion { round, term } => self.take_question(frame.from, term, round),
+            Body::ReadAnswer { answer, term } => self.take_answer(frame.from, answer, term),
             Body::Copy(..) => return Some(frame),
         }
         None

@@ -10,6 +10,7 @@
 //! | `backlog` | whether a leader's entries still move on narrow links |
 //! | `elections` | keeps members from spoiling each other's elections |
 //! | `commit_notice` | when a leader tells its followers of a commit |
+//! | `read_index` | how far a member must have applied before it answers a read |
 //! | `repeats` | responses that tell a leader nothing new |
 //! | `reshaping` | the leader's steps towards other members |
 //! | `budget` | the memory of all groups of a server, and when a follower takes no entries |
@@ -43,6 +44,7 @@ mod patience;
 mod peers;
 mod proposal;
 mod raft_log;
+mod read_index;
 mod repeats;
 pub mod replica;
 mod reshaping;
@@ -57,6 +59,7 @@ pub use members::{Member, Members};
 pub use peers::{Peer, Peers, Presence};
 pub use proposal::Proposal;
 pub use raft_log::{RaftLog, Saved};
+pub use read_index::ReadIndex;
 pub use reshaping::{Reshaped, voters_needed};
 pub use signs::{Signs, SignsOfLife};
 

@@ -156,6 +156,11 @@ fn a_frame_is_read_as_it_was_written() {
         Body::Copy(1, piece(false)),
         Body::Copy(1, piece(true)),
         Body::Copy(1, CopyStep::Taken(200)),
+        Body::ReadQuestion { round: 9, term: 4 },
+        Body::ReadAnswer {
+            answer: ReadIndex { round: 9, index: 3 },
+            term: 4,
+        },
     ];
     let bodies = kinds.map(|kind| Body::Raft(full(kind)));
     for written in bodies.into_iter().chain(others).map(frame) {

@@ -15,7 +15,7 @@ use trunkline_base::rng::Rng;
 
 #[derive(Debug)]
 pub(super) struct Timing {
-    rng: Rng,
+    pub(super) rng: Rng,
     pub(super) is_resting: bool,
     tick_at: Now,
     /// Ticks of a leader since something has happened.

@@ -140,6 +140,7 @@ impl Channel {
             // An append behind the last heartbeat would wake the follower for good.
             Body::Raft(_) | Body::Rest(_) => Some(&mut self.entries).filter(|it| it.has(to)),
             Body::Join | Body::Invite | Body::Copy(..) => None,
+            Body::ReadQuestion { .. } | Body::ReadAnswer { .. } => None,
         };
         if let Some(queue) = queue {
             let is_queued = queue.push(to, frame);

@@ -1,0 +1,297 @@
+//! The read index: how far a member must have applied before it answers a read. *Hot path* of
+//! consistent reads.
+//!
+//! A member asks its leader in numbered *rounds*. The leader answers with its commit index, once it
+//! knows that a majority was still in its term after the round began. A question proves that for
+//! its sender. So where the sender and the leader are a majority, as in a group of three, the
+//! answer leaves at once, and a round takes one round trip. All other questions wait for a
+//! [read](Group::read), also the leader's own. One read serves all questions that came before it.
+//!
+//! Invariant: the index of a round covers every entry that was committed before the round began.
+//! No clock has a part in that.
+//!
+//! A leader of an earlier release drops the questions.
+
+use super::{Body, Group, Peers};
+use raft::INVALID_ID;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+
+/// The rounds of a member, and at a leader the questions of all members.
+#[derive(Debug, Default)]
+pub(super) struct Rounds {
+    /// The number of the last round. The first one is random, so that a late answer from before a
+    /// restart fits none.
+    begun: u64,
+    /// The term and the leader of that round, and when another one begins if it has no answer.
+    asked: (u64, u64),
+    repeat_at: Now,
+    answered: ReadIndex,
+    /// The questions that wait for the read under way, and the number and the term of that read.
+    confirming: Vec<Question>,
+    read: (u64, u64),
+    /// The questions that have come since. Each member has one at most.
+    queued: Vec<Question>,
+}
+
+/// The answer to a round. It also holds for all earlier rounds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReadIndex {
+    pub round: u64,
+    pub index: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Question {
+    member: u64,
+    round: u64,
+}
+
+/// A question or its answer may be lost. A late answer still counts.
+const REPEAT_AFTER: Duration = Duration::from_millis(200);
+
+impl Group {
+    /// Begins a round and returns its number, unless a round is under way or no leader is known.
+    /// [`Group::answer_questions`] must follow.
+    pub fn ask_for_read_index(&mut self, now: Now) -> Option<u64> {
+        if self.next_round_at() > now {
+            return None;
+        }
+        let (term, leader) = (self.term(), self.node.raft.leader_id);
+        let own = self.rounds();
+        own.begun += 1;
+        (own.asked, own.repeat_at) = ((term, leader), now.after(REPEAT_AFTER));
+        let round = own.begun;
+        match self.is_leader() {
+            true => self.take_question(leader, term, round),
+            false => self.send(leader, Body::ReadQuestion { round, term }),
+        }
+        Some(round)
+    }
+
+    /// When [`Group::ask_for_read_index`] begins a round, if no frame comes first.
+    pub fn next_round_at(&self) -> Now {
+        let asked = (self.term(), self.node.raft.leader_id);
+        match &self.rounds {
+            _ if asked.1 == INVALID_ID => Now::NEVER,
+            Some(own) if own.answered.round < own.begun && own.asked == asked => own.repeat_at,
+            _ => Now::ZERO,
+        }
+    }
+
+    /// The last answer that this member has got.
+    pub fn read_index(&self) -> ReadIndex {
+        let own = self.rounds.as_ref();
+        own.map(|own| own.answered).unwrap_or_default()
+    }
+
+    /// Whether no round can end for now: too few voters are up, and no other member leads.
+    pub fn lacks_majority(&self, known_peers: &Peers) -> bool {
+        (self.is_leader() || self.leader().is_none())
+            && !self.is_majority(|voter| known_peers.is_up(voter.peer))
+    }
+
+    /// Answers the questions whose read is confirmed, and begins the read for the next ones. The
+    /// owner calls it each time before it empties the outbox.
+    #[inline]
+    pub fn answer_questions(&mut self, now: Now) {
+        let own = self.rounds.as_ref();
+        if own.is_some_and(|own| !own.confirming.is_empty() || !own.queued.is_empty()) {
+            self.run_questions(now);
+        }
+    }
+
+    fn run_questions(&mut self, now: Now) {
+        let (term, is_leader) = (self.term(), self.is_leader());
+        let own = self.rounds();
+        // The library forgets its reads with the lead. Their members ask again.
+        if !is_leader || own.read.1 != term {
+            own.confirming.clear();
+        }
+        if !is_leader {
+            return own.queued.clear();
+        }
+        self.answer_confirmed();
+        let has_committed = self.node.raft.commit_to_current_term();
+        let own = self.rounds();
+        if has_committed && own.confirming.is_empty() && !own.queued.is_empty() {
+            std::mem::swap(&mut own.confirming, &mut own.queued);
+            let read = self.read(now);
+            self.rounds().read = (read, term);
+            self.advance(now);
+            // A group of one has confirmed the read at once.
+            self.answer_confirmed();
+        }
+    }
+
+    fn answer_confirmed(&mut self) {
+        if self.confirmed_read() >= self.rounds().read.0 {
+            while let Some(question) = self.rounds().confirming.pop() {
+                self.answer(question);
+            }
+        }
+    }
+
+    /// Takes the question of a member that was in `term` when its round began.
+    pub(super) fn take_question(&mut self, member: u64, term: u64, round: u64) {
+        if !self.is_leader() || self.members().get(member).is_none() {
+            return;
+        }
+        let (question, me) = (Question { member, round }, self.identity().member);
+        if term == self.term()
+            && self.node.raft.commit_to_current_term()
+            && self.is_majority(|voter| voter.id == me || voter.id == member)
+        {
+            return self.answer(question);
+        }
+        let queued = &mut self.rounds().queued;
+        queued.retain(|other| other.member != member);
+        queued.push(question);
+    }
+
+    fn answer(&mut self, Question { member, round }: Question) {
+        let (index, term) = (self.committed(), self.term());
+        let answer = ReadIndex { round, index };
+        match member == self.identity().member {
+            true => self.note_answer(answer),
+            false => self.send(member, Body::ReadAnswer { answer, term }),
+        }
+    }
+
+    /// Takes the answer of a leader. The entry at its index has this term.
+    pub(super) fn take_answer(&mut self, from: u64, answer: ReadIndex, term: u64) {
+        let raft = &mut self.node.raft;
+        if raft.leader_id == from && raft.term == term {
+            // A busy leader would name the commit only with its next entry.
+            raft.raft_log.maybe_commit(answer.index, term);
+        }
+        self.note_answer(answer);
+    }
+
+    fn note_answer(&mut self, answer: ReadIndex) {
+        if let Some(own) = &mut self.rounds
+            && (own.answered.round + 1..=own.begun).contains(&answer.round)
+        {
+            own.answered = answer;
+        }
+    }
+
+    fn rounds(&mut self) -> &mut Rounds {
+        self.rounds.get_or_insert_with(|| {
+            let round = self.timing.rng.next_u64() >> 2;
+            Box::new(Rounds {
+                begun: round,
+                answered: ReadIndex { round, index: 0 },
+                ..Rounds::default()
+            })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Frame, Identity, Member, Members, Peer};
+
+    const NOW: Now = Now::ZERO;
+
+    fn member(id: u64, count: u64, seed: u64) -> Group {
+        let voter = |id| Member {
+            id,
+            peer: Peer(id),
+            is_voter: true,
+        };
+        let identity = Identity {
+            cluster: 1,
+            group: 1,
+            member: id,
+        };
+        let members = Members((1..=count).map(voter).collect());
+        Group::new(identity, Peer(id), members, None, seed)
+    }
+
+    /// A group whose first member leads.
+    fn group_of(count: u64) -> Vec<Group> {
+        let mut all: Vec<Group> = (1..=count).map(|id| member(id, count, id)).collect();
+        all[0].begin_alone(NOW);
+        talk(&mut all, &[1, 2, 3, 4, 5]);
+        assert!(all[0].can_propose());
+        all
+    }
+
+    fn frames_of(group: &mut Group) -> Vec<Frame> {
+        group.advance(NOW);
+        group.answer_questions(NOW);
+        group.outbox.drain(..).map(|(_, frame)| frame).collect()
+    }
+
+    /// Lets the members with these ids talk until they are silent. Returns how many frames pass.
+    fn talk(all: &mut [Group], ids: &[u64]) -> usize {
+        let mut count = 0;
+        loop {
+            let frames: Vec<Frame> = all.iter_mut().flat_map(frames_of).collect();
+            if frames.is_empty() {
+                return count;
+            }
+            for frame in frames {
+                if ids.contains(&frame.from) && ids.contains(&frame.to) {
+                    let bytes = frame.write().expect("it crosses the network");
+                    let receiver = &mut all[usize::try_from(frame.to).unwrap() - 1];
+                    receiver.take(Frame::read(&bytes).expect("a frame"), NOW);
+                    count += 1;
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_follower_of_three_needs_one_round_trip() {
+        let mut all = group_of(3);
+        let index = all[0].propose(b"put", NOW);
+        talk(&mut all, &[1, 3]);
+        let round = all[1].ask_for_read_index(NOW).expect("a round");
+        assert_eq!(all[1].ask_for_read_index(NOW), None, "one at a time");
+        assert_eq!(talk(&mut all, &[1, 2]), 2);
+        assert_eq!(all[1].read_index(), ReadIndex { round, index });
+        assert!(all[1].committed() < index, "it lacks that entry");
+    }
+
+    #[test]
+    fn other_rounds_end_only_when_a_majority_has_confirmed_the_lead() {
+        for (count, asker, few) in [(3, 0, &[1][..]), (5, 0, &[1, 2]), (5, 1, &[1, 2])] {
+            let mut all = group_of(count);
+            let round = all[asker].ask_for_read_index(NOW).expect("a round");
+            talk(&mut all, few);
+            assert!(all[asker].read_index().round < round);
+            all[0].look_around(NOW);
+            talk(&mut all, &[1, 2, 3]);
+            let index = all[0].committed();
+            assert_eq!(all[asker].read_index(), ReadIndex { round, index });
+        }
+    }
+
+    #[test]
+    fn a_deposed_leader_takes_no_question_of_a_later_term_for_a_confirmation() {
+        let mut all = group_of(3);
+        let later = all[0].term() + 1;
+        all[0].take_question(2, later, 7);
+        let frames = frames_of(&mut all[0]);
+        assert!(frames.iter().all(|it| matches!(it.body, Body::Raft(_))));
+    }
+
+    #[test]
+    fn a_lost_question_is_repeated_and_an_answer_from_before_a_restart_does_not_count() {
+        let mut all = group_of(3);
+        let lost = all[1].ask_for_read_index(NOW).expect("a round");
+        talk(&mut all, &[]);
+        let again = all[1].next_round_at();
+        assert_eq!(all[1].ask_for_read_index(again), Some(lost + 1));
+
+        let (index, term) = (all[0].committed(), all[0].term());
+        all[1] = member(2, 3, 99);
+        all[1].node.raft.become_follower(term, 1);
+        let round = all[1].ask_for_read_index(NOW).expect("a round");
+        all[1].take_answer(1, ReadIndex { round: lost, index }, term);
+        assert!(all[1].read_index().round < round);
+    }
+}
