@@ -43,6 +43,7 @@ use trunkline_disk::directory::{self, StoreDirectory};
 use trunkline_disk::offline::copying::{EachMessage, Failure, Tally, failure, random};
 use trunkline_disk::offline::staging::{self, Fingerprint, STORE, Staging};
 use trunkline_disk::streaming_files::{self, is_streaming_store};
+use trunkline_jetstream::config::{CONSISTENT_READS_KEY, consistent_reads};
 use trunkline_jetstream::portable::PortableStream;
 use trunkline_log::{NewMessage, Sequence};
 use trunkline_os::machine::capacity;
@@ -483,6 +484,12 @@ impl Transfer {
             return Ok((0, findings.lines(format!("{entry}: left out"))));
         };
         let (account, stream) = (&entry.account, reader.stream());
+        if self.is_export && consistent_reads(&stream.config) == Some(true) {
+            findings.notes.push(format!(
+                "WARNING: nats-server ignores {CONSISTENT_READS_KEY}. Its replicas and mirrors may \
+                 answer direct gets with old values"
+            ));
+        }
         let mut writer: Option<Box<dyn Writer>> = match target {
             Some(Store::Own(store)) => Some(Box::new(store.create(account, stream)?)),
             Some(Store::Nats(root)) => {

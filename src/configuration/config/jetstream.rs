@@ -52,6 +52,8 @@ pub struct Jetstream {
     pub max_ha_assets: i64,
     /// Whether requests with unknown fields are refused.
     pub strict: bool,
+    /// Whether direct gets are consistent, unless their stream or its account says otherwise.
+    pub consistent_reads: bool,
     /// Limits of each stream and consumer. Zero means none.
     pub max_ack_pending: i64,
     pub max_request_batch: i64,
@@ -306,6 +308,7 @@ impl Default for Jetstream {
             unreachable_timeout: Duration::from_secs(1),
             max_ha_assets: 0,
             strict: true,
+            consistent_reads: false,
             max_ack_pending: 0,
             max_request_batch: 0,
             duplicate_window: Duration::ZERO,

@@ -19,6 +19,10 @@ pub struct JetstreamLimits {
     pub is_tier: bool,
     #[serde(skip)]
     pub tiers: Tiers,
+    /// Whether direct gets are consistent, unless their stream says otherwise. `None`: as the
+    /// server says. Each server takes this from its own configuration.
+    #[serde(skip)]
+    pub consistent_reads: Option<bool>,
 }
 
 /// The limits of the tiers R1 to R5, where a token has them.
@@ -52,6 +56,7 @@ impl JetstreamLimits {
             max_bytes_required: false,
             is_tier: false,
             tiers: Tiers([None; TIERS]),
+            consistent_reads: None,
         }
     }
 
@@ -76,8 +81,8 @@ impl JetstreamLimits {
         Some(self.with_tier((*self.tiers.0.get(index)?)?))
     }
 
-    /// All of this value, for another server: `is_tier`, the limits, and then the number of
-    /// replicas and the limits of each tier.
+    /// All limits, for another server: `is_tier`, the limits, and then the number of replicas and
+    /// the limits of each tier.
     pub fn to_numbers(&self) -> Vec<i64> {
         let own = (i64::from(self.is_tier), Some(self.tier()));
         let mut numbers = Vec::new();

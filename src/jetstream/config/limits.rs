@@ -21,6 +21,8 @@ pub struct ServerLimits {
     /// Consumers of a stream, if neither the stream nor its account has a limit; -1 or zero: none.
     pub default_max_consumers: i64,
     pub batch: BatchLimits,
+    /// Whether direct gets are consistent, if neither the stream nor its account says.
+    pub consistent_reads: bool,
 }
 
 impl ServerLimits {

@@ -1,5 +1,6 @@
 //! The metadata that the server itself keeps with a configuration: `_nats.*`.
 
+use super::consistent_reads::IN_FORCE_KEY;
 use super::{PersistMode, StreamConfig};
 use std::collections::BTreeMap;
 
@@ -37,7 +38,14 @@ pub fn add_key_order(metadata: &mut BTreeMap<String, String>, pattern: &str, def
 
 /// Removes all of the server's metadata. Clients send back what they have got from an answer.
 pub(super) fn remove_own(metadata: &mut BTreeMap<String, String>) {
-    for name in [REQUIRED_LEVEL, VERSION, LEVEL, ORDER_BY, DEFERRED] {
+    for name in [
+        REQUIRED_LEVEL,
+        VERSION,
+        LEVEL,
+        ORDER_BY,
+        DEFERRED,
+        IN_FORCE_KEY,
+    ] {
         metadata.remove(name);
     }
 }

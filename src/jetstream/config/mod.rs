@@ -14,10 +14,12 @@
 //! | `transforms` | how a stream changes subjects, to store a message or to publish it again |
 //! | `metadata` | the metadata that the server itself keeps, under `_nats.*` |
 //! | `channel` | the mark of a stream that is a channel of NATS Streaming |
+//! | `consistent_reads` | the setting in the metadata that makes direct gets consistent |
 //! | `memory` | the memory that a configuration takes |
 
 pub mod channel;
 mod checks;
+mod consistent_reads;
 mod defaults;
 mod limits;
 mod memory;
@@ -32,6 +34,9 @@ use std::collections::BTreeMap;
 use trunkline_log::Storage as Store;
 
 pub use checks::{check, is_asset_name, overlap};
+pub use consistent_reads::{
+    CONSISTENT_READS_KEY, check_consistent_reads, consistent_reads, show_consistent_reads,
+};
 pub use limits::{AccountLimits, ServerLimits, check_reservation};
 pub use memory::memory_of;
 pub use metadata::{API_LEVEL, add_key_order, add_server, set_required_level};

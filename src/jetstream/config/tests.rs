@@ -9,6 +9,7 @@ const SERVER: ServerLimits = ServerLimits {
     max_ack_pending: 0,
     max_request_batch: 0,
     default_max_consumers: 0,
+    consistent_reads: false,
     batch: trunkline_configuration::config::jetstream::BatchLimits {
         max_inflight_per_stream: 0,
         max_inflight_total: 0,

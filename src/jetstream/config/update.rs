@@ -1,6 +1,6 @@
 //! What may change later, and when two configurations are the same.
 
-use super::{Discard, Retention, StreamConfig, metadata};
+use super::{Discard, Retention, StreamConfig, check_consistent_reads, metadata};
 use crate::errors::{ApiError, MIRROR_NOT_UPDATABLE, STREAM_INVALID_CONFIG};
 use crate::json::Nanos;
 
@@ -58,6 +58,7 @@ pub fn update(old: &StreamConfig, mut new: StreamConfig) -> Result<StreamConfig,
     {
         return Err(STREAM_INVALID_CONFIG.with(text));
     }
+    check_consistent_reads(Some(old), &new)?;
     // Without its mirror, it is promoted to an ordinary stream.
     if new.mirror.is_some() && new.mirror != old.mirror {
         return Err(MIRROR_NOT_UPDATABLE);

@@ -58,6 +58,8 @@ pub(super) struct Beat {
     pub(super) spreads_sessions: bool,
     /// It can run consumers that keep each key in order. Earlier versions cannot.
     pub(super) orders_keys: bool,
+    /// It knows consistent reads. Earlier versions answer direct gets from what they have.
+    pub(super) reads_consistently: bool,
     /// Earlier versions report none.
     pub(super) room: Option<RoomReport>,
 }

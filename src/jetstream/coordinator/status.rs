@@ -42,6 +42,7 @@ impl Coordinator {
             takes_definitions: true,
             spreads_sessions: true,
             orders_keys: true,
+            reads_consistently: true,
             room: Some(room),
             ..Beat::default()
         };

@@ -30,6 +30,8 @@ pub enum Limit {
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
     pub(super) counts: [u64; Limit::ALL.len()],
+    /// Consistent gets that no majority has confirmed in time.
+    pub(super) unconfirmed_gets: u64,
     /// Lines for the log, each once.
     pub(super) warnings: Vec<String>,
     /// Lines for the log that tell of no trouble.
@@ -92,7 +94,7 @@ impl Refusals {
 }
 
 /// The answer to a pull or a direct get for which there is no room.
-const TOO_MANY_REQUESTS: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
+pub(super) const TOO_MANY_REQUESTS: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
 
 impl HostContext {
     /// Notes `count` refusals of a stream with this storage.
@@ -225,7 +227,9 @@ impl StreamHost {
             Some((key, Role::Messages)) => key,
             Some((key, Role::DirectGets | Role::GetsOfOrigin)) => {
                 let open = self.streams[key].as_open();
-                return open.map_or(0, |open| open.stream.awaited_read_bytes());
+                let of_replica =
+                    (self.replicas.as_ref()).map_or(0, |all| all[key].awaited_read_bytes());
+                return open.map_or(0, |open| open.stream.awaited_read_bytes()) + of_replica;
             }
             Some((key, Role::Requested(StreamSubscription::Service(it))))
                 if it.traffic == Traffic::Publishes =>

@@ -1,6 +1,7 @@
 //! Gives a stream its direct gets, a run at a time. *Hot path.*
 
 use super::stream_host::StreamHost;
+use super::view::StreamView;
 use crate::consumer::Interest;
 use crate::stream::{Publication, Run};
 use trunkline_base::budget::price;
@@ -21,18 +22,31 @@ impl StreamHost {
         if (self.replicas.as_mut()).is_some_and(|all| all[key].put_off_read(&mut view, first)) {
             return;
         }
-        let time = view.context.responder.time;
-        let taken = view.slot.as_open_mut().and_then(|open| {
+        view.answer_gets(first, rest, clients);
+    }
+}
+
+impl StreamView<'_> {
+    /// The same for gets that need not wait for entries.
+    #[inline]
+    pub(super) fn answer_gets<'a>(
+        &mut self,
+        first: &Publication<'a>,
+        rest: &mut impl Run<'a>,
+        clients: &mut dyn Interest,
+    ) {
+        let time = self.context.responder.time;
+        let taken = self.slot.as_open_mut().and_then(|open| {
             let further = open.stream.get_run(first, rest, time)?;
             Some((further, open.stream.has_open_requests()))
         });
         let Some((further, must_run)) = taken else {
-            return view.request(first, None, clients);
+            return self.request(first, None, clients);
         };
-        view.slot.steps += (further * price::IN_RUN) as u64;
+        self.slot.steps += (further * price::IN_RUN) as u64;
         match must_run {
-            true => view.touch(),
-            false => view.count(),
+            true => self.touch(),
+            false => self.count(),
         }
     }
 }

@@ -48,6 +48,8 @@ pub struct StreamTotals {
     pub led_consumers: u64,
     /// Refusals since the start, in the order of [`Limit::ALL`].
     pub refused_at_limit: [u64; Limit::ALL.len()],
+    /// Consistent gets since the start that no majority has confirmed in time.
+    pub unconfirmed_gets: u64,
 }
 
 impl StreamTotals {
@@ -71,6 +73,7 @@ impl StreamTotals {
         self.led += other.led;
         self.replicated_consumers += other.replicated_consumers;
         self.led_consumers += other.led_consumers;
+        self.unconfirmed_gets += other.unconfirmed_gets;
         for (sum, count) in self.refused_at_limit.iter_mut().zip(other.refused_at_limit) {
             *sum += count;
         }
@@ -221,6 +224,7 @@ impl JetStreamAccount {
             moved_here: self.host.moves.came,
             moved_away: self.host.moves.left,
             refused_at_limit: self.host.context.refusals.counts,
+            unconfirmed_gets: self.host.context.refusals.unconfirmed_gets,
             ..StreamTotals::default()
         };
         if let Some(replicas) = &self.host.replicas {

@@ -7,6 +7,7 @@ use super::readers::{DirectGet, Get, Show, stream_info};
 use super::request::{TOO_MANY_REQUESTS, direct_request, refusal};
 use super::retention::{Delete, purge_for};
 use super::saved::{Created, config_of, consumer_of, progress, read};
+use super::sourcing::refusal_of_mirror;
 use super::{Request, Stream};
 use crate::api::{Call, ConsumerInfo, InfoRequest, Kind, StreamInfo};
 use crate::consumer::config::ConsumerConfig;
@@ -24,6 +25,12 @@ impl Stream {
             .is_too_busy_for(self.jobs.len(), request.reply.len() + request.body.len());
         if !request.call.is_of_asset() {
             self.core.log.confirm_lead();
+        }
+        if self.core.has_consistent_reads
+            && matches!(kind, Kind::ConsumerCreate | Kind::ConsumerReset)
+            && let Some(error) = refusal_of_mirror(request.headers)
+        {
+            return (self.core).refuse(request.reply, error, |error| refusal(&request.call, error));
         }
         let result =
             match kind {

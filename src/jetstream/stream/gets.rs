@@ -66,8 +66,7 @@ impl Stream {
     /// are held for it, as publishers are for writes, long before their gets would be refused.
     #[inline]
     pub fn awaited_read_bytes(&self) -> u64 {
-        const FEW_REQUESTS: usize = 512;
-        self.jobs.len().saturating_sub(FEW_REQUESTS) as u64 * GET_BYTES * GET_WEIGHT
+        read_bytes_of_gets(self.jobs.len())
     }
 
     /// The part of a direct get's subject before its key.
@@ -94,6 +93,13 @@ impl Stream {
             self.jobs.push(&mut self.core, job);
         }
     }
+}
+
+/// What so many waiting gets count for holding their clients.
+#[inline]
+pub(crate) fn read_bytes_of_gets(count: usize) -> u64 {
+    const FEW_REQUESTS: usize = 512;
+    count.saturating_sub(FEW_REQUESTS) as u64 * GET_BYTES * GET_WEIGHT
 }
 
 /// The subject that a direct get asks for, if the get is plain.

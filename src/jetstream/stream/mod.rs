@@ -83,7 +83,7 @@ use follower::Activity;
 use jobs::Jobs;
 use retention::Ageing;
 use service::{Service, ServiceRunner, Services};
-use sourcing::Sourcing;
+use sourcing::{Notices, Sourcing};
 use std::fmt::Debug;
 use std::sync::Arc;
 use timers::Schedules;
@@ -103,7 +103,7 @@ pub use consumers::Consumers;
 pub(crate) use disk::error_of_unwritten;
 pub use dispatcher::Dispatcher;
 pub use effects::{OutboundMessage, StreamEffect, StreamSubscription};
-pub(crate) use gets::GET_WEIGHT;
+pub(crate) use gets::{GET_WEIGHT, read_bytes_of_gets};
 pub use intake::Intake;
 pub use messages::{Outgoing, Publication, Run};
 pub use offline::{RepairedStates, States, UnloadedStream, is_readable};
@@ -129,6 +129,8 @@ pub struct Stream {
     watch: Option<Box<Watch>>,
     /// `None` if it has never had an origin.
     sourcing: Option<Box<Sourcing>>,
+    /// `None` unless it tells its mirrors about consistent reads.
+    notices: Option<Box<Notices>>,
     backups: Option<Box<Backups>>,
     /// `None` before its first dead letter.
     letter_inbox: Option<Box<LetterInbox>>,
@@ -166,6 +168,7 @@ impl Stream {
             activity: Activity::default(),
             watch: None,
             sourcing: None,
+            notices: None,
             backups: None,
             letter_inbox: None,
             service: None,
@@ -228,6 +231,13 @@ impl Stream {
     pub fn set_limits(&mut self, limits: AccountLimits, server: Arc<Server>) {
         self.core.account = limits;
         self.core.server = server;
+        self.core.review_reads();
+    }
+
+    /// Whether a direct get must return every message that was acknowledged before it began.
+    #[inline]
+    pub fn has_consistent_reads(&self) -> bool {
+        self.core.has_consistent_reads
     }
 
     pub fn config(&self) -> &StreamConfig {
@@ -353,6 +363,9 @@ impl Stream {
             .or(trimmed)
             .or(self.intake().publish_scheduled(quota));
         rest = rest.or(found).or(self.intake().publish_backlog(quota));
+        if self.core.has_consistent_reads || self.notices.is_some() {
+            rest = rest.or(Notices::run(&mut self.notices, &mut self.core));
+        }
         if trimmed != Rest::More {
             rest = rest.or(self.run_jobs());
         }

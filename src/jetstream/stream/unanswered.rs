@@ -172,14 +172,19 @@ impl Stream {
     }
 
     /// Nothing has been committed for a long time, and the stream still leads. Errors take the
-    /// place of the answers of the API, and with `is_total` of all others. The changes stay.
+    /// place of the answers of the API and of consistent gets, and with `is_total` of all others.
+    /// The changes stay.
     #[cold]
     pub fn give_up_answers(&mut self, is_total: bool, mut say: impl FnMut(Answer<'_>)) {
         let (durable, mut errors) = (self.core.log.durable(), Errors::new(&self.core.config.name));
+        let is_consistent = self.core.has_consistent_reads;
         self.core.replies.take_out(durable, |held| {
+            let is_status = held.answer.headers.starts_with(b"NATS/1.0 ");
             let is_over = match held.topic() {
                 Topic::Service | Topic::Republished => false,
                 Topic::Reply if held.answer.payload.starts_with(API_START) => true,
+                Topic::Reply if is_consistent && is_status => true,
+                Topic::Copy if is_consistent => true,
                 Topic::Reply | Topic::Copy | Topic::Confirmation => is_total,
             };
             if is_over {

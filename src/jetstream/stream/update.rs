@@ -50,6 +50,7 @@ impl Stream {
     /// Applies the configuration that has replaced `old`. The answer waits for the jobs.
     pub(super) fn follow_update(&mut self, old: &StreamConfig) {
         self.core.pin_index();
+        self.core.review_reads();
         self.feeds().follow_origins();
         self.feeds().review_added_sources(old);
         let new = &self.core.config;

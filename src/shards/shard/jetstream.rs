@@ -471,6 +471,7 @@ fn server_of(settings: &Settings) -> Option<Server> {
             max_request_batch: options.max_request_batch,
             default_max_consumers: options.default_max_consumers,
             batch: options.batch,
+            consistent_reads: options.consistent_reads,
         },
         max_payload: settings.payload_max,
         max_pending: settings.options.max_pending,

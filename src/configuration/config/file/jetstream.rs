@@ -93,6 +93,7 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
             "prev_encryption_key" => settings.keys.previous = secret(&part),
             "cipher" => settings.keys.cipher = cipher(reader, &part),
             "strict" => settings.strict = part.switch(),
+            "consistent_reads" => settings.consistent_reads = part.switch(),
             "limits" => server_limits(reader, part.map(), &mut settings),
             // Messages and requests wait in the outbox of the account's JetStream.
             "max_buffered_size"
@@ -179,6 +180,7 @@ fn limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> JetstreamLimits {
             "max_bytes_required" => limits.max_bytes_required = part.switch(),
             "memory_max_stream_bytes" => limits.memory_max_stream_bytes = integer(&part),
             "disk_max_stream_bytes" => limits.storage_max_stream_bytes = integer(&part),
+            "consistent_reads" => limits.consistent_reads = Some(part.switch()),
             _ => part.misshapen(),
         }
     }

@@ -254,6 +254,8 @@ pub static BLOCKS: &[Row] = &[
         "In `jetstream`: largest `max_bytes` of a memory stream, -1 for any").default("-1"),
     part(ACCOUNT, &["account_jetstream.disk_max_stream_bytes", "account_jetstream.store_max_stream_bytes"], SIZE,
         "In `jetstream`: largest `max_bytes` of a file stream, -1 for any").default("-1"),
+    part(ACCOUNT, &["account_jetstream.consistent_reads"], SWITCH,
+        "In `jetstream`: whether direct gets are consistent, unless the metadata of their stream says otherwise (default: as the server says)"),
     ignored(&["account_jetstream.cluster_traffic"], Expected::Text, "replication always uses the system account"),
 
     part(EXPORT, &["export.stream"], TEXT, "Subjects whose messages other accounts may receive"),
@@ -334,6 +336,8 @@ pub static BLOCKS: &[Row] = &[
     part(JETSTREAM, &["jetstream.unreachable_timeout"], SECONDS,
         "In a cluster: another server counts as down when its machine has acknowledged no packet for so long; at least 1s").default("1s")
         .seconds(SILENCE),
+    part(JETSTREAM, &["jetstream.consistent_reads"], SWITCH,
+        "Whether direct gets are consistent, unless their account or the metadata of their stream says otherwise. Give all servers of a cluster the same value").default("false"),
     part(JETSTREAM, &["jetstream.strict"], SWITCH, "Whether requests with unknown fields are refused").default("true").refused(),
     part(JETSTREAM, &["jetstream.limits"], MAP, "Limits of each stream and consumer: a map with the next keys"),
     part(JETSTREAM, &["jetstream_limits.max_ack_pending"], INTEGER,

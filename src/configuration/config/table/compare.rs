@@ -141,6 +141,10 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
             lines.push(format!("Reloaded: JetStream {name} = {}", GoDuration(new)));
         }
     }
+    if old.consistent_reads != new.consistent_reads {
+        let is_on = new.consistent_reads;
+        lines.push(format!("Reloaded: JetStream consistent_reads = {is_on}"));
+    }
     if old.keys.key != new.keys.key || old.keys.cipher != new.keys.cipher {
         return Err("config reload not supported for JetStreamKey and JetStreamCipher".to_owned());
     }

@@ -98,6 +98,17 @@ impl RoundContext<'_> {
             || servers.all(|(peer, record)| can(*peer) || record.is_removed && !known.is_up(*peer))
     }
 
+    /// The name of a member whose last beat was that of a release without consistent reads.
+    pub(super) fn server_without_consistent_reads(&self) -> Option<&str> {
+        let lacks = |peer: Peer| {
+            let beat = self.view.detector.last_beat(peer);
+            beat.is_some_and(|it| !it.reads_consistently)
+        };
+        let mut servers = self.catalog.servers.iter();
+        let found = servers.find(|(peer, record)| !record.is_removed && lacks(**peer));
+        found.map(|(_, record)| &*record.name)
+    }
+
     /// Whether a server is up, or has only just gone.
     pub(super) fn may_return(&self, server: Peer) -> bool {
         let silence = self.view.detector.silence(server, self.context.time.now);

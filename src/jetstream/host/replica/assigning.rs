@@ -327,6 +327,7 @@ impl Replicas {
                 .take()
                 .and_then(|mut it| it.group.raft_log.take());
             replica.reads.refuse_all(&mut context.responder);
+            replica.refuse_consistent_gets(context);
             for pull in replica.keep_answers(&mut streams.view(key, context)) {
                 context.end_pull(&pull);
             }

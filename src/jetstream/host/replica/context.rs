@@ -36,6 +36,8 @@ pub(in crate::host) struct ClusterContext {
     pub(super) tickets: Tickets,
     pub(super) receipts: Receipts,
     pub(super) accounts: Accounts,
+    /// Of the consistent gets that wait at its replicas.
+    pub(super) waiting_gets_bytes: usize,
 }
 
 impl ClusterContext {
@@ -55,6 +57,7 @@ impl ClusterContext {
             tickets: Tickets::default(),
             receipts: Receipts::default(),
             accounts: Accounts::default(),
+            waiting_gets_bytes: 0,
         }
     }
 }

@@ -19,6 +19,7 @@
 //! | `surveys` | answers for lists, which name a leader only when a majority has confirmed it |
 //! | `defining` | keeps the definitions of consumers in the catalog, and restores them |
 //! | `reading` | direct gets at a follower |
+//! | `consistent` | direct gets that wait for the read index |
 //! | `accounting` | what the account's streams hold, and what is left of its limits |
 //! | `room` | keeps a replica within the memory budget and the store of its server |
 //! | `moving` | takes a replica along when its stream moves to another shard |
@@ -31,6 +32,7 @@
 mod accounting;
 mod asking;
 mod assigning;
+mod consistent;
 mod context;
 mod defining;
 mod doubts;
@@ -104,6 +106,8 @@ pub(super) struct StreamReplica {
     /// It has been current, so it answers direct gets.
     has_caught_up: bool,
     reads: reading::Reads,
+    /// `None` while no such get waits.
+    consistent_gets: Option<Box<consistent::ConsistentGets>>,
     held_frames: Option<Box<moving::HeldFrames>>,
     /// Lists that wait until a majority has confirmed its lead, oldest first.
     surveys: VecDeque<surveys::Survey>,
@@ -166,6 +170,7 @@ impl StreamReplica {
             note_at: Now::ZERO,
             has_caught_up: false,
             reads: reading::Reads::default(),
+            consistent_gets: None,
             held_frames: None,
             surveys: VecDeque::new(),
             retirement: None,
@@ -240,6 +245,7 @@ impl StreamReplica {
                 view.context.scheduler.busy.add(view.key);
             }
         }
+        wake = wake.min(self.run_consistent_gets(view, clients));
         if let Some(replica) = self.member.as_mut().filter(|_| !self.is_abandoned) {
             let (cluster, number) = (view.context.cluster_mut(), self.assignment.number);
             wake = wake.min(replica.group.announce_commit(now));

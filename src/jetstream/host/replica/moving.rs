@@ -148,6 +148,7 @@ impl Replicas {
             view.context.cluster_mut(),
         );
         cluster.placed.push_back((id.0, false));
+        cluster.waiting_gets_bytes -= replica.waiting_gets_bytes();
         Box::new(Carried {
             replica,
             defined: cluster.defined.remove(&id.0),
@@ -179,8 +180,9 @@ impl Replicas {
         {
             member.group.look_around(now);
         }
-        self.insert(view.key, replica);
         let cluster = view.context.cluster_mut();
+        cluster.waiting_gets_bytes += replica.waiting_gets_bytes();
+        self.insert(view.key, replica);
         cluster.defined.extend(defined.map(|it| (id.0, it)));
         cluster.pending.put_first(requests);
         cluster.accounts.take_over(id, &mut counted, tally, now);

@@ -2,6 +2,7 @@
 //!
 //! A client hears of its write before the followers hear of the commit. But they have the entry by
 //! then, unless they are behind. So a get waits for the entries that have come before it.
+//! That promises nothing. `consistent` has the gets of streams that do.
 
 use super::StreamReplica;
 use crate::consumer::Interest;
@@ -55,10 +56,11 @@ impl StreamReplica {
         view: &mut StreamView<'_>,
         get: &Publication<'_>,
     ) -> bool {
-        let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
-        let open = slot
-            .as_open()
-            .filter(|it| it.stream.role() == Role::Following);
+        let (open, now) = (view.slot.as_open(), view.context.responder.time.now);
+        if open.is_some_and(|it| it.stream.has_consistent_reads()) {
+            return self.put_off_consistent_get(view, get);
+        }
+        let open = open.filter(|it| it.stream.role() == Role::Following);
         let Some(applied) = open.map(|it| it.stream.log().applied().index) else {
             return false;
         };

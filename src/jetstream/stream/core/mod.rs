@@ -38,7 +38,7 @@ use super::saved::Damage;
 use super::timers::{Lifetime, Timers};
 use crate::api::{self, Cluster, Server};
 use crate::capacity::{Shortage, Shortages};
-use crate::config::{AccountLimits, StreamConfig, memory_of};
+use crate::config::{AccountLimits, StreamConfig, consistent_reads, memory_of};
 use crate::consumer::Moment;
 use crate::errors::{self, ApiError, INSUFFICIENT_RESOURCES};
 use crate::json::Time;
@@ -72,6 +72,8 @@ pub(super) struct Core {
     /// For transforms, and for consumers without a name.
     pub(super) random: Secrets,
     pub(super) config: StreamConfig,
+    /// What the configuration, the account and the server say together about direct gets.
+    pub(super) has_consistent_reads: bool,
     /// What stands for it in the subjects of acks.
     pub(super) ack_tokens: Box<str>,
     /// The memory that it takes.
@@ -118,6 +120,7 @@ impl Core {
             config_bytes: memory_of(&config),
             allowance: u64::MAX,
             config,
+            has_consistent_reads: false,
             created,
             log,
             role: Role::Leading,
@@ -138,7 +141,14 @@ impl Core {
             shortages: Shortages::default(),
         };
         core.pin_index();
+        core.review_reads();
         core
+    }
+
+    /// Follows a change of the configuration, or of the defaults of the account and the server.
+    pub(super) fn review_reads(&mut self) {
+        let chosen = consistent_reads(&self.config).or(self.account.consistent_reads);
+        self.has_consistent_reads = chosen.unwrap_or(self.server.limits.consistent_reads);
     }
 
     /// Stores a message, and tells timers and consumers. [`Core::make_room`] must follow.

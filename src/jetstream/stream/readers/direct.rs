@@ -163,7 +163,10 @@ impl Reader<'_> {
         no_headers: bool,
         may_pass: impl FnOnce() -> bool,
     ) -> Rest {
-        if self.replies.has_no_room_for(self.log, sequence) {
+        if self
+            .replies
+            .has_no_room_for(self.log, self.awaited(sequence))
+        {
             return Rest::Reading;
         }
         match self.send(to, sequence, None, no_headers, None) {
@@ -172,11 +175,28 @@ impl Reader<'_> {
             Outcome::Damaged => self.inform(to, DAMAGED, b""),
             Outcome::Gone => match may_pass() {
                 true => return Rest::More,
-                false => self.inform(to, NOT_FOUND, b""),
+                false => self.tell_missing(to, NOT_FOUND),
             },
             Outcome::Sent(_) => {}
         }
         Rest::Idle
+    }
+
+    /// The sequence up to which all must be durable before a message may leave.
+    #[inline]
+    fn awaited(&self, sequence: Sequence) -> Sequence {
+        match self.awaits_all {
+            true => Sequence::MAX,
+            false => sequence,
+        }
+    }
+
+    /// Answers with a status that says that no message matches.
+    fn tell_missing(&mut self, to: &[u8], status: &[u8]) {
+        match self.awaits_all {
+            true => self.answer(to, status, b""),
+            false => self.inform(to, status, b""),
+        }
     }
 
     /// Rests in a search of the index, or ends the request if the index cannot be read.
@@ -203,7 +223,8 @@ impl Reader<'_> {
             return Outcome::Unreadable;
         }
         // The messages of a batch leave in order, and its end says what there is.
-        let is_alone = batch.is_none() && self.log.position_of(sequence) <= self.log.durable();
+        let is_alone =
+            batch.is_none() && self.log.position_of(self.awaited(sequence)) <= self.log.durable();
         let end = self.log.end();
         let found = match view {
             Some(view) => self.log.views().get(view, sequence),
@@ -300,7 +321,7 @@ impl Batch {
                     return stream.pause(to);
                 }
                 Found::End if self.sent.last == 0 => {
-                    stream.inform(to, NOT_FOUND, b"");
+                    stream.tell_missing(to, NOT_FOUND);
                     return Rest::Idle;
                 }
                 Found::End => return self.end(stream, to, pending),

@@ -2,7 +2,7 @@
 
 use super::get::filter;
 use crate::api::{self, Cluster, Info, InfoRequest, Kind, Lost, Page, StreamInfo, StreamState};
-use crate::config::add_server;
+use crate::config::{add_server, show_consistent_reads};
 use crate::errors::STREAM_INFO_MAX_SUBJECTS;
 use crate::json::Time;
 use crate::stream::Rest;
@@ -107,7 +107,7 @@ impl Show {
             }
             kind => {
                 let mut info = stream_info(stream, sourcing, stream.time.wall);
-                add_server(&mut info.config.metadata, &stream.server.version);
+                add_own_metadata(&mut info, stream);
                 if kind != Kind::StreamUpdate {
                     info.domain.clear();
                 }
@@ -124,7 +124,7 @@ impl Show {
 
     fn info(&mut self, stream: &Core, sourcing: Option<&Sourcing>) -> Info {
         let mut info = stream_info(stream, sourcing, stream.time.wall);
-        add_server(&mut info.config.metadata, &stream.server.version);
+        add_own_metadata(&mut info, stream);
         let cluster = info.cluster.get_or_insert_with(|| Cluster {
             leader: stream.server.name.clone(),
             ..Cluster::default()
@@ -212,6 +212,12 @@ impl Show {
         }
         false
     }
+}
+
+/// Adds what answers about one stream have, and lists do not.
+fn add_own_metadata(info: &mut StreamInfo, stream: &Core) {
+    add_server(&mut info.config.metadata, &stream.server.version);
+    show_consistent_reads(&mut info.config.metadata, stream.has_consistent_reads);
 }
 
 /// The stream as lists show it.

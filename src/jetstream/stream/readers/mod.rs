@@ -24,6 +24,9 @@ pub(super) struct Reader<'a> {
     log: &'a mut Log,
     replies: &'a mut Replies,
     expiry: Expiry,
+    /// It leads a stream with consistent reads. A removal that is never committed may hide a
+    /// message, so no direct get is answered before all changes so far are committed.
+    awaits_all: bool,
 }
 
 impl<'a> Reader<'a> {
@@ -31,6 +34,7 @@ impl<'a> Reader<'a> {
     pub(super) fn of(core: &'a mut Core) -> Reader<'a> {
         Reader {
             expiry: Expiry::of(core),
+            awaits_all: core.has_consistent_reads && core.log.is_leading(),
             name: &core.config.name,
             log: &mut core.log,
             replies: &mut core.replies,

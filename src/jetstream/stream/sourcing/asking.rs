@@ -4,6 +4,7 @@
 //! origin refuses the level of the API, and is asked again for less.
 
 use super::Sourcing;
+use super::consistent_origin::{ANSWERS_GETS, is_refusal_of_mirror};
 use super::feed::{Feed, Phase, Reading, Request};
 use super::history::Mark;
 use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
@@ -197,13 +198,16 @@ impl Sourcing {
             }
         };
         let mark = feed.mark_in(stream).map(Mark::header_line);
-        let mark = mark.unwrap_or_default();
+        let mut lines = mark.unwrap_or_default();
+        if feed.is_mirror && stream.config.mirror_direct && !feed.is_refused_gets {
+            lines += &format!("{ANSWERS_GETS}: true\r\n");
+        }
         let headers = match level {
             WITH_IDENTITY => format!(
-                "NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n{IDENTITY}: {}\r\n{mark}\r\n",
+                "NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n{IDENTITY}: {}\r\n{lines}\r\n",
                 feed.identity
             ),
-            WITH_SOURCING => format!("NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n{mark}\r\n"),
+            WITH_SOURCING => format!("NATS/1.0\r\nNats-Required-Api-Level: {level}\r\n{lines}\r\n"),
             _ => String::new(),
         };
         let (reply, mut attempts) = match open {
@@ -326,7 +330,11 @@ impl Sourcing {
         feed.answer_took = Duration::ZERO;
         let is = |other: ApiError| error.err_code == other.err_code;
         let is_another = is(errors::STREAM_IDENTITY_MISMATCH);
-        if is_another && feed.is_mirror {
+        if is_refusal_of_mirror(&error) && !feed.is_refused_gets {
+            (feed.has_consistent_origin, feed.is_refused_gets) = (true, true);
+            self.review_direct_gets(stream);
+            self.ask(stream, id, Some(level));
+        } else if is_another && feed.is_mirror {
             let error = feed.restart_failure();
             self.fail(stream, id, error);
         } else if is_another && (!feed.identity.is_empty() || feed.position > 0) {
@@ -404,6 +412,7 @@ impl Sourcing {
             stalled: None,
         }));
         (feed.error, feed.heard_at) = (None, Some(stream.time.now));
+        feed.has_consistent_origin = std::mem::take(&mut feed.is_refused_gets);
         self.effects.push_back(StreamEffect::Listen(
             StreamSubscription::Feed(id),
             Some(subject),

@@ -48,6 +48,9 @@ pub(super) struct Feed {
     pub(super) lag: u64,
     pub(super) heard_at: Option<Now>,
     pub(super) has_caught_up: bool,
+    pub(super) has_consistent_origin: bool,
+    /// Such an origin has refused it. Until it has a consumer, it asks as one that answers no gets.
+    pub(super) is_refused_gets: bool,
 }
 
 /// What the timer of a feed is for.
@@ -120,6 +123,8 @@ impl Feed {
             lag: 0,
             heard_at: None,
             has_caught_up: false,
+            has_consistent_origin: false,
+            is_refused_gets: false,
         }
     }
 

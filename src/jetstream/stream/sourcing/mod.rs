@@ -10,6 +10,7 @@
 //! | `asking` | the request for a consumer, and its answer |
 //! | `taking` | deliveries, heartbeats and flow control |
 //! | `silence` | how a slow link is told from a lost consumer |
+//! | `consistent_origin` | how a mirror learns that it must not answer for its origin |
 //! | `history` | how an origin is noticed that has started again empty |
 //! | `positions` | how far each source is, as a state of the log |
 //!
@@ -20,6 +21,7 @@
 //!   it is the ack for a work queue.
 
 mod asking;
+mod consistent_origin;
 mod feed;
 mod feeds;
 mod history;
@@ -44,6 +46,7 @@ use trunkline_base::clock::Now;
 use trunkline_log::{Log, Position};
 
 pub(super) use asking::{IDENTITY, SOURCE_PREFIX, identity_of};
+pub(super) use consistent_origin::{Notices, refusal_of_mirror};
 pub use feeds::Feeds;
 pub(super) use history::Mark;
 pub(super) use positions::{Learned, MARK_KEY, POSITIONS, are_positions};
@@ -64,6 +67,8 @@ pub(super) struct Sourcing {
     /// Answers to flow control, each with what must be durable first.
     acks: VecDeque<(Position, OutboundMessage)>,
     answers_for_origin: bool,
+    /// Whether the stream itself had consistent reads when that was decided.
+    had_consistent_reads: bool,
     /// For the headers of a message.
     headers: Vec<u8>,
 }
@@ -160,6 +165,9 @@ impl Sourcing {
                 self.wake_at(id, Now::ZERO);
             }
         }
+        if self.had_consistent_reads != intake.core.has_consistent_reads {
+            self.review_direct_gets(intake.core);
+        }
         let (rest, now) = (self.run_queues(intake, quota), intake.core.time.now);
         for _ in 0..WAKES_A_SLICE {
             let Some((_, id)) = self.wakes.first().copied().filter(|(at, _)| *at <= now) else {
@@ -243,14 +251,17 @@ impl Sourcing {
     }
 
     /// A mirror that has caught up once shares the direct gets of its origin. On a server alone
-    /// that gains nothing while the origin is there.
+    /// that gains nothing while the origin is there. A mirror is always behind, so it does not
+    /// answer if either of the two has consistent reads.
     fn review_direct_gets(&mut self, stream: &Core) {
-        let is_wanted = stream.config.mirror_direct && self.account.is_some();
+        self.had_consistent_reads = stream.has_consistent_reads;
+        let is_wanted =
+            stream.config.mirror_direct && !stream.has_consistent_reads && self.account.is_some();
         let mirror = self
             .feeds
             .values()
             .next()
-            .filter(|it| it.is_mirror && is_wanted);
+            .filter(|it| it.is_mirror && is_wanted && !it.has_consistent_origin);
         let helps = |it: &&Feed| {
             let is_apart = stream.revision > 0 || it.source.external.is_some();
             it.has_caught_up && is_apart || it.is_origin_gone()

@@ -54,6 +54,9 @@ impl Sourcing {
         message: &Publication<'_>,
         quota: &Quota,
     ) {
+        if message.reply.is_empty() && self.take_notice(intake.core, id, message.headers) {
+            return;
+        }
         let (mut feed, now) = (self.feed(id), intake.core.time.now);
         if feed.reading.is_none() {
             return;

@@ -218,6 +218,24 @@ fn the_timeouts_for_other_servers_are_at_least_a_second() {
 }
 
 #[test]
+fn the_server_and_accounts_have_a_default_for_consistent_reads() {
+    let of_server = |text| options(text).jetstream.expect("JetStream").consistent_reads;
+    assert!(!of_server("jetstream: true") && of_server("jetstream { consistent_reads: true }"));
+    for (block, expected) in [
+        (": enabled", None),
+        ("{ consistent_reads: true }", Some(true)),
+        ("{ consistent_reads: false }", Some(false)),
+    ] {
+        let options = options(&format!(
+            "jetstream: true, accounts {{ A {{ jetstream {block} }} }}"
+        ));
+        let account = options.accounts.iter().find(|it| it.name == "A");
+        let limits = account.and_then(|it| it.jetstream).expect("JetStream");
+        assert_eq!(limits.consistent_reads, expected);
+    }
+}
+
+#[test]
 fn a_cluster_needs_names_routes_and_a_system_account() {
     for (text, expected) in [
         (

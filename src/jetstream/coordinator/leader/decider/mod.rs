@@ -126,6 +126,25 @@ impl Decider<'_> {
         Ok(config)
     }
 
+    /// Refuses to turn consistent reads on while a server would ignore them.
+    fn check_servers_for_reads(
+        &self,
+        old: Option<&StreamConfig>,
+        new: &StreamConfig,
+    ) -> Result<(), ApiError> {
+        let is_on = |config: &StreamConfig| config::consistent_reads(config) == Some(true);
+        if is_on(new)
+            && !old.is_some_and(is_on)
+            && let Some(server) = self.round.server_without_consistent_reads()
+        {
+            return Err(errors::STREAM_INVALID_CONFIG.with(format_args!(
+                "{} needs a later release on the server {server}",
+                config::CONSISTENT_READS_KEY
+            )));
+        }
+        Ok(())
+    }
+
     fn create(
         &mut self,
         asked: &ClientRequest,
@@ -148,6 +167,7 @@ impl Decider<'_> {
                 false => Err(errors::STREAM_NAME_IN_USE),
             };
         }
+        self.check_servers_for_reads(None, &config)?;
         self.check_account(&asked.account, &config, &tier, &[])?;
         let wanted = self.round.placer().place(
             &config,
@@ -205,6 +225,7 @@ impl Decider<'_> {
             .cloned();
         let old = old.ok_or(errors::STREAM_NOT_FOUND)?;
         let config = config::update(&old.config, config)?;
+        self.check_servers_for_reads(Some(&old.config), &config)?;
         if !old
             .active
             .iter()

@@ -226,7 +226,7 @@ impl Lasts {
             self.found.pop_front();
         }
         if self.sent.last == 0 {
-            stream.inform(to, NO_RESULTS, b"");
+            stream.tell_missing(to, NO_RESULTS);
             return Rest::Idle;
         }
         let headers = format!(

@@ -236,6 +236,12 @@ pub(super) fn add_troubles(families: &mut Families, server_id: &str, totals: &St
         vec![server()],
         Value::Gauge(figure(totals.offline)),
     );
+    families.add(
+        "trunkline_store_unconfirmed_gets",
+        "Consistent gets that were refused, because no majority has confirmed them in time",
+        vec![server()],
+        Value::Count(totals.unconfirmed_gets),
+    );
     for (limit, count) in Limit::ALL.into_iter().zip(totals.refused_at_limit) {
         families.add(
             "trunkline_store_limit_refusals",

@@ -1,0 +1,236 @@
+//! The direct gets of a stream with consistent reads. *Hot path* of such streams.
+//!
+//! Each get waits for a round of its group that begins after the get has come. The round ends with
+//! the read index, and the replica answers when it has applied that far. One round serves all gets
+//! that wait. The gets stay in their queue when the lead changes, so a failover only delays them.
+//!
+//! Invariants
+//! - A get is answered from a log that has every change that was committed before the get came.
+//! - Each get leaves within [`WAIT_MAX`], with its answer or with an error.
+//! - The bytes of all queues of a host are in `ClusterContext::waiting_gets_bytes`.
+
+use super::{Stage, StreamReplica};
+use crate::consumer::Interest;
+use crate::host::backlog::QueuedMessage;
+use crate::host::context::HostContext;
+use crate::host::full::TOO_MANY_REQUESTS;
+use crate::host::view::StreamView;
+use crate::stream::{NO_RESPONDERS, Publication, read_bytes_of_gets};
+use std::collections::VecDeque;
+use std::time::Duration;
+use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
+use trunkline_consensus::{Group, Identity};
+
+/// The gets that wait at one replica. They are numbered from 0 as they come.
+#[derive(Debug, Default)]
+pub(super) struct ConsistentGets {
+    /// Each with the time at which it gets an error.
+    waiting: VecDeque<(Now, QueuedMessage)>,
+    bytes: usize,
+    /// The number of the first one that waits.
+    first: u64,
+    /// The member whose rounds they wait for.
+    member: Option<Identity>,
+    /// The rounds without an answer, and the read indexes of those with one. Each is for the gets
+    /// before the number beside it.
+    rounds: VecDeque<(u64, u64)>,
+    indexes: VecDeque<(u64, u64)>,
+}
+
+/// Not 503, which clients take for "no responders", and not 404, which is a missing key.
+const UNCONFIRMED: &[u8] = b"NATS/1.0 500 Read Not Confirmed By A Majority\r\n\r\n";
+
+/// It outlasts a short pause of a server, and ends before a client gives up.
+const WAIT_MAX: Duration = Duration::from_secs(4);
+/// The gets of one stream, and those of all streams of a host.
+const BYTES_MAX: usize = 4 << 20;
+const HOST_BYTES_MAX: usize = 32 << 20;
+const GETS_A_SLICE: usize = 256;
+
+impl ConsistentGets {
+    /// The number of the next get that comes.
+    fn end(&self) -> u64 {
+        self.first + self.waiting.len() as u64
+    }
+
+    fn need_round(&self) -> bool {
+        self.indexes.back().map_or(self.first, |(_, end)| *end) < self.end()
+    }
+
+    /// Takes the answers of the group, and asks it for the gets without one.
+    fn follow_rounds(&mut self, group: &mut Group, now: Now) {
+        if self.member != Some(group.identity()) {
+            self.forget_rounds();
+            self.member = Some(group.identity());
+        }
+        self.take_answer(group);
+        if self.need_round()
+            && let Some(round) = group.ask_for_read_index(now)
+        {
+            self.rounds.push_back((round, self.end()));
+            group.answer_questions(now);
+            self.take_answer(group);
+        }
+    }
+
+    fn take_answer(&mut self, group: &Group) {
+        let answer = group.read_index();
+        while let Some((round, end)) = self.rounds.front().copied()
+            && round <= answer.round
+        {
+            self.rounds.pop_front();
+            self.indexes.push_back((answer.index, end));
+        }
+    }
+
+    fn forget_rounds(&mut self) {
+        self.rounds.clear();
+        self.indexes.clear();
+    }
+
+    fn pop(&mut self) -> QueuedMessage {
+        let (_, get) = self.waiting.pop_front().expect("a get waits");
+        (self.first, self.bytes) = (self.first + 1, self.bytes - get.size());
+        for covering in [&mut self.rounds, &mut self.indexes] {
+            while covering.front().is_some_and(|(_, end)| *end <= self.first) {
+                covering.pop_front();
+            }
+        }
+        get
+    }
+}
+
+impl StreamReplica {
+    /// Takes a direct get of a stream with consistent reads. Returns `false` if the stream can
+    /// answer at once, because it has never had another replica.
+    pub(super) fn put_off_consistent_get(
+        &mut self,
+        view: &mut StreamView<'_>,
+        get: &Publication<'_>,
+    ) -> bool {
+        if matches!(self.stage, Stage::Alone) && self.assignment.group == 0 {
+            return false;
+        }
+        let (queued, now) = (QueuedMessage::new(get), view.context.responder.time.now);
+        let (size, own) = (queued.size(), self.waiting_gets_bytes());
+        let of_host = &mut view.context.cluster_mut().waiting_gets_bytes;
+        if own + size > BYTES_MAX || *of_host + size > HOST_BYTES_MAX {
+            view.note_backlog_refusals(1);
+            (view.context.responder).answer(get.reply, TOO_MANY_REQUESTS, b"");
+            return true;
+        }
+        *of_host += size;
+        let gets = self.consistent_gets.get_or_insert_default();
+        gets.bytes += size;
+        gets.waiting.push_back((now.after(WAIT_MAX), queued));
+        view.context.scheduler.busy.add(view.key);
+        true
+    }
+
+    pub(super) fn waiting_gets_bytes(&self) -> usize {
+        self.consistent_gets.as_ref().map_or(0, |gets| gets.bytes)
+    }
+
+    /// What the waiting gets count for holding the clients that send a burst of them.
+    #[inline]
+    pub(in crate::host) fn awaited_read_bytes(&self) -> u64 {
+        let gets = self.consistent_gets.as_ref();
+        gets.map_or(0, |gets| read_bytes_of_gets(gets.waiting.len()))
+    }
+
+    /// Does one slice of the gets that wait, before the frames of the group leave. Returns when it
+    /// has something to do, if no event comes first.
+    #[inline]
+    pub(super) fn run_consistent_gets(
+        &mut self,
+        view: &mut StreamView<'_>,
+        clients: &mut dyn Interest,
+    ) -> Now {
+        if let Some(replica) = self.member.as_mut().filter(|_| !self.is_abandoned) {
+            (replica.group).answer_questions(view.context.responder.time.now);
+        }
+        let Some(mut gets) = self.consistent_gets.take() else {
+            return Now::NEVER;
+        };
+        let wake = self.serve_gets(&mut gets, view, clients);
+        self.consistent_gets = Some(gets).filter(|gets| !gets.waiting.is_empty());
+        wake
+    }
+
+    fn serve_gets(
+        &mut self,
+        gets: &mut ConsistentGets,
+        view: &mut StreamView<'_>,
+        clients: &mut dyn Interest,
+    ) -> Now {
+        let now = view.context.responder.time.now;
+        let is_member = matches!(self.stage, Stage::Member) && !self.is_abandoned;
+        let (mut round_at, mut lacks_majority) = (Now::NEVER, false);
+        // Half a copy is no state that the stream ever had. Only a later index covers all of it.
+        match (self.member.as_mut()).filter(|it| is_member && !it.is_receiving()) {
+            Some(replica) => {
+                gets.follow_rounds(&mut replica.group, now);
+                round_at = replica.group.next_round_at();
+                lacks_majority = replica.group.lacks_majority(view.context.known_peers());
+            }
+            None => gets.forget_rounds(),
+        }
+        let reached = self.reached_index(view);
+        let slice = view.context.responder.meter.after(price::SLICE);
+        for _ in 0..GETS_A_SLICE {
+            let Some(&(until, _)) = gets.waiting.front() else {
+                return Now::NEVER;
+            };
+            let index = gets.indexes.front().map(|(index, _)| *index);
+            let is_ready = index.is_some_and(|index| Some(index) <= reached);
+            if !is_ready && !lacks_majority && until > now {
+                return match gets.need_round() {
+                    true => until.min(round_at),
+                    false => until,
+                };
+            }
+            let get = gets.pop();
+            view.context.cluster_mut().waiting_gets_bytes -= get.size();
+            view.context.responder.meter.count(price::STORED);
+            if is_ready {
+                view.answer_gets(&get.get(), &mut std::iter::empty(), clients);
+            } else {
+                view.context.refusals.unconfirmed_gets += 1;
+                (view.context.responder).answer(get.get().reply, UNCONFIRMED, b"");
+                // It is far behind, so it leaves the gets to the others until it is current.
+                if index.is_some() && !lacks_majority {
+                    self.has_caught_up = false;
+                    view.context.scheduler.busy.add(view.key);
+                }
+            }
+            if view.context.responder.meter.has_reached(slice) {
+                break;
+            }
+        }
+        view.context.scheduler.busy.add(view.key);
+        Now::NEVER
+    }
+
+    /// The index up to which the stream has all entries. `None` while it cannot answer.
+    fn reached_index(&self, view: &mut StreamView<'_>) -> Option<u64> {
+        let group = &self.member.as_ref()?.group;
+        let stream = view.slot.recovered_stream();
+        let log = stream.filter(|_| self.rollback.is_none())?.log();
+        if !log.is_leading() {
+            return Some(log.applied().index);
+        }
+        // A log that leads applies nothing, and so does not count the group's own entries.
+        (group.is_leader() && group.term() == self.lead.term).then(|| group.committed())
+    }
+
+    /// The replica ends. Clients take "no responders" neither for a value nor for a missing key.
+    pub(super) fn refuse_consistent_gets(&mut self, context: &mut HostContext) {
+        if let Some(gets) = self.consistent_gets.take() {
+            context.cluster_mut().waiting_gets_bytes -= gets.bytes;
+            for (_, get) in gets.waiting {
+                (context.responder).answer(get.get().reply, NO_RESPONDERS, b"");
+            }
+        }
+    }
+}
