@@ -92,6 +92,8 @@ fn replicas_keep_their_promises() {
             "acks",
             "swaps",
             "reads",
+            "consistent gets",
+            "unconfirmed gets",
             "confirmed acks",
             "elections",
             "copies",
@@ -169,6 +171,16 @@ fn message_ids_that_survive_a_rollback_are_noticed() {
 #[test]
 fn a_read_without_a_majority_is_noticed() {
     is_noticed(Mutant::NoReadIndex, &[Rule::Linearizable]);
+}
+
+#[test]
+fn a_direct_get_that_ignores_consistent_reads_is_noticed() {
+    is_noticed(Mutant::OrdinaryGets, &[Rule::ConsistentReads]);
+}
+
+#[test]
+fn a_read_index_that_no_leader_has_given_is_noticed() {
+    is_noticed(Mutant::OwnReadIndex, &[Rule::ConsistentReads]);
 }
 
 #[test]

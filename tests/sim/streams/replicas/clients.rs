@@ -27,6 +27,8 @@ pub(super) struct Clients {
     pub(super) answer: Option<Value>,
     /// Pulls are acknowledged without exception.
     pub(super) is_draining: bool,
+    /// The consistent gets that have had a message or a 404.
+    pub(super) consistent_answers: usize,
     pub(super) answers: Answers,
     pub(super) ledger: Ledger,
     pub(super) seen: Seen,
@@ -40,6 +42,10 @@ pub(super) enum Request {
     Swap(usize, u64, u64),
     Get(usize, u64),
     DirectGet(char),
+    /// A direct get of a key, with its newest sequence that is known.
+    ConsistentGet(usize, u64),
+    /// A direct get of a message of `S` that is known to be stored.
+    KnownMessage(u64),
     Pull,
     Ack(u64),
     Remove(u64),
@@ -65,7 +71,7 @@ pub(super) fn config_of_s(plan: &Plan, replicas: usize) -> Value {
         "name": "S", "subjects": ["s.>"], "num_replicas": replicas, "allow_direct": true,
         "storage": if plan.in_memory { "memory" } else { "file" },
         "retention": if plan.is_work_queue { "workqueue" } else { "limits" },
-        "duplicate_window": 3_600_000_000_000_u64,
+        "duplicate_window": 3_600_000_000_000_u64, "metadata": plan.metadata(),
     })
 }
 
@@ -105,6 +111,7 @@ impl Clients {
             scratch: (0, false),
             answer: None,
             is_draining: false,
+            consistent_answers: 0,
             answers: Answers::default(),
             ledger: Ledger::default(),
             seen: Seen::default(),
@@ -217,6 +224,14 @@ impl Clients {
                     &value,
                 );
             }
+            58..70 if self.plan.has_consistent_reads => self.get_directly(cluster, key),
+            70..74 if self.plan.has_consistent_reads && last > 0 => self.send(
+                cluster,
+                Request::KnownMessage(last),
+                "$JS.API.DIRECT.GET.S",
+                "",
+                &json!({"seq": last}).to_string(),
+            ),
             52..66 => self.get(cluster, key),
             66..70 => self.send(
                 cluster,
@@ -279,6 +294,23 @@ impl Clients {
             "",
             &body,
         );
+    }
+
+    /// Asks for the last message of a key in one of the forms of a direct get. The first answer
+    /// counts, so the end of a batch is ignored.
+    pub(super) fn get_directly(&mut self, cluster: &mut Cluster, key: usize) {
+        let (name, floor) = (format!("k.{key}"), self.ledger.newest[key]);
+        let body = match cluster.rngs.workload.below(5) {
+            0 => json!({"last_by_subj": name}).to_string(),
+            1 => json!({"multi_last": [name]}).to_string(),
+            _ => String::new(),
+        };
+        let subject = match body.is_empty() {
+            true => format!("$JS.API.DIRECT.GET.K.{name}"),
+            false => "$JS.API.DIRECT.GET.K".to_owned(),
+        };
+        let request = Request::ConsistentGet(key, floor);
+        self.send(cluster, request, &subject, "", &body);
     }
 
     pub(super) fn pull(&mut self, cluster: &mut Cluster) {
@@ -437,6 +469,9 @@ impl Clients {
             }
             _ => self.answers.hear(number, &head, &answer)?,
         }
+        if head.starts_with("NATS/1.0 500 Read Not Confirmed") {
+            self.seen.count("unconfirmed gets");
+        }
         let Some((request, ..)) = self.waiting.remove(&number) else {
             return Ok(());
         };
@@ -445,9 +480,24 @@ impl Clients {
                 .find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok())
         };
         let is_status = head.starts_with("NATS/1.0 ");
+        let is_missing = head.starts_with("NATS/1.0 404");
         match (request, header("Nats-Sequence: ")) {
             (Request::DirectGet(stream), Some(sequence)) => {
                 return self.ledger.see(stream, sequence, &body);
+            }
+            (Request::ConsistentGet(key, floor), sequence) if is_missing || sequence.is_some() => {
+                self.seen.count("consistent gets");
+                self.consistent_answers += 1;
+                if let Some(sequence) = sequence {
+                    self.ledger.see('K', sequence, &body)?;
+                }
+                return self.ledger.get(key, floor, sequence.unwrap_or(0));
+            }
+            (Request::KnownMessage(_), Some(sequence)) => {
+                return self.ledger.see('S', sequence, &body);
+            }
+            (Request::KnownMessage(sequence), None) if is_missing => {
+                return self.ledger.miss(&self.plan, sequence);
             }
             (Request::Ack(sequence), _) if !is_status => {
                 self.seen.count("confirmed acks");

@@ -106,7 +106,7 @@ impl Faults {
             Mutant::AckAtWritten | Mutant::UnwrittenVote | Mutant::EarlyCompaction => {
                 *pick(rng, &[0, 25, 50, 50])
             }
-            Mutant::NoReadIndex => {
+            Mutant::NoReadIndex | Mutant::OrdinaryGets | Mutant::OwnReadIndex => {
                 let forever = now.after(Duration::from_secs(60));
                 for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0)] {
                     cluster.links.stall(from, to, forever);

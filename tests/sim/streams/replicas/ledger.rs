@@ -56,6 +56,22 @@ impl Ledger {
         })
     }
 
+    /// The same for a consistent get. Later requests must find what it has found.
+    pub(super) fn get(&mut self, key: usize, floor: u64, sequence: u64) -> Checked {
+        self.newest[key] = self.newest[key].max(sequence);
+        Rule::ConsistentReads.check(sequence >= floor, || {
+            format!("a direct get has key {key} at {sequence} after {floor}")
+        })
+    }
+
+    /// A consistent get has not found a message of `S` that was known before.
+    pub(super) fn miss(&self, plan: &Plan, sequence: u64) -> Checked {
+        Rule::ConsistentReads.check(
+            plan.is_work_queue || self.doomed.contains(&sequence),
+            || format!("a direct get does not find {sequence}"),
+        )
+    }
+
     /// A compare-and-set has succeeded.
     pub(super) fn swap(
         &mut self,

@@ -146,7 +146,10 @@ impl Links {
             }
         }
         // These mutants change the bytes of routes, so all their frames stay there.
-        let is_routed = matches!(self.mutant, Mutant::UncommittedCopy | Mutant::NoReadIndex);
+        let is_routed = matches!(
+            self.mutant,
+            Mutant::UncommittedCopy | Mutant::NoReadIndex | Mutant::OwnReadIndex
+        );
         let route = |from: usize, to: usize| {
             let mut all = self.cables[cables_between(from, to)].iter();
             let is_plugged = |it: &&Cable| !it.is_cut && it.ends.iter().any(|it| it.plug.is_some());
@@ -187,11 +190,13 @@ impl Links {
             if self.mutant == Mutant::UncommittedCopy {
                 wiretap::falsify_copy(&mut sent);
             }
-            if self.mutant == Mutant::NoReadIndex && end.stalled_until > now {
-                server.host.sockets[socket]
-                    .to_server
-                    .extend(wiretap::confirmation(&sent).unwrap_or_default());
-            }
+            let forged = match self.mutant {
+                _ if end.stalled_until <= now => None,
+                Mutant::NoReadIndex => wiretap::confirmation(&sent),
+                Mutant::OwnReadIndex => wiretap::old_read_index(&sent),
+                _ => None,
+            };
+            (server.host.sockets[socket].to_server).extend(forged.unwrap_or_default());
             end.whole.push_back(sent);
         }
         Ok(())

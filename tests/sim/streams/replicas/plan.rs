@@ -1,6 +1,7 @@
 //! What kind of run a seed is, what it must keep to, and what it has met.
 
 use crate::chance::{chance, pick, range};
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use trunkline::base::rng::Rng;
 
@@ -18,6 +19,8 @@ pub(super) struct Plan {
     pub(super) erases: bool,
     /// The consumer has `max_deliver`, and the stream `D` stores its dead letters.
     pub(super) has_dead_letters: bool,
+    /// The direct gets of `S` and `K` must return all that was known when they began.
+    pub(super) has_consistent_reads: bool,
     pub(super) payload_max: u32,
     pub(super) rounds: u32,
     /// The mean time between two faults.
@@ -61,6 +64,10 @@ pub(super) enum Mutant {
     IdsSurvive,
     /// A leader that is cut off believes that the others confirm its reads.
     NoReadIndex,
+    /// The replicas ignore the setting for consistent reads.
+    OrdinaryGets,
+    /// A follower that is cut off takes an old index for the answer of its leader.
+    OwnReadIndex,
     /// The stream of the dead letters acknowledges them, and keeps only the last one.
     LostLetters,
     /// A leader that has lost its lead says nothing of the entries whose fate it does not know.
@@ -93,6 +100,8 @@ pub(super) enum Rule {
     NothingComesBack,
     /// Compare-and-set, `MSG.GET` and the requests of the catalog.
     Linearizable,
+    /// With that setting, a direct get returns what was known when it began, or gets an error.
+    ConsistentReads,
     /// The files of a stream go only after its deletion, a move, damage, or for a new group.
     FilesStay,
     /// A majority serves soon after the faults have ended, and changes finish.
@@ -152,11 +161,20 @@ impl Plan {
             reshapes,
             erases: !is_plain && chance(rng, 40),
             has_dead_letters: mutant == Mutant::LostLetters,
+            has_consistent_reads: matches!(mutant, Mutant::OrdinaryGets | Mutant::OwnReadIndex),
             payload_max: if is_large { 30_000 } else { 300 },
             rounds: range(rng, 1, 3),
             fault_millis: *pick(rng, &[100, 300, 800]),
             weather: Weather::Breakdowns,
             mutant,
+        }
+    }
+
+    /// The metadata of `S` and `K`.
+    pub(super) fn metadata(&self) -> Value {
+        match self.has_consistent_reads && self.mutant != Mutant::OrdinaryGets {
+            true => json!({"trunkline.consistent_reads": "true"}),
+            false => json!({}),
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use trunkline::base::clock::Now;
 use trunkline::consensus::link::Address;
-use trunkline::consensus::{Body, CopyStep, Frame, Peer};
+use trunkline::consensus::{Body, CopyStep, Frame, Peer, ReadIndex};
 use trunkline::jetstream::cluster::PREFIX;
 use trunkline::jetstream::host::frame_subject;
 
@@ -71,8 +71,7 @@ fn frame_in(sent: &[u8]) -> Option<(Vec<&str>, &[u8], Frame)> {
 /// A frame of a replica link, as a route would carry it.
 pub(super) fn as_message(receiver: Peer, to: Address, frame: &Frame) -> Vec<u8> {
     let bytes = frame.write().expect("it has crossed the network");
-    let line = format!("RMSG {} {}\r\n", frame_subject(receiver, to), bytes.len());
-    [line.as_bytes(), &bytes, b"\r\n"].concat()
+    on_route(&frame_subject(receiver, to), &bytes)
 }
 
 /// Changes the last message in a piece of a copy.
@@ -89,27 +88,42 @@ pub(super) fn falsify_copy(sent: &mut [u8]) {
 /// What the receiver of a heartbeat would answer.
 pub(super) fn confirmation(sent: &[u8]) -> Option<Vec<u8>> {
     let (tokens, _, frame) = frame_in(sent).filter(|(_, bytes, _)| bytes[1] == HEARTBEAT)?;
+    let (subject, mut bytes) = turned_back(&tokens, frame)?;
+    bytes[1] = HEARTBEAT_RESPONSE;
+    Some(on_route(&subject, &bytes))
+}
+
+/// An answer to a question for the read index, with an index that each member has.
+pub(super) fn old_read_index(sent: &[u8]) -> Option<Vec<u8>> {
+    let (tokens, _, frame) = frame_in(sent)?;
+    let Body::ReadQuestion { round, term } = frame.body else {
+        return None;
+    };
+    let answer = ReadIndex { round, index: 1 };
+    let body = Body::ReadAnswer { answer, term };
+    let (subject, bytes) = turned_back(&tokens, Frame { body, ..frame })?;
+    Some(on_route(&subject, &bytes))
+}
+
+/// The subject and the bytes of a stream's frame, as if its receiver had sent it.
+fn turned_back(tokens: &[&str], frame: Frame) -> Option<(String, Vec<u8>)> {
     let (peer, stream) = (
         Peer(u64::from_str_radix(tokens[1], 16).ok()?),
         tokens.get(2)?,
     );
     let subject = format!("{PREFIX}{}.{:x}.{stream}", tokens[0], frame.peer.0);
-    let mut bytes = Frame {
+    let turned = Frame {
         peer,
         from: frame.to,
         to: frame.from,
         ..frame
-    }
-    .write()?;
-    bytes[1] = HEARTBEAT_RESPONSE;
-    Some(
-        [
-            format!("RMSG {subject} {}\r\n", bytes.len()).as_bytes(),
-            &bytes,
-            b"\r\n",
-        ]
-        .concat(),
-    )
+    };
+    Some((subject, turned.write()?))
+}
+
+fn on_route(subject: &str, bytes: &[u8]) -> Vec<u8> {
+    let line = format!("RMSG {subject} {}\r\n", bytes.len());
+    [line.as_bytes(), bytes, b"\r\n"].concat()
 }
 
 impl Wiretap {

@@ -33,6 +33,8 @@ impl World {
         let mut rngs = Rngs::new(seed);
         let mut plan = Plan::new(mutant, &mut rngs.workload);
         plan.has_dead_letters |= mutant == Mutant::None && seed % 3 == 2;
+        // Half of the seeds of each weather.
+        plan.has_consistent_reads |= mutant == Mutant::None && (seed + seed / 10) % 2 == 1;
         let plan = plan.with_weather(seed);
         World {
             cluster: Cluster::new(&plan, rngs),
@@ -137,7 +139,8 @@ impl World {
             }
             self.cluster.heal(None);
         }
-        let bucket = json!({"name": "K", "subjects": ["k.*"], "num_replicas": 3, "max_msgs_per_subject": 2, "allow_direct": true});
+        let bucket = json!({"name": "K", "subjects": ["k.*"], "num_replicas": 3, "max_msgs_per_subject": 2, "allow_direct": true,
+            "metadata": plan.metadata()});
         self.insist("STREAM.CREATE.S", &config_of_s(&plan, plan.replicas))?;
         self.insist("STREAM.CREATE.K", &bucket)?;
         let mut consumer =
@@ -258,7 +261,28 @@ impl World {
         self.judge_letters(|sequence| messages.contains_key(&sequence))?;
         self.clients.ledger.judge(&self.plan, &messages)?;
         (0..KEYS).for_each(|key| self.clients.get(&mut self.cluster, key));
-        self.wait_for_answers()
+        self.wait_for_answers()?;
+        match self.plan.has_consistent_reads {
+            true => self.read_at_rest(),
+            false => Ok(()),
+        }
+    }
+
+    /// In a calm, consistent gets have their answers soon, whichever replicas get them.
+    fn read_at_rest(&mut self) -> Checked {
+        let end = self.cluster.now.after(CALM_MAX);
+        loop {
+            let (before, count) = (self.clients.consistent_answers, 4 * KEYS);
+            (0..count).for_each(|it| self.clients.get_directly(&mut self.cluster, it % KEYS));
+            self.wait_for_answers()?;
+            if self.clients.consistent_answers == before + count {
+                return Ok(());
+            }
+            Rule::Progress.check(self.cluster.now < end, || {
+                "consistent gets have no answers".to_owned()
+            })?;
+            self.wait(Duration::from_millis(200))?;
+        }
     }
 
     /// Waits until the streams have all their replicas, and no frames are sent any more.
