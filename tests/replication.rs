@@ -39,6 +39,7 @@ mod cases {
     mod calls;
     mod catch_up;
     mod client;
+    mod consistent_reads;
     mod consumer_rules;
     mod consumers;
     mod copied_ids;

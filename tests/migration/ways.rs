@@ -3,8 +3,9 @@
 use super::content::{self, Picture, assert_same, fill, go_on, picture, streams};
 use super::{LATEST, Site, client, files, nats, stop, trunkline};
 use crate::jetstream::copies::backups::{back_up, restore};
-use crate::jetstream::copies::{await_info, data, store};
+use crate::jetstream::copies::{add, await_info, data, store};
 use crate::support::{Launch, Server};
+use serde_json::json;
 use std::convert::identity;
 use std::time::Duration;
 use trunkline::jetstream::archive::{Next, Reader};
@@ -84,6 +85,30 @@ fn migrate_there_and_back(minor: u32, keys: &str) {
     site.run(&["migrate", "--back"], 0);
     assert_hides_text(&site, keys);
     visit(&site, nats(minor), &expected, 2, "KILL");
+}
+
+/// nats-server has not checked the value, and would ignore it.
+#[test]
+fn any_value_for_consistent_reads_is_imported_and_the_way_back_warns() {
+    let site = Site::new("");
+    let server = site.start(nats(LATEST));
+    for (name, value) in [("ON", "true"), ("ODD", "maybe")] {
+        let fields = json!({"metadata": {"trunkline.consistent_reads": value}});
+        add(&mut client(&server, "a"), name, fields);
+    }
+    stop(server, "INT");
+    assert!(!site.run(&["migrate"], 0).contains("consistent_reads"));
+
+    let server = site.start(trunkline());
+    for (name, shown) in [("ON", json!("true")), ("ODD", json!(null))] {
+        let info = client(&server, "a").must(&format!("STREAM.INFO.{name}"), "");
+        let metadata = &info["config"]["metadata"];
+        assert_eq!(metadata["_nats.trunkline.consistent_reads"], shown);
+    }
+    stop(server, "INT");
+    let report = site.run(&["migrate", "--back"], 0);
+    let warnings = report.matches("nats-server ignores trunkline.consistent_reads");
+    assert_eq!(warnings.count(), 1, "{report}");
 }
 
 /// Checks that a payload can be read in the files only if there is no key.

@@ -15,6 +15,7 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -83,12 +84,12 @@ class Failure(Exception):
 class Side:
     """One server, and the commands that talk to it."""
 
-    def __init__(self, command, folder):
-        self.folder = folder
+    def __init__(self, command, folder, settings=CONFIGURATION):
+        self.command, self.folder = command, folder
         os.mkdir(folder)
         configuration = os.path.join(folder, "server.conf")
         with open(configuration, "w") as file:
-            file.write(CONFIGURATION)
+            file.write(settings)
         where = ["-a", "127.0.0.1", "-p", "-1", "-m", "-1", "--ports_file_dir", folder, "-c", configuration]
         self.log = open(os.path.join(folder, "log"), "w+")
         self.process = subprocess.Popen(
@@ -345,8 +346,45 @@ def order_by_key(side):
     side.app("stream", "rm", "KEYED", "--force")
 
 
+def consistent_reads(single):
+    """A bucket on three further servers of the same program."""
+    listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
+    routes = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners]
+    urls = json.dumps([f"nats://{route}" for route in routes])
+    sides = []
+
+    def attempt(*arguments):
+        process = sides[0].start("app", *arguments)
+        output = output_of(process)
+        return process.returncode == 0, output
+
+    try:
+        for index, listener in enumerate(listeners):
+            settings = CONFIGURATION.replace("server_name: one", f"server_name: s{index}")
+            settings += f'cluster {{ name: C, listen: "{routes[index]}", routes: {urls} }}\n'
+            listener.close()
+            sides.append(Side(single.command, os.path.join(single.folder, f"s{index}"), settings))
+        eventually("the cluster creates the bucket", lambda: attempt("kv", "add", "flags", "--replicas", "3")[0])
+        sides[0].app("stream", "edit", "KV_flags", "--metadata", "trunkline.consistent_reads=true", "--force")
+        if "_nats.trunkline.consistent_reads" not in sides[1].app("stream", "info", "KV_flags", "--json"):
+            raise Failure("the stream's info does not confirm the setting")
+        for writer, reader in [(1, 2), (2, 0)]:
+            sides[writer].app("kv", "put", "flags", "mode", f"value-{writer}")
+            if (seen := sides[reader].app("kv", "get", "flags", "mode", "--raw").strip()) != f"value-{writer}":
+                raise Failure(f"a get has {seen!r} after the put of value-{writer}")
+        for side in sides[1:]:
+            side.process.kill()
+            side.process.wait()
+        has_worked, output = attempt("kv", "get", "flags", "mode", "--raw")
+        if has_worked or "not found" in output.lower():
+            raise Failure(f"a get without a majority prints {output!r}")
+    finally:
+        for side in sides:
+            side.close()
+
+
 # These use what nats-server does not have, so they check their output themselves.
-ONLY_TRUNKLINE = [order_by_key]
+ONLY_TRUNKLINE = [order_by_key, consistent_reads]
 
 # The numbers of messages and bytes are compared as long as the servers have sent nothing of their
 # own, and as long as nothing was traced: nats-server also counts messages that it only traces.

@@ -69,6 +69,7 @@ var behaviours = []behaviour{
 // trunklineBehaviours use what nats-server does not have.
 var trunklineBehaviours = []behaviour{
 	{"order_by_key", orderByKey},
+	{"consistent_reads", consistentReads},
 }
 
 // failure is why a behaviour failed: the server, or the client talking to it, did something else

@@ -28,6 +28,7 @@ from bench import (
     nothing_more,
     payloads,
 )
+from consistent import consistent_reads
 from jetstream import (
     acknowledgements,
     key_value,
@@ -454,7 +455,7 @@ BEHAVIOURS = [
     stored_and_killed,
 ]
 # These use what nats-server does not have.
-ONLY_TRUNKLINE = [order_by_key]
+ONLY_TRUNKLINE = [order_by_key, consistent_reads]
 
 
 async def run(behaviour, command):

@@ -183,6 +183,36 @@ pub(super) fn await_copy(node: &Node, stream: &str, count: u64) {
 }
 
 #[test]
+fn a_mirror_at_the_edge_does_not_answer_for_an_origin_with_consistent_reads() {
+    let (hub, edge, link) = domains([Brand::Trunkline(2); 2]);
+    let (mut at_hub, mut at_edge) = (hub.client(), edge.client());
+    at_hub.add_stream("O", r#""allow_direct":true"#);
+    at_hub.store("O", b"0");
+    let origin = json!({"name": "O", "external": {"api": "$JS.hub.API"}});
+    at_edge.add_stream("M", &format!(r#""mirror":{origin},"mirror_direct":true"#));
+    let mut await_status = |status: Option<u16>| {
+        eventually("the edge answers as it should", || {
+            let answer = at_edge.request("$JS.API.DIRECT.GET.O.O", &[], b"");
+            require(answer.status() == status, answer.headers())
+        })
+    };
+    let mut set = |value: &str| {
+        let metadata = json!({"trunkline.consistent_reads": value});
+        let config = json!({"name": "O", "allow_direct": true, "metadata": metadata});
+        at_hub.must("STREAM.UPDATE.O", &config.to_string());
+    };
+    await_status(None);
+
+    // The mirror misses the update, and learns of it afterwards.
+    link.cut();
+    set("true");
+    link.heal();
+    await_status(Some(503));
+    set("false");
+    await_status(None);
+}
+
+#[test]
 fn mirrors_and_sources_go_on_after_an_outage() {
     each(&PAIRS, |brands| {
         let (hub, mut edge, link) = domains(brands);
