@@ -16,9 +16,12 @@ In the group `limits`, servers are slow or full, and the clients never repeat a 
 these scenarios runs once, beside the bucket's clients, and is described at the end of this text.
 Some measure times, and need a machine that is otherwise idle.
 
+In the group `reads`, clients use a bucket with direct gets, puts and compare-and-set. Porcupine must
+find their history linearizable with `trunkline.consistent_reads`, and must find a stale read without.
+
 Prints a verdict and the figures of each scenario, and exits with 1 if a check fails. The stores and
 logs are then kept, with the faults in `events.log`. BINARY can be nats-server too, unless the
-scenario sets `memory_limit`.
+scenario sets `memory_limit` or needs consistent reads.
 """
 
 import argparse
@@ -36,14 +39,18 @@ import time
 from pathlib import Path
 
 from cluster import Cluster, Failure, Json, Machines, run
-from scenarios import CASES, DISK_MIB, SCENARIOS, Case, Scenario
+from scenarios import CASES, DISK_MIB, READS, SCENARIOS, Case, Scenario
 from trial import Trial
 from workload import Workload
 
 from scripts.shared import processes
 from scripts.shared.disks import hide_mounts
 
-GROUPS = {"faults": list(SCENARIOS), "limits": list(CASES)}
+GROUPS = {
+    "faults": list(SCENARIOS),
+    "limits": [name for name, case in CASES.items() if case not in READS],
+    "reads": [case.play.__name__ for case in READS],
+}
 
 
 def report_unexpected(loop: asyncio.AbstractEventLoop, context: Json) -> None:
@@ -132,7 +139,7 @@ def parse_options() -> argparse.Namespace:
         "--scenarios",
         type=lambda text: [name for word in text.split(",") for name in GROUPS.get(word, [word])],
         default=[*SCENARIOS, *CASES],
-        help=f"names or groups; default: faults,limits; the faults are {', '.join(SCENARIOS)}",
+        help=f"names or groups; default: faults,limits,reads; the faults are {', '.join(SCENARIOS)}",
     )
     parser.add_argument(
         "--kills", type=int, default=200, help="rounds of the kill scenarios together; default: %(default)s"

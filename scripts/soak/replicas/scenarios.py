@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import full
+import reads
 import slow
 from cluster import Failure, Machines, Server
 from trial import Tally, Trial
@@ -319,6 +320,8 @@ class Case:
 
 WITH_DISKS = Machines(disks=(512, 512, 512))
 WITH_MEMORY_LIMIT = Machines(disks=(2048, 2048, 256), memory_limit=full.MEMORY_MIB)
+# These have a bucket of their own.
+READS = [Case(one, has_history=False) for one in [reads.consistent_reads, reads.stale_reads]]
 
 CASES = {
     case.play.__name__: case
@@ -339,6 +342,7 @@ CASES = {
         Case(slow.long_pauses, WITH_DISKS),
         Case(slow.killed_leader),
         Case(slow.vanished_leader),
+        *READS,
     ]
 }
 

@@ -1,4 +1,4 @@
-// Checks with Porcupine that a history of reads and compare-and-sets is linearizable.
+// Checks with Porcupine that a history of reads, puts and compare-and-sets is linearizable.
 //
 //	linearizable HISTORY PICTURE
 //
@@ -25,9 +25,10 @@ const patience = 5 * time.Minute
 type operation struct {
 	Client int
 	Key    string
-	// "read", or what became of a compare-and-set: "written", "conflict" or "unknown".
-	Outcome  string
-	Expected string
+	// "read", or what became of a write: "written", "conflict" or "unknown".
+	Outcome string
+	// What a compare-and-set expects. A put has none.
+	Expected *string
 	// What was read, or was to be written.
 	Value      string
 	Begin, End int64
@@ -40,9 +41,9 @@ var register = porcupine.Model{
 		case "read":
 			return state == one.Value, state
 		case "conflict":
-			return state != one.Expected, state
+			return state != *one.Expected, state
 		default:
-			return state == one.Expected, one.Value
+			return one.Expected == nil || state == *one.Expected, one.Value
 		}
 	},
 	DescribeOperation: func(input, _ any) string {
@@ -50,7 +51,10 @@ var register = porcupine.Model{
 		if one.Outcome == "read" {
 			return fmt.Sprintf("read %q", one.Value)
 		}
-		return fmt.Sprintf("%q to %q: %s", one.Expected, one.Value, one.Outcome)
+		if one.Expected == nil {
+			return fmt.Sprintf("put %q: %s", one.Value, one.Outcome)
+		}
+		return fmt.Sprintf("%q to %q: %s", *one.Expected, one.Value, one.Outcome)
 	},
 }
 
@@ -71,9 +75,10 @@ func load(path string) ([]operation, error) {
 	return history, nil
 }
 
-// Each write with an unknown outcome would double the search. But a value can be replaced only by
-// a client that has read it, and the last value is read too. So such a write has taken effect, at
-// any time after its beginning, if and only if a read has its value.
+// Each write with an unknown outcome would double the search. But a compare-and-set replaces only
+// a value that was read, and the last value is read too. So such a write has taken effect, at any
+// time after its beginning, if and only if a read has its value. A put can replace a value unseen,
+// which only a conflict would show. So a history with puts has its conflicts as reads.
 func byKey(history []operation) map[string][]porcupine.Operation {
 	wasRead := map[string]bool{}
 	for _, one := range history {
