@@ -19,8 +19,9 @@ const BUILT_IN: &str = include_str!("../../servers.toml");
 /// This program is also searched beside our own.
 pub const TRUNKLINE: &str = "trunkline";
 /// All servers with this program.
-pub const TRUNKLINES: [&str; 10] = [
+pub const TRUNKLINES: [&str; 11] = [
     TRUNKLINE,
+    "trunkline-consistent",
     "trunkline-epoll",
     "trunkline-mqtt",
     "trunkline-mqtt-sync-2m",
@@ -423,6 +424,7 @@ mod tests {
             "simplest-broker-eager",
             "simplest-streams",
             "trunkline",
+            "trunkline-consistent",
             "trunkline-epoll",
             "trunkline-mqtt",
             "trunkline-mqtt-sync-2m",
