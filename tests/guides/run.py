@@ -33,6 +33,7 @@ PAGES = [
     "docs/building/work-queues.md",
     "docs/building/order-by-key.md",
     "docs/building/key-value.md",
+    "docs/building/consistent-reads.md",
     "docs/building/exactly-once.md",
 ]
 
