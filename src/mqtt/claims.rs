@@ -410,8 +410,8 @@ impl SessionStore {
                 let (terms, will) = (session.terms, session.will.clone());
                 let will = will.as_deref().and_then(|mut bytes| Will::read(&mut bytes));
                 // The device may have gone on at a server that is cut off. Its later messages
-                // count.
-                let waited = RENEWAL_WAIT + SILENCE_MAX.as_secs() * SECOND;
+                // count, also from the time that it has taken to notice the silence.
+                let waited = RENEWAL_WAIT + 2 * SILENCE_MAX.as_secs() * SECOND;
                 self.recency.late = Some(Late::at(io.time.wall.saturating_sub(waited)));
                 self.release(key, terms, will, io);
                 self.recency.late = None;
