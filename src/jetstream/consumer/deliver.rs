@@ -213,6 +213,7 @@ impl Consumer {
     ) -> Stop {
         let search = self.tend_keys(time.now, log);
         let stop = self.deliver(time, log, interest, outputs);
+        self.raise_floor();
         let is_seeking = self.keys.as_ref().is_some_and(|keys| keys.is_seeking());
         match (search, stop) {
             (_, stop @ Stop::Rest(Rest::More)) => stop,

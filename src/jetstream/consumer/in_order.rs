@@ -245,16 +245,12 @@ impl Consumer {
             keys.answered(sequence, None);
             self.progress_log.changed(now);
         }
-        if !keys.is_seeking() {
-            return Rest::Idle;
-        }
-        let rest = keys.refill(self.cursor.filter(), self.cursor.next(), log);
-        self.raise_floor();
-        rest
+        keys.refill(self.cursor.filter(), self.cursor.next(), log)
     }
 
-    /// The first deferred message of a key may lie further on than was known.
-    fn raise_floor(&mut self) {
+    /// Follows a search, which finds where deferred messages begin, and deliveries, which pass
+    /// removed ones.
+    pub(super) fn raise_floor(&mut self) {
         if self.floor.consumer_sequence > 0 || self.pending.is_empty() {
             self.move_floor();
         }

@@ -1,9 +1,13 @@
 //! Blocked keys and deferred messages outlast a stop and a kill.
+//!
+//! `WRITE_STORE=DIR` writes the sample `tests/store/key-order.tar.gz` into `DIR` anew.
 
 use super::super::fetch_one;
 use super::{expect, expect_numbers, publish, sequence_of, start};
 use crate::support::Launch;
 use serde_json::json;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 #[test]
 fn keys_stay_blocked_over_a_restart() {
@@ -66,4 +70,33 @@ fn a_store_with_such_a_consumer_is_not_downgraded() {
     server.stop("INT");
     let output = downgrade();
     assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn the_sample_store_has_its_deferred_messages() {
+    let (mut server, mut client) = start(json!({}), json!({}));
+    publish(&mut client, "a.x a.y b.x b.x a.x c.x");
+    for message in expect(&mut client, &[1, 3, 6]).values() {
+        client.ack(message, "+ACK");
+    }
+    expect_numbers(&mut client, [3, 3, 0], [1, 6]);
+    server.stop("INT");
+    let written = std::env::var_os("WRITE_STORE").map(PathBuf::from);
+    let usual = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/store");
+    let sample = written.as_ref().unwrap_or(&usual).join("key-order.tar.gz");
+    let tar = |mode: &str| {
+        let mut tar = Command::new("tar");
+        tar.arg(mode).arg(&sample).arg("-C").arg(server.store());
+        assert!(tar.arg("jetstream").status().expect("tar runs").success());
+    };
+    if written.is_some() {
+        tar("-czf");
+    }
+    std::fs::remove_dir_all(server.store().join("jetstream")).expect("it is ours");
+    tar("-xzf");
+    server.start_again();
+    let mut client = server.client();
+    expect_numbers(&mut client, [3, 3, 0], [1, 6]);
+    client.ack(&expect(&mut client, &[2, 4])[&2], "+ACK");
+    expect(&mut client, &[5]);
 }
