@@ -97,6 +97,7 @@ fn the_sample_store_has_its_deferred_messages() {
     server.start_again();
     let mut client = server.client();
     expect_numbers(&mut client, [3, 3, 0], [1, 6]);
-    client.ack(&expect(&mut client, &[2, 4])[&2], "+ACK");
+    let second = expect(&mut client, &[2, 4]);
+    client.ack(&second[&2], "+ACK");
     expect(&mut client, &[5]);
 }
