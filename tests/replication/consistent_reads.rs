@@ -24,13 +24,14 @@ fn is_in_force(info: &Value) -> bool {
 fn forms(sequence: u64) -> Vec<(String, String)> {
     let bodies = [
         json!({"last_by_subj": "S.k"}),
+        json!({"last_by_subj": "S.*"}),
         json!({"seq": sequence}),
         json!({"seq": sequence, "next_by_subj": "S.*", "batch": 5}),
         json!({"multi_last": ["S.k"]}),
     ];
     let with_body = bodies.map(|body| (GET.to_owned(), body.to_string()));
-    let by_subject = ["S.k", "S.*"].map(|key| (format!("{GET}.{key}"), String::new()));
-    by_subject.into_iter().chain(with_body).collect()
+    let by_subject = (format!("{GET}.S.k"), String::new());
+    std::iter::once(by_subject).chain(with_body).collect()
 }
 
 /// The first answer, which may be any status.

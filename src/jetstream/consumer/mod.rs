@@ -9,7 +9,7 @@
 //! | `deliver` | the work of a consumer, in slices |
 //! | `runs`, `delivery` | first deliveries as runs; a run on its way to the clients |
 //! | `cursor` | the next message to deliver for the first time, and how many are left |
-//! | `in_order`, `keys` | deliveries that keep each key in order; the keys, and what waits behind them |
+//! | `in_order`, `keys` | deliveries in the order of each key; the keys and their backlogs |
 //! | `displaced` | messages that newer ones have displaced before their delivery |
 //! | `replay` | replay with the pauses of the original |
 //! | `due` | timers: ack waits, heartbeats, expired requests, and the consumer's end |

@@ -111,7 +111,7 @@ impl Backlog {
         false
     }
 
-    /// Takes a message out. Returns whether its sequence was known, or `None` if it was not counted.
+    /// Takes a message out. Returns whether its sequence was known. `None` if it was not counted.
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<bool> {
         if self.is_uncounted(sequence) {
             return None;

@@ -98,7 +98,8 @@ impl Consumers {
     }
 
     /// Whether the oldest messages may go at once. They must go one by one if more than
-    /// `pending_max` of them are pending, if a consumer would get copies, or if it needs their keys.
+    /// `pending_max` of them are pending, if a consumer would get copies, or if it needs their
+    /// keys.
     pub(in crate::stream) fn allow_drop(
         &self,
         oldest: &Leading,
