@@ -38,8 +38,8 @@ pub struct Presence {
     pub is_up: bool,
     /// It is in lame duck mode, its disk is full, or its store is far fuller than most.
     pub is_leaving: bool,
-    /// Its last beat was that of a release without order by key.
-    pub lacks_key_order: bool,
+    /// Its last beat was that of a release without order by key and consistent reads.
+    pub is_earlier_release: bool,
     pub signs: Signs,
 }
 

@@ -198,9 +198,10 @@ pub struct Cluster {
     /// The stream and its mirrors, if it has any.
     #[serde(skip)]
     pub alternates: Vec<Alternate>,
-    /// The name of a server of the cluster whose release has no order by key.
+    /// The name of a server of the cluster whose release has neither of the settings
+    /// `trunkline.order_by` and `trunkline.consistent_reads`.
     #[serde(skip)]
-    pub without_key_order: Option<String>,
+    pub earlier_release: Option<String>,
 }
 
 /// Where a stream is going.

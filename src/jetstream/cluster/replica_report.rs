@@ -55,7 +55,7 @@ impl ReplicaView<'_> {
             replicas,
             desired: None,
             alternates: Vec::new(),
-            without_key_order: None,
+            earlier_release: None,
         }
     }
 

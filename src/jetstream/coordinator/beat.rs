@@ -56,10 +56,8 @@ pub(super) struct Beat {
     pub(super) takes_definitions: bool,
     /// It can run the MQTT sessions of an account on several streams. Earlier versions cannot.
     pub(super) spreads_sessions: bool,
-    /// It can run consumers that keep each key in order. Earlier versions cannot.
-    pub(super) orders_keys: bool,
-    /// It knows consistent reads. Earlier versions answer direct gets from what they have.
-    pub(super) reads_consistently: bool,
+    /// It knows order by key and consistent reads. Earlier versions ignore both.
+    pub(super) has_metadata_settings: bool,
     /// Earlier versions report none.
     pub(super) room: Option<RoomReport>,
 }

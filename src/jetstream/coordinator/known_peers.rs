@@ -40,7 +40,7 @@ pub(super) fn derive(
                     boot: beat.boot,
                     is_up: up_since.is_some(),
                     is_leaving: beat.is_leaving,
-                    lacks_key_order: !beat.orders_keys,
+                    is_earlier_release: !beat.has_metadata_settings,
                     signs: detector.signs(peer),
                 },
             );
@@ -55,7 +55,7 @@ pub(super) fn derive(
             boot: context.boot,
             is_up: true,
             is_leaving: context.is_leaving(),
-            lacks_key_order: false,
+            is_earlier_release: false,
             signs: Signs::default(),
         },
     );

@@ -41,8 +41,7 @@ impl Coordinator {
             stepdowns: self.balancer.take_untold_stepdowns(),
             takes_definitions: true,
             spreads_sessions: true,
-            orders_keys: true,
-            reads_consistently: true,
+            has_metadata_settings: true,
             room: Some(room),
             ..Beat::default()
         };

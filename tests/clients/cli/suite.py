@@ -364,8 +364,8 @@ def consistent_reads(single):
             settings += f'cluster {{ name: C, listen: "{routes[index]}", routes: {urls} }}\n'
             listener.close()
             sides.append(Side(single.command, os.path.join(single.folder, f"s{index}"), settings))
-        eventually("the cluster creates the bucket", lambda: attempt("kv", "add", "flags", "--replicas", "3")[0])
-        sides[0].app("stream", "edit", "KV_flags", "--metadata", "trunkline.consistent_reads=true", "--force")
+        creation = ["kv", "add", "flags", "--replicas", "3", "--metadata", "trunkline.consistent_reads=true"]
+        eventually("the cluster creates the bucket", lambda: attempt(*creation)[0])
         if "_nats.trunkline.consistent_reads" not in sides[1].app("stream", "info", "KV_flags", "--json"):
             raise Failure("the stream's info does not confirm the setting")
         for writer, reader in [(1, 2), (2, 0)]:

@@ -102,7 +102,7 @@ impl RoundContext<'_> {
     pub(super) fn server_without_consistent_reads(&self) -> Option<&str> {
         let lacks = |peer: Peer| {
             let beat = self.view.detector.last_beat(peer);
-            beat.is_some_and(|it| !it.reads_consistently)
+            beat.is_some_and(|it| !it.has_metadata_settings)
         };
         let mut servers = self.catalog.servers.iter();
         let found = servers.find(|(peer, record)| !record.is_removed && lacks(**peer));

@@ -35,10 +35,13 @@ impl StreamReplica {
         let all = own.into_iter().chain(&self.mirrors);
         let mut alternates: Vec<Alternate> = all.map(alternate).collect();
         alternates.sort_by_key(|one| one.cluster != known_peers.cluster_of(&[server]));
-        let earlier = known_peers.servers.values().find(|it| it.lacks_key_order);
+        let earlier = known_peers
+            .servers
+            .values()
+            .find(|it| it.is_earlier_release);
         Cluster {
             alternates,
-            without_key_order: earlier.map(|server| server.name.clone()),
+            earlier_release: earlier.map(|server| server.name.clone()),
             ..self.describe(
                 known_peers,
                 view.slot.is_serving,

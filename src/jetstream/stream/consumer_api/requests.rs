@@ -290,7 +290,7 @@ impl<'a> ConsumerRequests<'a> {
             .cluster
             .as_ref()
             .filter(|_| KeyRule::of(new).is_some());
-        if let Some(server) = cluster.and_then(|it| it.without_key_order.as_ref()) {
+        if let Some(server) = cluster.and_then(|it| it.earlier_release.as_ref()) {
             return Err(config::key_order_refusal(format_args!(
                 "needs all servers upgraded, and {server:?} runs an earlier release"
             )));

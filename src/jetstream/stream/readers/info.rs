@@ -217,7 +217,9 @@ impl Show {
 /// Adds what answers about one stream have, and lists do not.
 fn add_own_metadata(info: &mut StreamInfo, stream: &Core) {
     add_server(&mut info.config.metadata, &stream.server.version);
-    show_consistent_reads(&mut info.config.metadata, stream.has_consistent_reads);
+    let are_all_able = (stream.cluster.as_ref()).is_none_or(|it| it.earlier_release.is_none());
+    let is_in_force = stream.has_consistent_reads && are_all_able;
+    show_consistent_reads(&mut info.config.metadata, is_in_force);
 }
 
 /// The stream as lists show it.
