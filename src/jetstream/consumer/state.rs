@@ -157,6 +157,11 @@ impl ConsumerState {
         (is_settled && (sequences == 0 || are_all_left)).then_some(sequences)
     }
 
+    /// Whether it is that of a consumer that keeps each key in order.
+    pub fn has_keys(&self) -> bool {
+        self.keys.is_some()
+    }
+
     /// Whether no message needs an ack any more that was delivered in an earlier state. With keys
     /// that proves nothing, because a lost record may also have deferred messages.
     pub fn has_settled(&self, earlier: &ConsumerState) -> bool {

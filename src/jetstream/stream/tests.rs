@@ -428,6 +428,28 @@ fn messages_end_with_their_lifetime_also_after_a_restart() {
 }
 
 #[test]
+fn a_consumer_with_keys_comes_back_that_only_an_earlier_release_could_not_read() {
+    for (key, is_proven, comes_back) in [
+        ("trunkline.order_by", false, true),
+        ("trunkline.order_by", true, false),
+        ("other", false, false),
+    ] {
+        let mut stream = stream("");
+        let body = format!(
+            r#"{{"stream_name":"S","config":{{"durable_name":"c","ack_policy":"explicit",
+            "metadata":{{"{key}":"subject"}}}}}}"#
+        );
+        ask(&mut stream, "$JS.API.CONSUMER.CREATE.S.c", &body);
+        let damage = &mut stream.core.damage;
+        damage.offline_consumers.insert("c".to_owned());
+        (damage.proven_damaged).extend(is_proven.then(|| "c".to_owned()));
+        let stream = restart(stream, 1);
+        assert_eq!(stream.consumers().get("c").is_some(), comes_back, "{key}");
+        assert_eq!(stream.core.damage.needs_user(), !comes_back, "{key}");
+    }
+}
+
+#[test]
 fn a_restart_forgets_nothing() {
     let mut stream = stream(r#","retention":"workqueue","duplicate_window":100000000"#);
     let id = |id| format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n");

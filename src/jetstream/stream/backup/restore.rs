@@ -368,6 +368,7 @@ impl Restore {
     fn add_consumers(&mut self, stream: &mut Core) -> Result<Rest, ApiError> {
         let (slice, time) = (stream.log.slice(), stream.time);
         while let Some((name, own)) = self.content.consumers.pop_first() {
+            stream.check_key_order(&own.config)?;
             let (parent, log) = (stream.parent(), &stream.log);
             let consumer =
                 match own

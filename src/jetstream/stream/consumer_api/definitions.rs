@@ -13,7 +13,9 @@ use crate::consumer::{Consumer, Event, Moment};
 use crate::json::Time;
 use crate::stream::core::Core;
 use crate::stream::replies::{error_in_place_of, outcome_unknown};
-use crate::stream::saved::{Created, STREAM, config_of, consumer_of, read, safe_progress};
+use crate::stream::saved::{
+    Created, STREAM, config_of, consumer_of, progress, read, safe_progress,
+};
 use crate::stream::{Rest, Role};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -161,6 +163,7 @@ impl Definitions<'_> {
         if !self.core.damage.offline_consumers.remove(name) {
             return false;
         }
+        self.core.damage.proven_damaged.remove(name);
         for state in [&config_of(name)[..], name.as_bytes()] {
             self.core.damage.remains.remove(state);
             self.core.log.remove_state(state);
@@ -243,6 +246,7 @@ impl Definitions<'_> {
         for name in names {
             if restore_consumer(self.core, name, states, doubts).is_none() {
                 self.core.damage.offline_consumers.insert(name.to_owned());
+                self.core.damage.proven_damaged.insert(name.to_owned());
                 for state in [&config_of(name)[..], name.as_bytes()] {
                     let saved = states.get(state).map(|saved| (state.into(), saved.clone()));
                     self.core.damage.remains.extend(saved);
@@ -278,7 +282,7 @@ fn restore_consumer(
     let config = config_of(name);
     let of_config = doubts.get(&config[..]).copied();
     let of_progress = doubts.get(name.as_bytes()).copied();
-    if of_config == Some(Doubt::Lost) || stream.damage.offline_consumers.contains(name) {
+    if of_config == Some(Doubt::Lost) || stream.damage.proven_damaged.contains(name) {
         return None;
     }
     let own: Created<ConsumerConfig> = read(states.get(&config[..])?)?;
@@ -293,6 +297,14 @@ fn restore_consumer(
         None if of_config.or(of_progress).is_some() => return None,
         None => (Consumer::new(name, own.config, &parent, log, time), false),
     };
+    if stream.damage.offline_consumers.contains(name) {
+        let saved = states.get(name.as_bytes()).and_then(progress);
+        if is_set_back || !saved.is_some_and(|state| state.has_keys()) {
+            return None;
+        }
+        stream.damage.offline_consumers.remove(name);
+        stream.save(STREAM);
+    }
     stream.consumers.insert(consumer, own.created);
     stream.consumers.start(name);
     if is_set_back {

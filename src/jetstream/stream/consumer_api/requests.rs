@@ -9,7 +9,7 @@ use crate::api::{
 };
 use crate::config::channel::channel_of;
 use crate::config::{Retention, memory_of, set_required_level};
-use crate::consumer::config::{self, AckPolicy, ConsumerConfig, KeyRule, PriorityPolicy};
+use crate::consumer::config::{self, AckPolicy, ConsumerConfig, PriorityPolicy};
 use crate::consumer::{Interest, OWN_BYTES};
 use crate::errors::{self, ApiError};
 use crate::json::{self, Nanos, Time};
@@ -285,16 +285,7 @@ impl<'a> ConsumerRequests<'a> {
         if new.is_worker() && max.is_some_and(is_full) {
             return Err(errors::MAXIMUM_CONSUMERS_LIMIT);
         }
-        let cluster = self
-            .core
-            .cluster
-            .as_ref()
-            .filter(|_| KeyRule::of(new).is_some());
-        if let Some(server) = cluster.and_then(|it| it.earlier_release.as_ref()) {
-            return Err(config::key_order_refusal(format_args!(
-                "needs all servers upgraded, and {server:?} runs an earlier release"
-            )));
-        }
+        self.core.check_key_order(new)?;
         self.core.check_disk(new)?;
         self.core.check_growth(0, OWN_BYTES + memory_of(new))?;
         match self.core.config.retention {

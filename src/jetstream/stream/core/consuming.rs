@@ -3,8 +3,9 @@
 use super::{Core, Role};
 use crate::api::ConsumerInfo;
 use crate::config::Retention;
-use crate::consumer::config::Surroundings;
+use crate::consumer::config::{ConsumerConfig, KeyRule, Surroundings, key_order_refusal};
 use crate::consumer::{Consumer, ConsumerContext, Moment, Output, ParentStream};
+use crate::errors::ApiError;
 use crate::stream::saved::listed_consumers;
 use trunkline_log::Log;
 
@@ -51,6 +52,17 @@ impl Core {
             account: &self.account,
             max_ack_pending: self.server.limits.max_ack_pending,
             max_request_batch: self.server.limits.max_request_batch,
+        }
+    }
+
+    /// Refuses a new consumer with order by key while a server of the cluster could not run it.
+    pub(in crate::stream) fn check_key_order(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
+        let cluster = self.cluster.as_ref().filter(|_| KeyRule::of(new).is_some());
+        match cluster.and_then(|it| it.earlier_release.as_ref()) {
+            Some(server) => Err(key_order_refusal(format_args!(
+                "needs all servers upgraded, and {server:?} runs an earlier release"
+            ))),
+            None => Ok(()),
         }
     }
 

@@ -24,6 +24,10 @@ use trunkline_log::{Doubt, FileOffset, Report, SavedState};
 pub(in crate::stream) struct Damage {
     pub(in crate::stream) is_unconfirmed: bool,
     pub(in crate::stream) offline_consumers: BTreeSet<String>,
+    /// Those of them that this release has taken offline. An earlier one also does that to a whole
+    /// consumer with order by key, whose records it cannot read.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(in crate::stream) proven_damaged: BTreeSet<String>,
     /// The gaps in the log that were known at the last update.
     confirmed_gaps: BTreeSet<FileOffset>,
     /// What is left of the records of offline consumers.
