@@ -84,7 +84,7 @@ impl Accounts {
     /// export any more.
     pub fn with(&self, changes: &[(AccountId, &model::Account)]) -> Result<Accounts, AccountError> {
         let mut next = self.clone();
-        next.version = self.version.wrapping_add(1);
+        (next.version, next.coming) = (self.version.wrapping_add(1), Arc::default());
         let changed: BTreeSet<AccountId> = changes.iter().map(|(id, _)| *id).collect();
         let mut to_link = changed.clone();
         for (id, model) in changes {

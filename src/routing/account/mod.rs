@@ -48,8 +48,8 @@ use export::Exports;
 use links::Importers;
 use pages::Pages;
 use rpds::RedBlackTreeMapSync;
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
 use system_services::SystemServices;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::Mappings;
@@ -83,6 +83,8 @@ pub struct Accounts {
     version: u32,
     /// The accounts that are not the same as in the previous version.
     changed: Arc<BTreeSet<AccountId>>,
+    /// The names of the accounts that the next version adds ([`Accounts::give_way_to`]).
+    coming: Arc<OnceLock<BTreeMap<AccountId, String>>>,
 }
 
 /// What a server does with other servers.
@@ -125,7 +127,26 @@ impl Accounts {
 
     /// The name of an account, or `$G` if there is no such account.
     pub fn name(&self, account: AccountId) -> &str {
-        self.get(account).map_or("$G", |account| &account.name)
+        match self.get(account) {
+            Some(account) => &account.name,
+            None => self.coming_name(account).unwrap_or("$G"),
+        }
+    }
+
+    #[cold]
+    fn coming_name(&self, account: AccountId) -> Option<&str> {
+        self.coming.get()?.get(&account).map(String::as_str)
+    }
+
+    /// A shard goes on with the `next` version. The shards that still have this one may hear of
+    /// subscriptions in its new accounts, and must name these on their links.
+    pub fn give_way_to(&self, next: &Accounts) {
+        if next.succeeds(self) {
+            self.coming.get_or_init(|| {
+                let new = next.changed.iter().filter(|id| self.get(**id).is_none());
+                new.map(|id| (*id, next.name(*id).to_owned())).collect()
+            });
+        }
     }
 
     /// The account with this name. An account that was removed keeps its name.

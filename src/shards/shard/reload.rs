@@ -60,6 +60,7 @@ impl Reloading {
     pub(super) fn begin(settings: Arc<Settings>, sessions: &mut Sessions) -> Reloading {
         let before = std::mem::replace(&mut sessions.settings, settings);
         let settings = &sessions.settings;
+        before.accounts.give_way_to(&settings.accounts);
         let concerned = match settings.accounts.succeeds(&before.accounts) {
             true => settings.concerned.clone(),
             false => Concerned::All,

@@ -159,3 +159,20 @@ fn a_change_does_not_visit_the_other_accounts() {
     };
     assert_eq!(next.iter().filter(|one| !is_shared(*one)).count(), 1);
 }
+
+#[test]
+fn an_earlier_version_names_the_accounts_that_another_shard_has_already() {
+    let before = Accounts::compile(&model::predefined(), AccountId::SYSTEM).expect("valid");
+    let id = AccountId::at(model::predefined().len()).expect("it has a number");
+    let with = |name: &str| {
+        let account = model::Account {
+            name: name.to_owned(),
+            ..model::Account::default()
+        };
+        before.with(&[(id, &account)]).expect("valid")
+    };
+    let (_refused, next) = (with("REFUSED"), with("NEW"));
+    before.give_way_to(&next);
+    assert_eq!(before.name(id), "NEW");
+    assert!(before.get(id).is_none());
+}
