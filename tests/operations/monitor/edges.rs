@@ -24,6 +24,7 @@ const LEFT_OUT: &[&str] = &[
     "dropped_msgs",
     "pending_size",
     "remote_version",
+    "shard",
     "id",
     "urls",
     "compression",
