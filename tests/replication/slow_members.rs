@@ -18,15 +18,19 @@ const PAUSE: Duration = Duration::from_millis(2800);
 
 /// The terms of all groups on a server, that of the catalog among them.
 fn terms(cluster: &Cluster, server: usize) -> Vec<u64> {
+    let term = |group: &Value| group["term"].as_u64().expect("a term");
+    groups(cluster, server).iter().map(term).collect()
+}
+
+/// The Raft groups of a server, in the order of their names.
+fn groups(cluster: &Cluster, server: usize) -> Vec<Value> {
     let accounts = ["/raftz", "/raftz?acc=$G"].map(|path| cluster[server].page(path));
-    let mut terms = std::collections::BTreeMap::new();
+    let mut all = std::collections::BTreeMap::new();
     let values = |map: &Value| map.as_object().cloned().unwrap_or_default();
     for (_, groups) in accounts.iter().flat_map(values) {
-        for (name, group) in values(&groups) {
-            terms.insert(name, group["term"].as_u64().expect("a term"));
-        }
+        all.extend(values(&groups));
     }
-    terms.into_values().collect()
+    all.into_values().collect()
 }
 
 /// A cluster with the stream `S`, its leader, and the terms so far.
@@ -254,7 +258,7 @@ fn a_start_on_slow_disks_takes_one_election_for_each_stream() {
                 cluster.settled(&format!("S{number}"), 3);
             }
             let _repeats = Repeats::allow();
-            let before: u64 = terms(&cluster, 0).iter().sum();
+            let (before, of_last) = (terms(&cluster, 0), groups(&cluster, 2));
             cluster.stop_all("KILL");
             cluster.members.iter_mut().for_each(Member::start);
             slow_since.get_or_init(Instant::now);
@@ -262,8 +266,16 @@ fn a_start_on_slow_disks_takes_one_election_for_each_stream() {
             is_slow.store(false, SeqCst);
             let after = terms(&cluster, 0);
             assert_eq!(after.len(), STREAMS + 1);
-            let elections = after.iter().sum::<u64>() - before;
-            assert!(elections <= STREAMS as u64 + 5, "{elections}");
+            // A former leader campaigns first. If it starts while the two others elect, it may
+            // split their vote once.
+            let expected = |group: &Value| 1 + u64::from(group["state"] == "LEADER");
+            let counts = after
+                .iter()
+                .zip(before)
+                .map(|(after, before)| after - before);
+            let counts: Vec<_> = counts.zip(of_last.iter().map(expected)).collect();
+            let extra = counts.iter().map(|(held, most)| held.saturating_sub(*most));
+            assert!(extra.sum::<u64>() <= 4, "{counts:?}");
         },
     );
 }
