@@ -34,7 +34,7 @@ impl Consumer {
             let sequence = ack.sequence;
             let is_usual = is_explicit && self.early_acks.is_empty();
             let Some(entry) = is_usual.then(|| self.pending.remove(sequence)).flatten() else {
-                self.settle_range(range.take(), time.now, outputs);
+                self.settle_last_range(range.take(), time.now, outputs);
                 let ack = ClientAck {
                     numbers: ack.numbers(),
                     body: b"",
@@ -61,7 +61,15 @@ impl Consumer {
                 }
             }
         }
-        self.settle_range(range, time.now, outputs);
+        self.settle_last_range(range, time.now, outputs);
+    }
+
+    #[inline]
+    fn settle_last_range(&mut self, range: Option<Acked>, now: Now, outputs: &mut Vec<Output>) {
+        self.settle_range(range, now, outputs);
+        if range.is_some() {
+            self.move_floor_of_keys();
+        }
     }
 
     #[inline]

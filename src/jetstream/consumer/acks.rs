@@ -194,9 +194,11 @@ impl Consumer {
     /// Keeps the ack floor and the log right after a message has left the pending ones.
     pub(super) fn removed_from_pending(&mut self, entry: &Unacked, now: Now) {
         self.range_left_pending(entry.sequence, entry.sequence, entry.is_known, now);
+        self.move_floor_of_keys();
     }
 
     /// Does that for all sequences from `first` to `last`. `are_known`: the log has them.
+    /// [`Consumer::move_floor_of_keys`] must follow the last range.
     #[inline]
     pub(super) fn range_left_pending(
         &mut self,
@@ -207,15 +209,24 @@ impl Consumer {
     ) {
         if let Some(keys) = &mut self.keys {
             (first..=last).for_each(|sequence| keys.settled(sequence));
-            self.move_floor();
-        } else if (self.pending.first()).is_none_or(|oldest| first < oldest.sequence) {
+            (self.progress_log.unsorted).extend(are_known.then_some((first, last)));
+            return self.progress_log.changed(now);
+        }
+        if (self.pending.first()).is_none_or(|oldest| first < oldest.sequence) {
             self.move_floor();
         }
-        // With keys, the floor can go back again when a later ack of the same run frees its key.
-        if are_known && (last > self.floor.stream_sequence || self.orders_keys()) {
+        if are_known && last > self.floor.stream_sequence {
             self.progress_log.changes.settled.insert_range(first, last);
         }
         self.progress_log.changed(now);
+    }
+
+    /// The floor of a consumer with keys takes several searches, so it moves once for many acks.
+    #[inline]
+    pub(super) fn move_floor_of_keys(&mut self) {
+        if self.orders_keys() {
+            self.move_floor();
+        }
     }
 
     /// Moves the floor to just below the first pending or deferred message.

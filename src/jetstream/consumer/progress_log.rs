@@ -11,13 +11,15 @@ use super::{Consumer, Moment};
 use crate::config::Retention;
 use std::time::Duration;
 use trunkline_base::clock::Now;
-use trunkline_log::{Log, Position};
+use trunkline_log::{Log, Position, Sequence};
 
 #[derive(Debug, Default)]
 pub(super) struct ProgressLog {
     pub(super) changes: Changes,
     /// Clients that want to know that their acks are durable.
     answers: Vec<Box<[u8]>>,
+    /// Further settled ranges of a consumer with keys, whose workers acknowledge in no order.
+    pub(super) unsorted: Vec<(Sequence, Sequence)>,
     /// When the next record is due at the latest.
     due: Option<Now>,
     /// Whether the next record is a whole state.
@@ -199,6 +201,7 @@ impl Consumer {
     pub fn whole_state(&mut self) -> Vec<u8> {
         self.pending.take_news(|_| ());
         self.progress_log.changes = Changes::default();
+        self.progress_log.unsorted = Vec::new();
         let whole = Changes {
             given_up: self.given_up.clone(),
             keys: self.keys.as_mut().map(|keys| keys.take_record(true)),
@@ -215,6 +218,7 @@ impl Consumer {
     fn change(&mut self) -> Vec<u8> {
         let marks = self.marks();
         let mut changes = std::mem::take(&mut self.progress_log.changes);
+        changes.settled.insert_all(&mut self.progress_log.unsorted);
         changes.keys = self.keys.as_mut().map(|keys| keys.take_record(false));
         let (pending, mut noted) = (&mut self.pending, self.progress_log.origin.noting());
         state::write(&marks, &changes, pending.news_len(), |note| {

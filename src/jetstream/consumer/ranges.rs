@@ -51,6 +51,25 @@ impl SequenceSet {
         self.ranges.insert(first, last);
     }
 
+    /// Adds ranges that come in any order, and empties their list. That is several times as fast as
+    /// to add them one by one.
+    pub(super) fn insert_all(&mut self, ranges: &mut Vec<(Sequence, Sequence)>) {
+        if ranges.is_empty() {
+            return;
+        }
+        ranges.extend(self.ranges());
+        ranges.sort_unstable();
+        ranges.dedup_by(|next, kept| {
+            let is_joined = next.0 <= kept.1 + 1;
+            if is_joined {
+                kept.1 = kept.1.max(next.1);
+            }
+            is_joined
+        });
+        self.len = ranges.iter().map(|(first, last)| last - first + 1).sum();
+        self.ranges = std::mem::take(ranges).into_iter().collect();
+    }
+
     /// Returns whether the sequence was in the set.
     pub(super) fn remove(&mut self, sequence: Sequence) -> bool {
         let before = self.len;
@@ -105,6 +124,22 @@ mod tests {
     use std::collections::BTreeSet;
 
     proptest! {
+        #[test]
+        fn ranges_are_added_together_as_one_by_one(
+            ranges in proptest::collection::vec((0u64..60, 0u64..4), 0..30),
+            known in 0usize..5,
+        ) {
+            let mut ranges: Vec<_> = ranges.iter().map(|(first, more)| (*first, first + more)).collect();
+            let mut singly = SequenceSet::default();
+            let mut later = ranges.split_off(known.min(ranges.len()));
+            ranges.iter().for_each(|(first, last)| singly.insert_range(*first, *last));
+            let mut together = singly.clone();
+            later.iter().for_each(|(first, last)| singly.insert_range(*first, *last));
+            together.insert_all(&mut later);
+            prop_assert_eq!(together, singly);
+            prop_assert!(later.is_empty());
+        }
+
         #[test]
         fn behaves_like_a_set(operations in proptest::collection::vec((0u8..4, 0u64..30, 0u64..6), 0..120)) {
             let (mut set, mut model) = (SequenceSet::default(), BTreeSet::new());
