@@ -164,13 +164,22 @@ fn retained_after(devices: &mut [Device], hub: &Node) -> Vec<String> {
         retain(device, &format!("done/{number}"), "x");
         eventually("the hub has stored it", || {
             let body = format!(r#"{{"last_by_subj":"$MQTT.rmsgs.done.{number}"}}"#);
-            let answer = hub.client().api("STREAM.MSG.GET.$MQTT_keeper", &body);
-            require(answer["message"].is_object(), answer)
+            let mut client = hub.client();
+            let names = client.api("STREAM.NAMES", "")["streams"].take();
+            let mut stores = names
+                .as_array()
+                .into_iter()
+                .flatten()
+                .flat_map(|it| it.as_str());
+            let has_it = |store: &str| {
+                client.api(&format!("STREAM.MSG.GET.{store}"), &body)["message"].is_object()
+            };
+            require(stores.any(has_it), names.to_string())
         });
     }
     let mut reader = Hello::clean("").at(hub).subscribed("+", 0);
-    Hello::clean("").at(hub).publish(QOS_1, "last", "");
-    let all = std::iter::repeat_with(|| reader.take()).take_while(|it| it.topic != "last");
+    // Several session stores send in no order among each other, so no message can mark the end.
+    let all = std::iter::from_fn(|| reader.take_within(Duration::from_secs(2)));
     let mut all = Vec::from_iter(all.map(|it| format!("{}={}", it.topic, it.payload)));
     all.sort();
     all

@@ -166,7 +166,9 @@ fn retained_queued_and_repeated_messages_fit_into_a_small_max_pending() {
         device.peek();
     }
     node.kill();
-    node.run(&config("", "max_payload: 16KB, max_pending: 64KB"));
+    let stores = std::env::var("MQTT_SESSION_STORES").map_or(1, |it| it.parse().expect("a number"));
+    let limits = format!("max_payload: 16KB, max_pending: {}KB", 16 + 48 * stores);
+    node.run(&config("", &limits));
     let take_all = |mut device: Device| {
         let topics: BTreeSet<_> = (0..COUNT).map(|_| device.take().topic).collect();
         assert_eq!(topics.len(), COUNT);

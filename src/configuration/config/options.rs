@@ -225,6 +225,15 @@ impl Options {
                     .to_owned(),
             );
         }
+        let stores = usize::from(self.mqtt.as_ref().map_or(0, |mqtt| mqtt.session_stores));
+        // Each store may send a device a repeated and a new message beyond its share.
+        let needed = 3 * stores * usize::try_from(self.max_payload).unwrap_or(0);
+        if stores > 1 && self.max_pending < needed {
+            warnings.push(format!(
+                "With {stores} MQTT session stores, messages of max_payload can close a device as a \
+                 slow consumer: raise max_pending to {needed}, or lower max_payload"
+            ));
+        }
         match &self.auth {
             Auth::UserPassword { password, .. } if password.is_empty() => warnings.push(
                 "The configured user has no password: the name alone lets a client in".to_owned(),

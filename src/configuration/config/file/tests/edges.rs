@@ -132,3 +132,13 @@ fn a_reload_changes_remotes_but_no_port() {
     assert_eq!(reload(&gateway(""), &west), Ok(true));
     assert!(reload(&west, &gateway("host: other")).is_err());
 }
+
+#[test]
+fn many_session_stores_need_room_for_their_messages() {
+    let warns = |stores: u8| {
+        let text = format!("jetstream {{}}, mqtt {{ port: 1883, session_stores: {stores} }}");
+        let warnings = options(&text).warnings();
+        warnings.iter().any(|it| it.contains("raise max_pending"))
+    };
+    assert_eq!([1, 16, 32].map(warns), [false, false, true]);
+}
