@@ -273,6 +273,7 @@ errors! {
     SOURCE_FLOW_CONTROL_STALLED: 10228, 500, "stream source consumer stalled on flow control";
     CONSUMER_KEY_ORDER_NEEDS_EXPLICIT_ACKS: 10229, 400, "consumer max ack pending per subject requires explicit ack policy: {setting}";
     CONSUMER_KEY_ORDER_INVALID: 10230, 400, "consumer max ack pending per subject is invalid: {err}";
+    NOT_GRANTED: 19001, 403, "permissions violation: {reason}";
 }
 
 #[cfg(test)]

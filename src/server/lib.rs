@@ -10,7 +10,7 @@
 //! | [`runtime`] | the shards' threads, their sockets, and the drivers for io_uring and epoll |
 //! | [`net`] | tokio, HTTP and TLS files, for the threads beside the shards |
 //! | `conversation` | such a thread as a client of a shard |
-//! | [`lookup`] | what logins need from elsewhere: tokens of accounts, answers of auth callouts |
+//! | [`lookup`] | what logins and grants need from elsewhere: tokens, keys, callouts, JetStream |
 //! | [`http`] | clients that speak HTTP: the HTTP gateway, and WebSocket over HTTP/2 |
 //! | [`peering`] | the route port: dials and handshakes, until a link goes to its shard |
 //! | [`monitor`] | HTTP monitoring: pages, metrics and troubles from what the shards answer |
@@ -44,7 +44,7 @@ pub use trunkline_migration as migration;
 pub use trunkline_os as os;
 pub use trunkline_protocols::{events, wire};
 pub use trunkline_routing::{account, auth, interest, lanes, links, router, services, tracing};
-pub use trunkline_shards::{SERVICES, account_loader, session, shard};
+pub use trunkline_shards::{SERVICES, account_loader, grants, session, shard};
 pub use trunkline_wal as wal;
 pub use {trunkline_mqtt as mqtt, trunkline_stan as stan};
 

@@ -5,12 +5,14 @@
 //!
 //! | module | what is in it |
 //! |---|---|
+//! | [`grants`] | what users with grants may do with streams and buckets |
 //! | [`session`] | protocol state of one peer, one file per role |
 //! | [`shard`] | the state machine of one core, sans-IO |
 //! | [`account_loader`] | operator mode: the loaded accounts, and what their tokens make of them |
 #![forbid(unsafe_code)]
 
 pub mod account_loader;
+pub mod grants;
 pub mod session;
 pub mod shard;
 

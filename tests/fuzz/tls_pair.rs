@@ -83,6 +83,8 @@ static PARTS: LazyLock<Parts> = LazyLock::new(|| {
             key: "key".into(),
         }],
         ca_file: None,
+        crl_file: None,
+        watches_files: false,
         verify: false,
         map: false,
         timeout: Duration::from_secs(2),

@@ -279,6 +279,27 @@ fn a_client_without_connect_passes_the_same_checks(launch: Launch) {
 }
 
 #[test]
+fn grants_in_tags_hold_on_every_listener() {
+    let (certificates, realm, user) = (Certificates::create(), Realm::new(), KeyPair::new_user());
+    let account = realm.account(json!({}));
+    let house = house(&Launch::trunkline(2), &certificates, &realm.config());
+    for (grant, expected) in [
+        (format!("stream:s:write:{SUBJECT}"), Published),
+        ("stream:s:read".to_owned(), Denied),
+        ("stream:s:everything".to_owned(), Refused),
+    ] {
+        let mut nats = free();
+        nats["tags"] = json!([format!("trunkline.grant:{grant}")]);
+        let jwt = token(&account, &user, "user", nats, json!({}));
+        house.expect(
+            &grant,
+            &Visitor::signing(json!({"jwt": jwt}), &user),
+            expected,
+        );
+    }
+}
+
+#[test]
 fn pinned_certificates_and_the_limit_of_connections_hold_on_every_listener() {
     let (certificates, launch) = (Certificates::create(), Launch::trunkline(2));
     certificates.issue_client("eve", "eve@example.com");

@@ -144,3 +144,35 @@ fn a_running_server_explains_its_clients(shards: u32) {
         500
     );
 }
+
+#[test]
+fn grants_are_named_with_their_lines() {
+    let config = r#"authorization { users: [ { user: ann, password: p, permissions {
+      streams { ORDERS: [consume] }
+      buckets { state: { write: "{{name}}.>" } } } } ] }"#;
+    for (arguments, expected) in [
+        (
+            "--publish $JS.API.CONSUMER.MSG.NEXT.ORDERS.c",
+            "0 allowed: streams.ORDERS grants consume account $G place a.conf:2 note",
+        ),
+        (
+            "--publish $KV.state.ann.x",
+            "0 allowed: buckets.state grants write account $G place a.conf:3",
+        ),
+        (
+            "--publish $KV.state.bob.x",
+            r#"1 denied: user "ann" may write only ["$KV.state.ann.>"]"#,
+        ),
+        (
+            "--publish $JS.API.STREAM.PURGE.ORDERS",
+            r#"1 denied: user "ann" has no grant to manage"#,
+        ),
+        (
+            "--subscribe _INBOX.>",
+            "1 denied: with grants, the inboxes of others are closed",
+        ),
+    ] {
+        let found = explain(config, "", &format!("ann {arguments}"));
+        assert!(found.starts_with(expected), "{found}");
+    }
+}

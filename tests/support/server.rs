@@ -271,6 +271,13 @@ impl Server {
         address.expect("the ports file names the port of the HTTP gateway")
     }
 
+    /// The address of a listener, by the name of its list in the ports file.
+    pub(crate) fn listener(&self, name: &str) -> SocketAddr {
+        self.ports_file()
+            .and_then(|ports| address_of(&ports[name][0]))
+            .expect("the ports file names the listener")
+    }
+
     /// The process id.
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()

@@ -3,8 +3,9 @@
 use super::Folder;
 use aws_lc_rs::digest;
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    PublicKeyData, SanType,
+    BasicConstraints, CertificateParams, CertificateRevocationList,
+    CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod,
+    KeyPair, PublicKeyData, RevokedCertParams, SanType, date_time_ymd,
 };
 use rustls::crypto;
 use rustls::pki_types::pem::PemObject;
@@ -73,6 +74,36 @@ impl Certificates {
         let digest = digest::digest(&digest::SHA256, &key.subject_public_key_info());
         let digits = digest.as_ref().iter().map(|byte| format!("{byte:02x}"));
         digits.collect()
+    }
+
+    /// A list of the authority with these serial numbers. It expires when `last_year` begins.
+    pub(crate) fn revocation_list(
+        &self,
+        serials: &[u64],
+        last_year: i32,
+    ) -> CertificateRevocationList {
+        let long_ago = date_time_ymd(2000, 1, 1);
+        let entry = |serial: &u64| RevokedCertParams {
+            serial_number: (*serial).into(),
+            revocation_time: long_ago,
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let params = CertificateRevocationListParams {
+            this_update: long_ago,
+            next_update: date_time_ymd(last_year, 1, 1),
+            crl_number: 1_u64.into(),
+            issuing_distribution_point: None,
+            revoked_certs: serials.iter().map(entry).collect(),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        params.signed_by(&self.issuer).expect("a list")
+    }
+
+    /// Replaces a file in one step.
+    pub(crate) fn replace(&self, file: &str, bytes: &[u8]) {
+        fs::write(self.path("unfinished"), bytes).expect("a file");
+        fs::rename(self.path("unfinished"), self.path(file)).expect("a file");
     }
 
     pub(crate) fn path(&self, file: &str) -> String {

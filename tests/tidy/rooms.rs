@@ -51,7 +51,7 @@ const ORDERS: &[(&str, &[&str])] = &[
             "coordinator host",
         ],
     ),
-    ("shards", &["session", "account_loader shard"]),
+    ("shards", &["grants", "session", "account_loader shard"]),
     (
         "migration",
         &["report", "nats_server own", "nats_mqtt streaming_server"],

@@ -69,7 +69,13 @@ impl Draft {
             _ => return contradiction("Cannot have a user/pass and token"),
         };
         options.auth = match single {
-            Auth::None if users.is_empty() => match trust {
+            _ if trust.is_some() && !options.oidc.is_empty() => {
+                return Err(Contradiction {
+                    keys: &["authorization.oidc"],
+                    text: "operators do not allow oidc: accounts sign their own users".to_owned(),
+                });
+            }
+            Auth::None if users.is_empty() && options.oidc.is_empty() => match trust {
                 Some(trust) => Auth::Operators(Arc::new(trust)),
                 None => Auth::None,
             },
@@ -77,7 +83,8 @@ impl Draft {
                 return contradiction("operators do not allow users to be configured directly");
             }
             Auth::None => {
-                if opens_global_account && options.no_auth_user.is_none() {
+                let is_open = opens_global_account && options.oidc.is_empty();
+                if is_open && options.no_auth_user.is_none() {
                     options.no_auth_user = Some(add_default_user(&mut users));
                 }
                 Auth::Users(users)
@@ -457,7 +464,7 @@ fn check_names<T>(
     keys: &'static [&'static str],
 ) -> Result<(), Contradiction> {
     let is_user = |name: &String| match &options.auth {
-        _ if options.auth_callout.is_some() => true,
+        _ if options.auth_callout.is_some() || !options.oidc.is_empty() => true,
         Auth::Operators(_) => true,
         Auth::Users(users) => users.iter().any(|user| user.is_called(name)),
         Auth::UserPassword { user, .. } => user == name,

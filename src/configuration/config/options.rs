@@ -62,6 +62,7 @@ impl Options {
             trusted_proxies: &self.trusted_proxies,
             proxy_required: self.proxy_required,
             callout: self.auth_callout.as_ref(),
+            oidc: &self.oidc,
             accounts: &self.accounts,
             open_account: AccountId::GLOBAL,
             needs_nonce: false,
@@ -88,6 +89,7 @@ impl Options {
             no_auth_user: None,
             certified_ways: CertifiedWays::default(),
             callout: None,
+            oidc: &[],
             ..as_clients
         }
     }
@@ -116,6 +118,18 @@ impl Options {
             kind
         };
         self.tls_of(kind).is_some_and(|tls| tls.map)
+    }
+
+    /// Whether logins or grants may need the answers of services, providers or JetStream.
+    pub fn needs_lookups(&self) -> bool {
+        let has_grants = match &self.auth {
+            Auth::Users(users) => {
+                let mut all = users.iter().filter_map(|user| user.permissions.as_ref());
+                all.any(|permissions| permissions.grants.is_some())
+            }
+            _ => false,
+        };
+        has_grants || self.trust().is_some() || self.auth_callout.is_some() || !self.oidc.is_empty()
     }
 
     /// The operators, in operator mode.
@@ -162,6 +176,7 @@ impl Options {
                     && maps_certificates == usual.maps_certificates;
                 let access = Access {
                     auth: auth.unwrap_or(usual.auth),
+                    oidc: if auth.is_some() { &[] } else { usual.oidc },
                     no_auth_user: no_auth_user.or(usual.no_auth_user),
                     maps_certificates,
                     ..usual

@@ -40,7 +40,7 @@ use super::source::ConfigFile;
 use super::streaming::Streaming;
 use super::tls::Tls;
 use super::websocket::{HttpGateway, Websocket};
-use crate::model::{Account, Auth, Callout, Secret};
+use crate::model::{Account, Auth, Callout, OidcIssuer, Secret};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -362,6 +362,10 @@ options! {
             help: "A service that decides about logins; its keys are below",
             keys: &["authorization.auth_callout", "authorization.auth_hook"],
             reload: Compared("AuthCallout", Effect::Refused, compare::auth_callout),
+        }
+        oidc: Vec<OidcIssuer> = block(LIST) {
+            help: "Issuers of OpenID Connect whose tokens log in; their keys are below",
+            keys: &["authorization.oidc"], reload: Compared("Oidc", Effect::Applied, compare::oidc),
         }
         proxy_required: bool = switch() {
             help: "Whether clients with the single user or the token must come through a trusted proxy",

@@ -14,6 +14,10 @@ pub struct Tls {
     pub certificates: Vec<CertificateFiles>,
     /// The authorities that client certificates must come from.
     pub ca_file: Option<PathBuf>,
+    /// Lists of the certificates that these authorities have revoked (PEM or DER).
+    pub crl_file: Option<PathBuf>,
+    /// The server reads the files again when they change, without a reload.
+    pub watches_files: bool,
     /// Clients must show a certificate.
     pub verify: bool,
     /// The client's certificate decides which user it is.
@@ -134,12 +138,23 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay of `handshake_first: auto`.
 pub const HANDSHAKE_FIRST_AUTO: Duration = Duration::from_millis(50);
 
+impl Tls {
+    /// All files that the block names.
+    pub fn files(&self) -> impl Iterator<Item = &PathBuf> {
+        let pairs = self.certificates.iter();
+        let own = pairs.flat_map(|pair| [&pair.certificate, &pair.key]);
+        own.chain(&self.ca_file).chain(&self.crl_file)
+    }
+}
+
 impl Default for Tls {
     /// nats-server's defaults. There is no certificate, so no listener can use them as they are.
     fn default() -> Tls {
         Tls {
             certificates: Vec::new(),
             ca_file: None,
+            crl_file: None,
+            watches_files: false,
             verify: false,
             map: false,
             timeout: HANDSHAKE_TIMEOUT,

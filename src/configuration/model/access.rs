@@ -2,7 +2,7 @@
 //!
 //! *Control path.* It borrows its parts from the options or claims that they come from.
 
-use super::{Account, Auth, ConnectionType, Credentials, User};
+use super::{Account, Auth, ConnectionType, Credentials, OidcIssuer, User};
 use trunkline_base::ids::AccountId;
 
 /// Who may connect, and what the server requires of clients besides their credentials.
@@ -22,6 +22,7 @@ pub struct Access<'a> {
     /// trusted proxy. Each of [`Auth::Users`] has a field of its own.
     pub proxy_required: bool,
     pub callout: Option<&'a Callout>,
+    pub oidc: &'a [OidcIssuer],
     /// The accounts that a callout can put clients into, by [`AccountId`].
     pub accounts: &'a [Account],
     /// The account of all connections with [`Auth::None`].

@@ -28,6 +28,8 @@ pub struct Account {
     pub default_permissions: Option<Permissions>,
     /// Where the server sends traces of messages with a sampled `traceparent` header.
     pub message_trace: Option<MessageTrace>,
+    /// Each message of a client gets a header with the name of its user.
+    pub stamps_sender: bool,
     /// The account was removed. It keeps its number, so that no later account gets it.
     pub is_former: bool,
     /// In operator mode: the token that the account was made of.

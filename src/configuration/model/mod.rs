@@ -9,8 +9,11 @@
 
 mod access;
 mod account;
+mod grants;
 mod jetstream_limits;
+mod oidc;
 mod permissions;
+mod placeholders;
 mod secret;
 mod trust;
 mod user;
@@ -20,8 +23,11 @@ pub use account::{
     Account, AccountLimits, Destination, Export, ExportKind, Import, ImportKind, Mapping,
     MessageTrace, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency, predefined,
 };
+pub use grants::{AssetGrant, AssetKind, GRANT_TAG, Grants, Right};
 pub use jetstream_limits::{JetstreamLimits, Tiers};
+pub use oidc::{OIDC_ALGORITHMS, OidcIssuer, OidcKeys, OidcProvider, OidcRule, is_safe_for_keys};
 pub use permissions::{AllowResponses, Permissions, Places, SubjectRules};
+pub use placeholders::as_token;
 pub use secret::Secret;
 pub use trust::{Deletion, Resolver, ResolverTls, Sentinel, TokenDirectory, Trust, TrustedAccount};
 pub use user::{Auth, ConnectionType, Credentials, PeerRule, User};

@@ -2,6 +2,7 @@
 //!
 //! *Control path.* Patterns are checked texts. `auth` compiles them.
 
+use super::Grants;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,20 @@ pub struct Permissions {
     /// An entry may name a queue group: `subject queue`.
     pub subscribe: SubjectRules,
     pub responses: Option<AllowResponses>,
+    /// With grants, both lists of allowed subjects are there, and neither leads into JetStream.
+    pub grants: Option<Grants>,
     pub places: Places,
+}
+
+impl Permissions {
+    /// With these grants. A list of allowed subjects that is left out then allows nothing.
+    #[must_use]
+    pub fn with_grants(mut self, grants: Grants) -> Permissions {
+        self.publish.allow.get_or_insert_default();
+        self.subscribe.allow.get_or_insert_default();
+        self.grants = Some(grants);
+        self
+    }
 }
 
 /// Where rules stand in a configuration file, as `file:line`. A key is a list (`publish.allow`), or

@@ -233,6 +233,7 @@ impl Permissions {
             publish: read(publish),
             subscribe: read(&with_plain_spaces(subscribe)),
             responses: responses.map(AllowResponses::claimed),
+            grants: None,
             places: Places::default(),
         };
         // As in nats-server, an empty list means none for publishing, and all for subscribing.

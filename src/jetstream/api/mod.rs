@@ -252,6 +252,11 @@ impl<'a> Call<'a> {
         })
     }
 
+    /// The subjects of all requests, behind `$JS.API.`.
+    pub fn patterns() -> impl Iterator<Item = &'static str> {
+        CALLS.iter().map(|(pattern, ..)| *pattern)
+    }
+
     /// Whether the stream or consumer itself subscribes to the request in nats-server. Without it,
     /// the request has no responder.
     pub fn is_of_asset(&self) -> bool {

@@ -13,6 +13,7 @@
 //! | [`connect`] | the JSON of `CONNECT` |
 //! | [`info`] | the JSON of `INFO` |
 //! | [`headers`] | header blocks |
+//! | [`sender`] | the header that names the publisher of a message |
 //! | [`reply`] | all other lines of the server: `PING`, `PONG`, `+OK` and `-ERR` |
 //! | `route` | what the servers of a cluster say to each other |
 //! | [`mqtt`] | MQTT 3.1.1 and 5 |
@@ -28,5 +29,6 @@ pub mod parser;
 pub mod refused;
 pub mod reply;
 pub mod route;
+pub mod sender;
 pub mod tail;
 pub mod train;

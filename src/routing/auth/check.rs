@@ -1,6 +1,8 @@
-//! What a login needs from other threads. Its session handles nothing meanwhile.
+//! What a login or a grant needs from other threads. Its session handles nothing meanwhile.
 
 use super::callout::Delegation;
+use super::inquiry::{Finding, Inquiry};
+use super::oidc::TokenCheck;
 use super::password::{Claimant, PasswordCheck};
 use std::fmt;
 use std::sync::Weak;
@@ -14,6 +16,8 @@ pub enum Check {
     /// Load the account with this public nkey.
     Account(String),
     Callout(Box<CalloutRequest>),
+    Token(Box<TokenCheck>),
+    Inquiry(Box<Inquiry>),
 }
 
 /// The result of a [`Check`]. Texts are for the log.
@@ -23,6 +27,9 @@ pub enum CheckResult {
     Password(bool),
     Account(Result<(), String>),
     Callout(Result<Box<Grant>, String>),
+    /// Whether a token of OpenID Connect is valid.
+    Token(Result<(), String>),
+    Inquiry(Box<(Inquiry, Finding)>),
 }
 
 /// A question to the service of an auth callout.

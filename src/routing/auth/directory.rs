@@ -7,6 +7,7 @@ use super::certificate::CertificateFacts;
 use super::distinguished_name::DistinguishedName;
 use super::identity::{Identity, Name};
 use super::nonce::{Nonce, NonceKey};
+use super::oidc::{OidcRules, Presented, TokenCheck};
 use super::password::{Compared, Password, PasswordCheck};
 use super::permissions::Permissions;
 use super::signature::{verify_proxy, verify_user};
@@ -33,6 +34,7 @@ use trunkline_protocols::protocol::connect::ConnectOptions;
 pub struct Directory {
     pub(super) rules: LoginRules,
     pub(super) callout: Option<Arc<CalloutRules>>,
+    pub(super) oidc: Option<Arc<OidcRules>>,
     /// The user that clients without credentials become.
     anonymous: Option<Box<str>>,
     /// Users with a name log in by their certificates, and in no other way.
@@ -113,6 +115,8 @@ pub enum Verdict {
     Refused(Refusal),
     /// The client gets this identity if the check succeeds, and is refused otherwise.
     Check(PasswordCheck, Identity),
+    /// The client gets this identity if its token is valid.
+    Unverified(Box<TokenCheck>, Identity),
     /// A service decides: [`Directory::accept`] judges its answer.
     Delegated(Box<Delegation>),
 }
@@ -199,6 +203,7 @@ impl Directory {
             hash_cost_max: rules.hash_cost_max(),
             rules,
             callout,
+            oidc: OidcRules::new(access).map(Arc::new),
             anonymous: access.no_auth_user.map(Box::from),
             maps_certificates: access.maps_certificates,
             certified_ways: access.certified_ways,
@@ -218,6 +223,11 @@ impl Directory {
     /// Whether users are made of tokens: in operator mode, or by an auth callout.
     pub fn takes_tokens(&self) -> bool {
         matches!(self.rules, LoginRules::Tokens(_)) || self.callout.is_some()
+    }
+
+    /// Whether the tokens of OpenID Connect log in.
+    pub fn has_oidc(&self) -> bool {
+        self.oidc.is_some()
     }
 
     /// Whether the first `INFO` asks for credentials. It does not if the configuration names a user
@@ -245,6 +255,15 @@ impl Directory {
         {
             return Verdict::Refused(Refusal::ProxyNotTrusted);
         }
+        if let Some(token) = self.oidc.as_ref().and_then(|oidc| oidc.find(connect)) {
+            return match self.identity_by(&token, claim) {
+                Ok(_) if self.proxy_required && !is_proxied => {
+                    Verdict::Refused(Refusal::ProxyRequired)
+                }
+                Ok(identity) => Verdict::Unverified(Box::new(token.check()), identity),
+                Err(refusal) => Verdict::Refused(refusal),
+            };
+        }
         if let Some(verdict) = self.delegate(claim, is_proxied) {
             return verdict;
         }
@@ -252,6 +271,28 @@ impl Directory {
             Verdict::Granted(identity) => Verdict::Granted(self.guard(identity)),
             Verdict::Check(check, identity) => Verdict::Check(check, self.guard(identity)),
             other => other,
+        }
+    }
+
+    /// The user that the claims of a token make. It cannot pass for a configured one, whose
+    /// consumers, limits and `Nats-Sender` it would get.
+    pub(super) fn identity_by(
+        &self,
+        token: &Presented<'_>,
+        claim: &Claim<'_>,
+    ) -> Result<Identity, Refusal> {
+        let oidc = self.oidc.as_ref().expect("it has found the token");
+        let identity = oidc.identity(token, claim)?;
+        let name: Arc<str> = identity.verified_name().into();
+        let configured = [Name::User(Arc::clone(&name)), Name::Nkey(name)];
+        match configured
+            .iter()
+            .any(|name| self.rules.user(name).is_some())
+        {
+            true => Err(Refusal::Forbidden(
+                "OIDC token refused: a configured user has its name; set name_prefix".to_owned(),
+            )),
+            false => Ok(self.guard(identity)),
         }
     }
 
@@ -269,7 +310,9 @@ impl Directory {
         match self.examine(claim) {
             Verdict::Delegated(now) => now.confirm(delegation, claim.now)?,
             Verdict::Refused(refusal) => return Err(refusal),
-            Verdict::Granted(_) | Verdict::Check(..) => return Err(CALLOUT_CHANGED),
+            Verdict::Granted(_) | Verdict::Check(..) | Verdict::Unverified(..) => {
+                return Err(CALLOUT_CHANGED);
+            }
         }
         match (&self.rules, &self.callout) {
             (LoginRules::Tokens(rules), _) => rules.accept(grant, delegation, claim),

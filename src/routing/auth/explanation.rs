@@ -36,6 +36,11 @@ pub struct Explanation {
 }
 
 impl Operation {
+    /// The subject, if it is a publish.
+    pub fn published(&self) -> Option<&str> {
+        self.queue.is_none().then_some(&self.subject)
+    }
+
     /// Empty texts are absent.
     ///
     /// # Errors
@@ -118,6 +123,14 @@ impl Explanation {
             }
             return Some(format!("{verb}.deny {entry}"));
         }
+        let by_grants = operation
+            .queue
+            .as_ref()
+            .and_then(|_| permissions.judge_by_grants(subject));
+        if let Some((_, reason)) = by_grants {
+            reason.clone_into(&mut self.reason);
+            return None;
+        }
         let allow = rules.allow.as_ref()?;
         let Some(entry) = first(allow, |set| set.covers(subject, queue)).filter(|_| allowed) else {
             self.reason = format!("no entry of {verb}.allow permits it: {allow:?}");
@@ -140,8 +153,14 @@ impl Explanation {
         }
     }
 
-    fn locate(&mut self, rule: &str, identity: &Identity, account: &Account, auth: &Auth) {
+    /// Sets the place of a rule, as [`trunkline_configuration::model::Places`] names it.
+    pub fn locate(&mut self, rule: &str, identity: &Identity, account: &Account, auth: &Auth) {
         let configured = match (&identity.name, auth) {
+            (Some(Name::Token(user)), _)
+                if user.permission_source == PermissionSource::OidcRule =>
+            {
+                identity.permissions.as_deref().map(Permissions::written)
+            }
             (Some(Name::Token(user)), _) => {
                 let operator = account
                     .token
@@ -152,7 +171,9 @@ impl Explanation {
                     PermissionSource::Token if user.is_delegated => {
                         ("the token from the auth callout".to_owned(), own())
                     }
-                    PermissionSource::Token => ("the user's token".to_owned(), own()),
+                    PermissionSource::Token | PermissionSource::OidcRule => {
+                        ("the user's token".to_owned(), own())
+                    }
                     PermissionSource::Role(role) => {
                         let key = user.issuer();
                         (

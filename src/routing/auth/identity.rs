@@ -62,9 +62,24 @@ pub enum PermissionSource {
     Role(Box<str>),
     /// In the default permissions of the account.
     Account,
+    /// In a rule of `authorization { oidc }`.
+    OidcRule,
 }
 
 impl Identity {
+    /// The name that the configuration or the signer of a token vouches for. Empty without one.
+    pub fn verified_name(&self) -> &str {
+        match &self.name {
+            Some(Name::User(name) | Name::Nkey(name)) => name,
+            Some(Name::Token(user)) => user.verified_name(),
+            None => "",
+        }
+    }
+
+    pub fn has_grants(&self) -> bool {
+        (self.permissions.as_ref()).is_some_and(|it| it.grants().is_some())
+    }
+
     /// When the user's token ends, as time since the Unix epoch.
     pub fn ends_at(&self) -> Option<Duration> {
         match &self.name {
@@ -75,6 +90,15 @@ impl Identity {
 }
 
 impl TokenUser {
+    /// Its name, or else its key. What a client has called itself does not count.
+    pub fn verified_name(&self) -> &str {
+        if self.name.is_empty() {
+            &self.key
+        } else {
+            &self.name
+        }
+    }
+
     /// What logs and pages call the user. The key of a delegated user is only a random one.
     pub fn label(&self) -> &str {
         match (self.is_delegated, &*self.name) {

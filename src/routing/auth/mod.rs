@@ -15,10 +15,13 @@
 //! | `certificate`, `distinguished_name` | the user that a client certificate names |
 //! | `tokens` | logins with signed tokens, in operator mode |
 //! | `callout` | logins that a service decides, outside of operator mode |
+//! | `oidc` | logins with the tokens of OpenID Connect |
 //!
 //! | permissions | |
 //! |---|---|
 //! | `permissions` | the compiled permissions of a user |
+//! | `grants` | what the grants for streams and buckets cover, and which subjects they close |
+//! | `inquiry` | what grants must ask JetStream |
 //! | `explanation` | why a user may or may not publish or subscribe |
 //!
 //! Invariants
@@ -36,8 +39,11 @@ mod check;
 mod directory;
 mod distinguished_name;
 mod explanation;
+pub mod grants;
 mod identity;
+mod inquiry;
 mod nonce;
+mod oidc;
 mod password;
 mod permissions;
 mod reload_verdict;
@@ -54,8 +60,11 @@ pub use check::{CalloutRequest, Check, CheckResult};
 pub use directory::{Claim, Directory, Refusal, Verdict};
 pub use distinguished_name::Attribute;
 pub use explanation::{Explanation, Operation, explain};
+pub use grants::{AckStem, Scope};
 pub use identity::{Identity, Name, PermissionSource, TokenUser};
+pub use inquiry::{ConsumerFacts, Finding, Inquiry, StreamFacts, Topic};
 pub use nonce::{Nonce, NonceKey};
+pub use oidc::{OIDC_TOKEN_BYTES_MAX, TokenCheck};
 pub use password::{Claimant, PasswordCheck};
 pub use permissions::Permissions;
 pub use reload_verdict::{Eviction, ReloadVerdict};

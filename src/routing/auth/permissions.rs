@@ -1,10 +1,11 @@
 //! Permissions of a user, compiled.
 
+use super::grants::{USER_INFO, is_of_jetstream, judge_subscription, written_pattern};
 use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_base::subject::{Pattern, PatternSet, intersection};
 use trunkline_configuration::model;
-use trunkline_configuration::model::{AllowResponses, SubjectRules};
+use trunkline_configuration::model::{AllowResponses, Grants, SubjectRules};
 
 /// The subjects that a user may publish and subscribe to. A denied subject stays denied if `allow`
 /// has it too.
@@ -42,11 +43,35 @@ impl Permissions {
 
     /// Whether the user may publish to `subject`. Responses have a rule of their own.
     pub fn may_publish(&self, subject: &[u8]) -> bool {
-        let Rules { allow, deny } = &self.publish;
-        allow
-            .as_ref()
-            .is_none_or(|allow| allow.matches(subject, b""))
-            && !deny.matches(subject, b"")
+        let is_listed = || (self.publish.allow.as_ref()).is_none_or(|it| it.matches(subject, b""));
+        let is_allowed = match self.grants() {
+            Some(_) => subject == USER_INFO || !is_of_jetstream(subject) && is_listed(),
+            None => is_listed(),
+        };
+        is_allowed && !self.denies_publish(subject)
+    }
+
+    /// Whether `publish.deny` has the subject. No grant opens such a subject.
+    pub fn denies_publish(&self, subject: &[u8]) -> bool {
+        self.publish.deny.matches(subject, b"")
+    }
+
+    /// Whether the user may publish to `subject`, or a grant names it.
+    pub fn may_write(&self, subject: &[u8]) -> bool {
+        let is_granted = |grants| written_pattern(grants, subject).is_some();
+        self.may_publish(subject)
+            || self.grants().is_some_and(is_granted) && !self.denies_publish(subject)
+    }
+
+    #[inline]
+    pub fn grants(&self) -> Option<&Grants> {
+        self.written.grants.as_ref()
+    }
+
+    /// Whether grants allow a subscription, and why. `None` if they leave it to `subscribe.allow`.
+    pub(super) fn judge_by_grants(&self, pattern: &[u8]) -> Option<(bool, &'static str)> {
+        let allowed = self.written.subscribe.allow.as_deref().unwrap_or_default();
+        judge_subscription(self.grants()?, allowed, pattern)
     }
 
     /// Whether the user may subscribe to `pattern`, in the queue group `queue` unless that is
@@ -59,9 +84,9 @@ impl Permissions {
     /// is allowed `foo.*` subscribe to `foo.>`. Trunkline does not.
     pub fn may_subscribe(&self, pattern: &[u8], queue: &[u8]) -> bool {
         let Rules { allow, deny } = &self.subscribe;
-        allow
-            .as_ref()
-            .is_none_or(|allow| allow.covers(pattern, queue))
+        let is_listed = || allow.as_ref().is_none_or(|it| it.covers(pattern, queue));
+        let by_grants = self.judge_by_grants(pattern);
+        by_grants.map_or_else(is_listed, |(is_allowed, _)| is_allowed)
             && !deny.matches(pattern, queue)
     }
 

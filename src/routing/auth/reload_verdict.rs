@@ -12,7 +12,7 @@
 //! without credentials. Trunkline leaves a client alone if its user has not changed.
 
 use super::directory::{Claim, Directory, LoginRules, User};
-use super::identity::{Identity, Name};
+use super::identity::{Identity, Name, PermissionSource};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
@@ -84,6 +84,11 @@ impl Directory {
         if used_proxy && self.has_lost_a_proxy_of(before) {
             return ReloadVerdict::Unproven;
         }
+        if let Some(Name::Token(user)) = &identity.name
+            && user.permission_source == PermissionSource::OidcRule
+        {
+            return self.oidc_verdict(before, identity, claim);
+        }
         if let LoginRules::Tokens(now) = &self.rules
             && let LoginRules::Tokens(before) = &before.rules
             && let Some(Name::Token(user)) = &identity.name
@@ -124,6 +129,31 @@ impl Directory {
             }
             _ => ReloadVerdict::Unproven,
         }
+    }
+
+    /// The new rules judge the claims of the token. With another provider, it is verified again.
+    fn oidc_verdict(
+        &self,
+        before: &Directory,
+        identity: &Identity,
+        claim: &Claim<'_>,
+    ) -> ReloadVerdict {
+        let [now, was] = [self, before].map(|it| it.oidc.as_ref()?.find(claim.connect));
+        let Some(now) = now else {
+            return ReloadVerdict::Gone;
+        };
+        if was.is_none_or(|was| was.check() != now.check()) {
+            return ReloadVerdict::Unproven;
+        }
+        let Ok(mut renewed) = self.identity_by(&now, claim) else {
+            return ReloadVerdict::Gone;
+        };
+        let [new, old] =
+            [&renewed, identity].map(|it| it.permissions.as_ref().map(|it| it.written()));
+        if new == old {
+            renewed.permissions.clone_from(&identity.permissions);
+        }
+        ReloadVerdict::Changed(renewed)
     }
 }
 

@@ -57,6 +57,7 @@ fn ask(directory: &Directory, json: &str) -> Verdict {
 fn granted(directory: &Directory, json: &str) -> Option<Identity> {
     match ask(directory, json) {
         Verdict::Delegated(_) => panic!("there is no callout"),
+        Verdict::Unverified(..) => panic!("there is no issuer"),
         Verdict::Granted(identity) => Some(identity),
         Verdict::Refused(_) => None,
         Verdict::Check(check, identity) => check.run().then_some(identity),
@@ -401,6 +402,8 @@ fn a_certificate_takes_the_place_of_a_name() {
             insecure: false,
             certificates: Vec::new(),
             ca_file: None,
+            crl_file: None,
+            watches_files: false,
             verify: true,
             map: true,
             timeout: Duration::ZERO,
@@ -441,6 +444,7 @@ fn a_certificate_takes_the_place_of_a_name() {
         });
         match verdict {
             Verdict::Delegated(_) => panic!("there is no callout"),
+            Verdict::Unverified(..) => panic!("there is no issuer"),
             Verdict::Granted(identity) => identity.name,
             Verdict::Refused(_) | Verdict::Check(..) => None,
         }

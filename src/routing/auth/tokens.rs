@@ -14,11 +14,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::ids::AccountId;
+use trunkline_base::subject::covers;
 use trunkline_configuration::claims::authorization::Grant;
 use trunkline_configuration::claims::{
     AccountNames, Rights, Signed, Token, User, expand, is_from, time_left,
 };
-use trunkline_configuration::model::{self, ConnectionType, Resolver, Trust, TrustedAccount};
+use trunkline_configuration::model::{
+    self, ConnectionType, Grants, Resolver, Trust, TrustedAccount,
+};
 
 /// The accounts that may let users in. A clone shares them, and is cheap.
 #[derive(Clone, Debug)]
@@ -220,7 +223,7 @@ impl TokenRules {
         {
             return Err(DELEGATED);
         }
-        let (shown, own) = describe(user, &rights, source, Duration::MAX);
+        let (shown, own) = describe(user, &rights, source, Duration::MAX)?;
         Ok(known.identity(shown, own))
     }
 
@@ -328,12 +331,36 @@ pub(super) fn admit(
     let Some(left) = time_left(&rights.times, &rights.times_location, claim.now) else {
         return Err(Refusal::Forbidden("Outside connect times".to_owned()));
     };
-    Ok(describe(
-        user,
-        rights,
-        source,
-        claim.now.saturating_add(left),
-    ))
+    describe(user, rights, source, claim.now.saturating_add(left))
+}
+
+/// The permissions of a user with the grants in its tags, if it has any.
+fn with_grants(
+    own: Option<model::Permissions>,
+    user: &Signed<User>,
+    source: &PermissionSource,
+) -> Result<Option<model::Permissions>, Refusal> {
+    let refused = |why: String| Refusal::Forbidden(format!("User JWT has invalid grants: {why}"));
+    let Some(grants) = Grants::of_tags(&user.claims.tags).map_err(refused)? else {
+        return Ok(own);
+    };
+    let own = own.unwrap_or_default();
+    // The holder of a scoped key writes the tags, and must give no more than the key's role has.
+    let has_api = |entry: &String| covers(entry.as_bytes(), b"$JS.API.>");
+    let allows_api = (own.publish.allow.as_ref()).is_none_or(|all| all.iter().any(has_api));
+    if matches!(source, PermissionSource::Role(_)) && !allows_api {
+        return Err(refused(
+            "the role of its signing key must allow $JS.API.>".to_owned(),
+        ));
+    }
+    let name = match &*user.base.name {
+        "" => &user.base.subject,
+        name => name,
+    };
+    own.with_grants(grants)
+        .of_user(name)
+        .map(Some)
+        .map_err(refused)
 }
 
 fn describe(
@@ -341,8 +368,8 @@ fn describe(
     rights: &Rights,
     source: PermissionSource,
     ends_at: Duration,
-) -> (TokenUser, Option<model::Permissions>) {
-    let own = model::Permissions::of_rights(rights);
+) -> Result<(TokenUser, Option<model::Permissions>), Refusal> {
+    let own = with_grants(model::Permissions::of_rights(rights), user, &source)?;
     let signer = &user.base.issuer;
     let user = TokenUser {
         key: user.base.subject.as_str().into(),
@@ -366,7 +393,7 @@ fn describe(
         },
         account_ends_at: Duration::MAX,
     };
-    (user, own)
+    Ok((user, own))
 }
 
 fn check_revocation(user: &Signed<User>, account: &TrustedAccount) -> Result<(), Refusal> {

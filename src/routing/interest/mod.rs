@@ -20,6 +20,7 @@
 //! | `answering`, `fanout` | from a subject to its recipients |
 //! | `cache`, `epochs`, `sketch`, `lookahead`, `once`, `stems` | answers that are used again |
 //! | `branches` | subjects that have the same recipients |
+//! | `sights` | the stored messages that clients with grants may get |
 //! | `listing` | descriptions for the monitor |
 //! | `watches` | accounts whose changes are noted |
 //!
@@ -46,6 +47,7 @@ mod prefixed;
 mod reload;
 mod remote;
 mod shadows;
+mod sights;
 mod sketch;
 mod space;
 mod stems;
@@ -232,6 +234,12 @@ impl Interest {
         }
     }
 
+    /// From now on, a connection gets only the stored messages that the grants in these permissions
+    /// cover. `None` for a connection without grants.
+    pub fn limit_sight(&mut self, slot: Slot, permissions: Option<Arc<crate::auth::Permissions>>) {
+        self.own.sights.set(slot, permissions);
+    }
+
     /// Charges the work of [`Subscribers::is_shown_hidden`].
     #[inline]
     pub fn pay_for_hiding(&mut self) {
@@ -271,12 +279,13 @@ impl Interest {
 
     /// Whether a delivery must not show this subject to a subscription. Pays for the search.
     #[inline]
-    pub fn withholds(&mut self, id: SubscriptionId, shown: &[u8]) -> bool {
-        self.own.hides_some() && {
-            let is_hidden = self.own.is_shown_hidden(id, shown);
-            self.pay_for_hiding();
-            is_hidden
-        }
+    pub fn withholds(&mut self, id: SubscriptionId, shown: &[u8], reply: &[u8]) -> bool {
+        self.own.is_beyond_grants(id, shown, reply)
+            || self.own.hides_some() && {
+                let is_hidden = self.own.is_shown_hidden(id, shown);
+                self.pay_for_hiding();
+                is_hidden
+            }
     }
 
     /// Counts deliveries to a subscription that has no last one.

@@ -5,6 +5,7 @@ use super::FAR;
 use super::fanout::{Answer, Fanout, GroupFanout, Recipients, Target};
 use super::groups::{GroupId, Groups, add_up, merge, sum};
 use super::shadows::Shadows;
+use super::sights::Sights;
 use super::{NONE, PatternId, Scratch, SubscriptionId};
 use crate::account::{Accounts, StreamImport};
 use hashbrown::HashMap;
@@ -30,6 +31,7 @@ pub struct Subscribers {
     pub(super) accounts: Arc<Accounts>,
     /// Subjects whose messages a connection must not get. Few connections have any.
     pub(super) hidden: HashMap<Slot, Hidden, Keyed>,
+    pub(super) sights: Sights,
     /// The work of making answers, beyond that for each recipient.
     pub(super) meter: Meter,
 }
@@ -117,6 +119,7 @@ impl Subscribers {
             shadows: Shadows::new(seed),
             accounts,
             hidden: HashMap::with_hasher(Keyed::with_seed(seed)),
+            sights: Sights::default(),
             meter: Meter::default(),
         }
     }
@@ -214,6 +217,12 @@ impl Subscribers {
                 hidden.subjects.matches(shown, self.queue_of(id))
             }
         })
+    }
+
+    /// Whether no grant of a subscription's user covers a delivery.
+    #[inline]
+    pub fn is_beyond_grants(&self, id: SubscriptionId, shown: &[u8], reply: &[u8]) -> bool {
+        !self.sights.is_empty() && self.sights.withholds(self.slot_of(id), shown, reply)
     }
 
     pub fn slot_of(&self, id: SubscriptionId) -> Slot {

@@ -383,6 +383,20 @@ impl Gateways {
         self.effects.extend(orders);
     }
 
+    /// Closes the links whose certificates are revoked. For a link that this server has dialled,
+    /// `is_revoked` also gets the name of the cluster.
+    pub fn close_revoked(&mut self, is_revoked: impl Fn(Option<&str>, &ServerCredentials) -> bool) {
+        self.close_inbound(Dismissal::Revoked, |one| is_revoked(None, &one.credentials));
+        for (name, cluster) in &self.clusters {
+            if let Some(link) = cluster.retries.link()
+                && is_revoked(Some(name.as_str()), &cluster.credentials)
+            {
+                let order = LinkOrder::Close(Dismissal::Revoked);
+                self.effects.push(Effect::Order(link, order));
+            }
+        }
+    }
+
     /// In the order of the names.
     pub fn status(&self) -> Vec<DialStatus> {
         let status = |(name, cluster): (&String, &OtherCluster)| DialStatus {

@@ -14,6 +14,7 @@ use super::link::{LinkNews, LinkOrder, Share, SizeLimit};
 use super::membership::{Effect, Introduction, URL_BYTES_MAX, URLS_MAX};
 use super::retries::{DialStatus, Phase, Retries};
 use super::{LinkKind, shuffle};
+use crate::auth::ServerCredentials;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -88,6 +89,8 @@ struct Remote {
     /// until the others have had their try, or a near one would win each race.
     useless: Vec<(String, u16)>,
     retries: Retries,
+    /// What the hub of the last link has shown.
+    credentials: ServerCredentials,
 }
 
 impl Hubs {
@@ -145,6 +148,19 @@ impl Hubs {
         }
     }
 
+    /// Closes the links whose certificates are revoked. `is_revoked` also gets the place of the
+    /// remote in the options.
+    pub fn close_revoked(&mut self, is_revoked: impl Fn(usize, &ServerCredentials) -> bool) {
+        for (index, remote) in self.remotes.iter().enumerate() {
+            if let Some(link) = remote.retries.link()
+                && is_revoked(index, &remote.credentials)
+            {
+                let order = LinkOrder::Close(Dismissal::Revoked);
+                self.effects.push(Effect::Order(link, order));
+            }
+        }
+    }
+
     /// The links stay, and no new one is dialled.
     pub fn enter_lame_duck(&mut self) {
         self.is_lame_duck = true;
@@ -188,6 +204,7 @@ impl Hubs {
         let remote = dialling(&mut self.remotes, dial)?;
         let link = Link::numbered(FIRST_HUB_NUMBER + dial.id);
         remote.retries.mark_up(link, now);
+        remote.credentials = met.credentials.clone();
         remote.pass(dial.passed);
         remote.tried = 0;
         remote.useless.clear();
@@ -320,6 +337,7 @@ impl Remote {
             tried: 0,
             useless: Vec::new(),
             retries: Retries::new(phase),
+            credentials: ServerCredentials::default(),
         }
     }
 

@@ -193,6 +193,8 @@ pub enum Dismissal {
     Unauthorized,
     /// After a reload, the key of the remote is not among the pinned ones.
     Unpinned,
+    /// A new revocation list names the certificate of the remote.
+    Revoked,
 }
 
 impl EdgeFacts {

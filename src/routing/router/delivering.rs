@@ -287,6 +287,10 @@ impl<W: Watch> Delivering<'_, W> {
             self.scratch.has_withheld = true;
             return false;
         }
+        if (self.subscribers).is_beyond_grants(id, shown, copy.run.first.reply()) {
+            self.scratch.has_withheld = true;
+            return false;
+        }
         let mut head = std::mem::take(&mut self.scratch.shown_head);
         self.subscribers.write_shown_head(id, shown, &mut head);
         let is_taken = self.deliver_with(copy, slot, id, &head);

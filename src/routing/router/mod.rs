@@ -365,6 +365,11 @@ impl Router {
         self.interest.hide(slot, hidden);
     }
 
+    /// See [`Interest::limit_sight`].
+    pub fn limit_sight(&mut self, slot: Slot, permissions: Option<Arc<crate::auth::Permissions>>) {
+        self.interest.limit_sight(slot, permissions);
+    }
+
     /// See [`Interest::hide_shown`].
     pub fn hide_shown(&mut self, slot: Slot) {
         self.interest.hide_shown(slot);

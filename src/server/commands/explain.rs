@@ -14,8 +14,9 @@ use trunkline_configuration::config::{FileRequest, Identity};
 use trunkline_configuration::model::{ConnectionType, Trust};
 use trunkline_os::clock::unix_seconds;
 use trunkline_protocols::protocol::info::ServerInfo;
-use trunkline_routing::auth::{Explanation, Operation, explain};
+use trunkline_routing::auth::{Explanation, Operation};
 use trunkline_shards::account_loader::AccountLoader;
+use trunkline_shards::grants::explain;
 use trunkline_shards::session::settings::Settings;
 
 /// Returns the exit code of the process: 0 for allowed, 1 for denied, 2 after an error.
@@ -75,12 +76,7 @@ fn explanation(arguments: &ArgMatches) -> Result<Explanation, String> {
         .accounts
         .get(identity.account)
         .ok_or("the user has no account")?;
-    Ok(explain(
-        &identity,
-        account.model(),
-        &options.auth,
-        &operation,
-    ))
+    Ok(explain(&identity, account, &options.auth, &operation))
 }
 
 fn load_account_of(user: &str, trust: &Arc<Trust>, settings: &mut Settings) -> Result<(), String> {

@@ -122,6 +122,11 @@ impl Key {
             .await?
         {
             Some(message) if has_status(&message, "404") => Ok(Entry::default()),
+            Some(message) if has_status(&message, "403") => {
+                let mut refusal = refusal_of(&message);
+                refusal.status = StatusCode::FORBIDDEN;
+                Err(refusal)
+            }
             Some(message) if has_status(&message, "429") || has_status(&message, "500") => {
                 Err(refusal_of(&message))
             }

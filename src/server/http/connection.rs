@@ -88,7 +88,8 @@ async fn try_serve(
     })?;
     client.secured = Some(Box::new(secured));
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(HTTP2);
-    talk(stream, is_http2, client, permit).await
+    let revoked = client.until_revoked();
+    or(revoked, talk(stream, is_http2, client, permit)).await
 }
 
 /// Whether the ClientHello offers HTTP/2. It stays in the socket.

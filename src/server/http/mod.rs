@@ -58,7 +58,7 @@ use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
 use trunkline_protocols::wire::handshake::Relayed;
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies, ListenerPolicy};
-use trunkline_protocols::wire::tls::Secured;
+use trunkline_protocols::wire::tls::{Secured, revocation};
 
 /// Connections of one listener. Idle ones make room for new ones.
 const CONNECTIONS_MAX: usize = 8192;
@@ -140,6 +140,7 @@ async fn accept(
             server: Rc::clone(&server),
             listener: id,
             policy: Arc::clone(&policies.borrow()[usize::from(id.0)]),
+            policies: policies.clone(),
             address,
             secured: None,
             pool: Pool::default(),
@@ -160,6 +161,8 @@ struct HttpClient {
     server: Rc<Dependencies>,
     listener: ListenerId,
     policy: Arc<ListenerPolicy>,
+    /// The newest ones, for their revocation lists.
+    policies: watch::Receiver<ListenerPolicies>,
     address: SocketAddr,
     secured: Option<Box<Secured>>,
     pool: Pool,
@@ -180,6 +183,31 @@ impl HttpClient {
             .bells
             .tell_when_ready(ShardId(0), Directive::Place(accepted))
             .await;
+    }
+
+    /// Ends only when the client's certificate is revoked.
+    fn until_revoked(&self) -> impl Future<Output = io::Result<()>> + use<> {
+        let own = self.secured.as_ref().and_then(|tls| tls.peer.first());
+        let (own, mut policies) = (own.cloned(), self.policies.clone());
+        let (server, address) = (Rc::clone(&self.server), self.address);
+        let index = usize::from(self.listener.0);
+        async move {
+            let Some(own) = own else {
+                return std::future::pending().await;
+            };
+            let is_revoked = |all: &ListenerPolicies| {
+                let lists = all[index].tls.as_ref().and_then(|tls| tls.revocations());
+                lists.is_some_and(|lists| lists.revokes(&own))
+            };
+            // An error means that the listeners are closed, and no new lists will come.
+            let has_come = policies.wait_for(is_revoked).await.is_ok();
+            if !has_come {
+                return std::future::pending().await;
+            }
+            let text = format!("{address} - {}", revocation::DISCONNECTED);
+            server.logger.log(Record::new(Level::Info, text));
+            Ok(())
+        }
     }
 
     fn log_error(&self, text: &str) {

@@ -20,6 +20,7 @@ pub(super) fn status_of(error: &Value) -> StatusCode {
             StatusCode::PRECONDITION_FAILED
         }
         Some(TOO_LARGE | HEADERS_TOO_LARGE) => StatusCode::PAYLOAD_TOO_LARGE,
+        _ if error["code"] == 403 => StatusCode::FORBIDDEN,
         _ if error["code"] == 400 => StatusCode::BAD_REQUEST,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     }

@@ -1,6 +1,7 @@
-//! What logins need from elsewhere: the tokens of accounts, and the answers of auth callouts.
+//! What logins and grants need from elsewhere: the tokens of accounts, the answers of auth
+//! callouts, the keys of OpenID Connect, and facts about streams.
 //!
-//! *Control path*, on a thread of its own, which exists only in operator mode or with a callout.
+//! *Control path*, on a thread of its own, which exists only if the configuration has one of these.
 //! Signatures and encryption happen here, so they cost the shards nothing.
 //!
 //! Invariants
@@ -12,17 +13,23 @@
 //! | `resolver` | tokens from memory, a directory or a URL |
 //! | [`token_files`] | the tokens of accounts in files |
 //! | `peers` | tokens from the other servers of a cluster |
+//! | `providers`, [`key_set`] | the keys of OpenID Connect, and the check of a token with them |
+//! | `inquiries` | questions to JetStream, for grants |
 //! | `requests` | the server's requests to services of its clients |
 
+mod inquiries;
+pub mod key_set;
 mod peers;
+mod providers;
 mod requests;
 mod resolver;
 pub mod token_files;
 
 use crate::net::tasks;
-use crate::runtime::directive::{CalloutJob, Directive};
+use crate::runtime::directive::{Directive, LookupJob};
 use crate::runtime::doorbell::Doorbells;
 use nkeys::{KeyPair, XKey};
+use providers::Providers;
 use requests::{Request, Requesters};
 use std::io;
 use std::rc::Rc;
@@ -36,30 +43,39 @@ use trunkline_base::secrets::Secrets;
 use trunkline_configuration::claims::authorization::{
     Exchange, Grant, SUBJECT, ServerKeys, XKEY_HEADER,
 };
-use trunkline_configuration::model::{Resolver, TrustedAccount};
+use trunkline_configuration::model::{OidcIssuer, OidcProvider, Resolver, TrustedAccount};
 use trunkline_os::clock::unix_seconds;
+use trunkline_os::logger::Logger;
 use trunkline_protocols::protocol::headers;
-use trunkline_routing::auth::{CalloutRequest, CheckResult};
+use trunkline_routing::auth::{CalloutRequest, Check, CheckResult};
 use trunkline_shards::account_loader::Fetch;
 
 pub use resolver::TokenSource;
 
-/// Callouts that the thread has not looked at yet.
-pub const CALLOUTS_QUEUED_MAX: usize = 16_384;
+/// Checks that the thread has not looked at yet.
+pub const JOBS_QUEUED_MAX: usize = 16_384;
 
 /// The parts of the server that the thread uses.
 #[derive(Debug)]
 pub struct Dependencies {
     pub bells: Doorbells,
     pub keys: ServerKeys,
-    pub secrets: Secrets,
-    pub callouts: Receiver<CalloutJob>,
+    /// For the reply subjects of requests to services, and of those to JetStream.
+    pub secrets: [Secrets; 2],
+    pub logger: Logger,
+    pub lookup_jobs: Receiver<LookupJob>,
     pub system_account: AccountId,
 }
 
 /// The supervisor's end. The thread ends when this is dropped.
 #[derive(Debug)]
-pub struct Lookups(UnboundedSender<(Arc<TokenSource>, Fetch)>);
+pub struct Lookups(UnboundedSender<Order>);
+
+#[derive(Debug)]
+enum Order {
+    Fetch(Arc<TokenSource>, Fetch),
+    Trust(Vec<Arc<OidcProvider>>),
+}
 
 /// The result of a fetch.
 #[derive(Debug)]
@@ -79,27 +95,36 @@ impl Lookups {
         dependencies: Dependencies,
         done: impl Fn(Fetched) + Clone + Send + 'static,
     ) -> io::Result<Lookups> {
-        let (sender, mut fetches) = unbounded_channel();
+        let (sender, mut orders) = unbounded_channel();
         let Dependencies {
             bells,
             keys,
-            secrets,
-            callouts,
+            secrets: [secrets, of_inquiries],
+            logger,
+            lookup_jobs,
             system_account,
         } = dependencies;
         tasks::spawn_thread("lookup", async move || {
-            let requesters = Requesters::new(bells.clone(), secrets);
             let lookup = Rc::new(Lookup {
+                requesters: Requesters::new(bells.clone(), "$SYS._INBOX", secrets),
+                // The permissions of leaf nodes usually let these replies pass.
+                inquirers: Requesters::new(bells.clone(), "_INBOX", of_inquiries),
                 bells,
                 keys,
-                requesters,
+                providers: Providers::new(logger),
                 questions: Semaphore::new(peers::QUESTIONS_MAX),
+                inquiries: Semaphore::new(inquiries::INQUIRIES_MAX),
                 system_account,
             });
-            spawn_local(Rc::clone(&lookup).serve_callouts(callouts));
-            while let Some((source, fetch)) = fetches.recv().await {
+            spawn_local(Rc::clone(&lookup).serve(lookup_jobs));
+            while let Some(order) = orders.recv().await {
                 let (lookup, done) = (Rc::clone(&lookup), done.clone());
-                spawn_local(async move { done(lookup.fetch(source, fetch).await) });
+                match order {
+                    Order::Fetch(source, fetch) => {
+                        spawn_local(async move { done(lookup.fetch(source, fetch).await) });
+                    }
+                    Order::Trust(providers) => lookup.providers.set(&providers),
+                }
             }
         })?;
         Ok(Lookups(sender))
@@ -108,7 +133,13 @@ impl Lookups {
     /// Begins a fetch. The account loader limits their number.
     pub fn fetch(&self, source: &Arc<TokenSource>, fetch: Fetch) {
         // The thread lives as long as `self`.
-        let _ = self.0.send((Arc::clone(source), fetch));
+        let _ = self.0.send(Order::Fetch(Arc::clone(source), fetch));
+    }
+
+    /// Keeps the keys of these issuers at hand from now on.
+    pub fn trust(&self, issuers: &[OidcIssuer]) {
+        let providers = issuers.iter().map(|issuer| Arc::clone(&issuer.provider));
+        let _ = self.0.send(Order::Trust(providers.collect()));
     }
 }
 
@@ -117,24 +148,40 @@ struct Lookup {
     bells: Doorbells,
     keys: ServerKeys,
     requesters: Requesters,
+    inquirers: Requesters,
+    providers: Providers,
+    /// Limits the open questions to JetStream.
+    inquiries: Semaphore,
     /// Limits the open questions to other servers.
     questions: Semaphore,
     system_account: AccountId,
 }
 
 impl Lookup {
-    async fn serve_callouts(self: Rc<Self>, mut jobs: Receiver<CalloutJob>) {
-        while let Some((login, request)) = jobs.recv().await {
+    async fn serve(self: Rc<Self>, mut jobs: Receiver<LookupJob>) {
+        while let Some((login, check)) = jobs.recv().await {
             let lookup = Rc::clone(&self);
             spawn_local(async move {
-                let late =
-                    |_| Err("Authorization callout response not received in time".to_owned());
-                let result = timeout(request.timeout, lookup.call_out(request))
-                    .await
-                    .unwrap_or_else(late);
-                let directive = Directive::Checked(login.connection, CheckResult::Callout(result));
+                let directive = Directive::Checked(login.connection, lookup.check(check).await);
                 lookup.bells.tell_when_ready(login.shard, directive).await;
             });
+        }
+    }
+
+    async fn check(&self, check: Check) -> CheckResult {
+        match check {
+            Check::Callout(request) => {
+                let late =
+                    |_| Err("Authorization callout response not received in time".to_owned());
+                let result = timeout(request.timeout, self.call_out(request)).await;
+                CheckResult::Callout(result.unwrap_or_else(late))
+            }
+            Check::Token(token) => CheckResult::Token(self.providers.verify(&token).await),
+            Check::Inquiry(inquiry) => {
+                let finding = self.inquire(&inquiry).await;
+                CheckResult::Inquiry(Box::new((*inquiry, finding)))
+            }
+            Check::Password(_) | Check::Account(_) => unreachable!("other threads do these"),
         }
     }
 

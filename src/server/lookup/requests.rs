@@ -31,6 +31,8 @@ const LOST: &str = "The server has no connection for its request";
 /// The connections of all accounts.
 pub(super) struct Requesters {
     bells: Doorbells,
+    /// The beginning of all reply subjects.
+    prefix: &'static str,
     secrets: RefCell<Secrets>,
     by_account: RefCell<BTreeMap<AccountId, Rc<Requester>>>,
 }
@@ -60,9 +62,10 @@ pub(super) struct Request {
 }
 
 impl Requesters {
-    pub(super) fn new(bells: Doorbells, secrets: Secrets) -> Requesters {
+    pub(super) fn new(bells: Doorbells, prefix: &'static str, secrets: Secrets) -> Requesters {
         Requesters {
             bells,
+            prefix,
             secrets: RefCell::new(secrets),
             by_account: RefCell::default(),
         }
@@ -94,7 +97,7 @@ impl Requesters {
     fn connect(&self, account: AccountId) -> Rc<Requester> {
         let (outgoing, to_write) = mpsc::channel(UNWRITTEN_MAX);
         let requester = Rc::new(Requester {
-            inbox: format!("$SYS._INBOX.{}", self.secrets.borrow_mut().name()),
+            inbox: format!("{}.{}", self.prefix, self.secrets.borrow_mut().name()),
             outgoing,
             waiting: RefCell::default(),
             turn: Semaphore::new(1),
@@ -200,7 +203,7 @@ mod tests {
         let tasks = tokio::task::LocalSet::new();
         let _entered = tasks.enter();
         let (bells, _mailboxes) = Doorbells::new(1).expect("descriptors");
-        let requesters = Requesters::new(bells, Secrets::from_seed(1));
+        let requesters = Requesters::new(bells, "_INBOX", Secrets::from_seed(1));
         let begin = |account| requesters.begin(AccountId(account), 1);
         let mut waiting: Vec<Request> = (0..WAITING_MAX).map(|_| begin(2).expect("room")).collect();
         assert!(begin(2).is_err() && begin(3).is_ok());

@@ -61,6 +61,10 @@ pub struct ThisMachine;
 
 impl World for ThisMachine {
     fn read(&self, path: &Path) -> Result<Vec<u8>, String> {
+        as_utf8(self.read_binary(path)?).map_err(|why| format!("{}: {why}", path.display()))
+    }
+
+    fn read_binary(&self, path: &Path) -> Result<Vec<u8>, String> {
         let failed = |what: &str, error: &std::io::Error| {
             format!("{what} {}: {}", path.display(), go_error(error))
         };
@@ -75,7 +79,7 @@ impl World for ThisMachine {
                 path.display()
             ));
         }
-        as_utf8(bytes).map_err(|why| format!("{}: {why}", path.display()))
+        Ok(bytes)
     }
 
     fn system_authorities(&self) -> Result<Vec<CertificateDer<'static>>, String> {

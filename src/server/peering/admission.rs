@@ -48,15 +48,16 @@ impl Shared {
             return;
         }
         self.rules_number.set(self.rules_number.get() + 1);
+        let number = self.judgement_number.get() + 1;
+        self.judgement_number.set(number);
         for (family, rules) in rules {
-            let rules_number = self.rules_number.get();
-            spawn_local(Rc::clone(self).judge_links(family, Arc::new(rules), rules_number));
+            spawn_local(Rc::clone(self).judge_links(family, Arc::new(rules), number));
         }
     }
 
     /// Closes the links whose credentials do not hold any more. Ends when the rules change again,
     /// because another task takes over then.
-    async fn judge_links(self: Rc<Self>, family: Family, rules: Arc<Cluster>, rules_number: u64) {
+    async fn judge_links(self: Rc<Self>, family: Family, rules: Arc<Cluster>, number: u64) {
         let all = match family {
             Family::Routes => self.membership().borrow().credentials(),
             _ => self.gateways().borrow().credentials(),
@@ -70,7 +71,7 @@ impl Shared {
             } else {
                 Some(Dismissal::Unpinned)
             };
-            if self.rules_number.get() != rules_number {
+            if self.judgement_number.get() != number {
                 return;
             }
             let Some(why) = why else { continue };

@@ -5,8 +5,7 @@ use crate::net::tls_files::{self, connector};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_configuration::config::cluster::RouteUrl;
-use trunkline_configuration::config::leafnodes::LeafRemote;
-use trunkline_configuration::config::{Gateway, Options, Tls};
+use trunkline_configuration::config::{Gateway, Leafnodes, Options, Tls};
 use trunkline_protocols::wire::tls::{Acceptor, Connector};
 
 /// TLS of all links.
@@ -41,57 +40,98 @@ impl Certificates {
             .filter_map(|(name, ends)| Some((name, &*ends.as_ref()?.acceptor)))
     }
 
-    /// Reads the files that the blocks name.
+    /// Whether a link may be subject to a `crl_file`.
+    pub(super) fn has_revocations(&self) -> bool {
+        let ports = self.routes.iter().chain(&self.gateways);
+        let hubs = self.of_remotes.iter().filter_map(|one| one.hub.as_ref());
+        let all = ports.map(|both| &both.connector).chain(hubs);
+        all.chain(self.of_clusters.values())
+            .any(|connector| connector.revocations.is_some())
+    }
+
+    /// Reads the files of the blocks that are due. The other blocks stay as they are.
     ///
     /// # Errors
     /// The first fault, with the name of its file or option.
-    pub fn load(options: &Options, warn: &dyn Fn(String)) -> Result<Certificates, String> {
-        let both = |tls: &Option<Tls>, urls: &[RouteUrl]| {
-            let Some(tls) = tls else {
-                return Ok::<_, String>(None);
-            };
-            let (acceptor, warnings) = tls_files::load(tls)?;
-            warnings.into_iter().for_each(warn);
-            let connector = connector(tls, hosts(urls))?;
-            Ok(Some(BothEnds {
-                acceptor,
-                connector,
-            }))
-        };
-        let mut all = Certificates::default();
-        if let Some(cluster) = &options.cluster {
-            all.routes = both(&cluster.tls, &cluster.routes)?;
+    pub fn read(
+        &mut self,
+        options: &Options,
+        is_due: &dyn Fn(&Tls) -> bool,
+        warn: &dyn Fn(String),
+    ) -> Result<(), String> {
+        if let Some(cluster) = &options.cluster
+            && let Some(tls) = due(cluster.tls.as_ref(), is_due)
+        {
+            self.routes = Some(both_ends(tls, &cluster.routes, warn)?);
         }
         if let Some(gateway) = &options.gateway {
-            all.gateways = both(&gateway.tls, &[])?;
-            all.of_clusters = of_clusters(gateway)?;
+            self.read_gateways(gateway, is_due, warn)?;
         }
-        let remotes = options.leafnodes.iter().flat_map(|leaf| &leaf.remotes);
-        all.of_remotes = remotes.map(of_remote).collect::<Result<_, _>>()?;
-        Ok(all)
+        if let Some(leafnodes) = &options.leafnodes {
+            self.read_remotes(leafnodes, is_due, warn)?;
+        }
+        Ok(())
+    }
+
+    fn read_gateways(
+        &mut self,
+        gateway: &Gateway,
+        is_due: &dyn Fn(&Tls) -> bool,
+        warn: &dyn Fn(String),
+    ) -> Result<(), String> {
+        let usual = gateway.tls.as_ref();
+        if let Some(tls) = due(usual, is_due) {
+            self.gateways = Some(both_ends(tls, &[], warn)?);
+        }
+        let pinned = usual.and_then(|it| it.pinned_certs.as_ref());
+        for remote in &gateway.gateways {
+            if let Some(mut tls) = due(remote.tls.as_ref().or(usual), is_due).cloned() {
+                tls.pinned_certs = tls.pinned_certs.or_else(|| pinned.cloned());
+                let own = connector(&tls, hosts(&remote.urls))?;
+                if remote.tls.is_some() {
+                    own.list_warnings.iter().cloned().for_each(warn);
+                }
+                self.of_clusters.insert(remote.name.clone(), own);
+            }
+        }
+        Ok(())
+    }
+
+    fn read_remotes(
+        &mut self,
+        leafnodes: &Leafnodes,
+        is_due: &dyn Fn(&Tls) -> bool,
+        warn: &dyn Fn(String),
+    ) -> Result<(), String> {
+        let count = leafnodes.remotes.len();
+        self.of_remotes.resize_with(count, OfRemote::default);
+        for (remote, own) in leafnodes.remotes.iter().zip(&mut self.of_remotes) {
+            if let Some(tls) = due(remote.tls.as_ref(), is_due) {
+                let hub = connector(tls, remote.urls.iter().map(|url| url.host.as_str()))?;
+                hub.list_warnings.iter().cloned().for_each(warn);
+                own.hub = Some(hub);
+            }
+            let of_proxy = remote.proxy.as_ref().and_then(|proxy| proxy.tls.as_ref());
+            if let Some(tls) = due(of_proxy, is_due) {
+                let proxy = connector(tls, std::iter::empty())?;
+                proxy.list_warnings.iter().cloned().for_each(warn);
+                own.proxy = Some(proxy);
+            }
+        }
+        Ok(())
     }
 }
 
-fn of_clusters(gateway: &Gateway) -> Result<BTreeMap<String, Arc<Connector>>, String> {
-    let pinned = gateway.tls.as_ref().and_then(|it| it.pinned_certs.as_ref());
-    let mut all = BTreeMap::new();
-    for remote in &gateway.gateways {
-        if let Some(mut tls) = remote.tls.as_ref().or(gateway.tls.as_ref()).cloned() {
-            tls.pinned_certs = tls.pinned_certs.or_else(|| pinned.cloned());
-            all.insert(remote.name.clone(), connector(&tls, hosts(&remote.urls))?);
-        }
-    }
-    Ok(all)
+fn due<'a>(tls: Option<&'a Tls>, is_due: &dyn Fn(&Tls) -> bool) -> Option<&'a Tls> {
+    tls.filter(|&tls| is_due(tls))
 }
 
-fn of_remote(remote: &LeafRemote) -> Result<OfRemote, String> {
-    let hosts = remote.urls.iter().map(|url| url.host.as_str());
-    let hub = remote.tls.as_ref().map(|tls| connector(tls, hosts));
-    let proxy = remote.proxy.as_ref().and_then(|proxy| proxy.tls.as_ref());
-    let proxy = proxy.map(|tls| connector(tls, std::iter::empty()));
-    Ok(OfRemote {
-        hub: hub.transpose()?,
-        proxy: proxy.transpose()?,
+fn both_ends(tls: &Tls, urls: &[RouteUrl], warn: &dyn Fn(String)) -> Result<BothEnds, String> {
+    let (acceptor, warnings) = tls_files::load(tls)?;
+    warnings.into_iter().for_each(warn);
+    Ok(BothEnds {
+        acceptor,
+        connector: connector(tls, hosts(urls))?,
     })
 }
 

@@ -32,6 +32,7 @@ use trunkline_configuration::config::tls::HandshakeFirst;
 use trunkline_protocols::protocol::route::greeting::{LeafConnect, PortKind, RouteInfo};
 use trunkline_protocols::wire::tls::Connector;
 use trunkline_protocols::wire::tls::acceptor::World;
+use trunkline_protocols::wire::tls::peer::PeerCertificate;
 use trunkline_protocols::wire::websocket::dial::UpgradeRequest;
 use trunkline_protocols::wire::websocket::framing::Framing;
 use trunkline_routing::auth::ServerCredentials;
@@ -49,6 +50,9 @@ pub(super) fn dial(shared: Rc<Shared>, mut dial: HubDial) -> impl Future<Output 
                 let facts = shared.hubs.borrow_mut().dialled(&dial, met, now);
                 if let Some(facts) = facts {
                     shared.hand_over(connection, facts);
+                    // New lists may have come during the dial.
+                    shared.close_revoked_hubs();
+                    shared.settle();
                 }
             }
             Err(broken) => {
@@ -74,10 +78,11 @@ async fn join(
     dial.choose(index);
     let (mut connection, round_trip) = connected?;
     dial.has_connected = true;
-    let greeting = greet(shared, dial, tls.hub, &mut connection).await?;
+    let (greeting, certificate) = greet(shared, dial, tls.hub, &mut connection).await?;
     let login = log_in(shared, dial, signer, &mut connection, greeting, round_trip);
     let late = |_| Broken::Failed("the login has got no answer in time".to_owned());
-    let met = timeout(HANDSHAKE_WITHIN, login).await.map_err(late)??;
+    let mut met = timeout(HANDSHAKE_WITHIN, login).await.map_err(late)??;
+    met.credentials.certificate = certificate;
     Ok((connection, met))
 }
 
@@ -96,20 +101,21 @@ async fn connect(
     }
 }
 
-/// Sets up TLS and WebSocket. Returns the first `INFO`.
+/// Sets up TLS and WebSocket. Returns the first `INFO`, and the certificate of the hub.
 async fn greet(
     shared: &Shared,
     dial: &HubDial,
     connector: Option<Arc<Connector>>,
     connection: &mut Connection,
-) -> Result<RouteInfo, Broken> {
+) -> Result<(RouteInfo, Option<PeerCertificate>), Broken> {
     let (remote, url) = (&dial.remote, &dial.url);
     let wants_tls = url.is_secure || connector.is_some();
     let is_first = |tls: &Tls| tls.handshake_first != HandshakeFirst::No;
     let has_tls = wants_tls && (url.is_websocket || remote.tls.as_ref().is_some_and(is_first));
-    if has_tls {
-        secure(dial, connector.clone(), connection).await?;
-    }
+    let mut certificate = match has_tls {
+        true => secure(dial, connector.clone(), connection).await?,
+        false => None,
+    };
     let first = async {
         if url.is_websocket {
             upgrade(shared, dial, connection).await?;
@@ -130,14 +136,14 @@ async fn greet(
     }
     match (wants_tls, info.tls_required) {
         _ if has_tls || url.is_websocket => {}
-        (_, true) => secure(dial, connector, connection).await?,
+        (_, true) => certificate = secure(dial, connector, connection).await?,
         (true, false) => {
             let text = "this remote is configured for TLS, and the other server has none";
             return Err(Broken::Unwanted(text.to_owned()));
         }
         (false, false) => {}
     }
-    Ok(info)
+    Ok((info, certificate))
 }
 
 /// Without a `tls` block, the authorities of the system count.
@@ -145,7 +151,7 @@ async fn secure(
     dial: &HubDial,
     connector: Option<Arc<Connector>>,
     connection: &mut Connection,
-) -> Result<(), Broken> {
+) -> Result<Option<PeerCertificate>, Broken> {
     let remote = Arc::clone(&dial.remote);
     let of_system = move || {
         let hosts = remote.urls.iter().map(|url| url.host.as_str());
@@ -156,7 +162,7 @@ async fn secure(
         None => with_files(of_system).await?,
     };
     let secured = connection.dial_tls(&connector, &dial.url.host, "leafnode");
-    secured.await.map(drop)
+    secured.await
 }
 
 async fn upgrade(

@@ -14,6 +14,7 @@
 //! | `tunnel` | its way through an HTTP proxy |
 //! | `admission` | which servers are let in, also after a reload |
 //! | `certificates` | the `tls` blocks of all of these |
+//! | `revocation` | closes the links whose certificates are revoked |
 //! | `attempts` | connects to the first of several places that answers |
 //! | `names` | look-ups of host names |
 //! | `connection` | lines over a socket, through TLS, WebSocket and S2 |
@@ -33,6 +34,7 @@ mod handshakes;
 mod leaf;
 mod names;
 mod replica_link;
+mod revocation;
 mod tunnel;
 
 use crate::net::tasks;
@@ -118,6 +120,7 @@ pub struct Peering(UnboundedSender<Order>);
 #[derive(Debug)]
 enum Order {
     Reload(Box<Setup>),
+    Certificates(Box<Certificates>),
     LameDuck,
 }
 
@@ -165,6 +168,11 @@ impl Peering {
         let _ = self.0.send(Order::Reload(Box::new(setup)));
     }
 
+    /// Only certificate files have changed.
+    pub fn renew_certificates(&self, tls: Certificates) {
+        let _ = self.0.send(Order::Certificates(Box::new(tls)));
+    }
+
     pub fn enter_lame_duck(&self) {
         let _ = self.0.send(Order::LameDuck);
     }
@@ -187,8 +195,10 @@ struct Shared {
     has_changed: [Notify; 2],
     /// One password is compared at a time, so guesses take one core at most.
     passwords: Arc<Semaphore>,
-    /// Counts the reloads that have changed which servers are let in.
+    /// Counts the changes of which servers are let in.
     rules_number: Cell<u64>,
+    /// Counts those of them after which all logins are judged again.
+    judgement_number: Cell<u64>,
     stranger_logged_at: Cell<Option<Now>>,
     secrets: RefCell<Secrets>,
     clock: Clock,
@@ -221,6 +231,7 @@ impl Shared {
             has_changed: [Notify::new(), Notify::new()],
             passwords: Arc::new(Semaphore::new(1)),
             rules_number: Cell::new(0),
+            judgement_number: Cell::new(0),
             stranger_logged_at: Cell::new(None),
             secrets: RefCell::new(secrets),
             clock,
@@ -358,6 +369,11 @@ impl Shared {
                     let before = self.rules();
                     self.reload(*setup);
                     self.judge_links_if_changed(&before);
+                    self.close_revoked_links();
+                }
+                Order::Certificates(tls) => {
+                    self.tls.replace(*tls);
+                    self.close_revoked_links();
                 }
                 Order::LameDuck => {
                     accepting.iter().flatten().for_each(JoinHandle::abort);

@@ -18,7 +18,7 @@ use trunkline_os::machine::cores::ThreadId;
 use trunkline_protocols::wire::handshake::Relayed;
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies};
 use trunkline_protocols::wire::stages::Stages;
-use trunkline_routing::auth::{CalloutRequest, CheckResult};
+use trunkline_routing::auth::{Check, CheckResult};
 use trunkline_routing::links::{LinkFacts, LinkOrder, ReplicaLinkFacts};
 use trunkline_shards::session::moving::{Immovable, Mover};
 use trunkline_shards::session::settings::Settings;
@@ -187,8 +187,8 @@ pub struct WaitingLogin {
     pub connection: ConnectionId,
 }
 
-/// A login that the service of an auth callout has to decide.
-pub type CalloutJob = (WaitingLogin, Box<CalloutRequest>);
+/// A check for the thread of `lookup`: an auth callout, a token or an inquiry.
+pub type LookupJob = (WaitingLogin, Check);
 
 /// What a shard reports to the supervisor.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use super::account_changes::AccountChanges;
 use super::balance::Loads;
-use super::directive::{CalloutJob, Reports};
+use super::directive::{LookupJob, Reports};
 use super::doorbell::Doorbells;
 use super::driver_choice::DriverChoice;
 use super::idle::IdlePolicy;
@@ -23,7 +23,7 @@ pub struct Environment {
     pub reports: Reports,
     pub logger: Logger,
     pub passwords: PasswordWorkers,
-    pub callouts: tokio::sync::mpsc::Sender<CalloutJob>,
+    pub lookup_jobs: tokio::sync::mpsc::Sender<LookupJob>,
     /// To the membership of the cluster.
     pub link_news: UnboundedSender<(ClientNumber, LinkNews)>,
     /// With JetStream.

@@ -31,7 +31,7 @@ mod uncounted;
 
 use super::acceptor::Acceptor;
 use super::account_changes::AccountChanges;
-use super::directive::{Arrival, CalloutJob, Directive, Report, Reports, WaitingLogin};
+use super::directive::{Arrival, Directive, LookupJob, Report, Reports, WaitingLogin};
 use super::driver::{Driver, Event};
 use super::environment::Environment;
 use super::idle::Idle;
@@ -55,7 +55,7 @@ use trunkline_base::log::{Level, Record};
 use trunkline_os::logger::Logger;
 use trunkline_os::machine::cores::ThreadId;
 use trunkline_protocols::wire::listener::ListenerId;
-use trunkline_routing::auth::Check;
+use trunkline_routing::auth::{Check, CheckResult, Finding};
 use trunkline_routing::links::LinkNews;
 use trunkline_shards::shard::{Effect, Shard};
 
@@ -80,7 +80,7 @@ pub(super) struct Pump {
     reports: Reports,
     logger: Logger,
     passwords: PasswordWorkers,
-    callouts: tokio::sync::mpsc::Sender<CalloutJob>,
+    lookup_jobs: tokio::sync::mpsc::Sender<LookupJob>,
     link_news: UnboundedSender<(ClientNumber, LinkNews)>,
     store: Option<Store>,
     account_changes: AccountChanges,
@@ -108,7 +108,7 @@ impl Pump {
             reports,
             logger,
             passwords,
-            callouts,
+            lookup_jobs,
             link_news,
             store,
             clock,
@@ -128,7 +128,7 @@ impl Pump {
             mailbox: Mailbox::new(directives),
             reports,
             passwords,
-            callouts,
+            lookup_jobs,
             link_news,
             account_changes,
             moving: Moving::default(),
@@ -366,7 +366,18 @@ impl Pump {
         let login = WaitingLogin { shard, connection };
         let has_room = match check {
             Check::Password(check) => self.passwords.submit(shard, connection, check),
-            Check::Callout(request) => self.callouts.try_send((login, request)).is_ok(),
+            Check::Callout(_) | Check::Token(_) => {
+                self.lookup_jobs.try_send((login, check)).is_ok()
+            }
+            Check::Inquiry(_) => {
+                // Without room, the client gets an error for its message, and stays connected.
+                let refused = self.lookup_jobs.try_send((login, check)).err();
+                if let Some((_, Check::Inquiry(inquiry))) = refused.map(|it| it.into_inner()) {
+                    let result = CheckResult::Inquiry(Box::new((*inquiry, Finding::Unknown)));
+                    self.io.shard.checked(connection, result);
+                }
+                true
+            }
             Check::Account(key) => return self.reports.send(Report::AccountWanted(login, key)),
         };
         if !has_room {

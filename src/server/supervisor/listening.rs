@@ -3,6 +3,7 @@
 //! `listeners` is the list. A new listener is one more entry there: the log, the ports file, the
 //! acceptor, reloads and lame duck mode all work over the list.
 
+use super::file_watch::FileWatch;
 use super::introductions::Ports;
 use super::process_files::{PortsList, urls};
 use super::signals::Start;
@@ -24,6 +25,7 @@ use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies, ListenerPolicy};
 use trunkline_protocols::wire::tls::Acceptor;
 use trunkline_protocols::wire::websocket;
+use trunkline_shards::session::settings::ListenerRevocations;
 
 /// Lists in the ports file.
 const CLIENTS: &str = "nats";
@@ -33,7 +35,7 @@ const LEAFS: &str = "leafnodes";
 const MQTT: &str = "mqtt";
 
 /// The `tls` blocks of the options, ready for handshakes.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct TlsBlocks {
     /// For the client port and the monitoring port.
     pub(super) clients: Option<Arc<Acceptor>>,
@@ -42,6 +44,7 @@ pub(super) struct TlsBlocks {
     leafs: Option<Arc<Acceptor>>,
     mqtt: Option<Arc<Acceptor>>,
     pub(super) peers: Certificates,
+    pub(super) watch: FileWatch,
 }
 
 impl TlsBlocks {
@@ -50,20 +53,53 @@ impl TlsBlocks {
     /// # Errors
     /// The first fault, with the name of its file or option.
     pub(super) fn load(options: &Options, warn: impl Fn(String)) -> Result<TlsBlocks, String> {
-        let load = |tls: &Tls| {
-            let (loaded, warnings) = tls_files::load(tls)?;
-            warnings.into_iter().for_each(&warn);
-            Ok::<_, String>(loaded)
+        let mut all = TlsBlocks {
+            watch: FileWatch::new(options),
+            ..TlsBlocks::default()
         };
-        let of = |kind| options.tls_of(kind).map(load).transpose();
-        Ok(TlsBlocks {
-            peers: Certificates::load(options, &warn)?,
-            leafs: of(ConnectionType::Leafnode)?,
-            mqtt: of(ConnectionType::Mqtt)?,
-            clients: of(ConnectionType::Standard)?,
-            websocket: of(ConnectionType::Websocket)?,
-            gateway: of(ConnectionType::Http)?,
-        })
+        all.read(options, &|_: &Tls| true, &warn)?;
+        Ok(all)
+    }
+
+    /// Reads the files of the blocks that are due. The other blocks stay as they are.
+    ///
+    /// # Errors
+    /// The first fault, with the name of its file or option.
+    pub(super) fn read(
+        &mut self,
+        options: &Options,
+        is_due: &dyn Fn(&Tls) -> bool,
+        warn: &dyn Fn(String),
+    ) -> Result<(), String> {
+        self.peers.read(options, is_due, warn)?;
+        for (kind, own) in [
+            (ConnectionType::Leafnode, &mut self.leafs),
+            (ConnectionType::Mqtt, &mut self.mqtt),
+            (ConnectionType::Standard, &mut self.clients),
+            (ConnectionType::Websocket, &mut self.websocket),
+            (ConnectionType::Http, &mut self.gateway),
+        ] {
+            if let Some(tls) = options.tls_of(kind).filter(|&tls| is_due(tls)) {
+                let (acceptor, warnings) = tls_files::load(tls)?;
+                warnings.into_iter().for_each(warn);
+                *own = Some(acceptor);
+            }
+        }
+        Ok(())
+    }
+
+    /// The revocation lists by which the shards judge their clients.
+    pub(super) fn revocations(&self) -> ListenerRevocations {
+        let all = [
+            (ConnectionType::Leafnode, &self.leafs),
+            (ConnectionType::Mqtt, &self.mqtt),
+            (ConnectionType::Standard, &self.clients),
+            (ConnectionType::Websocket, &self.websocket),
+            (ConnectionType::Http, &self.gateway),
+        ];
+        all.into_iter()
+            .filter_map(|(kind, tls)| Some((kind, Arc::clone(tls.as_ref()?.revocations()?))))
+            .collect()
     }
 
     pub(super) fn ends(&self) -> CertificateEnds {

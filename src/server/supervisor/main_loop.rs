@@ -11,16 +11,18 @@ use trunkline_base::log::Level;
 
 impl Broker<'_> {
     /// Waits for the next message. Meanwhile it checks the shards' cores once a second, and goes on
-    /// with changes of accounts.
+    /// with changes of accounts and of certificate files.
     fn next_message(&mut self) -> Result<Message, RecvError> {
         loop {
+            self.advance_certificates();
             self.advance_accounts();
             self.advance_topology();
             if let Some(kept) = self.kept.pop_front() {
                 return Ok(kept);
             }
             let cores_in = self.pinning.as_ref().map(|one| one.wait(self.clock.now()));
-            let Some(wait) = cores_in.into_iter().chain(self.accounts_due_in()).min() else {
+            let waits = [cores_in, self.accounts_due_in(), self.certificates_due_in()];
+            let Some(wait) = waits.into_iter().flatten().min() else {
                 return self.messages.recv();
             };
             if cores_in.is_some_and(|wait| wait.is_zero()) {

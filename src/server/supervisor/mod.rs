@@ -20,6 +20,7 @@
 //! | `main_loop` | handles the signals and reports that reach the main thread |
 //! | `signals` | handles signals, on a thread of its own |
 //! | `reload` | reloads the configuration file |
+//! | `file_watch`, `renewal` | notice changed certificate files, and take them up |
 //! | `accounts` | drives the account loader, in operator mode |
 //! | `cluster` | has the ports for routes and gateways, and the thread that makes links |
 //! | `introductions` | makes the description of this server for other servers |
@@ -35,6 +36,7 @@
 pub(crate) mod accounts;
 mod cluster;
 pub mod config_file;
+mod file_watch;
 mod introductions;
 mod lame_duck;
 pub mod listening;
@@ -43,6 +45,7 @@ mod pinning;
 pub(crate) mod process;
 pub mod process_files;
 mod reload;
+mod renewal;
 mod service_manager;
 pub mod signals;
 mod start;
@@ -141,8 +144,12 @@ struct Broker<'a> {
     running: Running,
     reloading: Option<Reloading>,
     operator_mode: Option<OperatorMode>,
-    /// In operator mode, or with an auth callout.
+    /// Once the options have needed it.
     lookups: Option<Lookups>,
+    unstarted_lookups: Option<(
+        crate::lookup::Dependencies,
+        std::sync::mpsc::Sender<Message>,
+    )>,
     /// With the HTTP gateway, or WebSocket over HTTP/2.
     http: Option<HttpServer>,
     peers: Peers,

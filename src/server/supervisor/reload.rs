@@ -57,6 +57,8 @@ pub(super) struct Running {
     /// The certificates of the monitoring port.
     pub(super) tls: Option<Arc<Acceptor>>,
     pub(super) certificate_ends: CertificateEnds,
+    /// All certificates, so that one block can be renewed alone.
+    pub(super) blocks: TlsBlocks,
 }
 
 /// A reload that has not reached all shards.
@@ -163,7 +165,7 @@ impl Broker<'_> {
     }
 
     /// Shows the new configuration on the monitor's pages. It holds on all shards now.
-    fn tell_monitor(&self) {
+    pub(super) fn tell_monitor(&self) {
         let Some(monitor) = &self.monitor else {
             return;
         };
@@ -218,7 +220,7 @@ impl Broker<'_> {
         };
         let tls = TlsBlocks::load(&options, |text| self.log(Level::Warn, text))?;
         let reload = Reload {
-            settings: Arc::new(settings),
+            settings: Arc::new(settings.with_revocations(tls.revocations())),
             listener_policies: listening::policies(&options, &tls),
             connections_max: options.max_connections,
         };
@@ -255,6 +257,7 @@ impl Broker<'_> {
         let old = std::mem::replace(&mut self.running.settings, settings);
         self.running.listener_policies = reload.listener_policies.clone();
         self.running.certificate_ends = tls.ends();
+        self.running.blocks = tls.clone();
         self.running.tls = tls.clients;
         self.peers.tls = tls.peers;
         if let Some(http) = &self.http {
@@ -262,6 +265,9 @@ impl Broker<'_> {
         }
         if let (Some(mode), Some(resolver)) = (&mut self.operator_mode, resolver) {
             mode.reload(resolver);
+        }
+        if let Err(why) = self.tend_lookups() {
+            self.log(Level::Error, why);
         }
         self.move_files(&old.options);
         for line in lines {

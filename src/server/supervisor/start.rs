@@ -17,7 +17,7 @@ use super::{
 use crate::http::{self, HttpServer};
 use crate::lookup::{self, Lookups};
 use crate::runtime::account_changes::AccountChanges;
-use crate::runtime::directive::{CalloutJob, Directive, Report};
+use crate::runtime::directive::{Directive, LookupJob, Report};
 use crate::runtime::driver_choice::DriverChoice;
 use crate::system;
 use crate::{console, monitor};
@@ -124,7 +124,7 @@ impl<'a> Broker<'a> {
         let store = OpenStore::open(&resolved, logger)?;
         let with_streams = store.iter().flat_map(OpenStore::accounts);
         let operator_mode = OperatorMode::start(&mut settings, with_streams, logger)?;
-        let settings = Arc::new(settings);
+        let settings = Arc::new(settings.with_revocations(tls.revocations()));
         let clock = Clock::start();
         let Inbox {
             messages,
@@ -138,7 +138,7 @@ impl<'a> Broker<'a> {
             account_changes,
             shards,
             ticker,
-            callouts,
+            lookup_jobs,
             link_news,
             events,
             store,
@@ -170,10 +170,12 @@ impl<'a> Broker<'a> {
                 listener_policies,
                 tls: tls.clients.clone(),
                 certificate_ends: tls.ends(),
+                blocks: tls.clone(),
             },
             reloading: None,
             operator_mode,
             lookups: None,
+            unstarted_lookups: None,
             http: None,
             peers: Peers::new(ports, tls.peers, server_ports, link_news, sender.clone()),
             ports_file: None,
@@ -186,7 +188,7 @@ impl<'a> Broker<'a> {
             pinning: None,
             lame_duck: LameDuck::default(),
         };
-        broker.start_lookups(keys, callouts, sender.clone())?;
+        broker.plan_lookups(keys, lookup_jobs, sender.clone())?;
         let threads = broker.wait_until_ready()?;
         start.finish();
         if unpinned.is_none() && options.pin == Pin::Auto && !cores::are_reserved() {
@@ -229,29 +231,41 @@ impl<'a> Broker<'a> {
         Ok(broker)
     }
 
-    /// Starts the thread for resolvers and callouts, if the server may need it.
-    fn start_lookups(
+    /// Prepares the thread for resolvers, callouts, OpenID Connect and grants.
+    fn plan_lookups(
         &mut self,
         keys: ServerKeys,
-        callouts: tokio::sync::mpsc::Receiver<CalloutJob>,
+        lookup_jobs: tokio::sync::mpsc::Receiver<LookupJob>,
         sender: Sender<Message>,
     ) -> Result<(), String> {
-        let options = &self.running.settings.options;
-        if options.trust().is_none() && options.auth_callout.is_none() {
-            return Ok(());
-        }
         let dependencies = lookup::Dependencies {
             bells: self.bells.clone(),
             keys,
-            secrets: process::secrets()?,
-            callouts,
-            system_account: options.system_account,
+            secrets: [process::secrets()?, process::secrets()?],
+            logger: self.logger.clone(),
+            lookup_jobs,
+            system_account: self.running.settings.options.system_account,
         };
-        // The main thread reads no more messages when the server stops.
-        let lookups = Lookups::start(dependencies, move |fetched| {
-            drop(sender.send(Message::Fetched(fetched)))
-        });
-        self.lookups = Some(lookups.map_err(|error| format!("Could not start a thread: {error}"))?);
+        self.unstarted_lookups = Some((dependencies, sender));
+        self.tend_lookups()
+    }
+
+    /// Starts that thread when the options first need it, and tells it their issuers.
+    pub(super) fn tend_lookups(&mut self) -> Result<(), String> {
+        let options = &self.running.settings.options;
+        if let Some((dependencies, sender)) =
+            self.unstarted_lookups.take_if(|_| options.needs_lookups())
+        {
+            // The main thread reads no more messages when the server stops.
+            let lookups = Lookups::start(dependencies, move |fetched| {
+                drop(sender.send(Message::Fetched(fetched)))
+            });
+            self.lookups =
+                Some(lookups.map_err(|error| format!("Could not start a thread: {error}"))?);
+        }
+        if let Some(lookups) = &self.lookups {
+            lookups.trust(&options.oidc);
+        }
         Ok(())
     }
 

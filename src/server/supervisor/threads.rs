@@ -4,11 +4,11 @@
 use super::service_manager::ServiceManager;
 use super::watchdog::Ticker;
 use super::{Message, process, wals};
-use crate::lookup::CALLOUTS_QUEUED_MAX;
+use crate::lookup::JOBS_QUEUED_MAX;
 use crate::runtime::acceptor::ListeningSockets;
 use crate::runtime::account_changes::AccountChanges;
 use crate::runtime::balance::Loads;
-use crate::runtime::directive::{CalloutJob, Directive, Reports};
+use crate::runtime::directive::{Directive, LookupJob, Reports};
 use crate::runtime::doorbell::Doorbells;
 use crate::runtime::driver_choice::DriverChoice;
 use crate::runtime::environment::Environment;
@@ -48,7 +48,7 @@ pub(super) struct Spawned {
     pub(super) account_changes: AccountChanges,
     pub(super) shards: Vec<JoinHandle<()>>,
     pub(super) ticker: Option<Ticker>,
-    pub(super) callouts: tokio::sync::mpsc::Receiver<CalloutJob>,
+    pub(super) lookup_jobs: tokio::sync::mpsc::Receiver<LookupJob>,
     pub(super) link_news: UnboundedReceiver<(ClientNumber, LinkNews)>,
     /// Numbers the events of all shards.
     pub(super) events: Sequence,
@@ -115,7 +115,7 @@ pub(super) fn spawn(
         false => (None, streams.collect()),
     };
     let mut streams = place(streams, usize::from(count));
-    let (to_call_out, callouts) = tokio::sync::mpsc::channel(CALLOUTS_QUEUED_MAX);
+    let (to_look_up, lookup_jobs) = tokio::sync::mpsc::channel(JOBS_QUEUED_MAX);
     let (to_membership, link_news) = unbounded_channel();
     let figures = store.as_ref().map(StoreWorkers::figures).cloned();
     let account_changes = AccountChanges::default();
@@ -123,7 +123,7 @@ pub(super) fn spawn(
         bells: bells.clone(),
         driver_choice,
         passwords,
-        callouts: to_call_out,
+        lookup_jobs: to_look_up,
         link_news: to_membership,
         store,
         reports,
@@ -190,7 +190,7 @@ pub(super) fn spawn(
         account_changes,
         shards,
         ticker,
-        callouts,
+        lookup_jobs,
         link_news,
         events,
         store: figures,

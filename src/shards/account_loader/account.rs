@@ -148,6 +148,8 @@ impl Maker<'_> {
                     sampling => u8::try_from(sampling).unwrap_or(100),
                 },
             }),
+            stamps_sender: (self.token.claims.claims.tags.iter())
+                .any(|tag| tag.eq_ignore_ascii_case("trunkline.stamp_sender")),
             ..Account::default()
         }
     }

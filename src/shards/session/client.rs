@@ -12,6 +12,7 @@
 mod callout;
 mod flow;
 mod info;
+mod inquiries;
 mod leaf;
 mod login;
 pub(crate) mod mqtt;
@@ -156,6 +157,7 @@ impl Client {
         let mut tries = TrainTries::default();
         let mut taken = 0;
         let mut takes_runs = whole.is_none() && self.takes_runs(context);
+        self.user.expire_passes(context);
         while taken < bytes.len() {
             let left = &bytes[taken..];
             if self.login.stage == Stage::Unauthorized && !left[0].eq_ignore_ascii_case(&b'c') {
@@ -178,6 +180,9 @@ impl Client {
                         _ => continue,
                     }
                 }
+                if self.user.has_grants() && self.waits_for_jetstream(&run.first, context) {
+                    break;
+                }
                 let shared = whole.map(|whole| whole.slice_ref(run.first.tail));
                 if context.log.trace {
                     trace::publish(&self.user.endpoint, "PUB", &run.first, context);
@@ -199,6 +204,9 @@ impl Client {
             }
             match parser::parse_other(left, &limits) {
                 Ok(Step::Op(Op::Connect(_), _)) if self.must_end_first(context) => break,
+                Ok(Step::Op(op, _)) if self.user.has_grants() && self.op_waits(&op, context) => {
+                    break;
+                }
                 Ok(Step::Op(op, len)) => {
                     self.handle(op, context, published)?;
                     limits = self.parse_limits(context);
@@ -236,6 +244,7 @@ impl Client {
         Limits {
             control_line: match self.leaf {
                 Some(_) => LINE_BYTES_MAX,
+                None if self.login.stage == Stage::Unauthorized => self.connect_line_max(context),
                 None => context.settings.control_line_max,
             },
             payload: rules.payload_max,
@@ -368,7 +377,8 @@ impl Client {
         let interval = context.settings.ping_interval(self.user.endpoint.kind);
         let unanswered_max = context.settings.options.ping_max;
         let is_throttled = self.throttle.as_ref().is_some_and(|own| own.is_waiting());
-        if self.intake.is_checking() || self.intake.is_held() || is_throttled {
+        let is_waiting = self.intake.is_checking() || self.intake.is_inquiring();
+        if is_waiting || self.intake.is_held() || is_throttled {
             // Nothing that the client sends is handled now, and its first `PING` has to be answered
             // before it gets one. A check, a hold and the wait for a rate end by themselves.
             self.liveness.put_off_ping(now, interval);

@@ -4,8 +4,10 @@
 
 mod events;
 mod for_devices;
+mod grants;
 mod message_trace;
 mod publish;
+mod stamps;
 mod stream_requests;
 mod subscribe;
 mod train;
@@ -69,6 +71,7 @@ impl ConnectedUser {
         if let Some(user) = self.profile.token_user() {
             self.member.rules.keep_to(user);
         }
+        self.make_room_for_stamp();
     }
 
     /// When the user has to leave because a token expires, and what the client hears then.
@@ -105,6 +108,7 @@ impl ConnectedUser {
         if let Some(user) = self.profile.token_user() {
             self.member.rules.keep_to(user);
         }
+        self.make_room_for_stamp();
         if self.member.is_counted {
             events::report_account_change(self, true, context);
         }
@@ -174,7 +178,7 @@ impl ConnectedUser {
         if permissions.is_none() && self.granted.is_none() {
             return;
         }
-        self.limit_deliveries(permissions.as_deref(), context);
+        self.limit_deliveries(permissions.as_ref(), context);
         self.granted = permissions.map(|permissions| Box::new(Granted::new(permissions)));
     }
 
@@ -187,14 +191,16 @@ impl ConnectedUser {
     }
 
     /// Tells the router what the permissions mean for deliveries to the client.
-    fn limit_deliveries(&self, granted: Option<&Permissions>, context: &mut Context<'_>) {
+    fn limit_deliveries(&self, granted: Option<&Arc<Permissions>>, context: &mut Context<'_>) {
         let slot = self.endpoint.id.slot;
         // The terms of its link judge what a leaf node gets.
         let hidden = granted
-            .and_then(Permissions::hidden)
+            .and_then(|granted| granted.hidden())
             .filter(|_| !self.endpoint.kind.is_leaf())
             .cloned();
         let may_respond = granted.is_some_and(|granted| granted.responses().is_some());
+        let with_grants = granted.filter(|granted| granted.grants().is_some());
+        context.router.limit_sight(slot, with_grants.cloned());
         context.router.hide(slot, hidden);
         context.router.watch_replies(slot, may_respond);
     }
@@ -211,7 +217,7 @@ impl ConnectedUser {
         let interest = context.router.interest();
         self.member.subscriptions.renumber(subscriptions, interest);
         if let Some(granted) = &self.granted {
-            self.limit_deliveries(Some(granted.permissions()), context);
+            self.limit_deliveries(Some(granted.shared_permissions()), context);
             if granted.hides_shown {
                 context.router.hide_shown(id.slot);
             }

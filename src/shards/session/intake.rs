@@ -30,6 +30,8 @@ enum State {
     Behind,
     /// Its credentials are being checked.
     Checking,
+    /// JetStream is being asked what the grants need to know for the next message.
+    Inquiring,
 }
 
 impl Intake {
@@ -52,7 +54,7 @@ impl Intake {
     pub fn paused_until(&self) -> Option<Now> {
         match self.state {
             State::Paused { until } => Some(until),
-            State::Open | State::Behind | State::Checking => None,
+            State::Open | State::Behind | State::Checking | State::Inquiring => None,
         }
     }
 
@@ -105,6 +107,15 @@ impl Intake {
     /// The check is over; the bytes that came meanwhile still wait.
     pub fn end_check(&mut self) {
         self.state = State::Behind;
+    }
+
+    /// The next message waits for an answer of JetStream.
+    pub fn begin_inquiry(&mut self) {
+        self.state = State::Inquiring;
+    }
+
+    pub fn is_inquiring(&self) -> bool {
+        self.state == State::Inquiring
     }
 
     /// Ends a pause. Says whether the session was not open, and can go on now.

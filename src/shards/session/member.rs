@@ -32,6 +32,8 @@ pub(super) struct Rules {
     pub(super) has_mqtt: bool,
     /// Whether messages with a trace context may have to be traced.
     pub(super) traces_contexts: bool,
+    /// Whether messages get the header `Nats-Sender`.
+    pub(super) stamps_sender: bool,
     /// Bytes of headers and payload together.
     pub(super) payload_max: usize,
     /// `None` is unlimited.
@@ -112,6 +114,7 @@ impl Rules {
             has_mappings: of.is_some_and(|account| !account.mappings.is_empty()),
             has_mqtt: settings.options.mqtt.is_some(),
             traces_contexts: of.is_some_and(|account| account.message_trace.is_some()),
+            stamps_sender: of.is_some_and(|account| account.model().stamps_sender),
             payload_max: lower(limits.payload_max, settings.payload_max),
             subscriptions_max: of_both.into_iter().flatten().min(),
         }

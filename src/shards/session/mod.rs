@@ -19,6 +19,7 @@
 //! |---|---|
 //! | `connected_user` | who a client is, what it may do, what it publishes and subscribes to |
 //! | `profile`, `permissions` | parts of it: what the client says of itself; what it may publish |
+//! | `revocation` | closes a client whose certificate is revoked |
 //! | `endpoint` | the address of the peer, its name in the log, short answers to it |
 //! | `member` | the account that a session acts in, with its limits |
 //! | `subscriptions` | subscriptions, by the identifiers that the peer gives them |
@@ -68,6 +69,7 @@ mod port;
 mod profile;
 pub mod record;
 pub mod replica_link;
+mod revocation;
 pub mod role;
 pub mod route;
 pub mod settings;

@@ -9,6 +9,7 @@
 //! - Both memories have limits. When they are full, the oldest entries go: a subject is checked
 //!   anew, and a response that comes that late is refused.
 
+use crate::grants::{Attempt, Passes, is_plain_envelope};
 use hashbrown::HashMap;
 use std::sync::Arc;
 use trunkline_base::budget::price;
@@ -19,7 +20,8 @@ use trunkline_base::limits::{
     REMEMBERED_SUBJECTS_BYTES_MAX, REMEMBERED_SUBJECTS_MAX,
 };
 use trunkline_configuration::model::AllowResponses;
-use trunkline_routing::auth::Permissions;
+use trunkline_routing::auth::grants::{is_of_jetstream, private_inbox};
+use trunkline_routing::auth::{Finding, Permissions, Topic};
 
 /// The permissions of a client, and the subjects that it has lately used.
 #[derive(Debug)]
@@ -34,12 +36,52 @@ pub(super) struct Granted {
     steps: usize,
     /// A subscription has overlapped a denied subject ([`Permissions::overlaps_hidden`]).
     pub(super) hides_shown: bool,
+    pub(super) grants: Option<Box<GrantState>>,
+}
+
+/// What a client with grants for streams remembers, in place of subjects.
+#[derive(Debug, Default)]
+pub(super) struct GrantState {
+    pub(super) passes: Passes,
+    private_inbox: Box<[u8]>,
+    /// What JetStream has answered for the present message.
+    pub(super) asked: Vec<(Topic, Finding)>,
+    /// That message is still among the client's bytes.
+    pub(super) is_waiting: bool,
+}
+
+impl GrantState {
+    #[inline]
+    pub(super) fn expire(&mut self, now: Now) {
+        self.passes.expire(now);
+        self.begin_message();
+    }
+
+    /// Forgets the answers for an earlier message.
+    #[inline]
+    pub(super) fn begin_message(&mut self) {
+        if !self.is_waiting && !self.asked.is_empty() {
+            self.asked = Vec::new();
+        }
+    }
+
+    #[inline]
+    fn has_plain_envelope(&self, attempt: Attempt<'_>) -> bool {
+        is_plain_envelope(attempt.reply, attempt.headers, &self.private_inbox)
+    }
 }
 
 impl Granted {
     pub(super) fn new(permissions: Arc<Permissions>) -> Granted {
         let responses = permissions.responses();
+        let grants = permissions.grants().map(|grants| {
+            Box::new(GrantState {
+                private_inbox: private_inbox(grants).into_bytes().into(),
+                ..GrantState::default()
+            })
+        });
         Granted {
+            grants,
             permissions,
             last: Vec::new(),
             last_is_allowed: false,
@@ -53,6 +95,35 @@ impl Granted {
 
     pub(super) fn permissions(&self) -> &Permissions {
         &self.permissions
+    }
+
+    pub(super) fn shared_permissions(&self) -> &Arc<Permissions> {
+        &self.permissions
+    }
+
+    /// `None` without grants.
+    pub(super) fn parts(&mut self) -> Option<(&Permissions, &mut GrantState)> {
+        Some((&self.permissions, self.grants.as_mut()?))
+    }
+
+    /// Whether the client has grants, and these have lately allowed such a message.
+    #[inline]
+    pub(super) fn has_pass(&self, attempt: Attempt<'_>) -> bool {
+        let state = self.grants.as_deref();
+        state.is_some_and(|it| it.passes.admit(attempt.subject) && it.has_plain_envelope(attempt))
+    }
+
+    /// Whether a client with grants could send this message as a response.
+    pub(super) fn may_be_response(&self, attempt: Attempt<'_>) -> bool {
+        self.may_respond()
+            && !is_of_jetstream(attempt.subject)
+            && (self.grants.as_deref()).is_some_and(|it| it.has_plain_envelope(attempt))
+    }
+
+    /// Whether the judgement of a message needs nothing from JetStream, as far as one look shows.
+    #[inline]
+    pub(super) fn is_routine(&self, attempt: Attempt<'_>) -> bool {
+        self.has_pass(attempt) || attempt.subject.starts_with(b"_") && self.may_be_response(attempt)
     }
 
     /// The steps of a budget that its questions have taken since the last call.
@@ -72,11 +143,12 @@ impl Granted {
 
     /// Whether one message may be published to `subject`. A response uses up its permission.
     pub(super) fn admit_publish(&mut self, subject: &[u8], now: Now) -> bool {
-        self.may_always_publish(subject)
-            || self
-                .responses
-                .as_mut()
-                .is_some_and(|responses| responses.admit_response(subject, now))
+        self.may_always_publish(subject) || self.admit_response(subject, now)
+    }
+
+    /// Whether a request that the client has got allows one message to `subject`.
+    pub(super) fn admit_response(&mut self, subject: &[u8], now: Now) -> bool {
+        (self.responses.as_mut()).is_some_and(|responses| responses.admit_response(subject, now))
     }
 
     /// Whether the client may respond to requests at all. Then messages must be asked about one by
@@ -87,7 +159,9 @@ impl Granted {
 
     /// A message with this reply subject was delivered to the client, which may respond.
     pub(super) fn note_reply(&mut self, reply: &[u8], now: Now) {
-        if !self.may_always_publish(reply)
+        let is_for_grants = self.grants.is_some() && is_of_jetstream(reply);
+        if !is_for_grants
+            && !self.may_always_publish(reply)
             && let Some(responses) = &mut self.responses
         {
             responses.note(reply, now);

@@ -13,6 +13,7 @@ use super::replica_link::ReplicaLinks;
 use super::settings::Settings;
 use super::slow_consumer::SlowConsumer;
 use super::status::ServerStatus;
+use crate::grants::RecentFacts;
 use std::any::Any;
 use std::collections::VecDeque;
 use std::fmt;
@@ -224,8 +225,10 @@ impl Context<'_> {
 /// What sessions want from their shard. The shard sees to it when the session has returned.
 #[derive(Debug, Default)]
 pub struct Requests {
-    /// What logins need from other threads.
+    /// What logins and grants need from other threads.
     pub checks: Vec<(ConnectionId, Check)>,
+    /// What JetStream has lately told grants of its streams and consumers.
+    pub recent_facts: RecentFacts,
     /// Accounts that have one client more or less.
     pub account_changes: Vec<Change>,
     /// In operator mode: accounts to load for their streams or for links, without a client.

@@ -15,6 +15,7 @@ use trunkline_configuration::config::{Options, Websocket};
 use trunkline_configuration::model::{self, Access, ConnectionType};
 use trunkline_jetstream::capacity::Capacity;
 use trunkline_protocols::protocol::info::{ServerInfo, Topology};
+use trunkline_protocols::wire::tls::Revocations;
 use trunkline_routing::account::{AccountError, Accounts, Routes};
 use trunkline_routing::auth::{Directory, NonceKey, Permissions};
 use trunkline_routing::links::{Family, LinkFacts};
@@ -56,7 +57,11 @@ pub struct Settings {
     pub limiters: Arc<Limiters>,
     /// Closed connections that a shard remembers for the monitor.
     pub closed_connections_max: usize,
+    revocations: ListenerRevocations,
 }
+
+/// The lists of each listener that has a `crl_file`.
+pub type ListenerRevocations = Vec<(ConnectionType, Arc<Revocations>)>;
 
 /// What holds for links to other servers.
 #[derive(Clone, Debug)]
@@ -231,6 +236,7 @@ impl Settings {
         if options.rate_limits == self.options.rate_limits {
             next.limiters = Arc::clone(&self.limiters);
         }
+        next.revocations.clone_from(&self.revocations);
         Ok(next)
     }
 
@@ -273,6 +279,16 @@ impl Settings {
         Ok(next)
     }
 
+    /// These settings with the revocation lists that were read last. New lists concern all
+    /// sessions.
+    pub fn with_revocations(mut self, revocations: ListenerRevocations) -> Settings {
+        if revocations != self.revocations {
+            self.concerned = Concerned::All;
+        }
+        self.revocations = revocations;
+        self
+    }
+
     /// The shortest time for which a send may be stuck.
     pub fn write_deadline_min(&self) -> Duration {
         let links = [&self.routes, &self.gateways, &self.leafs[0]];
@@ -302,6 +318,18 @@ impl Settings {
     /// SHA-256 of the keys that clients with TLS may have. `None` allows any key.
     pub fn pinned_keys(&self, kind: ConnectionType) -> Option<&BTreeSet<[u8; 32]>> {
         self.options.tls_of(kind)?.pinned_certs.as_ref()
+    }
+
+    /// The revocation lists for clients that come this way.
+    pub fn revocations(&self, kind: ConnectionType) -> Option<&Revocations> {
+        let listener = match kind {
+            ConnectionType::LeafnodeWebsocket | ConnectionType::MqttWebsocket => {
+                ConnectionType::Websocket
+            }
+            other => other,
+        };
+        let (_, lists) = self.revocations.iter().find(|(of, _)| *of == listener)?;
+        Some(lists.as_ref())
     }
 
     /// The time within which a client has to log in.
@@ -381,6 +409,7 @@ impl Settings {
                 true => options.max_closed_clients,
                 false => 0,
             },
+            revocations: Vec::new(),
         }
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_base::log::Level;
 use trunkline_configuration::model;
-use trunkline_routing::auth::{Explanation, Operation, explain};
+use trunkline_routing::auth::{Explanation, Operation};
 use trunkline_routing::links::Family;
 
 /// Something to do or to tell.
@@ -192,8 +192,8 @@ fn explained(
     settings: &Settings,
     operation: &Operation,
 ) -> Option<Outcome> {
-    let account = settings.accounts.get(client.account())?.model();
-    let explanation = explain(
+    let account = settings.accounts.get(client.account())?;
+    let explanation = crate::grants::explain(
         client.identity(),
         account,
         &settings.options.auth,

@@ -389,6 +389,13 @@ impl Shard {
 
     /// The check of a connection has ended.
     pub fn checked(&mut self, id: ConnectionId, result: CheckResult) {
+        if let CheckResult::Inquiry(answered) = &result {
+            let ((inquiry, finding), now) = (&**answered, self.sessions.now);
+            (self.sessions.requests.recent_facts).learn(inquiry, finding, now);
+            if !inquiry.is_awaited {
+                return;
+            }
+        }
         self.sessions
             .step(id, |session, context| session.checked(result, context));
         self.sessions.read_on(id);

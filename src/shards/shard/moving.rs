@@ -319,6 +319,7 @@ impl Sessions {
             self.services.unsubscribe(&mut self.router, subscription);
         }
         self.router.hide(id.slot, None);
+        self.router.limit_sight(id.slot, None);
         self.router.watch_replies(id.slot, false);
         let link = link.map(|link| link.finish(moved, &mut self.router));
         let rest = Rest {

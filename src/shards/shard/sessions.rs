@@ -29,6 +29,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_base::log::Log;
+use trunkline_routing::auth::Check;
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::lanes::{Carried, Lanes, Report, Ticket};
 use trunkline_routing::router::{Router, Sender};
@@ -507,7 +508,9 @@ impl Sessions {
     pub(super) fn take_effects(&mut self, into: &mut Vec<Effect>) {
         self.take_wal_effects();
         for (id, check) in self.requests.checks.drain(..) {
-            self.effects.push(Effect::PauseReading(id));
+            if !matches!(&check, Check::Inquiry(inquiry) if !inquiry.is_awaited) {
+                self.effects.push(Effect::PauseReading(id));
+            }
             self.effects.push(Effect::Check(id, check));
         }
         let changes = self.requests.account_changes.drain(..);

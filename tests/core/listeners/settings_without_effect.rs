@@ -94,7 +94,7 @@ fn a_wish_for_a_missing_feature_is_still_refused() {
     for config in ["ocsp { mode: always }", "ocsp: true"] {
         let (is_valid, text) = check(config.as_bytes(), &[]);
         assert!(
-            !is_valid && text.contains("not supported yet"),
+            !is_valid && text.contains("not supported yet") && text.contains("crl_file"),
             "{config}: {text}"
         );
     }

@@ -114,6 +114,8 @@ fn options(input: &Input<'_>) -> Options {
         insecure: false,
         certificates: Vec::new(),
         ca_file: None,
+        crl_file: None,
+        watches_files: false,
         verify: true,
         map: true,
         timeout: std::time::Duration::ZERO,

@@ -95,6 +95,7 @@ fn parts<'a>(reader: &mut Reader<'a>, map: &'a Map, account: &mut Account, defin
             "default_permissions" => {
                 account.default_permissions = Some(permissions::read(reader, &part));
             }
+            "stamp_sender" => account.stamps_sender = part.switch(),
             "exports" => defined.exports = exports::read(reader, &part),
             "imports" => defined.imports = imports::read(reader, &part),
             "mappings" => account.mappings = mappings::read(reader, &part),

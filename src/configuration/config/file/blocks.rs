@@ -4,8 +4,8 @@
 
 use super::{
     Field, Reader, accounts, callout, cluster, default_domains, feature_flags, flow, gateway,
-    jetstream, labels, leafnodes, mappings, mqtt, operators, permissions, proxies, streaming, tls,
-    users, websocket,
+    jetstream, labels, leafnodes, mappings, mqtt, oidc, operators, permissions, proxies, streaming,
+    tls, users, websocket,
 };
 
 /// Reads a block.
@@ -14,6 +14,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         "accounts" => accounts::read,
         "authorization.auth_callout" => callout::read,
         "authorization.default_permissions" => permissions::of_authorization,
+        "authorization.oidc" => oidc::read,
         "authorization.users" => users::of_authorization,
         "cluster" => cluster::read,
         "default_js_domain" => default_domains::read,

@@ -198,6 +198,12 @@ pub(super) fn login<'a>(
 
 fn import_and_export<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permissions {
     let permissions = permissions::read(reader, field);
+    if permissions.grants.is_some() {
+        reader.fault(
+            field.position(),
+            "Cluster permissions do not support grants",
+        );
+    }
     if permissions.responses.is_some() {
         let reason = "Cluster permissions do not support dynamic responses";
         reader.fault(field.position(), reason);

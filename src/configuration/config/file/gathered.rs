@@ -31,6 +31,7 @@ pub(super) struct Gathered {
     /// Operators, and the tokens of their accounts.
     pub(super) trust: operators::Written,
     pub(super) callout: callout::Written,
+    pub(super) oidc: super::oidc::Written,
     pub(super) leafnodes: leafnodes::Written,
 }
 
@@ -43,6 +44,7 @@ impl Gathered {
         let mut gathered = Gathered {
             users: None,
             default_permissions: None,
+            oidc: Vec::new(),
             system_account: None,
             accounts: Vec::with_capacity(known.len()),
             ids: BTreeMap::new(),
@@ -120,6 +122,7 @@ impl Reader<'_> {
     pub(super) fn settle(&mut self) {
         // If a user had a fault, a missing user is not reported too.
         let is_sound = self.faults.is_empty();
+        self.settle_oidc();
         let users = self.settle_users();
         if is_sound {
             self.check_lists(&users);
@@ -156,6 +159,7 @@ impl Reader<'_> {
         }
         if let Some(defaults) = defaults
             && all.is_empty()
+            && self.draft.options.oidc.is_empty()
         {
             self.note(
                 defaults.position,
@@ -172,6 +176,13 @@ impl Reader<'_> {
                 defaults,
             ));
         }
+        for Placed { position, value } in &mut all {
+            let named = value.permissions.take().map(|it| it.of_user(value.name()));
+            match named.transpose() {
+                Ok(permissions) => value.permissions = permissions,
+                Err(reason) => self.fault(*position, reason),
+            }
+        }
         all
     }
 
@@ -181,6 +192,7 @@ impl Reader<'_> {
         if let Some(list) = &self.gathered.users
             && users.is_empty()
             && !is_single
+            && self.draft.options.oidc.is_empty()
             && !self.gathered.trust.has_operator()
         {
             let position = list.position;

@@ -4,11 +4,11 @@
 //! is allowed. Here it is refused, because the operator may have meant the opposite, unless the
 //! rest of the permissions shows what is meant.
 
-use super::{Field, Placed, Reader, subjects};
+use super::{Field, Placed, Reader, grants, subjects};
 use crate::config::duration::parse_duration;
 use crate::config::language::{Map, Position, Value};
 use crate::config::shown;
-use crate::model::{AllowResponses, Permissions, Places, SubjectRules};
+use crate::model::{AllowResponses, Grants, Permissions, Places, SubjectRules};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +27,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permission
     let mut permissions = Permissions::default();
     let mut places = BTreeMap::new();
     let (mut publish_at, mut subscribe_at) = (None, None);
+    let mut granted: Option<Grants> = None;
     for part in reader.parts("permissions", field.map()) {
         match part.name() {
             "publish" => (permissions.publish, publish_at) = rules(reader, &part, &mut places),
@@ -34,15 +35,22 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permission
                 (permissions.subscribe, subscribe_at) = rules(reader, &part, &mut places);
             }
             "allow_responses" => permissions.responses = responses(reader, &part),
+            "streams" | "buckets" | "object_stores" => {
+                let entries = grants::read(reader, &part, &mut places);
+                granted.get_or_insert_default().entries.extend(entries);
+            }
             _ => part.misshapen(),
         }
+    }
+    permissions.places = Places(Some(Arc::new(places)));
+    if let Some(grants) = granted {
+        return permissions.with_grants(grants);
     }
     // Beside `allow_responses`, an empty list allows nothing in nats-server too.
     if permissions.responses.is_none() {
         settle_empty_allow(reader, publish_at, &mut permissions.publish);
     }
     settle_empty_allow(reader, subscribe_at, &mut permissions.subscribe);
-    permissions.places = Places(Some(Arc::new(places)));
     // A user that may respond may publish nothing else, unless `publish` allows it.
     if permissions.responses.is_some() {
         permissions.publish.allow.get_or_insert_default();

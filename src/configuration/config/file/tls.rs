@@ -89,6 +89,8 @@ fn read_parts<'a>(
                 certs = Some((part.position(), certificates(reader, &part)));
             }
             "ca_file" => tls.ca_file = placed(&part).map(|file| file.value.into()),
+            "crl_file" => tls.crl_file = placed(&part).map(|file| file.value.into()),
+            "watch_files" => tls.watches_files = part.switch(),
             "verify" => tls.verify |= part.switch(),
             "verify_and_map" => tls.map = part.switch(),
             "verify_cert_and_check_known_urls" => {

@@ -147,7 +147,7 @@ fn number<'a>(reader: &mut Reader<'a>, field: &Field<'a>, file: &str) -> Option<
 
 /// Reads the types of connections that a user may have. An empty list is refused, because
 /// nats-server would allow all types.
-fn ways<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<ConnectionType> {
+pub(super) fn ways<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<ConnectionType> {
     let texts = reader.texts(field);
     if texts.is_empty() {
         let reason = format!(

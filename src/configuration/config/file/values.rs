@@ -110,6 +110,9 @@ impl Reader<'_> {
             }
         };
         taken.map_err(|error| match error {
+            ValueError::Unsupported if row.name().contains("ocsp") => format!(
+                "{key} is not supported yet: to refuse revoked certificates, set crl_file in the tls block"
+            ),
             ValueError::Unsupported => format!("{key} is not supported yet"),
             ValueError::Replaced(instead) => format!("{key} is not supported: {instead}"),
             ValueError::Invalid(reason) => {

@@ -71,6 +71,10 @@ const RULES: Shape = Shape {
     sorts: &[Sort::Text, Sort::List, Sort::Map],
     shown: "a subject, a list of subjects, or a map with allow and deny",
 };
+const SWITCH_OR_SUBJECTS: Shape = Shape {
+    sorts: &[Sort::Boolean, Sort::Text, Sort::List],
+    shown: "true, false, a subject or a list of subjects",
+};
 const SWITCH_OR_MAP: Shape = Shape {
     sorts: &[Sort::Boolean, Sort::Map],
     shown: "true, false or a map",
@@ -153,6 +157,7 @@ pub const HEADINGS: &[&str] = &[
     MAPPING,
     RESOLVER,
     CALLOUT,
+    OIDC,
     JETSTREAM,
     TLS,
     WEBSOCKET,
@@ -173,6 +178,7 @@ const IMPORT: &str = "An import, in `imports`";
 const MAPPING: &str = "A destination, in `mappings`";
 const GATEWAY: &str = "HTTP gateway, in `http_gateway`";
 const CALLOUT: &str = "Auth callout, in `authorization { auth_callout }`";
+const OIDC: &str = "An issuer, in `authorization { oidc }`";
 const RESOLVER: &str = "A resolver, in `resolver`";
 const JETSTREAM: &str = "JetStream of the server, in `jetstream`";
 const TLS: &str = "TLS, in `tls`";
@@ -211,6 +217,16 @@ pub static BLOCKS: &[Row] = &[
         "Subjects that may be subscribed to; `orders.> workers` allows it in the queue group `workers` only"),
     part(PERMISSIONS, &["permissions.allow_responses", "permissions.publish_allow_responses"], SWITCH_OR_MAP,
         "Whether the client may reply to messages that it received; without `publish` it may publish nothing else"),
+    part(PERMISSIONS, &["permissions.streams"], MAP,
+        "Grants: for each name of a stream, a list of rights or a map with the rights as keys; only Trunkline has them"),
+    part(PERMISSIONS, &["permissions.buckets"], MAP, "The same for key-value buckets"),
+    part(PERMISSIONS, &["permissions.object_stores"], MAP, "The same for object stores"),
+    part(PERMISSIONS, &["grant.read"], SWITCH_OR_SUBJECTS,
+        "In a grant: gets, watchers and ephemeral consumers, for all or for these subjects or keys"),
+    part(PERMISSIONS, &["grant.consume"], SWITCH_OR_SUBJECTS, "In a grant: durable consumers, with their acks"),
+    part(PERMISSIONS, &["grant.write"], SWITCH_OR_SUBJECTS, "In a grant: publishes, puts and deletes of keys or objects"),
+    part(PERMISSIONS, &["grant.manage"], SWITCH_OR_SUBJECTS,
+        "In a grant: creating, changing, purging and deleting the stream and any of its consumers"),
     part(PERMISSIONS, &["rules.allow"], SUBJECTS, "In `publish` and `subscribe`: allowed subjects (default: all)"),
     part(PERMISSIONS, &["rules.deny"], SUBJECTS, "In `publish` and `subscribe`: denied subjects, also where `allow` has them"),
     part(PERMISSIONS, &["responses.max", "responses.max_msgs", "responses.max_messages", "responses.max_responses"],
@@ -225,6 +241,8 @@ pub static BLOCKS: &[Row] = &[
         "New subjects for published messages: from a subject to another, or to a list of destinations with weights"),
     part(ACCOUNT, &["account.nkey"], TEXT, "Public nkey of the account (`A…`)"),
     part(ACCOUNT, &["account.default_permissions"], MAP, "For users of the account without permissions of their own"),
+    part(ACCOUNT, &["account.stamp_sender"], SWITCH,
+        "Whether each message of a client gets the header `Nats-Sender` with its user; only Trunkline has it").default("false"),
     part(ACCOUNT, &["account.limits"], MAP, "Limits of the account: a map with the next four keys"),
     part(ACCOUNT, &["limits.max_connections", "limits.max_conn"], INTEGER,
         "Connections of the account at one time, -1 for any number").default("-1"),
@@ -303,6 +321,23 @@ pub static BLOCKS: &[Row] = &[
     part(RESOLVER, &["resolver_tls.timeout"], SECONDS, "In `resolver_tls`: no effect, as in nats-server"),
     part(RESOLVER, &["resolver_tls.verify"], SWITCH, "In `resolver_tls`: no effect; only `insecure` turns the check off"),
 
+    part(OIDC, &["oidc.issuer"], TEXT, "The claim `iss` of its tokens, and the URL for discovery"),
+    part(OIDC, &["oidc.audience"], TEXTS, "The claim `aud` must have one of these; required"),
+    part(OIDC, &["oidc.algorithms"], TEXTS,
+        "Accepted signatures: `RS256`, `RS384`, `RS512`, `PS256`, `PS384`, `PS512`, `ES256`, `ES384`, `EdDSA`").default("RS256"),
+    part(OIDC, &["oidc.keys_url"], TEXT, "URL of its JSON Web Key Set (default: by discovery)"),
+    part(OIDC, &["oidc.keys_file"], TEXT, "File with its JSON Web Key Set, instead of a URL"),
+    part(OIDC, &["oidc.ca_file"], TEXT, "Authorities for HTTPS to the issuer (default: those of the system)"),
+    part(OIDC, &["oidc.token_file"], TEXT, "File with a bearer token for the requests to the issuer, as Kubernetes wants one"),
+    part(OIDC, &["oidc.name_claim"], TEXT, "The claim with the name of the user").default("sub"),
+    part(OIDC, &["oidc.name_prefix"], TEXT, "A text before each name, to keep the users of several issuers apart"),
+    part(OIDC, &["oidc.rules"], LIST, "Who may log in: maps with the next four keys. The first rule that fits decides"),
+    part(OIDC, &["oidc_rule.claims"], MAP, "In a rule: claims, each with the value or the values of which it must have one"),
+    part(OIDC, &["oidc_rule.account"], TEXT, "In a rule: the account").default("$G"),
+    part(OIDC, &["oidc_rule.permissions"], MAP,
+        "In a rule: permissions and grants, with `{{name}}` and `{{claim(NAME)}}` (default: those of the account)"),
+    part(OIDC, &["oidc_rule.allowed_connection_types"], TEXTS, "In a rule: how its users may connect (default: any way)"),
+
     part(CALLOUT, &["callout.issuer"], TEXT, "Public account nkey with which the service signs users").refused(),
     part(CALLOUT, &["callout.auth_users", "callout.users"], LIST, "Names or nkeys of the service's own users; the server checks them itself").refused(),
     part(CALLOUT, &["callout.account", "callout.acc"], TEXT, "Account in which the service listens").default("$G").refused(),
@@ -379,6 +414,9 @@ pub static BLOCKS: &[Row] = &[
     part(TLS, &["certificate.cert_file"], TEXT, "In `certs`: file with a certificate"),
     part(TLS, &["certificate.key_file"], TEXT, "In `certs`: file with its private key"),
     part(TLS, &["tls.ca_file"], TEXT, "File with the authorities that client certificates must come from (PEM; default: those of the system)"),
+    part(TLS, &["tls.crl_file"], TEXT, "File with the revocation lists of the authorities in `ca_file` (PEM or DER)"),
+    part(TLS, &["tls.watch_files"], SWITCH, "Whether changed certificates, keys, authorities and revocation lists are taken up without a reload")
+        .default("false"),
     part(TLS, &["tls.verify"], SWITCH, "Whether clients must have a certificate").default("false"),
     part(TLS, &["tls.verify_and_map"], SWITCH, "The same, and the name in the certificate decides which user the client is")
         .default("false").refused(),

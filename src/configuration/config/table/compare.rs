@@ -58,6 +58,10 @@ pub(super) fn metadata(old: &Options, new: &Options) -> Lines {
     line(&old.labels.metadata, &new.labels.metadata, metadata)
 }
 
+pub(super) fn oidc(old: &Options, new: &Options) -> Lines {
+    line(&old.oidc, &new.oidc, || "Reloaded: oidc".to_owned())
+}
+
 pub(super) fn rate_limits(old: &Options, new: &Options) -> Lines {
     let text = || "Reloaded: rate_limits".to_owned();
     line(&old.rate_limits, &new.rate_limits, text)

@@ -19,6 +19,7 @@
 
 use super::properties::{self, FORWARDED, Properties, Value, as_text};
 use crate::protocol::headers;
+use crate::protocol::sender::is_sender;
 use data_encoding::BASE64;
 use trunkline_base::bytes::write_decimal;
 use trunkline_base::fnv::fnv_1a_32;
@@ -150,10 +151,26 @@ impl<'a> Envelope<'a> {
     ) {
         let sent = self.properties.and_then(|it| BASE64.decode(it).ok());
         if let Some(Ok(sent)) = sent.as_ref().map(|it| Properties::new(it, FORWARDED)) {
-            let kept = sent
-                .iter()
-                .filter(|it| has_response_topic || it.0 != properties::RESPONSE_TOPIC);
-            return kept.for_each(|(.., bytes)| into.extend_from_slice(bytes));
+            // The server may have replaced the sender in the headers, and not in this copy.
+            let sender = headers::iter(block)
+                .filter(|(name, _)| is_sender(name))
+                .last();
+            let sender =
+                sender.filter(|(name, value)| as_text(name).and_then(|_| as_text(value)).is_some());
+            let is_replaced = |value: &Value<'_>| {
+                sender.is_some() && matches!(value, Value::Pair(name, _) if is_sender(name))
+            };
+            for (kind, value, bytes) in sent.iter() {
+                if (has_response_topic || kind != properties::RESPONSE_TOPIC)
+                    && !is_replaced(&value)
+                {
+                    into.extend_from_slice(bytes);
+                }
+            }
+            if let Some((name, value)) = sender {
+                properties::put(properties::USER_PROPERTY, Value::Pair(name, value), into);
+            }
+            return;
         }
         let mut has_type = false;
         let texts =

@@ -8,6 +8,8 @@
 //! - A client can resume its session on any shard, because all shards encrypt tickets with the same
 //!   keys. rustls changes these keys every six hours behind a lock. A handshake takes the lock
 //!   once, a message never.
+//! - It resumes no session of another acceptor. So no session outlives the revocation lists that
+//!   its certificate was judged by.
 
 use super::algorithms;
 use super::fault::Failure;
@@ -15,6 +17,7 @@ use super::own::{self, Own};
 use super::peer::PeerCertificate;
 use super::rate::Rate;
 use super::resumption::{Memory, Resumption};
+use super::revocation::Revocations;
 use super::trust::{Authorities, ClientVerifier};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::CryptoProvider;
@@ -52,6 +55,14 @@ pub trait World {
     /// Why it cannot be read, with the file's name.
     fn read(&self, path: &Path) -> Result<Vec<u8>, String>;
 
+    /// The same for a file that may be no text, whose bytes must stay as they are.
+    ///
+    /// # Errors
+    /// Why it cannot be read, with the file's name.
+    fn read_binary(&self, path: &Path) -> Result<Vec<u8>, String> {
+        self.read(path)
+    }
+
     /// The authorities that the operating system trusts.
     ///
     /// # Errors
@@ -71,6 +82,7 @@ pub struct Acceptor {
     handshake_first: HandshakeFirst,
     verifies: bool,
     pinned: Option<BTreeSet<[u8; 32]>>,
+    revocations: Option<Arc<Revocations>>,
     rate: Option<Rate>,
     not_after: Option<i64>,
     warnings: Vec<String>,
@@ -107,6 +119,11 @@ impl Acceptor {
             }
             None
         };
+        let revocations = Revocations::read(tls, world, &provider, &mut warnings)?;
+        if revocations.is_some() && !verifies {
+            let text = "crl_file has no effect without verify: clients show no certificates";
+            warnings.push(text.to_owned());
+        }
         let parts = Parts {
             provider,
             versions: versions(tls),
@@ -126,6 +143,7 @@ impl Acceptor {
             handshake_first: tls.handshake_first,
             verifies,
             pinned: tls.pinned_certs.clone(),
+            revocations,
             rate: tls.connection_rate_limit.map(Rate::new),
             warnings,
             parts,
@@ -160,6 +178,11 @@ impl Acceptor {
         self.pinned.as_ref()
     }
 
+    /// The lists of its `crl_file`.
+    pub fn revocations(&self) -> Option<&Arc<Revocations>> {
+        self.revocations.as_ref()
+    }
+
     /// Counts a new handshake. Gives whether it may begin (`connection_rate_limit`).
     pub fn allow(&self, now: Now) -> bool {
         self.rate.as_ref().is_none_or(|rate| rate.allow(now))
@@ -182,6 +205,7 @@ impl Acceptor {
             Arc::new(Witness {
                 inner: Arc::clone(inner),
                 resumption: Arc::new(resumption),
+                revocations: self.revocations.clone(),
                 refusal: OnceLock::new(),
             })
         });
@@ -325,12 +349,13 @@ pub(super) fn authorities(
     Ok((roots, from))
 }
 
-/// Verifies as its inner verifier does, and refuses certificates that cannot be read. It remembers
-/// for the log why it has refused a chain.
+/// Verifies as its inner verifier does, and refuses certificates that cannot be read or are
+/// revoked. It remembers for the log why it has refused a chain.
 #[derive(Debug)]
 pub(super) struct Witness {
     inner: Arc<dyn ClientCertVerifier>,
     resumption: Arc<Resumption>,
+    revocations: Option<Arc<Revocations>>,
     refusal: OnceLock<Failure>,
 }
 
@@ -362,7 +387,11 @@ impl ClientCertVerifier for Witness {
             }
         };
         self.resumption.show(&read);
-        let verdict = self.inner.verify_client_cert(leaf, others, now);
+        let mut verdict = self.inner.verify_client_cert(leaf, others, now);
+        let both = self.revocations.as_ref().zip(read.first());
+        if verdict.is_ok() && both.is_some_and(|(revocations, own)| revocations.revokes(own)) {
+            verdict = Err(CertificateError::Revoked.into());
+        }
         if let Err(error) = &verdict {
             let _ = self.refusal.set(Failure::of(error, &read));
         }

@@ -5,6 +5,7 @@
 
 use super::acceptor::{World, authorities, own_certificates, versions};
 use super::algorithms;
+use super::revocation::Revocations;
 use super::trust::{Authorities, ServerVerifier};
 use rustls::ClientConfig;
 use rustls::client::Resumption;
@@ -21,6 +22,10 @@ pub struct Connector {
     pub config: Arc<ClientConfig>,
     /// How long a handshake may take.
     pub timeout: Duration,
+    /// The lists of its `crl_file`.
+    pub revocations: Option<Arc<Revocations>>,
+    /// What an operator should know about these lists.
+    pub list_warnings: Vec<String>,
     pub(super) pinned: Option<BTreeSet<[u8; 32]>>,
 }
 
@@ -48,6 +53,9 @@ impl Connector {
         };
         let names = hosts.filter_map(|host| ServerName::try_from(host.to_owned()).ok());
         verifier.other_names = names.filter(|name| !is_address(name)).collect();
+        let mut list_warnings = Vec::new();
+        let revocations = Revocations::read(tls, world, &provider, &mut list_warnings)?;
+        verifier.revocations.clone_from(&revocations);
         let own = match tls.certificates.is_empty() {
             true => None,
             false => own_certificates(tls, world, &provider, &clock, warnings)?.first(),
@@ -66,6 +74,8 @@ impl Connector {
         Ok(Connector {
             config: Arc::new(config),
             timeout: tls.timeout,
+            revocations,
+            list_warnings,
             pinned: tls.pinned_certs.clone(),
         })
     }

@@ -143,6 +143,7 @@ fn certificate_text(error: &CertificateError) -> String {
             "certificate specifies an incompatible key usage".to_owned()
         }
         CertificateError::UnhandledCriticalExtension => "unhandled critical extension".to_owned(),
+        CertificateError::Revoked => "certificate has been revoked".to_owned(),
         CertificateError::BadEncoding => "malformed certificate".to_owned(),
         CertificateError::NotValidForNameContext {
             expected,

@@ -13,6 +13,7 @@
 //! | `record` | encrypts and decrypts one record; the only hot file |
 //! | [`peer`] | what a client's certificate says |
 //! | [`trust`] | which certificates of peers are trusted |
+//! | [`revocation`] | which of them are revoked |
 //! | `resumption` | sessions that clients may resume |
 //! | `rate` | how many handshakes may begin in a second |
 //! | `fault` | why a handshake has failed, in nats-server's words |
@@ -28,6 +29,7 @@ pub mod peer;
 mod rate;
 mod record;
 mod resumption;
+pub mod revocation;
 mod side;
 pub mod stream;
 pub mod trust;
@@ -41,6 +43,7 @@ pub use acceptor::Acceptor;
 pub use connector::Connector;
 pub use fault::Failure;
 use peer::PeerCertificate;
+pub use revocation::Revocations;
 
 /// The names of HTTP/2 and HTTP/1.1 in a TLS handshake (ALPN).
 pub const HTTP2: &[u8] = b"h2";

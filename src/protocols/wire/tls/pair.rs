@@ -159,6 +159,8 @@ pub(crate) fn block() -> Tls {
             key: "server.key".into(),
         }],
         ca_file: Some("ca.pem".into()),
+        crl_file: None,
+        watches_files: false,
         verify: false,
         map: false,
         timeout: Duration::from_secs(2),

@@ -33,6 +33,36 @@ pub struct PeerCertificate {
     pub key_sha256: [u8; 32],
     /// Seconds since 1970 after which it is no longer valid.
     pub not_after: i64,
+    /// Its own serial number. The first certificate of a chain also has those of the others,
+    /// because it is revoked with each of them.
+    pub serials: Vec<Serial>,
+}
+
+/// Names a certificate as a revocation list does.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Serial {
+    /// SHA-256 of the name of its authority.
+    pub(super) issuer: [u8; 32],
+    /// Without leading zeros.
+    number: Box<[u8]>,
+}
+
+impl Serial {
+    pub(super) fn new(issuer: [u8; 32], number: &[u8]) -> Serial {
+        let zeros = number.iter().take_while(|byte| **byte == 0).count();
+        Serial {
+            issuer,
+            number: Box::from(&number[zeros..]),
+        }
+    }
+
+    pub(super) fn of(certificate: &X509Certificate<'_>) -> Serial {
+        Serial::new(name_sha256(certificate.issuer()), certificate.raw_serial())
+    }
+}
+
+pub(super) fn name_sha256(name: &X509Name<'_>) -> [u8; 32] {
+    Sha256::digest(name.as_raw()).into()
 }
 
 /// One part of a distinguished name.
@@ -56,6 +86,7 @@ impl PeerCertificate {
             sha256: Sha256::digest(der).into(),
             key_sha256: Sha256::digest(certificate.public_key().raw).into(),
             not_after: certificate.validity().not_after.timestamp(),
+            serials: vec![Serial::of(&certificate)],
             ..PeerCertificate::default()
         };
         read.take_alternative_names(&certificate)?;
@@ -67,7 +98,14 @@ impl PeerCertificate {
     /// # Errors
     /// When one of its certificates cannot be read.
     pub(super) fn read_all(chain: &[CertificateDer<'_>]) -> Result<Vec<PeerCertificate>, String> {
-        chain.iter().map(|der| PeerCertificate::read(der)).collect()
+        let all = chain.iter().map(|der| PeerCertificate::read(der));
+        let mut all = all.collect::<Result<Vec<_>, _>>()?;
+        if let Some((own, others)) = all.split_first_mut() {
+            for other in others {
+                own.serials.extend_from_slice(&other.serials);
+            }
+        }
+        Ok(all)
     }
 
     /// The memory that it takes.
@@ -78,7 +116,9 @@ impl PeerCertificate {
         let attributes = self.subject.iter().flatten();
         let attributes =
             attributes.map(|one| size_of::<Attribute>() + one.oid.len() + one.value.len());
-        size_of::<PeerCertificate>() + names.sum::<usize>() + attributes.sum::<usize>()
+        let serials = self.serials.iter();
+        let serials = serials.map(|one| size_of::<Serial>() + one.number.len());
+        size_of::<PeerCertificate>() + names.chain(attributes).chain(serials).sum::<usize>()
     }
 
     fn take_alternative_names(&mut self, certificate: &X509Certificate<'_>) -> Result<(), String> {
@@ -151,7 +191,7 @@ pub const KNOWN_ATTRIBUTES: [(&str, &str); 9] = [
 ];
 
 /// Parses a certificate. No bytes may follow it.
-fn parsed(der: &[u8]) -> Result<X509Certificate<'_>, String> {
+pub(super) fn parsed(der: &[u8]) -> Result<X509Certificate<'_>, String> {
     let (rest, certificate) = X509Certificate::from_der(der).map_err(|error| error.to_string())?;
     if !rest.is_empty() {
         return Err("trailing data".to_owned());

@@ -6,6 +6,8 @@
 //! Invariant: such a certificate must still be valid now, be meant for its role, and name the
 //! server. The handshake still proves its key.
 
+use super::peer::PeerCertificate;
+use super::revocation::Revocations;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{VerifierBuilderError, WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::CryptoProvider;
@@ -37,6 +39,8 @@ pub struct ServerVerifier {
     provider: Arc<CryptoProvider>,
     /// A server that is dialled by its address may have one of these names instead.
     pub(super) other_names: Vec<ServerName<'static>>,
+    /// These count even without `chains`.
+    pub(super) revocations: Option<Arc<Revocations>>,
 }
 
 /// Verifies the certificates of clients.
@@ -95,6 +99,7 @@ impl ServerVerifier {
             listed: Vec::new(),
             provider: Arc::clone(provider),
             other_names: Vec::new(),
+            revocations: None,
         }
     }
 }
@@ -108,6 +113,17 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        if let Some(revocations) = &self.revocations {
+            let chain: Vec<_> = std::iter::once(leaf)
+                .chain(intermediates)
+                .cloned()
+                .collect();
+            let read = PeerCertificate::read_all(&chain);
+            let read = read.map_err(|_| CertificateError::BadEncoding)?;
+            if read.first().is_some_and(|own| revocations.revokes(own)) {
+                return Err(CertificateError::Revoked.into());
+            }
+        }
         let Some(chains) = &self.chains else {
             return Ok(ServerCertVerified::assertion());
         };

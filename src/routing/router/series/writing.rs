@@ -86,7 +86,7 @@ impl Router {
             (Dialect::Hmsg, Some(_)) => true,
             (Dialect::Msg | Dialect::Mqtt | Dialect::Internal, _) => return false,
         };
-        if (next.shown).is_some_and(|shown| self.interest.withholds(id, shown)) {
+        if (next.shown).is_some_and(|shown| self.interest.withholds(id, shown, next.tail.reply())) {
             return false;
         }
         let subject = next.shown.unwrap_or(next.subject);

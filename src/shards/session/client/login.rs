@@ -21,8 +21,8 @@ use trunkline_configuration::model::Secret;
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::reply::{self, quoted};
 use trunkline_routing::auth::{
-    CalloutRequest, Check, CheckResult, Claimant, Delegation, Directory, Identity, Name, Refusal,
-    ReloadVerdict, Verdict,
+    CalloutRequest, Check, CheckResult, Claimant, Delegation, Directory, Identity, Name,
+    OIDC_TOKEN_BYTES_MAX, Refusal, ReloadVerdict, Verdict,
 };
 
 /// How much longer than its callout a session waits. So the callout says why the login fails.
@@ -61,8 +61,8 @@ struct PendingCheck {
 /// What the session waits for, with what it needs to go on.
 #[derive(Debug)]
 enum Awaited {
-    /// The user that the client is if the password is right, and the directory that has said so. A
-    /// reload may bring another directory meanwhile.
+    /// The user that the client is if its password or its token is right, and the directory that
+    /// has said so. A reload may bring another directory meanwhile.
     Password(Identity, Arc<Directory>),
     /// The account of the client's token.
     Account,
@@ -134,6 +134,16 @@ impl Client {
         self.log_in(context)
     }
 
+    /// The limit of a line before the login. A token of OpenID Connect may be longer than
+    /// `max_control_line`, and some clients send it in two fields.
+    pub(super) fn connect_line_max(&self, context: &Context<'_>) -> usize {
+        let has_oidc = context
+            .settings
+            .directory(self.user.endpoint.kind)
+            .has_oidc();
+        context.settings.control_line_max + usize::from(has_oidc) * 2 * OIDC_TOKEN_BYTES_MAX
+    }
+
     /// The client has said who it is.
     pub(super) fn log_in(&mut self, context: &mut Context<'_>) -> Handled {
         let deadline = self.login.deadline.take();
@@ -172,6 +182,12 @@ impl Client {
         self.take_user_of_certificate(directory, context);
         self.pay_for_signatures(directory, context);
         let verdict = self.user.claim(context, |claim| directory.examine(claim));
+        if directory.has_oidc() {
+            let options = &self.user.profile.options;
+            let fields = [&options.token, &options.password, &options.jwt];
+            let bytes: usize = fields.iter().map(|it| it.expose_bytes().len()).sum();
+            context.router.charge(bytes * price::JSON_BYTE);
+        }
         if directory.takes_tokens() && !matches!(verdict, Verdict::Granted(_)) {
             context.router.charge(price::TEMPLATES);
         }
@@ -182,6 +198,16 @@ impl Client {
                 let awaited = Awaited::Password(identity, Arc::clone(directory));
                 let claimant = check.claim();
                 self.wait(Check::Password(check), awaited, claimant, purpose, context)
+            }
+            Verdict::Unverified(check, identity) => {
+                let awaited = Awaited::Password(identity, Arc::clone(directory));
+                self.wait(
+                    Check::Token(check),
+                    awaited,
+                    Arc::new(Claimant),
+                    purpose,
+                    context,
+                )
             }
             Verdict::Delegated(delegation) => self.delegate(delegation, purpose, context),
             Verdict::Refused(refusal) => match account_to_load(refusal, search) {
@@ -326,6 +352,13 @@ impl Client {
             (Awaited::Password(identity, before), CheckResult::Password(is_right)) => {
                 self.conclude((&identity, &before), is_right, purpose, context)
             }
+            (Awaited::Password(identity, before), CheckResult::Token(Ok(()))) => {
+                self.conclude((&identity, &before), true, purpose, context)
+            }
+            (Awaited::Password(..), CheckResult::Token(Err(why))) => {
+                let refusal = Refusal::Forbidden(format!("OIDC token refused: {why}"));
+                Err(self.user.refuse_claim(refusal, context))
+            }
             (Awaited::Account, CheckResult::Account(found)) => {
                 self.examine(Some(found), purpose, context)
             }
@@ -423,6 +456,12 @@ impl Client {
 
     /// Makes the client this user, until a token of the user expires.
     fn enter(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
+        if self.user.endpoint.kind.is_leaf() && identity.has_grants() {
+            let why = "A leaf node cannot be a user with grants: give them to its own clients";
+            return Err(self
+                .user
+                .refuse(Refusal::Forbidden(why.to_owned()), context));
+        }
         self.user.act_as(identity, context)?;
         self.begin_flow_rules(context);
         if self.user.member.rules.subscriptions_max == Some(0) {

@@ -43,6 +43,7 @@ impl Client {
         let kind = self.user.endpoint.kind;
         self.user.renew_rules(context.settings);
         self.renew_flow_rules(context);
+        self.user.check_revocation(context)?;
         if before.pinned_keys(kind) != context.settings.pinned_keys(kind) {
             self.user.compare_key(context)?;
         }

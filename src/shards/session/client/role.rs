@@ -87,6 +87,7 @@ impl Role for Client {
         }
         self.begin(context);
         // A reload may have come between the beginning and the end of the handshake.
+        self.user.check_revocation(context)?;
         self.user.compare_key(context)
     }
 
@@ -143,7 +144,10 @@ impl Role for Client {
     }
 
     fn checked(&mut self, result: CheckResult, context: &mut Context<'_>) -> Handled {
-        self.end_check(result, context)
+        match result {
+            CheckResult::Inquiry(answered) => self.end_inquiry(*answered, context),
+            result => self.end_check(result, context),
+        }
     }
 
     fn reload(&mut self, before: &Settings, context: &mut Context<'_>) -> Handled {

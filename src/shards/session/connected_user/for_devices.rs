@@ -2,6 +2,7 @@
 //! of messages that are allowed. *Hot path* of MQTT.
 
 use super::ConnectedUser;
+use crate::grants::Attempt;
 use crate::session::port::is_for_session_stores;
 use crate::session::role::Context;
 use std::borrow::Cow;
@@ -69,11 +70,14 @@ impl ConnectedUser {
                 None => {}
             }
         }
-        let is_allowed = self.granted.as_mut().is_none_or(|granted| {
-            let is_allowed = granted.admit_publish(&subject, context.now);
-            context.router.charge(granted.take_steps());
-            is_allowed
-        });
+        let is_allowed = match self.has_grants() {
+            true => self.admits_envelope(&subject, b"", b"", context),
+            false => self.granted.as_mut().is_none_or(|granted| {
+                let is_allowed = granted.admit_publish(&subject, context.now);
+                context.router.charge(granted.take_steps());
+                is_allowed
+            }),
+        };
         if is_allowed
             && !(matches!(subject[0], b'$' | b'_') && self.is_server_subject(&subject, context))
         {
@@ -84,6 +88,24 @@ impl ConnectedUser {
         self.endpoint
             .send_error(&ErrorReply::PublishRefused(&subject), context);
         Err(Withheld::Forbidden)
+    }
+
+    /// Whether the user's grants, if it has any, allow such a message with this mapped subject.
+    #[inline]
+    pub(in crate::session) fn admits_envelope(
+        &mut self,
+        subject: &[u8],
+        reply: &[u8],
+        headers: &[u8],
+        context: &mut Context<'_>,
+    ) -> bool {
+        let attempt = Attempt {
+            subject,
+            reply,
+            headers,
+            body: b"",
+        };
+        !self.has_grants() || self.grants_allow(attempt, context)
     }
 
     /// Publishes the messages of a NATS client, if they have headers of MQTT that the server must
@@ -121,6 +143,11 @@ impl ConnectedUser {
             self.endpoint
                 .send_error(&ErrorReply::ReplyReserved(reply), context);
         } else if let Ok(subject) = self.admit(message.subject, context) {
+            if !self.admits_envelope(&subject, reply, headers, context) {
+                self.endpoint
+                    .send_error(&ErrorReply::PublishRefused(&subject), context);
+                return true;
+            }
             let content = Content {
                 subject: &subject,
                 headers,

@@ -3,6 +3,7 @@
 //! The order is nats-server's: first the mappings of the account, then the permissions of the
 //! client, then the subjects and replies that are reserved for the server.
 
+use super::stamps::needs_no_stamp;
 use super::{ConnectedUser, is_reserved_reply};
 use crate::session::endpoint::Endpoint;
 use crate::session::member::publisher;
@@ -21,6 +22,19 @@ use trunkline_routing::tracing::request::is_server_subject;
 impl ConnectedUser {
     #[inline(always)]
     pub(in crate::session) fn publish(
+        &mut self,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) {
+        if self.member.rules.stamps_sender && !needs_no_stamp(&run.first) {
+            return self.publish_stamped(run, context);
+        }
+        self.publish_as_it_is(run, shared, context);
+    }
+
+    #[inline(always)]
+    pub(super) fn publish_as_it_is(
         &mut self,
         run: &Run<'_>,
         shared: Option<&Bytes>,
@@ -127,16 +141,25 @@ impl ConnectedUser {
     }
 
     #[inline]
-    fn publish_unmapped<const TRACED: bool>(
+    pub(super) fn publish_unmapped<const TRACED: bool>(
+        &mut self,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) {
+        if self.granted.is_none() || !self.enforce_permissions::<TRACED>(run, shared, context) {
+            self.publish_allowed::<TRACED>(run, shared, context);
+        }
+    }
+
+    #[inline(always)]
+    pub(super) fn publish_allowed<const TRACED: bool>(
         &mut self,
         run: &Run<'_>,
         shared: Option<&Bytes>,
         context: &mut Context<'_>,
     ) {
         let message = &run.first;
-        if self.granted.is_some() && self.enforce_permissions(run, shared, context) {
-            return;
-        }
         let may_be_special = |subject: &[u8]| matches!(subject.first(), Some(b'$' | b'_'));
         if (may_be_special(message.subject) || may_be_special(message.reply()))
             && self.handle_special(run, context)
@@ -205,7 +228,7 @@ impl ConnectedUser {
 
     /// Refuses what the client may not publish. A run of responses is published message by message.
     #[inline(never)]
-    fn enforce_permissions(
+    fn enforce_permissions<const TRACED: bool>(
         &mut self,
         run: &Run<'_>,
         shared: Option<&Bytes>,
@@ -214,6 +237,9 @@ impl ConnectedUser {
         let Some(granted) = &mut self.granted else {
             return false;
         };
+        if granted.grants.is_some() {
+            return self.enforce_grants::<TRACED>(run, shared, context);
+        }
         let subject = run.first.subject;
         let is_allowed = granted.may_always_publish(subject);
         context.router.charge(granted.take_steps());

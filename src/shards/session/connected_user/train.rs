@@ -3,6 +3,7 @@
 //! Invariant: a train ends before any message for which `publish` would do more than route it.
 //! The router takes no subject that is reserved for the server, or that introduces its publisher.
 
+use super::stamps::needs_no_stamp;
 use super::{ConnectedUser, is_reserved_reply};
 use crate::session::member::publisher;
 use crate::session::role::Context;
@@ -30,18 +31,26 @@ impl ConnectedUser {
             .filter(|_| rules.has_mappings)
             .map(|it| &it.mappings);
         let (is_pedantic, mut granted) = (options.pedantic, self.granted.as_deref_mut());
-        let has_rules = is_pedantic || mappings.is_some() || granted.is_some();
-        let mut keeps_rules = |subject: &[u8], budget: &mut Budget| {
+        let has_rules =
+            is_pedantic || mappings.is_some() || granted.is_some() || rules.stamps_sender;
+        let mut keeps_rules = |message: &Message<'_>, budget: &mut Budget| {
+            let subject = message.subject;
             let is_mapped = mappings.is_some_and(|mappings| {
                 budget.charge(mappings.price(subject));
                 mappings.find(subject).is_some()
             });
             let is_allowed = granted.as_mut().is_none_or(|granted| {
+                if granted.grants.is_some() {
+                    return granted.has_pass(message.into());
+                }
                 let is_allowed = granted.may_always_publish(subject);
                 budget.charge(granted.take_steps());
                 is_allowed
             });
-            !is_mapped && is_allowed && (!is_pedantic || is_pedantic_publish(subject))
+            !is_mapped
+                && is_allowed
+                && (!is_pedantic || is_pedantic_publish(subject))
+                && (!rules.stamps_sender || needs_no_stamp(message))
         };
         let asks_for_more = |headers: &[u8]| {
             TraceRequest::may_be_in(headers, rules.traces_contexts)
@@ -50,7 +59,7 @@ impl ConnectedUser {
         let admits = |message: &Message<'_>, budget: &mut Budget| {
             !is_reserved_reply(message.reply())
                 && (message.header_len.is_none() || !asks_for_more(message.headers()))
-                && (!has_rules || keeps_rules(message.subject, budget))
+                && (!has_rules || keeps_rules(message, budget))
         };
         let (router, memo) = (&mut *context.router, &mut self.member.memo);
         let publisher = publisher(&self.endpoint, rules.account, options.echo, memo, router);

@@ -78,6 +78,7 @@ use trunkline_protocols::protocol::route::greeting::GATEWAY_GOSSIP;
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 use trunkline_protocols::protocol::route::parser::{self, RouteLimits, RouteStep};
 use trunkline_protocols::protocol::route::{Announced, Groups, RouteOp};
+use trunkline_protocols::wire::tls::revocation;
 use trunkline_routing::interest::{Memo, SYSTEM_QUEUE, led_subject};
 use trunkline_routing::links::{Dismissal, LinkFacts, LinkNews, LinkOrder};
 use trunkline_routing::links::{Family, LinkKind};
@@ -184,6 +185,10 @@ impl Route {
             LinkOrder::Close(Dismissal::Unauthorized) => {
                 self.log(Level::Error, "authentication error", context);
                 return Err(CloseReason::AuthenticationFailure);
+            }
+            LinkOrder::Close(Dismissal::Revoked) => {
+                self.log(Level::Info, revocation::DISCONNECTED, context);
+                return Err(CloseReason::TlsHandshakeFailure);
             }
             LinkOrder::Close(Dismissal::Unpinned) => {
                 self.log(

@@ -176,6 +176,7 @@ fn permissions_are_read_in_every_form() {
     ] {
         let expected = Permissions {
             places: Default::default(),
+            grants: None,
             publish,
             subscribe,
             responses: None,
@@ -646,6 +647,9 @@ fn around(section: &str) -> (&'static str, &'static str) {
         "permissions" => ("authorization { permissions {", "} }"),
         "rules" => ("authorization { permissions { publish {", "} } }"),
         "responses" => ("authorization { permissions { allow_responses {", "} } }"),
+        "grant" => ("authorization { permissions { streams { S {", "} } } }"),
+        "oidc" => ("authorization { oidc: [{", "}] }"),
+        "oidc_rule" => ("authorization { oidc: [{ rules: [{", "}] }] }"),
         "account" => ("accounts { A {", "} }"),
         "limits" => ("accounts { A { limits {", "} } }"),
         "trace" => ("accounts { A { msg_trace {", "} } }"),

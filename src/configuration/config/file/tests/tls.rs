@@ -33,7 +33,7 @@ fn every_part_of_tls_is_read() {
          cipher_suites: [TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384, TLS_AES_128_GCM_SHA256]
          curve_preferences: [CurveP384, X25519], pinned_certs: ['{pin}', '{pin}'], connection_rate_limit: 7
          allow_insecure_cipher_suites: true, insecure: true, verify_cert_and_check_known_urls: false
-         ocsp_peer: false"
+         ocsp_peer: false, crl_file: crl.pem, watch_files: true"
     ));
     let mut digest = [0; 32];
     digest[..11].copy_from_slice(&[
@@ -47,6 +47,8 @@ fn every_part_of_tls_is_read() {
             insecure: true,
             certificates: vec![pair("c.pem", "k.pem")],
             ca_file: Some("ca.pem".into()),
+            crl_file: Some("crl.pem".into()),
+            watches_files: true,
             verify: true,
             map: true,
             timeout: Duration::from_millis(1500),
@@ -229,7 +231,10 @@ fn a_fault_lists_the_names_to_choose_from() {
             "cert_store: WindowsCurrentUser",
             "cert_store is not supported yet",
         ),
-        ("ocsp_peer: true", "ocsp_peer is not supported yet"),
+        (
+            "ocsp_peer: true",
+            "ocsp_peer is not supported yet: to refuse revoked certificates, set crl_file",
+        ),
         (
             "verfy: true",
             "unknown field \"verfy\"; did you mean \"verify\"?",

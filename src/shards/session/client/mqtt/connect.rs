@@ -228,11 +228,16 @@ impl Client {
             {
                 return Err(self.fail(TOO_LARGE, context));
             }
+            let mut headers = will.content.headers.to_vec();
             let subject = self.user.admit(will.content.subject, context).ok();
+            let subject =
+                subject.filter(|it| self.user.admits_envelope(it, b"", &headers, context));
+            self.user.stamp(&mut headers);
             let with = |subject| {
                 packed(&Will {
                     content: Content {
                         subject,
+                        headers: &headers,
                         ..will.content
                     },
                     ..will

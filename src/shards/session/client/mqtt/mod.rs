@@ -306,6 +306,7 @@ impl Client {
         context: &mut Context<'_>,
     ) -> Result<usize, CloseReason> {
         let mut taken = 0;
+        self.user.expire_passes(context);
         while taken < bytes.len() && self.intake.is_open() && !self.must_wait(context) {
             let rest = &bytes[taken..];
             let head = self
@@ -315,6 +316,9 @@ impl Client {
             else {
                 break;
             };
+            if self.user.has_grants() && self.packet_waits(head.first, body, context) {
+                break;
+            }
             let is_limited = self.throttle.is_some() && head.first >> 4 == PUBLISH_TYPE;
             if is_limited && !self.admit_one(body.len(), context) {
                 break;

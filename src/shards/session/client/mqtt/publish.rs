@@ -11,6 +11,7 @@ use super::connect::QOS_2_REJECTED;
 use super::requests::{Answer, Pending, To};
 use super::session_store::NO_ANSWER;
 use super::{PENDING_MAX, options_of};
+use crate::grants::Attempt;
 use crate::session::client::Client;
 use crate::session::connected_user::{Withheld, is_reserved_reply};
 use crate::session::role::Context;
@@ -22,7 +23,7 @@ use trunkline_mqtt::records::{Added, Content, Request};
 use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::mqtt::delivery::{self, RESPONSES_SID};
 use trunkline_protocols::protocol::mqtt::envelope::{Envelope, hash_of, site_of};
-use trunkline_protocols::protocol::mqtt::packet::Publish;
+use trunkline_protocols::protocol::mqtt::packet::{self, Packet, Publish};
 use trunkline_protocols::protocol::mqtt::properties::{self as kind, Properties};
 use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
 use trunkline_protocols::protocol::mqtt::{Ack, Fault, Reason, Version, copies, sparkplug, topic};
@@ -34,6 +35,29 @@ pub(super) const TOO_LARGE: Fault = Fault(Reason::TOO_LARGE, "maximum payload ex
 const SCRATCH_BYTES_KEPT: usize = 128 << 10;
 
 impl Client {
+    /// Whether a packet of a device with grants must wait until JetStream has been asked. A packet
+    /// that is not valid fails where it is handled.
+    #[inline(never)]
+    pub(super) fn packet_waits(
+        &mut self,
+        first: u8,
+        body: &[u8],
+        context: &mut Context<'_>,
+    ) -> bool {
+        let Ok(Packet::Publish(publish)) = packet::parse(first, body, self.device().version) else {
+            return false;
+        };
+        let mut subject = Vec::new();
+        if self.write_subject(&publish, &mut subject).is_err() || subject.starts_with(b"$JS.") {
+            return false;
+        }
+        let attempt = Attempt {
+            subject: &subject,
+            ..Attempt::default()
+        };
+        self.attempt_waits(attempt, context)
+    }
+
     #[inline]
     pub(super) fn publish_packet(
         &mut self,
@@ -136,10 +160,16 @@ impl Client {
         if headers.len() + payload.len() > self.user.member.rules.payload_max {
             return Err(TOO_LARGE);
         }
+        self.user.stamp(headers);
         context.router.charge(headers.len() / price::HEADER_BYTES);
         let reply = match properties.is_empty() {
             true => None,
-            false => self.reply_subject(properties, context),
+            false if !self.user.admits_envelope(&subject, b"", headers, context) => {
+                let refusal = Pending::now(answer, id, Reason::NOT_AUTHORIZED);
+                return self.answer_in_turn(refusal, context);
+            }
+            false => (self.reply_subject(properties, context))
+                .filter(|reply| self.user.admits_envelope(&subject, reply, b"", context)),
         };
         let reply = reply.as_deref().unwrap_or_default();
         if !is_once {

@@ -230,8 +230,7 @@ impl Client {
             .granted
             .as_deref()
             .map(|granted| granted.permissions());
-        let will =
-            will.filter(|will| granted.is_none_or(|it| it.may_publish(will.content.subject)));
+        let will = will.filter(|will| granted.is_none_or(|it| it.may_write(will.content.subject)));
         if !is_told {
             if let Some(will) = will {
                 publish_will(self.user.account(), will.content, context);

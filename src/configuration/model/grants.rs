@@ -1,0 +1,240 @@
+//! Grants: what a user may do with streams, key-value buckets and object stores.
+//!
+//! *Control path.* Patterns are checked texts. A user with grants has no other way into JetStream.
+
+use trunkline_base::subject::{Pattern, has_white_space};
+
+/// Begins a tag of a token that is a grant.
+pub const GRANT_TAG: &str = "trunkline.grant:";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Grants {
+    /// The name of the user, which owns its consumers. Empty until it is known.
+    pub user: String,
+    pub entries: Vec<AssetGrant>,
+}
+
+/// One right on the streams, buckets or object stores with a name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AssetGrant {
+    pub kind: AssetKind,
+    /// A `*` at its end stands for any text.
+    pub name: String,
+    /// Tools write tags in lower case.
+    pub ignores_case: bool,
+    pub right: Right,
+    /// The patterns of subjects, or of a bucket's keys. Empty means all.
+    pub only: Vec<String>,
+    /// What explanations call it, and its key among the [`super::Places`].
+    pub rule: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AssetKind {
+    Stream,
+    Bucket,
+    ObjectStore,
+}
+
+/// No right includes another one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Right {
+    /// Gets, watchers and ephemeral consumers.
+    Read,
+    /// Durable consumers, with their acks.
+    Consume,
+    Write,
+    Manage,
+}
+
+impl Right {
+    pub const ALL: [Right; 4] = [Right::Read, Right::Consume, Right::Write, Right::Manage];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Right::Read => "read",
+            Right::Consume => "consume",
+            Right::Write => "write",
+            Right::Manage => "manage",
+        }
+    }
+
+    /// # Errors
+    /// If there is no such right.
+    pub fn named(name: &str) -> Result<Right, String> {
+        let mut all = Right::ALL.into_iter();
+        all.find(|right| right.name().eq_ignore_ascii_case(name))
+            .ok_or_else(|| {
+                format!("{name:?} is no right: there are read, consume, write and manage")
+            })
+    }
+}
+
+impl AssetKind {
+    pub fn noun(self) -> &'static str {
+        match self {
+            AssetKind::Stream => "stream",
+            AssetKind::Bucket => "bucket",
+            AssetKind::ObjectStore => "object store",
+        }
+    }
+
+    /// What a stream is for its users, and its name there.
+    pub fn of(stream: &str) -> (AssetKind, &str) {
+        match (stream.strip_prefix("KV_"), stream.strip_prefix("OBJ_")) {
+            (Some(bucket), _) => (AssetKind::Bucket, bucket),
+            (_, Some(store)) => (AssetKind::ObjectStore, store),
+            _ => (AssetKind::Stream, stream),
+        }
+    }
+}
+
+impl AssetGrant {
+    /// # Errors
+    /// What is wrong with its name or its patterns.
+    pub fn check(&self) -> Result<(), String> {
+        let (name, noun) = (&self.name, self.kind.noun());
+        let stem = name.strip_suffix('*').unwrap_or(name);
+        // The name of a claim may have any characters.
+        let plain = super::placeholders::fill(stem, &mut |_| Ok("x".to_owned()))?;
+        if name.is_empty() || plain.contains(['.', '*', '>']) || has_white_space(plain.as_bytes()) {
+            return Err(format!(
+                "{name:?} is no name of a {noun}: only its end may be a *"
+            ));
+        }
+        match (self.kind, AssetKind::of(name)) {
+            (AssetKind::Stream, (kind @ (AssetKind::Bucket | AssetKind::ObjectStore), own)) => {
+                let noun = kind.noun();
+                return Err(format!("{name:?} is the {noun} {own:?}: grant it as that"));
+            }
+            (AssetKind::ObjectStore, _) if !self.only.is_empty() => {
+                let why = "the chunks of objects do not have their names";
+                return Err(format!(
+                    "a grant on an object store cannot be narrowed: {why}"
+                ));
+            }
+            _ => {}
+        }
+        let is_invalid =
+            |it: &&String| has_white_space(it.as_bytes()) || Pattern::new(it.as_bytes()).is_none();
+        match self.only.iter().find(is_invalid) {
+            Some(pattern) => Err(format!("{pattern:?} is not a valid subject or key")),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether it is about this stream. The streams of the server itself begin with `$`, and only
+    /// their whole names count.
+    pub fn is_for(&self, stream: &str) -> bool {
+        let (kind, name) = AssetKind::of(stream);
+        let (wanted, given) = match self.name.strip_suffix('*') {
+            Some(stem) if !name.starts_with('$') => (stem, name.get(..stem.len())),
+            _ => (&*self.name, Some(name)),
+        };
+        let is_same = |given: &str| match self.ignores_case {
+            true => given.eq_ignore_ascii_case(wanted),
+            false => given == wanted,
+        };
+        kind == self.kind && given.is_some_and(is_same)
+    }
+}
+
+impl Grants {
+    /// The grants in the tags of a token, such as `trunkline.grant:stream:ORDERS:read+write:a.>`.
+    /// `None` if no tag is one.
+    ///
+    /// # Errors
+    /// What is wrong with a tag. The user must be refused: it would have no restriction.
+    pub fn of_tags(tags: &[String]) -> Result<Option<Grants>, String> {
+        let mut grants: Option<Grants> = None;
+        for tag in tags {
+            let begins = |it: &&str| it.eq_ignore_ascii_case(GRANT_TAG);
+            if let Some(prefix) = tag.get(..GRANT_TAG.len()).filter(begins) {
+                let entries = &mut grants.get_or_insert_default().entries;
+                let read = read_tag(tag, &tag[prefix.len()..]);
+                entries.extend(read.map_err(|why| format!("tag {tag:?}: {why}"))?);
+            }
+        }
+        Ok(grants)
+    }
+}
+
+fn read_tag(tag: &str, text: &str) -> Result<Vec<AssetGrant>, String> {
+    let mut parts = text.splitn(4, ':');
+    let (Some(kind), Some(name), Some(rights)) = (parts.next(), parts.next(), parts.next()) else {
+        return Err(format!("expected {GRANT_TAG}KIND:NAME:RIGHTS"));
+    };
+    let kind = match kind {
+        "stream" => AssetKind::Stream,
+        "bucket" => AssetKind::Bucket,
+        "object_store" => AssetKind::ObjectStore,
+        _ => return Err(format!("{kind:?} is not stream, bucket or object_store")),
+    };
+    let only: Vec<String> = parts.map(str::to_owned).collect();
+    let grant = |right: &str| {
+        let grant = AssetGrant {
+            kind,
+            name: name.to_owned(),
+            ignores_case: !name.contains(|letter: char| letter.is_ascii_uppercase()),
+            right: Right::named(right)?,
+            only: only.clone(),
+            rule: format!("the tag {tag:?}"),
+        };
+        grant.check().map(|()| grant)
+    };
+    rights.split('+').map(grant).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of_tag(text: &str) -> Result<Vec<AssetGrant>, String> {
+        let tags = ["other".to_owned(), format!("{GRANT_TAG}{text}")];
+        Grants::of_tags(&tags).map(|grants| grants.expect("a tag is a grant").entries)
+    }
+
+    #[test]
+    fn names_select_streams_of_their_kind() {
+        for (tag, stream, is_for) in [
+            ("stream:orders:read", "ORDERS", true),
+            ("stream:Orders:read", "ORDERS", false),
+            ("stream:ord*:read", "ORDERS", true),
+            ("stream:ord*:read", "OR", false),
+            ("stream:*:read", "KV_a", false),
+            ("stream:kv_a:read", "KV_a", false),
+            ("stream:*:read", "$MQTT_keeper", false),
+            ("bucket:a:read", "KV_a", true),
+            ("bucket:a:read", "OBJ_a", false),
+            ("object_store:*:read", "OBJ_a", true),
+        ] {
+            assert_eq!(
+                of_tag(tag).expect("valid")[0].is_for(stream),
+                is_for,
+                "{tag}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_tag_that_is_not_understood_is_an_error() {
+        assert_eq!(Grants::of_tags(&["grant:x".to_owned()]), Ok(None));
+        assert_eq!(
+            of_tag("stream:a:read+write:b:c.>").expect("valid")[1].only,
+            ["b:c.>"]
+        );
+        for bad in [
+            "",
+            "stream:a",
+            "queue:a:read",
+            "stream:a:",
+            "stream:a.b:read",
+            "stream:KV_a:read",
+            "stream:a:read:",
+            "stream:a:read:b..c",
+            "object_store:a:read:b",
+        ] {
+            assert!(of_tag(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,277 @@
+//! What the grants of a user cover, and which subjects they close (docs/decisions/0044). The crate
+//! `shards` judges requests with this, because it knows the JetStream API.
+//!
+//! Invariant: for a user with grants, no entry of `publish` or `subscribe` opens a subject of
+//! JetStream, or all inboxes.
+
+use trunkline_base::bytes::same;
+use trunkline_base::subject::{covers, tokens};
+use trunkline_configuration::model::{AssetGrant, AssetKind, Grants, Right, as_token};
+
+/// The first tokens of the subjects through which stored messages pass.
+const OF_JETSTREAM: [&[u8]; 8] = [
+    b"$JS", b"$KV", b"$O", b"$OBJ", b"$JSC", b"$NRG", b"$MQTT", b"_STAN",
+];
+/// The same for replies on their way between accounts or clusters.
+const OF_REPLIES: [&[u8]; 4] = [b"_R_", b"_GR_", b"$GR", b"$GNR"];
+/// Begins the first token of every inbox.
+pub const INBOX: &[u8] = b"_INBOX";
+/// Tools ask this before all else.
+pub(super) const USER_INFO: &[u8] = b"$SYS.REQ.USER.INFO";
+
+/// The messages of a stream for which a user has a right.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Scope {
+    pub is_whole: bool,
+    /// Otherwise those with these subjects.
+    pub patterns: Vec<String>,
+}
+
+impl Scope {
+    /// What any of these rights covers.
+    pub fn of(grants: &Grants, stream: &str, rights: &[Right]) -> Scope {
+        let mut scope = Scope::default();
+        let applies = |it: &&AssetGrant| rights.contains(&it.right) && it.is_for(stream);
+        for grant in grants.entries.iter().filter(applies) {
+            scope.is_whole |= is_whole(grant);
+            let subject = |pattern: &String| match AssetKind::of(stream) {
+                (AssetKind::Bucket, bucket) => format!("$KV.{bucket}.{pattern}"),
+                _ => pattern.clone(),
+            };
+            scope.patterns.extend(grant.only.iter().map(subject));
+        }
+        scope
+    }
+
+    pub fn is_empty(&self) -> bool {
+        !self.is_whole && self.patterns.is_empty()
+    }
+
+    /// Whether it has all messages that a filter or a subject stands for.
+    #[inline]
+    pub fn covers(&self, filter: &[u8]) -> bool {
+        self.is_whole
+            || self
+                .patterns
+                .iter()
+                .any(|own| covers(own.as_bytes(), filter))
+    }
+
+    /// The same for the filters of a consumer or a source. None, or an empty one, stands for all.
+    pub fn covers_all<'f>(&self, filters: impl IntoIterator<Item = &'f str>) -> bool {
+        let mut filters = filters.into_iter().peekable();
+        let is_within = |it: &str| !it.is_empty() && self.covers(it.as_bytes());
+        self.is_whole || filters.peek().is_some() && filters.all(is_within)
+    }
+}
+
+/// Whether a grant is not narrowed.
+pub fn is_whole(grant: &AssetGrant) -> bool {
+    grant.only.is_empty() || grant.only.iter().any(|pattern| pattern == ">")
+}
+
+fn first_token(subject: &[u8]) -> &[u8] {
+    tokens(subject).next().unwrap_or_default()
+}
+
+fn is_wildcard(token: &[u8]) -> bool {
+    token == b"*" || token == b">"
+}
+
+/// Whether a subject belongs to JetStream, so that only a grant can open it.
+#[inline]
+pub fn is_of_jetstream(subject: &[u8]) -> bool {
+    matches!(subject.first(), Some(b'$' | b'_')) && OF_JETSTREAM.contains(&first_token(subject))
+}
+
+/// Whether all subjects of a pattern are the applications' own: no inbox, and none of the server.
+pub fn is_ordinary(pattern: &[u8]) -> bool {
+    let first = first_token(pattern);
+    let is_special = is_of_jetstream(first) || OF_REPLIES.contains(&first) || first == b"$SYS";
+    !is_special && !is_wildcard(first) && !first.starts_with(INBOX)
+}
+
+/// The inboxes that no other user with grants can subscribe to begin with this.
+pub fn private_inbox(grants: &Grants) -> String {
+    format!("_INBOX_{}.", as_token(&grants.user))
+}
+
+/// Whether the user may subscribe, and why. `None` if its `subscribe.allow` decides.
+pub(super) fn judge_subscription(
+    grants: &Grants,
+    allowed: &[String],
+    pattern: &[u8],
+) -> Option<(bool, &'static str)> {
+    let words: Vec<&[u8]> = tokens(pattern).take(6).collect();
+    let is_literal = |token: &[u8]| !is_wildcard(token);
+    Some(match words[..] {
+        [first, ..] if is_wildcard(first) => (
+            false,
+            "with grants, a subscription cannot begin with a wildcard: it would get the replies \
+             to others",
+        ),
+        [INBOX, name, ..] if is_literal(name) => {
+            (true, "grants include an inbox with a random name")
+        }
+        _ if pattern.starts_with(private_inbox(grants).as_bytes()) => {
+            (true, "grants include the inboxes with the user's name")
+        }
+        [first, ..] if first.starts_with(INBOX) => {
+            let names_it = |entry: &String| {
+                let entry = entry.as_bytes();
+                first != INBOX && first_token(entry) == first && covers(entry, pattern)
+            };
+            match allowed.iter().any(names_it) {
+                true => return None,
+                false => (false, "with grants, the inboxes of others are closed"),
+            }
+        }
+        [b"$JS", b"EVENT", _, b"STREAM" | b"CONSUMER", _, stream] if is_literal(stream) => {
+            let stream = String::from_utf8_lossy(stream);
+            let manages = Scope::of(grants, &stream, &[Right::Manage]).is_whole;
+            (
+                manages,
+                "the advisories of a stream need a grant to manage it",
+            )
+        }
+        [first, ..] if is_of_jetstream(first) || OF_REPLIES.contains(&first) => (
+            false,
+            "with grants, no subscription gets the subjects of JetStream or the replies to others",
+        ),
+        _ => return None,
+    })
+}
+
+/// The stream of a subject that puts a key or an object.
+pub fn stream_of_put(subject: &[u8]) -> Option<String> {
+    let mut words = tokens(subject);
+    let prefix = match words.next()? {
+        b"$KV" => "KV_",
+        b"$O" => "OBJ_",
+        _ => return None,
+    };
+    let name = std::str::from_utf8(words.next()?).ok()?;
+    words.next().map(|_| format!("{prefix}{name}"))
+}
+
+/// A pattern with this subject that the user may write to, as far as its grants alone say. For a
+/// whole stream they do not: only JetStream knows its subjects.
+pub fn written_pattern(grants: &Grants, subject: &[u8]) -> Option<String> {
+    let has_it = |pattern: &String| covers(pattern.as_bytes(), subject);
+    if let Some(stream) = stream_of_put(subject) {
+        let mut scope = Scope::of(grants, &stream, &[Right::Write]);
+        if scope.is_whole {
+            let [kind, name] = [0, 1].map(|at| tokens(subject).nth(at).unwrap_or_default());
+            let all = [kind, name, b">"].join(&b'.');
+            scope.patterns = vec![String::from_utf8_lossy(&all).into_owned()];
+        }
+        return scope.patterns.into_iter().find(has_it);
+    }
+    let names_subjects = |it: &&AssetGrant| {
+        it.kind == AssetKind::Stream && it.right == Right::Write && !is_whole(it)
+    };
+    let narrowed = grants.entries.iter().filter(names_subjects);
+    let found = narrowed.flat_map(|grant| &grant.only).find(|it| has_it(it));
+    found.filter(|_| is_ordinary(subject)).cloned()
+}
+
+/// The beginning of the ack subjects of one consumer, up to the dot behind its name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AckStem {
+    text: Box<[u8]>,
+    /// The number of tokens tells the two forms of these subjects apart, so it must be the same.
+    dots_behind: usize,
+}
+
+impl AckStem {
+    /// The stem of an ack subject, with its stream and its consumer.
+    pub fn of(subject: &[u8]) -> Option<(AckStem, &str, &str)> {
+        let rest = subject.strip_prefix(b"$JS.ACK.")?;
+        let dots = memchr::memchr_iter(b'.', rest).count();
+        let skipped = match dots {
+            6 => 0,
+            8.. => 2,
+            _ => return None,
+        };
+        let mut parts = rest.splitn(skipped + 3, |byte| *byte == b'.').skip(skipped);
+        let mut name = || std::str::from_utf8(parts.next()?).ok();
+        let (stream, consumer) = (name()?, name()?);
+        let behind = parts.next()?.len();
+        let stem = AckStem {
+            text: subject[..subject.len() - behind].into(),
+            dots_behind: dots - skipped - 2,
+        };
+        Some((stem, stream, consumer))
+    }
+
+    /// Whether a subject is an ack for the same consumer. *Hot path.*
+    #[inline]
+    pub fn begins(&self, subject: &[u8]) -> bool {
+        let parts = subject.split_at_checked(self.text.len());
+        parts.is_some_and(|(stem, rest)| {
+            same(stem, &self.text) && memchr::memchr_iter(b'.', rest).count() == self.dots_behind
+        })
+    }
+
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn grants(tags: &[&str]) -> Grants {
+        let tags: Vec<_> = tags
+            .iter()
+            .map(|it| format!("trunkline.grant:{it}"))
+            .collect();
+        let grants = Grants::of_tags(&tags).expect("valid").expect("grants");
+        let user = "ann".to_owned();
+        Grants { user, ..grants }
+    }
+
+    #[test]
+    fn no_list_opens_the_inboxes_of_others_or_jetstream() {
+        let grants = grants(&["stream:S:manage"]);
+        let allowed = [">", "_INBOX.>", "_INBOX_app.>"].map(str::to_owned);
+        for (pattern, verdict) in [
+            ("_INBOX.x.*", Some(true)),
+            ("_INBOX_ann.>", Some(true)),
+            ("$JS.EVENT.*.CONSUMER.*.S.>", Some(true)),
+            ("_INBOX_app.>", None),
+            ("orders.>", None),
+            (">", Some(false)),
+            ("*.x.*", Some(false)),
+            ("_INBOX.>", Some(false)),
+            ("_INBOX.*.1", Some(false)),
+            ("_INBOX_bob.>", Some(false)),
+            ("_R_.>", Some(false)),
+            ("$KV.b.>", Some(false)),
+            ("$JS.EVENT.>", Some(false)),
+            ("$JS.EVENT.*.CONSUMER.*.T.>", Some(false)),
+            ("$JS.EVENT.*.CONSUMER.*.*", Some(false)),
+        ] {
+            let found = judge_subscription(&grants, &allowed, pattern.as_bytes());
+            assert_eq!(
+                found.map(|(is_allowed, _)| is_allowed),
+                verdict,
+                "{pattern}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_stem_takes_no_ack_that_names_another_consumer() {
+        let (stem, stream, consumer) = AckStem::of(b"$JS.ACK.S.c.1.2.3.4.5").expect("an ack");
+        assert_eq!((stream, consumer), ("S", "c"));
+        assert!(stem.begins(b"$JS.ACK.S.c.9.9.9.9.9"));
+        assert!(
+            !stem.begins(b"$JS.ACK.S.c.T.d.1.2.3.4.5") && !stem.begins(b"$JS.ACK.S.cc.1.2.3.4.5")
+        );
+        let (stem, stream, consumer) = AckStem::of(b"$JS.ACK.T.d.S.7.1.2.3.4.5").expect("an ack");
+        assert_eq!((stream, consumer), ("S", "7"));
+        assert!(!stem.begins(b"$JS.ACK.T.d.S.7.1.2.3"));
+    }
+}

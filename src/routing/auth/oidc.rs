@@ -1,0 +1,174 @@
+//! Logins with the tokens of OpenID Connect: which issuer a token names, and which user its claims
+//! make. Another thread checks its signature, its audience and its times ([`TokenCheck`]).
+//!
+//! Invariant: an identity from here counts only after that check, with the same provider.
+
+use super::directory::{Claim, Refusal};
+use super::identity::{Identity, Name, PermissionSource, TokenUser};
+use super::permissions::Permissions;
+use data_encoding::BASE64URL_NOPAD;
+use serde_json::Value;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_base::ids::AccountId;
+use trunkline_configuration::model::{Access, OidcIssuer, OidcProvider, OidcRule, Secret};
+use trunkline_protocols::protocol::connect::ConnectOptions;
+
+/// The most bytes of a token. Those with many groups have about ten kilobytes.
+pub const OIDC_TOKEN_BYTES_MAX: usize = 64 << 10;
+/// The most bytes of a claim that becomes a name, or a part of a subject.
+const VALUE_BYTES_MAX: usize = 512;
+
+/// A token that is not verified yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TokenCheck {
+    pub provider: Arc<OidcProvider>,
+    pub token: Secret,
+}
+
+#[derive(Debug)]
+pub(super) struct OidcRules {
+    issuers: Vec<OidcIssuer>,
+    account_names: HashMap<AccountId, Box<str>>,
+}
+
+/// A token that names a configured issuer.
+pub(super) struct Presented<'a> {
+    issuer: &'a OidcIssuer,
+    token: &'a Secret,
+    claims: Value,
+}
+
+impl OidcRules {
+    /// `None` without issuers, and where certificates say who a client is.
+    pub(super) fn new(access: &Access<'_>) -> Option<OidcRules> {
+        let rules = access.oidc.iter().flat_map(|issuer| &issuer.rules);
+        let named = |rule: &OidcRule| {
+            let account = access.accounts.get(rule.account.index());
+            (rule.account, account.map_or("$G", |it| &it.name).into())
+        };
+        (!access.oidc.is_empty() && !access.maps_certificates).then(|| OidcRules {
+            issuers: access.oidc.to_vec(),
+            account_names: rules.map(named).collect(),
+        })
+    }
+
+    /// The token of a client. `None` if it has none of these issuers.
+    pub(super) fn find<'a>(&'a self, connect: &'a ConnectOptions) -> Option<Presented<'a>> {
+        let mut fields = [&connect.token, &connect.password, &connect.jwt].into_iter();
+        fields.find_map(|token| {
+            let claims = read_claims(token.expose_bytes())?;
+            let mut issuers = self.issuers.iter();
+            let issuer = issuers.find(|it| claims["iss"] == it.provider.issuer.as_str())?;
+            Some(Presented {
+                issuer,
+                token,
+                claims,
+            })
+        })
+    }
+
+    /// The user that a client is, if its token is valid.
+    pub(super) fn identity(
+        &self,
+        presented: &Presented<'_>,
+        claim: &Claim<'_>,
+    ) -> Result<Identity, Refusal> {
+        let Presented { issuer, claims, .. } = presented;
+        let refused = |why: &str| Refusal::Forbidden(format!("OIDC token refused: {why}"));
+        let ends_at = claims["exp"].as_f64().map(Duration::try_from_secs_f64);
+        let Some(Ok(ends_at)) = ends_at else {
+            return Err(refused("it has no valid claim \"exp\""));
+        };
+        if ends_at <= claim.now {
+            return Err(refused("it has expired"));
+        }
+        let rule = issuer.rules.iter().find(|rule| fits(rule, claims));
+        let rule = rule.ok_or_else(|| refused("no rule fits its claims"))?;
+        let ways = rule.connection_types.as_ref();
+        if ways.is_some_and(|ways| !ways.contains(&claim.connection_type)) {
+            return Err(refused("its rule does not allow this connection type"));
+        }
+        let value = |path: &str| {
+            let text = at(claims, path).and_then(text_of);
+            text.filter(|text| (1..=VALUE_BYTES_MAX).contains(&text.len()))
+                .ok_or_else(|| format!("its claim {path:?} is missing, too long, or no text"))
+        };
+        let name = value(&issuer.name_claim).map_err(|why| refused(&why))?;
+        let name = format!("{}{name}", issuer.name_prefix);
+        let permissions = rule.permissions.clone().map(|it| it.filled(&name, &value));
+        let permissions = permissions.transpose().map_err(|why| refused(&why))?;
+        let user = TokenUser {
+            key: name.as_str().into(),
+            name: name.into(),
+            given_name: Box::default(),
+            tags: Vec::new(),
+            account: self.account_names[&rule.account].clone(),
+            signer: Some(issuer.provider.issuer.as_str().into()),
+            issued_at: claims["iat"].as_i64().unwrap_or_default(),
+            is_bearer: true,
+            is_delegated: true,
+            permission_source: PermissionSource::OidcRule,
+            subscriptions_max: None,
+            payload_max: None,
+            ends_at,
+            account_ends_at: Duration::MAX,
+        };
+        Ok(Identity {
+            account: rule.account,
+            permissions: permissions.map(|it| Arc::new(Permissions::of(it))),
+            name: Some(Name::Token(Arc::new(user))),
+        })
+    }
+}
+
+impl Presented<'_> {
+    pub(super) fn check(&self) -> TokenCheck {
+        TokenCheck {
+            provider: Arc::clone(&self.issuer.provider),
+            token: self.token.clone(),
+        }
+    }
+}
+
+/// The claims of a JSON Web Token, without any check.
+fn read_claims(token: &[u8]) -> Option<Value> {
+    if !token.starts_with(b"ey") || token.len() > OIDC_TOKEN_BYTES_MAX {
+        return None;
+    }
+    let payload = token.split(|byte| *byte == b'.').nth(1)?;
+    let claims: Value = serde_json::from_slice(&BASE64URL_NOPAD.decode(payload).ok()?).ok()?;
+    claims.is_object().then_some(claims)
+}
+
+/// A claim by its name, or else by a path with `/` between the names.
+fn at<'c>(claims: &'c Value, path: &str) -> Option<&'c Value> {
+    claims.get(path).or_else(|| {
+        let mut cuts = path.match_indices('/');
+        cuts.find_map(|(cut, _)| at(claims.get(&path[..cut])?, &path[cut + 1..]))
+    })
+}
+
+fn text_of(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
+        Value::Null | Value::Array(_) | Value::Object(_) => None,
+    }
+}
+
+/// A claim that is a list fits if one of its elements does.
+fn fits(rule: &OidcRule, claims: &Value) -> bool {
+    rule.claims.iter().all(|(path, wanted)| {
+        let values: &[Value] = match at(claims, path) {
+            Some(Value::Array(values)) => values,
+            Some(value) => std::slice::from_ref(value),
+            None => &[],
+        };
+        values
+            .iter()
+            .filter_map(text_of)
+            .any(|text| wanted.contains(&text))
+    })
+}

@@ -1,0 +1,74 @@
+//! The stored messages that clients with grants may get. *Hot path* of their deliveries.
+//!
+//! A pull is judged when it is sent, and a push consumer when it is created. Both can outlast the
+//! grant, and a consumer's filter can change. So each delivery is judged too, where it arrives.
+
+use crate::auth::{AckStem, Permissions, Scope};
+use std::cell::RefCell;
+use std::sync::Arc;
+use trunkline_base::ids::Slot;
+use trunkline_configuration::model::Right;
+
+/// Consumers of which a connection remembers the verdict.
+const REMEMBERED_MAX: usize = 8;
+
+/// By slot. It is empty on a shard without such clients.
+#[derive(Debug, Default)]
+pub(super) struct Sights(Vec<Option<Box<Sight>>>);
+
+#[derive(Debug)]
+struct Sight {
+    permissions: Arc<Permissions>,
+    remembered: RefCell<Vec<(AckStem, Scope)>>,
+}
+
+impl Sights {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// `None` for a connection without grants.
+    pub(super) fn set(&mut self, slot: Slot, permissions: Option<Arc<Permissions>>) {
+        if self.0.len() <= slot.index() && permissions.is_some() {
+            self.0.resize_with(slot.index() + 1, || None);
+        }
+        if let Some(place) = self.0.get_mut(slot.index()) {
+            *place = permissions.map(|permissions| {
+                Box::new(Sight {
+                    permissions,
+                    remembered: RefCell::default(),
+                })
+            });
+        }
+        while self.0.pop_if(|last| last.is_none()).is_some() {}
+    }
+
+    /// Whether a connection must not get the delivery with this subject and this reply subject.
+    #[inline]
+    pub(super) fn withholds(&self, slot: Slot, shown: &[u8], reply: &[u8]) -> bool {
+        let Some(Some(sight)) = self.0.get(slot.index()) else {
+            return false;
+        };
+        let verdict = (sight.remembered.borrow().iter())
+            .find(|(stem, _)| stem.begins(reply))
+            .map(|(_, scope)| scope.covers(shown));
+        !verdict.unwrap_or_else(|| sight.learn(shown, reply))
+    }
+}
+
+impl Sight {
+    #[cold]
+    fn learn(&self, shown: &[u8], reply: &[u8]) -> bool {
+        let (Some(grants), Some((stem, stream, _))) =
+            (self.permissions.grants(), AckStem::of(reply))
+        else {
+            return !reply.starts_with(b"$JS.ACK.");
+        };
+        let scope = Scope::of(grants, stream, &[Right::Read, Right::Consume]);
+        let (is_covered, mut remembered) = (scope.covers(shown), self.remembered.borrow_mut());
+        remembered.truncate(REMEMBERED_MAX - 1);
+        remembered.insert(0, (stem, scope));
+        is_covered
+    }
+}

@@ -1,0 +1,92 @@
+//! Asks JetStream about streams and consumers, for the grants of users.
+//!
+//! Invariant: an inquiry ends with a finding. A request that is lost in an election is repeated.
+
+use super::Lookup;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use trunkline_routing::auth::{Finding, Inquiry, Topic};
+use trunkline_shards::grants::{Listing, finding_in, writable_stream_in};
+
+/// Inquiries that are open at the same time.
+pub(super) const INQUIRIES_MAX: usize = 512;
+/// How long the attempts of a request wait. Together that is less than clients wait by default.
+const ATTEMPTS: [Duration; 4] = [
+    Duration::from_millis(250),
+    Duration::from_millis(500),
+    Duration::from_secs(1),
+    Duration::from_secs(2),
+];
+/// The whole time for an inquiry, with its wait for a turn and all pages of a list.
+const INQUIRY_TIME_MAX: Duration = Duration::from_secs(10);
+/// Is in the answers of a JetStream that has no leader at present.
+const UNAVAILABLE: &[u8] = b"\"err_code\":10008";
+
+impl Lookup {
+    pub(super) async fn inquire(&self, inquiry: &Inquiry) -> Finding {
+        let found = timeout(INQUIRY_TIME_MAX, async {
+            let _turn = self.inquiries.acquire().await;
+            self.find(inquiry).await
+        });
+        let (Ok(finding) | Err(finding)) = found.await.unwrap_or(Err(Finding::Unknown));
+        finding
+    }
+
+    async fn find(&self, inquiry: &Inquiry) -> Result<Finding, Finding> {
+        let grants = inquiry.permissions.grants().ok_or(Finding::Unknown)?;
+        let request = match &inquiry.topic {
+            Topic::Stream(stream) => format!("STREAM.INFO.{stream}"),
+            Topic::Consumer(stream, name) => format!("CONSUMER.INFO.{stream}.{name}"),
+            Topic::StreamOf(subject) => {
+                let body = serde_json::json!({"subject": subject}).to_string();
+                let names = self
+                    .ask_jetstream(inquiry, "STREAM.NAMES", body.as_bytes())
+                    .await?;
+                format!("STREAM.INFO.{}", writable_stream_in(&names, grants)?)
+            }
+            Topic::List(subject, body) => {
+                let mut listing = Listing::new(subject, body, grants)?;
+                while let Some((request, body)) = listing.poll_request() {
+                    listing.handle_answer(&self.ask_jetstream(inquiry, &request, &body).await?)?;
+                }
+                return Ok(listing.finish());
+            }
+        };
+        let answer = self.ask_jetstream(inquiry, &request, b"").await?;
+        Ok(finding_in(&inquiry.topic, &answer))
+    }
+
+    /// The first answer to any attempt.
+    async fn ask_jetstream(
+        &self,
+        inquiry: &Inquiry,
+        request: &str,
+        body: &[u8],
+    ) -> Result<Vec<u8>, Finding> {
+        let subject = format!("{}{request}", inquiry.api);
+        let begin = || {
+            self.inquirers
+                .begin(inquiry.account, 1)
+                .map_err(|_| Finding::Unknown)
+        };
+        let mut open = begin()?;
+        for wait in ATTEMPTS {
+            let sent = open.send(&subject, Vec::new(), body.to_vec()).await;
+            let answer = match sent {
+                Ok(()) => timeout(wait, open.response()).await,
+                Err(lost) => Ok(Err(lost)),
+            };
+            match answer {
+                Ok(Ok(answer)) if answer.is_empty() || is_unavailable(&answer) => sleep(wait).await,
+                Ok(Ok(answer)) => return Ok(answer),
+                Ok(Err(_)) => open = begin()?,
+                Err(_) => {}
+            }
+        }
+        Err(Finding::Unknown)
+    }
+}
+
+fn is_unavailable(answer: &[u8]) -> bool {
+    memchr::memmem::find(&answer[..answer.len().min(256)], UNAVAILABLE).is_some()
+}

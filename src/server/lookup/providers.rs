@@ -1,0 +1,246 @@
+//! Fetches the keys of the issuers of OpenID Connect, and verifies their tokens.
+//!
+//! Invariants
+//! - Known keys stay in use until a fetch brings others.
+//! - One task fetches for each issuer, with a pause in between, whatever tokens come.
+
+use super::key_set::{Invalid, KeySet};
+use crate::net::https;
+use crate::net::tls_files::ThisMachine;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
+use tokio::time::{sleep, timeout};
+use trunkline_base::log::{Level, Record};
+use trunkline_configuration::model::{OidcKeys, OidcProvider, ResolverTls, is_safe_for_keys};
+use trunkline_os::logger::Logger;
+use trunkline_protocols::wire::tls::acceptor::World;
+use trunkline_routing::auth::TokenCheck;
+use ureq::Agent;
+
+/// A key that its issuer has withdrawn is accepted for so long at most, while the issuer answers.
+const FETCH_EVERY: Duration = Duration::from_secs(300);
+const RETRY_AFTER: Duration = Duration::from_secs(30);
+/// Between two fetches, however many tokens name unknown keys.
+const PAUSE: Duration = Duration::from_secs(5);
+const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
+const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
+
+/// The configured issuers.
+pub(super) struct Providers {
+    logger: Logger,
+    all: RefCell<BTreeMap<Arc<OidcProvider>, Watched>>,
+}
+
+struct Watched {
+    state: watch::Receiver<State>,
+    wanted: Rc<Notify>,
+    task: JoinHandle<()>,
+}
+
+#[derive(Clone, Default)]
+struct State {
+    keys: Rc<KeySet>,
+    /// Why the last fetch has failed.
+    fault: Option<String>,
+    is_pausing: bool,
+}
+
+impl Drop for Watched {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Providers {
+    pub(super) fn new(logger: Logger) -> Providers {
+        Providers {
+            logger,
+            all: RefCell::default(),
+        }
+    }
+
+    /// These are the issuers from now on. The keys of new ones are fetched before a client comes.
+    pub(super) fn set(&self, providers: &[Arc<OidcProvider>]) {
+        for provider in providers {
+            self.watch(provider).1.notify_one();
+        }
+        self.all
+            .borrow_mut()
+            .retain(|known, _| providers.contains(known));
+    }
+
+    fn watch(&self, provider: &Arc<OidcProvider>) -> (watch::Receiver<State>, Rc<Notify>) {
+        let mut all = self.all.borrow_mut();
+        // A reload that changes only the audience or the algorithms needs no answer of the issuer.
+        let has_same_keys =
+            |it: &OidcProvider| it.issuer == provider.issuer && it.keys == provider.keys;
+        let earlier = all.iter().find(|(known, _)| has_same_keys(known));
+        let known = State {
+            keys: earlier
+                .map(|(_, it)| Rc::clone(&it.state.borrow().keys))
+                .unwrap_or_default(),
+            ..State::default()
+        };
+        let watched = all.entry(Arc::clone(provider)).or_insert_with(|| {
+            let ((sender, state), wanted) = (watch::channel(known), Rc::new(Notify::new()));
+            let fetching = keep_fetching(
+                Arc::clone(provider),
+                sender,
+                Rc::clone(&wanted),
+                self.logger.clone(),
+            );
+            Watched {
+                state,
+                wanted,
+                task: spawn_local(fetching),
+            }
+        });
+        (watched.state.clone(), Rc::clone(&watched.wanted))
+    }
+
+    /// # Errors
+    /// Why the token is not valid, for the log.
+    pub(super) async fn verify(&self, check: &TokenCheck) -> Result<(), String> {
+        let (mut state, wanted) = self.watch(&check.provider);
+        let verify = |state: &State| {
+            state
+                .keys
+                .verify(&check.provider, check.token.expose_bytes())
+        };
+        let mut known = state.borrow_and_update().clone();
+        let mut verdict = verify(&known);
+        if verdict == Err(Invalid::UnknownKey) {
+            wanted.notify_one();
+            // During a pause the client is refused at once. Its next attempt finds the new keys.
+            if !known.is_pausing && state.changed().await.is_ok() {
+                known = state.borrow_and_update().clone();
+                verdict = verify(&known);
+            }
+        }
+        verdict.map_err(|invalid| match (invalid, known.fault) {
+            (Invalid::Other(why), _) => why,
+            (Invalid::UnknownKey, None) => "no key of its issuer has signed it".to_owned(),
+            (Invalid::UnknownKey, Some(fault)) => format!("its key is unknown, and {fault}"),
+        })
+    }
+}
+
+async fn keep_fetching(
+    provider: Arc<OidcProvider>,
+    state: watch::Sender<State>,
+    wanted: Rc<Notify>,
+    logger: Logger,
+) {
+    loop {
+        let own = Arc::clone(&provider);
+        let fetched = spawn_blocking(move || fetch(&own)).await;
+        let fetched = fetched.unwrap_or_else(|error| Err(error.to_string()));
+        // This fetch has served the wishes so far.
+        let _ = timeout(Duration::ZERO, wanted.notified()).await;
+        let wait = if fetched.is_ok() {
+            FETCH_EVERY
+        } else {
+            RETRY_AFTER
+        };
+        state.send_modify(|state| {
+            let before = state.fault.take();
+            match fetched {
+                Ok(keys) => state.keys = Rc::new(keys),
+                Err(why) => state.fault = Some(format!("the keys cannot be fetched: {why}")),
+            }
+            if state.fault != before {
+                let (level, what) = match &state.fault {
+                    Some(fault) => (Level::Warn, &**fault),
+                    None => (Level::Info, "the keys are fetched again"),
+                };
+                logger.log(Record::new(
+                    level,
+                    format!("OIDC issuer {:?}: {what}", provider.issuer),
+                ));
+            }
+            state.is_pausing = true;
+        });
+        sleep(PAUSE).await;
+        // Logins wait for a change only while a fetch is due, so this one is none for them.
+        state.send_if_modified(|state| {
+            state.is_pausing = false;
+            false
+        });
+        let _ = timeout(wait, wanted.notified()).await;
+    }
+}
+
+/// It may block.
+fn fetch(provider: &OidcProvider) -> Result<KeySet, String> {
+    let url = match &provider.keys {
+        OidcKeys::File(path) => {
+            let keys = ThisMachine
+                .read(path)
+                .and_then(|bytes| KeySet::read(&bytes));
+            return keys.map_err(|why| format!("{}: {why}", path.display()));
+        }
+        OidcKeys::Url(url) => url.clone(),
+        OidcKeys::Discovered => discover(provider)?,
+    };
+    KeySet::read(&get(provider, &url)?).map_err(|why| format!("{url:?} has {why}"))
+}
+
+/// The URL of the keys.
+fn discover(provider: &OidcProvider) -> Result<String, String> {
+    let issuer = &provider.issuer;
+    let url = format!(
+        "{}/.well-known/openid-configuration",
+        issuer.trim_end_matches('/')
+    );
+    let document = serde_json::from_slice::<serde_json::Value>(&get(provider, &url)?);
+    let document = document.map_err(|why| format!("{url:?} has no JSON: {why}"))?;
+    let is_safe = |keys: &&str| {
+        is_safe_for_keys(keys) && (keys.starts_with("https:") || issuer.starts_with("http:"))
+    };
+    if document["issuer"] != issuer.as_str() {
+        return Err(format!(
+            "{url:?} names the issuer {:.200}",
+            document["issuer"].to_string()
+        ));
+    }
+    let keys = document["jwks_uri"].as_str().filter(is_safe);
+    keys.map(str::to_owned)
+        .ok_or_else(|| format!("{url:?} has no jwks_uri with https://"))
+}
+
+/// The files are read each time, because Kubernetes renews them.
+fn get(provider: &OidcProvider, url: &str) -> Result<Vec<u8>, String> {
+    let config = Agent::config_builder()
+        .timeout_global(Some(REQUEST_TIME_MAX))
+        .max_redirects(0)
+        .http_status_as_error(false)
+        .proxy(None)
+        .build();
+    let tls = ResolverTls {
+        ca_file: provider.ca_file.clone(),
+        ..ResolverTls::default()
+    };
+    let agent = match url.starts_with("https:") {
+        true => https::agent(config, &tls, |path| ThisMachine.read(path))?,
+        false => config.new_agent(),
+    };
+    let mut request = agent.get(url);
+    if let Some(path) = &provider.token_file {
+        let token = String::from_utf8_lossy(&ThisMachine.read(path)?)
+            .trim()
+            .to_owned();
+        request = request.header("Authorization", format!("Bearer {token}"));
+    }
+    let failed = |why: &dyn std::fmt::Display| format!("{url:?}: {why}");
+    let mut response = request.call().map_err(|error| failed(&error))?;
+    if response.status() != 200 {
+        return Err(failed(&response.status()));
+    }
+    let body = response.body_mut().with_config().limit(DOCUMENT_BYTES_MAX);
+    body.read_to_vec().map_err(|error| failed(&error))
+}

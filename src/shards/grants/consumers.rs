@@ -1,0 +1,203 @@
+//! Who may create and use a consumer. *Control path.*
+//!
+//! A consumer that a user with grants creates belongs to that user. A durable one without an owner
+//! is shared: all users whose grants cover its filters may take its messages, and none may change
+//! it without the right to manage.
+
+use super::requests::NO_CONSUMER;
+use super::{Judge, Judged, Pass, Ruling, Stop, refuse};
+use serde_json::json;
+use trunkline_configuration::model::Grants;
+use trunkline_configuration::model::Right::{self, Consume, Manage, Read};
+use trunkline_jetstream::api::{Action, Call, ConsumerRequest, Kind};
+use trunkline_jetstream::config::is_asset_name;
+use trunkline_jetstream::consumer::config::{AckPolicy, ConsumerConfig, DEAD_LETTER_KEY};
+use trunkline_jetstream::consumer::read_flow_control;
+use trunkline_jetstream::errors::{BAD_REQUEST, CONSUMER_DOES_NOT_EXIST, INVALID_JSON};
+use trunkline_jetstream::json;
+use trunkline_routing::auth::{AckStem, ConsumerFacts, Finding, Scope, Topic};
+
+/// The key in a consumer's metadata for the name of its owner.
+pub(super) const OWNER_KEY: &str = "trunkline.owner";
+
+fn right_for(is_durable: bool) -> [Right; 1] {
+    [if is_durable { Consume } else { Read }]
+}
+
+fn covers(grants: &Grants, stream: &str, rights: &[Right], consumer: &ConsumerFacts) -> bool {
+    Scope::of(grants, stream, rights).covers_all(consumer.filters.iter().map(String::as_str))
+}
+
+/// Whether a user may see that a consumer exists.
+pub(super) fn is_visible(grants: &Grants, stream: &str, consumer: &ConsumerFacts) -> bool {
+    let is_open = (consumer.owner.as_ref()).map_or(consumer.is_durable, |it| *it == grants.user);
+    is_open && covers(grants, stream, &right_for(consumer.is_durable), consumer)
+        || covers(grants, stream, &[Manage], consumer)
+}
+
+impl<'a> Judge<'a> {
+    fn consumer(&self, stream: &str, name: &str) -> Judged<Option<&'a ConsumerFacts>> {
+        if !is_asset_name(stream) || !is_asset_name(name) {
+            return Err(Stop::Refuse(BAD_REQUEST));
+        }
+        Ok(
+            match self.ask(Topic::Consumer(stream.to_owned(), name.to_owned()))? {
+                Some(Finding::Consumer(facts)) => Some(facts),
+                _ => None,
+            },
+        )
+    }
+
+    /// Whether the user may take the messages of a consumer. Returns what that relies on.
+    pub(super) fn check_use(&self, stream: &str, name: &str) -> Judged<Topic> {
+        let topic = Topic::Consumer(stream.to_owned(), name.to_owned());
+        let recent = (self.recent).and_then(|(all, account, now)| all.get(account, &topic, now));
+        let consumer = match recent {
+            Some(Finding::Consumer(facts)) => facts,
+            _ => self.consumer(stream, name)?.ok_or(NO_CONSUMER)?,
+        };
+        self.check_open(stream, name, consumer).map(|()| topic)
+    }
+
+    fn check_open(&self, stream: &str, name: &str, consumer: &ConsumerFacts) -> Judged<()> {
+        let owner = consumer.owner.as_ref();
+        if !owner.map_or(consumer.is_durable, |it| *it == self.grants.user) {
+            return Err(refuse(format_args!(
+                "the consumer {name:?} belongs to another user"
+            )));
+        }
+        let rights = right_for(consumer.is_durable);
+        self.require(
+            covers(self.grants, stream, &rights, consumer),
+            &rights,
+            stream,
+        )
+    }
+
+    /// An ack, or an answer to flow control. `None` for any other subject.
+    pub(super) fn acknowledge(&self, subject: &[u8]) -> Option<Judged> {
+        let (pass, stream, name) = match AckStem::of(subject) {
+            Some((stem, stream, name)) => (Pass::Acks(stem), stream, name),
+            None => {
+                let (address, _) = read_flow_control(subject)?;
+                let [stream, name] = [address.stream, address.consumer].map(std::str::from_utf8);
+                (Pass::Exactly(subject.into()), stream.ok()?, name.ok()?)
+            }
+        };
+        let rights = [Consume, Read];
+        let has_one = self.require(!self.scope(stream, &rights).is_empty(), &rights, stream);
+        let topic = has_one.and_then(|()| self.check_use(stream, name));
+        Some(topic.map(|topic| Ruling::Pass(pass, Some(topic))))
+    }
+
+    /// Shows, deletes, pauses, unpins or resets a consumer.
+    pub(super) fn tend_consumer(&self, call: &Call<'_>) -> Judged {
+        let (stream, name) = (call.stream, call.consumer);
+        if self.scope(stream, &[Manage]).is_whole {
+            return Ok(Ruling::Route);
+        }
+        let consumer = self.consumer(stream, name)?.ok_or(NO_CONSUMER)?;
+        if !covers(self.grants, stream, &[Manage], consumer) {
+            self.check_open(stream, name, consumer)?;
+            if consumer.owner.is_none() && call.kind != Kind::ConsumerInfo {
+                return Err(self.shared(stream, name));
+            }
+        }
+        Ok(Ruling::Route)
+    }
+
+    fn shared(&self, stream: &str, name: &str) -> Stop {
+        let user = &self.grants.user;
+        refuse(format_args!(
+            "the consumer {name:?} is shared, and user {user:?} has no grant to manage {stream:?}"
+        ))
+    }
+
+    /// The request that goes on is written here, so no other server reads it in another way.
+    pub(super) fn create_consumer(&self, call: &Call<'_>, body: &[u8]) -> Judged {
+        let stream = call.stream;
+        let read = json::read::<ConsumerRequest>(body, self.unknown_fields);
+        let mut request = read.map_err(|why| Stop::Refuse(INVALID_JSON.with(why)))?;
+        let (name, config) = (name_of(call, &request.config)?, &mut request.config);
+        let is_within = |rights: &[Right]| self.scope(stream, rights).covers_all(config.filters());
+        let (manages, rights) = (is_within(&[Manage]), right_for(config.is_durable()));
+        self.require(manages || is_within(&rights), &rights, stream)?;
+        self.check_outlets(stream, config)?;
+        let takes_work = !config.is_durable() && config.ack_policy != AckPolicy::None;
+        if takes_work && !is_within(&[Consume, Manage]) && self.is_work_queue(stream)? {
+            return Err(self.lacks(&[Consume], stream));
+        }
+        let manages_all = self.scope(stream, &[Manage]).is_whole;
+        let mut is_own =
+            !manages || !config.is_durable() && !config.metadata.contains_key(OWNER_KEY);
+        if !manages_all && !name.is_empty() {
+            match self.consumer(stream, &name)? {
+                None if request.action == Action::Update => {
+                    return Err(Stop::Refuse(CONSUMER_DOES_NOT_EXIST));
+                }
+                // Another user may be faster.
+                None => request.action = Action::Create,
+                Some(old) if manages && covers(self.grants, stream, &[Manage], old) => {}
+                Some(old) => {
+                    self.check_open(stream, &name, old)?;
+                    if old.owner.is_none() {
+                        if request.action == Action::Update {
+                            return Err(self.shared(stream, &name));
+                        }
+                        // Workers repeat the definition. It succeeds if it changes nothing.
+                        (request.action, is_own) = (Action::Create, false);
+                    }
+                }
+            }
+        }
+        if is_own {
+            (config.metadata).insert(OWNER_KEY.to_owned(), self.grants.user.clone());
+        }
+        let mut body = json!({"stream_name": request.stream, "config": request.config});
+        match request.action {
+            Action::Both => {}
+            Action::Create => body["action"] = json!("create"),
+            Action::Update => body["action"] = json!("update"),
+        }
+        if request.pedantic {
+            body["pedantic"] = json!(true);
+        }
+        Ok(Ruling::Rewrite(json::write(&body)))
+    }
+
+    /// A consumer must not send messages where its user could neither have read nor sent them.
+    fn check_outlets(&self, stream: &str, config: &ConsumerConfig) -> Judged<()> {
+        if !config.is_worker() {
+            return Err(refuse("only mirrors and sources set direct or sourcing"));
+        }
+        let letters = config.metadata.get(DEAD_LETTER_KEY);
+        if config.is_push() || letters.is_some() {
+            let rights = [Read, Consume];
+            let may_read = self.scope(stream, &rights).covers_all(config.filters());
+            self.require(may_read, &rights, stream)?;
+        }
+        if config.is_push() {
+            self.check_destination("deliver_subject", config.deliver_subject.as_bytes())?;
+        }
+        letters.map_or(Ok(()), |subject| {
+            self.check_target(DEAD_LETTER_KEY, subject.as_bytes())
+        })
+    }
+}
+
+/// The name that a request gives, in its subject or its body. Empty if the server chooses one.
+fn name_of(call: &Call<'_>, config: &ConsumerConfig) -> Judged<String> {
+    let in_subject = call
+        .rest
+        .split(|byte| *byte == b'.')
+        .next()
+        .unwrap_or_default();
+    let in_subject = String::from_utf8_lossy(in_subject);
+    let all = [call.consumer, &in_subject, &config.name, &config.durable];
+    let mut names = all.into_iter().filter(|name| !name.is_empty());
+    let first = names.next().unwrap_or_default();
+    match names.all(|name| name == first) {
+        true => Ok(first.to_owned()),
+        false => Err(refuse("the request gives the consumer two names")),
+    }
+}

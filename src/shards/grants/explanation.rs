@@ -1,0 +1,146 @@
+//! Why a user with grants may or may not publish to a subject. *Control path.*
+//!
+//! An explanation has neither the body of a request nor the facts about streams. It names the grant
+//! that the subject needs, and notes what else will be checked.
+
+use super::requests::rights_for;
+use super::{Attempt, Judge, Stop, without_domain};
+use trunkline_base::subject::covers;
+use trunkline_configuration::model::{AssetGrant, AssetKind, Auth, Right};
+use trunkline_jetstream::api::{Call, Kind};
+use trunkline_jetstream::json::UnknownFields;
+use trunkline_routing::account::Account;
+use trunkline_routing::auth::grants::{is_whole, stream_of_put};
+use trunkline_routing::auth::{self, AckStem, Explanation, Identity, Operation, Topic};
+
+/// Explains an operation of any user in its `account`. `users` has the configured ones.
+pub fn explain(
+    identity: &Identity,
+    account: &Account,
+    users: &Auth,
+    operation: &Operation,
+) -> Explanation {
+    let mut explanation = auth::explain(identity, account.model(), users, operation);
+    let permissions = identity.permissions.as_deref();
+    let (Some(permissions), Some(subject)) = (permissions, operation.published()) else {
+        return explanation;
+    };
+    let subject = subject.as_bytes();
+    let Some(grants) = permissions
+        .grants()
+        .filter(|_| !permissions.denies_publish(subject))
+    else {
+        return explanation;
+    };
+    let judge = Judge {
+        permissions,
+        grants,
+        account,
+        unknown_fields: UnknownFields::Ignore,
+        asked: &[],
+        recent: None,
+    };
+    let plain = without_domain(subject, account);
+    let subject = plain.as_deref().unwrap_or(subject);
+    let call = Call::of(subject);
+    let verdict = match call.filter(|call| depends_on_body(call.kind)) {
+        Some(call) => {
+            let rights = rights_for(&call);
+            judge.require(
+                !judge.scope(call.stream, rights).is_empty(),
+                rights,
+                call.stream,
+            )
+        }
+        None => judge
+            .judge(Attempt {
+                subject,
+                ..Attempt::default()
+            })
+            .map(drop),
+    };
+    let grant = grant_for(&judge, subject, call.as_ref());
+    let is_listed = explanation.allowed && explanation.place.is_some();
+    match &verdict {
+        Ok(()) if is_listed => return explanation,
+        Err(Stop::Refuse(error)) => {
+            let reason = error
+                .description
+                .trim_start_matches("permissions violation: ");
+            (explanation.allowed, explanation.reason) = (false, reason.to_owned());
+        }
+        Ok(()) | Err(Stop::Ask(_)) => {
+            explanation.allowed = true;
+            explanation.reason = match grant {
+                Some(grant) => format!("{} grants {}", grant.rule, grant.right.name()),
+                None if explanation.reason.starts_with("publish.allow has") => explanation.reason,
+                None => "every user with grants may ask this".to_owned(),
+            };
+            let only = grant.filter(|it| !is_whole(it)).map(|it| &it.only);
+            (explanation.notes).extend(only.map(|only| format!("the grant is only for {only:?}")));
+            (explanation.notes).extend(condition(&verdict, call.as_ref()).map(str::to_owned));
+        }
+    }
+    explanation.place = None;
+    if let Some(grant) = grant {
+        explanation.locate(&grant.rule, identity, account.model(), users);
+    }
+    explanation
+}
+
+fn depends_on_body(kind: Kind) -> bool {
+    use Kind::{ConsumerCreate, DirectGet, DurableCreate, MessageGet};
+    use Kind::{Snapshot, StreamCreate, StreamPurge, StreamUpdate};
+    matches!(
+        kind,
+        ConsumerCreate
+            | DurableCreate
+            | DirectGet
+            | MessageGet
+            | StreamPurge
+            | StreamCreate
+            | StreamUpdate
+            | Snapshot
+    )
+}
+
+/// The first grant that concerns a subject.
+fn grant_for<'a>(
+    judge: &Judge<'a>,
+    subject: &[u8],
+    call: Option<&Call<'_>>,
+) -> Option<&'a AssetGrant> {
+    let entries = || judge.grants.entries.iter();
+    let on = |stream: &str, rights: &[Right]| {
+        let with = |right: &Right| entries().find(|it| it.right == *right && it.is_for(stream));
+        rights.iter().find_map(with)
+    };
+    if let Some(call) = call {
+        return on(call.stream, rights_for(call));
+    } else if let Some((_, stream, _)) = AckStem::of(subject) {
+        return on(stream, &[Right::Consume, Right::Read]);
+    } else if let Some(stream) = stream_of_put(subject) {
+        return on(&stream, &[Right::Write]);
+    }
+    let writes = || entries().filter(|it| it.kind == AssetKind::Stream && it.right == Right::Write);
+    let names_it = writes().find(|it| it.only.iter().any(|it| covers(it.as_bytes(), subject)));
+    let is_other = judge.permissions.may_publish(subject) || subject.starts_with(b"$JS.");
+    names_it
+        .or_else(|| writes().find(|it| is_whole(it)))
+        .filter(|_| !is_other)
+}
+
+fn condition(verdict: &Result<(), Stop>, call: Option<&Call<'_>>) -> Option<&'static str> {
+    match verdict {
+        Err(Stop::Ask(Topic::StreamOf(_))) => {
+            Some("that holds if a stream that the user may write to has this subject")
+        }
+        Err(Stop::Ask(Topic::Stream(_))) => Some("that holds if the stream has no other subjects"),
+        Err(Stop::Ask(Topic::Consumer(..))) => {
+            Some("that holds if the grant covers the consumer's filters, and no other user owns it")
+        }
+        Err(Stop::Ask(Topic::List(..))) => Some("the list has only what the user may use"),
+        _ => (call.filter(|call| depends_on_body(call.kind)))
+            .map(|_| "the body of the request is checked too, and a refusal says why"),
+    }
+}

@@ -1,0 +1,94 @@
+//! The subjects to which a connection may publish without a new judgement. *Hot path* of users with
+//! grants.
+//!
+//! Invariant: no pass is older than a second when bytes are handled, so the connection follows what
+//! its shard learns about streams and consumers.
+
+use std::time::Duration;
+use trunkline_base::bytes::same;
+use trunkline_base::clock::Now;
+use trunkline_base::subject::{Pattern, covers, intersection};
+use trunkline_routing::auth::AckStem;
+
+const PASSES_MAX: usize = 8;
+const VALID_FOR: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Pass {
+    Exactly(Box<[u8]>),
+    /// The subjects that begin with this text, which ends with a dot.
+    Below(Box<[u8]>),
+    Matching(Box<[u8]>),
+    Acks(AckStem),
+}
+
+#[derive(Debug, Default)]
+pub struct Passes {
+    /// The newest first.
+    all: Vec<Pass>,
+    /// When the oldest one was given.
+    since: Option<Now>,
+}
+
+impl Pass {
+    pub(super) fn of_pattern(pattern: &[u8]) -> Pass {
+        let is_literal = |stem: &[u8]| Pattern::new(stem).is_some_and(Pattern::is_literal);
+        match pattern.strip_suffix(b".>") {
+            Some(stem) if is_literal(stem) => Pass::Below(pattern[..=stem.len()].into()),
+            _ if is_literal(pattern) => Pass::Exactly(pattern.into()),
+            _ => Pass::Matching(pattern.into()),
+        }
+    }
+
+    #[inline]
+    fn admits(&self, subject: &[u8]) -> bool {
+        match self {
+            Pass::Exactly(own) => same(own, subject),
+            Pass::Below(stem) => subject.get(..stem.len()).is_some_and(|it| same(it, stem)),
+            Pass::Matching(pattern) => covers(pattern, subject),
+            Pass::Acks(stem) => stem.begins(subject),
+        }
+    }
+
+    /// Whether it may admit a subject of these patterns, other than the one it was given for.
+    pub(super) fn overlaps_any(&self, patterns: &[String]) -> bool {
+        let own = || match self {
+            Pass::Exactly(_) => None,
+            Pass::Below(stem) => Some([stem, &b">"[..]].concat()),
+            Pass::Matching(pattern) => Some(pattern.to_vec()),
+            Pass::Acks(stem) => Some([stem.as_bytes(), b">"].concat()),
+        };
+        let overlaps = |own: Vec<u8>| {
+            patterns
+                .iter()
+                .any(|it| intersection(it.as_bytes(), &own).is_some())
+        };
+        !patterns.is_empty() && own().is_some_and(overlaps)
+    }
+}
+
+impl Passes {
+    #[inline]
+    pub fn admit(&self, subject: &[u8]) -> bool {
+        self.all.iter().any(|pass| pass.admits(subject))
+    }
+
+    pub fn add(&mut self, pass: Pass, now: Now) {
+        self.since.get_or_insert(now);
+        if !self.all.contains(&pass) {
+            self.all.truncate(PASSES_MAX - 1);
+            self.all.insert(0, pass);
+        }
+    }
+
+    /// Forgets all passes if the oldest one is too old.
+    #[inline]
+    pub fn expire(&mut self, now: Now) {
+        if self
+            .since
+            .is_some_and(|since| now.since(since) >= VALID_FOR)
+        {
+            *self = Passes::default();
+        }
+    }
+}

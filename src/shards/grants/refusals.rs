@@ -1,0 +1,51 @@
+//! The answer to a refused message, in the form that clients show as an error. *Control path.*
+
+use super::without_domain;
+use serde_json::json;
+use trunkline_jetstream::api::Call;
+use trunkline_jetstream::errors::ApiError;
+use trunkline_jetstream::json;
+use trunkline_jetstream::stream::{NO_RESPONDERS, refusal};
+use trunkline_routing::account::Account;
+
+#[derive(Debug, Default)]
+pub struct Refusal {
+    pub headers: Vec<u8>,
+    pub body: Vec<u8>,
+    /// The answer cannot say why, or the client may not be waiting for one of JetStream. So the
+    /// client gets an `-ERR` too.
+    pub needs_error_line: bool,
+}
+
+impl Refusal {
+    pub fn new(subject: &[u8], account: &Account, error: ApiError) -> Refusal {
+        let plain = without_domain(subject, account);
+        let subject = plain.as_deref().unwrap_or(subject);
+        let (code, is_forbidden) = (error.code, error.code == 403);
+        let text = error
+            .description
+            .replace(|it: char| !it.is_ascii() || it.is_control(), "?");
+        let mut answer = Refusal::default();
+        match Call::of(subject) {
+            Some(call) if call.is_of_asset() && is_forbidden => {
+                answer.headers = format!("NATS/1.0 403 {text}\r\n\r\n").into_bytes();
+            }
+            Some(call) if call.is_of_asset() => answer.headers = NO_RESPONDERS.to_vec(),
+            Some(call) => answer.body = refusal(&call, error),
+            // Clients take any other answer to an ack for its confirmation.
+            None if subject.starts_with(b"$JS.ACK.") || subject.starts_with(b"$JS.FC.") => {
+                (answer.headers, answer.needs_error_line) = (NO_RESPONDERS.to_vec(), is_forbidden);
+            }
+            None => {
+                let lines =
+                    format!("Nats-Service-Error: {text}\r\nNats-Service-Error-Code: {code}");
+                answer.headers = format!("NATS/1.0\r\n{lines}\r\n\r\n").into_bytes();
+                // The HTTP gateway knows a stream's refusal by this beginning.
+                let error = json::write(&json!({"error": error}));
+                answer.body = [&error[..error.len() - 1], br#","stream":"","seq":0}"#].concat();
+                answer.needs_error_line = is_forbidden;
+            }
+        }
+        answer
+    }
+}

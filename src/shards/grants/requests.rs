@@ -1,0 +1,107 @@
+//! The rights that each request of the JetStream API needs. *Control path.*
+//!
+//! Invariant: the two matches here name every kind of request, so a new one does not compile until
+//! it has a rule.
+
+use super::{Judge, Judged, Pass, Ruling, refuse};
+use trunkline_configuration::model::AssetKind;
+use trunkline_configuration::model::Right::{self, Consume, Manage, Read, Write};
+use trunkline_jetstream::api::{Call, Kind};
+use trunkline_jetstream::errors::{CONSUMER_NOT_FOUND, STREAM_NOT_FOUND};
+use trunkline_routing::auth::{Finding, Topic};
+
+/// A request needs one of these rights on its stream, and perhaps more. Without any, it names no
+/// stream.
+pub(super) fn rights_for(call: &Call<'_>) -> &'static [Right] {
+    // To replace an object, a client reads its description and purges its chunks.
+    let has_objects = AssetKind::of(call.stream).0 == AssetKind::ObjectStore;
+    match call.kind {
+        Kind::AccountInfo | Kind::StreamNames | Kind::StreamList => &[],
+        Kind::StreamInfo => &Right::ALL,
+        Kind::MessageGet | Kind::DirectGet | Kind::DirectGetLast if has_objects => &[Read, Write],
+        Kind::MessageGet | Kind::DirectGet | Kind::DirectGetLast => &[Read],
+        Kind::StreamPurge if has_objects => &[Manage, Write],
+        Kind::ConsumerNext => &[Consume, Read],
+        Kind::ConsumerCreate
+        | Kind::DurableCreate
+        | Kind::ConsumerNames
+        | Kind::ConsumerList
+        | Kind::ConsumerInfo
+        | Kind::ConsumerDelete
+        | Kind::ConsumerPause
+        | Kind::ConsumerUnpin
+        | Kind::ConsumerReset => &[Consume, Read, Manage],
+        Kind::StreamCreate
+        | Kind::StreamUpdate
+        | Kind::StreamDelete
+        | Kind::StreamPurge
+        | Kind::MessageDelete
+        | Kind::OfCluster
+        | Kind::Snapshot
+        | Kind::Restore => &[Manage],
+    }
+}
+
+impl Judge<'_> {
+    pub(super) fn request(&self, call: &Call<'_>, subject: &[u8], body: &[u8]) -> Judged {
+        let (rights, stream) = (rights_for(call), call.stream);
+        let has_one = rights.is_empty() || !self.scope(stream, rights).is_empty();
+        self.require(has_one, rights, stream)?;
+        match call.kind {
+            Kind::AccountInfo => Ok(Ruling::Route),
+            Kind::ConsumerNames | Kind::ConsumerList if self.scope(stream, &[Manage]).is_whole => {
+                Ok(Ruling::Route)
+            }
+            Kind::StreamNames | Kind::StreamList | Kind::ConsumerNames | Kind::ConsumerList => {
+                self.list(subject, body)
+            }
+            Kind::StreamInfo => self.show_stream(stream, body),
+            Kind::MessageGet | Kind::DirectGet => self.get(call, subject, body),
+            Kind::DirectGetLast => self.get_last(call, subject),
+            Kind::ConsumerNext => {
+                let topic = self.check_use(stream, call.consumer)?;
+                Ok(Ruling::Pass(Pass::Exactly(subject.into()), Some(topic)))
+            }
+            Kind::ConsumerCreate | Kind::DurableCreate => self.create_consumer(call, body),
+            Kind::ConsumerInfo
+            | Kind::ConsumerDelete
+            | Kind::ConsumerPause
+            | Kind::ConsumerUnpin
+            | Kind::ConsumerReset => self.tend_consumer(call),
+            Kind::StreamCreate | Kind::StreamUpdate => self.define_stream(stream, body),
+            Kind::StreamPurge => self.purge(stream, body),
+            Kind::StreamDelete | Kind::MessageDelete | Kind::OfCluster => {
+                self.check_manages_all(stream).map(|()| Ruling::Route)
+            }
+            Kind::Snapshot => self.snapshot(stream, body),
+            Kind::Restore => Err(refuse(
+                "a user with grants cannot restore a backup, whose settings cannot be checked",
+            )),
+        }
+    }
+
+    fn list(&self, subject: &[u8], body: &[u8]) -> Judged {
+        let subject = String::from_utf8_lossy(subject).into_owned();
+        match self.ask(Topic::List(subject, body.to_vec()))? {
+            Some(Finding::Page(page)) => Ok(Ruling::Answer(page.clone())),
+            _ => Err(super::Stop::Refuse(STREAM_NOT_FOUND)),
+        }
+    }
+
+    /// Any other subject of JetStream: an ack, or an answer to flow control or to a backup's chunk.
+    pub(super) fn response(&self, subject: &[u8]) -> Judged {
+        if let Some(rest) = subject.strip_prefix(b"$JS.SNAPSHOT.ACK.") {
+            let stream = rest.split(|byte| *byte == b'.').next().unwrap_or_default();
+            self.check_snapshot(&String::from_utf8_lossy(stream))?;
+            return Ok(Ruling::Route);
+        }
+        self.acknowledge(subject).unwrap_or_else(|| {
+            Err(refuse(
+                "with grants, only the requests of the account's own JetStream are open",
+            ))
+        })
+    }
+}
+
+/// The error of a request about a consumer that is not there.
+pub(super) const NO_CONSUMER: super::Stop = super::Stop::Refuse(CONSUMER_NOT_FOUND);

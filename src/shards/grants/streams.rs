@@ -1,0 +1,239 @@
+//! Requests about a stream and its messages. *Control path.*
+
+use super::{Judge, Judged, Pass, Ruling, Stop, refuse};
+use serde::de::DeserializeOwned;
+use trunkline_base::subject::{Pattern, covers, intersection};
+use trunkline_configuration::model::AssetKind;
+use trunkline_configuration::model::Right::{self, Consume, Manage, Read, Write};
+use trunkline_jetstream::api::{
+    Call, InfoRequest, Kind, MessageRequest, PurgeRequest, SnapshotRequest,
+};
+use trunkline_jetstream::config::{StreamConfig, StreamSource, is_asset_name};
+use trunkline_jetstream::errors::{BAD_REQUEST, INVALID_JSON};
+use trunkline_jetstream::json::{self, UnknownFields};
+use trunkline_routing::auth::grants::is_ordinary;
+use trunkline_routing::auth::{Finding, Scope, StreamFacts, Topic};
+
+fn read<T: DeserializeOwned>(body: &[u8]) -> Judged<T> {
+    json::read(body, UnknownFields::Ignore).map_err(|why| Stop::Refuse(INVALID_JSON.with(why)))
+}
+
+/// The body of a request that may have none.
+fn options<T: DeserializeOwned + Default>(body: &[u8]) -> Judged<T> {
+    if json::has_options(body) {
+        read(body)
+    } else {
+        Ok(T::default())
+    }
+}
+
+impl<'a> Judge<'a> {
+    fn stream(&self, name: &str) -> Judged<Option<&'a StreamFacts>> {
+        if !is_asset_name(name) {
+            return Err(Stop::Refuse(BAD_REQUEST));
+        }
+        Ok(match self.ask(Topic::Stream(name.to_owned()))? {
+            Some(Finding::Stream(facts)) => Some(facts),
+            _ => None,
+        })
+    }
+
+    pub(super) fn is_work_queue(&self, stream: &str) -> Judged<bool> {
+        Ok(self.stream(stream)?.is_some_and(|it| it.is_work_queue))
+    }
+
+    /// The names of subjects are data too: they are the keys of a bucket.
+    pub(super) fn show_stream(&self, stream: &str, body: &[u8]) -> Judged {
+        let (filter, rights) = (
+            options::<InfoRequest>(body)?.subjects_filter,
+            [Read, Consume, Manage],
+        );
+        let may_see = filter.is_empty() || self.scope(stream, &rights).covers(filter.as_bytes());
+        self.require(may_see, &rights, stream)
+            .map(|()| Ruling::Route)
+    }
+
+    /// What gets may ask for. A writer of objects reads their descriptions.
+    fn readable(&self, stream: &str) -> Scope {
+        self.with_objects(stream, Read, "M")
+    }
+
+    /// The scope of a right. In an object store, a writer has it too for one `part` of the
+    /// subjects.
+    fn with_objects(&self, stream: &str, right: Right, part: &str) -> Scope {
+        let mut scope = self.scope(stream, &[right]);
+        if let (AssetKind::ObjectStore, name) = AssetKind::of(stream)
+            && self.scope(stream, &[Write]).is_whole
+        {
+            scope.patterns.push(format!("$O.{name}.{part}.>"));
+        }
+        scope
+    }
+
+    pub(super) fn get_last(&self, call: &Call<'_>, subject: &[u8]) -> Judged {
+        let (scope, head) = (
+            self.readable(call.stream),
+            &subject[..subject.len() - call.rest.len()],
+        );
+        let mut patterns = scope.patterns.iter().map(String::as_bytes);
+        let pattern = match scope.is_whole {
+            true => Some(&b">"[..]),
+            false => patterns.find(|pattern| covers(pattern, call.rest)),
+        };
+        let pattern = pattern.ok_or_else(|| self.lacks(&[Read], call.stream))?;
+        Ok(Ruling::Pass(
+            Pass::of_pattern(&[head, pattern].concat()),
+            None,
+        ))
+    }
+
+    /// With a narrowed grant, a get must name its subjects in one way that no server passes over.
+    pub(super) fn get(&self, call: &Call<'_>, subject: &[u8], body: &[u8]) -> Judged {
+        let scope = self.readable(call.stream);
+        if scope.is_whole {
+            return Ok(Ruling::Pass(Pass::Exactly(subject.into()), None));
+        }
+        let wanted: MessageRequest = read(body)?;
+        let is_within = match (&*wanted.last, &*wanted.next, &wanted.multi_last[..]) {
+            (last, "", []) => {
+                wanted.sequence == 0 && wanted.start_time.is_none() && scope.covers_all([last])
+            }
+            ("", next, []) => scope.covers_all([next]),
+            ("", "", all) => {
+                call.kind == Kind::DirectGet && scope.covers_all(all.iter().map(String::as_str))
+            }
+            _ => false,
+        };
+        self.require(is_within, &[Read], call.stream)
+            .map(|()| Ruling::Route)
+    }
+
+    pub(super) fn purge(&self, stream: &str, body: &[u8]) -> Judged {
+        let filter = options::<PurgeRequest>(body)?.filter;
+        if !self
+            .with_objects(stream, Manage, "C")
+            .covers_all([&*filter])
+        {
+            self.check_manages_all(stream)?;
+        }
+        Ok(Ruling::Route)
+    }
+
+    /// A narrowed grant manages a whole stream if that has no other subjects.
+    pub(super) fn check_manages_all(&self, stream: &str) -> Judged<()> {
+        let scope = self.scope(stream, &[Manage]);
+        let is_within = |it: &StreamFacts| {
+            !it.has_other_subjects && scope.covers_all(it.subjects.iter().map(String::as_str))
+        };
+        let manages =
+            scope.is_whole || !scope.is_empty() && self.stream(stream)?.is_none_or(is_within);
+        self.require(manages, &[Manage], stream)
+    }
+
+    pub(super) fn check_snapshot(&self, stream: &str) -> Judged<()> {
+        [Manage, Read].into_iter().try_for_each(|right| {
+            self.require(self.scope(stream, &[right]).is_whole, &[right], stream)
+        })
+    }
+
+    pub(super) fn snapshot(&self, stream: &str, body: &[u8]) -> Judged {
+        self.check_snapshot(stream)?;
+        let to = read::<SnapshotRequest>(body)?.deliver_subject;
+        self.check_destination("deliver_subject", to.as_bytes())?;
+        Ok(Ruling::Route)
+    }
+
+    /// Creates or updates a stream. Its settings must not lead to data that the user cannot reach.
+    pub(super) fn define_stream(&self, stream: &str, body: &[u8]) -> Judged {
+        let config: StreamConfig = read(body)?;
+        self.check_manages_all(stream)?;
+        let has_origin = config.mirror.is_some() || !config.sources.is_empty();
+        let by_default = (config.subjects.is_empty() && !has_origin).then_some(stream);
+        for subject in config.subjects.iter().map(String::as_str).chain(by_default) {
+            self.check_listening(stream, subject)?;
+        }
+        for source in &config.sources {
+            self.check_origin(source)?;
+        }
+        if let Some(mirror) = &config.mirror {
+            self.check_origin(mirror)?;
+            // A mirror answers the gets for its origin, also those of other users.
+            let manages = self.scope(&mirror.name, &[Manage]).is_whole;
+            self.require(manages, &[Manage], &mirror.name)?;
+        }
+        if let Some(republish) = config.republish.filter(|it| !it.destination.is_empty()) {
+            self.require(self.scope(stream, &[Read]).is_whole, &[Read], stream)?;
+            let all = pattern_of(&republish.destination);
+            if !self.may_publish_all(all.as_bytes()) {
+                return Err(refuse(format_args!(
+                    "republish needs publish permission for {all:?}"
+                )));
+            }
+        }
+        Ok(Ruling::Route)
+    }
+
+    /// A stream gets what a subscription to its subjects would.
+    fn check_listening(&self, stream: &str, subject: &str) -> Judged<()> {
+        let bytes = subject.as_bytes();
+        let is_own = match AssetKind::of(stream) {
+            (AssetKind::Stream, _) => is_ordinary(bytes),
+            (AssetKind::Bucket, name) => subject.starts_with(&format!("$KV.{name}.")),
+            (AssetKind::ObjectStore, name) => subject.starts_with(&format!("$O.{name}.")),
+        };
+        let is_denied = |entry: &String| {
+            let denied = entry.split(' ').next().unwrap_or_default();
+            Pattern::new(bytes).is_some() && intersection(denied.as_bytes(), bytes).is_some()
+        };
+        if !is_own
+            || self
+                .permissions
+                .written()
+                .subscribe
+                .deny
+                .iter()
+                .any(is_denied)
+        {
+            return Err(refuse(format_args!(
+                "a stream of this user cannot have the subject {subject:?}"
+            )));
+        }
+        self.require(
+            self.scope(stream, &[Manage]).covers(bytes),
+            &[Manage],
+            stream,
+        )
+    }
+
+    fn check_origin(&self, origin: &StreamSource) -> Judged<()> {
+        let name = &origin.name;
+        if origin.external.is_some() || origin.consumer.is_some() {
+            return Err(refuse(format_args!(
+                "with grants, the origin {name:?} can have neither external nor consumer"
+            )));
+        }
+        let own = Some(&*origin.filter_subject).filter(|it| !it.is_empty());
+        let filters = || {
+            own.into_iter()
+                .chain(origin.subject_transforms.iter().map(|it| &*it.source))
+        };
+        self.require(
+            self.scope(name, &[Read]).covers_all(filters()),
+            &[Read],
+            name,
+        )?;
+        // To copy a message takes it out of a work queue.
+        let may_take = self.scope(name, &[Consume]).covers_all(filters());
+        self.require(may_take || !self.is_work_queue(name)?, &[Consume], name)
+    }
+}
+
+/// A pattern of all subjects that the destination of a transform can give.
+fn pattern_of(destination: &str) -> String {
+    let is_fixed = |token: &&str| !token.contains(['{', '$']) && !matches!(*token, "*" | ">");
+    let mut tokens: Vec<&str> = destination.split('.').take_while(is_fixed).collect();
+    if tokens.len() < destination.split('.').count() {
+        tokens.push(">");
+    }
+    tokens.join(".")
+}

@@ -1,0 +1,294 @@
+//! Goes through the whole API, and through the ways in which a request can reach other data.
+
+use super::*;
+use trunkline_configuration::model::{self, predefined};
+use trunkline_routing::account::Accounts;
+use trunkline_routing::auth::{ConsumerFacts, StreamFacts};
+
+/// Whether user `ann` with these grants may send a message. The stream `S` has `s.>`, and `W` is a
+/// work queue. The names of consumers say what they are.
+fn ruling(tags: &str, subject: &str, reply: &str, headers: &str, body: &str) -> Option<Ruling> {
+    let tags: Vec<_> = tags
+        .split(' ')
+        .map(|it| format!("trunkline.grant:{it}"))
+        .collect();
+    let grants = Grants::of_tags(&tags).expect("valid").expect("grants");
+    let mut written = model::Permissions::default().with_grants(grants);
+    written.publish.allow = Some(vec!["open.>".to_owned(), "$JS.>".to_owned()]);
+    let permissions = Permissions::new(&written.of_user("ann").expect("valid"));
+    let accounts = Accounts::compile(&predefined(), AccountId::SYSTEM).expect("valid");
+    let [subject, reply, headers, body] = [subject, reply, headers, body].map(str::as_bytes);
+    let mut asked = Vec::new();
+    loop {
+        let judge = Judge {
+            permissions: &permissions,
+            grants: permissions.grants().expect("grants"),
+            account: accounts.get(AccountId::GLOBAL).expect("it is there"),
+            unknown_fields: UnknownFields::Refuse,
+            asked: &asked,
+            recent: None,
+        };
+        match judge.judge(Attempt {
+            subject,
+            reply,
+            headers,
+            body,
+        }) {
+            Err(Stop::Ask(topic)) => asked.push((topic.clone(), answer(&topic))),
+            judged => return judged.ok(),
+        }
+    }
+}
+
+fn answer(topic: &Topic) -> Finding {
+    let stream = |name: &str| {
+        Finding::Stream(StreamFacts {
+            name: name.to_owned(),
+            subjects: vec![format!("{}.>", name.to_lowercase())],
+            has_other_subjects: false,
+            is_work_queue: name == "W",
+        })
+    };
+    match topic {
+        Topic::Stream(name) => stream(name),
+        Topic::StreamOf(_) => stream("S"),
+        Topic::List(..) => Finding::Page(Vec::new()),
+        Topic::Consumer(_, name) if name == "new" => Finding::Failed(404, 10014, String::new()),
+        Topic::Consumer(_, name) if name == "silent" => Finding::Unknown,
+        Topic::Consumer(_, name) => Finding::Consumer(ConsumerFacts {
+            is_durable: !name.contains("ephemeral"),
+            filters: Vec::from_iter(name.contains("narrow").then(|| "s.ann".to_owned())),
+            owner: ["ann", "bob"]
+                .into_iter()
+                .find(|it| name.contains(it))
+                .map(str::to_owned),
+        }),
+    }
+}
+
+fn is_allowed(tags: &str, request: &str, body: &str) -> bool {
+    ruling(tags, &format!("$JS.API.{request}"), "_INBOX.x", "", body).is_some()
+}
+
+#[test]
+fn every_request_needs_a_grant_on_its_own_stream() {
+    const ALL: &str = "read+consume+write+manage";
+    for pattern in Call::patterns() {
+        let request = pattern.replacen('*', "S", 1).replace(['*', '>'], "ann");
+        let body = match &*request {
+            "STREAM.SNAPSHOT.S" => r#"{"deliver_subject":"_INBOX.y"}"#,
+            _ => "{}",
+        };
+        let names_stream = pattern.contains('*');
+        let others = format!("stream:T:{ALL} bucket:S:{ALL} object_store:S:{ALL}");
+        assert_eq!(
+            is_allowed(&others, &request, body),
+            !names_stream,
+            "{request}"
+        );
+        let is_restore = request.starts_with("STREAM.RESTORE");
+        assert_eq!(
+            is_allowed(&format!("stream:S:{ALL}"), &request, body),
+            !is_restore,
+            "{request}"
+        );
+        let is_for_writers = !names_stream || request == "STREAM.INFO.S";
+        assert_eq!(
+            is_allowed("stream:S:write", &request, body),
+            is_for_writers,
+            "{request}"
+        );
+    }
+    for unknown in [
+        "$JS.API.NEW.S",
+        "$JS.API.META.LEADER.STEPDOWN",
+        "$JS.other.API.INFO",
+        "$JS.M.x",
+    ] {
+        assert_eq!(
+            ruling(&format!("stream:*:{ALL}"), unknown, "", "", ""),
+            None,
+            "{unknown}"
+        );
+    }
+}
+
+#[test]
+fn a_narrowed_reader_names_its_subjects() {
+    for (request, body, expected) in [
+        ("DIRECT.GET.S.s.ann", "", true),
+        ("DIRECT.GET.S.s.*", "", false),
+        ("DIRECT.GET.S", r#"{"seq":1}"#, false),
+        (
+            "DIRECT.GET.S",
+            r#"{"seq":1,"batch":9,"next_by_subj":"s.ann"}"#,
+            true,
+        ),
+        ("DIRECT.GET.S", r#"{"multi_last":["s.ann"]}"#, true),
+        ("DIRECT.GET.S", r#"{"multi_last":["s.ann","s.bob"]}"#, false),
+        ("DIRECT.GET.S", r#"{"multi_last":["s.ann",""]}"#, false),
+        ("STREAM.MSG.GET.S", r#"{"last_by_subj":"s.ann"}"#, true),
+        (
+            "STREAM.MSG.GET.S",
+            r#"{"last_by_subj":"s.ann","seq":1}"#,
+            false,
+        ),
+        (
+            "STREAM.MSG.GET.S",
+            r#"{"multi_last":["s.ann"],"seq":1}"#,
+            false,
+        ),
+        (
+            "STREAM.MSG.GET.S",
+            r#"{"last_by_subj":"s.ann","LAST_BY_SUBJ":"s.bob"}"#,
+            false,
+        ),
+        ("STREAM.INFO.S", r#"{"subjects_filter":">"}"#, false),
+        (
+            "CONSUMER.CREATE.S",
+            r#"{"config":{"filter_subject":"s.ann"}}"#,
+            true,
+        ),
+        ("CONSUMER.CREATE.S", r#"{"config":{}}"#, false),
+        ("CONSUMER.CREATE.S.new.s.ann", r#"{"config":{}}"#, false),
+        (
+            "CONSUMER.CREATE.S",
+            r#"{"config":{"filter_subjects":["s.ann","s.bob"]}}"#,
+            false,
+        ),
+        ("CONSUMER.MSG.NEXT.S.ann-narrow-ephemeral", "", true),
+        ("CONSUMER.MSG.NEXT.S.ann-ephemeral", "", false),
+        ("CONSUMER.MSG.NEXT.S.ann-narrow", "", false),
+    ] {
+        assert_eq!(
+            is_allowed("stream:S:read:s.ann", request, body),
+            expected,
+            "{request} {body}"
+        );
+    }
+}
+
+#[test]
+fn a_consumer_is_its_owners_or_shared() {
+    const TAG: &str = "stream:S:read+consume";
+    for (name, may_use, may_change) in [
+        ("ann", true, true),
+        ("shared", true, false),
+        ("bob", false, false),
+        ("ephemeral", false, false),
+        ("silent", false, false),
+    ] {
+        let ack = ruling(TAG, &format!("$JS.ACK.S.{name}.1.1.1.1.0"), "", "", "");
+        let answer = ruling(TAG, &format!("$JS.FC.S.{name}.1"), "", "", "");
+        assert_eq!([ack.is_some(), answer.is_some()], [may_use; 2], "{name}");
+        for (request, expected) in [
+            ("MSG.NEXT", may_use),
+            ("INFO", may_use),
+            ("DELETE", may_change),
+            ("PAUSE", may_change),
+            ("RESET", may_change),
+        ] {
+            let request = format!("CONSUMER.{request}.S.{name}");
+            assert_eq!(is_allowed(TAG, &request, ""), expected, "{request}");
+        }
+        let update = format!(r#"{{"action":"update","config":{{"durable_name":"{name}"}}}}"#);
+        assert_eq!(
+            is_allowed(TAG, &format!("CONSUMER.CREATE.S.{name}"), &update),
+            may_change
+        );
+        let unnamed = format!(r#"{{"config":{{"name":"{name}"}}}}"#);
+        assert_eq!(
+            is_allowed(TAG, "CONSUMER.CREATE.S", &unnamed),
+            may_use,
+            "{name}"
+        );
+    }
+    let body = r#"{"config":{"durable_name":"new","metadata":{"trunkline.owner":"bob"}}}"#;
+    let Some(Ruling::Rewrite(sent)) = ruling(TAG, "$JS.API.CONSUMER.CREATE.S.new", "", "", body)
+    else {
+        panic!("it may create a consumer");
+    };
+    let sent: serde_json::Value = serde_json::from_slice(&sent).expect("JSON");
+    assert_eq!(sent["config"]["metadata"]["trunkline.owner"], "ann");
+    assert_eq!(sent["action"], "create");
+}
+
+#[test]
+fn no_setting_leads_to_other_data() {
+    const TAG: &str = "stream:S:read+manage stream:T:read stream:W:read";
+    for (config, expected) in [
+        (r#""subjects":["s.>"]"#, true),
+        (r#""subjects":["_INBOX.>"]"#, false),
+        (r#""subjects":["*.x"]"#, false),
+        (r#""subjects":["$JS.EVENT.>"]"#, false),
+        (r#""subjects":["$KV.b.>"]"#, false),
+        (r#""sources":[{"name":"T"}]"#, true),
+        (r#""sources":[{"name":"U"}]"#, false),
+        (r#""sources":[{"name":"W"}]"#, false),
+        (
+            r#""sources":[{"name":"T","external":{"api":"$JS.x.API"}}]"#,
+            false,
+        ),
+        (r#""mirror":{"name":"T"}"#, false),
+        (r#""republish":{"dest":"open.{{wildcard(1)}}"}"#, true),
+        (r#""republish":{"dest":"t.>"}"#, false),
+        (r#""republish":{"dest":"$KV.b.k"}"#, false),
+    ] {
+        assert_eq!(
+            is_allowed(TAG, "STREAM.UPDATE.S", &format!("{{{config}}}")),
+            expected,
+            "{config}"
+        );
+    }
+    for (stream, config, expected) in [
+        ("T", r#""deliver_subject":"_INBOX.x""#, true),
+        ("T", r#""deliver_subject":"open.x""#, true),
+        ("T", r#""deliver_subject":"s.x""#, false),
+        ("T", r#""deliver_subject":"$JS.API.STREAM.DELETE.U""#, false),
+        (
+            "T",
+            r#""metadata":{"trunkline.dead_letter_subject":"open.x"}"#,
+            true,
+        ),
+        (
+            "T",
+            r#""metadata":{"trunkline.dead_letter_subject":"$KV.b.k"}"#,
+            false,
+        ),
+        ("T", r#""direct":true"#, false),
+        ("T", r#""ack_policy":"explicit""#, true),
+        ("W", r#""ack_policy":"explicit""#, false),
+    ] {
+        let body = format!(r#"{{"config":{{{config}}}}}"#);
+        assert_eq!(
+            is_allowed(TAG, &format!("CONSUMER.CREATE.{stream}"), &body),
+            expected,
+            "{config}"
+        );
+    }
+}
+
+#[test]
+fn a_writer_stays_on_its_subjects() {
+    const TAG: &str = "stream:S:write bucket:b:write:{{name}}.>";
+    for (subject, reply, header, expected) in [
+        ("s.x", "_INBOX.x", "", true),
+        ("t.x", "", "", false),
+        ("$KV.b.ann.k", "_INBOX_ann.x", "Nats-Rollup: sub", true),
+        ("$KV.b.bob.k", "", "", false),
+        ("$KV.c.ann.k", "", "", false),
+        ("$KV.b.ann.k", "", "Nats-Rollup: all", false),
+        ("$KV.b.ann.k", "$KV.b.bob.k", "", false),
+        ("open.x", "t.x", "", false),
+        ("s.x", "", "Nats-Schedule-Target: s.y", true),
+        ("s.x", "", "Nats-Schedule-Target: t.y", false),
+        ("s.x", "", "Nats-Schedule-Source: s.y", false),
+    ] {
+        let headers = format!("NATS/1.0\r\n{header}\r\n\r\n");
+        let found = ruling(TAG, subject, reply, &headers, "");
+        assert_eq!(found.is_some(), expected, "{subject} {reply} {header}");
+        // A pass for the subject must not let a refused message through.
+        let is_plain = is_plain_envelope(reply.as_bytes(), headers.as_bytes(), b"_INBOX_ann.");
+        assert!(expected || !is_plain || ruling(TAG, subject, "", "", "").is_none());
+    }
+}

@@ -1,0 +1,59 @@
+//! A client with grants waits while JetStream is asked about its next message. That message and all
+//! later bytes stay where they are, so their order is kept. *Control path.*
+
+use super::Client;
+use crate::grants::Attempt;
+use crate::session::role::{Context, Handled};
+use trunkline_protocols::protocol::message::Message;
+use trunkline_protocols::protocol::op::Op;
+use trunkline_routing::auth::{Finding, Inquiry};
+
+impl Client {
+    /// Returns whether the client waits from now on.
+    #[inline(never)]
+    pub(super) fn waits_for_jetstream(
+        &mut self,
+        message: &Message<'_>,
+        context: &mut Context<'_>,
+    ) -> bool {
+        self.attempt_waits(message.into(), context)
+    }
+
+    /// The same for a message that is not written in the usual way.
+    #[inline(never)]
+    pub(super) fn op_waits(&mut self, op: &Op<'_>, context: &mut Context<'_>) -> bool {
+        match op {
+            Op::Publish(message) => self.waits_for_jetstream(message, context),
+            Op::PublishLoose(loose) => {
+                self.waits_for_jetstream(&loose.tighten(&mut Vec::new()), context)
+            }
+            _ => false,
+        }
+    }
+
+    pub(super) fn attempt_waits(
+        &mut self,
+        attempt: Attempt<'_>,
+        context: &mut Context<'_>,
+    ) -> bool {
+        let waits = self.user.asks_first(attempt, context);
+        if waits {
+            self.intake.begin_inquiry();
+        }
+        waits
+    }
+
+    /// Goes on with the message. A reload may have begun a check of the login meanwhile.
+    pub(super) fn end_inquiry(
+        &mut self,
+        (inquiry, finding): (Inquiry, Finding),
+        context: &mut Context<'_>,
+    ) -> Handled {
+        if !self.intake.is_inquiring() {
+            return Ok(());
+        }
+        self.user.hear_finding(inquiry, finding);
+        self.intake.end_check();
+        self.go_on(context)
+    }
+}

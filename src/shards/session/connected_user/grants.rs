@@ -1,0 +1,317 @@
+//! The publishes of a user with grants. *Hot path* of such users: a subject with a pass costs one
+//! comparison, and all else goes to [`crate::grants`].
+//!
+//! A message is looked at twice. Before it is taken from the client's bytes, JetStream is asked for
+//! what its judgement will need. It is judged where all permissions are, after the mappings.
+
+use super::ConnectedUser;
+use crate::grants::{Attempt, Judge, Refusal, Ruling, Stop, api_of};
+use crate::session::role::Context;
+use bytes::Bytes;
+use std::sync::Arc;
+use trunkline_base::budget::price;
+use trunkline_base::subject::Mapped;
+use trunkline_jetstream::api::{Call, Kind};
+use trunkline_jetstream::errors::{ApiError, CLUSTER_NOT_AVAILABLE};
+use trunkline_jetstream::json::UnknownFields;
+use trunkline_protocols::protocol::dialect::client;
+use trunkline_protocols::protocol::message::{Message, Run, write_tail};
+use trunkline_protocols::protocol::reply::{ErrorReply, quoted};
+use trunkline_routing::auth::grants::is_of_jetstream;
+use trunkline_routing::auth::{Check, Finding, Inquiry, Topic};
+
+/// No request to JetStream has a longer body.
+const BODY_BYTES_MAX: usize = 256 << 10;
+
+impl<'a> From<&Message<'a>> for Attempt<'a> {
+    #[inline]
+    fn from(message: &Message<'a>) -> Attempt<'a> {
+        Attempt {
+            subject: message.subject,
+            reply: message.reply(),
+            headers: message.headers(),
+            body: message.payload(),
+        }
+    }
+}
+
+impl ConnectedUser {
+    #[inline]
+    pub(in crate::session) fn has_grants(&self) -> bool {
+        (self.granted.as_ref()).is_some_and(|it| it.grants.is_some())
+    }
+
+    /// Bytes of the client are about to be handled.
+    #[inline]
+    pub(in crate::session) fn expire_passes(&mut self, context: &Context<'_>) {
+        if let Some(state) = self.granted.as_mut().and_then(|it| it.grants.as_mut()) {
+            state.expire(context.now);
+        }
+    }
+
+    /// Asks JetStream what the judgement of a message needs. Returns whether the message must wait
+    /// for the answer. Its subject is not mapped yet.
+    #[inline(never)]
+    pub(in crate::session) fn asks_first(
+        &mut self,
+        attempt: Attempt<'_>,
+        context: &mut Context<'_>,
+    ) -> bool {
+        let account = context.settings.accounts.get(self.account());
+        let mappings = account
+            .filter(|_| self.member.rules.has_mappings)
+            .map(|it| &it.mappings);
+        let mapped = mappings
+            .and_then(|all| Some(all.find(attempt.subject)?.map(attempt.subject, &mut |_| 0)));
+        let attempt = match &mapped {
+            Some(Mapped::To(subject)) => Attempt { subject, ..attempt },
+            _ => attempt,
+        };
+        let Some(granted) = self
+            .granted
+            .as_deref_mut()
+            .filter(|it| !it.is_routine(attempt))
+        else {
+            return false;
+        };
+        let Some(state) = &mut granted.grants else {
+            return false;
+        };
+        state.begin_message();
+        let topic = match self.judge(attempt, context) {
+            Err(Stop::Ask(topic)) => Some(topic),
+            _ => None,
+        };
+        let state = self.granted.as_mut().and_then(|it| it.grants.as_mut());
+        state.expect("it has grants").is_waiting = topic.is_some();
+        topic
+            .map(|topic| self.inquire(topic, true, context))
+            .is_some()
+    }
+
+    /// JetStream has answered. What it says for other permissions or another account is dropped.
+    pub(in crate::session) fn hear_finding(&mut self, inquiry: Inquiry, finding: Finding) {
+        let is_own = inquiry.account == self.account();
+        if let Some(granted) = self.granted.as_deref_mut().filter(|_| is_own)
+            && Arc::ptr_eq(granted.shared_permissions(), &inquiry.permissions)
+            && let Some(state) = granted.grants.as_mut().filter(|it| it.is_waiting)
+        {
+            state.asked.push((inquiry.topic, finding));
+        }
+    }
+
+    fn inquire(&self, topic: Topic, is_awaited: bool, context: &mut Context<'_>) {
+        let (granted, account) = (
+            self.granted.as_ref().expect("it has grants"),
+            self.account(),
+        );
+        let inquiry = Inquiry {
+            account,
+            api: context
+                .settings
+                .accounts
+                .get(account)
+                .map(api_of)
+                .unwrap_or_default(),
+            topic,
+            permissions: Arc::clone(granted.shared_permissions()),
+            is_awaited,
+        };
+        context.router.charge(price::STREAM_REQUEST);
+        (context.requests.checks).push((self.endpoint.id, Check::Inquiry(Box::new(inquiry))));
+    }
+
+    /// Judges a message, and keeps the pass that it earns.
+    fn judge(&mut self, attempt: Attempt<'_>, context: &mut Context<'_>) -> Result<Ruling, Stop> {
+        let (id, now) = (self.account(), context.now);
+        let granted = self.granted.as_deref_mut().expect("it has grants");
+        let (permissions, state) = granted.parts().expect("it has grants");
+        let account = context
+            .settings
+            .accounts
+            .get(id)
+            .ok_or(Stop::Refuse(CLUSTER_NOT_AVAILABLE))?;
+        let grants = permissions.grants().expect("it has grants");
+        let is_read = attempt.subject.starts_with(b"$JS.");
+        let steps = permissions.price_of_publish() + account.services.price() + price::ERROR;
+        let bytes = attempt.headers.len() + if is_read { attempt.body.len() } else { 0 };
+        (context.router)
+            .charge(steps + grants.entries.len() * price::NODE + bytes * price::JSON_BYTE);
+        if is_read && attempt.body.len() > BODY_BYTES_MAX {
+            return Err(Stop::Refuse(trunkline_jetstream::errors::BAD_REQUEST));
+        }
+        let is_lenient = (context.settings.options.jetstream.as_ref()).is_some_and(|it| !it.strict);
+        let judge = Judge {
+            permissions,
+            grants,
+            account,
+            unknown_fields: if is_lenient {
+                UnknownFields::Ignore
+            } else {
+                UnknownFields::Refuse
+            },
+            asked: &state.asked,
+            recent: Some((&context.requests.recent_facts, id, now)),
+        };
+        let ruling = judge.judge(attempt)?;
+        let Ruling::Pass(pass, topic) = ruling else {
+            return Ok(ruling);
+        };
+        state.passes.add(pass, now);
+        let facts = &mut context.requests.recent_facts;
+        if let Some(topic) = topic.filter(|topic| facts.take_renewal(id, topic, now)) {
+            self.inquire(topic, false, context);
+        }
+        Ok(Ruling::Route)
+    }
+
+    /// Refuses, answers or rewrites what the grants do not let pass as it is. Returns whether it
+    /// has dealt with the messages.
+    #[inline]
+    pub(super) fn enforce_grants<const TRACED: bool>(
+        &mut self,
+        run: &Run<'_>,
+        shared: Option<&Bytes>,
+        context: &mut Context<'_>,
+    ) -> bool {
+        let attempt = Attempt::from(&run.first);
+        let granted = self.granted.as_deref().expect("it has grants");
+        let are_alike = run.count == 1 || run.first.header_len.is_none();
+        if are_alike && granted.has_pass(attempt) {
+            return false;
+        } else if run.count > 1 {
+            for (one, done) in run.singly().zip(1..) {
+                self.publish_unmapped::<false>(&one, shared, context);
+                if context.router.holds_back(run, done) {
+                    break;
+                }
+            }
+            return true;
+        }
+        match self.decide(attempt, context) {
+            Ok(Ruling::Route | Ruling::Pass(..)) => return false,
+            Ok(Ruling::Rewrite(body)) => {
+                let mut tail = Vec::new();
+                let message = Message::write(
+                    attempt.subject,
+                    attempt.reply,
+                    attempt.headers,
+                    &body,
+                    &mut tail,
+                );
+                self.publish_allowed::<TRACED>(&Run::of_one(message), None, context);
+            }
+            Ok(Ruling::Answer(body)) => _ = self.answer(attempt.reply, b"", &body, context),
+            Err(error) => self.refuse_attempt(attempt, error, context),
+        }
+        true
+    }
+
+    /// The same for a message that can only be stored, such as that of a device. Returns whether it
+    /// is allowed.
+    pub(super) fn grants_allow(&mut self, attempt: Attempt<'_>, context: &mut Context<'_>) -> bool {
+        let granted = self.granted.as_deref().expect("it has grants");
+        !attempt.subject.starts_with(b"$JS.")
+            && (granted.has_pass(attempt) || self.decide(attempt, context).is_ok())
+    }
+
+    #[inline(never)]
+    fn decide(
+        &mut self,
+        attempt: Attempt<'_>,
+        context: &mut Context<'_>,
+    ) -> Result<Ruling, ApiError> {
+        let granted = self.granted.as_deref_mut().expect("it has grants");
+        let is_response = granted.may_be_response(attempt);
+        if is_response
+            && attempt.subject.starts_with(b"_")
+            && granted.admit_response(attempt.subject, context.now)
+        {
+            return Ok(Ruling::Route);
+        }
+        let error = match self.judge(attempt, context) {
+            Ok(ruling) => {
+                self.forget_changed(attempt.subject, context);
+                return Ok(ruling);
+            }
+            // It has come on a way that cannot wait, such as a mapping with weights.
+            Err(Stop::Ask(topic)) => {
+                self.inquire(topic, false, context);
+                CLUSTER_NOT_AVAILABLE
+            }
+            Err(Stop::Refuse(error)) => error,
+        };
+        let granted = self.granted.as_deref_mut().expect("it has grants");
+        match is_response && granted.admit_response(attempt.subject, context.now) {
+            true => Ok(Ruling::Route),
+            false => Err(error),
+        }
+    }
+
+    /// Forgets the facts that this request may make untrue.
+    fn forget_changed(&mut self, subject: &[u8], context: &mut Context<'_>) {
+        let topic = match Call::of(subject).filter(|_| is_of_jetstream(subject)) {
+            Some(call) if call.kind == Kind::ConsumerDelete => {
+                Topic::Consumer(call.stream.to_owned(), call.consumer.to_owned())
+            }
+            Some(call) if matches!(call.kind, Kind::StreamUpdate | Kind::StreamDelete) => {
+                Topic::Stream(call.stream.to_owned())
+            }
+            _ => return,
+        };
+        context.requests.recent_facts.forget(self.account(), &topic);
+        if let Some(state) = self.granted.as_mut().and_then(|it| it.grants.as_mut()) {
+            state.passes = Default::default();
+        }
+    }
+
+    #[cold]
+    fn refuse_attempt(&self, attempt: Attempt<'_>, error: ApiError, context: &mut Context<'_>) {
+        let (subject, is_forbidden) = (attempt.subject, error.code == 403);
+        let line = ErrorReply::PublishRefused(subject);
+        context.traces.note_refusal(&error.description);
+        // The ack for a consumer that has gone is no violation.
+        if is_forbidden || error.code >= 500 {
+            let text = format!(
+                "Publish Violation - Subject {}: {}",
+                quoted(subject),
+                error.description
+            );
+            self.endpoint.log_seldom(&text, context);
+        }
+        let is_unavailable = error.code >= 500 && !subject.starts_with(b"$JS.");
+        let Some(account) = context.settings.accounts.get(self.account()) else {
+            return self.endpoint.send_error(&line, context);
+        };
+        let refusal = Refusal::new(subject, account, error);
+        // A session of the HTTP gateway takes an error behind the answer for its next request's.
+        if refusal.needs_error_line {
+            self.endpoint.send_error(&line, context);
+        }
+        let is_answered = self.answer(attempt.reply, &refusal.headers, &refusal.body, context);
+        if !is_answered && !refusal.needs_error_line && (is_forbidden || is_unavailable) {
+            self.endpoint.send_error(&line, context);
+        }
+    }
+
+    /// Answers the client itself, if it has subscribed to `reply`. No other client gets the answer.
+    /// Returns whether it could.
+    fn answer(&self, reply: &[u8], headers: &[u8], body: &[u8], context: &mut Context<'_>) -> bool {
+        let slot = self.endpoint.id.slot;
+        let takes_headers = self.profile.options.headers && context.settings.headers;
+        let headers = if takes_headers { headers } else { &[] };
+        if reply.is_empty() || headers.is_empty() && body.is_empty() {
+            return false;
+        }
+        let Some(id) = context.router.subscription_for(self.account(), slot, reply) else {
+            return false;
+        };
+        let sid = context.router.interest().subscription(id).sid.clone();
+        context.router.charge(body.len() / price::COPIED);
+        context.router.outboxes.write(slot, |into| {
+            client::write_head_for(!headers.is_empty(), reply, sid.as_slice(), into);
+            write_tail(into, b"", headers, body);
+        });
+        true
+    }
+}

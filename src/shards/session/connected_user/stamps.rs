@@ -1,0 +1,63 @@
+//! Gives the messages of a client the header `Nats-Sender`. *Hot path* of the accounts that ask for
+//! it.
+//!
+//! Invariant: a stamped message fits `max_payload`, because the client's own limit is lower by the
+//! size of its stamp.
+
+use super::ConnectedUser;
+use crate::session::role::Context;
+use trunkline_base::budget::price;
+use trunkline_protocols::protocol::message::{Message, Run};
+use trunkline_protocols::protocol::sender;
+
+/// Whether only JetStream reads a message, and it has no header that could pass for a stamp. Acks
+/// and pulls so keep their short ways.
+#[inline]
+pub(super) fn needs_no_stamp(message: &Message<'_>) -> bool {
+    message.header_len.is_none() && message.subject.starts_with(b"$JS.")
+}
+
+impl ConnectedUser {
+    /// Leaves room for the stamp in the rules that the user has just got.
+    pub(super) fn make_room_for_stamp(&mut self) {
+        let rules = &mut self.member.rules;
+        // A leaf node passes on the messages of other users.
+        rules.stamps_sender &= !self.endpoint.kind.is_leaf();
+        if rules.stamps_sender {
+            let growth = sender::growth(self.profile.identity.verified_name());
+            rules.payload_max = rules.payload_max.saturating_sub(growth);
+        }
+    }
+
+    /// Adds the stamp to a block of headers, if the account wants it.
+    #[inline]
+    pub(in crate::session) fn stamp(&self, headers: &mut Vec<u8>) {
+        if self.member.rules.stamps_sender {
+            let unstamped = std::mem::take(headers);
+            sender::stamp(&unstamped, self.profile.identity.verified_name(), headers);
+        }
+    }
+
+    #[inline(never)]
+    pub(super) fn publish_stamped(&mut self, run: &Run<'_>, context: &mut Context<'_>) {
+        let (mut headers, mut tail) = (Vec::new(), Vec::new());
+        for (one, done) in run.singly().zip(1..) {
+            let own = &one.first;
+            headers.clear();
+            tail.clear();
+            sender::stamp(
+                own.headers(),
+                self.profile.identity.verified_name(),
+                &mut headers,
+            );
+            let steps = headers.len() / price::HEADER_BYTES + own.size() / price::COPIED;
+            context.router.charge(price::OPERATION + steps);
+            let message =
+                Message::write(own.subject, own.reply(), &headers, own.payload(), &mut tail);
+            self.publish_as_it_is(&Run::of_one(message), None, context);
+            if context.router.holds_back(run, done) {
+                break;
+            }
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! With `stamp_sender`, each message names its user, and no client can name another one.
+
+use crate::links::nodes::Brand::Trunkline;
+use crate::links::nodes::{Node, subscribed};
+use crate::mqtt::device::{Hello, QOS_1, contains, string};
+use crate::support::Message;
+use data_encoding::BASE64;
+
+fn start() -> Node {
+    let config = r#"max_payload: 1000
+        jetstream { @store }, mqtt { @mqtt, js_api_timeout: 60s }, authorization { timeout: 60 }
+        accounts {
+          A { stamp_sender: true, jetstream: enabled
+              users: [{ user: ann, password: p }, { user: "b é", password: p }] }
+          B { users: [{ user: cy, password: p }] }
+        }"#;
+    Node::start(Trunkline(2), "one", config)
+}
+
+fn senders(message: &Message) -> Vec<String> {
+    let headers = message.headers();
+    let lines = headers
+        .lines()
+        .filter(|line| line.to_lowercase().contains("nats-sender"));
+    lines.map(str::to_owned).collect()
+}
+
+#[test]
+fn every_message_has_its_user_and_no_other() {
+    let node = start();
+    let mut reader = subscribed(node.client_of("ann"), &["a"]);
+    let mut writer = node.client_of("b é");
+    writer
+        .raw
+        .send(&b"PUB a 1\r\nx\r\n".repeat(20))
+        .expect("the server reads");
+    writer.send(
+        "a",
+        "",
+        &["nats-sender : ann", "Kept: yes", "Nats-Sender: ann"],
+        b"x",
+    );
+    for _ in 0..21 {
+        let message = reader.next();
+        assert_eq!(senders(&message), ["Nats-Sender: b%20%C3%A9"]);
+        assert_eq!(message.payload(), b"x");
+    }
+    let mut unstamped = subscribed(node.client_of("cy"), &["a"]);
+    unstamped.send("a", "", &[], b"x");
+    assert_eq!(unstamped.next().body, b"x");
+}
+
+#[test]
+fn a_stream_stores_the_sender() {
+    let node = start();
+    let mut client = node.client_of("ann");
+    client.add_stream("S", r#""subjects":["s"]"#);
+    client.store("s", b"x");
+    let stored = client.must("STREAM.MSG.GET.S", r#"{"seq":1}"#)["message"]["hdrs"].take();
+    let headers = BASE64.decode(stored.as_str().expect("headers").as_bytes());
+    assert_eq!(
+        headers.expect("base64"),
+        b"NATS/1.0\r\nNats-Sender: ann\r\n\r\n"
+    );
+}
+
+#[test]
+fn a_stamped_message_fits_max_payload() {
+    const STAMP: usize = "NATS/1.0\r\nNats-Sender: ann\r\n\r\n".len();
+    let node = start();
+    let mut client = subscribed(node.client_of("ann"), &["a"]);
+    client.send("a", "", &[], &[b'x'; 1000 - STAMP]);
+    assert_eq!(client.next().body.len(), 1000);
+    client.send("a", "", &[], &[b'x'; 1001 - STAMP]);
+    client.raw.expect_line("-ERR 'Maximum Payload Violation'");
+}
+
+#[test]
+fn a_device_cannot_name_a_sender_in_its_properties_or_its_will() {
+    let node = start();
+    let property = |value: &str| [vec![0x26], string("Nats-Sender"), string(value)].concat();
+    let hello = |id| Hello::clean(id).v5(&[]).login("ann", "p");
+    let mut reader = subscribed(node.client_of("ann"), &["a"]);
+    let mut watcher = hello("w").at(&node).subscribed("a", 1);
+    let mut device = hello("d").will("a", &property("root")).at(&node);
+    device.publish_with(QOS_1, "a", &property("root"), "x");
+    drop(device);
+    for _ in 0..2 {
+        assert_eq!(senders(&reader.next()), ["Nats-Sender: ann"]);
+        let properties = watcher.take().properties;
+        assert!(contains(&properties, &property("ann")) && !contains(&properties, b"root"));
+    }
+}
