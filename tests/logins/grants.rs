@@ -73,8 +73,13 @@ fn assert_refused(answer: &Value) {
 fn refused_publish(client: &mut ApiClient, subject: &str, headers: &[&str]) -> Message {
     let port = client.raw.local_address().expect("an address").port();
     client.send(subject, &format!("_INBOX.{port}.refused"), headers, b"x");
-    let line = format!("-ERR 'Permissions Violation for Publish to {subject:?}'");
-    client.raw.expect_line(&line);
+    // With `default_js_domain`, the line has the subject with that domain.
+    let line = client.raw.line().expect("an error");
+    let line = String::from_utf8_lossy(&line).replace("$JS.hub.API.", "");
+    assert_eq!(
+        line.trim_end(),
+        format!("-ERR 'Permissions Violation for Publish to {subject:?}'")
+    );
     client.next()
 }
 
@@ -131,11 +136,10 @@ fn work_and_doors(node: &Node, admin: &mut ApiClient) {
         )
     };
     assert_eq!(get("ann.pin").payload(), b"secret");
-    assert_eq!(
-        [get("bob.pin").status(), get("*.pin").status()],
-        [Some(403); 2]
-    );
-    assert_refused(&ann.api("STREAM.MSG.GET.KV_state", r#"{"seq":1}"#));
+    assert_eq!(get("bob.pin").status(), Some(403));
+    for request in [r#"{"seq":1}"#, r#"{"last_by_subj":"$KV.state.*.pin"}"#] {
+        assert_refused(&ann.api("STREAM.MSG.GET.KV_state", request));
+    }
     for pattern in [">", "_INBOX.>", "$KV.state.>", "$JS.EVENT.>"] {
         ann.listen(pattern);
         let line = format!("-ERR 'Permissions Violation for Subscription to {pattern:?}'");

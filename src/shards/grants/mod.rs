@@ -6,6 +6,7 @@
 //! | `requests` | the table of the JetStream API: the rights that each request needs |
 //! | `consumers` | pulls, acks, and who may create or use a consumer |
 //! | `streams` | gets, purges, backups, and the settings of a stream that lead to other data |
+//! | `bodies` | the JSON of such requests, which every server must read in the same way |
 //! | `publishes` | all other subjects, reply subjects, and headers that a stream obeys |
 //! | `passes` | the subjects of a connection that need no new judgement. *Hot path.* |
 //! | `facts` | what JetStream has said of streams and consumers, and a shard's memory of it |
@@ -19,6 +20,7 @@
 //! - Only the facts that a message has asked for itself can refuse it, or let it change anything
 //!   but the progress of a consumer.
 
+mod bodies;
 mod consumers;
 mod explanation;
 mod facts;

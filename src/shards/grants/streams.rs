@@ -1,7 +1,7 @@
 //! Requests about a stream and its messages. *Control path.*
 
+use super::bodies::{options, read};
 use super::{Judge, Judged, Pass, Ruling, Stop, refuse};
-use serde::de::DeserializeOwned;
 use trunkline_base::subject::{Pattern, covers, intersection};
 use trunkline_configuration::model::AssetKind;
 use trunkline_configuration::model::Right::{self, Consume, Manage, Read, Write};
@@ -9,23 +9,9 @@ use trunkline_jetstream::api::{
     Call, InfoRequest, Kind, MessageRequest, PurgeRequest, SnapshotRequest,
 };
 use trunkline_jetstream::config::{StreamConfig, StreamSource, is_asset_name};
-use trunkline_jetstream::errors::{BAD_REQUEST, INVALID_JSON};
-use trunkline_jetstream::json::{self, UnknownFields};
+use trunkline_jetstream::errors::BAD_REQUEST;
 use trunkline_routing::auth::grants::is_ordinary;
 use trunkline_routing::auth::{Finding, Scope, StreamFacts, Topic};
-
-fn read<T: DeserializeOwned>(body: &[u8]) -> Judged<T> {
-    json::read(body, UnknownFields::Ignore).map_err(|why| Stop::Refuse(INVALID_JSON.with(why)))
-}
-
-/// The body of a request that may have none.
-fn options<T: DeserializeOwned + Default>(body: &[u8]) -> Judged<T> {
-    if json::has_options(body) {
-        read(body)
-    } else {
-        Ok(T::default())
-    }
-}
 
 impl<'a> Judge<'a> {
     fn stream(&self, name: &str) -> Judged<Option<&'a StreamFacts>> {

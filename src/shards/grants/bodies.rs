@@ -1,0 +1,118 @@
+//! Reads the body of a request that goes on as it is. *Control path.*
+//!
+//! Invariant: the stream's server reads the same request as its judge. nats-server folds the case of
+//! field names by Unicode, and merges fields that are repeated, so such bodies are refused.
+
+use super::{Judged, Stop};
+use serde::de::{
+    Deserialize, DeserializeOwned, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor,
+};
+use std::collections::BTreeSet;
+use std::fmt;
+use trunkline_jetstream::errors::INVALID_JSON;
+use trunkline_jetstream::json::{self, UnknownFields};
+
+pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Judged<T> {
+    let invalid = |why: String| Stop::Refuse(INVALID_JSON.with(why));
+    let request = json::read(body, UnknownFields::Ignore).map_err(invalid)?;
+    if !body.trim_ascii().is_empty() {
+        serde_json::from_slice::<Unambiguous>(body).map_err(|why| invalid(why.to_string()))?;
+    }
+    Ok(request)
+}
+
+/// The body of a request that may have none.
+pub(super) fn options<T: DeserializeOwned + Default>(body: &[u8]) -> Judged<T> {
+    match json::has_options(body) {
+        true => read(body),
+        false => Ok(T::default()),
+    }
+}
+
+/// Any JSON whose fields have one meaning.
+struct Unambiguous;
+
+impl<'de> Deserialize<'de> for Unambiguous {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Unambiguous, D::Error> {
+        from.deserialize_any(Unambiguous)
+    }
+}
+
+impl<'de> Visitor<'de> for Unambiguous {
+    type Value = Unambiguous;
+
+    fn expecting(&self, into: &mut fmt::Formatter<'_>) -> fmt::Result {
+        into.write_str("JSON")
+    }
+
+    fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<Unambiguous, M::Error> {
+        let mut names = BTreeSet::new();
+        while let Some(name) = map.next_key::<String>()? {
+            if !name.is_ascii() || !names.insert(name.to_ascii_lowercase()) {
+                let why = format_args!("the field {name:.64} is repeated, or is not ASCII");
+                return Err(Error::custom(why));
+            }
+            // Its keys are the user's texts, and no judgement reads them.
+            match name.eq_ignore_ascii_case("metadata") {
+                true => _ = map.next_value::<IgnoredAny>()?,
+                false => _ = map.next_value::<Unambiguous>()?,
+            }
+        }
+        Ok(self)
+    }
+
+    fn visit_seq<S: SeqAccess<'de>>(self, mut list: S) -> Result<Unambiguous, S::Error> {
+        while list.next_element::<Unambiguous>()?.is_some() {}
+        Ok(self)
+    }
+
+    fn visit_unit<E>(self) -> Result<Unambiguous, E> {
+        Ok(self)
+    }
+
+    fn visit_bool<E>(self, _: bool) -> Result<Unambiguous, E> {
+        Ok(self)
+    }
+
+    fn visit_i64<E>(self, _: i64) -> Result<Unambiguous, E> {
+        Ok(self)
+    }
+
+    fn visit_u64<E>(self, _: u64) -> Result<Unambiguous, E> {
+        Ok(self)
+    }
+
+    fn visit_f64<E>(self, _: f64) -> Result<Unambiguous, E> {
+        Ok(self)
+    }
+
+    fn visit_str<E>(self, _: &str) -> Result<Unambiguous, E> {
+        Ok(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trunkline_jetstream::config::StreamConfig;
+
+    #[test]
+    fn a_body_with_two_readings_is_refused() {
+        for (body, is_read) in [
+            (
+                r#"{"Name":"a","metadata":{"é":"","É":""},"x":[null,1.5,-1,true]}"#,
+                true,
+            ),
+            (r#"{"name":"a","NAME":"b"}"#, false),
+            (r#"{"mirror":{"external":{}},"mirror":{"name":"a"}}"#, false),
+            (r#"{"sources":[{"name":"a","name":null}]}"#, false),
+            (r#"{"ſources":[{"name":"a"}]}"#, false),
+        ] {
+            assert_eq!(
+                read::<StreamConfig>(body.as_bytes()).is_ok(),
+                is_read,
+                "{body}"
+            );
+        }
+    }
+}
