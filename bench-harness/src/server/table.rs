@@ -19,10 +19,11 @@ const BUILT_IN: &str = include_str!("../../servers.toml");
 /// This program is also searched beside our own.
 pub const TRUNKLINE: &str = "trunkline";
 /// All servers with this program.
-pub const TRUNKLINES: [&str; 11] = [
+pub const TRUNKLINES: [&str; 12] = [
     TRUNKLINE,
     "trunkline-consistent",
     "trunkline-epoll",
+    "trunkline-grants",
     "trunkline-mqtt",
     "trunkline-mqtt-sync-2m",
     "trunkline-streaming",
@@ -426,6 +427,7 @@ mod tests {
             "trunkline",
             "trunkline-consistent",
             "trunkline-epoll",
+            "trunkline-grants",
             "trunkline-mqtt",
             "trunkline-mqtt-sync-2m",
             "trunkline-streaming",
