@@ -59,6 +59,8 @@ def statuses() -> list[Error]:
     for name in BARE_STATUSES:
         # `{unfilled}` stands for further headers, and is no part of the text.
         found.update(re.findall(r'"(\d{3}) ([^"\\]+)', source(name).replace("{unfilled}", "")))
+    # A user with grants gets this error of the API as a status too.
+    found.update(re.findall(rf"NOT_GRANTED:\s*\d+,\s*(\d+),\s*{STRING}", source(API_ERRORS)))
     return sorted({(code, cell(text)) for code, text in found})
 
 

@@ -2,8 +2,9 @@
 
 A program is a block marked `python`, and its output is the next block, which is marked `text`. Each
 program gets a new broker in an empty folder. That broker has the flags of the README's run command,
-or the page's last `conf` block above the program, or else just JetStream. Only the ports differ
-from what is printed. `scripts/docs/guides-check` starts this file with nats-py installed.
+or the page's last `conf` block above the program, or else just JetStream. A `bash` block above
+the program runs in that folder first. Only the ports differ from what is printed.
+`scripts/docs/guides-check` starts this file with nats-py installed.
 """
 
 import argparse
@@ -23,6 +24,7 @@ from processes import PATIENCE_S, Broker, Failure
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [
     "README.md",
+    "docs/getting-started/secured-system.md",
     "docs/concepts/subjects.md",
     "docs/concepts/queue-groups.md",
     "docs/concepts/streams.md",
@@ -44,6 +46,8 @@ PRINTED_ADDRESS = "nats://127.0.0.1:4222"
 PRINTED_MONITORING_PORT = "8222"
 # nats-server ignores the metadata that begins with this, so a program that has it would fail there.
 ONLY_TRUNKLINE = '"trunkline.'
+# It refuses a configuration with this.
+ONLY_TRUNKLINE_SETTING = "stamp_sender"
 
 
 @dataclass(frozen=True)
@@ -53,11 +57,12 @@ class Program:
     output: str
     flags: list[str]
     settings: str
+    preparation: str
 
 
 def programs_of(page: str) -> list[Program]:
     text = (ROOT / page).read_text(encoding="utf-8")
-    flags, settings = ["-js", "-sd", "data"], ""
+    flags, settings, preparation = ["-js", "-sd", "data"], "", ""
     if page == "README.md":
         command = RUN_COMMAND.search(text)
         if not command:
@@ -68,6 +73,8 @@ def programs_of(page: str) -> list[Program]:
     for block, following in zip(blocks, [*blocks[1:], None]):
         if block[1] == "conf":
             flags, settings = [], block[2]
+        elif block[1] == "bash":
+            preparation = block[2]
         elif block[1] == "python":
             line = text.count("\n", 0, block.start()) + 1
             if not following or following[1] != "text":
@@ -75,7 +82,7 @@ def programs_of(page: str) -> list[Program]:
             # It would reach the library's default address, and not the broker of this test.
             if PRINTED_ADDRESS not in block[2]:
                 raise Failure(f"the program in line {line} does not connect to {PRINTED_ADDRESS}")
-            programs.append(Program(f"{page}:{line}", block[2], following[2], flags, settings))
+            programs.append(Program(f"{page}:{line}", block[2], following[2], flags, settings, preparation))
     if not programs:
         raise Failure("there is no program")
     return programs
@@ -88,19 +95,20 @@ def faults_of(program: Program, binary: str) -> list[str]:
         settings = program.settings or "server_name: guides\n"
         broker = Broker(command, Path(folder) / "broker", settings, READY)
         try:
+            subprocess.run(["bash", "-ec", program.preparation], cwd=broker.folder, check=True)
             broker.start()
             code = program.code.replace(PRINTED_ADDRESS, f"nats://127.0.0.1:{broker.port}")
-            (Path(folder) / "program.py").write_text(code, encoding="utf-8")
+            (broker.folder / "program.py").write_text(code, encoding="utf-8")
             result = subprocess.run(
                 [sys.executable, "-I", "program.py"],
-                cwd=folder,
+                cwd=broker.folder,
                 capture_output=True,
                 text=True,
                 timeout=PATIENCE_S,
                 check=False,
             )
             broker.check_alive()
-        except (Failure, subprocess.TimeoutExpired) as failure:
+        except (Failure, subprocess.SubprocessError) as failure:
             return str(failure).splitlines()
         finally:
             broker.kill()
@@ -136,8 +144,9 @@ def main() -> int:
             results.append(report(page, [str(failure)]))
             continue
         for program in programs:
-            if binary.name.startswith("nats-server") and ONLY_TRUNKLINE in program.code:
-                print(f"skip {program.place}: nats-server ignores its metadata")
+            is_own = ONLY_TRUNKLINE in program.code or ONLY_TRUNKLINE_SETTING in program.settings
+            if binary.name.startswith("nats-server") and is_own:
+                print(f"skip {program.place}: nats-server lacks what it shows")
             else:
                 results.append(report(program.place, faults_of(program, str(binary))))
     if not arguments.pages:

@@ -339,12 +339,21 @@ fn examples_in_the_documentation_are_valid() {
     let certificates = self::folder().join("certificates");
     for (name, source) in [
         ("ca.pem", "authority.pem"),
+        ("ca.crt", "authority.pem"),
         ("server.pem", "localhost.pem"),
         ("server-key.pem", "localhost.key.pem"),
     ] {
         fs::copy(certificates.join(source), folder.join(name)).expect("a copied certificate");
     }
-    fs::write(folder.join("limits.conf"), "max_connections: 1000\n").expect("a written file");
+    for (name, text) in [
+        ("limits.conf", "max_connections: 1000\n"),
+        ("token", "a-token"),
+        ("users.conf", "users: [{ user: u, password: p }]\n"),
+    ] {
+        fs::write(folder.join(name), text).expect("a written file");
+    }
+    let owners = ["EDGE", "ANN", "BILLING", "WORKER", "D1", "D2"];
+    let passwords = owners.map(|owner| (format!("{owner}_PASSWORD"), "a-password"));
 
     let mut examples = 0;
     let mut faults = Vec::new();
@@ -352,11 +361,12 @@ fn examples_in_the_documentation_are_valid() {
         let text = fs::read_to_string(&page).expect("a readable page");
         for (line, example) in examples_of(&text) {
             examples += 1;
+            let example = example.replace("/var/run/secrets/kubernetes.io/serviceaccount/", "");
             fs::write(folder.join("example.conf"), example).expect("a written example");
             let output = Command::new(BROKER)
                 .args(["-t", "-c", "example.conf"])
                 .current_dir(&folder)
-                .env("EDGE_PASSWORD", "a-password-of-the-edge")
+                .envs(passwords.clone())
                 .output()
                 .expect("the broker runs");
             let text = String::from_utf8_lossy(&output.stderr);
