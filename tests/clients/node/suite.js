@@ -6,6 +6,7 @@
 // not the rest. Prints `ok` or `FAIL` per behaviour and a total; exits 1 if anything failed. The suites of the other
 // languages beside this one have the same behaviours under the same names.
 
+import { basename } from "node:path";
 import { isDeepStrictEqual, inspect } from "node:util";
 import { AuthorizationError, NoRespondersError, headers as newHeaders } from "@nats-io/transport-node";
 import { Failure, check, checkEqual, collect, eventually, numbers, pause, runAll, within } from "./bench.js";
@@ -20,6 +21,7 @@ import {
   stream_limits,
   streams,
 } from "./jetstream.js";
+import { oidc_provider } from "./oidc.js";
 
 const FLOW_MESSAGES = 100_000;
 const MIB = 1024 * 1024;
@@ -404,5 +406,8 @@ const BEHAVIOURS = [
   object_store,
   stored_and_killed,
 ];
+// These use what nats-server does not have.
+const ONLY_TRUNKLINE = [oidc_provider];
 
-await runAll("node", BEHAVIOURS);
+const own = basename(process.argv[2] ?? "") === "nats-server" ? [] : ONLY_TRUNKLINE;
+await runAll("node", [...BEHAVIOURS, ...own]);
