@@ -5,6 +5,7 @@
 //! | [`acceptor`] | a `tls` block of the configuration file, ready for handshakes |
 //! | [`connector`] | such a block, for the servers that this one dials |
 //! | `own` | the server's certificates, and which of them a client gets |
+//! | `pem_file` | PEM files as people join and save them |
 //! | `algorithms` | cipher suites and curves by nats-server's names |
 //! | `curve_p521` | a curve that rustls does not have |
 //! | [`handshake`] | from a ClientHello to keys |
@@ -26,6 +27,7 @@ mod fault;
 pub mod handshake;
 mod own;
 pub mod peer;
+mod pem_file;
 mod rate;
 mod record;
 mod resumption;

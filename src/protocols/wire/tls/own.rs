@@ -4,7 +4,7 @@
 //! A client that names the server gets the first certificate that has this name and that it can
 //! use. As in Go, other clients get the first one of all.
 
-use super::peer;
+use super::{peer, pem_file};
 use rustls::client::verify_server_name;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
@@ -113,8 +113,11 @@ pub(super) fn certificates(
     (path, text): (&Path, &[u8]),
 ) -> Result<Vec<CertificateDer<'static>>, String> {
     let path = path.display();
-    let chain: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(text).collect();
-    let chain = chain.map_err(|error| format!("{path} is not in PEM format: {error}"))?;
+    let text = pem_file::separated(text);
+    let chain: Result<Vec<_>, pem::Error> =
+        CertificateDer::pem_slice_iter(text.as_bytes()).collect();
+    let chain = chain
+        .map_err(|error| format!("{path} is not in PEM format: {}", pem_file::reason(&error)))?;
     if chain.is_empty() {
         return Err(format!("{path} has no certificate in it (PEM)"));
     }
@@ -128,7 +131,8 @@ pub(super) fn certificates(
 fn private_key((path, text): (&Path, &[u8])) -> Result<PrivateKeyDer<'static>, String> {
     let path = path.display();
     // The error must not show the contents: this file is a secret.
-    PrivateKeyDer::from_pem_slice(text).map_err(|error| match error {
+    PrivateKeyDer::from_pem_slice(pem_file::separated(text).as_bytes()).map_err(|error| match error
+    {
         pem::Error::NoItemsFound if is_encrypted(text) => {
             format!("the private key in {path} is encrypted: a server cannot ask for its password")
         }

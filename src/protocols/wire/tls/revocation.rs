@@ -11,8 +11,8 @@
 //!   list has revoked nothing, and an expired list still counts.
 
 use super::acceptor::World;
-use super::own;
 use super::peer::{self, PeerCertificate, Serial, name_sha256};
+use super::{own, pem_file};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::{self, PemObject};
@@ -70,10 +70,13 @@ impl Revocations {
                 .map_err(|why| format!("a revocation list in {file} cannot be read: {why}"))?;
             let issuer = list.issuer();
             let what = format!("revocation list of \"{issuer}\" in {file}");
-            let is_signed = |one: &X509Certificate<'_>| has_signed(one, &list, provider);
-            if !authorities.iter().any(is_signed) {
+            let signed = authorities
+                .iter()
+                .filter(|one| has_signed(one, &list, provider));
+            let signed: Vec<_> = signed.map(|one| one.public_key().raw).collect();
+            if signed.is_empty() {
                 return Err(format!(
-                    "the {what} is not signed by an authority in {ca_file} that may sign lists"
+                    "the {what} is not signed by an authority in {ca_file} that may sign lists, or is signed with a weak algorithm such as SHA-1"
                 ));
             }
             if let Some(oid) = unknown_critical_extension(&list) {
@@ -88,13 +91,13 @@ impl Revocations {
                 ));
             }
             let name = name_sha256(issuer);
-            signers.insert(name);
+            signers.extend(signed);
             for entry in list.iter_revoked_certificates() {
                 let serial = Serial::new(name, entry.raw_serial());
                 revocations.serials.insert(serial);
             }
         }
-        let lacks_list = |one: &X509Certificate<'_>| !signers.contains(&name_sha256(one.subject()));
+        let lacks_list = |one: &X509Certificate<'_>| !signers.contains(one.public_key().raw);
         if let Some(one) = authorities.iter().find(|one| lacks_list(one)) {
             warnings.push(format!(
                 "Not every authority in {ca_file} has a list in {file}: \"{}\" has none, so its certificates are accepted",
@@ -141,9 +144,11 @@ fn lists(
     }
     let path = path.display();
     let text = as_utf8(bytes).map_err(|why| format!("{path}: {why}"))?;
+    let damaged = |why: &str| format!("{path} is not in PEM format: {why}");
+    let text = pem_file::complete(&text).map_err(damaged)?;
     let all: Result<Vec<_>, pem::Error> =
-        CertificateRevocationListDer::pem_slice_iter(&text).collect();
-    let all = all.map_err(|error| format!("{path} is not in PEM format: {error}"))?;
+        CertificateRevocationListDer::pem_slice_iter(text.as_bytes()).collect();
+    let all = all.map_err(|error| damaged(pem_file::reason(&error)))?;
     if all.is_empty() {
         return Err(format!("{path} has no revocation list in it (PEM or DER)"));
     }

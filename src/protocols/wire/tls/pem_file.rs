@@ -1,0 +1,70 @@
+//! PEM files as people join and save them. *At start and on reload.*
+//!
+//! A reader of PEM skips all that it does not know. So a section whose first line is not quite right
+//! would be left out in silence.
+
+use rustls::pki_types::pem;
+
+/// A text in which each section begins a line, also if `cat` has joined files that begin with a byte
+/// order mark or end without a line feed.
+pub(super) fn separated(text: &[u8]) -> String {
+    let text = String::from_utf8_lossy(text).replace('\u{feff}', "");
+    text.replace("----------BEGIN", "-----\n-----BEGIN")
+}
+
+/// The same without indentation, for a file in which no section may be missed.
+///
+/// # Errors
+/// If something that would be skipped may be a section.
+pub(super) fn complete(text: &[u8]) -> Result<String, &'static str> {
+    let mut whole = String::new();
+    for line in separated(text).lines().map(str::trim) {
+        let begins = line.starts_with("-----BEGIN ") || line.starts_with("-----END ");
+        let is_marker = begins && line.ends_with("-----");
+        if line.contains(|it: char| it.is_control() && it != '\t') {
+            return Err("it has binary data, such as a list in DER");
+        } else if !is_marker && (line.starts_with('-') || line.contains("-----BEGIN")) {
+            return Err("a line that begins or ends a section is incomplete");
+        }
+        whole.extend([line, "\n"]);
+    }
+    Ok(whole)
+}
+
+/// The library's own texts have lists of bytes.
+pub(super) fn reason(error: &pem::Error) -> &'static str {
+    match error {
+        pem::Error::MissingSectionEnd { .. } => "a section has no END line",
+        pem::Error::IllegalSectionStart { .. } => "a BEGIN line is incomplete",
+        _ => "a section is damaged",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustls::pki_types::CertificateRevocationListDer;
+    use rustls::pki_types::pem::PemObject;
+
+    const LIST: &str = "-----BEGIN X509 CRL-----\nMAA=\n-----END X509 CRL-----";
+
+    #[test]
+    fn no_list_is_skipped_in_silence() {
+        let indented = LIST.replace('\n', "\r\n  ");
+        for (second, count) in [
+            (LIST.to_owned(), Some(2)),
+            (format!("\n\u{feff}{LIST}"), Some(2)),
+            (format!("\nIssuer: é\n  {indented}\n"), Some(2)),
+            ("\n0\u{2}\u{1}".to_owned(), None),
+            ("\n-----BEG".to_owned(), None),
+            (format!("\n# {LIST}"), None),
+        ] {
+            let text = complete(format!("{LIST}{second}").as_bytes()).ok();
+            let lists = |text: String| {
+                let all = CertificateRevocationListDer::pem_slice_iter(text.as_bytes());
+                all.flatten().count()
+            };
+            assert_eq!(text.map(lists), count, "{second:?}");
+        }
+    }
+}
