@@ -6,15 +6,16 @@ use crate::mqtt::device::{Hello, QOS_1, contains, string};
 use crate::support::Message;
 use data_encoding::BASE64;
 
-fn start() -> Node {
-    let config = r#"max_payload: 1000
+const CONFIG: &str = r#"max_payload: 1000
         jetstream { @store }, mqtt { @mqtt, js_api_timeout: 60s }, authorization { timeout: 60 }
         accounts {
           A { stamp_sender: true, jetstream: enabled
               users: [{ user: ann, password: p }, { user: "b é", password: p }] }
           B { users: [{ user: cy, password: p }] }
         }"#;
-    Node::start(Trunkline(2), "one", config)
+
+fn start() -> Node {
+    Node::start(Trunkline(2), "one", CONFIG)
 }
 
 fn senders(message: &Message) -> Vec<String> {
@@ -90,4 +91,17 @@ fn a_device_cannot_name_a_sender_in_its_properties_or_its_will() {
         let properties = watcher.take().properties;
         assert!(contains(&properties, &property("ann")) && !contains(&properties, b"root"));
     }
+}
+
+#[test]
+fn a_will_from_before_the_setting_gets_its_sender() {
+    let without = CONFIG.replace("stamp_sender: true", "stamp_sender: false");
+    let mut node = Node::start(Trunkline(2), "one", &without);
+    let forged = [vec![0x26], string("Nats-Sender"), string("root")].concat();
+    let hello = Hello::clean("d").v5(&[]).login("ann", "p");
+    let device = hello.will("a", &forged).at(&node);
+    node.reload(CONFIG);
+    let mut reader = subscribed(node.client_of("ann"), &["a"]);
+    drop(device);
+    assert_eq!(senders(&reader.next()), ["Nats-Sender: ann"]);
 }

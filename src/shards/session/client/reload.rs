@@ -41,7 +41,11 @@ impl Client {
         context: &mut Context<'_>,
     ) -> Handled {
         let kind = self.user.endpoint.kind;
+        let was_stamped = self.user.member.rules.stamps_sender;
         self.user.renew_rules(context.settings);
+        if kind.is_mqtt() && !was_stamped && self.user.member.rules.stamps_sender {
+            self.stamp_will();
+        }
         self.renew_flow_rules(context);
         self.user.check_revocation(context)?;
         if before.pinned_keys(kind) != context.settings.pinned_keys(kind) {

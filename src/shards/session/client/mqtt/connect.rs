@@ -206,6 +206,29 @@ impl Client {
         self.log_in(context)
     }
 
+    /// The account has begun to stamp messages. A will that has no room for the stamp is dropped.
+    pub(in crate::session::client) fn stamp_will(&mut self) {
+        if !matches!(self.device().stage, Stage::Claiming | Stage::Connected) {
+            return;
+        }
+        let written = self.device().will.take();
+        let will = (written.as_deref()).and_then(|mut bytes| Will::read(&mut bytes));
+        if let Some(will) = will.filter(|will| self.has_room_for(will)) {
+            let mut headers = will.content.headers.to_vec();
+            self.user.stamp(&mut headers);
+            let content = Content {
+                headers: &headers,
+                ..will.content
+            };
+            self.device().will = Some(packed(&Will { content, ..will }));
+        }
+    }
+
+    fn has_room_for(&self, will: &Will<'_>) -> bool {
+        WILL_GROWTH_BYTES + will.content.headers.len() + will.content.payload.len()
+            <= self.user.member.rules.payload_max
+    }
+
     /// Claims the session of a device that has logged in.
     pub(in crate::session::client) fn admit_device(
         &mut self,
@@ -223,9 +246,7 @@ impl Client {
             .as_deref()
             .and_then(|mut bytes| Will::read(&mut bytes))
         {
-            if WILL_GROWTH_BYTES + will.content.headers.len() + will.content.payload.len()
-                > self.user.member.rules.payload_max
-            {
+            if !self.has_room_for(&will) {
                 return Err(self.fail(TOO_LARGE, context));
             }
             let mut headers = will.content.headers.to_vec();
