@@ -27,6 +27,7 @@ fn accounts(more: &str, worker: &str) -> String {
             {{ user: worker, password: p, permissions {{ streams {{ {worker} }} }} }}
             {{ user: other, password: p, permissions {{ streams {{ ORDERS: consume }} }} }}
             {{ user: ann, password: p }}
+            {{ user: boss, password: p, permissions {{ publish: ">", streams {{ ORDERS: manage }} }} }}
           ]
         }} }}
         "#
@@ -75,12 +76,20 @@ fn refused_publish(client: &mut ApiClient, subject: &str, headers: &[&str]) -> M
     client.send(subject, &format!("_INBOX.{port}.refused"), headers, b"x");
     // With `default_js_domain`, the line has the subject with that domain.
     let line = client.raw.line().expect("an error");
-    let line = String::from_utf8_lossy(&line).replace("$JS.hub.API.", "");
+    let line = String::from_utf8_lossy(&line).replace("$JS.hub.API.$KV", "$KV");
+    let line = line.replace("$JS.hub.", "$JS.");
     assert_eq!(
         line.trim_end(),
         format!("-ERR 'Permissions Violation for Publish to {subject:?}'")
     );
     client.next()
+}
+
+#[track_caller]
+fn assert_pull_is_refused(client: &mut ApiClient) {
+    let answer = refused_publish(client, "$JS.API.CONSUMER.MSG.NEXT.ORDERS.own", &[]);
+    assert_eq!(answer.status(), Some(400));
+    assert!(answer.headers().contains("permissions violation"));
 }
 
 /// What the users do on `node`, wherever the streams are.
@@ -103,10 +112,17 @@ fn work_and_doors(node: &Node, admin: &mut ApiClient) {
         Some(503)
     );
     assert_eq!(admin.consumer("ORDERS", "own")["num_ack_pending"], 1);
-    other.pull("ORDERS", "own", "1");
-    assert_eq!(other.next().status(), Some(403));
+    assert_pull_is_refused(&mut other);
     assert_refused(&other.api("CONSUMER.DELETE.ORDERS.own", ""));
     assert_refused(&other.try_consumer("ORDERS", "own", r#""ack_policy":"explicit""#));
+    let mut boss = node.client_of("boss");
+    let updated = boss.add_consumer(
+        "ORDERS",
+        "own",
+        r#""ack_policy":"explicit","max_deliver":9"#,
+    );
+    assert_eq!(updated["config"]["metadata"]["trunkline.owner"], "worker");
+    assert_refused(&refused_publish(&mut boss, "$SYS.REQ.ACCOUNT.PING.CONNZ", &[]).json());
     for request in [
         "STREAM.INFO.PAY",
         "STREAM.MSG.GET.ORDERS",
@@ -221,8 +237,7 @@ fn a_reload_stops_what_is_under_way() {
         [worker.next().subject, worker.next().subject],
         ["orders.open"; 2]
     );
-    worker.pull("ORDERS", "own", "1");
-    assert_eq!(worker.next().status(), Some(403));
+    assert_pull_is_refused(&mut worker);
 }
 
 #[test]

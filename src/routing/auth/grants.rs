@@ -17,7 +17,7 @@ const OF_REPLIES: [&[u8]; 4] = [b"_R_", b"_GR_", b"$GR", b"$GNR"];
 /// Begins the first token of every inbox.
 pub const INBOX: &[u8] = b"_INBOX";
 /// Tools ask this before all else.
-pub(super) const USER_INFO: &[u8] = b"$SYS.REQ.USER.INFO";
+pub const USER_INFO: &[u8] = b"$SYS.REQ.USER.INFO";
 
 /// The messages of a stream for which a user has a right.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,6 +40,7 @@ impl Scope {
             };
             scope.patterns.extend(grant.only.iter().map(subject));
         }
+        scope.patterns.dedup();
         scope
     }
 

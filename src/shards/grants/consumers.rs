@@ -127,17 +127,23 @@ impl<'a> Judge<'a> {
         if takes_work && !is_within(&[Consume, Manage]) && self.is_work_queue(stream)? {
             return Err(self.lacks(&[Consume], stream));
         }
-        let manages_all = self.scope(stream, &[Manage]).is_whole;
         let mut is_own =
             !manages || !config.is_durable() && !config.metadata.contains_key(OWNER_KEY);
-        if !manages_all && !name.is_empty() {
+        if !name.is_empty() {
             match self.consumer(stream, &name)? {
                 None if request.action == Action::Update => {
                     return Err(Stop::Refuse(CONSUMER_DOES_NOT_EXIST));
                 }
+                None if self.scope(stream, &[Manage]).is_whole => {}
                 // Another user may be faster.
                 None => request.action = Action::Create,
-                Some(old) if manages && covers(self.grants, stream, &[Manage], old) => {}
+                Some(old) if manages && covers(self.grants, stream, &[Manage], old) => {
+                    if let Some(owner) = &old.owner {
+                        let entry = config.metadata.entry(OWNER_KEY.to_owned());
+                        entry.or_insert_with(|| owner.clone());
+                        is_own = false;
+                    }
+                }
                 Some(old) => {
                     self.check_open(stream, &name, old)?;
                     if old.owner.is_none() {

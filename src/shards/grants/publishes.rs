@@ -6,7 +6,7 @@ use trunkline_base::subject::{INBOX_PREFIX, covers, intersection, is_publishable
 use trunkline_configuration::model::{AssetKind, Right};
 use trunkline_protocols::protocol::headers;
 use trunkline_routing::auth::grants::{
-    INBOX, is_of_jetstream, is_ordinary, is_whole, stream_of_put, written_pattern,
+    INBOX, USER_INFO, is_of_jetstream, is_ordinary, is_whole, stream_of_put, written_pattern,
 };
 use trunkline_routing::auth::{Finding, StreamFacts, Topic};
 
@@ -45,6 +45,11 @@ impl Judge<'_> {
                 "the subject leads to the JetStream of another account",
             ));
         }
+        if self.shows_inboxes(subject) {
+            return Err(refuse(
+                "with grants, a request to $SYS needs an entry of publish.allow that begins with $SYS",
+            ));
+        }
         if self.permissions.may_publish(subject) {
             let entries = self.permissions.written().publish.allow.iter().flatten();
             let has_it = |entry: &&String| {
@@ -70,6 +75,14 @@ impl Judge<'_> {
                 String::from_utf8_lossy(subject)
             ))),
         }
+    }
+
+    /// The lists of an account's connections have their inboxes, so no wildcard opens `$SYS`.
+    fn shows_inboxes(&self, subject: &[u8]) -> bool {
+        let names_it =
+            |entry: &String| entry.starts_with("$SYS.") && covers(entry.as_bytes(), subject);
+        let mut entries = self.permissions.written().publish.allow.iter().flatten();
+        subject.starts_with(b"$SYS.") && subject != USER_INFO && !entries.any(names_it)
     }
 
     /// The stream that stores a subject, with its pattern, if the user may write to all of it.
@@ -112,8 +125,11 @@ impl Judge<'_> {
     pub(super) fn check_destination(&self, what: &str, subject: &[u8]) -> Judged<()> {
         let is_own_inbox =
             subject.starts_with(INBOX) && self.permissions.may_subscribe(subject, b"");
-        let is_listed =
-            || self.permissions.may_publish(subject) && !self.is_imported_jetstream(subject);
+        let is_listed = || {
+            self.permissions.may_publish(subject)
+                && !self.is_imported_jetstream(subject)
+                && !self.shows_inboxes(subject)
+        };
         match is_own_inbox || is_listed() {
             true => Ok(()),
             false => Err(refuse(format_args!(

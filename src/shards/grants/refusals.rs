@@ -2,7 +2,7 @@
 
 use super::without_domain;
 use serde_json::json;
-use trunkline_jetstream::api::Call;
+use trunkline_jetstream::api::{Call, Kind};
 use trunkline_jetstream::errors::ApiError;
 use trunkline_jetstream::json;
 use trunkline_jetstream::stream::{NO_RESPONDERS, refusal};
@@ -27,6 +27,11 @@ impl Refusal {
             .replace(|it: char| !it.is_ascii() || it.is_control(), "?");
         let mut answer = Refusal::default();
         match Call::of(subject) {
+            // Client libraries end a pull for this status only, and not all of them show its text.
+            Some(call) if call.kind == Kind::ConsumerNext && is_forbidden => {
+                answer.headers = format!("NATS/1.0 400 Bad Request - {text}\r\n\r\n").into_bytes();
+                answer.needs_error_line = true;
+            }
             Some(call) if call.is_of_asset() && is_forbidden => {
                 answer.headers = format!("NATS/1.0 403 {text}\r\n\r\n").into_bytes();
             }

@@ -13,7 +13,7 @@ use trunkline_routing::auth::{Finding, Topic};
 /// A request needs one of these rights on its stream, and perhaps more. Without any, it names no
 /// stream.
 pub(super) fn rights_for(call: &Call<'_>) -> &'static [Right] {
-    // To replace an object, a client reads its description and purges its chunks.
+    // To replace or rename an object, a client reads its description and purges the old parts.
     let has_objects = AssetKind::of(call.stream).0 == AssetKind::ObjectStore;
     match call.kind {
         Kind::AccountInfo | Kind::StreamNames | Kind::StreamList => &[],

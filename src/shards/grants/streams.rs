@@ -41,17 +41,18 @@ impl<'a> Judge<'a> {
 
     /// What gets may ask for. A writer of objects reads their descriptions.
     fn readable(&self, stream: &str) -> Scope {
-        self.with_objects(stream, Read, "M")
+        self.with_objects(stream, Read, &["M"])
     }
 
-    /// The scope of a right. In an object store, a writer has it too for one `part` of the
+    /// The scope of a right. In an object store, a writer has it too for these `parts` of the
     /// subjects.
-    fn with_objects(&self, stream: &str, right: Right, part: &str) -> Scope {
+    fn with_objects(&self, stream: &str, right: Right, parts: &[&str]) -> Scope {
         let mut scope = self.scope(stream, &[right]);
         if let (AssetKind::ObjectStore, name) = AssetKind::of(stream)
             && self.scope(stream, &[Write]).is_whole
         {
-            scope.patterns.push(format!("$O.{name}.{part}.>"));
+            let patterns = parts.iter().map(|part| format!("$O.{name}.{part}.>"));
+            scope.patterns.extend(patterns);
         }
         scope
     }
@@ -97,7 +98,7 @@ impl<'a> Judge<'a> {
     pub(super) fn purge(&self, stream: &str, body: &[u8]) -> Judged {
         let filter = options::<PurgeRequest>(body)?.filter;
         if !self
-            .with_objects(stream, Manage, "C")
+            .with_objects(stream, Manage, &["C", "M"])
             .covers_all([&*filter])
         {
             self.check_manages_all(stream)?;
