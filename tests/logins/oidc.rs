@@ -267,3 +267,68 @@ fn keys_follow_a_rotation_and_outlast_their_provider() {
     provider.serve(None);
     assert_eq!([answer(&first), answer(&second)], [REFUSED, ACCEPTED]);
 }
+
+#[test]
+fn tokens_are_read_as_providers_and_files_give_them() {
+    let key = Key::new("1");
+    let Provider { issuer, .. } = Provider::start(Some(key.set()));
+    let rule = r#"{ claims { scope: "nats:read" }, account: A }"#;
+    let node = Node::start(Trunkline(2), "one", &config(&issuer, "", rule));
+    let with = |scope: &str| key.token(&issuer, &json!({"groups": [], "scope": scope}));
+    let valid = with("openid nats:read");
+    for token in [format!("{valid}\r\n"), format!("Bearer {valid}"), valid] {
+        assert_eq!(knock(&node, &token).1, ACCEPTED);
+    }
+    assert_eq!(knock(&node, &with("nats:reader")).1, REFUSED);
+}
+
+#[test]
+fn the_log_says_why_a_token_is_refused_and_does_not_show_it() {
+    let key = Key::new("1");
+    let Provider { issuer, .. } = Provider::start(Some(key.set()));
+    let traced = config(&issuer, "", "") + "trace: true";
+    let node = Node::start(Trunkline(2), "one", &traced);
+    knock(&node, &key.token(&format!("{issuer}/"), &Value::Null));
+    node.await_log(&format!(
+        "its issuer \"{issuer}/\" is not in the configuration"
+    ));
+
+    let token = key.token(&issuer, &Value::Null);
+    let mut client = node.server().connect();
+    let connect = format!("CONNECT {}\r\n", json!({"user": token}));
+    client.line().expect("INFO");
+    client.send(connect.as_bytes()).expect("the server reads");
+    client.expect_line(REFUSED);
+    node.await_log("it is in the user name");
+    let closed = node.page("/connz?auth=1&state=closed").to_string();
+    assert!(!closed.contains(&token) && !node.server().log().contains(&token));
+}
+
+#[test]
+fn a_reload_reads_the_keys_and_keeps_the_names_apart() {
+    let (keys, folder) = (
+        ["1", "2"].map(Key::new),
+        Folder::create().expect("a folder"),
+    );
+    let path = folder.path().join("keys.json");
+    std::fs::write(&path, keys[0].set().to_string()).expect("a file");
+    let from_file = config("https://a", &format!("keys_file: {path:?}"), "");
+    let mut node = Node::start(Trunkline(2), "one", &from_file);
+    let [old, new] = keys
+        .each_ref()
+        .map(|key| key.token("https://a", &Value::Null));
+    assert_eq!(knock(&node, &old).1, ACCEPTED);
+
+    std::fs::write(&path, keys[1].set().to_string()).expect("a file");
+    node.reload(&from_file);
+    let (mut client, answer) = knock(&node, &new);
+    assert_eq!([answer, knock(&node, &old).1], [ACCEPTED, REFUSED]);
+
+    let away = Provider::start(None);
+    let from_url = config("https://a", &format!("keys_url: {:?}", away.issuer), "");
+    node.reload(&from_url);
+    client.publish_and_sync(SUBJECT, b"");
+
+    node.reload(&from_url.replace("users: [", "users: [{ user: ann, password: p }, "));
+    assert!(client.line().is_err());
+}

@@ -28,6 +28,6 @@ pub use jetstream_limits::{JetstreamLimits, Tiers};
 pub use oidc::{OIDC_ALGORITHMS, OidcIssuer, OidcKeys, OidcProvider, OidcRule, is_safe_for_keys};
 pub use permissions::{AllowResponses, Permissions, Places, SubjectRules};
 pub use placeholders::as_token;
-pub use secret::Secret;
+pub use secret::{Secret, looks_like_jwt};
 pub use trust::{Deletion, Resolver, ResolverTls, Sentinel, TokenDirectory, Trust, TrustedAccount};
 pub use user::{Auth, ConnectionType, Credentials, PeerRule, User};

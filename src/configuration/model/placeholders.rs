@@ -66,7 +66,7 @@ impl Permissions {
                 ("name" | "name()", _) => Ok(name.to_owned()),
                 (_, Some(path)) => claim(path),
                 _ => Err(format!(
-                    "{{{{{placeholder}}}}} is unknown; write {{{{name}}}}"
+                    "{{{{{placeholder}}}}} is unknown; write {{{{name}}}}, or for OIDC {{{{claim(NAME)}}}}"
                 )),
             }
         };

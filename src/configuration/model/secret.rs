@@ -43,6 +43,11 @@ impl Secret {
     }
 }
 
+/// Whether a text has the form of a JSON Web Token, which is a secret in whatever field it comes.
+pub fn looks_like_jwt(text: &[u8]) -> bool {
+    text.starts_with(b"eyJ") && text.split(|byte| *byte == b'.').count() == 3
+}
+
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("[REDACTED]")

@@ -7,7 +7,7 @@ use super::certificate::CertificateFacts;
 use super::distinguished_name::DistinguishedName;
 use super::identity::{Identity, Name};
 use super::nonce::{Nonce, NonceKey};
-use super::oidc::{OidcRules, Presented, TokenCheck};
+use super::oidc::{OidcRules, Presented, TokenCheck, why_not_found};
 use super::password::{Compared, Password, PasswordCheck};
 use super::permissions::Permissions;
 use super::signature::{verify_proxy, verify_user};
@@ -270,6 +270,10 @@ impl Directory {
         match self.examine_here(claim, is_proxied) {
             Verdict::Granted(identity) => Verdict::Granted(self.guard(identity)),
             Verdict::Check(check, identity) => Verdict::Check(check, self.guard(identity)),
+            Verdict::Refused(refusal) => {
+                let of_token = self.oidc.as_ref().and_then(|_| why_not_found(connect));
+                Verdict::Refused(of_token.unwrap_or(refusal))
+            }
             other => other,
         }
     }
@@ -321,12 +325,32 @@ impl Directory {
         }
     }
 
-    /// The identity that a user has when it has logged in. `user` is a name or an nkey; in operator
-    /// mode, a token. This checks no credentials: it is for explanations.
+    /// The identity that a user has when it has logged in. `user` is a name or an nkey; with OIDC
+    /// and in operator mode, a token. This checks no credentials: it is for explanations.
     ///
     /// # Errors
     /// If there is no such user, or a service decides about it.
     pub fn identity_of(&self, user: &str, now: Duration) -> Result<Identity, Refusal> {
+        let connect = ConnectOptions {
+            token: Secret::new(user),
+            ..ConnectOptions::default()
+        };
+        if let Some(oidc) = &self.oidc {
+            let claim = Claim {
+                connect: &connect,
+                nonce: None,
+                connection_type: ConnectionType::Standard,
+                certificate: None,
+                peer: None,
+                address: None,
+                now,
+            };
+            if let Some(token) = oidc.find(&connect) {
+                return self.identity_by(&token, &claim);
+            } else if let Some(refusal) = why_not_found(&connect) {
+                return Err(refusal);
+            }
+        }
         let identity = match &self.rules {
             LoginRules::Tokens(rules) => {
                 let user = Token::user(user).map_err(|error| Refusal::Token(error.to_string()))?;

@@ -12,7 +12,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::ids::AccountId;
-use trunkline_configuration::model::{Access, OidcIssuer, OidcProvider, OidcRule, Secret};
+use trunkline_configuration::model::{
+    Access, OidcIssuer, OidcProvider, OidcRule, Secret, looks_like_jwt,
+};
 use trunkline_protocols::protocol::connect::ConnectOptions;
 
 /// The most bytes of a token. Those with many groups have about ten kilobytes.
@@ -36,7 +38,7 @@ pub(super) struct OidcRules {
 /// A token that names a configured issuer.
 pub(super) struct Presented<'a> {
     issuer: &'a OidcIssuer,
-    token: &'a Secret,
+    token: &'a [u8],
     claims: Value,
 }
 
@@ -56,9 +58,8 @@ impl OidcRules {
 
     /// The token of a client. `None` if it has none of these issuers.
     pub(super) fn find<'a>(&'a self, connect: &'a ConnectOptions) -> Option<Presented<'a>> {
-        let mut fields = [&connect.token, &connect.password, &connect.jwt].into_iter();
-        fields.find_map(|token| {
-            let claims = read_claims(token.expose_bytes())?;
+        tokens_in(connect).find_map(|token| {
+            let claims = read_claims(token)?;
             let mut issuers = self.issuers.iter();
             let issuer = issuers.find(|it| claims["iss"] == it.provider.issuer.as_str())?;
             Some(Presented {
@@ -127,9 +128,37 @@ impl Presented<'_> {
     pub(super) fn check(&self) -> TokenCheck {
         TokenCheck {
             provider: Arc::clone(&self.issuer.provider),
-            token: self.token.clone(),
+            token: Secret::of_bytes(self.token.to_vec()),
         }
     }
+}
+
+/// The fields that may have a token. One from a file ends with a line feed, and one from a header
+/// begins with its scheme.
+fn tokens_in(connect: &ConnectOptions) -> impl Iterator<Item = &[u8]> {
+    let fields = [&connect.token, &connect.password, &connect.jwt].into_iter();
+    fields.map(|field| {
+        let text = field.expose_bytes().trim_ascii();
+        text.strip_prefix(b"Bearer ").unwrap_or(text)
+    })
+}
+
+/// Why the token of a client is none of a configured issuer. `None` if it has no token.
+pub(super) fn why_not_found(connect: &ConnectOptions) -> Option<Refusal> {
+    let why = match tokens_in(connect).find(|it| looks_like_jwt(it)) {
+        Some(token) => match read_claims(token) {
+            Some(claims) => {
+                let issuer = claims["iss"].to_string();
+                format!("its issuer {issuer:.200} is not in the configuration")
+            }
+            None => format!("it is malformed, or longer than {OIDC_TOKEN_BYTES_MAX} bytes"),
+        },
+        None if looks_like_jwt(connect.user.as_bytes()) => {
+            "it is in the user name; send it as the token or the password".to_owned()
+        }
+        None => return None,
+    };
+    Some(Refusal::Forbidden(format!("OIDC token refused: {why}")))
 }
 
 /// The claims of a JSON Web Token, without any check.
@@ -158,7 +187,7 @@ fn text_of(value: &Value) -> Option<String> {
     }
 }
 
-/// A claim that is a list fits if one of its elements does.
+/// A claim that is a list fits if one of its elements does. OAuth writes its scopes as one text.
 fn fits(rule: &OidcRule, claims: &Value) -> bool {
     rule.claims.iter().all(|(path, wanted)| {
         let values: &[Value] = match at(claims, path) {
@@ -166,9 +195,12 @@ fn fits(rule: &OidcRule, claims: &Value) -> bool {
             Some(value) => std::slice::from_ref(value),
             None => &[],
         };
-        values
-            .iter()
-            .filter_map(text_of)
-            .any(|text| wanted.contains(&text))
+        let is_scope = matches!(&**path, "scope" | "scp");
+        let has_word = |text: &str| {
+            text.split(' ')
+                .any(|word| wanted.iter().any(|it| it == word))
+        };
+        let mut texts = values.iter().filter_map(text_of);
+        texts.any(|text| wanted.contains(&text) || is_scope && has_word(&text))
     })
 }

@@ -53,6 +53,10 @@ impl Directory {
         {
             return now.accounts_changed_since(before);
         }
+        // A new user may have the name of a token.
+        if before.oidc.is_some() {
+            return None;
+        }
         let (
             LoginRules::Users { .. },
             LoginRules::Users {

@@ -24,7 +24,7 @@ pub fn run(identity: &Identity, words: &[String]) -> u8 {
     let option = |name: &'static str, value: &'static str, help: &'static str| {
         Arg::new(name).long(name).value_name(value).help(help)
     };
-    let user = "Name or nkey; in operator mode, a token or a .creds file";
+    let user = "Name, nkey or OIDC token; in operator mode, a token or a .creds file";
     let command = Command::new(format!("{} explain", identity.program))
         .about("Says why a user may publish or subscribe, or may not")
         .no_binary_name(true)

@@ -2,7 +2,8 @@
 //!
 //! Invariants
 //! - Known keys stay in use until a fetch brings others.
-//! - One task fetches for each issuer, with a pause in between, whatever tokens come.
+//! - One task fetches for each issuer, with a pause in between, whatever tokens come. Only a
+//!   reload shortens the pause.
 
 use super::key_set::{Invalid, KeySet};
 use crate::net::https;
@@ -14,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::model::{OidcKeys, OidcProvider, ResolverTls, is_safe_for_keys};
 use trunkline_os::logger::Logger;
@@ -39,6 +40,8 @@ pub(super) struct Providers {
 struct Watched {
     state: watch::Receiver<State>,
     wanted: Rc<Notify>,
+    /// Ends a pause.
+    reloaded: Rc<Notify>,
     task: JoinHandle<()>,
 }
 
@@ -67,19 +70,22 @@ impl Providers {
     /// These are the issuers from now on. The keys of new ones are fetched before a client comes.
     pub(super) fn set(&self, providers: &[Arc<OidcProvider>]) {
         for provider in providers {
-            self.watch(provider).1.notify_one();
+            self.watch(provider);
         }
-        self.all
-            .borrow_mut()
-            .retain(|known, _| providers.contains(known));
+        let mut all = self.all.borrow_mut();
+        all.retain(|known, _| providers.contains(known));
+        for watched in all.values() {
+            watched.reloaded.notify_waiters();
+            watched.wanted.notify_one();
+        }
     }
 
     fn watch(&self, provider: &Arc<OidcProvider>) -> (watch::Receiver<State>, Rc<Notify>) {
         let mut all = self.all.borrow_mut();
-        // A reload that changes only the audience or the algorithms needs no answer of the issuer.
-        let has_same_keys =
-            |it: &OidcProvider| it.issuer == provider.issuer && it.keys == provider.keys;
-        let earlier = all.iter().find(|(known, _)| has_same_keys(known));
+        // A reload that changes the settings of an issuer needs no answer from it.
+        let earlier = all
+            .iter()
+            .find(|(known, _)| known.issuer == provider.issuer);
         let known = State {
             keys: earlier
                 .map(|(_, it)| Rc::clone(&it.state.borrow().keys))
@@ -88,15 +94,17 @@ impl Providers {
         };
         let watched = all.entry(Arc::clone(provider)).or_insert_with(|| {
             let ((sender, state), wanted) = (watch::channel(known), Rc::new(Notify::new()));
+            let reloaded = Rc::new(Notify::new());
             let fetching = keep_fetching(
                 Arc::clone(provider),
                 sender,
-                Rc::clone(&wanted),
+                [&wanted, &reloaded].map(Rc::clone),
                 self.logger.clone(),
             );
             Watched {
                 state,
                 wanted,
+                reloaded,
                 task: spawn_local(fetching),
             }
         });
@@ -133,7 +141,7 @@ impl Providers {
 async fn keep_fetching(
     provider: Arc<OidcProvider>,
     state: watch::Sender<State>,
-    wanted: Rc<Notify>,
+    [wanted, reloaded]: [Rc<Notify>; 2],
     logger: Logger,
 ) {
     loop {
@@ -165,7 +173,7 @@ async fn keep_fetching(
             }
             state.is_pausing = true;
         });
-        sleep(PAUSE).await;
+        let _ = timeout(PAUSE, reloaded.notified()).await;
         // Logins wait for a change only while a fetch is due, so this one is none for them.
         state.send_if_modified(|state| {
             state.is_pausing = false;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::log::Party;
 use trunkline_base::peer_address::PeerAddress;
+use trunkline_configuration::model::looks_like_jwt;
 use trunkline_protocols::protocol::connect::ConnectOptions;
 use trunkline_protocols::protocol::reply::quoted;
 use trunkline_protocols::wire::tls::Secured;
@@ -33,11 +34,12 @@ impl Profile {
         }
     }
 
-    /// The `user` of its `CONNECT`. A leaf node sends its token there too.
+    /// The `user` of its `CONNECT`. A leaf node sends its token there too, and so do some clients.
     fn said_user(&self) -> &str {
-        match &*self.options.user == self.options.token.expose() {
+        let user = &*self.options.user;
+        match user == self.options.token.expose() || looks_like_jwt(user.as_bytes()) {
             true => "",
-            false => &self.options.user,
+            false => user,
         }
     }
 

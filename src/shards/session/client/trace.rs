@@ -8,6 +8,7 @@ use crate::session::endpoint::Endpoint;
 use crate::session::role::Context;
 use crate::session::settings::Settings;
 use serde::de::IgnoredAny;
+use trunkline_configuration::model::looks_like_jwt;
 use trunkline_protocols::protocol::dialect::client;
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::op::Op;
@@ -144,7 +145,8 @@ fn redacted(json: &[u8]) -> String {
         let value = &rest[start..start + len];
         shown.push_str(&rest[..start]);
         // A map or a list may hold anything, whatever its name.
-        let is_plain = !value.starts_with(['{', '[']);
+        let is_plain =
+            !value.starts_with(['{', '[']) && !looks_like_jwt(value.trim_matches('"').as_bytes());
         shown.push_str(match is_plain && is_shown(&name) {
             true => value,
             false => "\"[REDACTED]\"",
