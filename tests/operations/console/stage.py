@@ -3,7 +3,9 @@
 import asyncio
 import contextlib
 import json
+import os
 import pathlib
+import re
 import socket
 import subprocess
 import sys
@@ -15,6 +17,8 @@ from playwright.async_api import expect
 
 BROKER, BROWSER, FOLDER = sys.argv[1:4]
 AXE = (pathlib.Path(axe_playwright_python.__file__).parent / "axe.min.js").read_text()
+# A folder such as src/server/console/web, whose scripts and styles replace those in the broker.
+FILES = os.environ.get("CONSOLE_FILES")
 # Builds and other tests may run beside this.
 PATIENCE_MS = 60_000
 expect.set_options(timeout=PATIENCE_MS)
@@ -72,6 +76,8 @@ class Stage(contextlib.AsyncExitStack):
         width, height = SCREENS[screen]
         context = await self.browser.new_context(viewport={"width": width, "height": height}, color_scheme=scheme)
         self.push_async_callback(context.close)
+        if FILES:
+            await context.route(re.compile(r"/dashboard/.*\.(js|css)$"), serve_file)
         page = await context.new_page()
         page.set_default_timeout(PATIENCE_MS)
         page.on("pageerror", lambda error: self.faults.append(f"error: {error}"))
@@ -92,6 +98,11 @@ class Stage(contextlib.AsyncExitStack):
         await page.evaluate(AXE)
         for found in (await page.evaluate("axe.run(document, {resultTypes: ['violations']})"))["violations"]:
             self.faults.append(f"{name}: {found['help']}: {[node['html'][:120] for node in found['nodes'][:2]]}")
+
+
+async def serve_file(route):
+    path = pathlib.Path(FILES, route.request.url.rpartition("/dashboard/")[2])
+    await (route.fulfill(path=path) if path.exists() else route.continue_())
 
 
 async def api(client, call, body=None):
