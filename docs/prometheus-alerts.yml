@@ -1,6 +1,11 @@
 # Alert rules for Prometheus: name this file in `rule_files`. The server decides what a trouble is,
 # and gives it a `level` of warning or critical.
 # docs/operating/console.md says what to do about each `kind`.
+#
+# Prometheus begins the time in `for` anew when a label changes. So these rules leave out the labels
+# that can change while a trouble lasts: its level, the server that leads a stream, and the way in
+# which a consumer is stuck. Such a trouble raises a warning, and while it stays critical, a critical
+# alert of the same name too. `scripts/lint/check-alerts` tests the rules.
 groups:
   - name: trunkline
     rules:
@@ -21,17 +26,42 @@ groups:
         annotations:
           summary: "{{ or $labels.about $labels.stream_name }} is left out of its cluster"
       - alert: TrunklineNearALimit
-        expr: trunkline_trouble{kind=~"stream_full|store_full|account_full|max_connections"}
+        expr: >
+          max without (level, instance, server_name) (trunkline_trouble{kind=~"stream_full|account_full"})
+          or max without (level) (trunkline_trouble{kind=~"store_full|max_connections"})
         for: 2m
+        labels: {level: warning}
         annotations:
           summary: "{{ or $labels.about $labels.stream_name }} is at or near its limit"
-      - alert: TrunklineConsumerStuck
-        expr: trunkline_trouble{kind=~"no_client|max_ack_pending|redelivering|dead_letters"}
-        for: 5m
+      - alert: TrunklineNearALimit
+        expr: >
+          max without (level, instance, server_name) (trunkline_trouble{kind=~"stream_full|account_full", level="critical"})
+          or max without (level) (trunkline_trouble{kind=~"store_full|max_connections", level="critical"})
+        for: 2m
+        labels: {level: critical}
         annotations:
-          summary: "Consumer {{ $labels.consumer_name }} of {{ $labels.stream_name }}: {{ $labels.kind }}"
+          summary: "{{ or $labels.about $labels.stream_name }} is at its limit"
+      # A server needs some seconds to see a new kind of stall, so a short gap does not count.
+      - alert: TrunklineConsumerStuck
+        expr: >
+          max without (level, kind, instance, server_name) (max_over_time(
+          trunkline_trouble{kind=~"no_client|max_ack_pending|redelivering|dead_letters"}[30s]))
+        for: 5m
+        labels: {level: warning}
+        annotations:
+          summary: "Consumer {{ $labels.consumer_name }} of {{ $labels.stream_name }} is stuck"
+      - alert: TrunklineConsumerStuck
+        expr: >
+          max without (level, kind, instance, server_name) (max_over_time(
+          trunkline_trouble{kind=~"no_client|max_ack_pending|redelivering|dead_letters", level="critical"}[30s]))
+        for: 5m
+        labels: {level: critical}
+        annotations:
+          summary: "Consumer {{ $labels.consumer_name }} of {{ $labels.stream_name }} is stuck"
       - alert: TrunklineLeftPaused
-        expr: trunkline_trouble{kind=~"paused|lame_duck"}
+        expr: >
+          max without (instance, server_name) (max_over_time(trunkline_trouble{kind=~"paused"}[2m]))
+          or trunkline_trouble{kind=~"lame_duck"}
         for: 1h
         annotations:
           summary: "{{ or $labels.about $labels.consumer_name }}: {{ $labels.kind }} for an hour"
@@ -41,7 +71,9 @@ groups:
         annotations:
           summary: "{{ or $labels.about $labels.stream_name }} has no leader"
       - alert: TrunklinePeerMissing
-        expr: trunkline_trouble{kind=~"server_missing|replica_missing|replica_behind|route_down|leaf_down|gateway_down|origin_down"}
+        expr: >
+          max without (instance, server_name) (trunkline_trouble{kind=~"replica_missing|origin_down"})
+          or trunkline_trouble{kind=~"server_missing|replica_behind|route_down|leaf_down|gateway_down"}
         for: 5m
         annotations:
           summary: "{{ or $labels.about $labels.stream_name }}: {{ $labels.kind }}"

@@ -1,0 +1,89 @@
+# Tests of the alert rules, for `promtool test rules`. scripts/lint/check-alerts runs them.
+rule_files: [../../../docs/prometheus-alerts.yml]
+evaluation_interval: 30s
+tests:
+  - name: a queue goes between warning and critical every 90 s
+    interval: 30s
+    input_series:
+      - series: trunkline_trouble{kind="stream_full", level="warning", stream_name="Q", server_name="a"}
+        values: 1 1 1 stale _ _ 1 1 1 stale _ _ 1 1 1
+      - series: trunkline_trouble{kind="stream_full", level="critical", stream_name="Q", server_name="a"}
+        values: _ _ _ 1 1 1 stale _ _ 1 1 1 stale
+    alert_rule_test:
+      - {eval_time: 90s, alertname: TrunklineNearALimit}
+      - &near
+        eval_time: 2m
+        alertname: TrunklineNearALimit
+        exp_alerts:
+          - &warning
+            exp_labels: {kind: stream_full, level: warning, stream_name: Q}
+            exp_annotations: {summary: Q is at or near its limit}
+      - {<<: *near, eval_time: 7m}
+
+  - name: a queue stays full while its leader changes
+    interval: 30s
+    input_series:
+      - series: trunkline_trouble{kind="stream_full", level="critical", stream_name="Q", server_name="a", instance="a"}
+        values: 1 1 1 stale
+      - series: trunkline_trouble{kind="stream_full", level="critical", stream_name="Q", server_name="b", instance="b"}
+        values: _ _ _ 1 1 1 stale
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: TrunklineNearALimit
+        exp_alerts:
+          - *warning
+          - exp_labels: {kind: stream_full, level: critical, stream_name: Q}
+            exp_annotations: {summary: Q is at its limit}
+      - {eval_time: 3m, alertname: TrunklineNearALimit}
+
+  - name: a consumer is stuck in changing ways
+    interval: 30s
+    input_series:
+      - series: trunkline_trouble{kind="no_client", level="warning", stream_name="Q", consumer_name="c"}
+        values: 1 1 1 stale _ _ _ 1 1 1 stale
+      - series: trunkline_trouble{kind="redelivering", level="critical", stream_name="Q", consumer_name="c"}
+        values: _ _ _ _ 1 1 1 stale _ _ 1 1 1 stale
+    alert_rule_test:
+      - {eval_time: 4m, alertname: TrunklineConsumerStuck}
+      - eval_time: 5m
+        alertname: TrunklineConsumerStuck
+        exp_alerts:
+          - exp_labels: {level: warning, stream_name: Q, consumer_name: c}
+            exp_annotations: {summary: Consumer c of Q is stuck}
+      - {eval_time: 8m, alertname: TrunklineConsumerStuck}
+
+  - name: a consumer stays paused while its leader changes
+    interval: 1m
+    input_series:
+      - series: trunkline_trouble{kind="paused", level="warning", consumer_name="c", server_name="a"}
+        values: 1x30 stale
+      - series: trunkline_trouble{kind="paused", level="warning", consumer_name="c", server_name="b"}
+        values: _x32 1x40
+    alert_rule_test:
+      - {eval_time: 59m, alertname: TrunklineLeftPaused}
+      - eval_time: 1h
+        alertname: TrunklineLeftPaused
+        exp_alerts:
+          - exp_labels: {kind: paused, level: warning, consumer_name: c}
+            exp_annotations: {summary: "c: paused for an hour"}
+
+  - name: a restart raises no alert, and a server that stays away does
+    interval: 30s
+    input_series:
+      - series: trunkline_trouble{kind="server_missing", level="critical", about="Server c", server_name="a"}
+        values: 1 1 stale _ 1x20
+      - series: up{job="trunkline", instance="c"}
+        values: 0 0 1 1 0x20
+    alert_rule_test:
+      - {eval_time: 90s, alertname: TrunklineDown}
+      - eval_time: 3m
+        alertname: TrunklineDown
+        exp_alerts:
+          - exp_labels: {job: trunkline, instance: c, level: critical}
+            exp_annotations: {summary: c does not answer}
+      - {eval_time: 6m, alertname: TrunklinePeerMissing}
+      - eval_time: 7m
+        alertname: TrunklinePeerMissing
+        exp_alerts:
+          - exp_labels: {kind: server_missing, level: critical, about: Server c, server_name: a}
+            exp_annotations: {summary: "Server c: server_missing"}
