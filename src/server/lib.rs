@@ -11,10 +11,10 @@
 //! | [`net`] | tokio, HTTP and TLS files, for the threads beside the shards |
 //! | `conversation` | such a thread as a client of a shard |
 //! | [`lookup`] | what logins and grants need from elsewhere: tokens, keys, callouts, JetStream |
-//! | [`http`] | clients that speak HTTP: the HTTP gateway, and WebSocket over HTTP/2 |
+//! | [`http`] | clients that speak HTTP: the HTTP gateway, the console's port, HTTP/2 |
 //! | [`peering`] | the route port: dials and handshakes, until a link goes to its shard |
 //! | [`monitor`] | HTTP monitoring: pages, metrics and troubles from what the shards answer |
-//! | `console` | the web console on the monitoring port, with its JavaScript |
+//! | `console` | the pages of the web console, with its JavaScript |
 //! | [`system`] | the services of the system account, from what the monitor knows |
 //! | [`supervisor`] | start, signals, lame duck, stop |
 //! | [`commands`] | `top`, `health`, `doctor`, `store` and the other commands |

@@ -366,6 +366,7 @@ fn check(options: &Options) -> Result<(), Contradiction> {
     check_mqtt(options)?;
     check_callout(options)?;
     check_certificates_count(options)?;
+    check_console(options)?;
     check_default_user(options, options.no_auth_user.as_deref(), &["no_auth_user"])?;
     check_default_user(options, of_websocket.map(String::as_str), &["websocket"])
 }
@@ -454,6 +455,25 @@ fn check_certificates_count(options: &Options) -> Result<(), Contradiction> {
         keys: &["http_gateway"],
         text,
     })
+}
+
+/// The same for the console, whose login would otherwise need no proof at all. A user that a
+/// certificate names cannot log in without it on any listener.
+fn check_console(options: &Options) -> Result<(), Contradiction> {
+    let verifies = |tls: &Option<Tls>| tls.as_ref().is_some_and(|tls| tls.verify);
+    let needs_no_credentials = options.auth == Auth::None || options.no_auth_user.is_some();
+    match &options.console {
+        Some(console)
+            if needs_no_credentials && verifies(&options.tls) && !verifies(&console.tls) =>
+        {
+            let text = "clients log in by their certificates alone: console needs tls { verify: true } too";
+            Err(Contradiction {
+                keys: &["console"],
+                text: text.to_owned(),
+            })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// A mistyped name must not leave a user without its limit. Tokens and callouts bring names that

@@ -22,6 +22,7 @@
 //! | `cluster`, `gateway`, `leafnodes` | routes, gateways, and leaf nodes with their hubs |
 //! | `jetstream`, `mqtt`, `streaming` | JetStream, MQTT and NATS Streaming |
 //! | `tls`, `websocket` | TLS; WebSocket and HTTP for clients |
+//! | `console` | the console's own port |
 //! | `crossings` | exports and imports between accounts |
 //! | `flow` | rate limits, and the policies for slow consumers |
 //! | `memory` | the memory limit of the server, and its parts |
@@ -44,6 +45,7 @@
 
 pub mod cluster;
 pub mod command_line;
+pub mod console;
 pub mod crossings;
 pub mod duration;
 pub mod file;
@@ -84,6 +86,7 @@ pub use cluster::Cluster;
 pub use command_line::{
     Action, CommandLineError, SignalCommand, SignalRequest, parse_command_line,
 };
+pub use console::Console;
 pub use file::{Configured, FileRequest, StoreCipher, StoreKeys};
 pub use gateway::Gateway;
 pub use host_port::{HostPort, host_port, listening_host};

@@ -95,7 +95,7 @@ impl Options {
     }
 
     fn certified_ways(&self) -> CertifiedWays {
-        use ConnectionType::{Http, Leafnode, Mqtt, MqttWebsocket, Standard, Websocket};
+        use ConnectionType::{Console, Http, Leafnode, Mqtt, MqttWebsocket, Standard, Websocket};
         let maps = |kind: &ConnectionType| self.maps_certificates(*kind);
         let shares_users = self.leaf_port().is_some_and(|leaf| leaf.auth.is_none());
         let leaf = Some(Leafnode).filter(|_| shares_users);
@@ -103,6 +103,7 @@ impl Options {
             Some(Standard),
             Some(Websocket),
             Some(Http),
+            Some(Console),
             leaf,
             Some(Mqtt),
             Some(MqttWebsocket),
@@ -155,6 +156,11 @@ impl Options {
             .http_gateway
             .as_ref()
             .map(|_| (ConnectionType::Http, None, None));
+        // The logins of the `websocket` block are not for the console.
+        let console = self
+            .console
+            .as_ref()
+            .map(|_| (ConnectionType::Console, None, None));
         let mqtt = self.mqtt.iter().flat_map(|own| {
             let auth = own.auth.as_ref().filter(|_| self.trust().is_none());
             [ConnectionType::Mqtt, ConnectionType::MqttWebsocket]
@@ -168,6 +174,7 @@ impl Options {
         websocket
             .into_iter()
             .chain(gateway)
+            .chain(console)
             .chain(mqtt)
             .filter_map(move |(kind, auth, no_auth_user)| {
                 let maps_certificates = self.maps_certificates(kind);
@@ -195,6 +202,7 @@ impl Options {
             | ConnectionType::LeafnodeWebsocket
             | ConnectionType::MqttWebsocket => self.websocket.as_ref()?.tls.as_ref(),
             ConnectionType::Http => self.http_gateway.as_ref()?.tls.as_ref(),
+            ConnectionType::Console => self.console.as_ref()?.tls.as_ref(),
             _ => self.tls.as_ref(),
         }
     }
@@ -204,9 +212,9 @@ impl Options {
         Some(self.cluster.as_ref()?.name.as_deref().unwrap_or_default())
     }
 
-    /// Whether the server has a monitoring port.
+    /// Whether the server has a monitoring port, or a port for the console.
     pub fn is_monitored(&self) -> bool {
-        self.monitor_port.is_some() || self.monitor_https_port.is_some()
+        self.monitor_port.is_some() || self.monitor_https_port.is_some() || self.console.is_some()
     }
 
     /// `max_connections` as nats-server shows it: -1 if no client may connect.
@@ -282,6 +290,15 @@ impl Options {
             .is_some_and(|gateway| gateway.tls.is_none())
         {
             warnings.push("The HTTP gateway has no TLS: passwords travel unencrypted".to_owned());
+        }
+        if let Some(console) = self.console.as_ref().filter(|own| !own.is_local()) {
+            let exposed = match &console.tls {
+                None => Some("passwords travel unencrypted, and its lists need no login"),
+                Some(tls) => (!tls.verify).then_some("its lists need no login"),
+            };
+            warnings.extend(
+                exposed.map(|what| format!("The console listens on {}: {what}", console.host)),
+            );
         }
         warnings.extend(self.unverified_dials().map(|what| {
             format!("TLS certificate chain and hostname of solicited {what} will not be verified. DO NOT USE IN PRODUCTION!")

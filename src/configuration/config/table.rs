@@ -18,12 +18,15 @@ mod search;
 mod streaming;
 mod value;
 
-use self::blocks::{LIST, LIST_OR_MAP, MAP, SWITCH_TEXT_OR_MAP, TEXT, TEXT_OR_MAP, TEXTS};
+use self::blocks::{
+    ADDRESS_OR_MAP, LIST, LIST_OR_MAP, MAP, SWITCH_TEXT_OR_MAP, TEXT, TEXT_OR_MAP, TEXTS,
+};
 use self::declare::{options, row};
 use self::row::Reload::{Applied, Compared, Elsewhere, Refused};
 use self::row::{MILLISECOND, address, block, integer, request, size, span, switch, text};
 use self::value::{Shown, Store};
 use super::cluster::{Cluster, RouteUrl};
+use super::console::{self, Console};
 use super::flow::{ByName, RateLimits, SlowPolicy};
 use super::gateway::Gateway;
 use super::host_port::HostPort;
@@ -648,6 +651,19 @@ options! {
             help: "Where the pages of the monitoring port begin (default: /)",
             flags: &["http_base_path"], operand: "<path>", keys: &["http_base_path"],
             reload: Refused("HTTPBasePath"),
+        }
+        _ = text(|draft, text| {
+            let (host, port) = console::parse_address(text)?;
+            let of_file = draft.options.console.take().unwrap_or_default();
+            draft.options.console = port.map(|port| of_file.at(host, port));
+            Ok(())
+        }) {
+            help: "Port for the web console and its login, on 127.0.0.1\nunless a host is given; -1 for a free one (default: none)",
+            flags: &["console"], operand: "<[host:]port>",
+        }
+        console: Option<Console> = block(ADDRESS_OR_MAP) {
+            help: "The same as `--console`, or a block whose keys are below",
+            keys: &["console"], reload: Compared("Console", Effect::Refused, compare::console),
         }
         max_closed_clients: usize = integer(1..=CLOSED_MAX, Zero::Default) {
             help: "Closed connections that the monitoring port can show",

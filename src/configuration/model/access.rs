@@ -34,7 +34,7 @@ pub struct Access<'a> {
 /// For each kind of listener, its connection type if certificates decide there which user a client
 /// is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CertifiedWays(pub [Option<ConnectionType>; 6]);
+pub struct CertifiedWays(pub [Option<ConnectionType>; 7]);
 
 impl CertifiedWays {
     /// Whether a certificate is the only proof that this user has.

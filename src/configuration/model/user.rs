@@ -50,7 +50,7 @@ impl User {
 
     pub fn may_come_by(&self, connection_type: ConnectionType) -> bool {
         let types = self.connection_types.as_ref();
-        types.is_none_or(|types| types.contains(&connection_type))
+        types.is_none_or(|types| types.contains(&connection_type.as_named()))
     }
 }
 
@@ -109,9 +109,20 @@ pub enum ConnectionType {
     InProcess,
     /// Through the HTTP gateway. Only Trunkline has it.
     Http,
+    /// The login on the console's port. It has the server's users and TLS of its own, so the
+    /// `websocket` block does not apply. Otherwise it counts as [`ConnectionType::Websocket`].
+    Console,
 }
 
 impl ConnectionType {
+    /// The type as configurations, tokens and the monitor name it.
+    pub fn as_named(self) -> ConnectionType {
+        match self {
+            ConnectionType::Console => ConnectionType::Websocket,
+            other => other,
+        }
+    }
+
     pub fn is_leaf(self) -> bool {
         matches!(
             self,

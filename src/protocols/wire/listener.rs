@@ -8,8 +8,8 @@ use super::handshake::Greeting;
 use super::tls::Acceptor;
 use super::websocket;
 use std::sync::Arc;
-use trunkline_configuration::config::HttpGateway;
 use trunkline_configuration::config::tls::HandshakeFirst;
+use trunkline_configuration::config::{Console, HttpGateway};
 use trunkline_configuration::model::ConnectionType;
 
 /// A listener's position in the list of listeners, which stays the same while the server runs.
@@ -31,6 +31,8 @@ pub struct ListenerPolicy {
     pub websocket: Option<Arc<websocket::Policy>>,
     /// Connections bring requests for the HTTP gateway.
     pub gateway: Option<Arc<HttpGateway>>,
+    /// Connections bring requests for the console's pages, besides those for a WebSocket.
+    pub console: Option<Arc<Console>>,
     /// The connections are those of leaf nodes.
     pub is_for_leafs: bool,
     /// The connections speak MQTT.
@@ -69,12 +71,15 @@ impl ListenerPolicy {
 
     /// Whether the thread for HTTP accepts its connections, instead of shard 0.
     pub fn is_relayed(&self) -> bool {
-        self.gateway.is_some() || self.websocket.as_ref().is_some_and(|own| own.options.http2)
+        self.gateway.is_some()
+            || self.console.is_some()
+            || self.websocket.as_ref().is_some_and(|own| own.options.http2)
     }
 
     /// How its clients connect, for users who may not come in every way.
     pub fn connection_type(&self) -> ConnectionType {
         match self.websocket {
+            Some(_) if self.console.is_some() => ConnectionType::Console,
             Some(_) => ConnectionType::Websocket,
             None if self.gateway.is_some() => ConnectionType::Http,
             None if self.is_for_leafs => ConnectionType::Leafnode,

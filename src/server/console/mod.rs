@@ -1,8 +1,8 @@
-//! The web console: the pages below `/dashboard` on the monitoring port. *Control path*, on the
-//! monitor's thread.
+//! The web console: the pages below `/dashboard`, on its own port and on the monitoring port.
+//! *Control path*, on the monitor's thread.
 //!
-//! A request that needs a login goes from the browser to the WebSocket listener, and never through
-//! here.
+//! A request that needs a login goes from the browser over a WebSocket to a shard, and never
+//! through here.
 //!
 //! | file | what |
 //! |---|---|
@@ -60,4 +60,12 @@ const PAGES: &[Route] = &[
 /// All that the console adds to the monitoring port.
 pub(crate) fn routes() -> Vec<Route> {
     [PAGES, page::FILES].concat()
+}
+
+/// All pages of the console's own port. The first one hides its namesake of the monitoring port.
+pub(crate) fn own_port_routes() -> Vec<Route> {
+    let first: Route = ("/dashboard", |context, _| {
+        done(Ok(page::with_login(context)))
+    });
+    [&[first], PAGES, page::FILES].concat()
 }

@@ -29,6 +29,7 @@ pub(super) const FILES: &[Route] = files! {
     TEXT: "vendor/LICENSES.txt";
 };
 
+/// The page on the monitoring port. Its login needs the WebSocket listener.
 pub(super) fn page(context: &MonitorContext) -> Reply {
     let (options, info) = (&context.server_state.options, &context.server_state.info);
     let listener = options.websocket.as_ref().zip(info.websocket.as_ref());
@@ -40,11 +41,28 @@ pub(super) fn page(context: &MonitorContext) -> Reply {
             None => format!("{scheme}://:{port}"),
         }
     });
+    filled(context, &websocket, &context.index_path(), false)
+}
+
+/// The page on the console's own port. Its login goes to the address that the browser has opened.
+pub(super) fn with_login(context: &MonitorContext) -> Reply {
+    let state = &context.server_state;
+    let takes_guests = !state.info.auth_required || state.options.no_auth_user.is_some();
+    filled(context, &context.link("/dashboard/nats"), "", takes_guests)
+}
+
+/// `home` is the path of the monitoring pages, if the port has them. With `takes_guests`, the page
+/// logs in at once, without credentials.
+fn filled(context: &MonitorContext, websocket: &str, home: &str, takes_guests: bool) -> Reply {
+    let info = &context.server_state.info;
+    let own_port = context.server_state.console_url.as_deref();
     // A name is the last to be filled in: it may look like a placeholder.
     let page = include_str!("web/page.html")
-        .replace("{websocket}", &escaped(&websocket))
+        .replace("{guests}", &takes_guests.to_string())
+        .replace("{console}", &escaped(own_port.unwrap_or_default()))
+        .replace("{websocket}", &escaped(websocket))
         .replace("{base}", &escaped(&context.link("")))
-        .replace("{home}", &escaped(&context.index_path()))
+        .replace("{home}", &escaped(home))
         .replace("{icon}", ICON)
         .replace("{name}", &escaped(&heading(info)));
     Reply::page(HTML, page)

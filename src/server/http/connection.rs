@@ -3,7 +3,7 @@
 //! On the WebSocket port, this thread only peeks at the ClientHello. If the client does not ask for
 //! HTTP/2, a shard gets the untouched socket. So those clients pay nothing for each message.
 
-use super::{HttpClient, api, websocket};
+use super::{HttpClient, api, console, websocket};
 use crate::net::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
 use crate::net::tasks::OnThisThread;
 use futures_lite::future::or;
@@ -57,7 +57,8 @@ async fn try_serve(
     permit: &Rc<ConnectionPermit>,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    if client.policy.websocket.is_some() && !wants_http2(&stream).await? {
+    let is_websocket_port = client.policy.websocket.is_some() && client.policy.console.is_none();
+    if is_websocket_port && !wants_http2(&stream).await? {
         client.hand_over(stream.into_std()?.into(), None).await;
         return Ok(());
     }
@@ -119,7 +120,7 @@ async fn wants_http2(stream: &TcpStream) -> io::Result<bool> {
 }
 
 async fn talk(
-    stream: impl AsyncRead + AsyncWrite + Unpin + 'static,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     is_http2: bool,
     client: HttpClient,
     permit: &Rc<ConnectionPermit>,
@@ -128,7 +129,10 @@ async fn talk(
     let service = service_fn(move |request| {
         let (client, asking) = (Rc::clone(&client), own_permit.asks());
         async move {
-            Ok::<_, Infallible>(match &client.policy.websocket {
+            if let (Some(own), Some(login)) = (client.console(), &client.policy.websocket) {
+                return Ok(console::answer(request, &client, (&own, login), asking).await);
+            }
+            let response = match &client.policy.websocket {
                 Some(policy) => websocket::answer(request, &client, policy, asking).await,
                 None => {
                     let mut response = api::answer(request, &client).await;
@@ -138,7 +142,8 @@ async fn talk(
                     }
                     response
                 }
-            })
+            };
+            Ok::<_, Infallible>(response.map(|body| body.map_guard(|()| None)))
         }
     });
     if !is_http2 {
@@ -147,7 +152,8 @@ async fn talk(
             .header_read_timeout(IDLE_MAX)
             .max_buf_size(HEAD_BYTES_MAX)
             .max_headers(HEADERS_MAX)
-            .serve_connection(TokioIo::new(stream), service);
+            .serve_connection(TokioIo::new(stream), service)
+            .with_upgrades();
         return connection.await.map_err(io::Error::other);
     }
     let connection = http2::Builder::new(OnThisThread)

@@ -1,6 +1,7 @@
-//! Clients that speak HTTP: the HTTP gateway, and WebSocket over HTTP/2 (RFC 8441).
+//! Clients that speak HTTP: the HTTP gateway, the console's port, and WebSocket over HTTP/2
+//! (RFC 8441).
 //!
-//! hyper runs on a thread of its own, which exists only if one of the two is configured. It reaches
+//! hyper runs on a thread of its own, which exists only if one of these is configured. It reaches
 //! the shards through pairs of sockets. Behind each pair is an ordinary session, with the client's
 //! address and certificate (docs/decisions/0015).
 //!
@@ -13,7 +14,8 @@
 //! | file | what |
 //! |---|---|
 //! | `connection` | TLS, HTTP/1.1 and HTTP/2 on one connection, and their limits |
-//! | `websocket` | a stream of HTTP/2 as a WebSocket |
+//! | `websocket` | a stream of HTTP/2, or a connection to the console, as a WebSocket |
+//! | `console` | the requests of the console's port, and the checks of their host and origin |
 //! | `api` | the requests of the gateway, and CORS |
 //! | `events`, `buckets` | subscriptions as server-sent events; key-value buckets |
 //! | `keys`, `replay`, `reader` | the keys of a bucket; a stream as events; the consumer of both |
@@ -24,6 +26,7 @@
 mod api;
 mod buckets;
 mod connection;
+mod console;
 mod events;
 mod keys;
 mod logins;
@@ -35,6 +38,8 @@ mod response;
 mod session;
 mod websocket;
 
+use crate::monitor::RelayedPages;
+use crate::monitor::reply::Outgoing;
 use crate::net::connection_permits::ConnectionPermits;
 use crate::net::tasks;
 use crate::runtime::directive::{Accepted, Directive};
@@ -54,6 +59,7 @@ use tokio::task::spawn_local;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::{Level, Record};
 use trunkline_base::secrets::Secrets;
+use trunkline_configuration::config::Console;
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
 use trunkline_protocols::wire::handshake::Relayed;
@@ -75,6 +81,8 @@ pub struct Dependencies {
     pub secrets: RefCell<Secrets>,
     /// A bearer shows the token of a user, and not the server's `token`.
     pub has_operators: bool,
+    /// With a port for the console.
+    pub console_pages: Option<RelayedPages>,
 }
 
 /// The supervisor's end. Dropping it closes the listeners. Connections go on until their sessions
@@ -130,6 +138,7 @@ async fn accept(
     };
     let permits = ConnectionPermits::new(CONNECTIONS_MAX);
     let challenges = Rc::default();
+    let outgoing = Outgoing::default();
     loop {
         let Ok((stream, address)) = listener.accept().await.map_err(failed) else {
             tokio::time::sleep(BACK_OFF).await;
@@ -144,6 +153,7 @@ async fn accept(
             address,
             secured: None,
             pool: Pool::default(),
+            outgoing: outgoing.clone(),
             challenges: Rc::clone(&challenges),
         };
         spawn_local(async move {
@@ -161,16 +171,24 @@ struct HttpClient {
     server: Rc<Dependencies>,
     listener: ListenerId,
     policy: Arc<ListenerPolicy>,
-    /// The newest ones, for their revocation lists.
+    /// The newest ones, for their revocation lists and the console's origins.
     policies: watch::Receiver<ListenerPolicies>,
     address: SocketAddr,
     secured: Option<Box<Secured>>,
     pool: Pool,
+    /// The console's pages that are being sent to all clients of the listener.
+    outgoing: Outgoing,
     /// Those of all clients of the listener.
     challenges: Rc<Challenges>,
 }
 
 impl HttpClient {
+    /// The console's options as the last reload has left them, if this is its port.
+    fn console(&self) -> Option<Arc<Console>> {
+        let policies = self.policies.borrow();
+        policies[usize::from(self.listener.0)].console.clone()
+    }
+
     /// Gives a socket to the shards, as a connection of this client.
     async fn hand_over(&self, socket: OwnedFd, relayed: Option<Relayed>) {
         let accepted = Accepted {

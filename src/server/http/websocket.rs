@@ -1,18 +1,19 @@
-//! A stream of HTTP/2 as a WebSocket (RFC 8441).
+//! A stream of HTTP/2 as a WebSocket (RFC 8441), and a connection to the console's port that
+//! becomes one with HTTP/1.1.
 //!
 //! The request is written as one of HTTP/1.1, and `wire::websocket` judges that. So origins,
 //! cookies and compression have one set of rules. Frames pass through here unread.
 
 use super::HttpClient;
-use super::response::{Failure, Response, empty};
+use super::response::{Failure, Response, empty, set};
 use crate::conversation::socket_pair;
 use crate::net::connection_permits::{Asking, STUCK_MAX};
 use futures_lite::future::or;
 use hyper::body::Incoming;
 use hyper::ext::Protocol;
-use hyper::header::HeaderName;
+use hyper::header::{self, HeaderName};
 use hyper::upgrade::OnUpgrade;
-use hyper::{Method, Request, StatusCode};
+use hyper::{Method, Request, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use std::io;
 use std::sync::Arc;
@@ -26,6 +27,13 @@ use trunkline_protocols::wire::websocket::{Policy, upgrade};
 /// HTTP/2 needs no key. HTTP/1.1 does, and any will do.
 const UPGRADE: &str =
     "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n";
+
+/// Whether a request asks for a WebSocket instead of a page, correctly or not.
+pub(super) fn is_asked_for(request: &Request<Incoming>) -> bool {
+    let mut upgrades = request.headers().get_all(header::UPGRADE).iter();
+    request.method() == Method::CONNECT
+        || upgrades.any(|name| name.as_bytes().eq_ignore_ascii_case(b"websocket"))
+}
 
 pub(super) async fn answer(
     request: Request<Incoming>,
@@ -48,7 +56,8 @@ async fn open(
     asking: Asking,
 ) -> Result<Response, Failure> {
     let protocol = request.extensions().get::<Protocol>().map(Protocol::as_str);
-    if request.method() != Method::CONNECT || protocol != Some("websocket") {
+    let is_http2 = request.version() == Version::HTTP_2;
+    if is_http2 && (request.method() != Method::CONNECT || protocol != Some("websocket")) {
         return Err(Failure::bad("expected CONNECT with the protocol websocket"));
     }
     let accepted = upgrade::answer(&as_http1(&request), true, policy).map_err(|refused| {
@@ -70,8 +79,11 @@ async fn open(
         ))),
     };
     client.hand_over(theirs, Some(relayed)).await;
+    let mut response = match is_http2 {
+        true => empty(StatusCode::OK),
+        false => switch_protocols(&request),
+    };
     tokio::task::spawn_local(pass_on(hyper::upgrade::on(request), ours, asking));
-    let mut response = empty(StatusCode::OK);
     for (name, value) in upgrade::agreed_headers(accepted.agreement, policy) {
         if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), value.try_into()) {
             response.headers_mut().append(name, value);
@@ -80,11 +92,27 @@ async fn open(
     Ok(response)
 }
 
+/// The response that accepts a checked request of HTTP/1.1.
+fn switch_protocols(request: &Request<Incoming>) -> Response {
+    let key = request.headers().get(header::SEC_WEBSOCKET_KEY);
+    let proof = upgrade::proof_of(key.and_then(|key| key.to_str().ok()).unwrap_or_default());
+    let mut response = empty(StatusCode::SWITCHING_PROTOCOLS);
+    set(&mut response, header::UPGRADE, "websocket");
+    set(&mut response, header::CONNECTION, "Upgrade");
+    set(&mut response, header::SEC_WEBSOCKET_ACCEPT, &proof);
+    response
+}
+
 /// hyper has refused line ends in all of these texts.
 fn as_http1(request: &Request<Incoming>) -> Vec<u8> {
     let uri = request.uri();
     let host = uri.authority().map_or("", |host| host.as_str());
-    let mut head = format!("GET {} HTTP/1.1\r\nHost: {host}\r\n{UPGRADE}", uri.path()).into_bytes();
+    let path = uri.path();
+    let head = match request.version() {
+        Version::HTTP_2 => format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{UPGRADE}"),
+        _ => format!("{} {path} HTTP/1.1\r\n", request.method()),
+    };
+    let mut head = head.into_bytes();
     for (name, value) in request.headers() {
         head.extend([name.as_ref(), &b": "[..], value.as_bytes(), b"\r\n"].concat());
     }

@@ -22,6 +22,7 @@
 //! | `targets` | accepts request targets that hyper refuses |
 //! | `path` | which path is which page |
 //! | `requests` | from a request to its answer |
+//! | `relay` | pages for the console's port, which another thread has |
 //! | `site` | which pages there are during the start |
 //! | `context`, `server_state` | what a page may ask |
 //! | `query` | arguments, and nats-server's texts for wrong ones |
@@ -43,6 +44,7 @@ mod http2;
 pub(crate) mod pages;
 pub mod path;
 pub mod query;
+pub(crate) mod relay;
 pub(crate) mod reply;
 mod requests;
 mod server;
@@ -74,6 +76,7 @@ pub use answers::Page;
 pub(crate) use answers::text_of;
 pub use context::MonitorContext;
 pub use pages::accounts::AccountStat;
+pub use relay::{PageRequests, RelayedPages};
 pub use server_state::{CertificateEnds, ServerState};
 
 /// The monitoring port, open but not served yet.
@@ -195,12 +198,18 @@ pub(crate) fn start(
 
 impl Starting {
     /// The shards run: the thread serves all pages, and runs the companion beside them.
-    pub fn run(self, server_state: ServerState, companion: Option<CompanionTask>) -> Running {
+    pub fn run(
+        self,
+        server_state: ServerState,
+        companion: Option<CompanionTask>,
+        relayed: Option<PageRequests>,
+    ) -> Running {
         let (server_state, current) = watch::channel(Arc::new(server_state));
         // A thread that has ended has logged why.
         let _ = self.started.send(server::Started {
             server_state: current,
             companion,
+            relayed,
         });
         Running {
             _until: self.until,

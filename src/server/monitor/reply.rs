@@ -108,7 +108,7 @@ impl From<Refusal> for Reply {
 
 /// Counts the pages that are being sent, and their bytes.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Outgoing(Rc<Owed>);
+pub(crate) struct Outgoing(Rc<Owed>);
 
 #[derive(Debug, Default)]
 struct Owed {
@@ -120,7 +120,7 @@ struct Owed {
 impl Outgoing {
     /// Sends a reply, or refuses because too many pages are being sent. A small reply is always
     /// sent: slow readers of large pages must not make a health check fail.
-    pub(super) fn send(&self, reply: Reply) -> Response<Sending> {
+    pub(crate) fn send(&self, reply: Reply) -> Response<Sending> {
         let owed = self.0.bytes.get();
         let size = reply.body.len();
         let bytes_are_spent = owed > 0 && owed + size > BYTES_MAX && size > SMALL_BYTES_MAX;
@@ -188,11 +188,11 @@ impl Owed {
 }
 
 /// The body of a page.
-pub(super) type Sending = HttpBody<Counted>;
+pub(crate) type Sending = HttpBody<Counted>;
 
 /// A page counts among the [`Outgoing`] ones until this value is dropped.
 #[derive(Debug)]
-pub(super) struct Counted {
+pub(crate) struct Counted {
     bytes: usize,
     outgoing: Outgoing,
 }

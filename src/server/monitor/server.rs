@@ -8,6 +8,7 @@
 use super::context::MonitorContext;
 use super::http2;
 use super::pages::Route;
+use super::relay::PageRequests;
 use super::server_state::ServerState;
 use super::site::Site;
 use super::targets::Escaped;
@@ -57,6 +58,7 @@ const PLAIN_REFUSAL: &[u8] =
 pub(super) struct Started {
     pub(super) server_state: watch::Receiver<Arc<ServerState>>,
     pub(super) companion: Option<CompanionTask>,
+    pub(super) relayed: Option<PageRequests>,
 }
 
 /// Starts the thread.
@@ -94,8 +96,11 @@ async fn open_when_started(site: Rc<Site>, has_port: bool, started: oneshot::Rec
     let context = Rc::new(MonitorContext::new(started.server_state, &site));
     site.open(Rc::clone(&context));
     // The console of another server may show this one.
-    if has_port || context.server_state.options.cluster.is_some() {
+    if has_port || started.relayed.is_some() || context.server_state.options.cluster.is_some() {
         tokio::task::spawn_local(super::troubles::record(Rc::clone(&context)));
+    }
+    if let Some(relayed) = started.relayed {
+        tokio::task::spawn_local(relayed.serve(Rc::clone(&context)));
     }
     if let Some(companion) = started.companion {
         companion(context).await;

@@ -40,6 +40,8 @@ pub struct ServerState {
     /// TLS for clients' connections.
     pub tls: Option<Arc<Acceptor>>,
     pub certificate_ends: CertificateEnds,
+    /// The URL of the console's own port, if there is one.
+    pub console_url: Option<String>,
     /// In a cluster.
     pub route_address: Option<SocketAddr>,
     pub mesh: MeshStatus,

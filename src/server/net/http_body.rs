@@ -30,6 +30,16 @@ impl<Guard> HttpBody<Guard> {
         }
     }
 
+    /// The same body with another guard.
+    pub(crate) fn map_guard<Other>(self, change: impl FnOnce(Guard) -> Other) -> HttpBody<Other> {
+        HttpBody {
+            left: self.left,
+            more: self.more,
+            _guard: change(self._guard),
+            _asking: self._asking,
+        }
+    }
+
     pub(crate) fn is_stream(&self) -> bool {
         self.more.is_some()
     }

@@ -106,6 +106,7 @@ fn blocks_of(options: &Options) -> Vec<&Tls> {
     let mut all = vec![&options.tls];
     all.extend(options.websocket.iter().map(|own| &own.tls));
     all.extend(options.http_gateway.iter().map(|own| &own.tls));
+    all.extend(options.console.iter().map(|own| &own.tls));
     all.extend(options.mqtt.iter().map(|own| &own.tls));
     all.extend(options.cluster.iter().map(|own| &own.tls));
     if let Some(gateway) = &options.gateway {

@@ -20,7 +20,7 @@ use std::path::Path;
 use std::sync::Arc;
 use trunkline_base::go_text::go_error;
 use trunkline_configuration::config::listening_host;
-use trunkline_configuration::config::{Options, Tls, host_port};
+use trunkline_configuration::config::{Options, Tls, Websocket, host_port};
 use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies, ListenerPolicy};
 use trunkline_protocols::wire::tls::Acceptor;
@@ -31,6 +31,7 @@ use trunkline_shards::session::settings::ListenerRevocations;
 const CLIENTS: &str = "nats";
 const WEBSOCKET: &str = "websocket";
 const GATEWAY: &str = "http_gateway";
+const CONSOLE: &str = "console";
 const LEAFS: &str = "leafnodes";
 const MQTT: &str = "mqtt";
 
@@ -41,6 +42,7 @@ pub(super) struct TlsBlocks {
     pub(super) clients: Option<Arc<Acceptor>>,
     websocket: Option<Arc<Acceptor>>,
     gateway: Option<Arc<Acceptor>>,
+    console: Option<Arc<Acceptor>>,
     leafs: Option<Arc<Acceptor>>,
     mqtt: Option<Arc<Acceptor>>,
     pub(super) peers: Certificates,
@@ -78,6 +80,7 @@ impl TlsBlocks {
             (ConnectionType::Standard, &mut self.clients),
             (ConnectionType::Websocket, &mut self.websocket),
             (ConnectionType::Http, &mut self.gateway),
+            (ConnectionType::Console, &mut self.console),
         ] {
             if let Some(tls) = options.tls_of(kind).filter(|&tls| is_due(tls)) {
                 let (acceptor, warnings) = tls_files::load(tls)?;
@@ -96,6 +99,7 @@ impl TlsBlocks {
             (ConnectionType::Standard, &self.clients),
             (ConnectionType::Websocket, &self.websocket),
             (ConnectionType::Http, &self.gateway),
+            (ConnectionType::Console, &self.console),
         ];
         all.into_iter()
             .filter_map(|(kind, tls)| Some((kind, Arc::clone(tls.as_ref()?.revocations()?))))
@@ -107,6 +111,7 @@ impl TlsBlocks {
             ("clients", &self.clients),
             ("WebSocket", &self.websocket),
             ("the HTTP gateway", &self.gateway),
+            ("the console", &self.console),
             ("leaf nodes", &self.leafs),
             ("MQTT", &self.mqtt),
         ];
@@ -212,6 +217,28 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
             ports: (GATEWAY, scheme),
         }
     });
+    let console = options.console.as_ref().map(|console| Listener {
+        address: ListenerAddress::Port {
+            host: &console.host,
+            port: console.port,
+        },
+        policy: ListenerPolicy {
+            tls: tls.console.clone(),
+            websocket: Some(Arc::new(websocket::Policy {
+                options: Websocket {
+                    tls: console.tls.clone(),
+                    ..Websocket::default()
+                },
+                payload_max: options.max_payload as usize,
+                takes_leafs: false,
+                takes_mqtt: false,
+            })),
+            console: Some(Arc::new(console.clone())),
+            ..ListenerPolicy::default()
+        },
+        announcement: format!("The console is at {}://", console.scheme()),
+        ports: (CONSOLE, console.scheme()),
+    });
     let leafs = options.leaf_port().map(|leaf| Listener {
         address: ListenerAddress::Port {
             host: listening_host(&leaf.host),
@@ -246,6 +273,7 @@ fn listeners<'a>(options: &'a Options, tls: &TlsBlocks) -> Vec<Listener<'a>> {
         .chain(gateway)
         .chain(leafs)
         .chain(mqtt)
+        .chain(console)
         .chain(unix_socket)
         .collect()
 }
@@ -345,6 +373,13 @@ impl OpenListeners {
         Some(self.address_of(MQTT)?.port())
     }
 
+    /// The URL of the console's port as the log shows it, if there is one.
+    pub(super) fn console_url(&self, options: &Options) -> Option<String> {
+        let opened = self.0.iter().find(|opened| opened.name == CONSOLE)?;
+        let scheme = options.console.as_ref()?.scheme();
+        Some(format!("{scheme}://{}", opened.shown))
+    }
+
     fn address_of(&self, name: &str) -> Option<SocketAddr> {
         let mut named = self.0.iter().filter(|opened| opened.name == name);
         named.find_map(|opened| opened.address)
@@ -413,6 +448,7 @@ fn open_port(
         };
         match name {
             WEBSOCKET => format!("Unable to listen for websocket connections: {why}"),
+            CONSOLE => format!("Unable to listen for the console: {why}"),
             MQTT => format!("Unable to listen for MQTT connections: {why}"),
             LEAFS => format!("Error listening on leafnode port: {port} - {why}"),
             _ => format!("Error listening on port: {wanted}, {why:?}"),

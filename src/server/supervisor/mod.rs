@@ -150,7 +150,7 @@ struct Broker<'a> {
         crate::lookup::Dependencies,
         std::sync::mpsc::Sender<Message>,
     )>,
-    /// With the HTTP gateway, or WebSocket over HTTP/2.
+    /// With the HTTP gateway, the console's port, or WebSocket over HTTP/2.
     http: Option<HttpServer>,
     peers: Peers,
     ports_file: Option<PortsFile>,

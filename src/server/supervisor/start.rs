@@ -198,8 +198,9 @@ impl<'a> Broker<'a> {
             broker.info(line);
         }
         broker.log_requirements(options);
-        if monitor.is_none() {
-            broker.info("Monitoring is off: `-m 8222` opens a port for it and the dashboard");
+        if !options.is_monitored() {
+            broker
+                .info("Monitoring is off: `-m 8222` turns it on, and `--console 8280` the console");
         }
         let server_state = monitor::ServerState {
             options: Arc::clone(&broker.running.settings.options),
@@ -217,13 +218,15 @@ impl<'a> Broker<'a> {
             capacity: Arc::clone(&broker.running.settings.capacity),
             tls: tls.clients.clone(),
             certificate_ends: broker.running.certificate_ends.clone(),
+            console_url: broker.listeners.console_url(options),
             route_address: ports.routes,
             mesh: broker.peers.with_addresses(MeshStatus::default()),
         };
-        broker.start_services(monitor, server_state, sender, account_changes, events)?;
+        let console_pages =
+            broker.start_services(monitor, server_state, sender, account_changes, events)?;
         broker.join_cluster()?;
         broker.send_to_all(|| Directive::Accept);
-        broker.start_http(relayed)?;
+        broker.start_http(relayed, console_pages)?;
         broker.write_ports_file();
         drop(progress_reports);
         broker.info("Server is ready");
@@ -270,7 +273,11 @@ impl<'a> Broker<'a> {
     }
 
     /// Starts the thread for HTTP, if it has a listener.
-    fn start_http(&mut self, sockets: Vec<(ListenerId, OwnedFd)>) -> Result<(), String> {
+    fn start_http(
+        &mut self,
+        sockets: Vec<(ListenerId, OwnedFd)>,
+        console_pages: Option<monitor::RelayedPages>,
+    ) -> Result<(), String> {
         if sockets.is_empty() {
             return Ok(());
         }
@@ -280,6 +287,7 @@ impl<'a> Broker<'a> {
             logger: self.logger.clone(),
             secrets: process::secrets()?.into(),
             has_operators: self.operator_mode.is_some(),
+            console_pages,
         };
         let http = HttpServer::start(
             sockets,
@@ -291,6 +299,7 @@ impl<'a> Broker<'a> {
     }
 
     /// Opens all pages of the monitor, and starts the system services if there is a system account.
+    /// Returns the pages for the console's port, if there is one.
     fn start_services(
         &mut self,
         monitor: Option<monitor::Starting>,
@@ -298,7 +307,7 @@ impl<'a> Broker<'a> {
         sender: Sender<Message>,
         account_changes: AccountChanges,
         events: Sequence,
-    ) -> Result<(), String> {
+    ) -> Result<Option<monitor::RelayedPages>, String> {
         let settings = &self.running.settings;
         let secrets = process::secrets()?;
         let claims_sender = sender.clone();
@@ -318,20 +327,23 @@ impl<'a> Broker<'a> {
             })
         });
         let (services, companion) = services.unzip();
+        let console = settings.options.console.as_ref();
+        let relay = console.map(|_| monitor::relay::channel(console::own_port_routes()));
+        let (console_pages, relayed) = relay.unzip();
         let monitor = match monitor {
             Some(monitor) => monitor,
-            None if companion.is_some() => {
+            None if companion.is_some() || relayed.is_some() => {
                 monitor::start(None, &settings.options, console::routes(), self.logger)?
             }
-            None => return Ok(()),
+            None => return Ok(None),
         };
-        self.monitor = Some(monitor.run(server_state, companion));
+        self.monitor = Some(monitor.run(server_state, companion, relayed));
         self.services = services;
         match &self.services {
             Some(services) if !services.wait_until_ready() => {
                 Err("The system services did not start".to_owned())
             }
-            _ => Ok(()),
+            _ => Ok(console_pages),
         }
     }
 

@@ -104,7 +104,7 @@ impl Client {
             throttle: None,
             may_lose: false,
         };
-        if kind != ConnectionType::Websocket && !kind.is_leaf() {
+        if kind.as_named() != ConnectionType::Websocket && !kind.is_leaf() {
             client.log_beginning(context);
         }
         client

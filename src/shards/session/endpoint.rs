@@ -57,7 +57,7 @@ impl Endpoint {
     /// What nats-server calls the way on which the peer has come.
     pub(super) fn protocol(&self) -> &'static str {
         match self.kind {
-            ConnectionType::Websocket => "websocket",
+            ConnectionType::Websocket | ConnectionType::Console => "websocket",
             ConnectionType::Http => "http",
             ConnectionType::Mqtt | ConnectionType::MqttWebsocket => "mqtt",
             _ => "nats",
@@ -102,7 +102,7 @@ impl Endpoint {
             _ if self.link == Some(Family::Gateways) => "gid",
             ConnectionType::LeafnodeWebsocket => "lid_ws",
             kind if kind.is_leaf() || self.link.is_some() => "lid",
-            ConnectionType::Websocket => "wid",
+            ConnectionType::Websocket | ConnectionType::Console => "wid",
             ConnectionType::Mqtt => "mid",
             ConnectionType::MqttWebsocket => "mid_ws",
             _ => "cid",

@@ -98,7 +98,7 @@ impl Profile {
         ask(&Claim {
             connect: &self.options,
             nonce: nonce.as_ref(),
-            connection_type: endpoint.kind,
+            connection_type: endpoint.kind.as_named(),
             certificate: self.certificate.as_deref(),
             peer: endpoint.address.peer(),
             address: match &endpoint.address {

@@ -17,6 +17,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
         "authorization.oidc" => oidc::read,
         "authorization.users" => users::of_authorization,
         "cluster" => cluster::read,
+        "console" => websocket::console,
         "default_js_domain" => default_domains::read,
         "default_sentinel" => operators::sentinel,
         "feature_flags" => feature_flags::read,

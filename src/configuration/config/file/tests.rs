@@ -9,6 +9,7 @@ use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
 mod blocks;
+mod console;
 mod crossings;
 mod edges;
 mod jetstream;

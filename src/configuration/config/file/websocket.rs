@@ -1,9 +1,10 @@
-//! Reads the blocks for WebSocket and for the HTTP gateway.
+//! Reads the blocks for WebSocket, the HTTP gateway and the console.
 //!
 //! *Control path.* Pure. The texts of faults are nats-server's, where it has one.
 
 use super::addresses::{advertise, listen, port, text};
 use super::{Field, Placed, Reader, tls};
+use crate::config::console::Console;
 use crate::config::language::{Map, Value};
 use crate::config::shown;
 use crate::config::websocket::{HttpGateway, Origin, Websocket};
@@ -84,6 +85,32 @@ pub(super) fn gateway<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     match port {
         Some(port) => reader.draft.options.http_gateway = Some(HttpGateway { port, ..gateway }),
         None => reader.fault(field.position(), "http_gateway needs a port in listen"),
+    }
+}
+
+/// `console`: an address, or a block.
+pub(super) fn console<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
+    let mut console = Console::default();
+    let address = match field.value() {
+        Value::Map(map) => {
+            let mut address = None;
+            for part in reader.parts("console", map) {
+                match part.name() {
+                    "listen" => address = Some(listen(reader, &part)),
+                    "tls" => console.tls = Some(tls::read(reader, &part)),
+                    "allowed_origins" => console.allowed_origins = origins(reader, &part),
+                    _ => part.misshapen(),
+                }
+            }
+            address
+        }
+        _ => Some(listen(reader, field)),
+    };
+    match address {
+        Some((host, port)) => {
+            reader.draft.options.console = port.map(|port| console.at(&host, port));
+        }
+        None => reader.fault(field.position(), "console needs a port in listen"),
     }
 }
 

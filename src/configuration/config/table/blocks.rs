@@ -43,6 +43,10 @@ const ADDRESS: Shape = Shape {
     sorts: &[Sort::Text, Sort::Integer],
     shown: "a port or host:port",
 };
+pub(super) const ADDRESS_OR_MAP: Shape = Shape {
+    sorts: &[Sort::Text, Sort::Integer, Sort::Map],
+    shown: "a port, host:port or a map",
+};
 const SIZE: Shape = Shape {
     sorts: &[Sort::Integer],
     shown: "a size such as 512k or 8MB",
@@ -163,6 +167,7 @@ pub const HEADINGS: &[&str] = &[
     WEBSOCKET,
     MQTT,
     GATEWAY,
+    CONSOLE,
     CLUSTER,
     GATEWAYS,
     LEAFNODES,
@@ -177,6 +182,7 @@ const EXPORT: &str = "An export, in `exports`";
 const IMPORT: &str = "An import, in `imports`";
 const MAPPING: &str = "A destination, in `mappings`";
 const GATEWAY: &str = "HTTP gateway, in `http_gateway`";
+const CONSOLE: &str = "The console, in `console`";
 const CALLOUT: &str = "Auth callout, in `authorization { auth_callout }`";
 const OIDC: &str = "An issuer, in `authorization { oidc }`";
 const RESOLVER: &str = "A resolver, in `resolver`";
@@ -509,6 +515,12 @@ pub static BLOCKS: &[Row] = &[
     part(GATEWAY, &["http_gateway.no_tls"], SWITCH, "Whether the port may work without `tls`").default("false").refused(),
     part(GATEWAY, &["http_gateway.allowed_origins"], TEXTS,
         "Origins whose pages may send requests, such as `https://example.com` (default: none)").refused(),
+
+    part(CONSOLE, &["console.listen"], ADDRESS, "Address and port, or a port on 127.0.0.1; -1 for a free port").refused(),
+    part(CONSOLE, &["console.tls"], MAP, "TLS of this port; its keys are above"),
+    part(CONSOLE, &["console.allowed_origins"], TEXTS,
+        "URLs with a host name under which browsers open the console, such as `https://console.example.com` for a reverse proxy \
+        (default: only IP addresses, `localhost` and the host in `listen`)"),
 
     part(CLUSTER, &["cluster.name"], TEXT, "Name of the cluster, the same on all of its servers (default: the servers agree on one)").refused(),
     part(CLUSTER, &["cluster.listen"], ADDRESS, "Address and port for routes in one").refused(),

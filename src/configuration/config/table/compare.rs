@@ -345,6 +345,22 @@ pub(super) fn http_gateway(old: &Options, new: &Options) -> Lines {
     }
 }
 
+/// The certificates and the origins can change.
+pub(super) fn console(old: &Options, new: &Options) -> Lines {
+    let fixed = |options: &Options| {
+        let console = options.console.as_ref()?;
+        let maps = console.tls.as_ref().map(|tls| tls.map);
+        Some((console.host.clone(), console.port, maps))
+    };
+    if fixed(old) != fixed(new) {
+        return Err("config reload not supported for Console".to_owned());
+    }
+    let origins = |options: &Options| Some(options.console.as_ref()?.allowed_origins.clone());
+    line(&origins(old), &origins(new), || {
+        "Reloaded: console allowed_origins".to_owned()
+    })
+}
+
 pub(super) fn auth_callout(old: &Options, new: &Options) -> Lines {
     match old.auth_callout == new.auth_callout {
         true => Ok(Vec::new()),

@@ -254,7 +254,7 @@ fn value_of<'a>(cookie: &'a [u8], name: &str) -> Option<&'a str> {
 }
 
 /// What a server answers to the key of a request.
-pub(super) fn proof_of(key: &str) -> String {
+pub fn proof_of(key: &str) -> String {
     let hash = digest(
         &SHA1_FOR_LEGACY_USE_ONLY,
         format!("{key}{KEY_SUFFIX}").as_bytes(),

@@ -35,7 +35,7 @@ impl Client {
         let kind = self.user.endpoint.kind;
         let directory = settings.directory(kind);
         let mut info = Cow::Borrowed(info);
-        if kind == ConnectionType::Websocket {
+        if kind.as_named() == ConnectionType::Websocket {
             info = Cow::Owned(info.for_websocket(directory.wants_credentials()));
         }
         let mut nonce = None;

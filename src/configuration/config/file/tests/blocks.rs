@@ -683,6 +683,7 @@ fn around(section: &str) -> (&'static str, &'static str) {
         "resolver" => ("resolver {", "}"),
         "resolver_tls" => ("resolver_tls {", "}"),
         "callout" => ("authorization { auth_callout {", "} }"),
+        "console" => ("console {", "}"),
         "http_gateway" => ("http_gateway {", "}"),
         "rate_limits" => ("rate_limits {", "}"),
         "rate" => ("rate_limits { connection {", "} }"),

@@ -1,0 +1,150 @@
+//! The console's own port, and which requests it takes.
+//!
+//! *Control path.* Pure. The port acts as a client port does, and a browser lets any page send
+//! requests to it. So a request must not come from the page of another site (`Origin`), nor use a
+//! name that another site could point at this machine (`Host`).
+
+use super::quoting::shown;
+use super::tls::Tls;
+use super::websocket::Origin;
+use std::net::IpAddr;
+
+/// The address of the port, unless the options name one.
+const DEFAULT_HOST: &str = "127.0.0.1";
+
+/// The listener for the console and its login.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Console {
+    /// An address or a name. It is never empty.
+    pub host: String,
+    /// 0 lets the kernel choose.
+    pub port: u16,
+    pub tls: Option<Tls>,
+    /// Further URLs under which browsers open the console, such as that of a reverse proxy.
+    pub allowed_origins: Vec<Origin>,
+}
+
+impl Console {
+    /// This console at another address. Without a host, only this machine reaches it.
+    pub(super) fn at(self, host: &str, port: u16) -> Console {
+        let host = if host.is_empty() { DEFAULT_HOST } else { host };
+        Console {
+            host: host.to_owned(),
+            port,
+            ..self
+        }
+    }
+
+    /// `http` or `https`.
+    pub fn scheme(&self) -> &'static str {
+        if self.tls.is_some() { "https" } else { "http" }
+    }
+
+    /// Whether only this machine reaches the port.
+    pub fn is_local(&self) -> bool {
+        let address = self.host.parse::<IpAddr>();
+        self.host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|ip| ip.is_loopback())
+    }
+
+    /// Judges the headers `Host` and `Origin` of a request. Programs other than browsers send no
+    /// origin. The port in `Host` may be any, because tunnels and containers change it.
+    ///
+    /// # Errors
+    /// Why the request is refused, and what the operator can do.
+    pub fn check_request(&self, host: &str, origin: Option<&str>) -> Result<(), String> {
+        let own = Origin::of_host(host, self.tls.is_some());
+        let is_listed = |own: &Origin| self.allowed_origins.iter().any(|it| it.host == own.host);
+        let Some(own) = own.filter(|own| self.is_own_name(&own.host) || is_listed(own)) else {
+            return Err(format!(
+                "the host {} is not allowed: open the console by an IP address or as localhost, \
+                 or add its URL to allowed_origins in the console block",
+                shown(host)
+            ));
+        };
+        let is_allowed = |origin: Origin| {
+            self.allowed_origins.contains(&origin) || origin == own && self.is_own_name(&own.host)
+        };
+        match origin {
+            Some(origin) if !Origin::parse(origin).is_ok_and(is_allowed) => Err(format!(
+                "the origin {} is not allowed: if it is a proxy for this console, add it to \
+                 allowed_origins in the console block",
+                shown(origin)
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether no other site can have this name. A browser does not look up an address.
+    fn is_own_name(&self, name: &str) -> bool {
+        name == "localhost"
+            || name.eq_ignore_ascii_case(&self.host)
+            || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+    }
+}
+
+/// Reads the value of `--console`: the host, which may be empty, and the port. As in a file, the
+/// port 0 means none, and -1 a free one.
+pub(super) fn parse_address(text: &str) -> Result<(&str, Option<u16>), &'static str> {
+    const EXPECTED: &str = "expected a port or host:port, with an IPv6 host in brackets";
+    let (host, port) = match text.strip_prefix('[') {
+        Some(rest) => rest.split_once("]:").ok_or(EXPECTED)?,
+        None => text.split_once(':').unwrap_or(("", text)),
+    };
+    match port.parse::<i64>().map_err(|_| EXPECTED)? {
+        0 => Ok((host, None)),
+        -1 => Ok((host, Some(0))),
+        port => match u16::try_from(port) {
+            Ok(port) => Ok((host, Some(port))),
+            Err(_) => Err("the port must be -1 to 65535"),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_its_own_names_and_pages_reach_the_console() {
+        let console = Console {
+            allowed_origins: vec![Origin::parse("https://proxy.example").expect("an origin")],
+            ..Console::default().at("Broker.example", 8280)
+        };
+        for (host, origin, is_taken) in [
+            ("127.0.0.1:8280", None, true),
+            ("127.0.0.1:8280", Some("http://127.0.0.1:8280"), true),
+            ("LOCALHOST:9000", Some("http://localhost:9000"), true),
+            ("[::1]:8280", Some("http://[::1]:8280"), true),
+            ("192.0.2.1", Some("http://192.0.2.1"), true),
+            ("broker.example:1", Some("http://broker.example:1"), true),
+            ("proxy.example", Some("https://proxy.example"), true),
+            ("127.0.0.1:8280", Some("https://proxy.example"), true),
+            ("proxy.example", Some("http://proxy.example"), false),
+            ("other.example:8280", None, false),
+            ("other.example", Some("http://other.example"), false),
+            ("other.example", Some("https://proxy.example"), false),
+            ("127.0.0.1.other.example", None, false),
+            ("localhost.other.example", None, false),
+            ("", None, false),
+            ("127.0.0.1:8280", Some("http://other.example"), false),
+            ("127.0.0.1:8280", Some("http://127.0.0.1:3000"), false),
+            ("127.0.0.1:8280", Some("https://127.0.0.1:8280"), false),
+            ("127.0.0.1:8280", Some("null"), false),
+            ("127.0.0.1:8280", Some(""), false),
+        ] {
+            let verdict = console.check_request(host, origin);
+            assert_eq!(verdict.is_ok(), is_taken, "{host} {origin:?}: {verdict:?}");
+        }
+    }
+
+    #[test]
+    fn the_flag_takes_a_port_with_or_without_a_host() {
+        assert_eq!(parse_address("8280"), Ok(("", Some(8280))));
+        assert_eq!(parse_address("0.0.0.0:-1"), Ok(("0.0.0.0", Some(0))));
+        assert_eq!(parse_address("[::1]:1"), Ok(("::1", Some(1))));
+        assert_eq!(parse_address("0"), Ok(("", None)));
+        for wrong in ["", "-js", "localhost", "::1:80", "[::1]", "65536", "a:-2"] {
+            assert!(parse_address(wrong).is_err(), "{wrong}");
+        }
+    }
+}
