@@ -6,38 +6,92 @@ import { refresh } from "./polling.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./vendor/views.js").View} View */
-/** `run` gets the text of the last [`Doubt`] if the user has confirmed it. @typedef {{title: string, verb: string, danger?: boolean, run: (values: Row, confirmed: string) => Promise<unknown>, children?: View}} Action */
+/** An action that takes long says how far it is. From then on, the user can stop it. @typedef {{signal: AbortSignal, report: (share: number, text: string) => void}} Work */
+/**
+ * `run` gets the text of the last [`Doubt`] if the user has confirmed it. A dialog without `run`
+ * only shows something. With `atOnce`, it runs as soon as it opens.
+ * @typedef {{title: string, verb?: string, danger?: boolean, wide?: boolean, atOnce?: boolean, run?: (values: Row, confirmed: string, work: Work) => Promise<unknown>, children?: View}} Action
+ */
 
 /** An action throws this to ask again. The dialog shows it, until a field changes. */
-class Doubt extends Error {}
+export class Doubt extends Error {}
+
+/** An action returns this to keep its dialog open, with another action in it. */
+export class NextStep {
+  /** @param {Action} action */
+  constructor(action) {
+    this.action = action;
+  }
+}
+
+const DRAW_EVERY_MS = 250;
+const IDLE = { isBusy: false, error: "", doubt: "", progress: /** @type {{share: number, text: string} | null} */ (null) };
 
 /** @type {(props: Action & {close: () => void}) => View} */
-function Dialog({ title, verb, danger, run, children, close }) {
+function Dialog({ close, ...first }) {
   const dialog = useRef(/** @type {HTMLDialogElement | null} */ (null));
-  const [state, set] = useState({ isBusy: false, error: "", doubt: "" });
-  useEffect(() => dialog.current?.showModal(), []);
+  const running = useRef(/** @type {AbortController | null} */ (null));
+  const [{ title, verb, danger, wide, run, children }, show] = useState(/** @type {Action} */ (first));
+  const [{ isBusy, error, doubt, progress }, set] = useState(IDLE);
+  const stop = () => running.current?.abort(new Error("Stopped."));
+  useEffect(() => {
+    dialog.current?.showModal();
+    if (first.atOnce) dialog.current?.querySelector("form")?.requestSubmit();
+    return stop;
+  }, []);
+  // A page that is closed cannot clean up after its work, so the browser asks first.
+  useEffect(() => {
+    if (!progress) return;
+    const ask = (/** @type {Event} */ event) => event.preventDefault();
+    addEventListener("beforeunload", ask);
+    return () => removeEventListener("beforeunload", ask);
+  }, [Boolean(progress)]);
   /** @type {(event: SubmitEvent & {target: HTMLFormElement}) => Promise<void>} */
   async function submit(event) {
     event.preventDefault();
-    set({ ...state, isBusy: true, error: "" });
+    if (!run) return;
+    set({ ...IDLE, isBusy: true, doubt });
+    const { signal } = running.current = new AbortController();
+    let drawnAt = -Infinity;
+    /** @type {Work["report"]} */
+    function report(share, text) {
+      if (performance.now() - drawnAt < DRAW_EVERY_MS) return;
+      drawnAt = performance.now();
+      set({ ...IDLE, isBusy: true, progress: { share, text } });
+    }
     try {
-      await run(Object.fromEntries(new FormData(event.target)), state.doubt);
-      dialog.current?.close();
+      const next = await run(Object.fromEntries(new FormData(event.target)), doubt, { signal, report });
+      if (next instanceof NextStep) {
+        show(next.action);
+        set(IDLE);
+        dialog.current?.focus();
+      } else dialog.current?.close();
       refresh();
     } catch (error) {
-      set({ isBusy: false, error: "", doubt: "", [error instanceof Doubt ? "doubt" : "error"]: reason(error) });
+      set({ ...IDLE, [error instanceof Doubt ? "doubt" : "error"]: reason(error) });
     }
   }
+  /** Work that is stopped keeps its dialog, which says what has become of it. @type {(event: Event) => void} */
+  function cancel(event) {
+    // A field for a file has an event of this name too.
+    if (event.type === "cancel" && event.target !== dialog.current) return;
+    event.preventDefault();
+    if (progress) stop();
+    else dialog.current?.close();
+  }
   // Cancel comes first, so that it has the focus in a dialog without fields.
-  return html`<dialog ref=${dialog} aria-label=${title} onClose=${close}><form class="fields" onSubmit=${submit} onInput=${() => set({ ...state, doubt: "" })}>
-    <h2>${title}</h2>
-    ${children}
-    ${(state.error || state.doubt) && html`<p class="critical" role="alert">${state.error || state.doubt}</p>`}
-    <div class="row">
-      <button type="button" class="end" onClick=${() => dialog.current?.close()}>Cancel</button>
-      <button class=${danger || state.doubt ? "main danger" : "main"} disabled=${state.isBusy}>${state.doubt ? `${verb} anyway` : verb}</button>
-    </div>
-  </form></dialog>`;
+  return html`<dialog ref=${dialog} class=${wide ? "wide" : undefined} aria-label=${title} onClose=${close} onCancel=${cancel}>
+    <form class="fields" onSubmit=${submit} onInput=${() => set(last => ({ ...last, doubt: "" }))}>
+      <h2>${title}</h2>
+      ${children}
+      ${progress && html`<label>${progress.text}<progress value=${progress.share}></progress></label>`}
+      ${(error || doubt) && html`<p class="critical" role="alert">${error || doubt}</p>`}
+      <div class="row">
+        <button type="button" class="end" onClick=${cancel}>${progress ? "Stop" : run ? "Cancel" : "Close"}</button>
+        ${run && html`<button class=${danger || doubt ? "main danger" : "main"} disabled=${isBusy}>${doubt ? `${verb} anyway` : verb}</button>`}
+      </div>
+    </form>
+  </dialog>`;
 }
 
 /** A button with its dialog. What that says and does is fixed when it opens. @type {(props: Action & {label?: string}) => View} */
@@ -82,7 +136,7 @@ export function Editor({ label, title, config, latest, settings, note, lossOf, s
   const shown = settings.filter(setting => isNew || !setting.isFixed);
   /** @type {(setting: Setting) => string} */
   const textOf = ({ get, key }) => String((get ? get(config) : config[key]) ?? "");
-  /** @type {Action["run"]} */
+  /** @type {(values: Row, confirmed: string) => Promise<unknown>} */
   async function run(values, confirmed) {
     const edited = JSON.parse(values.json);
     for (const setting of shown.filter(one => values[one.key] !== textOf(one))) {
@@ -96,7 +150,7 @@ export function Editor({ label, title, config, latest, settings, note, lossOf, s
     return save(next);
   }
   return html`<${Ask} label=${label} title=${title} verb=${isNew ? "Create" : "Save"} run=${run}>
-    ${shown.map(one => html`<${Field} label=${one.label} name=${one.key} value=${textOf(one)} options=${one.options} />`)}
+    ${shown.map(one => html`<${Field} label=${one.label} name=${one.key} value=${textOf(one)} options=${one.options} placeholder=${one.placeholder} />`)}
     <details><summary>All settings</summary><${Field} label="JSON" name="json" rows=${14} value=${JSON.stringify(config, null, 2)} /></details>
     ${note && html`<p class="warning">${note}</p>`}
   <//>`;

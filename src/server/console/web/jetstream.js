@@ -9,6 +9,7 @@ import { reason } from "./format.js";
 
 const ANSWER_WITHIN_MS = 5000;
 const NO_MESSAGE = 10037;
+export const WRONG_SEQUENCE = 10071;
 const TOO_LARGE = "The console cannot show messages with a sequence above 2^53. Use a NATS client.";
 
 /** @type {(subject: string, mayHaveWildcards?: boolean) => string} */
@@ -39,12 +40,12 @@ export const received = ({ subject, reply, headers, data }) =>
   ({ subject, reply, data, headers: [...headers ?? []].flatMap(([key, values]) => values.map(value => [key, value])) });
 
 /** A number of JavaScript has 53 bits. Larger ones keep their digits, to be sent back. @type {(key: string, value: unknown, context?: {source?: string}) => unknown} */
-const exactly = (_, value, context) =>
+export const exactly = (_, value, context) =>
   typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER && context?.source ? Reflect.get(JSON, "rawJSON")(context.source) : value;
 
-/** Sends a message that JetStream answers, and throws its refusal. @type {(session: Session, subject: string, data: Uint8Array | string, headers?: string[][]) => Promise<Row>} */
-export async function store(session, subject, data, headers = []) {
-  const reply = await session.connection.request(subject, data, optionsOf(session, headers));
+/** Sends a message that JetStream answers, and throws its refusal. @type {(session: Session, subject: string, data: Uint8Array | string, headers?: string[][], timeout?: number) => Promise<Row>} */
+export async function store(session, subject, data, headers = [], timeout = ANSWER_WITHIN_MS) {
+  const reply = await session.connection.request(subject, data, { ...optionsOf(session, headers), timeout });
   const answer = JSON.parse(new TextDecoder().decode(reply.data), exactly);
   if (answer.error) throw Object.assign(new Error(answer.error.description), { code: answer.error.err_code });
   return answer;
@@ -65,6 +66,14 @@ export async function changeStream(session, stream, call, body) {
   return api(session, call, body);
 }
 
+/** The bytes of base64, in either alphabet. @type {(text?: string) => Uint8Array<ArrayBuffer>} */
+export function decoded(text = "") {
+  const letters = atob(text.replaceAll("-", "+").replaceAll("_", "/"));
+  const data = new Uint8Array(letters.length);
+  for (let at = 0; at < data.length; at++) data[at] = letters.charCodeAt(at);
+  return data;
+}
+
 /** A stored message. Null if there is none. @type {(session: Session, stream: string, which: Row) => Promise<Message | null>} */
 export async function getMessage(session, stream, which) {
   if (which.seq > Number.MAX_SAFE_INTEGER) throw new Error(TOO_LARGE);
@@ -74,7 +83,6 @@ export async function getMessage(session, stream, which) {
   });
   if (!message) return null;
   if (!Number.isSafeInteger(message.seq)) throw new Error(TOO_LARGE);
-  const decoded = (text = "") => Uint8Array.from(atob(text), letter => letter.charCodeAt(0));
   const lines = new TextDecoder().decode(decoded(message.hdrs)).split("\r\n").slice(1);
   const headers = lines.filter(line => line.includes(":")).map(line => line.split(/:\s*(.*)/s, 2));
   return { ...message, headers, data: decoded(message.data) };

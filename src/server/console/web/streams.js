@@ -12,7 +12,7 @@ import { Messages } from "./messages.js";
 import { TROUBLE, TroubleLine } from "./overview.js";
 import { useList } from "./polling.js";
 import { Entries, kindOf } from "./stores.js";
-import { Facts, List, Measure, number, Pending, Table, text } from "./table.js";
+import { Facts, LIMIT_USED, List, Measure, number, Pending, Table, text, whileOnline } from "./table.js";
 import { amount, duration, size } from "./units.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -25,27 +25,29 @@ const COLUMNS = [
   { title: "Stream", sort: "name", cell: row => streamLink(row.account, row.name) },
   text("Account", "account"),
   TROUBLE,
-  number("Messages", "messages"),
-  number("Size", "bytes", bytes),
-  { title: "Of limit", sort: "full", kind: "number", cell: row => row.full === null ? null : html`<${Measure} used=${row.full} />` },
-  number("New /s", "rate"),
-  number("Consumers", "consumers"),
-  number("Lag", "lag"),
-  { title: "Retention", kind: "short", cell: row => `${row.retention}, ${row.storage}, R${row.replicas}` },
+  ...whileOnline([
+    number("Messages", "messages"),
+    number("Size", "bytes", bytes),
+    LIMIT_USED,
+    number("Messages /s", "rate"),
+    number("Consumers", "consumers"),
+    number("Lag", "lag"),
+    { title: "Retention", kind: "short", cell: row => `${row.retention}, ${row.storage}, R${row.replicas}` },
+  ]),
 ];
 
 /** @type {Column[]} */
 const REPLICAS = [
   text("Server", "name"),
   { title: "State", cell: peer => peer.offline ? html`<span class="critical">missing</span>` : peer.leads ? "leader" : peer.current ? "current" : html`<span class="warning">behind</span>` },
-  number("Entries behind", "lag"),
+  number("Lag", "lag"),
 ];
 
 /** @type {Column[]} */
 const ORIGINS = [
-  text("Copies from", "name"),
-  number("Messages behind", "lag"),
-  { title: "Last heard", cell: origin => origin.active < 0 ? "never" : `${span(origin.active / 1e9)} ago` },
+  text("Origin stream", "name"),
+  number("Lag", "lag"),
+  { title: "Last seen", cell: origin => origin.active < 0 ? "never" : `${span(origin.active / 1e9)} ago` },
   { title: "Error", cell: origin => origin.error && html`<span class="critical">${plain(origin.error.description)}</span>` },
 ];
 
@@ -63,7 +65,10 @@ const SETTINGS = [
   amount("Max messages", "max_msgs"),
   size("Max bytes", "max_bytes"),
   duration("Max age", "max_age"),
-  { label: "At a limit, discard", key: "discard", options: ["old", "new"] },
+  amount("Max per subject", "max_msgs_per_subject"),
+  size("Max message size", "max_msg_size"),
+  duration("Duplicate window", "duplicate_window"),
+  { label: "Discard policy", key: "discard", options: ["old", "new"] },
 ];
 
 /** @type {(props: {place: Place}) => View} */
@@ -92,12 +97,20 @@ function Actions({ session, stream }) {
       note="A lower limit destroys the messages beyond it at once. The stream has ${content}." />
     <${Ask} danger label="Purge" verb="Purge stream" title="Purge stream ${shown}?" run=${purge}>
       <p>This destroys the ${content} of ${whole}, or those of the subject below. Its consumers stay.</p>
-      <${Field} label="Only those of this subject (empty: all)" name="filter" />
+      <${Field} label="Subject filter (empty: all messages)" name="filter" />
     <//>
     <${Ask} danger label="Delete" verb="Delete stream" title="Delete stream ${shown}?" run=${() => act("DELETE").then(() => location.assign(href("streams")))}>
       <p>This destroys ${whole}, with its ${content} and its ${some(state.consumer_count, "consumer")}.</p>
     <//>`;
 }
+
+/** @type {(props: {answer: import("./polling.js").Answer, row: Row}) => View} */
+const OfflineStream = ({ answer, row }) => html`<section aria-label="Stream">
+  <div class="row"><h2>Stream ${plain(row.name)}</h2><span>in ${plain(row.account)}</span><span class="badge critical">offline</span></div>
+  <${Pending} answer=${answer} />
+  <ul class="troubles"><${TroubleLine} trouble=${row.trouble} /></ul>
+  <p class="quiet">Its messages and consumers cannot be read or changed until it is back.</p>
+</section>`;
 
 /** @type {(props: {place: Place}) => View} */
 export function Stream({ place }) {
@@ -105,6 +118,7 @@ export function Stream({ place }) {
   const answer = useList("streams", { acc, stream, detail: true, limit: 1 });
   const session = useSessionIn(acc);
   const row = answer.data?.rows[0];
+  if (row?.offline) return html`<${OfflineStream} answer=${answer} row=${row} />`;
   if (!row?.detail) return html`<${Pending} answer=${answer} />${answer.data && html`<p>There is no stream ${plain(stream)} in account ${plain(acc)}, or it is offline.</p>`}`;
   const { config, state, cluster, mirror, sources = [] } = row.detail;
   const replicas = cluster?.name ? [...cluster.leader ? [{ name: cluster.leader, leads: true }] : [], ...cluster.replicas ?? []] : [];
@@ -120,15 +134,20 @@ export function Stream({ place }) {
       <${Facts} facts=${[
         ["Messages", config.max_msgs > 0 ? `${count(state.messages)} of ${count(config.max_msgs)}` : count(state.messages)],
         ["Size", config.max_bytes > 0 ? `${bytes(state.bytes)} of ${bytes(config.max_bytes)}` : bytes(state.bytes)],
-        ["Of its limit", row.full === null ? "no limit" : html`<${Measure} used=${row.full} />`],
-        ["At a limit", `discards ${config.discard}`],
+        ["Limit used", row.full === null ? "no limit" : html`<${Measure} used=${row.full} />`],
+        ["Max messages", limit(config.max_msgs)],
+        ["Max bytes", limit(config.max_bytes, bytes)],
         ["Max age", limit(config.max_age / 1e9, span)],
         ["Max per subject", limit(config.max_msgs_per_subject)],
-        ["Largest message", limit(config.max_msg_size, bytes)],
-        ["Retention", `${config.retention}, ${config.storage}, R${row.replicas}${config.sealed ? ", sealed" : ""}`],
+        ["Max message size", limit(config.max_msg_size, bytes)],
+        ["Discard policy", config.discard],
+        ["Duplicate window", config.duplicate_window ? span(config.duplicate_window / 1e9) : undefined],
+        ["Retention", config.retention],
+        ["Storage", `${config.storage}${config.sealed ? ", sealed" : ""}`],
+        ["Replicas", row.replicas],
         ["Sequences", `#${state.first_seq} to #${state.last_seq}`],
-        ["Oldest", state.messages ? time(state.first_ts) : undefined],
-        ["Newest", state.messages ? time(state.last_ts) : undefined],
+        ["First message", state.messages ? time(state.first_ts) : undefined],
+        ["Last message", state.messages ? time(state.last_ts) : undefined],
         ["Description", plain(config.description?.replace(/\s+/g, " "))],
       ]} />
       <p><span class="quiet">Subjects</span> <code>${plain(config.subjects?.join("  ") ?? "none")}</code></p>

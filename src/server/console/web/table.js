@@ -40,6 +40,12 @@ export const Facts = ({ facts, large }) => html`<dl class=${large ? "facts large
 export const Measure = ({ used }) =>
   html`<span class="measure"><meter aria-hidden="true" max="100" low="89" high="98" optimum="0" value=${used}></meter>${used}${"\u00a0%"}</span>`;
 
+/** The column for the nearest limit of a stream. @type {Column} */
+export const LIMIT_USED = { title: "Limit used", sort: "full", kind: "number", cell: row => typeof row.full === "number" ? html`<${Measure} used=${row.full} />` : null };
+
+/** The figures of an offline stream are not known, and a 0 would look like a loss. @type {(columns: Column[]) => Column[]} */
+export const whileOnline = columns => columns.map(column => ({ ...column, cell: row => row.offline ? null : column.cell(row) }));
+
 /** What stands in place of an answer, or beside an old one. @type {(props: {answer: import("./polling.js").Answer}) => View} */
 export function Pending({ answer }) {
   if (answer.error) return html`<p class="critical" role="alert">No new figures: ${answer.error}</p>`;

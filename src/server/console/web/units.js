@@ -26,6 +26,12 @@ function read(text, units) {
   return Object.hasOwn(units, unit) ? Number(number) * units[unit] : NaN;
 }
 
+/** @type {(text: string) => number} */
+function readSize(text) {
+  const bytes = read(text, BYTES);
+  return /[kmgt]/i.test(text) ? Math.round(bytes) : bytes;
+}
+
 /** A duration may have several parts, as in `1h30m`. @type {(text: string) => number} */
 function readDuration(text) {
   const parts = text.split(/(?<=[a-z])\s*(?=\d)/i);
@@ -55,9 +61,6 @@ const setting = (label, key, example, parse, units) => ({
 /** @type {(label: string, key: string) => Setting} */
 export const amount = (label, key) => setting(label, key, "a whole number such as 500 or 10k", text => read(text, THOUSANDS), [["", 1]]);
 /** @type {(label: string, key: string) => Setting} */
-export const size = (label, key) => setting(label, key, "a size such as 512KB or 1.5GB", text => {
-  const bytes = read(text, BYTES);
-  return /[kmgt]/i.test(text) ? Math.round(bytes) : bytes;
-}, SIZES);
+export const size = (label, key) => ({ ...setting(label, key, "a size such as 512KB or 1.5GB", readSize, SIZES), placeholder: "such as 512KB or 1.5GB" });
 /** @type {(label: string, key: string) => Setting} */
-export const duration = (label, key) => setting(label, key, "a duration such as 30s, 1h30m or 7d", readDuration, DURATIONS);
+export const duration = (label, key) => ({ ...setting(label, key, "a duration such as 30s, 1h30m or 7d", readDuration, DURATIONS), placeholder: "such as 30s, 1h30m or 7d" });
