@@ -1,0 +1,101 @@
+// The dialogs that export the definitions of an account's streams and consumers, and import them.
+
+import { html } from "./vendor/views.js";
+import { collectDefinitions } from "./definitions-export.js";
+import { readDefinitions, writeDefinitions } from "./definitions-file.js";
+import { planImport, runImport } from "./definitions-import.js";
+import { Ask, Doubt, NextStep } from "./dialogs.js";
+import { bytesOf, saveFile } from "./files.js";
+import { bytes, plain, some, span } from "./format.js";
+import { Table } from "./table.js";
+
+/** @typedef {import("./format.js").Row} Row */
+/** @typedef {import("./login.js").Session} Session */
+/** @typedef {import("./definitions-import.js").Step} Step */
+/** @typedef {import("./vendor/views.js").View} View */
+/** @typedef {NonNullable<import("./dialogs.js").Action["run"]>} Run */
+
+/** A larger file is something else, such as a backup, and would make the page hang. */
+const FILE_BYTES_MAX = 64 * 2 ** 20;
+const NAMED_MAX = 5;
+/** The states in the order of the table, with their colours. */
+const STATES = { failed: "critical", different: "warning", skipped: "warning", updated: "good", new: "good", created: "good", same: "quiet" };
+const DURATIONS = ["max_age", "duplicate_window", "subject_delete_marker_ttl", "ack_wait", "inactive_threshold", "idle_heartbeat", "max_expires", "priority_timeout"];
+const SIZES = ["max_bytes", "max_msg_size"];
+
+/** @type {(session: Session) => string} */
+const accountOf = ({ account }) => account ? `account ${plain(account)}` : "your account";
+/** @type {(texts: string[], between: string) => string} */
+const firstOf = (texts, between) => [...texts.slice(0, NAMED_MAX), ...texts.length > NAMED_MAX ? [`and ${texts.length - NAMED_MAX} more`] : []].join(between);
+
+/** @type {(props: {session: Session}) => View} */
+export function Export({ session }) {
+  /** @type {(values: Row, confirmed: string, work: import("./dialogs.js").Work) => Promise<void>} */
+  async function run(_, confirmed, work) {
+    const { streams, gaps } = await collectDefinitions(session, work);
+    if (gaps.length && !confirmed) throw new Doubt(`The file would lack ${firstOf(gaps, ", ")}.`);
+    if (!streams.length) throw new Error("There are no streams that you may list.");
+    saveFile(`${session.account?.replace(/[^\w-]/g, "") || "account"}-definitions.json`, [writeDefinitions(session.account, streams)]);
+  }
+  return html`<${Ask} verb="Export" title="Export definitions" run=${run}>
+    <p>This saves the configurations of the streams, buckets and durable consumers of ${accountOf(session)} as a JSON file.</p>
+    <p class="quiet">It is no backup: the file has no messages, and no positions of consumers.</p>
+  <//>`;
+}
+
+/** @type {(difference: import("./definitions-import.js").Difference) => View} */
+function changeOf({ key, now, wanted }) {
+  const exact = [now, wanted].map(value => JSON.stringify(value) ?? "not set");
+  /** @type {(value: number) => string} */
+  const withUnit = value => DURATIONS.includes(key) ? span(value / 1e9) : SIZES.includes(key) ? bytes(value) : String(value);
+  const rounded = exact.map(text => /^\d+$/.test(text) ? withUnit(Number(text)) : text);
+  const [before, after] = rounded[0] === rounded[1] ? exact : rounded;
+  return html`<p><code>${plain(key)}</code>: ${plain(before)} → ${plain(after)}</p>`;
+}
+
+/** What needs attention comes first. A step that differs has a box, named by its index. @type {(props: {steps: Step[]}) => View} */
+function Steps({ steps }) {
+  const indexed = steps.map((step, index) => ({ ...step, index }));
+  const groups = Object.keys(STATES).map(state => indexed.filter(step => step.state === state)).filter(group => group.length);
+  /** @type {import("./table.js").Column[]} */
+  const columns = [
+    { title: "Definition", cell: ({ stream, consumer }) => plain(consumer ? `Consumer ${consumer} of ${stream}` : `Stream ${stream}`) },
+    { title: "State", kind: "short", cell: step => html`<span class=${Reflect.get(STATES, step.state)}>${step.state}</span>` },
+    { title: "Details", cell: step => (step.differences || step.note) && html`
+      ${step.differences?.map(changeOf)}
+      ${step.note && html`<p class=${["failed", "different"].includes(step.state) ? "critical" : "quiet"}>${step.note}</p>`}
+      ${step.state === "different" && html`<label class="choice"><input type="checkbox" name=${step.index} />Update it</label>`}` || null },
+  ];
+  return html`<p role="status"><strong>${groups.map(group => `${group.length.toLocaleString()} ${group[0].state}`).join(", ")}</strong></p>
+    <div class="scrolls" tabindex="0"><${Table} columns=${columns} rows=${groups.flat()} /></div>`;
+}
+
+/** @type {(props: {session: Session}) => View} */
+export function Import({ session }) {
+  /** @type {(steps: Step[]) => Run} */
+  const importing = steps => async (values, confirmed, work) => {
+    const chosen = steps.filter((_, index) => values[index]);
+    const warnings = chosen.filter(step => step.note).map(step => `Stream ${step.stream}: ${step.note}`);
+    if (warnings.length && !confirmed) throw new Doubt(firstOf(warnings, " "));
+    const done = await runImport(session, steps, new Set(chosen), work);
+    return new NextStep({ title: "Result of the import", wide: true, children: html`<${Steps} steps=${done} />` });
+  };
+  /** @type {Run} */
+  async function preview({ file }, _, work) {
+    if (file.size > FILE_BYTES_MAX) throw new Error(`The file has ${bytes(file.size)}. A file of definitions may have ${bytes(FILE_BYTES_MAX)}.`);
+    const { account, definitions } = readDefinitions(await bytesOf(file));
+    const steps = await planImport(session, definitions, work);
+    const hasWork = steps.some(({ state }) => state === "new" || state === "different");
+    const origin = account && account !== session.account ? ` from account ${plain(account)}` : "";
+    return new NextStep({
+      title: "Preview of the import", verb: "Import", wide: true, run: hasWork ? importing(steps) : undefined,
+      children: html`<p>The file has ${some(steps.length, "definition")}${origin}. ${hasWork
+        ? `The import creates the new ones in ${accountOf(session)}, and updates only those that you tick. It deletes no stream or consumer.`
+        : "There is nothing to create or update."}</p><${Steps} steps=${steps} />`,
+    });
+  }
+  return html`<${Ask} label="Import" verb="Preview" title="Import definitions" run=${preview}>
+    <p>Choose an export, or the JSON that <code>nats stream info --json</code> prints. You see what would change in ${accountOf(session)} before anything does.</p>
+    <label>File<input type="file" name="file" required /></label>
+  <//>`;
+}
