@@ -7,6 +7,7 @@ use crate::consumer::config::{ConsumerConfig, ORDER_KEY};
 use crate::consumer::{Consumer, KeyCounts, Moment, Progress, Stall};
 use crate::json::{Nanos, Time, is_default};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// The body of `CONSUMER.CREATE`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -89,6 +90,12 @@ pub struct ConsumerInfo {
     /// For the monitor.
     #[serde(skip)]
     pub stall: Option<Stall>,
+    /// For the monitor: the message that the ack floor waits for.
+    #[serde(skip)]
+    pub first_pending: Option<u64>,
+    /// For the monitor, if the stream has `max_age`: the age of the oldest message that it needs.
+    #[serde(skip)]
+    pub backlog_age: Option<Duration>,
 }
 
 /// The client that gets all messages for a group of clients, if there is one.
@@ -153,6 +160,15 @@ impl ConsumerInfo {
         self.delivered.stream_seq
     }
 
+    pub fn has_delivered(&self) -> bool {
+        self.delivered.consumer_seq > 0
+    }
+
+    /// The sequence of the stream up to which it has all acks.
+    pub fn last_acked(&self) -> u64 {
+        self.ack_floor.stream_seq
+    }
+
     pub fn new(stream: &str, consumer: &Consumer, created: Time, time: Moment) -> ConsumerInfo {
         let config = consumer.config();
         let counts = consumer.counts(time);
@@ -194,6 +210,8 @@ impl ConsumerInfo {
             time: Time::since_epoch(time.wall),
             priority_groups: groups.collect(),
             stall: consumer.stall(time.now),
+            first_pending: consumer.first_pending(),
+            backlog_age: None,
         }
     }
 }

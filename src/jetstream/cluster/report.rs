@@ -1,6 +1,7 @@
 //! What the monitor learns of a cluster: of its catalog, and of each replica. *Control path.*
 
 use crate::api::Cluster;
+use crate::config::{Retention, Storage};
 use crate::json::Time;
 use std::time::Duration;
 
@@ -24,8 +25,7 @@ pub struct CatalogReport {
     pub pending_requests: usize,
     /// Streams, as account and name, that are placed here while their account is not available.
     pub unplaced: Vec<(String, String)>,
-    /// Streams, as account and name, whose servers are all down.
-    pub stranded: Vec<(String, String)>,
+    pub stranded: Vec<StrandedReport>,
     /// Why the server cannot found or join a cluster, or what else an operator must mend.
     pub trouble: Option<String>,
     /// The servers without which no cluster is founded yet, although enough others are there.
@@ -46,6 +46,29 @@ pub struct LeftOutReport {
     pub why: String,
     /// The cluster has the same stream, with at least these messages.
     pub is_superseded: bool,
+}
+
+/// A stream whose servers are all down.
+#[derive(Clone, Debug)]
+pub struct StrandedReport {
+    pub account: String,
+    pub stream: String,
+    /// Their names.
+    pub servers: Vec<String>,
+    /// The first few.
+    pub subjects: Vec<String>,
+    pub storage: Storage,
+    pub retention: Retention,
+    pub replicas: usize,
+}
+
+/// Some of the subjects for dead letters that the consumers of a cluster have.
+#[derive(Clone, Debug, Default)]
+pub struct LetterSubjects {
+    /// Each with its account before it.
+    pub subjects: Vec<(String, String)>,
+    /// The state of the catalog with which the next page begins.
+    pub next: Option<Box<[u8]>>,
 }
 
 /// One server of the cluster.

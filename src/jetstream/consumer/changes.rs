@@ -241,6 +241,7 @@ impl Consumer {
     /// Forgets all deliveries, and begins again at `next`.
     pub fn reset(&mut self, next: Sequence, time: Moment) {
         self.pending = Default::default();
+        self.first_pending_seen.set((0, time.now));
         self.inherited = Vec::new();
         self.given_up.clear();
         self.dead_letters = None;

@@ -124,7 +124,7 @@ pub use portable::{PortablePending, PortableProgress};
 pub use ranges::SequenceSet;
 pub use requests::Interest;
 pub use restart::ClientAck;
-pub use stall::Stall;
+pub use stall::{PendingMessage, Stall};
 pub use state::{ConsumerState, Malformed, Progress, SavedKeys};
 pub use status::{Status, Unfilled};
 
@@ -138,6 +138,7 @@ use push::Receiver;
 use replay::Replay;
 use requests::Requests;
 use restart::EarlyAcks;
+use std::cell::Cell;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::subject::Pattern;
@@ -226,6 +227,8 @@ pub struct Consumer {
     /// Whether another client than the adapter for NATS Streaming has pulled.
     has_other_clients: bool,
     activity: Activity,
+    /// The first pending message at the last look for a [`Stall`], and the first look that saw it.
+    first_pending_seen: Cell<(Sequence, Now)>,
     paused_until: Option<Now>,
     /// The next message must not leave earlier: its rate or its original pause forbids it.
     not_before: Option<Now>,
@@ -345,6 +348,7 @@ impl Consumer {
             replay: Replay::default(),
             has_other_clients: false,
             activity: Activity::new(time),
+            first_pending_seen: Cell::new((0, time.now)),
             paused_until: None,
             not_before: None,
         };

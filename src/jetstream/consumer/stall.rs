@@ -1,11 +1,18 @@
 //! Why a consumer with work to do makes no progress. *Control path*, for operators.
 
-use super::{Consumer, Side};
+use super::pending::Unacked;
+use super::{Consumer, Moment, Side};
+use serde::Serialize;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_log::{Log, Sequence};
 
 /// A consumer that is short of clients or of acks for less than this is only busy.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// A message holds the ack floor back from this delivery on. One retry is usual.
+const DELIVERIES_TO_STALL: u32 = 3;
+/// It also does if its client is silent about it for so long, and acknowledges others.
+const SILENCE_TO_STALL: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stall {
@@ -18,6 +25,23 @@ pub enum Stall {
     Redelivering,
     /// Its dead letters are not stored, for this reason.
     DeadLetters(String),
+    /// Its first pending message gets no ack after so many deliveries, while others may.
+    AckFloor {
+        deliveries: u32,
+    },
+}
+
+/// A delivered message without an ack, as operators see it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct PendingMessage {
+    pub stream_seq: Sequence,
+    /// Of its first delivery.
+    pub consumer_seq: u64,
+    pub deliveries: u32,
+    /// What it waits for: `ack`, `delay`, `client` or `dead_letter`.
+    pub awaits: &'static str,
+    /// While it waits for its ack: the time since its delivery, or the last sign of progress.
+    pub held_ms: u128,
 }
 
 impl Consumer {
@@ -34,6 +58,7 @@ impl Consumer {
             Side::Push(receiver) => receiver.is_listening,
         };
         let [delivered, acked] = self.activity.quiet_since().map(|since| now.since(since));
+        let floor_stall = self.floor_stall(now, acked);
         let has_work =
             self.cursor.left() + self.deliverable_deferred() > 0 || self.pending.has_again();
         // Clients that work on their messages do not pull meanwhile.
@@ -45,7 +70,52 @@ impl Consumer {
         } else if has_work && self.is_full() && acked >= PATIENCE {
             Some(Stall::AckPending)
         } else {
-            None
+            floor_stall
         }
+    }
+
+    /// Acks must not pay for a clock of the floor. So its time counts from the first look that has
+    /// found the same message at the front.
+    fn floor_stall(&self, now: Now, since_ack: Duration) -> Option<Stall> {
+        let first = self.pending.first()?;
+        if self.first_pending_seen.get().0 != first.sequence {
+            self.first_pending_seen.set((first.sequence, now));
+        }
+        let (held, deliveries) = (first.held_for(now), first.deliveries);
+        let is_failing = deliveries >= DELIVERIES_TO_STALL
+            && now.since(self.first_pending_seen.get().1) >= PATIENCE;
+        let is_forgotten = held >= SILENCE_TO_STALL && since_ack < held;
+        ((is_failing || is_forgotten) && !self.is_dead(first.sequence))
+            .then_some(Stall::AckFloor { deliveries })
+    }
+
+    /// The message that the ack floor waits for.
+    pub fn first_pending(&self) -> Option<Sequence> {
+        self.pending.first().map(|first| first.sequence)
+    }
+
+    /// The messages without an ack, in stream order.
+    pub fn pending_messages(&self, now: Now) -> impl Iterator<Item = PendingMessage> {
+        let awaits = |one: &Unacked| match one.ack_deadline(&self.waits) {
+            _ if self.is_dead(one.sequence) => "dead_letter",
+            Some(_) => "ack",
+            None if one.is_due() => "client",
+            None => "delay",
+        };
+        self.pending.iter().map(move |one| PendingMessage {
+            stream_seq: one.sequence,
+            consumer_seq: one.consumer_sequence,
+            deliveries: one.deliveries,
+            awaits: awaits(&one),
+            held_ms: one.held_for(now).as_millis(),
+        })
+    }
+
+    /// The age of the oldest message that it has yet to deliver, or to get an ack for.
+    pub fn age_of_backlog(&self, log: &Log, time: Moment) -> Option<Duration> {
+        let next = (self.cursor.left() > 0).then(|| self.cursor.next());
+        let first = self.first_pending().into_iter().chain(next).min()?;
+        let stored_at = log.rough_time_from(first)?;
+        Some(Duration::from_nanos(time.wall.saturating_sub(stored_at)))
     }
 }

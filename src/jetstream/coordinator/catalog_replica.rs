@@ -9,7 +9,7 @@ use super::context::Context;
 use super::removals::Removals;
 use crate::api;
 use crate::cluster::replica_report::ReplicaView;
-use crate::cluster::report::{CatalogReport, ServerReport};
+use crate::cluster::report::{CatalogReport, ServerReport, StrandedReport};
 use crate::cluster::subjects;
 use crate::ids::{CATALOG_NAME, LogId, StreamId};
 use crate::json::Time;
@@ -20,6 +20,9 @@ use trunkline_configuration::config::RAFT_ACCOUNT;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Group, Identity, Members, Peer, Peers, RaftLog, Reshaped};
 use trunkline_log::{Applied, Log, StreamDirectory};
+
+/// Subjects of a stream without a running server that the monitor gets.
+const SUBJECTS_REPORTED: usize = 8;
 
 #[derive(Debug)]
 pub(super) struct CatalogReplica {
@@ -210,7 +213,25 @@ impl CatalogReplica {
             let all = catalog.streams.values().filter(|it| !it.active.is_empty());
             let stranded = all.filter(|it| !it.active.iter().any(|peer| known_peers.is_up(*peer)));
             report.stranded = stranded
-                .map(|it| (it.account.clone(), it.config.name.clone()))
+                .map(|it| StrandedReport {
+                    account: it.account.clone(),
+                    stream: it.config.name.clone(),
+                    servers: it
+                        .active
+                        .iter()
+                        .map(|peer| known_peers.name(*peer))
+                        .collect(),
+                    subjects: it
+                        .config
+                        .subjects
+                        .iter()
+                        .take(SUBJECTS_REPORTED)
+                        .cloned()
+                        .collect(),
+                    storage: it.config.storage,
+                    retention: it.config.retention,
+                    replicas: it.replicas(),
+                })
                 .collect();
         }
     }

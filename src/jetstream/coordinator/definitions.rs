@@ -7,8 +7,11 @@
 //! Each definition is a state of its own: `c`, the number of the stream in hexadecimal, a dot, and
 //! the name of the consumer. Earlier versions keep such states without reading them.
 
-use std::collections::BTreeSet;
+use crate::consumer::config::DEAD_LETTER_KEY;
+use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use trunkline_base::limits::SURVEYED_CONSUMERS;
 use trunkline_log::Log;
 
 /// The catalog derives these sets from the states that hold definitions.
@@ -61,4 +64,35 @@ pub(super) fn of_stream(log: &Log, stream: u64) -> impl Iterator<Item = (&str, &
         let name = std::str::from_utf8(state.strip_prefix(prefix.as_bytes())?).ok()?;
         Some((name, &saved.value[..]))
     })
+}
+
+type StateName = Box<[u8]>;
+
+/// The subjects for dead letters in the next definitions from the state `from` on, each with the
+/// number of its stream. Also returns the state to go on with.
+pub(super) fn letter_subjects(log: &Log, from: &[u8]) -> (Vec<(u64, String)>, Option<StateName>) {
+    let from = (Bound::Included(from.max(&b"c"[..])), Bound::Unbounded);
+    let states = log.states().range::<[u8], _>(from);
+    let mut states = states.take_while(|(state, _)| state.starts_with(b"c"));
+    let page = states.by_ref().take(SURVEYED_CONSUMERS);
+    let found = page.filter_map(|(state, saved)| {
+        memchr::memmem::find(&saved.value, DEAD_LETTER_KEY.as_bytes())?;
+        let (digits, _) = std::str::from_utf8(&state[1..]).ok()?.split_once('.')?;
+        let mut definition: WithMetadata = serde_json::from_slice(&saved.value).ok()?;
+        let subject = definition.config.metadata.remove(DEAD_LETTER_KEY)?;
+        Some((u64::from_str_radix(digits, 16).ok()?, subject))
+    });
+    let found = found.collect();
+    (found, states.next().map(|(state, _)| state.clone()))
+}
+
+/// The part of a definition that has the metadata.
+#[derive(Deserialize)]
+struct WithMetadata {
+    config: Metadata,
+}
+
+#[derive(Deserialize)]
+struct Metadata {
+    metadata: BTreeMap<String, String>,
 }

@@ -3,8 +3,9 @@
 
 use super::Coordinator;
 use super::beat::Beat;
+use super::definitions;
 use super::leader::Leader;
-use crate::cluster::report::CatalogReport;
+use crate::cluster::report::{CatalogReport, LetterSubjects};
 use crate::cluster::{messages, subjects};
 use trunkline_base::clock::Now;
 
@@ -57,6 +58,22 @@ impl Coordinator {
         context
             .outbox
             .publish(subjects::BEATS.to_owned(), messages::write(&beat));
+    }
+
+    /// The stream of dead letters may be on another server than their consumer. Its server learns
+    /// here which of its subjects to count. `from` is empty at first.
+    pub fn letter_subjects(&self, from: &[u8]) -> LetterSubjects {
+        let Some(catalog) = self.membership.catalog() else {
+            return LetterSubjects::default();
+        };
+        let (found, next) = definitions::letter_subjects(&catalog.log, from);
+        let subjects = found.into_iter().filter_map(|(stream, subject)| {
+            Some((catalog.streams.get(&stream)?.account.clone(), subject))
+        });
+        LetterSubjects {
+            subjects: subjects.collect(),
+            next,
+        }
     }
 
     pub fn report(&self, now: Now) -> CatalogReport {

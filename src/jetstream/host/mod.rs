@@ -54,6 +54,7 @@
 //! | `cache` | the account's part of the server's cache |
 //! | `full` | logs and counts the refusals at a limit |
 //! | `survey` | the figures of streams and consumers, for lists and the monitor |
+//! | `diagnosis` | pending messages, inboxes and dead letters, for the console |
 //!
 //! In a cluster the catalog is the coordinator's (`coordinator`). The front only passes requests
 //! on, and a host has a replica for each stream.
@@ -85,6 +86,7 @@ mod cache;
 mod clients;
 mod context;
 mod deleting;
+mod diagnosis;
 mod effects;
 mod failed;
 mod front;
@@ -140,6 +142,7 @@ use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::rng::Rng;
 use trunkline_log::{FileOp, FileResult, Ticket};
 
+pub use diagnosis::{InFlight, StoredSubject};
 pub use full::Limit;
 pub use inheriting::{Inherited, spread, superseded};
 pub use messages::HostMessage;

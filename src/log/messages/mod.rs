@@ -171,6 +171,17 @@ impl Messages {
         segment.indexed_entry(sequence).map(|entry| entry.time)
     }
 
+    /// When the first message from `from` on was stored. It never waits: if the entry is on the
+    /// disk only, the answer may be the time of the last message of the same segment.
+    pub fn rough_time_from(&self, from: Sequence) -> Option<u64> {
+        let sequence = self.segments.first_from(from)?;
+        let segment = &self.segments[self.segments.index_of(sequence)?];
+        let first = segment.first_message().filter(|(at, _)| *at == sequence);
+        (first.map(|(_, time)| time))
+            .or_else(|| segment.entry(sequence).map(|entry| entry.time))
+            .or_else(|| segment.newest_time())
+    }
+
     /// About the memory of the entries and the subjects. `in_files` is the part of the entries for
     /// which summaries stand.
     #[inline]

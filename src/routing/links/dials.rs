@@ -91,6 +91,8 @@ pub(super) struct Target {
     pub(super) address: Option<SocketAddr>,
     pub(super) state: State,
     failures: Option<Failures>,
+    /// The last of these failures.
+    pub(super) last_failure: Option<DialFailure>,
     /// The last dial has reached this server itself.
     pub(super) leads_here: bool,
 }
@@ -178,6 +180,7 @@ impl Dials {
             address: None,
             state,
             failures: None,
+            last_failure: None,
             leads_here: false,
         });
     }
@@ -303,6 +306,7 @@ impl Dials {
                 return None;
             }
         };
+        target.last_failure = Some(failure.clone());
         let failures = target.failures.get_or_insert(Failures {
             count: 0,
             since: now,

@@ -8,6 +8,7 @@
 //! - A remote is known as long as it has a link.
 //! - Nothing here is called for a server that has not logged in.
 
+mod causes;
 mod gossip;
 mod handshakes;
 mod logins;
@@ -19,6 +20,7 @@ mod views;
 use super::dials::{Dial, DialId, Dials, Origin, Presence};
 use super::link::{Dismissal, Link, LinkNews, LinkOrder, RouteSlot};
 use crate::auth::ServerCredentials;
+use causes::Causes;
 use replicas::ReplicaLinks;
 use slots::Pins;
 use std::collections::BTreeMap;
@@ -31,6 +33,7 @@ use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::cluster::{Cluster, Compression, RouteUrl};
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
+pub use causes::{Departure, DuplicateName, RouteFault};
 pub use handshakes::{Introduction, Refusal};
 pub use views::MeshStatus;
 
@@ -70,6 +73,7 @@ pub struct Membership {
     dials: Dials,
     replica_links: ReplicaLinks,
     links_made: u64,
+    causes: Causes,
     effects: Vec<Effect>,
 }
 
@@ -114,6 +118,7 @@ impl Membership {
             dials,
             replica_links: ReplicaLinks::default(),
             links_made: 0,
+            causes: Causes::default(),
             effects: Vec::new(),
         }
     }
@@ -186,6 +191,7 @@ impl Membership {
                     // After an orderly end, the server that had dialled decides whether to dial
                     // again.
                     let (is_leaving, is_orderly) = (remote.info.ldm, !remote.was_silent);
+                    self.causes.note_departure(remote, now);
                     self.remotes.remove(&server);
                     let is_over = |origin| is_leaving || is_orderly && origin == Origin::Accepted;
                     self.dials.forget(&server, is_over);

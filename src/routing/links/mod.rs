@@ -41,6 +41,7 @@ pub use link::{
     RouteSlot, Share, SizeLimit,
 };
 pub use membership::replicas::{ReplicaDial, ReplicaLinkFacts};
+pub use membership::{Departure, DuplicateName, RouteFault};
 pub use membership::{Effect, Introduction, Membership, MeshStatus, Refusal, Setup};
 pub use placement::Placement;
 pub use retries::DialStatus;

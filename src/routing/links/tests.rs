@@ -188,6 +188,47 @@ fn a_configured_route_is_dialled_for_ever_and_at_least_each_second() {
 }
 
 #[test]
+fn a_server_that_has_left_is_known_with_its_route_until_it_is_back() {
+    let mut server = server("a", &["b"]);
+    let link = server.accepted(met(info("b")), Now::ZERO).unwrap().link;
+    server.hear(link.number, LinkNews::Ended { was_silent: true }, Now::ZERO);
+    fail_until(&mut server, Duration::from_secs(1));
+    let status = server.status();
+    assert_eq!(status.departures[0].reason, "it has stopped answering");
+    let fault = &status.route_faults[0];
+    assert_eq!(
+        (&*fault.reason, fault.departed.as_deref()),
+        ("refused", Some("b"))
+    );
+    server.accepted(met(info("b")), Now::ZERO).unwrap();
+    assert_eq!(server.status().departures, []);
+}
+
+#[test]
+fn servers_with_one_name_are_reported_with_their_addresses() {
+    let mut server = server("a", &["x"]);
+    let named = |id, name: &str| RouteInfo {
+        server_name: name.to_owned(),
+        ..info(id)
+    };
+    let dial = server.next_dial(Now::ZERO).unwrap().id;
+    let failure = server
+        .greeted(dial, &named("x", "a"), Now::ZERO)
+        .unwrap_err();
+    server.dial_failed(dial, &failure, Now::ZERO);
+    for id in ["b", "c"] {
+        server.accepted(met(named(id, "b")), Now::ZERO).unwrap();
+    }
+    let status = server.status();
+    let names = status.duplicate_names.iter();
+    let names: Vec<_> = names
+        .map(|one| format!("{} {}", one.name, one.addresses.join(" ")))
+        .collect();
+    assert_eq!(names, ["b b:6222 c:6222", "a x:6222"]);
+    assert!(status.route_faults[0].is_namesake);
+}
+
+#[test]
 fn a_learnt_server_is_given_up() {
     let mut server = server("a", &[]);
     let link = server.accepted(met(info("b")), Now::ZERO).unwrap().link;

@@ -6,6 +6,7 @@
 //! - A page that is given up leaves nothing behind: shards keep no cursor, and a late answer is
 //!   dropped.
 
+mod consumers;
 mod links;
 mod replicas;
 mod streaming;

@@ -95,7 +95,8 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<Welcome
         let (name, is_dynamic) = (&connect.cluster, connect.cluster_dynamic);
         shared.change(|membership, now| membership.agree_on_name(name, is_dynamic, now))?;
         let mut info = connection.expect_info().await?;
-        shared.membership().borrow().check_name(&info)?;
+        let from = connection.address;
+        shared.change(|membership, now| membership.introduced(&info, from, now))?;
         if let Some(asked) = info.trunkline_replica_link {
             let met = Introduction {
                 info,

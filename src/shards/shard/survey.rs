@@ -10,6 +10,7 @@
 //! - No message costs anything for the monitor's sake.
 
 mod edges;
+mod inboxes;
 mod replicas;
 mod streams;
 mod subjects;
@@ -24,6 +25,7 @@ use crate::session::route::RouteRecord;
 use crate::session::slow_consumer::SlowConsumer;
 use crate::session::throttle::Limiters;
 pub use edges::{AccountInterest, EdgeCursor, EdgeDetail, EdgeRecord, WantedEdges};
+pub use inboxes::Inboxes;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 pub use streams::{AccountStreams, StreamCursor};
@@ -37,8 +39,8 @@ use trunkline_base::limits::{
 };
 use trunkline_base::subject::{Pattern, Subject, covers, intersection};
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
-use trunkline_jetstream::cluster::report::{CatalogReport, ReplicaReport};
-use trunkline_jetstream::host::StreamTotals;
+use trunkline_jetstream::cluster::report::{CatalogReport, LetterSubjects, ReplicaReport};
+use trunkline_jetstream::host::{InFlight, StoredSubject, StreamTotals};
 use trunkline_routing::interest::{Listed, SubscriptionId};
 use trunkline_routing::links::Family;
 use trunkline_routing::router::LinkTraffic;
@@ -104,6 +106,25 @@ pub enum SurveyQuery {
         stream: Box<str>,
         after: Box<str>,
     },
+    /// The pending messages and the inboxes of one consumer.
+    InFlight {
+        account: AccountId,
+        stream: Box<str>,
+        consumer: Box<str>,
+    },
+    /// The consumers that deliver to a client, by stream and name, after this one.
+    ConsumersOfClient {
+        account: AccountId,
+        after: [Box<str>; 2],
+        inboxes: Arc<Inboxes>,
+    },
+    /// What these streams have of these subjects, `SURVEYED_STREAMS` pairs at most.
+    StoredSubjects {
+        account: AccountId,
+        of: Vec<[String; 2]>,
+    },
+    /// The subjects for dead letters in the catalog of a cluster.
+    LetterSubjects { from: Box<[u8]> },
     /// The totals of NATS Streaming, if its adapter runs here.
     StreamingCounts { account: AccountId },
     /// Its clients by id, after this one.
@@ -182,6 +203,16 @@ pub enum SurveyPage {
         consumers: Vec<ConsumerInfo>,
         next: Option<[Box<str>; 2]>,
     },
+    /// `None` on a shard that does not run the consumer.
+    InFlight(Option<InFlight>),
+    /// Streams and consumers. `next` is the pair to go on after.
+    ConsumersOfClient {
+        found: Vec<[String; 2]>,
+        next: Option<[Box<str>; 2]>,
+    },
+    /// In the order of the question.
+    StoredSubjects(Vec<Option<StoredSubject>>),
+    LetterSubjects(LetterSubjects),
     StreamingCounts(Option<streaming::Counts>),
     /// Fewer than `SURVEYED_RECORDS` are the last ones.
     StreamingClients(Vec<streaming::ClientReport>),
@@ -303,6 +334,8 @@ pub struct WantedSubscriptions {
     pub meeting: Option<Box<[u8]>>,
     /// Members of this queue group.
     pub queue: Option<Box<[u8]>>,
+    /// For one of these inboxes of a consumer.
+    pub inboxes: Option<Inboxes>,
 }
 
 impl WantedSubscriptions {
@@ -317,6 +350,10 @@ impl WantedSubscriptions {
                 intersection(other, pattern).is_some()
             })
             && holds(&self.queue, &|wanted| wanted == queue)
+            && self
+                .inboxes
+                .as_ref()
+                .is_none_or(|inboxes| inboxes.are_read_by(pattern))
     }
 
     /// The bytes that are read to compare a subscription to this pattern.
@@ -399,6 +436,20 @@ impl<'a> Survey<'a> {
                 stream,
                 after,
             } => self.all_consumers(*account, stream, after),
+            SurveyQuery::InFlight {
+                account,
+                stream,
+                consumer,
+            } => self.in_flight(*account, stream, consumer),
+            SurveyQuery::ConsumersOfClient {
+                account,
+                after,
+                inboxes,
+            } => self.consumers_of_client(*account, after, inboxes),
+            SurveyQuery::StoredSubjects { account, of } => self.stored_subjects(*account, of),
+            SurveyQuery::LetterSubjects { from } => {
+                SurveyPage::LetterSubjects(self.sessions.letter_subjects(from).unwrap_or_default())
+            }
             SurveyQuery::StreamingCounts { account } => self.streaming_counts(*account),
             SurveyQuery::StreamingClients { account, after } => {
                 self.streaming_clients(*account, after)

@@ -56,11 +56,59 @@ fn lists_and_metrics_reach_beyond_a_thousand_streams() {
 }
 
 #[test]
+fn a_consumer_shows_its_messages_its_client_and_its_dead_letters() {
+    let server = StoringServer::start(Launch::trunkline(2));
+    let mut client = server.client();
+    client.add_stream("JOBS", r#""subjects":["jobs.>"]"#);
+    client.add_stream("DEAD", r#""subjects":["dead.>"]"#);
+    let letters = r#""metadata":{"trunkline.dead_letter_subject":"dead.jobs"}"#;
+    client.add_consumer(
+        "JOBS",
+        "work",
+        &format!(r#""ack_policy":"explicit","ack_wait":3600000000000,{letters}"#),
+    );
+    client.add_consumer("JOBS", "idle", r#""ack_policy":"explicit""#);
+    for subject in ["dead.other", "jobs.a", "jobs.b", "jobs.c"] {
+        client.store(subject, b"secret");
+    }
+    let jobs = client.fetch("JOBS", "work", 3, TEST_TIMEOUT);
+    client.ack(&jobs[0], "+TERM");
+    client.ack(&jobs[2], "+TERM");
+    client.pull("JOBS", "work", "1");
+    let rows = |query: &str| {
+        let path = format!("/dashboard/list?fresh=1&acc=%24G&of={query}");
+        let page = get(server.server().monitor(), &path).expect("the server replies");
+        assert!(!page.text().contains("secret"));
+        page.json()["rows"].take()
+    };
+    let in_flight =
+        || rows("consumers&stream=JOBS&consumer=work&detail=1")[0]["detail"]["in_flight"].take();
+    assert!(wait_until(TEST_TIMEOUT, || in_flight()["inboxes"][0].is_string()));
+    let in_flight = in_flight();
+    assert_eq!(in_flight["messages"].as_array().map(Vec::len), Some(1));
+    assert_eq!(in_flight["messages"][0]["stream_seq"], 2);
+    let inbox = in_flight["inboxes"][0].as_str().expect("an inbox");
+    let consumers = rows(&format!("consumers_of_client&inboxes={inbox}"));
+    assert_eq!(
+        json!([consumers[0]["name"], consumers[1]]),
+        json!(["work", null])
+    );
+    assert_eq!(rows("clients_of_consumer&inboxes=no.such.inbox"), json!([]));
+    assert!(wait_until(TEST_TIMEOUT, || rows("letters")[0]["messages"] == 2));
+    let trouble = rows("troubles&search=letters_waiting")[0]["text"].take();
+    assert!(
+        trouble.to_string().contains("holds 2 dead letters"),
+        "{trouble}"
+    );
+    assert_eq!(rows("streams&search=jobs.new.7")[0]["name"], "JOBS");
+}
+
+#[test]
 fn each_kind_of_trouble_has_an_alert_and_a_row_in_the_guide() {
     let read = |file: &str| {
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).expect("the file")
     };
-    let code = ["rules", "stream_rules"]
+    let code = ["rules", "link_rules", "stream_rules"]
         .map(|name| read(&format!("src/server/monitor/troubles/{name}.rs")))
         .concat();
     let (guide, rules) = (

@@ -4,6 +4,7 @@ mod in_order;
 mod model;
 mod plain_acks;
 mod runs;
+mod stalls;
 mod texts;
 mod waits;
 

@@ -90,6 +90,9 @@ impl Core {
         let stream = &self.config.name;
         let mut info = ConsumerInfo::new(stream, consumer, created, time);
         info.cluster = self.cluster.as_deref().cloned();
+        if self.config.max_age.0 > 0 {
+            info.backlog_age = consumer.age_of_backlog(&self.log, time);
+        }
         // All replicas of the stream have it. Clients look for the number that they have asked for.
         let asked = usize::try_from(consumer.config().num_replicas).unwrap_or(0);
         if let Some(cluster) = info.cluster.as_mut().filter(|_| asked > 0) {

@@ -55,6 +55,8 @@ impl Membership {
             return Err(DialFailure::Stranger);
         }
         target.server = Some(info.server_id.clone());
+        let address = target.url.to_string();
+        self.note_if_namesake(info, address, now);
         if self.presence_of(&info.server_id) == Presence::All {
             return Err(DialFailure::NotNeeded);
         }
@@ -220,6 +222,7 @@ impl Membership {
             info.ip = format!("nats-route://{}/", host_port(&host, info.port));
         }
         let slots = self.slots_for(&info);
+        self.causes.note_link(&info);
         self.links_made += 1;
         let link = Link::numbered(self.links_made);
         let remote = self.remotes.entry(info.server_id.clone());

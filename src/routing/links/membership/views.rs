@@ -1,6 +1,6 @@
 //! The cluster as clients, gateways and the monitor are told of it. *Control path.*
 
-use super::{Membership, Remote, URL_BYTES_MAX, URLS_MAX};
+use super::{Departure, DuplicateName, Membership, Remote, RouteFault, URL_BYTES_MAX, URLS_MAX};
 use crate::links::dials::{Origin, Target};
 use crate::links::gateways::Neighbours;
 use crate::links::retries::DialStatus;
@@ -19,6 +19,11 @@ pub struct MeshStatus {
     pub links_missing: usize,
     /// Configured routes that lead to no server, as `host:port`.
     pub unreachable: Vec<String>,
+    /// The same routes, with their reasons.
+    pub route_faults: Vec<RouteFault>,
+    /// The servers that have left and not come back, the latest last.
+    pub departures: Vec<Departure>,
+    pub duplicate_names: Vec<DuplicateName>,
     /// All configured routes lead to servers, and all links have brought their subscriptions.
     pub is_synced: bool,
     /// The remotes that this server dials as a leaf node, in the order of the options.
@@ -78,6 +83,12 @@ impl Membership {
             links: links().count(),
             server_ids: self.remotes.keys().cloned().collect(),
             links_missing: self.remotes.values().flat_map(Remote::missing).count(),
+            route_faults: unreachable
+                .clone()
+                .map(|target| self.fault_of(target))
+                .collect(),
+            departures: self.causes.departures.iter().cloned().collect(),
+            duplicate_names: self.duplicate_names(),
             unreachable: unreachable.map(|target| target.url.to_string()).collect(),
             ..MeshStatus::default()
         }

@@ -5,6 +5,7 @@ use crate::monitor::reply::Refusal;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use trunkline_base::subject::{Pattern, intersection, matches};
 
 const LIMIT_DEFAULT: usize = 50;
 const LIMIT_MAX: usize = 1000;
@@ -19,7 +20,13 @@ pub(super) enum List {
     Streams,
     Stores,
     Consumers,
+    /// Those that deliver to a client with the subscriptions in `inboxes`.
+    ConsumersOfClient,
+    /// The subjects that have dead letters.
+    Letters,
     Connections,
+    /// The connections that have subscribed to one of `inboxes`.
+    ClientsOfConsumer,
     Accounts,
 }
 
@@ -34,32 +41,14 @@ const LISTS: &[(&str, List, &[&str])] = &[
     ),
     ("streams", List::Streams, OF_STREAMS),
     ("stores", List::Stores, OF_STREAMS),
+    ("consumers", List::Consumers, OF_CONSUMERS),
+    ("consumers_of_client", List::ConsumersOfClient, OF_CONSUMERS),
+    ("letters", List::Letters, &["messages"]),
+    ("connections", List::Connections, OF_CONNECTIONS),
     (
-        "consumers",
-        List::Consumers,
-        &[
-            "trouble",
-            "name",
-            "pending",
-            "ack_pending",
-            "redelivered",
-            "waiting",
-        ],
-    ),
-    (
-        "connections",
-        List::Connections,
-        &[
-            "pending",
-            "cid",
-            "subs",
-            "msgs_from",
-            "msgs_to",
-            "bytes_from",
-            "bytes_to",
-            "rtt",
-            "idle",
-        ],
+        "clients_of_consumer",
+        List::ClientsOfConsumer,
+        OF_CONNECTIONS,
     ),
     (
         "accounts",
@@ -75,6 +64,25 @@ const LISTS: &[(&str, List, &[&str])] = &[
             "bytes",
         ],
     ),
+];
+const OF_CONSUMERS: &[&str] = &[
+    "trouble",
+    "name",
+    "pending",
+    "ack_pending",
+    "redelivered",
+    "waiting",
+];
+const OF_CONNECTIONS: &[&str] = &[
+    "pending",
+    "cid",
+    "subs",
+    "msgs_from",
+    "msgs_to",
+    "bytes_from",
+    "bytes_to",
+    "rtt",
+    "idle",
 ];
 const OF_STREAMS: &[&str] = &[
     "trouble",
@@ -94,6 +102,8 @@ pub(super) struct Wanted {
     pub(super) is_reversed: bool,
     /// In lower case.
     search: String,
+    /// The search as it was typed, if it may be a subject, and whether it has no wildcard.
+    subject: Option<(String, bool)>,
     offset: usize,
     limit: usize,
 }
@@ -139,11 +149,13 @@ impl Wanted {
                 "a list ends after {ROWS_MAX} rows: search, or sort the other way"
             )));
         }
+        let search = query.text("search").trim();
         Ok(Wanted {
             list: *list,
             sort: sort.ok_or_else(|| refuse("sort", sorts))?,
             is_reversed: query.boolean("reverse")?,
-            search: query.text("search").trim().to_lowercase(),
+            search: search.to_lowercase(),
+            subject: Pattern::new(search.as_bytes()).map(|it| (search.to_owned(), it.is_literal())),
             offset,
             limit,
         })
@@ -157,6 +169,16 @@ impl Wanted {
     /// Whether the search finds a row with this text, which is in lower case.
     pub(super) fn finds(&self, text: &str) -> bool {
         text.contains(&self.search)
+    }
+
+    /// Whether the search is a subject that a stream with these subjects would store.
+    pub(super) fn finds_subject<'a>(&self, mut subjects: impl Iterator<Item = &'a String>) -> bool {
+        self.subject.as_ref().is_some_and(|(wanted, is_literal)| {
+            subjects.any(|own| match is_literal {
+                true => matches(own.as_bytes(), wanted.as_bytes()),
+                false => intersection(own.as_bytes(), wanted.as_bytes()).is_some(),
+            })
+        })
     }
 
     /// A part of these rows, each with the figure and the name of its key.
@@ -278,6 +300,22 @@ mod tests {
         let page = page("of=accounts", &[&[(3, "a"), (2, "b")], &[(2, "b")]]);
         assert_eq!((names(&page), &page["total"]), ("ba".to_owned(), &json!(2)));
         assert_eq!(page["rows"][0]["connections"], 4);
+    }
+
+    #[test]
+    fn a_search_finds_the_stream_that_takes_a_subject() {
+        let subjects = ["billing".to_owned(), "orders.>".to_owned()];
+        for (search, is_found) in [
+            ("orders.new.7", true),
+            ("*.new", true),
+            ("order.new", false),
+            ("Orders.new", false),
+            ("orders..", false),
+        ] {
+            let query = Query::parse(&format!("of=streams&search={search}"));
+            let wanted = Wanted::read(&query).expect("a valid query");
+            assert_eq!(wanted.finds_subject(subjects.iter()), is_found, "{search}");
+        }
     }
 
     #[test]

@@ -35,7 +35,9 @@ pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Repl
         peers::ask(context, query),
     )
     .await;
-    let page = wanted.merge(std::iter::once(own?).chain(others), silent);
+    let offline = parts::offline(context, &wanted, query).await?;
+    let mut page = wanted.merge([own?, offline].into_iter().chain(others), silent);
+    parts::name_accounts(context, page["rows"].as_array_mut().into_iter().flatten());
     // Plain data, which always becomes JSON.
     Ok(Reply::page(
         JSON,
@@ -56,6 +58,8 @@ pub(crate) async fn part(
         return Err(Refusal::Bad(NOT_FROM_A_CONSOLE.to_owned()));
     }
     let query = Query::parse(arguments.text("query"));
-    let part = parts::own(context, &Wanted::read(&query)?, &query).await?;
+    let mut part = parts::own(context, &Wanted::read(&query)?, &query).await?;
+    // The asker may not have loaded these accounts.
+    parts::name_accounts(context, part.rows.iter_mut().map(|(_, row)| row));
     Ok(Some(serde_json::to_vec(&part).unwrap_or_default()))
 }

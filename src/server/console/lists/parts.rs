@@ -12,10 +12,13 @@ use crate::monitor::query::Query;
 use crate::monitor::reply::Refusal;
 use crate::monitor::troubles::census::{self, Census, Urgency};
 use crate::monitor::troubles::history::{self, Sample};
+use crate::monitor::troubles::link_rules::of_stranded;
 use crate::monitor::troubles::rules::{self, Level, Trouble};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use trunkline_base::clock::Now;
+use trunkline_jetstream::cluster::report::StrandedReport;
+use trunkline_shards::shard::survey::Inboxes;
 
 pub(super) async fn own(
     context: &MonitorContext,
@@ -28,7 +31,9 @@ pub(super) async fn own(
     match wanted.list {
         List::Servers => return server(context, query).await,
         List::Links => return links(context, wanted).await,
-        List::Connections => return connections(context, wanted, query).await,
+        List::Connections | List::ClientsOfConsumer => {
+            return connections(context, wanted, query).await;
+        }
         _ => {}
     }
     let urgency = if query.boolean("fresh")? {
@@ -39,7 +44,9 @@ pub(super) async fn own(
     let census = census::take(context, urgency).await?;
     let mut part = match wanted.list {
         List::Troubles => troubles(rules::find(context, &census).await?, wanted, query)?,
-        List::Consumers => consumers(&census, wanted, query),
+        List::Consumers => consumers(&census, wanted, query, |_| true),
+        List::ConsumersOfClient => consumers_of_client(context, &census, wanted, query).await?,
+        List::Letters => letters(&census, wanted, query),
         List::Accounts => accounts(context, &census, wanted).await?,
         _ => streams(&census, wanted, query),
     };
@@ -50,6 +57,70 @@ pub(super) async fn own(
         .at
         .map_or(0, |at| context.clock().since(at).as_secs());
     Ok(part)
+}
+
+/// The streams whose servers are all down. Each server of the cluster knows them, so only the one
+/// that was asked adds them.
+pub(super) async fn offline(
+    context: &MonitorContext,
+    wanted: &Wanted,
+    query: &Query,
+) -> Result<Part, Refusal> {
+    if !matches!(wanted.list, List::Streams | List::Stores) || !query.text("server").is_empty() {
+        return Ok(Part::default());
+    }
+    let all = context.catalog().await?.unwrap_or_default().stranded;
+    let keyed = all
+        .iter()
+        .map(|one| (format!("{} {}", one.stream, one.account), one));
+    let keyed: Vec<(String, &StrandedReport)> = keyed.collect();
+    let rows = keyed.iter().filter(|(key, one)| {
+        let text = format!("{key} {}", one.subjects.join(" ")).to_lowercase();
+        chooses(query, "acc", &one.account)
+            && chooses(query, "stream", &one.stream)
+            && (wanted.list == List::Streams || census::is_store(&one.stream))
+            && (wanted.finds(&text) || wanted.finds_subject(one.subjects.iter()))
+    });
+    let figure = |one| match wanted.sort {
+        "trouble" => by_trouble(Some(&of_stranded(one)), 0),
+        _ => 0,
+    };
+    let rows = rows.map(|(key, one)| (largest_first(figure(one)), &**key, *one));
+    Ok(wanted.part(rows, |one| {
+        json!({
+            "account": one.account,
+            "name": one.stream,
+            "subjects": one.subjects,
+            "storage": one.storage,
+            "retention": one.retention,
+            "replicas": one.replicas,
+            "full": null,
+            "offline": true,
+            "trouble": of_stranded(one),
+        })
+    }))
+}
+
+/// In operator mode, `account` is a public key. This adds the name in the account's JWT.
+pub(super) fn name_accounts<'a>(
+    context: &MonitorContext,
+    rows: impl Iterator<Item = &'a mut Value>,
+) {
+    let accounts = context.accounts().map(|(_, one)| (&*one.name, one.tag()));
+    let names: HashMap<&str, &str> = accounts.filter(|(key, name)| key != name).collect();
+    for row in rows {
+        if let Some(name) = row["account"].as_str().and_then(|key| names.get(key)) {
+            row["account_name"] = json!(name);
+        }
+    }
+}
+
+/// The subjects in the argument `inboxes`, which has spaces between them.
+fn inboxes(query: &Query) -> impl Iterator<Item = &[u8]> + Clone {
+    query
+        .text("inboxes")
+        .split_ascii_whitespace()
+        .map(str::as_bytes)
 }
 
 /// Whether an argument is missing, or has this value.
@@ -67,10 +138,14 @@ fn by_trouble(trouble: Option<&Trouble>, size: u64) -> u64 {
     rank << 62 | size.min((1 << 62) - 1)
 }
 
-/// With `of_servers`, those of streams and consumers are left out.
+/// With `of_servers`, those of streams and consumers are left out. With `grouped`, so are those
+/// that follow from a missing server, and `cause` asks for these by the server's name.
 fn troubles(mut all: Vec<Trouble>, wanted: &Wanted, query: &Query) -> Result<Part, Refusal> {
     if query.boolean("of_servers")? {
         all.retain(|one| one.stream.is_empty());
+    }
+    if !query.text("cause").is_empty() || query.boolean("grouped")? {
+        all.retain(|one| one.cause == query.text("cause"));
     }
     let keys: Vec<String> = all.iter().map(Trouble::key).collect();
     let found = all
@@ -87,7 +162,9 @@ fn streams(census: &Census, wanted: &Wanted, query: &Query) -> Part {
     let rows = census.streams.iter().filter(|row| {
         let one = &row.shown;
         let is_chosen = chooses(query, "acc", &one.account) && chooses(query, "stream", &one.name);
-        is_chosen && (wanted.list == List::Streams || one.is_store()) && wanted.finds(&row.text)
+        is_chosen
+            && (wanted.list == List::Streams || one.is_store())
+            && (wanted.finds(&row.text) || wanted.finds_subject(one.subjects()))
     });
     let figure = |one: &census::Stream| match wanted.sort {
         "trouble" => by_trouble(one.trouble.as_ref(), one.bytes),
@@ -105,7 +182,48 @@ fn streams(census: &Census, wanted: &Wanted, query: &Query) -> Part {
     )
 }
 
-fn consumers(census: &Census, wanted: &Wanted, query: &Query) -> Part {
+fn letters(census: &Census, wanted: &Wanted, query: &Query) -> Part {
+    let all = census.letters.iter().filter(|one| {
+        chooses(query, "acc", &one.account) && chooses(query, "subject", &one.subject)
+    });
+    let keyed: Vec<_> = all
+        .map(|one| (format!("{} {}", one.subject, one.account), one))
+        .collect();
+    let rows = keyed
+        .iter()
+        .filter(|(key, _)| wanted.finds(&key.to_lowercase()));
+    let rows = rows.map(|(key, one)| (largest_first(one.stored.messages), &**key, one));
+    wanted.part(rows, |one| json!(one))
+}
+
+async fn consumers_of_client(
+    context: &MonitorContext,
+    census: &Census,
+    wanted: &Wanted,
+    query: &Query,
+) -> Result<Part, Refusal> {
+    let Some((account, _)) = context.account_named(query.text("acc")) else {
+        return Ok(Part::default());
+    };
+    let scan = context.surveyor.scan().await?;
+    let found = scan
+        .consumers_of_client(account, Inboxes::of_client(inboxes(query)))
+        .await?;
+    let found: HashSet<[&str; 2]> = found
+        .iter()
+        .map(|[stream, name]| [&**stream, &**name])
+        .collect();
+    Ok(consumers(census, wanted, query, |one| {
+        found.contains(&[&*one.stream, &*one.name])
+    }))
+}
+
+fn consumers<'a>(
+    census: &'a Census,
+    wanted: &Wanted,
+    query: &Query,
+    is_meant: impl Fn(&'a census::Consumer) -> bool,
+) -> Part {
     let wants_letters = !query.text("dead_letters").is_empty();
     let rows = census.consumers.iter().filter(|row| {
         let one = &row.shown;
@@ -118,6 +236,7 @@ fn consumers(census: &Census, wanted: &Wanted, query: &Query) -> Part {
             .iter()
             .all(|(argument, name)| chooses(query, argument, name));
         is_chosen
+            && is_meant(one)
             && (!wants_letters || one.dead_letter_subject.is_some())
             && wanted.finds(&row.text)
     });
@@ -147,7 +266,12 @@ async fn detail(context: &MonitorContext, query: &Query) -> Result<Value, Refusa
         (Some((_, info)), "") => json!(info),
         (Some((shard, _)), _) => {
             let all = scan.consumers(shard, account, stream).await?;
-            json!(all.iter().find(|info| info.name == consumer))
+            let mut detail = json!(all.iter().find(|info| info.name == consumer));
+            if detail.is_object() {
+                detail["in_flight"] =
+                    json!(scan.in_flight(shard, account, [stream, consumer]).await?);
+            }
+            detail
         }
     })
 }
@@ -204,10 +328,14 @@ async fn connections(
         query,
         (wanted.sort, wanted.is_reversed),
         wanted.end(),
+        (wanted.list == List::ClientsOfConsumer).then(|| Inboxes::of_consumer(inboxes(query))),
     )
     .await?;
     let rows = first.into_iter().map(|((figure, number), mut row)| {
         row["server"] = json!(server);
+        // A user of that account can ask this server to close the connection.
+        row["server_id"] = json!(context.server_state.info.server_id);
+        row["system_account"] = json!(context.system_account());
         ((figure, format!("{number:020} {server}")), row)
     });
     Ok(Part {

@@ -74,6 +74,7 @@ pub(crate) async fn accounts(context: &MonitorContext) -> Result<Reply, Refusal>
 pub(crate) async fn slow(context: &MonitorContext) -> Result<Reply, Refusal> {
     let all = newest_slow_consumers(context, SLOW_CONSUMERS_MAX).await?;
     let page = SlowConsumers {
+        server_name: &context.server_state.info.server_name,
         slow_consumers: all.iter().map(|one| Slow::new(context, one)).collect(),
     };
     Ok(Reply::page(JSON, pretty(&page)))
@@ -120,6 +121,7 @@ struct Busiest<'a> {
 
 #[derive(Debug, Serialize)]
 struct SlowConsumers<'a> {
+    server_name: &'a str,
     slow_consumers: Vec<Slow<'a>>,
 }
 

@@ -20,7 +20,7 @@ use trunkline_base::ids::{AccountId, ClientNumber, ShardId, Slot};
 use trunkline_base::subject::intersection;
 use trunkline_routing::links::Family;
 use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord};
-use trunkline_shards::shard::survey::{EdgeDetail, WantedEdges};
+use trunkline_shards::shard::survey::{EdgeDetail, Inboxes, WantedEdges};
 use trunkline_shards::shard::survey::{Rank, Ranked, WantedConnections, WantedSubscriptions};
 
 /// Subscriptions that one page lists at most: some 100 MB of JSON with their details.
@@ -41,12 +41,14 @@ pub(crate) async fn search(context: &MonitorContext, query: &Query) -> Result<Re
 }
 
 /// For the console: the number of the connections that a search finds, and the first of them in an
-/// order or its reverse. Each has its place in that order.
+/// order or its reverse. Each has its place in that order. With `inboxes`, only the clients that
+/// have subscribed to one of them count.
 pub(crate) async fn first(
     context: &MonitorContext,
     query: &Query,
     (sort, is_reversed): (&str, bool),
     count: usize,
+    inboxes: Option<Inboxes>,
 ) -> Result<(usize, Vec<((u64, u64), serde_json::Value)>), Refusal> {
     let mut wanted = Wanted::read(query)?;
     (wanted.sort, wanted.shown.auth) = (Sort::read(sort, wanted.state)?, true);
@@ -61,6 +63,15 @@ pub(crate) async fn first(
     };
     let scan = context.surveyor.scan().await?;
     let mut found = wanted.sorted(wanted.candidates(context, &scan, account).await?.0);
+    if inboxes.is_some() {
+        let subscriptions = WantedSubscriptions {
+            account,
+            inboxes,
+            ..WantedSubscriptions::default()
+        };
+        let numbers = subscribers(context, &scan, subscriptions).await?;
+        found.retain(|one| numbers.contains(&one.number));
+    }
     let total = found.len();
     if is_reversed {
         found.reverse();
@@ -372,20 +383,30 @@ async fn with_overlapping_subscriptions(
     account: Option<AccountId>,
     filter: &[u8],
 ) -> Result<HashSet<ClientNumber>, Refusal> {
-    let wanted = Arc::new(WantedSubscriptions {
+    let wanted = WantedSubscriptions {
         account,
         meeting: Some(filter.into()),
         ..WantedSubscriptions::default()
-    });
-    let mut numbers = HashSet::new();
-    for shard in context.surveyor.shards() {
-        let found = scan.subscriptions(shard, &wanted, 0, SUBSCRIPTIONS_MAX);
-        numbers.extend(found.await?.0.iter().map(|record| record.client));
-    }
+    };
+    let mut numbers = subscribers(context, scan, wanted).await?;
     if context.server_state.options.leafnodes.is_some() {
         let leafs = subscriptions_of_leafs(scan, account, None).await?;
         let overlaps = |one: &&SubscriptionRecord| intersection(filter, &one.subject).is_some();
         numbers.extend(leafs.iter().filter(overlaps).map(|one| one.client));
+    }
+    Ok(numbers)
+}
+
+/// The clients with one of these subscriptions.
+async fn subscribers(
+    context: &MonitorContext,
+    scan: &Scan<'_>,
+    wanted: WantedSubscriptions,
+) -> Result<HashSet<ClientNumber>, Refusal> {
+    let (wanted, mut numbers) = (Arc::new(wanted), HashSet::new());
+    for shard in context.surveyor.shards() {
+        let found = scan.subscriptions(shard, &wanted, 0, SUBSCRIPTIONS_MAX);
+        numbers.extend(found.await?.0.iter().map(|record| record.client));
     }
     Ok(numbers)
 }

@@ -3,12 +3,13 @@
 //! A count costs by their number, so the time between two counts grows with it. In a cluster, a
 //! stream is counted by its leader, or without one by the first of its servers that is up.
 
+use super::letters::{self, Letters};
 use super::rules::Trouble;
 use super::stream_rules::{self, fullness};
 use crate::monitor::context::MonitorContext;
 use crate::monitor::reply::Refusal;
 use serde::Serialize;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -25,7 +26,7 @@ const BACKGROUND_EVERY: Duration = Duration::from_secs(30);
 /// A trend has so many points, which are at least so far apart.
 const TREND_POINTS: usize = 60;
 const TREND_STEP: Duration = Duration::from_secs(9);
-/// Subjects of a stream that a list shows and searches.
+/// Subjects of a stream that a list shows, and in whose text it searches.
 const SUBJECTS_SHOWN: usize = 8;
 
 /// How old a count may be.
@@ -42,7 +43,8 @@ pub(crate) struct Census {
     pub(crate) at: Option<Now>,
     pub(crate) streams: Vec<Row<Stream>>,
     pub(crate) consumers: Vec<Row<Consumer>>,
-    /// Of streams that are offline, so that they have no row.
+    pub(crate) letters: Vec<Letters>,
+    /// Of streams that are offline, so that they have no row, and of dead letters.
     pub(super) troubles: Vec<Trouble>,
     /// When the trends got their last point.
     trend_at: Option<Now>,
@@ -63,6 +65,9 @@ pub(crate) struct Stream {
     pub(crate) name: String,
     created: Time,
     subjects: Vec<String>,
+    /// Those that are not shown.
+    #[serde(skip)]
+    further_subjects: Vec<String>,
     storage: Storage,
     retention: Retention,
     pub(crate) messages: u64,
@@ -99,9 +104,18 @@ pub(crate) struct Consumer {
     pub(crate) trouble: Option<Trouble>,
 }
 
+/// Whether a stream of this name is a bucket or an object store.
+pub(crate) fn is_store(stream: &str) -> bool {
+    stream.starts_with("KV_") || stream.starts_with("OBJ_")
+}
+
 impl Stream {
     pub(crate) fn is_store(&self) -> bool {
-        self.name.starts_with("KV_") || self.name.starts_with("OBJ_")
+        is_store(&self.name)
+    }
+
+    pub(crate) fn subjects(&self) -> impl Iterator<Item = &String> {
+        self.subjects.iter().chain(&self.further_subjects)
     }
 
     pub(super) fn is_in_memory(&self) -> bool {
@@ -124,6 +138,12 @@ impl Stream {
                 name: config.name.clone(),
                 created: info.created,
                 subjects,
+                further_subjects: config
+                    .subjects
+                    .iter()
+                    .skip(SUBJECTS_SHOWN)
+                    .cloned()
+                    .collect(),
                 storage: config.storage,
                 retention: config.retention,
                 messages: state.messages,
@@ -195,15 +215,37 @@ pub(crate) async fn take(
 async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
     let scan = context.surveyor.scan().await?;
     let mut census = Census::default();
+    let of_cluster = match context.server_state.options.is_replicated() {
+        true => scan.letter_subjects().await?,
+        false => BTreeSet::new(),
+    };
     for (id, found) in scan.streams().await? {
         let account = context.account_name(id);
         let mut consumers = scan.all_consumers(id, &found).await?;
-        let mut unhealthy: HashMap<_, _> = found.unhealthy.into_iter().collect();
-        for info in found
+        let mut unhealthy: HashMap<_, _> = found.unhealthy.iter().cloned().collect();
+        let counted = found
             .streams
             .iter()
-            .filter(|info| is_counted_here(context, info))
-        {
+            .filter(|info| is_counted_here(context, info));
+        let counted: Vec<&StreamInfo> = counted.collect();
+        let elsewhere = of_cluster.range((account.to_owned(), String::new())..);
+        let elsewhere =
+            elsewhere.map_while(|(own, subject)| (own == account).then_some(&**subject));
+        let here = consumers
+            .values()
+            .flatten()
+            .filter_map(|one| dead_letter_subject(&one.config));
+        let subjects = here.chain(elsewhere).collect();
+        let mut letters = letters::count(
+            &scan,
+            (id, account),
+            subjects,
+            (&found, &counted),
+            &consumers,
+        )
+        .await?;
+        let first_rows = (census.streams.len(), census.consumers.len());
+        for info in counted {
             let (name, mut row) = (&info.config.name, Stream::row(account, info));
             let own = consumers.remove(name).unwrap_or_default();
             let trouble = stream_rules::of_stream(info, unhealthy.remove(name).as_deref())
@@ -215,12 +257,37 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
                 own.iter_mut()
                     .for_each(|one| one.shown.trouble.clone_from(&trouble));
             }
+            if let Some(trouble) = &trouble {
+                for one in own
+                    .iter_mut()
+                    .filter(|one| one.shown.name == trouble.overtaken)
+                {
+                    one.shown.trouble.get_or_insert_with(|| trouble.clone());
+                }
+            }
+            let letters = letters.remove(name).unwrap_or_default();
+            let of_letters =
+                stream_rules::of_letters(info, &letters).map(|found| found.of(account, name, ""));
+            census.troubles.extend(of_letters.clone());
+            census.letters.extend(letters);
             row.shown.lag = own.iter().map(|one| one.shown.lag()).max().unwrap_or(0);
             let of_consumers = own.iter().filter_map(|one| one.shown.trouble.as_ref());
             let worst = || of_consumers.min_by_key(|one| one.level).cloned();
-            row.shown.trouble = trouble.or_else(worst);
+            row.shown.trouble = trouble.or_else(worst).or(of_letters);
             census.streams.push(row);
             census.consumers.extend(own);
+        }
+        let tag = context.account_tag(id);
+        if tag != account {
+            let streams = census.streams[first_rows.0..]
+                .iter_mut()
+                .map(|row| &mut row.text);
+            let consumers = census.consumers[first_rows.1..]
+                .iter_mut()
+                .map(|row| &mut row.text);
+            streams
+                .chain(consumers)
+                .for_each(|text| *text += &format!(" {}", tag.to_lowercase()));
         }
         let others = unhealthy
             .iter()

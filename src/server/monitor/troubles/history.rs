@@ -5,9 +5,10 @@ use crate::monitor::reply::Refusal;
 use crate::monitor::surveyor::ShardCounts;
 use crate::monitor::totals::Totals;
 use serde::Serialize;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_os::machine::usage;
 
 pub(super) const STEP_SECONDS: u64 = 5;
@@ -25,6 +26,8 @@ pub(crate) struct History {
     ids: BTreeSet<String>,
     names: BTreeSet<String>,
     departed: VecDeque<(Now, String)>,
+    /// The servers of the catalog that are down, each with the first time that they were.
+    down: BTreeMap<String, Now>,
 }
 
 /// Counters are those since the start. The first array has milliseconds since the Unix epoch,
@@ -36,6 +39,10 @@ pub(crate) struct Sample([u64; 8], [u64; 2]);
 pub(super) async fn record(context: &MonitorContext) -> Result<(), Refusal> {
     let sample = Sample::new(context, &context.surveyor.counts().await?);
     context.trends.history.borrow_mut().add(sample);
+    if let Some(catalog) = context.catalog().await? {
+        let mut history = context.trends.history.borrow_mut();
+        history.note_down(&catalog, context.clock());
+    }
     note_servers(context).await
 }
 
@@ -133,12 +140,24 @@ impl History {
         self.names = names;
     }
 
-    pub(super) fn departed(&self, now: Now) -> Vec<String> {
+    /// Returns the servers that are down, each with the time since when.
+    pub(super) fn note_down(&mut self, catalog: &CatalogReport, now: Now) -> Vec<(String, Now)> {
+        let since = |name: &String| self.down.get(name).copied().unwrap_or(now);
+        let down = catalog.servers.iter().filter(|server| !server.is_up);
+        let down: Vec<_> = down
+            .map(|one| (one.name.clone(), since(&one.name)))
+            .collect();
+        self.down = down.iter().cloned().collect();
+        down
+    }
+
+    /// The servers that are missed, each with the time when it left.
+    pub(super) fn departed(&self, now: Now) -> Vec<(String, Now)> {
         let missed = self
             .departed
             .iter()
             .filter(|(at, _)| now.since(*at) < MISSED_FOR);
-        missed.map(|(_, name)| name.clone()).collect()
+        missed.map(|(at, name)| (name.clone(), *at)).collect()
     }
 }
 
@@ -152,7 +171,12 @@ mod tests {
         let mut meet = |names: &str| {
             history.meet(names.chars().map(String::from).collect(), Now::ZERO);
             (
-                history.departed(Now::ZERO).concat(),
+                String::from_iter(
+                    history
+                        .departed(Now::ZERO)
+                        .into_iter()
+                        .map(|(name, _)| name),
+                ),
                 history.departed(Now::ZERO.after(MISSED_FOR)).len(),
             )
         };

@@ -5,12 +5,16 @@
 //!
 //! | file | what |
 //! |---|---|
-//! | `rules`, `stream_rules` | when the server, a stream or a consumer is in trouble |
+//! | `rules`, `link_rules` | when the server, its cluster or a link is in trouble |
+//! | `stream_rules` | the same for a stream or a consumer |
 //! | `census` | streams and consumers, with the trends of their lags |
+//! | `letters` | the dead letters in these streams |
 //! | `history` | the counters of the last hour, and the servers that have left |
 
 pub(crate) mod census;
 pub(crate) mod history;
+pub(crate) mod letters;
+pub(crate) mod link_rules;
 pub(crate) mod rules;
 pub(super) mod stream_rules;
 

@@ -4,12 +4,15 @@
 use super::census::{self, Census, Urgency};
 use super::disk_fault;
 use super::history::RECENT_MINUTES;
+use super::link_rules::of_links;
 use crate::monitor::context::MonitorContext;
-use crate::monitor::dials;
+use crate::monitor::go_json::Time;
 use crate::monitor::reply::Refusal;
+use crate::monitor::slow_consumers::newest_slow_consumers;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use trunkline_jetstream::cluster::report::CatalogReport;
+use trunkline_configuration::config::Options;
+use trunkline_configuration::model::ConnectionType;
 
 /// A limit is near from here on.
 pub(super) const NEAR_PERCENT: u64 = 90;
@@ -37,11 +40,32 @@ pub(crate) struct Trouble {
     pub(crate) consumer: String,
     /// The rest of a sentence about that.
     pub(crate) text: String,
+    /// The name of the missing server that it follows from.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) cause: String,
+    /// The name of the server that is missing, has a namesake, or has slow clients.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) server: String,
+    /// Since when that server is missing, and why.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) since: Option<Time>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) reason: String,
+    /// The last slow client that was closed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) cid: Option<u64>,
+    /// The message that a consumer's ack floor waits for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) sequence: Option<u64>,
+    /// The consumer that loses messages to a limit of the stream.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) overtaken: String,
 }
 
 impl Trouble {
     pub(super) fn warning(kind: &'static str, text: impl Into<String>) -> Trouble {
         let [about, account, stream, consumer] = Default::default();
+        let [cause, server, reason, overtaken] = Default::default();
         Trouble {
             level: Level::Warning,
             kind,
@@ -50,6 +74,13 @@ impl Trouble {
             stream,
             consumer,
             text: text.into(),
+            cause,
+            server,
+            since: None,
+            reason,
+            cid: None,
+            sequence: None,
+            overtaken,
         }
     }
 
@@ -70,7 +101,7 @@ impl Trouble {
         }
     }
 
-    fn about(self, about: impl Into<String>) -> Trouble {
+    pub(super) fn about(self, about: impl Into<String>) -> Trouble {
         Trouble {
             about: about.into(),
             ..self
@@ -89,6 +120,11 @@ impl Trouble {
         } = self;
         format!("{account} {stream} {consumer} {about} {kind}")
     }
+}
+
+/// A number with its noun.
+pub(super) fn some(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 /// The part of a limit that is used. `None` without a limit.
@@ -126,6 +162,11 @@ pub(crate) async fn find(
     );
     all.sort_by_cached_key(|one| (one.level, one.key()));
     all.dedup_by_key(|one| one.key());
+    let missing = all.iter().filter(|one| one.kind == "server_missing");
+    let missing: Vec<String> = missing.map(|one| one.server.clone()).collect();
+    for one in all.iter_mut().filter(|one| !missing.contains(&one.cause)) {
+        one.cause.clear();
+    }
     Ok(all)
 }
 
@@ -176,19 +217,25 @@ async fn of_server(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
             .map(|one| one.about(format!("max_connections of {}", state.info.server_name))),
     );
     let [closed, dropped] = context.trends.history.borrow().slow_lately(&shards);
-    for (kind, count, what) in [
-        ("slow_consumers", closed, "has closed {} slow consumers"),
-        (
-            "slow_drops",
-            dropped,
-            "has dropped {} messages for slow consumers",
-        ),
-    ] {
+    let lately = format!("in the last {RECENT_MINUTES} minutes");
+    let of_clients = |trouble: Trouble| Trouble {
+        server: state.info.server_name.clone(),
+        ..trouble.about(&server)
+    };
+    if closed > 0 {
+        let text = format!("has closed {} {lately}", some(closed, "slow consumer"));
+        let last = newest_slow_consumers(context, 1).await?;
+        all.push(Trouble {
+            cid: last.first().map(|slow| slow.number.0),
+            ..of_clients(Trouble::warning("slow_consumers", text))
+        });
+    }
+    if dropped > 0 {
         let text = format!(
-            "{} in the last {RECENT_MINUTES} minutes",
-            what.replace("{}", &count.to_string())
+            "has dropped {} for slow consumers {lately}",
+            some(dropped, "message")
         );
-        all.extend((count > 0).then(|| Trouble::warning(kind, text).about(&server)));
+        all.push(of_clients(Trouble::warning("slow_drops", text)));
     }
     Ok(all)
 }
@@ -200,85 +247,25 @@ fn near(kind: &'static str, used: Option<u64>) -> Option<Trouble> {
     })
 }
 
-async fn of_links(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
-    let (mesh, mut all) = (&context.server_state.mesh, Vec::new());
-    let own = &context.server_state.info.server_name;
-    super::history::note_servers(context).await?;
-    let mut missing = context.trends.history.borrow().departed(context.clock());
-    if let Some(catalog) = context.catalog().await? {
-        let down = catalog.servers.iter().filter(|server| !server.is_up);
-        missing = down.map(|server| server.name.clone()).collect();
-        all.extend(of_catalog(&catalog, own));
+/// Where the certificate of a listener is, as the end of a sentence.
+fn certificate_files(options: &Options, listener: &str) -> String {
+    let tls = match listener {
+        "clients" => options.tls_of(ConnectionType::Standard),
+        "WebSocket" => options.tls_of(ConnectionType::Websocket),
+        "the HTTP gateway" => options.tls_of(ConnectionType::Http),
+        "leaf nodes" => options.tls_of(ConnectionType::Leafnode),
+        "MQTT" => options.tls_of(ConnectionType::Mqtt),
+        "routes" => options.cluster.as_ref().and_then(|it| it.tls.as_ref()),
+        "gateways" => options.gateway.as_ref().and_then(|it| it.tls.as_ref()),
+        _ => None,
+    };
+    let files = tls.iter().flat_map(|tls| &tls.certificates);
+    let files: Vec<_> = files.map(|it| it.certificate.to_string_lossy()).collect();
+    match files.len() {
+        0 => String::new(),
+        1 => format!(": its file is {}", files[0]),
+        _ => format!(": its file is one of {}", files.join(", ")),
     }
-    for name in missing {
-        all.push(Trouble::critical("server_missing", "is missing").about(format!("Server {name}")));
-    }
-    for address in &mesh.unreachable {
-        all.push(
-            Trouble::warning("route_down", "reaches no server")
-                .about(format!("The route to {address}")),
-        );
-    }
-    if mesh.links_missing > 0 {
-        let text = format!("lacks {} links to other servers", mesh.links_missing);
-        all.push(Trouble::warning("route_down", text).about(format!("Server {own}")));
-    }
-    for (kind, what, dials) in [
-        ("leaf_down", "leaf", dials::remotes(context)),
-        ("gateway_down", "gateway", dials::gateways(context)),
-    ] {
-        for dial in dials.iter().filter(|dial| !dial.is_up) {
-            let text = ["is down", dial.error].join(": ");
-            let to = if dial.name.is_empty() {
-                &dial.urls.join(", ")
-            } else {
-                dial.name
-            };
-            all.push(
-                Trouble::critical(kind, text.trim_end_matches(": "))
-                    .about(format!("The {what} link from {own} to {to}")),
-            );
-        }
-    }
-    Ok(all)
-}
-
-/// `own` is the name of this server.
-fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
-    let mut all = Vec::new();
-    for (account, stream) in &catalog.stranded {
-        all.push(
-            Trouble::critical("stream_offline", "is offline: its servers are down")
-                .of(account, stream, ""),
-        );
-    }
-    for left in &catalog.left_out {
-        let text = format!("is left out on server {own}: {}", left.why);
-        let trouble = match left.is_superseded {
-            true => Trouble::warning("stream_left_out", text),
-            false => Trouble::critical("stream_left_out", text),
-        };
-        all.push(trouble.of(&left.account, &left.stream, ""));
-    }
-    if let Some(time) = catalog.disk_stuck_for {
-        let text = format!(
-            "stores nothing: its disk has finished no write for {}s",
-            time.as_secs()
-        );
-        all.push(Trouble::critical("disk", text).about(format!("Server {own}")));
-    }
-    if let Some(why) = &catalog.trouble {
-        let text = format!("has a problem with its JetStream cluster. {why}");
-        all.push(Trouble::critical("catalog", text).about(format!("Server {own}")));
-    }
-    if catalog.cluster.leader.is_empty() {
-        let text = match &catalog.awaited {
-            Some(absent) => format!("is not founded yet: it waits for {absent}"),
-            None => "has no leader: streams and consumers cannot be created or changed".to_owned(),
-        };
-        all.push(Trouble::critical("no_leader", text).about("The cluster"));
-    }
-    all
 }
 
 /// Certificates of listeners, and the tokens of operators and of loaded accounts.
@@ -306,7 +293,10 @@ fn of_ends(context: &MonitorContext) -> Vec<Trouble> {
                 state.info.server_name
             )
         };
-        all.extend(ending("certificate", *end).map(|one| one.about(about())));
+        all.extend(ending("certificate", *end).map(|mut one| {
+            one.text += &certificate_files(&state.options, listener);
+            one.about(about())
+        }));
     }
     for operator in state
         .options

@@ -1,12 +1,19 @@
 //! What is wrong with a stream or a consumer. Pure.
 
-use super::rules::{NEAR_PERCENT, Trouble, percent};
+use super::letters::Letters;
+use super::rules::{NEAR_PERCENT, Trouble, percent, some};
+use crate::monitor::go_json::uptime;
+use std::time::Duration;
+use trunkline_configuration::config::duration::GoDuration;
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
 use trunkline_jetstream::config::{Discard, Retention};
 use trunkline_jetstream::consumer::Stall;
+use trunkline_jetstream::json::Time;
 
 /// From here on, the next message hardly fits.
 const FULL_PERCENT: u64 = 99;
+/// A loss to `max_age` is a trouble for so long after the last message of the stream has expired.
+const LOSS_SHOWN_FOR: Duration = Duration::from_secs(3600);
 
 /// The part of its nearest limit that a stream uses, in percent.
 pub(super) fn fullness(info: &StreamInfo) -> Option<u64> {
@@ -40,7 +47,11 @@ pub(crate) fn of_stream(info: &StreamInfo, why: Option<&str>) -> Option<Trouble>
 fn leaderless(info: &StreamInfo) -> Option<Trouble> {
     let cluster = info.cluster.as_ref()?;
     let is_leaderless = cluster.leader.is_empty() && !cluster.replicas.is_empty();
-    is_leaderless.then(|| Trouble::critical("no_leader", "has no leader, and takes no messages"))
+    let offline = cluster.replicas.iter().find(|peer| peer.offline);
+    is_leaderless.then(|| Trouble {
+        cause: offline.map(|peer| peer.name.clone()).unwrap_or_default(),
+        ..Trouble::critical("no_leader", "has no leader, and takes no messages")
+    })
 }
 
 fn cut_off(info: &StreamInfo) -> Option<Trouble> {
@@ -59,7 +70,10 @@ fn degraded(info: &StreamInfo) -> Option<Trouble> {
         .map(|peer| &*peer.name)
         .collect();
     let text = || format!("lacks its replica on {}", names.join(", "));
-    (!names.is_empty()).then(|| Trouble::warning("replica_missing", text()))
+    names.first().map(|first| Trouble {
+        cause: (*first).to_owned(),
+        ..Trouble::warning("replica_missing", text())
+    })
 }
 
 /// A log that drops its oldest messages is meant to be at its limit.
@@ -79,8 +93,69 @@ fn full(info: &StreamInfo) -> Option<Trouble> {
     })
 }
 
-/// A log at its limit, with a consumer that still needs the oldest tenth of it.
+/// A limit of the stream removes messages that one of its durable consumers still needs.
 pub(crate) fn overtaking(info: &StreamInfo, consumers: &[ConsumerInfo]) -> Option<Trouble> {
+    overtaking_by_size(info, consumers).or_else(|| {
+        let durable = consumers.iter().filter(|one| one.config.is_durable());
+        let found = durable.filter_map(|one| overtaking_by_age(info, one));
+        found.min_by_key(|trouble| trouble.level)
+    })
+}
+
+/// The oldest message that a consumer needs is near `max_age`, or has expired.
+fn overtaking_by_age(info: &StreamInfo, consumer: &ConsumerInfo) -> Option<Trouble> {
+    let (config, state, name) = (&info.config, &info.state, &consumer.name);
+    let max_age = Some(config.max_age.duration()).filter(|age| !age.is_zero())?;
+    // Sequences show a loss only if the consumer wants all messages, and no other limit applies.
+    let is_countable = consumer.config.filters().next().is_none()
+        && config.mirror.is_none()
+        && config.max_msgs_per_subject <= 0
+        && fullness(info) < Some(NEAR_PERCENT);
+    let lost = state
+        .first_seq
+        .saturating_sub(consumer.last_delivered().saturating_add(1));
+    let is_recent = age(state.last_time, info.time) < max_age.saturating_add(LOSS_SHOWN_FOR);
+    let limit = GoDuration(max_age);
+    let trouble = if is_countable && lost > 0 && is_recent {
+        let lost = messages(lost);
+        let text =
+            format!("has removed {lost} that consumer {name} has not read: its max_age is {limit}");
+        Trouble::critical("max_age", text)
+    } else if consumer.backlog_age? >= max_age - max_age / 10 {
+        let text = format!(
+            "is about to remove messages that consumer {name} has not processed: its max_age is {limit}"
+        );
+        Trouble::warning("max_age", text)
+    } else {
+        return None;
+    };
+    Some(Trouble {
+        overtaken: name.clone(),
+        ..trouble
+    })
+}
+
+fn age(then: Time, now: Time) -> Duration {
+    Duration::from_nanos(u64::try_from(now.nanos().saturating_sub(then.nanos())).unwrap_or(0))
+}
+
+/// A stream has dead letters that no consumer has processed.
+pub(super) fn of_letters(info: &StreamInfo, letters: &[Letters]) -> Option<Trouble> {
+    let open = letters.iter().filter(|one| !one.is_handled);
+    let oldest = open.clone().map(|one| one.stored.oldest).min()?;
+    let is_exact = open.clone().all(|one| one.stored.is_exact);
+    let count: u64 = open.map(|one| one.stored.messages).sum();
+    let text = format!(
+        "holds {}{}, the oldest for {}",
+        if is_exact { "" } else { "up to " },
+        some(count.min(info.state.messages), "dead letter"),
+        uptime(age(oldest, info.time))
+    );
+    Some(Trouble::warning("letters_waiting", text))
+}
+
+/// A log at its limit, with a consumer that still needs the oldest tenth of it.
+fn overtaking_by_size(info: &StreamInfo, consumers: &[ConsumerInfo]) -> Option<Trouble> {
     let (config, state) = (&info.config, &info.state);
     let is_dropping =
         config.discard != Discard::New && !config.sealed && fullness(info) >= Some(NEAR_PERCENT);
@@ -97,16 +172,19 @@ pub(crate) fn overtaking(info: &StreamInfo, consumers: &[ConsumerInfo]) -> Optio
         .name;
     let text =
         format!("is near its limit, where it drops messages that consumer {name} has not read");
-    Some(Trouble::warning("stream_full", text))
+    Some(Trouble {
+        overtaken: name.clone(),
+        ..Trouble::warning("stream_full", text)
+    })
 }
 
 fn messages(count: u64) -> String {
-    format!("{count} message{}", if count == 1 { "" } else { "s" })
+    some(count, "message")
 }
 
 pub(crate) fn of_consumer(info: &ConsumerInfo) -> Option<Trouble> {
     let (left, unacked) = (info.num_pending, info.num_ack_pending);
-    Some(match info.stall.as_ref()? {
+    let trouble = match info.stall.as_ref()? {
         Stall::Paused => {
             Trouble::warning("paused", format!("is paused, with {} left", messages(left)))
         }
@@ -142,5 +220,23 @@ pub(crate) fn of_consumer(info: &ConsumerInfo) -> Option<Trouble> {
             "dead_letters",
             format!("cannot store its dead letters: {why}"),
         ),
+        Stall::AckFloor { deliveries } => Trouble::warning(
+            "ack_floor",
+            format!(
+                "gets no ack for message {} after {deliveries} {}, so its ack floor stands still",
+                info.first_pending?,
+                if *deliveries == 1 {
+                    "delivery"
+                } else {
+                    "deliveries"
+                }
+            ),
+        ),
+    };
+    Some(Trouble {
+        sequence: info
+            .first_pending
+            .filter(|_| info.stall != Some(Stall::Paused)),
+        ..trouble
     })
 }

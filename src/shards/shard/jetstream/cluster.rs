@@ -8,7 +8,7 @@ use crate::session::places::COORDINATOR_SHARD;
 use crate::shard::sessions::Sessions;
 use std::sync::Arc;
 use trunkline_jetstream::cluster::ToCoordinator;
-use trunkline_jetstream::cluster::report::CatalogReport;
+use trunkline_jetstream::cluster::report::{CatalogReport, LetterSubjects};
 use trunkline_jetstream::coordinator::{Coordinator, Setup};
 use trunkline_jetstream::restored::Restored;
 use trunkline_log::StreamDirectory;
@@ -107,11 +107,19 @@ impl Sessions {
 
     /// The cluster as the coordinator sees it, if that is here.
     pub(in crate::shard) fn catalog_report(&self) -> Option<CatalogReport> {
+        Some(self.running_coordinator()?.report(self.now))
+    }
+
+    pub(in crate::shard) fn letter_subjects(&self, from: &[u8]) -> Option<LetterSubjects> {
+        Some(self.running_coordinator()?.letter_subjects(from))
+    }
+
+    fn running_coordinator(&self) -> Option<&Coordinator> {
         match self
             .slots
             .get(self.members.jetstream_accounts.coordinator?)?
         {
-            Session::Coordinator(session) => Some(session.get().report(self.now)),
+            Session::Coordinator(session) => Some(session.get()),
             _ => None,
         }
     }

@@ -143,6 +143,17 @@ impl Survey<'_> {
         SurveyPage::AllConsumers { consumers, next }
     }
 
+    pub(super) fn in_flight(&self, account: AccountId, stream: &str, name: &str) -> SurveyPage {
+        let jetstream = self.jetstream_of(account);
+        SurveyPage::InFlight(jetstream.and_then(|it| it.in_flight(stream, name, self.moment())))
+    }
+
+    pub(super) fn stored_subjects(&self, account: AccountId, of: &[[String; 2]]) -> SurveyPage {
+        let jetstream = self.jetstream_of(account);
+        let stored = |[stream, subject]: &[String; 2]| jetstream?.stored_subject(stream, subject);
+        SurveyPage::StoredSubjects(of.iter().take(SURVEYED_STREAMS).map(stored).collect())
+    }
+
     pub(super) fn streaming_counts(&self, account: AccountId) -> SurveyPage {
         let adapter = self.jetstream_of(account).and_then(adapter_in);
         SurveyPage::StreamingCounts(adapter.map(Adapter::counts))
@@ -156,7 +167,7 @@ impl Survey<'_> {
         SurveyPage::StreamingClients(self.jetstream_of(account).map_or_else(Vec::new, clients))
     }
 
-    fn jetstream_of(&self, account: AccountId) -> Option<&JetStreamAccount> {
+    pub(super) fn jetstream_of(&self, account: AccountId) -> Option<&JetStreamAccount> {
         let (jetstream_accounts, slots) = (
             &self.sessions.members.jetstream_accounts,
             &self.sessions.slots,

@@ -1,0 +1,71 @@
+//! When one message counts as holding the ack floor back.
+
+use super::*;
+
+/// Three messages are delivered. The second gets no ack within this wait.
+fn with_one_left(ack_wait: Nanos) -> World {
+    let config = ConsumerConfig {
+        ack_policy: AckPolicy::Explicit,
+        ack_wait,
+        max_ack_pending: 100,
+        max_waiting: 10,
+        ..ConsumerConfig::default()
+    };
+    let mut world = World::new(config, &['a'; 3]);
+    let World {
+        consumer,
+        gone,
+        outputs,
+        ..
+    } = &mut world;
+    consumer.request(b"1000", b"r1", moment(0), gone, outputs);
+    world.run();
+    ack(&mut world, 0);
+    ack(&mut world, 2);
+    world
+}
+
+fn ack(world: &mut World, delivery: usize) {
+    let (numbers, time) = (world.deliveries[delivery], moment(world.millis));
+    world.consumer.ack(
+        &numbers,
+        b"",
+        b"",
+        time,
+        &mut world.gone,
+        &mut world.outputs,
+    );
+}
+
+/// At this second, the client gets and acknowledges a new message.
+fn stall_at(world: &mut World, second: u64) -> Option<Stall> {
+    world.millis = second * 1000;
+    world.consumer.appended(append(&mut world.log, 'a'));
+    world.run();
+    ack(world, world.deliveries.len() - 1);
+    world.consumer.stall(moment(world.millis).now)
+}
+
+#[test]
+fn a_message_stalls_the_floor_from_its_third_delivery_until_its_ack() {
+    let mut world = with_one_left(Nanos::from_secs(30));
+    assert_eq!(stall_at(&mut world, 1), None);
+    assert_eq!(stall_at(&mut world, 31), None);
+    assert_eq!(
+        stall_at(&mut world, 62),
+        Some(Stall::AckFloor { deliveries: 3 })
+    );
+    assert_eq!(world.consumer.first_pending(), Some(2));
+    ack(&mut world, 1);
+    assert_eq!(stall_at(&mut world, 63), None);
+}
+
+#[test]
+fn a_long_ack_wait_hides_a_forgotten_message_for_ten_minutes_only() {
+    let mut world = with_one_left(Nanos::from_secs(3600));
+    assert_eq!(stall_at(&mut world, 599), None);
+    assert_eq!(
+        stall_at(&mut world, 601),
+        Some(Stall::AckFloor { deliveries: 1 })
+    );
+}

@@ -1,0 +1,172 @@
+//! Why the mesh is not whole: the servers that have left, the routes that fail, and the servers
+//! that share a name. *Control path*, for the monitor.
+
+use super::{Membership, Refusal, Remote};
+use crate::links::dials::{DialFailure, Target};
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use trunkline_base::clock::Now;
+use trunkline_configuration::config::host_port;
+use trunkline_protocols::protocol::route::greeting::RouteInfo;
+
+/// Servers that have left, and others with this server's name: so many of each are remembered.
+const REMEMBERED_MAX: usize = 64;
+/// Another server may have written the text of a failure.
+const REASON_CHARS_MAX: usize = 400;
+
+/// A server whose last link has ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Departure {
+    pub name: String,
+    id: String,
+    /// Of its route port, as `host:port`.
+    address: String,
+    pub at: Now,
+    pub reason: &'static str,
+}
+
+/// A configured route that leads to no server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RouteFault {
+    /// As `host:port`.
+    pub address: String,
+    /// Why the last dial has failed.
+    pub reason: String,
+    /// A server has answered, and one of the two does not accept the other.
+    pub is_refused: bool,
+    /// The server there has the name of this one.
+    pub is_namesake: bool,
+    /// The name of the server that was there until it left.
+    pub departed: Option<String>,
+}
+
+/// A name that several servers have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DuplicateName {
+    pub name: String,
+    /// Of their route ports, without that of this server.
+    pub addresses: Vec<String>,
+    /// If it is this server's own name: the last handshake that has shown it. No link tells when
+    /// the other server is gone.
+    pub met_at: Option<Now>,
+}
+
+/// What the links that exist do not tell.
+#[derive(Debug, Default)]
+pub(super) struct Causes {
+    /// The oldest first.
+    pub(super) departures: VecDeque<Departure>,
+    /// Other servers with this one's name, by id: their addresses, and their last handshakes.
+    namesakes: BTreeMap<String, (String, Now)>,
+}
+
+impl Causes {
+    pub(super) fn note_departure(&mut self, remote: &Remote, now: Now) {
+        let info = &remote.info;
+        self.departures.retain(|one| one.name != info.server_name);
+        if self.departures.len() == REMEMBERED_MAX {
+            self.departures.pop_front();
+        }
+        self.departures.push_back(Departure {
+            name: info.server_name.clone(),
+            id: info.server_id.clone(),
+            address: address_of(info),
+            at: now,
+            reason: match (info.ldm, remote.was_silent) {
+                (true, _) => "it has shut down in lame duck mode",
+                (_, true) => "it has stopped answering",
+                _ => "its routes were closed",
+            },
+        });
+    }
+
+    /// A server has got a link. It may be a namesake that was renamed.
+    pub(super) fn note_link(&mut self, info: &RouteInfo) {
+        self.departures.retain(|one| one.name != info.server_name);
+        let port = format!(":{}", info.port);
+        self.namesakes
+            .retain(|_, (address, _)| !address.ends_with(&port));
+    }
+}
+
+fn address_of(info: &RouteInfo) -> String {
+    let address = info
+        .ip
+        .rsplit_once("//")
+        .map_or(&*info.ip, |(_, rest)| rest);
+    address.trim_end_matches('/').to_owned()
+}
+
+impl Membership {
+    /// A server that has dialled this one from `from`, and has logged in, says who it is.
+    ///
+    /// # Errors
+    /// If it has the name of this one.
+    pub fn introduced(
+        &mut self,
+        info: &RouteInfo,
+        from: SocketAddr,
+        now: Now,
+    ) -> Result<(), Refusal> {
+        let host = from.ip().to_canonical().to_string();
+        self.note_if_namesake(info, host_port(&host, info.port), now);
+        self.check_name(info)
+    }
+
+    pub(super) fn note_if_namesake(&mut self, info: &RouteInfo, address: String, now: Now) {
+        if self.check_name(info).is_ok() {
+            return;
+        }
+        let namesakes = &mut self.causes.namesakes;
+        // Each start of the other server has a new id.
+        namesakes.retain(|_, (known, _)| *known != address);
+        if namesakes.len() == REMEMBERED_MAX {
+            namesakes.pop_first();
+        }
+        namesakes.insert(info.server_id.clone(), (address, now));
+    }
+
+    pub(super) fn duplicate_names(&self) -> Vec<DuplicateName> {
+        let mut by_name: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for Remote { info, .. } in self.remotes.values() {
+            let addresses = by_name.entry(&info.server_name).or_default();
+            // A server that has started again may have its old links for a while.
+            let address = address_of(info);
+            if !addresses.contains(&address) {
+                addresses.push(address);
+            }
+        }
+        by_name.retain(|_, addresses| addresses.len() > 1);
+        let of_others = by_name.into_iter().map(|(name, addresses)| DuplicateName {
+            name: name.to_owned(),
+            addresses,
+            met_at: None,
+        });
+        let namesakes = self.causes.namesakes.values();
+        let own = namesakes.map(|(address, at)| DuplicateName {
+            name: self.setup.own.server_name.clone(),
+            addresses: vec![address.clone()],
+            met_at: Some(*at),
+        });
+        of_others.chain(own).collect()
+    }
+
+    pub(super) fn fault_of(&self, target: &Target) -> RouteFault {
+        let (reason, is_refused) = match &target.last_failure {
+            Some(DialFailure::Refused(why)) => (&**why, true),
+            Some(DialFailure::Broken(why)) => (&**why, false),
+            _ => ("", false),
+        };
+        let address = target.url.to_string();
+        let mut departures = self.causes.departures.iter();
+        let departure = departures.rfind(|one| target.is_for(&one.id) || one.address == address);
+        let visible = reason.chars().filter(|letter| !letter.is_control());
+        RouteFault {
+            reason: visible.take(REASON_CHARS_MAX).collect(),
+            is_refused,
+            is_namesake: is_refused && self.causes.namesakes.keys().any(|id| target.is_for(id)),
+            departed: departure.map(|one| one.name.clone()),
+            address,
+        }
+    }
+}
