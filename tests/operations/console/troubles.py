@@ -16,6 +16,15 @@ async def shows(page, *texts):
         await expect(page.get_by_role("region", name="Troubles")).to_contain_text(re.compile(text))
 
 
+async def inspect_both(stage, page, name):
+    """Inspects a page on each screen, and leaves it wide."""
+    for screen in ["narrow", "wide"]:
+        await page.set_viewport_size(dict(zip(["width", "height"], SCREENS[screen], strict=True)))
+        # A chart follows the new width a frame later.
+        await page.wait_for_function("() => document.documentElement.scrollWidth <= innerWidth")
+        await stage.inspect(page, f"{name}-{screen}")
+
+
 def kinds_in_metrics(broker):
     with urllib.request.urlopen(broker.console.replace("dashboard", "metrics")) as page:
         return set(re.findall(r'^trunkline_trouble\{.*?kind="(\w+)"', page.read().decode(), re.MULTILINE))
@@ -145,17 +154,26 @@ async def of_a_cluster(stage):
     page = await stage.page(a.console)
     await shows(page, "Nothing is wrong")
     c.kill()
-    await shows(page, "Stream S\\d\\d .* is offline: its servers are down", "Server c is missing")
+    # One trouble stands for all that follow from it.
+    await shows(page, r"Server c is missing, with \d+ streams offline: its routes were closed.*since", "1 thing is wrong")
+    await page.get_by_text("What follows from it").click()
+    await shows(page, r"Stream S\d\d is offline: its servers are down \(c\)", "MAIN lacks its replica on c", f"route to {addresses[2]} reaches no server: .*refused")
+    await stage.inspect(page, "missing-server")
+    await go(page, "Streams")
+    await expect(page.locator("main")).to_contain_text("1 to 50 of 61")
+    await expect(page.locator("tbody tr").first).to_contain_text("is offline")
     await go(page, "Topology")
-    await expect(page.locator("main")).to_contain_text(f"route to {addresses[2]}")
-    await expect(page.get_by_role("region", name="Servers").locator("tbody tr")).to_have_count(2)
-    await stage.inspect(page, "topology")
+    servers = page.get_by_role("region", name="Servers").locator("tbody tr")
+    await expect(servers).to_have_text([re.compile(f"^cdown since .*closed, .* route to {addresses[2]} fails: .*refused"), re.compile("^aup"), re.compile("^bup")])
+    await inspect_both(stage, page, "topology")
     await page.goto(f"{a.console}#/stream?acc=%24G&stream=MAIN")
     await expect(page.get_by_role("row", name="c missing")).to_be_visible()
     await expect(page.locator("main")).to_contain_text("MAIN lacks its replica on c")
     b.kill()
     await go(page, "Overview")
-    await shows(page, "The cluster has no leader", "MAIN has no leader")
+    await shows(page, "The cluster has no leader", "Server b is missing")
+    await page.goto(f"{a.console}#/troubles?search=main")
+    await shows(page, "MAIN.*has no leader")
     await must_not_be_green(page)
 
 
@@ -174,7 +192,7 @@ async def of_links_and_certificates(stage):
         leafnodes {{ remotes: [{{ url: "nats://{stage.address()}" }}] }}""")
     other = await stage.broker("other", cluster.format(ports[1], f'"nats://{ports[0]}"'))
     page = await stage.page(seed.console)
-    await shows(page, "certificate of seed for WebSocket expires in 10 days", "leaf link from seed to .* is down")
+    await shows(page, f"certificate of seed for WebSocket expires in 10 days: its file is {certificate}", "leaf link from seed to .* is down: .*refused")
     # Without JetStream and without a route to it, a server is missed because it was there.
     await expect(page.locator("main")).to_contain_text("Traffic of 2 servers")
     other.kill()

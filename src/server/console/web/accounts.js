@@ -10,7 +10,7 @@ const linked = (title, field) => ({ ...number(title, field), cell: row => link(c
 
 /** @type {import("./table.js").Column[]} */
 const COLUMNS = [
-  { title: "Account", sort: "name", cell: row => plain(row.name) },
+  { title: "Account", sort: "name", cell: row => html`${plain(row.name)}${row.name !== row.account && html` <code class="quiet">${plain(row.account)}</code>`}` },
   linked("Connections", "connections"),
   number("Subscriptions", "subscriptions"),
   number("Messages in", "in_msgs"),

@@ -3,12 +3,13 @@
 import { html } from "./vendor/views.js";
 import { consumerLink, href, link, streamLink } from "./address.js";
 import { Chart, lagsOf, Trend } from "./charts.js";
+import { ClientsOfConsumer } from "./connections.js";
 import { Ask, Editor, Field } from "./dialogs.js";
 import { count, limit, plain, some, span, time } from "./format.js";
-import { changeStream, checkedName, subjectsIn } from "./jetstream.js";
+import { changeStream, checkedName, getMessage, subjectsIn } from "./jetstream.js";
 import { LoginHint, useSessionIn } from "./login.js";
-import { TROUBLE, TroubleLine } from "./overview.js";
-import { useList } from "./polling.js";
+import { ACCOUNT, TROUBLE, TroubleLine } from "./overview.js";
+import { accountName, useList } from "./polling.js";
 import { Facts, List, number, Pending, Table, text } from "./table.js";
 import { amount, duration } from "./units.js";
 
@@ -19,17 +20,22 @@ import { amount, duration } from "./units.js";
 
 const DEAD_LETTER_KEY = "trunkline.dead_letter_subject";
 const ORDER_KEY = "trunkline.order_by";
+const ANSWER_WITHIN_MS = 5000;
+/** The server refuses to move a consumer with another deliver policy. */
+const MOVABLE = ["all", "by_start_sequence", "by_start_time"];
+/** @type {Record<string, string>} */
+const AWAITED = { ack: "its ack", delay: "the end of a delay", client: "a client", dead_letter: "its dead letter to be stored" };
 
 /** @type {import("./table.js").Column[]} */
 export const CONSUMER_COLUMNS = [
   { title: "Consumer", sort: "name", cell: row => consumerLink(row.account, row.stream, row.name) },
   { title: "Stream", cell: row => streamLink(row.account, row.stream) },
-  text("Account", "account"),
+  ACCOUNT,
   TROUBLE,
-  number("Waiting", "pending"),
-  number("Without ack", "ack_pending"),
+  number("Unprocessed", "pending"),
+  number("Ack pending", "ack_pending"),
   number("Redelivered", "redelivered"),
-  number("Pulls", "waiting"),
+  number("Waiting pulls", "waiting"),
   { title: "Lag", cell: row => html`<${Trend} points=${lagsOf(row)} />` },
 ];
 
@@ -40,14 +46,14 @@ const filtersOf = config => config.filter_subjects ?? (config.filter_subject ? [
 const SETTINGS = [
   { label: "Name", key: "durable_name", isFixed: true },
   {
-    label: "Subjects, with spaces between them (empty: all)", key: "filter_subjects",
+    label: "Filter subjects, with spaces between them (empty: all)", key: "filter_subjects",
     get: config => filtersOf(config).join(" "),
     set(config, text) {
       const filters = subjectsIn(text);
       [config.filter_subject, config.filter_subjects] = filters.length > 1 ? [undefined, filters] : [filters[0], undefined];
     },
   },
-  { label: "Begin with", key: "deliver_policy", options: ["all", "new", "last", "last_per_subject"], isFixed: true },
+  { label: "Deliver policy", key: "deliver_policy", options: ["all", "new", "last", "last_per_subject"], isFixed: true },
   {
     label: "Order by key, such as orders.*.> (empty: off)", key: "order_by", isFixed: true,
     get: config => config.metadata?.[ORDER_KEY],
@@ -57,7 +63,7 @@ const SETTINGS = [
   amount("Max deliveries", "max_deliver"),
   amount("Max ack pending", "max_ack_pending"),
   {
-    label: "Subject for dead letters", key: "metadata",
+    label: "Dead-letter subject", key: "metadata",
     get: config => config.metadata?.[DEAD_LETTER_KEY],
     set: (config, text) => config.metadata = { ...config.metadata, [DEAD_LETTER_KEY]: text || undefined },
   },
@@ -80,13 +86,85 @@ export const NewConsumer = ({ session, stream }) => html`<${Editor} label="New c
 export const Consumers = ({ place }) => html`<${List} of="consumers" title="Consumers" columns=${CONSUMER_COLUMNS} sort="trouble"
   place=${place} only=${{ acc: place.acc }} empty="There are no consumers." />`;
 
+/** A duration that a user has typed, in milliseconds. @type {(label: string, text: string) => number} */
+function millisecondsIn(label, text) {
+  const read = { value: 0 };
+  duration(label, "value").set?.(read, text.trim());
+  if (!read.value) throw new Error(`${label}: type a duration such as 30s, 1h30m or 7d.`);
+  return read.value / 1e6;
+}
+
+/** @type {(props: {session: Session, stream: Row, info: Row}) => View} */
+function Move({ session, stream, info }) {
+  /** The first message at or after a time, or else the next one that comes. @type {(at: Date) => Promise<number>} */
+  async function sequenceAt(at) {
+    if (Number.isNaN(at.getTime())) throw new Error("This time is too far away.");
+    const { state } = await changeStream(session, stream, `STREAM.INFO.${stream.name}`);
+    return (await getMessage(session, stream.name, { start_time: at.toISOString() }))?.seq ?? state.last_seq + 1;
+  }
+  /** @type {(values: Row) => Promise<Row>} */
+  async function move({ seq, at, ago }) {
+    if ([seq, at, ago.trim()].filter(Boolean).length !== 1) throw new Error("Fill in one of the three fields.");
+    const next = seq ? Number(seq) : await sequenceAt(new Date(at || Date.now() - millisecondsIn("Time ago", ago)));
+    return changeStream(session, stream, `CONSUMER.RESET.${stream.name}.${info.name}`, { seq: next });
+  }
+  return html`<${Ask} danger label="Move" verb="Move consumer" title="Move consumer ${plain(info.name)}" run=${move}>
+    <p>It has delivered up to #${info.delivered.stream_seq}. It forgets its ${some(info.num_ack_pending, "pending ack")}, and goes on at the new place.
+      ${" "}Messages from there on are delivered, also if they were before. Earlier ones are skipped${stream.retention === "limits" ? "" : ", and the stream may delete them"}.</p>
+    ${!MOVABLE.includes(info.config.deliver_policy) && html`<p class="warning">The server does not move a consumer with the deliver policy ${info.config.deliver_policy}.</p>`}
+    <${Field} label="Sequence" name="seq" type="number" min="1" max=${Number.MAX_SAFE_INTEGER} />
+    <${Field} label="Or a time, in your time zone" name="at" type="datetime-local" step="1" />
+    <${Field} label="Or a time ago" name="ago" placeholder="such as 15m or 2h" />
+  <//>`;
+}
+
+/** @type {(props: {session: Session, stream: Row, info: Row, message: Row}) => View} */
+function Terminate({ session, stream, info, message: { deliveries, stream_seq, consumer_seq } }) {
+  const letters = info.config.metadata?.[DEAD_LETTER_KEY];
+  async function terminate() {
+    const { created } = await changeStream(session, stream, `CONSUMER.INFO.${stream.name}.${info.name}`);
+    if (created !== info.created) throw new Error("This consumer was deleted and created again.");
+    const subject = `$JS.ACK.${stream.name}.${info.name}.${deliveries}.${stream_seq}.${consumer_seq}.0.0`;
+    await session.connection.request(subject, "+TERM terminated in the console", { timeout: ANSWER_WITHIN_MS });
+  }
+  return html`<${Ask} danger label="Terminate" verb="Terminate message" title="Terminate message #${stream_seq}?" run=${terminate}>
+    <p>Consumer ${plain(info.name)} will not deliver it again${info.config.ack_policy === "all" ? ", nor any message before it" : ""}.
+      ${" "}${letters ? `It becomes a dead letter on ${plain(letters)}.` : stream.retention === "limits" ? "It stays in the stream." : "The stream deletes it, unless another consumer needs it."}</p>
+  <//>`;
+}
+
+/** @type {(props: {session: Session | null, stream?: Row, acc: string, info: Row}) => View} */
+function PendingMessages({ session, stream, acc, info }) {
+  /** @type {Row[]} */
+  const rows = info.in_flight.messages.map((/** @type {Row} */ row) => ({ ...row, key: row.stream_seq }));
+  /** @type {import("./table.js").Column[]} */
+  const columns = [
+    { title: "Message", cell: row => link(`#${row.stream_seq}`, "stream", { acc, stream: info.stream_name, from: row.stream_seq }) },
+    number("Deliveries", "deliveries"),
+    { title: "Waits for", cell: row => `${AWAITED[row.awaits]}${row.awaits === "ack" && row.held_ms ? `, for ${span(row.held_ms / 1000)}` : ""}` },
+  ];
+  if (session && stream) columns.push({ title: "Actions", cell: row => html`<${Terminate} session=${session} stream=${stream} info=${info} message=${row} />` });
+  return html`<section aria-label="Pending acks">
+    <h2>Pending acks <span class="quiet">${count(info.num_ack_pending)}</span></h2>
+    <p class="quiet">${rows.length ? "These messages were delivered and have no ack. The first one holds the ack floor back." : "No message waits for an ack."}
+      ${rows.length > 0 && info.num_ack_pending > rows.length && ` The first ${rows.length} are shown.`}</p>
+    <${Table} columns=${columns} rows=${rows} />
+  </section>`;
+}
+
+/** @type {(props: {acc: string, inboxes: string[]}) => View} */
+const Clients = ({ acc, inboxes }) => html`<section aria-label="Clients">
+  <h2>Clients</h2>
+  ${inboxes.length ? html`<${ClientsOfConsumer} acc=${acc} inboxes=${inboxes} />` : html`<p class="quiet">No pull request is waiting. A client that is busy or hangs sends none.</p>`}
+</section>`;
+
 /** @type {(props: {session: Session, stream: Row, info: Row}) => View} */
 function Actions({ session, stream, info }) {
   const [names, shown] = [`${stream.name}.${info.name}`, plain(info.name)];
   /** @type {(body?: Row) => Promise<Row>} */
   const pause = body => changeStream(session, stream, `CONSUMER.PAUSE.${names}`, body);
   /** @type {(values: Row) => Promise<Row>} */
-  const pauseFor = ({ minutes }) => pause({ pause_until: new Date(Date.now() + minutes * 60_000).toISOString() });
+  const pauseFor = async ({ lasting }) => pause({ pause_until: new Date(Date.now() + millisecondsIn("Duration", lasting)).toISOString() });
   const remove = () => changeStream(session, stream, `CONSUMER.DELETE.${names}`)
     .then(() => location.assign(href("stream", { acc: stream.account, stream: stream.name })));
   return html`
@@ -97,10 +175,11 @@ function Actions({ session, stream, info }) {
     ${info.paused
       ? html`<${Ask} verb="Resume" title="Resume consumer ${shown}?" run=${() => pause()}><p>It has ${some(info.num_pending, "message")} left.</p><//>`
       : html`<${Ask} verb="Pause" title="Pause consumer ${shown}" run=${pauseFor}>
-        <${Field} label="Minutes" name="minutes" type="number" min="1" max="5000000" value=${60} required />
+        <${Field} label="Duration, such as 30s, 1h30m or 7d" name="lasting" value="1h" required />
       <//>`}
+    <${Move} session=${session} stream=${stream} info=${info} />
     <${Ask} danger label="Delete" verb="Delete consumer" title="Delete consumer ${shown}?" run=${remove}>
-      <p>This destroys consumer ${shown} of stream ${plain(stream.name)} in account ${plain(stream.account)}, and its place in the stream.
+      <p>This destroys consumer ${shown} of stream ${plain(stream.name)} in account ${accountName(stream.account)}, and its place in the stream.
         ${" "}It has ${some(info.num_pending + info.num_ack_pending, "message")} left${stream.retention === "interest" ? ", which go unless another consumer needs them" : ""}.</p>
     <//>`;
 }
@@ -131,36 +210,39 @@ export function Consumer({ place: { acc, stream, consumer } }) {
   const session = useSessionIn(acc);
   const row = answer.data?.rows[0];
   const info = row?.detail;
-  if (!info) return html`<${Pending} answer=${answer} />${answer.data && html`<p>There is no consumer ${plain(consumer)} of ${streamLink(acc, stream)}.</p>`}`;
+  if (!info) return html`<${Pending} answer=${answer} />${answer.data && html`<p>There is no consumer ${plain(consumer)} of ${streamLink(acc, stream)}${parent?.offline && ", or none that runs: the stream is offline"}.</p>`}`;
   const { config } = info;
   const lags = lagsOf(row);
   return html`
     <section aria-label="Consumer">
       <div class="row">
-        <h2>Consumer ${plain(consumer)}</h2><span>of ${streamLink(acc, stream)} in ${plain(acc)}</span>
+        <h2>Consumer ${plain(consumer)}</h2><span>of ${streamLink(acc, stream)} in ${accountName(acc)}</span>
         <div class="row end">${session ? parent && html`<${Actions} session=${session} stream=${parent} info=${info} />` : html`<${LoginHint} account=${acc} to="change it" />`}</div>
       </div>
       <${Pending} answer=${answer} />
       ${row.trouble && html`<ul class="troubles"><${TroubleLine} trouble=${row.trouble} /></ul>`}
       <${Facts} facts=${[
-        ["Waiting", count(info.num_pending)],
+        ["Unprocessed", count(info.num_pending)],
         ["Of these, deferred", info.order_by && count(info.num_deferred ?? 0)],
-        ["Without ack", `${count(info.num_ack_pending)} of ${limit(config.max_ack_pending)}`],
+        ["Ack pending", `${count(info.num_ack_pending)} of ${limit(config.max_ack_pending)}`],
         ["Redelivered", count(info.num_redelivered)],
-        row.is_push ? ["Pushes to", `${plain(config.deliver_subject)}${info.push_bound ? "" : ", no subscriber"}`] : ["Waiting pulls", count(info.num_waiting)],
-        ["Delivered up to", `#${info.delivered.stream_seq}`],
-        ["Acked up to", `#${info.ack_floor.stream_seq}`],
+        row.is_push ? ["Deliver subject", `${plain(config.deliver_subject)}${info.push_bound ? "" : ", no subscriber"}`] : ["Waiting pulls", count(info.num_waiting)],
+        ["Last delivered", `#${info.delivered.stream_seq}`],
+        ["Ack floor", `#${info.ack_floor.stream_seq}`],
         ["Last delivery", time(info.delivered.last_active)],
         ["Last ack", time(info.ack_floor.last_active)],
         ["Paused until", info.paused ? time(config.pause_until) : undefined],
-        ["Subjects", plain(filtersOf(config).join(" ")) || "all"],
-        ["Acks", config.ack_wait ? `${config.ack_policy}, within ${span(config.ack_wait / 1e9)}` : config.ack_policy],
+        ["Filter subjects", plain(filtersOf(config).join(" ")) || "all"],
+        ["Ack policy", config.ack_policy],
+        ["Ack wait", config.ack_wait ? span(config.ack_wait / 1e9) : undefined],
         ["Max deliveries", limit(config.max_deliver)],
         ["Order by key", plain(info.order_by?.pattern) || "off"],
-        ["Dead letters", row.dead_letter_subject ? link(row.dead_letter_subject, "letters", { acc, subject: row.dead_letter_subject }) : "off"],
+        ["Dead-letter subject", row.dead_letter_subject ? link(row.dead_letter_subject, "letters", { acc, subject: row.dead_letter_subject }) : "off"],
         ["Description", plain(config.description?.replace(/\s+/g, " "))],
       ]} />
     </section>
+    ${info.in_flight && config.ack_policy !== "none" && html`<${PendingMessages} session=${session} stream=${parent} acc=${acc} info=${info} />`}
+    ${info.in_flight && html`<${Clients} acc=${acc} inboxes=${info.in_flight.inboxes} />`}
     ${info.order_by && html`<${BlockedKeys} acc=${acc} stream=${stream} order=${info.order_by} />`}
     <${Chart} title="Lag" lines=${["messages"]} show=${count} data=${[lags.map(([at]) => at), lags.map(([, lag]) => lag)]} />`;
 }

@@ -2,24 +2,63 @@
 
 import { html } from "./vendor/views.js";
 import { consumerLink, link, streamLink } from "./address.js";
-import { plain } from "./format.js";
+import { count, plain, span } from "./format.js";
 import { api, useLoaded } from "./jetstream.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { Messages } from "./messages.js";
-import { TROUBLE } from "./overview.js";
-import { List, text } from "./table.js";
+import { ACCOUNT, TROUBLE, TroubleList } from "./overview.js";
+import { useList } from "./polling.js";
+import { List, Pending } from "./table.js";
 
+/** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./address.js").Place} Place */
 /** @typedef {import("./vendor/views.js").View} View */
 
-/** @type {import("./table.js").Column[]} */
-const COLUMNS = [
-  { title: "Letters", cell: row => link(row.dead_letter_subject, "letters", { acc: row.account, subject: row.dead_letter_subject }) },
-  { title: "Consumer", sort: "name", cell: row => consumerLink(row.account, row.stream, row.name) },
-  { title: "Stream", cell: row => streamLink(row.account, row.stream) },
-  text("Account", "account"),
-  TROUBLE,
-];
+const SUBJECTS_MAX = 1000;
+
+/** @type {(text: string) => string} */
+const ago = text => `${span(Math.max(1, Math.round((Date.now() - Date.parse(text)) / 1000)))} ago`;
+
+/** `stored` has a row for each subject with letters. @type {(stored: Row[]) => import("./table.js").Column[]} */
+function columnsFor(stored) {
+  /** @type {(consumer: Row) => Row | undefined} */
+  const of = consumer => stored.find(one => one.account === consumer.account && one.subject === consumer.dead_letter_subject);
+  /** @type {(letters?: Row) => View} */
+  const number = letters => letters
+    ? html`<span class=${letters.is_handled ? undefined : "warning"}>${letters.is_exact ? "" : "up to "}${count(letters.messages)}${letters.is_handled ? ", processed" : ""}</span>`
+    : "0";
+  /** @type {(title: string, field: string) => import("./table.js").Column} */
+  const age = (title, field) => ({ title, kind: "short", cell: row => of(row) && ago(of(row)?.[field]) });
+  return [
+    { title: "Subject", cell: row => link(row.dead_letter_subject, "letters", { acc: row.account, subject: row.dead_letter_subject }) },
+    { title: "Dead letters", kind: "number", cell: row => number(of(row)) },
+    age("Oldest", "oldest"),
+    age("Newest", "newest"),
+    { title: "Consumer", sort: "name", cell: row => consumerLink(row.account, row.stream, row.name) },
+    { title: "Stream", cell: row => streamLink(row.account, row.stream) },
+    ACCOUNT,
+    { ...TROUBLE, title: "Consumer's state" },
+  ];
+}
+
+/** @type {(props: {place: Place}) => View} */
+function AllSubjects({ place }) {
+  const answer = useList("letters", { acc: place.acc, limit: SUBJECTS_MAX });
+  /** @type {Row[]} */
+  const stored = answer.data?.rows ?? [];
+  /** @type {Row[]} */
+  const troubles = useList("troubles", { search: "letters_waiting" }).data?.rows ?? [];
+  const total = stored.reduce((sum, one) => sum + one.messages, 0);
+  return html`<section aria-label="Dead letters">
+      <h2>Dead letters ${answer.data && html`<span class="quiet">${count(total)}</span>`}</h2>
+      <${Pending} answer=${answer} />
+      <${TroubleList} troubles=${troubles.filter(one => one.kind === "letters_waiting" && (!place.acc || one.account === place.acc))} />
+      ${answer.data && !total && html`<p class="quiet">No stream holds dead letters.</p>`}
+      ${answer.data?.total > stored.length && html`<p class="warning">Only the ${SUBJECTS_MAX} subjects with the most letters are counted.</p>`}
+    </section>
+    <${List} of="consumers" title="Consumers with a dead-letter subject" columns=${columnsFor(stored)} sort="trouble" place=${place}
+      only=${{ dead_letters: true, acc: place.acc }} empty="No consumer has a dead-letter subject. Edit one to give it such a subject." />`;
+}
 
 /** @type {(props: {session: import("./login.js").Session, subject: string}) => View} */
 function OfSubject({ session, subject }) {
@@ -36,10 +75,7 @@ function OfSubject({ session, subject }) {
 /** @type {(props: {place: Place}) => View} */
 export function Letters({ place }) {
   const session = useSessionIn(place.acc);
-  if (!place.subject) {
-    return html`<${List} of="consumers" title="Dead letters" columns=${COLUMNS} sort="trouble" place=${place} only=${{ dead_letters: true }}
-      empty="No consumer has a subject for dead letters. Edit one to give it such a subject." />`;
-  }
+  if (!place.subject) return html`<${AllSubjects} place=${place} />`;
   return html`<h2>Dead letters of ${plain(place.subject)}</h2>
     ${session ? html`<${OfSubject} session=${session} subject=${place.subject} />` : html`<${LoginHint} account=${place.acc} to="see them" />`}`;
 }

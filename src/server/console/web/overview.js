@@ -1,10 +1,10 @@
 // The first page: what is wrong, and then the traffic of the whole cluster.
 
-import { html } from "./vendor/views.js";
+import { html, useState } from "./vendor/views.js";
 import { change, consumerLink, link, streamLink } from "./address.js";
 import { Chart } from "./charts.js";
-import { bytes, count, percent, plain, some } from "./format.js";
-import { useList } from "./polling.js";
+import { bytes, count, percent, plain, some, time } from "./format.js";
+import { accountName, useList } from "./polling.js";
 import { Facts, keyOf, List, Pending } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -14,6 +14,7 @@ import { Facts, keyOf, List, Pending } from "./table.js";
 /** The places in a sample. Those before `connections` are counters. */
 export const FIGURES = { in_msgs: 1, out_msgs: 2, in_bytes: 3, out_bytes: 4, cpu: 5, connections: 6, memory: 7 };
 const STEP_SECONDS = 5;
+const CONSEQUENCES_SHOWN = 100;
 const PASTS = [["300", "5 minutes"], ["900", "15 minutes"], ["3600", "hour"]];
 
 /** A figure of a server so many seconds ago; of a counter, its rate. @type {(server: Row, figure: number, ago?: number) => number | null} */
@@ -36,16 +37,57 @@ function sumOf(servers, figure, ago) {
 }
 
 /** What a trouble is about. @type {(trouble: Row) => View} */
-function subjectOf({ about, account, stream, consumer }) {
-  const within = account !== "$G" && html` <span class="quiet">(${plain(account)})</span>`;
+function subjectOf({ kind, about, account, stream, consumer, server }) {
+  if (kind.startsWith("slow_") && server) return link(about, "connections", { server });
+  const within = account !== "$G" && html` <span class="quiet">(${accountName(account)})</span>`;
   if (consumer) return html`Consumer ${consumerLink(account, stream, consumer)} of ${plain(stream)}${within}`;
   if (stream) return html`Stream ${streamLink(account, stream)}${within}${about && ` on ${plain(about)}`}`;
   return account ? plain(about) : link(about, "topology", {});
 }
 
+/** The link from a trouble to its cause. @type {(trouble: Row) => View} */
+function leadOf({ kind, account, stream, sequence, server, cid, overtaken }) {
+  if (sequence) return link(`Show message #${sequence}`, "stream", { acc: account, stream, from: sequence });
+  if (cid) return link(`Show connection ${cid}`, "connection", { server, cid });
+  if (overtaken) return link("Show the consumer", "consumer", { acc: account, stream, consumer: overtaken });
+  return kind === "letters_waiting" && link("Show the letters", "letters", { acc: account });
+}
+
+/** @type {(props: {server: string}) => View} */
+function ConsequenceList({ server }) {
+  const answer = useList("troubles", { cause: server, limit: CONSEQUENCES_SHOWN });
+  const { rows = [], total = 0 } = answer.data ?? {};
+  return html`<${Pending} answer=${answer} />
+    ${answer.data && !total && html`<p class="quiet">No stream or route is affected.</p>`}
+    <${TroubleList} troubles=${rows} />
+    ${total > rows.length && html`<p class="quiet">There are more. The list of streams begins with those in trouble.</p>`}`;
+}
+
+/** The troubles that follow from a missing server. They are asked for only while they show. @type {(props: {server: string}) => View} */
+function Consequences({ server }) {
+  const [isOpen, setOpen] = useState(false);
+  return html`<details onToggle=${(/** @type {{target: HTMLDetailsElement}} */ { target }) => setOpen(target.open)}>
+    <summary>What follows from it</summary>${isOpen && html`<${ConsequenceList} server=${server} />`}
+  </details>`;
+}
+
+/** What a trouble says, and where it leads. @type {(trouble: Row) => View} */
+function textOf(trouble) {
+  const lead = leadOf(trouble);
+  return html`${plain(trouble.text)}${trouble.since && html` <span class="quiet">(since ${time(trouble.since)})</span>`}${lead && html`. ${lead}`}
+    ${trouble.kind === "server_missing" && trouble.server && html`<${Consequences} server=${trouble.server} />`}`;
+}
+
 /** @type {(props: {trouble: Row}) => View} */
 export const TroubleLine = ({ trouble }) =>
-  html`<li><span class="badge ${trouble.level}">${trouble.level}</span><span>${subjectOf(trouble)} ${plain(trouble.text)}</span></li>`;
+  html`<li><span class="badge ${trouble.level}">${trouble.level}</span><div>${subjectOf(trouble)} ${textOf(trouble)}</div></li>`;
+
+/** @type {(props: {troubles: Row[]}) => View} */
+export const TroubleList = ({ troubles }) => troubles.length > 0 &&
+  html`<ul class="troubles">${troubles.map(trouble => html`<${TroubleLine} key=${keyOf(trouble)} trouble=${trouble} />`)}</ul>`;
+
+/** The column with the account of a row. @type {import("./table.js").Column} */
+export const ACCOUNT = { title: "Account", cell: row => accountName(row.account) || null };
 
 /** The column that says what is wrong with a row. @type {import("./table.js").Column} */
 export const TROUBLE = {
@@ -60,7 +102,7 @@ export const TROUBLE = {
 export const Troubles = ({ place }) => html`<${List} of="troubles" title="Troubles" sort="trouble" place=${place} empty="Nothing is wrong." columns=${[
   { title: "What", cell: subjectOf },
   { title: "Level", sort: "trouble", kind: "short", cell: (/** @type {Row} */ row) => html`<span class=${row.level}>${row.level}</span>` },
-  { title: "Trouble", cell: (/** @type {Row} */ row) => plain(row.text) },
+  { title: "Trouble", cell: textOf },
 ]} />`;
 
 /** @type {(props: {place: Place, troubles: import("./polling.js").Answer}) => View} */
@@ -87,7 +129,7 @@ export function Overview({ place, troubles }) {
       ${troubles.data && html`<h2>${total ? `${count(total)} ${total > 1 ? "things are" : "thing is"} wrong` : troubles.error || silent ? "Not all is known" : "Nothing is wrong"}</h2>`}
       <${Pending} answer=${troubles} />
       ${silent > 0 && html`<p class="warning">No answer from ${some(silent, "server")}, whose troubles are not shown.</p>`}
-      ${total > 0 && html`<ul class="troubles">${rows.map((/** @type {Row} */ trouble) => html`<${TroubleLine} key=${keyOf(trouble)} trouble=${trouble} />`)}</ul>`}
+      <${TroubleList} troubles=${rows} />
       ${total > rows.length && html`<p>${link(`All ${total} troubles`, "troubles", {})}</p>`}
     </section>
     <section aria-label="Traffic">
@@ -104,7 +146,7 @@ export function Overview({ place, troubles }) {
         ["Bytes out", shown(FIGURES.out_bytes, bytes, "/s")],
         ["Connections", shown(FIGURES.connections, count)],
         ["Stored", bytes(stored)],
-        ["Processor", shown(FIGURES.cpu, percent)],
+        ["CPU", shown(FIGURES.cpu, percent)],
         ["Memory", shown(FIGURES.memory, bytes)],
       ]} />
     </section>

@@ -2,7 +2,7 @@
 
 import { useEffect, useState } from "./vendor/views.js";
 import { query } from "./address.js";
-import { reason } from "./format.js";
+import { plain, reason } from "./format.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {{data?: Row, error?: string}} Answer The last data stays while there is an error. */
@@ -11,6 +11,11 @@ const EVERY_MS = 5000;
 const ANSWER_WITHIN_MS = 10_000;
 const changes = new EventTarget();
 let changedAt = -Infinity;
+/** In operator mode: the names of the accounts that lists have had, by their public keys. @type {Map<string, string>} */
+const accountNames = new Map();
+
+/** An account as people know it. @type {(account: string) => string} */
+export const accountName = account => plain(accountNames.get(account) ?? account);
 
 /** @type {(path: string) => string} */
 export const urlOf = path => `${document.body.dataset.base}/dashboard/${path}`;
@@ -27,7 +32,9 @@ async function ask(path, values) {
   const signal = AbortSignal.timeout(ANSWER_WITHIN_MS);
   const response = await fetch(`${urlOf(path)}?${query({ ...values, fresh })}`, { signal });
   if (!response.ok) throw new Error(await response.text());
-  return response.json();
+  const data = await response.json();
+  for (const row of data.rows ?? []) if (row.account_name) accountNames.set(row.account, row.account_name);
+  return data;
 }
 
 /** @type {(path: string, values?: Record<string, unknown>) => Answer} */
@@ -59,5 +66,9 @@ export function usePolling(path, values = {}) {
   return answer;
 }
 
-/** A list of the whole cluster. @type {(of: string, values?: Record<string, unknown>) => Answer} */
-export const useList = (of, values = {}) => usePolling("list", { of, ...values });
+/**
+ * A list of the whole cluster. The trouble of a missing server stands for those that follow from it,
+ * unless the user searches.
+ * @type {(of: string, values?: Record<string, unknown>) => Answer}
+ */
+export const useList = (of, values = {}) => usePolling("list", { of, grouped: of === "troubles" && !values.search, ...values });

@@ -4,6 +4,7 @@ import { html, useEffect, useState } from "./vendor/views.js";
 import { link, query } from "./address.js";
 import { bytes, count, percent, plain, some, span, time } from "./format.js";
 import { useLoaded } from "./jetstream.js";
+import { ACCOUNT } from "./overview.js";
 import { urlOf, usePolling } from "./polling.js";
 import { number, Pending, Table, text } from "./table.js";
 
@@ -14,11 +15,11 @@ import { number, Pending, Table, text } from "./table.js";
 /** @type {Column[]} */
 const SLOW = [
   { title: "Closed", kind: "short", cell: one => time(one.at) },
-  { title: "Connection", cell: one => link(`${one.cid} ${one.address}`, "connections", { state: "closed", search: one.cid }) },
-  text("Account", "account"),
+  { title: "Connection", cell: one => link(`${one.cid} ${one.address}`, "connection", { server: one.server, cid: one.cid }) },
+  ACCOUNT,
   { title: "Top subject", cell: one => one.subject && `${plain(one.subject)} (${one.percent} %)` },
   text("Its subscription", "subscription"),
-  number("Waiting", "pending_bytes", bytes),
+  number("Pending", "pending_bytes", bytes),
   text("Reason", "reason"),
 ];
 
@@ -102,7 +103,8 @@ function Subjects({ below }) {
 
 /** @type {() => View} */
 export function Server() {
-  const slow = usePolling("slow").data?.slow_consumers ?? [];
+  const { slow_consumers = [], server_name: server } = usePolling("slow").data ?? {};
+  const slow = slow_consumers.map((/** @type {Row} */ one) => ({ ...one, server }));
   return html`
     <section aria-label="Slow consumers">
       <h2>Slow consumers</h2>

@@ -1,17 +1,17 @@
 // The servers of the cluster, and their links to each other, to leaf nodes and to other clusters.
 
 import { html } from "./vendor/views.js";
-import { bytes, count, endpoint, percent, plain, some, span } from "./format.js";
-import { FIGURES, figureOf, TroubleLine } from "./overview.js";
+import { bytes, count, endpoint, percent, plain, some, span, time } from "./format.js";
+import { ACCOUNT, FIGURES, figureOf, TroubleList } from "./overview.js";
 import { useList } from "./polling.js";
-import { keyOf, List, Measure, number, Pending, Table, text } from "./table.js";
+import { List, Measure, number, Pending, Table, text } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./table.js").Column} Column */
 /** @typedef {import("./vendor/views.js").View} View */
 
 /** @type {(title: string, figure: number, show: (value: number) => string) => Column} */
-const figure = (title, figure, show) => ({ title, kind: "number", cell: server => show(figureOf(server, figure) ?? 0) });
+const figure = (title, figure, show) => ({ title, kind: "number", cell: server => server.samples && show(figureOf(server, figure) ?? 0) });
 
 /** @type {(title: string, kind: string) => Column} */
 const store = (title, kind) => ({
@@ -22,16 +22,23 @@ const store = (title, kind) => ({
   },
 });
 
+/** @type {(server: Row) => View} */
+function stateOf({ missing, isDuplicate }) {
+  if (missing) return html`<span class="critical">down${missing.since && ` since ${time(missing.since)}: ${plain(missing.reason)}`}</span>`;
+  return isDuplicate ? html`<span class="critical">duplicate name</span>` : html`<span class="good">up</span>`;
+}
+
 /** @type {Column[]} */
 const SERVERS = [
   text("Server", "name"),
+  { title: "State", cell: stateOf },
   text("Cluster", "cluster"),
   text("Version", "version"),
-  { title: "Up", kind: "short", cell: server => server.uptime },
+  { title: "Uptime", kind: "short", cell: server => server.uptime },
   figure("Connections", FIGURES.connections, count),
   figure("In /s", FIGURES.in_msgs, count),
   figure("Out /s", FIGURES.out_msgs, count),
-  figure("Processor", FIGURES.cpu, percent),
+  figure("CPU", FIGURES.cpu, percent),
   figure("Memory", FIGURES.memory, bytes),
   store("File store", "file"),
   store("Memory store", "memory"),
@@ -42,26 +49,39 @@ const LINKS = [
   { title: "Link", sort: "name", cell: link => plain(`${link.server} → ${link.name}`) },
   { title: "Kind", kind: "short", cell: link => link.kind },
   text("Cluster", "cluster"),
-  text("Account", "account"),
+  ACCOUNT,
   { title: "Address", kind: "short", cell: endpoint },
-  { title: "Round trip", kind: "number", cell: link => span(link.rtt_us / 1e6) },
-  number("Waiting", "pending", bytes),
+  { title: "RTT", kind: "number", cell: link => span(link.rtt_us / 1e6) },
+  number("Pending", "pending", bytes),
   number("Messages in", "in_msgs"),
   number("Messages out", "out_msgs"),
   number("Dropped", "dropped"),
 ];
 
+/** The servers that answer, and those that are missed. @type {(answering: Row[], troubles: Row[]) => Row[]} */
+function serversOf(answering, troubles) {
+  const ofKind = (/** @type {string} */ kind) => troubles.filter(trouble => trouble.kind === kind && trouble.server);
+  const duplicates = ofKind("duplicate_name").map(trouble => trouble.server);
+  const missing = ofKind("server_missing");
+  const rows = answering.map(row => ({
+    ...row, key: row.id, isDuplicate: duplicates.includes(row.name), missing: missing.find(trouble => trouble.server === row.name),
+  }));
+  const silent = missing.filter(trouble => !answering.some(row => row.name === trouble.server));
+  return [...silent.map(trouble => ({ name: trouble.server, missing: trouble })), ...rows];
+}
+
 /** @type {(props: {place: import("./address.js").Place}) => View} */
 export function Topology({ place }) {
   const servers = useList("servers", { history: 10, limit: 1000 });
-  const troubles = useList("troubles", { of_servers: true }).data?.rows ?? [];
+  /** @type {Row[]} */
+  const troubles = useList("troubles", { of_servers: true, limit: 1000 }).data?.rows ?? [];
   return html`
     <section aria-label="Servers">
       <h2>Servers</h2>
       <${Pending} answer=${servers} />
-      ${troubles.length > 0 && html`<ul class="troubles">${troubles.map((/** @type {Row} */ trouble) => html`<${TroubleLine} key=${keyOf(trouble)} trouble=${trouble} />`)}</ul>`}
+      <${TroubleList} troubles=${troubles} />
       ${servers.data?.silent > 0 && html`<p class="warning">No answer from ${some(servers.data?.silent, "server")}.</p>`}
-      <${Table} columns=${SERVERS} rows=${servers.data?.rows ?? []} />
+      <${Table} columns=${SERVERS} rows=${serversOf(servers.data?.rows ?? [], troubles)} />
     </section>
     <${List} of="links" title="Links" columns=${LINKS} sort="name" place=${place} empty="There are no routes, leaf nodes or gateways." />`;
 }

@@ -253,6 +253,7 @@ fn certificate_files(options: &Options, listener: &str) -> String {
         "clients" => options.tls_of(ConnectionType::Standard),
         "WebSocket" => options.tls_of(ConnectionType::Websocket),
         "the HTTP gateway" => options.tls_of(ConnectionType::Http),
+        "the console" => options.tls_of(ConnectionType::Console),
         "leaf nodes" => options.tls_of(ConnectionType::Leafnode),
         "MQTT" => options.tls_of(ConnectionType::Mqtt),
         "routes" => options.cluster.as_ref().and_then(|it| it.tls.as_ref()),
