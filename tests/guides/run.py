@@ -43,7 +43,7 @@ BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 RUN_COMMAND = re.compile(r"^ *cargo run .*? -- ([^#\n]*)", re.MULTILINE)
 READY = r"Listening for client connections on 127\.0\.0\.1:(\d+).*Server is ready"
 PRINTED_ADDRESS = "nats://127.0.0.1:4222"
-PRINTED_MONITORING_PORT = "8222"
+PRINTED_CONSOLE_PORT = "8280"
 # nats-server ignores the metadata that begins with this, so a program that has it would fail there.
 ONLY_TRUNKLINE = '"trunkline.'
 # It refuses a configuration with this.
@@ -67,7 +67,7 @@ def programs_of(page: str) -> list[Program]:
         command = RUN_COMMAND.search(text)
         if not command:
             raise Failure("there is no `cargo run` with flags for the broker")
-        flags = ["-1" if it == PRINTED_MONITORING_PORT else it for it in shlex.split(command[1])]
+        flags = ["-1" if it == PRINTED_CONSOLE_PORT else it for it in shlex.split(command[1])]
     programs = []
     blocks = list(BLOCK.finditer(text))
     for block, following in zip(blocks, [*blocks[1:], None]):
@@ -89,8 +89,12 @@ def programs_of(page: str) -> list[Program]:
 
 
 def faults_of(program: Program, binary: str) -> list[str]:
+    flags = list(program.flags)
+    if Path(binary).name.startswith("nats-server") and "--console" in flags:
+        at = flags.index("--console")
+        del flags[at : at + 2]
     with tempfile.TemporaryDirectory(prefix="guides-") as folder:
-        command = [binary, *program.flags, "-a", "127.0.0.1", "-p", "-1"]
+        command = [binary, *flags, "-a", "127.0.0.1", "-p", "-1"]
         # nats-server refuses a file without any setting.
         settings = program.settings or "server_name: guides\n"
         broker = Broker(command, Path(folder) / "broker", settings, READY)

@@ -25,6 +25,7 @@ pub(super) const FILES: &[Route] = files! {
         "format.js" "jetstream.js" "letters.js" "live.js" "login.js" "losses.js" "messages.js"
         "overview.js" "page.js" "polling.js" "server.js" "stores.js" "streams.js"
         "table.js" "topology.js" "units.js"
+        "first-programs.js" "first-steps.js"
         "vendor/charts.js" "vendor/nats.js" "vendor/views.js";
     TEXT: "vendor/LICENSES.txt";
 };

@@ -1,6 +1,7 @@
 //! Ports, request heads, configuration files, and text from outside in logs and tables.
 
 mod addresses;
+mod console;
 mod heads;
 mod hosts;
 mod http_gateway;

@@ -45,9 +45,9 @@ class Stage(contextlib.AsyncExitStack):
         kept.bind(("127.0.0.1", 0))
         return f"127.0.0.1:{kept.getsockname()[1]}"
 
-    def process(self, command, log):
+    def process(self, command, log, folder=None):
         # Python ignores the signal for files that are too large, and so will the broker.
-        process = subprocess.Popen(command, stderr=log, restore_signals=False)
+        process = subprocess.Popen(command, stderr=log, cwd=folder, restore_signals=False)
         self.callback(process.wait)
         self.callback(process.kill)
         return process
@@ -55,17 +55,24 @@ class Stage(contextlib.AsyncExitStack):
     async def broker(self, name, config):
         file = self.folder / f"{len(list(self.folder.glob('*.conf')))}.conf"
         file.write_text(config.replace("STORE", json.dumps(str(file.with_suffix("")))))
-        flags = ["-a", "127.0.0.1", "-p", "-1", "-m", "-1", "-n", name, "--shards", "2", "--ports_file_dir", self.folder]
-        log = self.enter_context(file.with_suffix(".log").open("w"))
-        broker = self.process([BROKER, *flags, "-c", file], log)
+        flags = ["-a", "127.0.0.1", "-p", "-1", "-m", "-1", "-n", name]
+        return await self.start([*flags, "-c", file], file.stem)
+
+    async def start(self, flags, name):
+        """A broker's `console` is on its monitoring port, and `own_console` is the port of `--console`."""
+        log = self.folder / f"{name}.log"
+        command = [os.path.abspath(BROKER), *flags, "--shards", "2", "--ports_file_dir", self.folder]
+        broker = self.process(command, self.enter_context(log.open("w")), self.folder)
         while broker.poll() is None:
             await asyncio.sleep(0.05)
             for found in self.folder.glob(f"*_{broker.pid}.ports"):
                 with contextlib.suppress(json.JSONDecodeError):
                     ports = json.loads(found.read_text())
-                    broker.url, broker.console = ports["nats"][0], ports["monitoring"][0] + "/dashboard"
+                    broker.url, broker.log = ports["nats"][0], log
+                    broker.console = ports["monitoring"][0] + "/dashboard" if "monitoring" in ports else None
+                    broker.own_console = ports["console"][0] if "console" in ports else None
                     return broker
-        raise AssertionError(file.with_suffix(".log").read_text())
+        raise AssertionError(log.read_text())
 
     async def client(self, broker, **options):
         client = await nats.connect(broker.url, allow_reconnect=False, **options)
@@ -74,7 +81,7 @@ class Stage(contextlib.AsyncExitStack):
 
     async def page(self, address, screen="wide", scheme="light"):
         width, height = SCREENS[screen]
-        context = await self.browser.new_context(viewport={"width": width, "height": height}, color_scheme=scheme)
+        context = await self.browser.new_context(viewport={"width": width, "height": height}, color_scheme=scheme, ignore_https_errors=True)
         self.push_async_callback(context.close)
         if FILES:
             await context.route(re.compile(r"/dashboard/.*\.(js|css)$"), serve_file)
@@ -83,7 +90,7 @@ class Stage(contextlib.AsyncExitStack):
         page.on("pageerror", lambda error: self.faults.append(f"error: {error}"))
         page.on("dialog", lambda dialog: self.faults.append(f"a script has run: {dialog.message}"))
         page.on("console", lambda line: "Content Security" in line.text and self.faults.append(line.text))
-        page.on("request", lambda request: request.url.startswith(("data:", "http://127.0.0.1:")) or self.faults.append(request.url))
+        page.on("request", lambda request: request.url.startswith(("data:", "http://127.0.0.1:", "https://127.0.0.1:")) or self.faults.append(request.url))
         await page.goto(address)
         return page
 

@@ -1,5 +1,5 @@
-// The login: a NATS connection of this page, to the WebSocket listener. The credentials are only in
-// memory, and go nowhere else.
+// The login: a NATS connection of this page, to the console's own port or to the WebSocket listener.
+// The credentials are only in memory, and go nowhere else.
 
 import { html, useEffect, useState } from "./vendor/views.js";
 import { Ask, Field } from "./dialogs.js";
@@ -11,6 +11,12 @@ import { plain, reason } from "./format.js";
  * `account` is null if the user may not ask for it. `refusal` is the last one of the server.
  * @typedef {{connection: import("./vendor/nats.js").Connection, nats: typeof import("./vendor/nats.js"), user: string, account: string | null, refusal?: Error}} Session
  */
+
+const { websocket = "", console: ownPort = "", guests } = document.body.dataset;
+/** On the console's own port, the server names only a path: a proxy may stand before it. */
+const isOnOwnPort = websocket.startsWith("/");
+/** Where the login goes. Empty if the server has no WebSocket for this page. */
+const ADDRESS = isOnOwnPort ? location.origin.replace("http", "ws") + websocket : websocket.replace("//:", `//${location.hostname}:`);
 
 /** @type {Session | null} */
 let session = null;
@@ -48,30 +54,63 @@ export function LoginHint({ account, to }) {
     : `Log in to ${to}.`}</p>`;
 }
 
+/** A browser does not tell why a WebSocket has failed. The console's port answers a plain request with its reason. @type {(address: string) => Promise<string>} */
+async function adviceFor(address) {
+  if (isOnOwnPort && address === ADDRESS) {
+    const answer = await fetch(websocket, { method: "POST", signal: AbortSignal.timeout(5000) }).catch(() => null);
+    if (!answer) return "The server does not answer. Check that it still runs.";
+    if (answer.status === 403) return `The request is refused: ${(await answer.text()).trim()}.`;
+    return "Check that the server is below max_connections, and that any proxy before it passes WebSocket requests on.";
+  }
+  if (location.protocol === "https:" && address.startsWith("ws:")) return "A page with HTTPS needs an address that begins with wss://.";
+  const trust = address.startsWith("ws:") ? "" : ", that this browser trusts its certificate";
+  return `Check that a WebSocket listener is at this address${trust}, and that it allows the origin ${location.origin}.`;
+}
+
+/** @type {(error: Row, options: Row) => Promise<string>} */
+async function whyNot(error, { servers, user, token, authenticator }) {
+  if (!/Authorization|Authentication/.test(error?.name)) {
+    return `No connection to ${servers}${error?.message ? ` (${error.message})` : ""}. ${await adviceFor(servers)}`;
+  }
+  return user || token || authenticator ? "The server refuses these credentials." : "This server needs credentials: a user and password, a token, or a file.";
+}
+
 /** @type {(values: Row) => Promise<void>} */
-async function logIn({ address, user, password, token, file, prefix }) {
+async function logIn({ address, user, password, token, file, prefix = "" }) {
+  if (!address.trim()) throw new Error("This port has no login. Follow the advice above, or enter the address of a WebSocket listener under Connection.");
   // Most visits need no login, and so not this library.
   const nats = await import("./vendor/nats.js");
   /** @type {Row} */
   const options = { servers: address.trim(), name: "console", timeout: 5000, ignoreClusterUpdates: true, inboxPrefix: prefix.trim() || undefined };
-  if (file.size) {
+  if (file?.size) {
     const text = (await file.text()).trim().replaceAll("\r\n", "\n");
     const authenticator = text.startsWith("SU") ? nats.nkeyAuthenticator : nats.credsAuthenticator;
     options.authenticator = authenticator(new TextEncoder().encode(text.startsWith("SU") ? text : `${text}\n`));
   } else if (token) options.token = token;
   else if (user) Object.assign(options, { user, pass: password });
-  const connection = await nats.wsconnect(options).catch(error => {
-    const isRefusal = /Authorization|Authentication/.test(error?.name);
-    throw new Error(isRefusal ? "The server refuses these credentials." : `No connection to ${options.servers}: ${reason(error)}`);
+  // The library changes the options that it gets.
+  const connection = await nats.wsconnect({ ...options }).catch(async error => {
+    throw new Error(await whyNot(error, options));
   });
   const known = await connection.request("$SYS.REQ.USER.INFO", "", { timeout: 2000 }).then(reply => reply.json().data, () => null);
   /** @type {Session} */
   const own = { connection, nats, user: user || known?.user_name || (token ? "token" : known?.user) || "anonymous", account: known?.account ?? null };
+  // The login as a guest and that of the dialog may overlap.
+  const earlier = session;
   become(own);
+  earlier?.connection.close();
   connection.closed().then(error => session === own && become(null, error ? `Logged out: ${reason(error)}` : ""));
   (async () => {
     for await (const status of connection.status()) own.refusal = status.error ?? own.refusal;
   })();
+}
+
+/** How to get a login on a monitoring port that has none. @type {() => View} */
+function NoListener() {
+  const url = ownPort.replace(/\/\/(0\.0\.0\.0|\[::\]):/, `//${location.hostname}:`);
+  return html`<p class="warning">This is the monitoring port, which has no login. ${url
+    ? html`Open the console's own port, <a href=${url + location.hash}>${url}</a>.`
+    : html`Start the server with <code>--console 8280</code>, and open <code>http://127.0.0.1:8280</code> on its machine.`}</p>`;
 }
 
 /** @type {() => View} */
@@ -81,20 +120,22 @@ export function Login() {
     return html`<span>${plain(own.user)} ${own.account && html`<span class="quiet">in ${plain(own.account)}</span>`}</span>
       <button type="button" onClick=${() => own.connection.close()}>Log out</button>`;
   }
-  const address = (document.body.dataset.websocket ?? "").replace("//:", `//${location.hostname}:`);
-  const isExposed = address.startsWith("ws:") && !["localhost", "127.0.0.1", "[::1]"].includes(location.hostname);
+  const isExposed = ADDRESS.startsWith("ws:") && !["localhost", "127.0.0.1", "[::1]"].includes(location.hostname);
   return html`${farewell && html`<span class="warning" role="alert">${farewell}</span>`}
     <${Ask} title="Log in as a NATS user" verb="Log in" run=${logIn}>
       <p class="quiet">The console can then do what this user may do, and nothing else.</p>
-      ${!address && html`<p class="warning">This server has no WebSocket listener. Add <code>websocket { port: 8443, tls { … } }</code> to its configuration, or name that of another server below.</p>`}
-      ${isExposed && html`<p class="warning">The listener has no TLS, so others on the network can read a password.</p>`}
+      ${!ADDRESS && html`<${NoListener} />`}
+      ${guests === "true" && html`<p>This server also lets you in without credentials. For that, leave the fields empty.</p>`}
+      ${isExposed && html`<p class="warning">This connection has no TLS, so others on the network can read a password.</p>`}
       <${Field} label="User" name="user" autocomplete="username" />
       <${Field} label="Password" name="password" type="password" autocomplete="current-password" />
       <${Field} label="Or a token" name="token" type="password" />
       <label>Or a file with credentials or an nkey seed<input type="file" name="file" /></label>
-      <details open=${!address}><summary>Connection</summary>
-        <${Field} label="WebSocket address" name="address" value=${address} required />
+      <details><summary>Connection</summary>
+        <${Field} label="WebSocket address" name="address" value=${ADDRESS} />
         <${Field} label="Inbox prefix" name="prefix" placeholder="_INBOX" />
       </details>
     <//>`;
 }
+
+if (guests === "true") logIn({ address: ADDRESS }).catch(error => session || become(null, reason(error)));
