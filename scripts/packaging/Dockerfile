@@ -1,7 +1,7 @@
 # An image with the broker only: no shell and no packages. Build it from the root of the sources:
 #
 #     docker build -f scripts/packaging/Dockerfile -t trunkline .
-#     docker run -p 4222:4222 trunkline
+#     docker run -p 4222:4222 -p 127.0.0.1:8280:8280 trunkline
 #
 # Arguments after the image's name are nats-server's flags, and replace the configuration file of
 # the image. docs/operating/containers.md has the rest.
@@ -26,7 +26,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 FROM scratch AS root
 ENV PATH=/usr/local/bin:/usr/bin
 COPY --from=build /image /
-# Clients, monitoring and routes.
+# Clients, monitoring and routes. The console's port 8280 is left out, so that `-P` does not publish it.
 EXPOSE 4222 8222 6222
 # A start may read a large store. The first success ends the start period.
 HEALTHCHECK --interval=10s --timeout=10s --start-period=15m CMD ["/usr/bin/trunkline", "health"]

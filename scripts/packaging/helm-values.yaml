@@ -5,6 +5,11 @@ container:
     repository: REPLACE-ME/trunkline
     tag: 0.1.0
 
+config:
+  merge:
+    # On the pod's loopback: `kubectl port-forward nats-0 8280` reaches it, and other pods do not.
+    console: 8280
+
 # The image runs as user 65532, and a new volume belongs to root. The image with `-root` after its
 # tag needs none of this.
 podTemplate:

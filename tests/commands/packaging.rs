@@ -47,15 +47,15 @@ fn verdict(launch: &Launch, config: &Path) -> (bool, String) {
 
 #[test]
 fn the_installed_configurations_are_valid() {
-    for config in ["trunkline.conf", "image.conf"] {
-        let launches = [
-            Launch::trunkline(1),
-            Launch::nats_server().expect("nats-server is installed"),
-        ];
-        for launch in launches {
-            let (is_valid, said) = verdict(&launch, &packaged(config));
-            assert!(is_valid, "{config}: {said}");
-        }
+    let reference = Launch::nats_server().expect("nats-server is installed");
+    // The image's file has a console, which nats-server lacks.
+    for (launch, config) in [
+        (Launch::trunkline(1), "trunkline.conf"),
+        (reference, "trunkline.conf"),
+        (Launch::trunkline(1), "image.conf"),
+    ] {
+        let (is_valid, said) = verdict(&launch, &packaged(config));
+        assert!(is_valid, "{config}: {said}");
     }
 }
 

@@ -3,6 +3,7 @@
 #     docker compose -f scripts/packaging/cluster/compose.yaml up --detach --wait
 #
 # Clients need no password, so only this machine and other services of this file reach the ports.
+# The console is at http://127.0.0.1:8280, and on 8281 and 8282 for n2 and n3.
 name: trunkline-cluster
 
 x-server: &server
@@ -24,17 +25,17 @@ services:
   n1:
     <<: *server
     environment: { SERVER_NAME: n1 }
-    ports: ["127.0.0.1:4222:4222", "127.0.0.1:8222:8222"]
+    ports: ["127.0.0.1:4222:4222", "127.0.0.1:8222:8222", "127.0.0.1:8280:8280"]
     volumes: ["n1:/data"]
   n2:
     <<: *server
     environment: { SERVER_NAME: n2 }
-    ports: ["127.0.0.1:4223:4222", "127.0.0.1:8223:8222"]
+    ports: ["127.0.0.1:4223:4222", "127.0.0.1:8223:8222", "127.0.0.1:8281:8280"]
     volumes: ["n2:/data"]
   n3:
     <<: *server
     environment: { SERVER_NAME: n3 }
-    ports: ["127.0.0.1:4224:4222", "127.0.0.1:8224:8222"]
+    ports: ["127.0.0.1:4224:4222", "127.0.0.1:8224:8222", "127.0.0.1:8282:8280"]
     volumes: ["n3:/data"]
 
 configs:

@@ -5,6 +5,7 @@ use super::image::runtime::{
     Container, Image, Network, PATIENCE, client, local, packaged_line, store_message,
 };
 use super::replicas;
+use crate::support::websocket::WebSocket;
 use crate::support::{Certificates, RawClient, http, tokens, wait_until};
 use nkeys::KeyPair;
 use rcgen::CertificateParams;
@@ -96,6 +97,17 @@ fn claim_with_our_values(image: &Image, inside: &str) {
     let group = packaged_line("helm-values.yaml", "fsGroup: ");
     image.volume(inside, group.parse().expect("a number"), 0o2775);
     fs::create_dir(image.path(inside).join("lost+found")).expect("a folder");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_console_of_our_values_is_on_the_loopback_of_the_pod() {
+    let network = Network::enter();
+    let console = packaged_line("helm-values.yaml", "console: ");
+    let image = pod(&network, 0, &format!(r#"{HTTP} "console": {console},"#));
+    let container = image.run(&ARGUMENTS).ready();
+    assert!(container.log().contains("http://127.0.0.1:8280"));
+    WebSocket::join(local(8280), "", r#"{"verbose":false}"#);
 }
 
 #[test]

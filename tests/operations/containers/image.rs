@@ -2,8 +2,9 @@
 
 pub(super) mod runtime;
 
+use crate::support::websocket::WebSocket;
 use crate::support::{Certificates, wait_until};
-use runtime::{Image, Network, PATIENCE, client, packaged_words, store_message};
+use runtime::{Image, Network, PATIENCE, client, local, packaged_words, store_message};
 use rustix::process::Signal;
 use std::fs;
 
@@ -35,6 +36,7 @@ fn it_serves_without_arguments_and_without_io_uring() {
     client.subscribe("a");
     client.publish("a", b"hello");
     assert_eq!(client.message().expect("a message").body, b"hello");
+    WebSocket::join(local(8280), "", r#"{"verbose":false}"#);
     container.await_health();
     for (reloads, name) in ["trunkline", "nats-server", "/nats-server"]
         .iter()
@@ -74,6 +76,9 @@ fn the_service_of_the_compose_file_keeps_its_streams() {
     let arguments = packaged_words("compose.yaml", "command: ");
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     keeps_streams(&image, &arguments);
+    let container = image.run(&arguments).ready();
+    WebSocket::join(local(8280), "", r#"{"verbose":false}"#);
+    drop(container);
     let refused = refusal(&image, &["-js"]);
     assert!(refused.contains("Mount a writable volume"), "{refused}");
 }

@@ -1,6 +1,7 @@
 //! The packaged ways to start three servers with JetStream: each keeps a stream when it loses one.
 
 use super::image::runtime::{Image, Network, PATIENCE, local, packaged, packaged_words};
+use crate::support::websocket::WebSocket;
 use crate::support::{Folder, RawClient, http, wait_until};
 use serde_json::Value;
 use std::fs;
@@ -89,6 +90,7 @@ fn the_services_of_the_compose_file_replicate() {
             .push(format!("SERVER_NAME={}", names[number]));
         let host = format!("host: \"{}\"\n", address(number, 0).ip());
         let config = config.replace("cluster {\n", &format!("{host}cluster {{\n{host}"));
+        let config = config.replace("0.0.0.0:8280", &address(number, 8280).to_string());
         fs::write(image.path(arguments[1]), config).expect("a file");
         image
     });
@@ -109,6 +111,7 @@ fn a_server_of_a_cluster_passes_the_health_check_alone() {
     container.await_health();
     let whole = http::get(local(8222), "/healthz").expect("a reply");
     assert_eq!(whole.status, 503);
+    WebSocket::join(local(8280), "", r#"{"verbose":false}"#);
 }
 
 /// The servers of `scripts/local-cluster`. Dropping it kills them.
@@ -150,6 +153,7 @@ fn the_local_cluster_grows_from_one_server_and_keeps_its_majority() {
     cluster.run(&["stop"]);
     cluster.run(&["start"]);
     assert_stored(local(4224), sequence);
+    WebSocket::join(local(8282), "", r#"{"verbose":false}"#);
 
     cluster.run(&["kill", "n2"]);
     let refused = cluster.try_run(&["restart", "n1"]);
