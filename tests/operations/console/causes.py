@@ -167,9 +167,14 @@ async def on_three_servers(stage):
 
 
 async def of_one_name_for_two_servers(stage):
-    brokers, addresses = await cluster(stage, "abb", "jetstream { store_dir: STORE }")
-    both = " and ".join(sorted(addresses[1:]))
-    for broker in brokers:
+    """A fourth server comes to a working cluster, with the configuration of another one."""
+    config, address = "jetstream { store_dir: STORE }", stage.address()
+    brokers, addresses = await cluster(stage, "abc", config)
+    await add_stream(await stage.client(brokers[0]), "MAIN", "main", num_replicas=3)
+    routes = json.dumps([f"nats://{one}" for one in addresses])
+    twin = await stage.broker("b", f'{config}\ncluster {{ name: C, listen: "{address}", routes: {routes} }}')
+    both = " and ".join(sorted([addresses[1], address]))
+    for broker in [*brokers[:2], twin]:
         page = await stage.page(broker.console)
         await shows(page, f"The name b is used by the servers at {both}")
         await expect(region(page, "Troubles")).not_to_contain_text(re.compile("has no leader|reaches no server|is refused"))

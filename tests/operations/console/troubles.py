@@ -143,7 +143,7 @@ async def of_a_cluster(stage):
     await expect(page.locator("tbody tr").first).to_contain_text("S49")
     await page.keyboard.press("/")
     await page.keyboard.type("s.1")
-    await page.get_by_role("button", name="Messages").press("Enter")
+    await page.get_by_role("button", name="Messages", exact=True).press("Enter")
     # The search comes into the address after a pause in the typing, so before or after the order.
     await page.wait_for_url(lambda url: "search=s.1" in url and "sort=messages" in url)
     page = await stage.page(page.url.replace(a.console, c.console))

@@ -40,9 +40,12 @@ fn ack(world: &mut World, delivery: usize) {
 /// At this second, the client gets and acknowledges a new message.
 fn stall_at(world: &mut World, second: u64) -> Option<Stall> {
     world.millis = second * 1000;
-    world.consumer.appended(append(&mut world.log, 'a'));
+    let new = append(&mut world.log, 'a');
+    world.consumer.appended(new);
     world.run();
-    ack(world, world.deliveries.len() - 1);
+    let mut deliveries = world.deliveries.iter();
+    let delivery = deliveries.position(|one| one.stream_sequence == new);
+    ack(world, delivery.expect("the new message is delivered"));
     world.consumer.stall(moment(world.millis).now)
 }
 
