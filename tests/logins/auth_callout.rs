@@ -377,3 +377,19 @@ fn delegated_users_keep_to_their_rules(shards: u32) {
     leaving.end().expect("its account is gone");
     staying.sync().expect("a reload leaves it alone");
 }
+
+#[test]
+fn the_service_gives_grants_by_tags() {
+    let (server, mut service) = start(Launch::trunkline(2), 30, "");
+    let mut ann = knock(server.address(), ANN);
+    let tags = json!({"tags": ["trunkline.grant:stream:s:write:s.{{name}}"]});
+    service.grant(tags, json!({"name": "Ann"}));
+    ann.expect_line("PONG");
+    ann.publish_and_sync("s.Ann", b"");
+    for subject in ["s.ann", "$JS.API.STREAM.DELETE.s"] {
+        ann.publish(subject, b"");
+        ann.expect_line(&format!(
+            "-ERR 'Permissions Violation for Publish to {subject:?}'"
+        ));
+    }
+}

@@ -2,9 +2,13 @@
 
 use crate::links::nodes::Brand::Trunkline;
 use crate::links::nodes::{Node, subscribed};
+use crate::logins::token_logins::{Realm, join};
 use crate::mqtt::device::{Hello, QOS_1, contains, string};
-use crate::support::Message;
+use crate::support::tokens::{free, token};
+use crate::support::{Launch, Message};
 use data_encoding::BASE64;
+use nkeys::KeyPair;
+use serde_json::json;
 
 const CONFIG: &str = r#"max_payload: 1000
         jetstream { @store }, mqtt { @mqtt, js_api_timeout: 60s }, authorization { timeout: 60 }
@@ -104,4 +108,21 @@ fn a_will_from_before_the_setting_gets_its_sender() {
     let mut reader = subscribed(node.client_of("ann"), &["a"]);
     drop(device);
     assert_eq!(senders(&reader.next()), ["Nats-Sender: ann"]);
+}
+
+#[test]
+fn a_tag_of_an_account_turns_it_on() {
+    let (mut realm, account) = (Realm::new(), KeyPair::new_account());
+    let user = KeyPair::new_user();
+    let jwt = token(&account, &user, "user", free(), json!({"name": "ann"}));
+    let tags = json!({"tags": ["trunkline.stamp_sender"]});
+    realm.add(account, "A", tags, json!({}));
+    let server = realm.start(Launch::trunkline(2));
+    let mut client = join(&server, &user, &jwt);
+    let headers = client.send(b"CONNECT {\"headers\":true}\r\n");
+    headers.expect("the server reads");
+    client.subscribe("a");
+    client.publish("a", b"x");
+    let message = client.message().expect("its own message");
+    assert_eq!(senders(&message), ["Nats-Sender: ann"]);
 }
