@@ -1,0 +1,100 @@
+// Asks the servers where a message would go. Each server that it reaches answers with one event.
+
+import { reason } from "./format.js";
+import { checkedSubject, optionsOf } from "./jetstream.js";
+
+/** @typedef {import("./format.js").Row} Row */
+/** @typedef {import("./login.js").Session} Session */
+/**
+ * The event of one server. `ingress` says how the message came, `steps` where it goes, and `next`
+ * has the server behind each step that is a link, if that server has answered.
+ * @typedef {{server: Row, hop?: string, hops: number, omitted: number, ingress: Row, steps: Row[], next: Map<Row, Report>}} Report
+ */
+/** `strays` have answered although the server before them has not. @typedef {{root: Report, strays: Report[], all: Report[], silent: number}} Trace */
+
+export const ANSWER_WITHIN_MS = 5000;
+/** The `kind` of a connection. */
+export const [CLIENT, ROUTE, GATEWAY, LEAF] = [0, 1, 2, 4];
+
+/** @type {(event: Row) => Report} */
+function reportOf({ server, request, hops = 0, omitted = 0, events: [ingress, ...steps] }) {
+  return { server, hop: request.header?.["Nats-Trace-Hop"]?.[0], hops, omitted, ingress, steps, next: new Map() };
+}
+
+/** Joins the events, which come in any order. Null without that of the first server. @type {(all: Report[]) => Trace | null} */
+function joined(all) {
+  const root = all.find(report => report.ingress.kind === CLIENT);
+  if (!root) return null;
+  const strays = new Set(all.filter(report => report !== root));
+  let silent = 0;
+  for (const report of all) {
+    report.next.clear();
+    for (const step of report.steps.filter(step => step.hop)) {
+      // Two servers can give their links the same number.
+      const next = [...strays].find(one => one !== report && one.hop === step.hop && one.server.name === step.name && one.ingress.name === report.server.name);
+      if (!next) continue;
+      report.next.set(step, next);
+      strays.delete(next);
+    }
+    silent += Math.max(0, report.hops - report.next.size);
+  }
+  return { root, strays: [...strays], all, silent };
+}
+
+/** An older server ignores the headers of a trace, and delivers the message. @type {(version?: string) => boolean} */
+function canTrace(version = "") {
+  const [major, minor] = version.split(".").map(Number);
+  return major > 2 || major === 2 && minor >= 11;
+}
+
+/** Traces an empty message, which no server delivers or stores. `id` may be empty. @type {(session: Session, subject: string, id: string) => Promise<Trace>} */
+export async function trace(session, subject, id) {
+  const { connection } = session;
+  const { info, options } = /** @type {Row} */ (connection);
+  checkedSubject(subject);
+  if (!info) throw new Error("No trace was sent, because the login has lost its connection.");
+  if (!canTrace(info.version)) throw new Error(`No trace was sent: the server of your login has version ${info.version}, and would deliver the message. Tracing needs 2.11.`);
+  const token = Array.from(crypto.getRandomValues(new Uint8Array(12)), byte => byte.toString(16).padStart(2, "0")).join("");
+  const prefix = options.inboxPrefix ?? "_INBOX";
+  const inbox = `${prefix}.${token}.trace`;
+  const headers = optionsOf(session, [["Nats-Trace-Dest", inbox], ["Nats-Trace-Only", "true"], ...id ? [["Nats-Msg-Id", id]] : []]);
+  /** @type {(verb: string) => Error} */
+  const refusal = verb => new Error(`The trace itself is not permitted, so this says nothing about ${subject}. Your user needs permission to ${verb} to ${prefix}.>, where the servers report.`);
+  /** @type {Report[]} */
+  const reports = [];
+  /** @type {(() => void)[]} */
+  const cleanUps = [];
+  try {
+    await new Promise((resolve, reject) => {
+      const timer = setTimeout(resolve, ANSWER_WITHIN_MS);
+      let isOver = false;
+      cleanUps.push(() => clearTimeout(timer), () => isOver = true);
+      const subscription = connection.subscribe(inbox, {
+        callback(error, message) {
+          if (error) return reject(refusal("subscribe"));
+          try {
+            reports.push(reportOf(message.json()));
+            if (joined(reports)?.silent === 0) resolve(null);
+          } catch (error) {
+            reject(new Error(`An answer to the trace cannot be read: ${reason(error)}`));
+          }
+        },
+      });
+      cleanUps.push(() => subscription.unsubscribe());
+      (async () => {
+        await connection.flush();
+        if (isOver) return;
+        connection.publish(subject, "", headers);
+        // A refusal comes before the answer to the flush, and is noted a moment later.
+        await connection.flush();
+        await new Promise(resolve => setTimeout(resolve));
+        if (session.refusal?.message.includes(inbox)) throw refusal("publish");
+      })().catch(reject);
+    });
+  } finally {
+    for (const cleanUp of cleanUps) cleanUp();
+  }
+  const result = joined(reports);
+  if (!result) throw new Error(`Server ${info.server_name} has not answered the trace within ${ANSWER_WITHIN_MS / 1000} s, so it is not known where the message would go.`);
+  return result;
+}

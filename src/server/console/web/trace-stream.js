@@ -1,0 +1,109 @@
+// A stream in a trace, with the consumers whose filters take the message. A trace ends at the stream,
+// so the consumers come from the JetStream API.
+
+import { html } from "./vendor/views.js";
+import { consumerLink, streamLink } from "./address.js";
+import { plain, some } from "./format.js";
+import { store, useLoaded } from "./jetstream.js";
+
+/** @typedef {import("./format.js").Row} Row */
+/** @typedef {import("./login.js").Session} Session */
+/** @typedef {import("./trace-events.js").Report} Report */
+/** @typedef {import("./vendor/views.js").View} View */
+/**
+ * How a message has come to a server. `isHere`: over routes only, so this console has pages for what
+ * is there. `hasCrossed`: a server before has also passed it to another account.
+ * @typedef {{session: Session, root: Report, isHere: boolean, isBehindLeaf: boolean, hasCrossed: boolean}} Way
+ */
+
+const CONSUMERS_READ = 1024;
+const CONSUMERS_SHOWN = 50;
+
+/** @type {(filter: string, subject: string) => boolean} */
+function matches(filter, subject) {
+  const [wanted, tokens] = [filter.split("."), subject.split(".")];
+  const fits = wanted.at(-1) === ">" ? tokens.length >= wanted.length : tokens.length === wanted.length;
+  return fits && wanted.every((token, index) => ["*", ">", tokens[index]].includes(token));
+}
+
+/** @type {(consumer: Row) => string[]} */
+const filtersOf = ({ config }) => config.filter_subjects ?? (config.filter_subject ? [config.filter_subject] : []);
+
+/** The other accounts that a server passes the message to. @type {(report: Report) => string[]} */
+export const importersOf = ({ steps }) => steps.filter(step => ["se", "si"].includes(step.type)).map(step => step.acc);
+
+/** @type {(way: Way, report: Report, call: string, body: Row) => Promise<Row>} */
+const ask = ({ session, isBehindLeaf }, { server }, call, body) =>
+  store(session, `$JS.${isBehindLeaf ? `${server.domain}.` : ""}API.${call}`, JSON.stringify(body));
+
+/** The step of a stream names no account. @type {(way: Way, report: Report, name: string) => Promise<boolean>} */
+async function isInOwnAccount(way, report, name) {
+  if (!way.isBehindLeaf && report.ingress.acc !== way.root.ingress.acc) return false;
+  if (!way.hasCrossed && !importersOf(report).length) return true;
+  if (report.steps.filter(step => step.stream === name).length > 1) throw new Error("streams of several accounts have this name.");
+  const subject = report.steps.find(step => step.type === "sm")?.to ?? report.ingress.subj;
+  return Boolean((await ask(way, report, "STREAM.NAMES", { subject })).streams?.includes(name));
+}
+
+/** @type {(way: Way, report: Report, stream: string) => Promise<{consumers: Row[], total: number}>} */
+async function consumersOf(way, report, stream) {
+  /** @type {Row[]} */
+  const consumers = [];
+  for (;;) {
+    const page = await ask(way, report, `CONSUMER.LIST.${stream}`, { offset: consumers.length });
+    consumers.push(...page.consumers ?? []);
+    const total = Math.max(page.total, consumers.length + (page.missing?.length ?? 0));
+    if (!page.consumers?.length || page.missing?.length || consumers.length >= Math.min(total, CONSUMERS_READ)) return { consumers, total };
+  }
+}
+
+/** @type {(props: {step: Row, account?: string, consumers: Row[], total: number}) => View} */
+function Consumers({ step, account, consumers, total }) {
+  const takes = (/** @type {Row} */ one) => !filtersOf(one).length || filtersOf(one).some(filter => matches(filter, step.subject));
+  const [takers, others] = [consumers.filter(takes), consumers.filter(one => !takes(one))];
+  /** @type {(all: Row[]) => View} */
+  const lines = all => html`${all.slice(0, CONSUMERS_SHOWN).map(one => html`<li>
+      Consumer ${account ? consumerLink(account, step.stream, one.name) : plain(one.name)}${" "}
+      <span class="quiet">${filtersOf(one).length ? html`with the filter <code>${plain(filtersOf(one).join(" "))}</code>` : "without a filter"}</span>
+      ${one.paused && html` <span class="warning">is paused</span>`}
+    </li>`)}
+    ${all.length > CONSUMERS_SHOWN && html`<li class="quiet">And ${all.length - CONSUMERS_SHOWN} more.</li>`}`;
+  return html`<ul class="steps">
+    ${lines(takers)}
+    ${!takers.length && total === consumers.length && html`<li class="warning">${total ? "No consumer's filter matches." : "It has no consumers."}</li>`}
+    ${others.length > 0 && html`<li><details>
+      <summary class="quiet">${some(others.length, "consumer")} would not get it</summary><ul class="steps">${lines(others)}</ul>
+    </details></li>`}
+    ${total > consumers.length && html`<li class="warning">Only ${consumers.length} of its ${some(total, "consumer")} were checked.</li>`}
+  </ul>`;
+}
+
+/** @type {(step: Row, subject: string) => View} */
+function outcomeOf(step, subject) {
+  if (step.error) return html`<span class="critical">would not store it: ${plain(step.error)}</span>`;
+  if (step.nointerest) return html`<span class="warning">would drop it: the stream has interest retention, and no consumer wants this subject</span>`;
+  if (!step.subject) return "takes this subject, but was still reading its files. Trace again to see whether it would store the message.";
+  return step.subject === subject ? "would store it" : html`would store it as <code>${plain(step.subject)}</code>`;
+}
+
+/** @type {(props: {way: Way, report: Report, step: Row}) => View} */
+export function StreamStep({ way, report, step }) {
+  const own = way.root.ingress.acc;
+  const { data, error } = useLoaded(async () => {
+    if (way.isBehindLeaf && !report.server.domain) throw new Error("its server is behind a leaf node link, and has no JetStream domain.");
+    if (!await isInOwnAccount(way, report, step.stream)) {
+      const others = [...new Set([report.ingress.acc, ...importersOf(report)])].filter(account => account !== own);
+      return { isForeign: true, account: others.length === 1 && !way.isBehindLeaf ? others[0] : undefined };
+    }
+    return consumersOf(way, report, step.stream).then(list => ({ account: own, list }), error => ({ account: own, error: error.message }));
+  }, [step]);
+  const account = way.isHere ? data?.account : undefined;
+  const unknown = error ?? data?.error ?? (data?.isForeign && "it is in another account than your login.");
+  const isStored = step.subject && !step.error;
+  return html`<li>
+    <strong>Stream</strong> ${account ? streamLink(account, step.stream) : plain(step.stream)}${" "}
+    ${data?.isForeign && (data.account ? `in account ${plain(data.account)} ` : "in another account ")}${outcomeOf(step, report.ingress.subj)}
+    ${isStored && unknown && html`<ul class="steps"><li class="quiet">Its consumers are not known: ${plain(unknown)}</li></ul>`}
+    ${isStored && data?.list && html`<${Consumers} step=${step} account=${account} ...${data.list} />`}
+  </li>`;
+}
