@@ -1,7 +1,7 @@
 //! Reads the body of a request that goes on as it is. *Control path.*
 //!
-//! Invariant: the stream's server reads the same request as its judge. nats-server folds the case of
-//! field names by Unicode, and merges fields that are repeated, so such bodies are refused.
+//! Invariant: the stream's server reads the same request as its judge. nats-server folds the case
+//! of field names by Unicode, and merges fields that are repeated, so such bodies are refused.
 
 use super::{Judged, Stop};
 use serde::de::{

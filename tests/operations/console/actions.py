@@ -67,7 +67,7 @@ async def on_streams_and_consumers(stage):
     await expect(region(page, "Follow").locator("article")).to_contain_text(SCRIPT)
     await page.get_by_role("button", name="Stop").click()
     await publish(page, subject, "Request", "second")
-    await expect(region(page, "Publish")).to_contain_text('"seq":2')
+    await expect(region(page, "Publish")).to_contain_text('"seq": 2')
     await stage.inspect(page, "messages")
 
     await go(page, "Streams")

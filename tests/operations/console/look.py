@@ -5,6 +5,10 @@ import sys
 import traceback
 
 import actions
+import causes
+import finding
+import first_steps
+import transfers
 import troubles
 from playwright.async_api import async_playwright
 from stage import BROWSER, Stage
@@ -14,6 +18,11 @@ ROWS = [
     [troubles.of_streams_and_consumers, actions.with_a_file_of_credentials, actions.on_stores, actions.on_limits],
     [troubles.of_a_cluster, troubles.of_links_and_certificates, troubles.of_logs_and_mirrors, actions.on_blocked_keys],
     [actions.on_streams_and_consumers, actions.of_users_who_may_not, actions.on_unusual_streams, actions.on_a_list_whose_order_changes],
+    [first_steps.from_the_readme_to_a_stored_message, first_steps.with_users, first_steps.over_tls, first_steps.behind_a_proxy, first_steps.on_the_monitoring_port],
+    [causes.on_three_servers, causes.of_one_name_for_two_servers, causes.on_one_server, causes.with_accounts_of_an_operator],
+    [transfers.of_a_keys_history, transfers.of_objects, transfers.of_uploads_that_fail, transfers.of_an_offline_stream],
+    [transfers.of_definitions, transfers.of_more_definitions_than_a_page],
+    [finding.traces_on_one_server, finding.traces_over_links, finding.in_a_stream, finding.formatted_json],
 ]
 
 

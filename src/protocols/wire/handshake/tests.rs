@@ -26,6 +26,7 @@ fn listener_policy(
         tls: tls.map(|tls| world.acceptor(&tls)),
         websocket: None,
         gateway: None,
+        console: None,
     })
 }
 

@@ -1,12 +1,12 @@
 //! PEM files as people join and save them. *At start and on reload.*
 //!
-//! A reader of PEM skips all that it does not know. So a section whose first line is not quite right
-//! would be left out in silence.
+//! A reader of PEM skips all that it does not know. So a section whose first line is not quite
+//! right would be left out in silence.
 
 use rustls::pki_types::pem;
 
-/// A text in which each section begins a line, also if `cat` has joined files that begin with a byte
-/// order mark or end without a line feed.
+/// A text in which each section begins a line, also if `cat` has joined files that begin with a
+/// byte order mark or end without a line feed.
 pub(super) fn separated(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text).replace('\u{feff}', "");
     text.replace("----------BEGIN", "-----\n-----BEGIN")

@@ -4,7 +4,7 @@ import { html, useState } from "./vendor/views.js";
 import { Ask, Field } from "./dialogs.js";
 import { plain, some, time } from "./format.js";
 import { changeStream, checkedSubject, getMessage, headerOf, store, useLoaded, WRONG_SEQUENCE } from "./jetstream.js";
-import { payloadText } from "./messages.js";
+import { Payload, payloadText } from "./payload.js";
 import { Table } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -34,7 +34,7 @@ const REVISIONS = [
   { title: "Revision", kind: "short", cell: entry => `#${entry.seq}` },
   { title: "Operation", kind: "short", cell: entry => plain(operationOf(entry)) },
   { title: "Created", kind: "short", cell: entry => time(entry.time) },
-  { title: "Value", cell: entry => isDeleted(entry) ? null : html`<pre>${payloadText(entry.data)}</pre>` },
+  { title: "Value", cell: entry => isDeleted(entry) ? null : html`<${Payload} data=${entry.data} />` },
 ];
 
 /** @type {(props: {session: Session, stream: Row, subject: string}) => View} */
@@ -100,7 +100,7 @@ export function ofKeys(session, stream, bucket, reload) {
     <//>`,
     columns: [
       { title: "Key", cell: entry => plain(nameOf(entry.subject)) },
-      { title: "Value", cell: entry => isDeleted(entry) ? html`<span class="quiet">deleted</span>` : html`<pre>${payloadText(entry.data).slice(0, PREVIEW_LETTERS)}</pre>` },
+      { title: "Value", cell: entry => isDeleted(entry) ? html`<span class="quiet">deleted</span>` : html`<${Payload} data=${entry.data} letters=${PREVIEW_LETTERS} />` },
       { title: "Revision", kind: "number", cell: entry => entry.seq },
       { title: "Changed", kind: "short", cell: entry => time(entry.time) },
       { title: "Actions", cell: actions },

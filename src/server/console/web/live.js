@@ -1,7 +1,7 @@
 // Follows a subject, and publishes or requests.
 
 import { html, useEffect, useState } from "./vendor/views.js";
-import { change } from "./address.js";
+import { change, link } from "./address.js";
 import { Field } from "./dialogs.js";
 import { plain, reason, some, span } from "./format.js";
 import { checkedSubject, optionsOf, received } from "./jetstream.js";
@@ -68,7 +68,7 @@ function Follow({ session, subject }) {
       ${(followed || seen.total > 0) && html`<span class="quiet">${some(seen.total, "message")}, the newest first</span>`}
     </form>
     ${seen.error && html`<p class="critical" role="alert">${seen.error}</p>`}
-    ${seen.messages.map(message => html`<${MessageView} message=${message} />`)}
+    ${seen.messages.map((message, age) => html`<${MessageView} key=${seen.total - age} message=${message} />`)}
   </section>`;
 }
 
@@ -99,7 +99,7 @@ function Publish({ session }) {
       await session.connection.flush();
       await new Promise(resolve => setTimeout(resolve));
       if (session.refusal) throw session.refusal;
-      tell(html`<p class="good">Published to ${plain(subject)}. Only a request shows whether a stream has stored it.</p>`);
+      tell(html`<p class="good">Published to ${plain(subject)}. Only a request shows whether a stream has stored it. ${link("Where did it go?", "trace", { subject })}</p>`);
     } catch (error) {
       tell(html`<p class="critical" role="alert">${reason(error)}</p>`);
     }

@@ -2,8 +2,12 @@
 
 import { html, useEffect, useRef, useState } from "./vendor/views.js";
 import { Ask } from "./dialogs.js";
+import { Find } from "./find.js";
 import { bytes, plain, some, time } from "./format.js";
 import { api, changeStream, checkedSubject, getMessage, headerOf, store, useLoaded } from "./jetstream.js";
+import { Payload } from "./payload.js";
+
+export { payloadText } from "./payload.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./jetstream.js").Message} Message */
@@ -11,25 +15,10 @@ import { api, changeStream, checkedSubject, getMessage, headerOf, store, useLoad
 /** @typedef {import("./vendor/views.js").View} View */
 
 const PAGE_MESSAGES = 20;
-/** Bytes of a payload that are shown, and of one that is no text. */
-const TEXT_BYTES = 16_384;
-const BINARY_BYTES = 256;
 const LETTER = "Nats-Dead-Letter-";
 
-/** @type {(data: Uint8Array) => string} */
-export function payloadText(data) {
-  try {
-    // As a stream, so that the cut may be within a letter.
-    const text = new TextDecoder("utf-8", { fatal: true }).decode(data.subarray(0, TEXT_BYTES), { stream: data.length > TEXT_BYTES });
-    return text.replace(/[^\n\r\t]+/g, plain) + (data.length > TEXT_BYTES ? "…" : "");
-  } catch {
-    const digits = Array.from(data.subarray(0, BINARY_BYTES), byte => byte.toString(16).padStart(2, "0"));
-    return `binary: ${digits.join(" ")}${data.length > BINARY_BYTES ? " …" : ""}`;
-  }
-}
-
-/** @type {(props: {message: Message, children?: View}) => View} */
-export function MessageView({ message, children }) {
+/** @type {(props: {message: Message, note?: View, children?: View}) => View} */
+export function MessageView({ message, note, children }) {
   const [cause, detail, subject, deliveries] = ["Reason", "Detail", "Subject", "Deliveries"].map(key => headerOf(message, LETTER + key));
   const headers = message.headers.map(([key, value]) => plain(`${key}: ${value}`));
   return html`<article class="message">
@@ -40,7 +29,8 @@ export function MessageView({ message, children }) {
     </div>
     ${cause && html`<p class="warning">${plain(`Dead letter of ${subject}, after ${some(Number(deliveries), "delivery", "deliveries")}: ${[cause, detail].filter(Boolean).join(", ")}`)}</p>`}
     ${headers.length > 0 && html`<details><summary class="quiet">${some(headers.length, "header")}</summary><pre>${headers.join("\n")}</pre></details>`}
-    <pre class="payload" tabindex="0">${payloadText(message.data)}</pre>
+    ${note}
+    <${Payload} data=${message.data} />
   </article>`;
 }
 
@@ -122,7 +112,15 @@ export function Messages({ session, stream, subject = "", first = 0 }) {
   /** @type {(place: Row) => () => void} */
   const go = place => () => want({ ...place, filter: wanted.filter });
   const from = data?.from ?? 1;
-  return html`<section aria-label="Messages" ref=${section}>
+  /** @type {(message: Message, note: View) => View} */
+  const found = (message, note) => html`<${MessageView} key=${message.seq} message=${message} note=${note}>
+    <button type="button" onClick=${() => {
+      want({ from: message.seq, filter: subject });
+      section.current?.scrollIntoView();
+    }}>Show in stream</button>
+  <//>`;
+  return html`<${Find} session=${session} stream=${stream} subject=${subject} show=${found} />
+  <section aria-label="Messages" ref=${section}>
     <form class="row" key=${from} onSubmit=${submit}>
       <h3>Messages</h3>
       <label>From <input name="from" type="number" min="1" defaultValue=${from} /></label>

@@ -3,6 +3,7 @@
 import { html, useState } from "./vendor/views.js";
 import { change, consumerLink, link, streamLink } from "./address.js";
 import { Chart } from "./charts.js";
+import { FirstSteps } from "./first-steps.js";
 import { bytes, count, percent, plain, some, time } from "./format.js";
 import { accountName, useList } from "./polling.js";
 import { Facts, keyOf, List, Pending } from "./table.js";
@@ -132,6 +133,7 @@ export function Overview({ place, troubles }) {
       <${TroubleList} troubles=${rows} />
       ${total > rows.length && html`<p>${link(`All ${total} troubles`, "troubles", {})}</p>`}
     </section>
+    <${FirstSteps} servers=${servers} />
     <section aria-label="Traffic">
       <div class="row">
         <h2>${servers.length > 1 ? `Traffic of ${servers.length} servers` : "Traffic"}</h2>

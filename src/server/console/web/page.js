@@ -15,6 +15,7 @@ import { Server } from "./server.js";
 import { Stores } from "./stores.js";
 import { Stream, Streams } from "./streams.js";
 import { Topology } from "./topology.js";
+import { TracePage } from "./trace.js";
 
 /** @typedef {import("./vendor/views.js").View} View */
 
@@ -26,6 +27,7 @@ const PAGES = [
   ["stores", Stores, "Stores"],
   ["letters", Letters, "Dead letters"],
   ["messages", Live, "Messages"],
+  ["trace", TracePage, "Trace"],
   ["connections", Connections, "Connections"], ["connection", Connection],
   ["accounts", Accounts, "Accounts"],
   ["topology", Topology, "Topology"],
@@ -91,7 +93,7 @@ function Console() {
       <nav aria-label="Pages">${PAGES.map(([address, , text]) => text && html`<a href=${href(address)} aria-current=${address === current ? "page" : undefined}>${text}</a>`)}</nav>
     </header>
     <main tabindex="-1"><${PAGES[index][1]} key=${key} place=${place} troubles=${troubles} /></main>
-    <footer class="quiet"><a href=${document.body.dataset.home}>Monitoring pages</a> · <a href=${urlOf("vendor/LICENSES.txt")}>Licences</a></footer>`;
+    <footer class="quiet">${document.body.dataset.home && html`<a href=${document.body.dataset.home}>Monitoring pages</a> · `}<a href=${urlOf("vendor/LICENSES.txt")}>Licences</a></footer>`;
 }
 
 addEventListener("keydown", event => {

@@ -1,24 +1,24 @@
-// Key-value and object stores: their list, and the keys or objects of one.
+// Key-value and object stores: their list, and the pages of the keys or objects of one.
 
 import { html, useState } from "./vendor/views.js";
 import { streamLink } from "./address.js";
-import { Ask, Editor, Field } from "./dialogs.js";
-import { bytes, plain, time } from "./format.js";
-import { api, changeStream, checkedSubject, getMessage, headerOf, store, useLoaded } from "./jetstream.js";
+import { Editor } from "./dialogs.js";
+import { bytes } from "./format.js";
+import { api, checkedSubject, getMessage, useLoaded } from "./jetstream.js";
+import { ofKeys } from "./keys.js";
 import { useSessionIn } from "./login.js";
-import { payloadText } from "./messages.js";
+import { ofObjects } from "./objects.js";
 import { TROUBLE } from "./overview.js";
-import { List, Measure, number, Pager, Table, text } from "./table.js";
+import { LIMIT_USED, List, number, Pager, Table, text, whileOnline } from "./table.js";
 import { amount, duration, size } from "./units.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./login.js").Session} Session */
 /** @typedef {import("./table.js").Column} Column */
 /** @typedef {import("./vendor/views.js").View} View */
+/** How a kind of store is listed. `nameOf` gives the key or the name in a subject. @typedef {{prefix: string, nameOf: (subject: string) => string, tools: View, columns: Column[]}} Listing */
 
 const PAGE_KEYS = 25;
-const PREVIEW_LETTERS = 300;
-const WRONG_SEQUENCE = 10071;
 
 /** @type {(stream: string) => string | undefined} */
 export const kindOf = stream => ({ KV: "key-value", OBJ: "objects" })[/^(KV|OBJ)_/.exec(stream)?.[1] ?? ""];
@@ -31,21 +31,23 @@ const COLUMNS = [
   { title: "Kind", kind: "short", cell: row => kindOf(row.name) },
   text("Account", "account"),
   TROUBLE,
-  { ...number("Subjects", "keys"), sort: undefined },
-  number("Size", "bytes", bytes),
-  { title: "Of limit", sort: "full", kind: "number", cell: row => row.full === null ? null : html`<${Measure} used=${row.full} />` },
-  number("Changes /s", "rate"),
-  number("Watchers", "consumers"),
+  ...whileOnline([
+    { ...number("Subjects", "keys"), sort: undefined },
+    number("Size", "bytes", bytes),
+    LIMIT_USED,
+    number("Changes /s", "rate"),
+    number("Watchers", "consumers"),
+  ]),
 ];
 
 /** @type {import("./dialogs.js").Setting[]} */
 const SETTINGS = [
   { label: "Name", key: "bucket" },
   { label: "Kind", key: "kind", options: ["key-value", "objects"] },
-  amount("History", "history"),
+  amount("History (revisions of each key)", "history"),
   amount("Replicas", "num_replicas"),
   size("Max bytes", "max_bytes"),
-  duration("Max age", "max_age"),
+  duration("Max age (TTL)", "max_age"),
 ];
 
 /** The stream is that of the client libraries. @type {(session: Session, settings: Row) => Promise<Row>} */
@@ -66,96 +68,16 @@ export function Stores({ place }) {
     empty="There are no key-value or object stores." />`;
 }
 
-/** A value that a field gives back as it is. @type {(data: Uint8Array) => boolean} */
-const isEditable = data => !data.includes(13) && payloadText(data) === new TextDecoder("utf-8", { ignoreBOM: true }).decode(data);
-
-/** @type {(session: Session, stream: Row, reload: () => void) => {prefix: string, tools: View, columns: Column[]}} */
-function ofKeys(session, stream, reload) {
-  const [bucket, prefix] = [plain(bucketOf(stream.name)), `$KV.${bucketOf(stream.name)}.`];
-  /** A change of another client meanwhile is refused, not overwritten. @type {(key: string, value: string, revision: number, headers?: string[][]) => Promise<void>} */
-  async function put(key, value, revision, headers = []) {
-    if (!/^[\w/=.-]+$/.test(key)) throw new Error("A key has letters, digits, and - _ / = .");
-    await changeStream(session, stream, `STREAM.INFO.${stream.name}`);
-    await store(session, checkedSubject(prefix + key), value, [...headers, ["Nats-Expected-Last-Subject-Sequence", String(revision)]]).catch(error => {
-      throw error.code === WRONG_SEQUENCE ? new Error("Another client has changed this key. Refresh the list, and try again.") : error;
-    });
-    reload();
-  }
-  /** @type {(message: any) => boolean} */
-  const isDeleted = message => Boolean(headerOf(message, "KV-Operation") ?? headerOf(message, "Nats-Marker-Reason"));
-  /** @type {(values: Row) => Promise<void>} */
-  async function add({ key, value }) {
-    const last = await getMessage(session, stream.name, { last_by_subj: prefix + key.trim() });
-    if (last && !isDeleted(last)) throw new Error("The key exists.");
-    return put(key.trim(), value, last?.seq ?? 0);
-  }
-  /** @type {(entry: Row) => string} */
-  const keyOf = entry => entry.subject.slice(prefix.length);
-  return {
-    prefix,
-    tools: html`<${Ask} label="New key" verb="Create" title="New key in ${bucket}" run=${add}>
-      <${Field} label="Key" name="key" required /><${Field} label="Value" name="value" rows=${6} />
-    <//>`,
-    columns: [
-      { title: "Key", cell: entry => plain(keyOf(entry)) },
-      { title: "Value", cell: entry => isDeleted(entry) ? html`<span class="quiet">deleted</span>` : html`<pre>${payloadText(entry.data).slice(0, PREVIEW_LETTERS)}</pre>` },
-      { title: "Revision", kind: "number", cell: entry => entry.seq },
-      { title: "Changed", kind: "short", cell: entry => time(entry.time) },
-      { title: "Actions", cell: entry => !isDeleted(entry) && html`<div class="row">
-        ${isEditable(entry.data) && html`<${Ask} label="Edit" verb="Save" title="Edit ${plain(keyOf(entry))}" run=${(/** @type {Row} */ { value }) => put(keyOf(entry), value, entry.seq)}>
-          <${Field} label="Value" name="value" rows=${10} value=${payloadText(entry.data)} />
-        <//>`}
-        <${Ask} danger label="Delete" verb="Delete key" title="Delete key ${plain(keyOf(entry))}?" run=${() => put(keyOf(entry), "", entry.seq, [["KV-Operation", "DEL"]])}>
-          <p>This destroys the value of ${plain(keyOf(entry))} in bucket ${bucket} of account ${plain(stream.account)}.</p>
-        <//>
-      </div>` },
-    ],
-  };
-}
-
-/** @type {(session: Session, stream: Row, reload: () => void) => {prefix: string, tools: View, columns: Column[]}} */
-function ofObjects(session, stream, reload) {
-  const bucket = bucketOf(stream.name);
-  /** @type {(entry: Row) => Row} */
-  function metaOf(entry) {
-    try {
-      return { ...JSON.parse(new TextDecoder().decode(entry.data)) };
-    } catch {
-      return { name: entry.subject, deleted: true };
-    }
-  }
-  /** As the client libraries do it: the mark first, and then the chunks. @type {(entry: Row) => Promise<void>} */
-  async function remove(entry) {
-    const meta = metaOf(entry);
-    const filter = checkedSubject(`$O.${bucket}.C.${meta.nuid}`);
-    await changeStream(session, stream, `STREAM.INFO.${stream.name}`);
-    await store(session, entry.subject, JSON.stringify({ ...meta, deleted: true, size: 0, chunks: 0, digest: "" }), [["Nats-Rollup", "sub"]]);
-    await api(session, `STREAM.PURGE.${stream.name}`, { filter });
-    reload();
-  }
-  return {
-    prefix: `$O.${bucket}.M.`,
-    tools: null,
-    columns: [
-      { title: "Object", cell: entry => plain(metaOf(entry).name) },
-      { title: "Size", kind: "number", cell: entry => metaOf(entry).deleted ? "deleted" : bytes(Number(metaOf(entry).size)) },
-      { title: "Changed", kind: "short", cell: entry => time(entry.time) },
-      { title: "Actions", cell: entry => !metaOf(entry).deleted && html`<${Ask} danger label="Delete" verb="Delete object" title="Delete object ${plain(metaOf(entry).name)}?" run=${() => remove(entry)}>
-        <p>This destroys object ${plain(metaOf(entry).name)} in bucket ${plain(bucket)} of account ${plain(stream.account)}.</p>
-      <//>` },
-    ],
-  };
-}
-
 /** The keys or the objects of a store. @type {(props: {session: Session, stream: Row}) => View} */
 export function Entries({ session, stream }) {
   const [filter, setFilter] = useState("");
   const [offset, go] = useState(0);
   const hasKeys = stream.name.startsWith("KV_");
-  const { prefix, tools, columns } = (hasKeys ? ofKeys : ofObjects)(session, stream, () => found.reload());
+  const { prefix, nameOf, tools, columns } = (hasKeys ? ofKeys : ofObjects)(session, stream, bucketOf(stream.name), () => found.reload());
   const found = useLoaded(async () => {
     const { state, total } = await api(session, `STREAM.INFO.${stream.name}`, { subjects_filter: checkedSubject(prefix + (filter || ">"), true) });
-    return { subjects: Object.keys(state.subjects ?? {}).sort(), total };
+    const named = Object.keys(state.subjects ?? {}).map(subject => [nameOf(subject), subject]);
+    return { subjects: named.sort(([one], [other]) => one < other ? -1 : 1).map(([, subject]) => subject), total };
   }, [session, filter]);
   /** @type {string[]} */
   const subjects = found.data?.subjects ?? [];
@@ -177,7 +99,7 @@ export function Entries({ session, stream }) {
     </div>
     ${error && html`<p class="critical" role="alert">${error}</p>`}
     ${found.data && !subjects.length && html`<p class="quiet">None.</p>`}
-    ${found.data?.total > subjects.length && html`<p class="warning">Only ${subjects.length} of ${found.data?.total} are listed. Use a pattern.</p>`}
+    ${found.data?.total > subjects.length && html`<p class="warning">Only ${subjects.length} of ${found.data?.total} are listed.${hasKeys && " Use a pattern."}</p>`}
     <${Table} columns=${columns} rows=${page.data?.entries ?? []} />
     <${Pager} offset=${offset} size=${PAGE_KEYS} total=${subjects.length} go=${go} />
   </section>`;

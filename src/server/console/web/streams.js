@@ -3,6 +3,7 @@
 import { html } from "./vendor/views.js";
 import { href, streamLink } from "./address.js";
 import { CONSUMER_COLUMNS, NewConsumer } from "./consumers.js";
+import { Export, Import } from "./definitions.js";
 import { Ask, Editor, Field } from "./dialogs.js";
 import { bytes, count, limit, plain, some, span, time } from "./format.js";
 import { api, changeStream, checkedName, checkedSubject, subjectsIn } from "./jetstream.js";
@@ -10,7 +11,7 @@ import { LoginHint, useSessionIn } from "./login.js";
 import { lossOf } from "./losses.js";
 import { Messages } from "./messages.js";
 import { TROUBLE, TroubleLine } from "./overview.js";
-import { useList } from "./polling.js";
+import { accountName, useList } from "./polling.js";
 import { Entries, kindOf } from "./stores.js";
 import { Facts, LIMIT_USED, List, Measure, number, Pending, Table, text, whileOnline } from "./table.js";
 import { amount, duration, size } from "./units.js";
@@ -74,7 +75,8 @@ const SETTINGS = [
 /** @type {(props: {place: Place}) => View} */
 export function Streams({ place }) {
   const session = useSessionIn(place.acc);
-  const tools = session && html`<${Editor} label="New stream" title="New stream" settings=${SETTINGS}
+  const tools = session && html`<${Export} session=${session} /><${Import} session=${session} />
+    <${Editor} label="New stream" title="New stream" settings=${SETTINGS}
     config=${{ retention: "limits", storage: "file", num_replicas: 1, discard: "old" }}
     save=${(/** @type {Row} */ config) => api(session, `STREAM.CREATE.${checkedName(config.name)}`, config)} />`;
   return html`<${List} of="streams" title="Streams" columns=${COLUMNS} sort="trouble" place=${place} only=${{ acc: place.acc }} tools=${tools} empty="There are no streams." />`;
@@ -84,7 +86,7 @@ export function Streams({ place }) {
 function Actions({ session, stream }) {
   const { config, state } = stream.detail;
   const shown = plain(stream.name);
-  const whole = `stream ${shown} in account ${plain(stream.account)}`;
+  const whole = `stream ${shown} in account ${accountName(stream.account)}`;
   const content = `${some(state.messages, "message")} (${bytes(state.bytes)})`;
   /** @type {(call: string, body?: Row) => Promise<Row>} */
   const act = (call, body) => changeStream(session, stream, `STREAM.${call}.${stream.name}`, body);
@@ -106,7 +108,7 @@ function Actions({ session, stream }) {
 
 /** @type {(props: {answer: import("./polling.js").Answer, row: Row}) => View} */
 const OfflineStream = ({ answer, row }) => html`<section aria-label="Stream">
-  <div class="row"><h2>Stream ${plain(row.name)}</h2><span>in ${plain(row.account)}</span><span class="badge critical">offline</span></div>
+  <div class="row"><h2>Stream ${plain(row.name)}</h2><span>in ${accountName(row.account)}</span><span class="badge critical">offline</span></div>
   <${Pending} answer=${answer} />
   <ul class="troubles"><${TroubleLine} trouble=${row.trouble} /></ul>
   <p class="quiet">Its messages and consumers cannot be read or changed until it is back.</p>
@@ -119,14 +121,14 @@ export function Stream({ place }) {
   const session = useSessionIn(acc);
   const row = answer.data?.rows[0];
   if (row?.offline) return html`<${OfflineStream} answer=${answer} row=${row} />`;
-  if (!row?.detail) return html`<${Pending} answer=${answer} />${answer.data && html`<p>There is no stream ${plain(stream)} in account ${plain(acc)}, or it is offline.</p>`}`;
+  if (!row?.detail) return html`<${Pending} answer=${answer} />${answer.data && html`<p>There is no stream ${plain(stream)} in account ${accountName(acc)}, or it is offline.</p>`}`;
   const { config, state, cluster, mirror, sources = [] } = row.detail;
   const replicas = cluster?.name ? [...cluster.leader ? [{ name: cluster.leader, leads: true }] : [], ...cluster.replicas ?? []] : [];
   const origins = mirror ? [mirror] : sources;
   return html`
     <section aria-label="Stream">
       <div class="row">
-        <h2>Stream ${plain(stream)}</h2><span>in ${plain(acc)}</span>
+        <h2>Stream ${plain(stream)}</h2><span>in ${accountName(acc)}</span>
         <div class="row end">${session ? html`<${Actions} session=${session} stream=${row} />` : html`<${LoginHint} account=${acc} to="see its messages and change it" />`}</div>
       </div>
       <${Pending} answer=${answer} />
