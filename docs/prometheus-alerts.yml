@@ -45,7 +45,7 @@ groups:
       - alert: TrunklineConsumerStuck
         expr: >
           max without (level, kind, instance, server_name) (max_over_time(
-          trunkline_trouble{kind=~"no_client|max_ack_pending|redelivering|dead_letters"}[30s]))
+          trunkline_trouble{kind=~"no_client|max_ack_pending|redelivering|ack_floor|dead_letters"}[30s]))
         for: 5m
         labels: {level: warning}
         annotations:
@@ -53,11 +53,35 @@ groups:
       - alert: TrunklineConsumerStuck
         expr: >
           max without (level, kind, instance, server_name) (max_over_time(
-          trunkline_trouble{kind=~"no_client|max_ack_pending|redelivering|dead_letters", level="critical"}[30s]))
+          trunkline_trouble{kind=~"no_client|max_ack_pending|redelivering|ack_floor|dead_letters", level="critical"}[30s]))
         for: 5m
         labels: {level: critical}
         annotations:
           summary: "Consumer {{ $labels.consumer_name }} of {{ $labels.stream_name }} is stuck"
+      - alert: TrunklineMessagesExpireUnread
+        expr: max without (level, instance, server_name) (trunkline_trouble{kind=~"max_age"})
+        for: 1m
+        labels: {level: warning}
+        annotations:
+          summary: "Messages of {{ $labels.stream_name }} reach max_age before a consumer has read them"
+      - alert: TrunklineMessagesExpireUnread
+        expr: >
+          max without (level, instance, server_name) (max_over_time(
+          trunkline_trouble{kind=~"max_age", level="critical"}[30s]))
+        for: 1m
+        labels: {level: critical}
+        annotations:
+          summary: "Messages of {{ $labels.stream_name }} have expired unread"
+      - alert: TrunklineDeadLetters
+        expr: max without (instance, server_name) (max_over_time(trunkline_trouble{kind=~"letters_waiting"}[2m]))
+        for: 5m
+        annotations:
+          summary: "{{ $labels.stream_name }} holds dead letters that nobody has read"
+      - alert: TrunklineDuplicateName
+        expr: trunkline_trouble{kind=~"duplicate_name"}
+        for: 1m
+        annotations:
+          summary: "{{ $labels.about }} is used by two servers"
       - alert: TrunklineLeftPaused
         expr: >
           max without (instance, server_name) (max_over_time(trunkline_trouble{kind=~"paused"}[2m]))

@@ -87,3 +87,43 @@ tests:
         exp_alerts:
           - exp_labels: {kind: server_missing, level: critical, about: Server c, server_name: a}
             exp_annotations: {summary: "Server c: server_missing"}
+
+  - name: max_age overtakes a consumer now and then
+    interval: 30s
+    input_series:
+      - series: trunkline_trouble{kind="max_age", level="warning", stream_name="Q"}
+        values: 1 stale 1 1 1 stale
+      - series: trunkline_trouble{kind="max_age", level="critical", stream_name="Q"}
+        values: _ 1 stale
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: TrunklineMessagesExpireUnread
+        exp_alerts:
+          - exp_labels: {kind: max_age, level: warning, stream_name: Q}
+            exp_annotations: {summary: Messages of Q reach max_age before a consumer has read them}
+
+  - name: an ack floor stands still, dead letters wait, and a name is used twice
+    interval: 1m
+    input_series:
+      - series: trunkline_trouble{kind="ack_floor", level="warning", stream_name="Q", consumer_name="c"}
+        values: 1x6
+      - series: trunkline_trouble{kind="letters_waiting", level="warning", stream_name="DEAD"}
+        values: 1x6
+      - series: trunkline_trouble{kind="duplicate_name", level="critical", about="The name a"}
+        values: 1x6
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: TrunklineConsumerStuck
+        exp_alerts:
+          - exp_labels: {level: warning, stream_name: Q, consumer_name: c}
+            exp_annotations: {summary: Consumer c of Q is stuck}
+      - eval_time: 5m
+        alertname: TrunklineDeadLetters
+        exp_alerts:
+          - exp_labels: {kind: letters_waiting, level: warning, stream_name: DEAD}
+            exp_annotations: {summary: DEAD holds dead letters that nobody has read}
+      - eval_time: 1m
+        alertname: TrunklineDuplicateName
+        exp_alerts:
+          - exp_labels: {kind: duplicate_name, level: critical, about: The name a}
+            exp_annotations: {summary: The name a is used by two servers}
