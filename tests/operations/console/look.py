@@ -1,6 +1,7 @@
 """Goes through the console in a real browser; see scripts/dashboard-check."""
 
 import asyncio
+import os
 import sys
 import traceback
 
@@ -13,7 +14,7 @@ import troubles
 from playwright.async_api import async_playwright
 from stage import BROWSER, Stage
 
-# The tests of a row run one after the other. They mostly wait, so the rows run together.
+# The tests of a row run one after the other. They wait much, so the rows run together, two for each core.
 ROWS = [
     [troubles.of_streams_and_consumers, actions.with_a_file_of_credentials, actions.on_stores, actions.on_limits],
     [troubles.of_a_cluster, troubles.of_links_and_certificates, troubles.of_logs_and_mirrors, actions.on_blocked_keys],
@@ -40,11 +41,12 @@ async def faults_of(test, browser):
     return stage.faults
 
 
-async def run(row, browser, failures):
+async def run(row, browser, turns, failures):
     for test in row:
         if not any(part in test.__name__ for part in sys.argv[4:] or [""]):
             continue
-        faults = await faults_of(test, browser)
+        async with turns:
+            faults = await faults_of(test, browser)
         report = f"{test.__module__} {test.__name__}: " + ("\n  ".join(["FAILED", *faults]) if faults else "ok")
         print(report, flush=True)
         if faults:
@@ -53,9 +55,10 @@ async def run(row, browser, failures):
 
 async def main():
     failures = []
+    turns = asyncio.Semaphore(2 * len(os.sched_getaffinity(0)))
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(executable_path=BROWSER)
-        await asyncio.gather(*(run(row, browser, failures) for row in ROWS))
+        await asyncio.gather(*(run(row, browser, turns, failures) for row in ROWS))
     # The end of a log is often all that is kept.
     if failures:
         print("\nThe failures again:", *failures, sep="\n", flush=True)

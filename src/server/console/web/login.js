@@ -81,7 +81,7 @@ async function logIn({ address, user, password, token, file, prefix = "" }) {
   // Most visits need no login, and so not this library.
   const nats = await import("./vendor/nats.js");
   /** @type {Row} */
-  const options = { servers: address.trim(), name: "console", timeout: 5000, ignoreClusterUpdates: true, inboxPrefix: prefix.trim() || undefined };
+  const options = { servers: address.trim(), name: "console", timeout: 20000, ignoreClusterUpdates: true, inboxPrefix: prefix.trim() || undefined };
   if (file?.size) {
     const text = (await file.text()).trim().replaceAll("\r\n", "\n");
     const authenticator = text.startsWith("SU") ? nats.nkeyAuthenticator : nats.credsAuthenticator;
