@@ -7,8 +7,10 @@ use super::{HttpClient, api, console, websocket};
 use crate::net::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
 use crate::net::tasks::OnThisThread;
 use futures_lite::future::or;
+use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
+use hyper::{Method, Request};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::io;
@@ -126,24 +128,31 @@ async fn talk(
     permit: &Rc<ConnectionPermit>,
 ) -> io::Result<()> {
     let (client, own_permit) = (Rc::new(client), Rc::clone(permit));
-    let service = service_fn(move |request| {
+    let service = service_fn(move |request: Request<Incoming>| {
         let (client, asking) = (Rc::clone(&client), own_permit.asks());
         async move {
-            if let (Some(own), Some(login)) = (client.console(), &client.policy.websocket) {
-                return Ok(console::answer(request, &client, (&own, login), asking).await);
-            }
-            let response = match &client.policy.websocket {
-                Some(policy) => websocket::answer(request, &client, policy, asking).await,
-                None => {
+            let wants_no_body = is_http2 && request.method() == Method::HEAD;
+            let mut response = match (client.console(), &client.policy.websocket) {
+                (Some(own), Some(login)) => {
+                    console::answer(request, &client, (&own, login), asking).await
+                }
+                (None, Some(policy)) => {
+                    let response = websocket::answer(request, &client, policy, asking).await;
+                    response.map(|body| body.map_guard(|()| None))
+                }
+                (_, None) => {
                     let mut response = api::answer(request, &client).await;
                     // A client that never reads a whole body counts as idle.
                     if response.body().is_stream() {
                         response.body_mut().asked_by(asking);
                     }
-                    response
+                    response.map(|body| body.map_guard(|()| None))
                 }
             };
-            Ok::<_, Infallible>(response.map(|body| body.map_guard(|()| None)))
+            if wants_no_body {
+                response.body_mut().leave_out();
+            }
+            Ok::<_, Infallible>(response)
         }
     });
     if !is_http2 {

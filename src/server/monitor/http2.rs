@@ -9,6 +9,7 @@ use super::site::Site;
 use crate::net::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
 use crate::net::tasks::OnThisThread;
 use bytes::Bytes;
+use hyper::Method;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
@@ -39,6 +40,9 @@ pub(super) async fn talk(
         async move {
             let making = activity.making();
             let mut response = site.answer(&request).await;
+            if request.method() == Method::HEAD {
+                response.body_mut().leave_out();
+            }
             response.body_mut().asked_by(asking);
             drop(making);
             Ok::<_, Infallible>(response.map(|body| Watched { body, activity }))

@@ -40,6 +40,11 @@ impl<Guard> HttpBody<Guard> {
         }
     }
 
+    /// For the response to `HEAD`. hyper leaves its body out in HTTP/1, but not in HTTP/2.
+    pub(crate) fn leave_out(&mut self) {
+        (self.left, self.more) = (Bytes::new(), None);
+    }
+
     pub(crate) fn is_stream(&self) -> bool {
         self.more.is_some()
     }

@@ -3,6 +3,7 @@
 use super::{WITHIN, block_on, http2, start};
 use crate::support::websocket::{WebSocket, frame, request, response};
 use crate::support::{Certificates, Launch, RawClient, Server, http, wait_until};
+use hyper::body::Body;
 use hyper::ext::Protocol;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
@@ -132,6 +133,9 @@ fn with_tls_the_pages_and_the_login_share_a_connection_of_http2() {
         let page = Request::get("https://localhost/dashboard").body(String::new());
         let page = connection.send_request(page.expect("a request")).await;
         assert_eq!(page.expect("a response").status(), StatusCode::OK);
+        let head = Request::head("https://localhost/dashboard").body(String::new());
+        let head = connection.send_request(head.expect("a request")).await;
+        assert!(head.expect("a response").body().is_end_stream());
         let mut log_in_from = |origin: &str| {
             let request = Request::connect("https://localhost/dashboard/nats")
                 .extension(Protocol::from_static("websocket"))

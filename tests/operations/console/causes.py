@@ -140,6 +140,7 @@ async def of_a_move(stage, broker, place):
         await act(page, "Move", "Move consumer", fields)
         assert (await api(client, "CONSUMER.INFO.LOG.reader"))["num_pending"] == left, fields
     await act(page, "Move", "Move consumer", {"seq": "1", "ago": "1h"}, fails="one of the three")
+    await act(page, "Move", "Move consumer", {"seq": "7"}, fails="next message will be #6")
     await act(page, "Move", "Move consumer", {"ago": "soon"}, fails="is not a duration")
 
 

@@ -95,6 +95,8 @@ async def traces_on_one_server(stage):
     for name, filters in {"all": None, "new": ["orders.x.>", "orders.new.*"], "paid": ["orders.paid.>"]}.items():
         await add_consumer(client, "ORDERS", name, filter_subjects=filters)
     await add_stream(client, "FULL", "full", 1, max_msgs=1, discard="new")
+    await add_stream(client, "SMALL", "small", max_msg_size=40)
+    await add_stream(client, "TIGHT", "tight", max_bytes=1000, discard="new")
     await add_stream(client, "UNWANTED", "unwanted", retention="interest")
     await add_stream(client, "IDS", "ids", subject_transform={"src": "ids", "dest": "kept"})
     await add_consumer(client, "IDS", "renamed", filter_subject="kept")
@@ -126,6 +128,8 @@ async def traces_on_one_server(stage):
         ("orders.pay", "", "Stream PAYMENTS in account BANK would store it as pay"),
         ("nowhere", "", "No stream would keep it, and no subscription would get it."),
         ("full", "", "No stream would keep it", "would not store it: maximum messages exceeded"),
+        ("small", "", "the trace's own headers are above its max message size"),
+        ("tight", "", "would store it", re.compile("It has room for 1,?000.B"), "no consumers that your user can list"),
         ("unwanted", "", "No stream would keep it", "interest retention"),
         ("ids", "one", "would not store it: msgid is duplicate"),
         ("ids", "two", "would store it as kept", "Consumer renamed"),
@@ -206,6 +210,11 @@ async def traces_over_links(stage):
     await until_answered(client, "READY.3")
     await must_have_nothing(*listeners)
     assert [(await must(one, "STREAM.INFO.ORDERS"))["state"]["last_seq"] for one in [client, edge]] == [0, 0]
+
+    b.kill()
+    await says(page.locator("header .badge"), re.compile(r"\d"))
+    await trace(page, "orders.paid.7")
+    await says(way, re.compile("Stream ORDERS has this subject, but has no leader"))
 
 
 async def answer(message):
@@ -316,6 +325,11 @@ async def formatted_json(stage):
     await page.get_by_role("button", name="Raw").first.click()
     await expect(page.get_by_role("button", name="Formatted")).to_have_count(1)
     assert await payloads.first.text_content() == raw
+
+    for text in ['"b": 1234', "é"]:
+        await find(page, text=text)
+        await says(region(page, "Find"), AT_END, "1 match in 4")
+        await expect(region(page, "Find").locator("mark")).to_have_text(text.replace(" ", ""))
 
     await go(page, "Messages")
     await region(page, "Follow").locator("[name=subject]").fill("s")

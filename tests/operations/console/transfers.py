@@ -202,6 +202,7 @@ async def of_definitions(stage):
     for content, why in [
         (b"", "is empty"),
         (export[:-9], "is not JSON"),
+        (export + export, "Put them into an array"),
         (export.decode().replace(HOSTILE[-6:-4], "").replace("\u202e", "").encode("latin-1"), "Save it as UTF-8"),
         (export.replace(b'"consumers"', b'"consumer"'), 'unknown key "consumer"'),
         (b'[{"name": "A"}, {"name": "A"}]', "stream A twice"),

@@ -104,6 +104,24 @@ fn a_consumer_shows_its_messages_its_client_and_its_dead_letters() {
 }
 
 #[test]
+fn one_trouble_of_a_stream_hides_no_other() {
+    let server = StoringServer::start(Launch::trunkline(2));
+    let mut client = server.client();
+    client.add_stream(
+        "TICKS",
+        r#""subjects":["ticks"],"max_age":200000000,"sources":[{"name":"GONE"}]"#,
+    );
+    client.add_consumer("TICKS", "chart", r#""ack_policy":"explicit""#);
+    client.store("ticks", b"1");
+    let has_both = || {
+        let path = "/dashboard/list?fresh=1&of=troubles";
+        let page = get(server.server().monitor(), path).expect("the server replies");
+        ["origin_down", "max_age"].map(|kind| page.text().contains(&format!(r#""{kind}""#)))
+    };
+    assert!(wait_until(TEST_TIMEOUT, || has_both() == [true; 2]));
+}
+
+#[test]
 fn each_kind_of_trouble_has_an_alert_and_a_row_in_the_guide() {
     let read = |file: &str| {
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).expect("the file")

@@ -35,6 +35,7 @@ fn requests_on_one_connection_are_answered_together() {
         let connz: serde_json::Value = serde_json::from_str(&replies[0].1).expect("valid JSON");
         assert_eq!(connz["total"], 20);
     }
+    assert_eq!(client.head("/varz").expect("a reply"), 0);
 }
 
 #[test]

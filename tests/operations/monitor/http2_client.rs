@@ -68,6 +68,16 @@ impl Http2Client {
         })
     }
 
+    /// Sends `HEAD`. Returns the bytes of the body, which should be none.
+    pub(crate) fn head(&mut self, page: &str) -> io::Result<usize> {
+        let request = Request::head(format!("https://localhost{page}")).body(String::new());
+        let asked = self.requests.send_request(request.expect("a request"));
+        self.runtime.block_on(async {
+            let mut reply = asked.await.map_err(io::Error::other)?;
+            Ok(read(reply.body_mut()).await?.len())
+        })
+    }
+
     /// Requests a page, reads only the head, and waits until the server closes the connection.
     /// Fails if it does not.
     pub(crate) fn starve(mut self, page: &str, within: Duration) -> io::Result<()> {

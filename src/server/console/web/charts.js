@@ -21,8 +21,8 @@ export function Chart({ title, lines, data, show }) {
   useEffect(() => {
     const element = /** @type {HTMLElement} */ (frame.current);
     const axis = { stroke: () => getComputedStyle(element).color, grid: GRID, ticks: GRID };
-    /** @type {(plot: unknown, marks: number[]) => string[]} */
-    const marks = (_, values) => values.map(show);
+    /** A fraction that would be shown as a whole number gets no label. @type {(plot: unknown, marks: number[]) => string[]} */
+    const marks = (_, values) => values.map(value => !Number.isInteger(value) && show(value) === show(Math.round(value)) ? "" : show(value));
     /** @type {(plot: unknown, times: number[], axis: number, space: number, step: number) => string[]} */
     const clock = (_, times, _axis, _space, step) =>
       times.map(at => new Date(at * 1000).toTimeString().slice(0, step < 60 ? 8 : 5));
@@ -36,6 +36,8 @@ export function Chart({ title, lines, data, show }) {
     const size = () => ({ width: element.clientWidth, height: HEIGHT });
     const own = plot.current = new Plot({
       ...size(),
+      // Room for half of the last time.
+      padding: [null, 32, null, null],
       cursor: { y: false, drag: { x: false } },
       scales: { y: { range: fromZero } },
       axes: [{ ...axis, values: clock, space: 80, size: 28 }, { ...axis, values: marks, size: 66 }],

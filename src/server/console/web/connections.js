@@ -76,7 +76,7 @@ function ConsumersOfClient({ acc, subjects }) {
   const inboxes = fitting(subjects);
   const answer = useList("consumers_of_client", { acc, inboxes: inboxes.join(" ") });
   return html`<section aria-label="Its consumers">
-    <h3>${some(answer.data?.total ?? 0, "consumer")}</h3>
+    <h3>${answer.data ? some(answer.data.total, "consumer") : "Consumers"}</h3>
     <p class="quiet">Those that it waits to pull from, or that push to it.${inboxes.length < subjects.length && ` Only ${inboxes.length} of its subscriptions are compared.`}</p>
     <${Pending} answer=${answer} />
     <${Table} columns=${CONSUMERS} rows=${answer.data?.rows ?? []} />
@@ -85,7 +85,9 @@ function ConsumersOfClient({ acc, subjects }) {
 
 /** @type {(props: {place: Place}) => View} */
 function Subscriptions({ place: { server, cid } }) {
-  const [one] = useList("connections", { server, cid, state: "any", subs: "detail" }).data?.rows ?? [];
+  const answer = useList("connections", { server, cid, state: "any", subs: "detail" });
+  if (!answer.data) return html`<${Pending} answer=${answer} />`;
+  const [one] = answer.data.rows;
   /** @type {Row[]} */
   const rows = one?.subscriptions_list_detail ?? [];
   const columns = [text("Subject", "subject"), text("Queue group", "qgroup"), text("Id", "sid"), number("Messages", "msgs")];
@@ -113,7 +115,7 @@ export function Connection({ place }) {
   useEffect(() => {
     if (one) setSamples(last => [...last.slice(-SAMPLES_MAX), [Date.now() / 1000, one.in_msgs, one.out_msgs]]);
   }, [one]);
-  if (!one) return html`<${Pending} answer=${answer} />${answer.data && html`<p>The server does not know this connection any more.</p>`}`;
+  if (!one) return html`<${Pending} answer=${answer} />${answer.data && html`<p>${answer.data.silent ? "Its server has not answered, or does not know this connection any more. A nats-server never answers the console." : "The server does not know this connection any more."}</p>`}`;
   const later = samples.slice(1);
   /** @type {(figure: number) => number[]} */
   const rates = figure => later.map((sample, before) => (sample[figure] - samples[before][figure]) / (sample[0] - samples[before][0]));

@@ -96,16 +96,17 @@ function millisecondsIn(label, text) {
 
 /** @type {(props: {session: Session, stream: Row, info: Row}) => View} */
 function Move({ session, stream, info }) {
-  /** The first message at or after a time, or else the next one that comes. @type {(at: Date) => Promise<number>} */
+  /** The first message at or after a time. @type {(at: Date) => Promise<number | undefined>} */
   async function sequenceAt(at) {
     if (Number.isNaN(at.getTime())) throw new Error("This time is too far away.");
-    const { state } = await changeStream(session, stream, `STREAM.INFO.${stream.name}`);
-    return (await getMessage(session, stream.name, { start_time: at.toISOString() }))?.seq ?? state.last_seq + 1;
+    return (await getMessage(session, stream.name, { start_time: at.toISOString() }))?.seq;
   }
   /** @type {(values: Row) => Promise<Row>} */
   async function move({ seq, at, ago }) {
     if ([seq, at, ago.trim()].filter(Boolean).length !== 1) throw new Error("Fill in one of the three fields.");
-    const next = seq ? Number(seq) : await sequenceAt(new Date(at || Date.now() - millisecondsIn("Time ago", ago)));
+    const end = (await changeStream(session, stream, `STREAM.INFO.${stream.name}`)).state.last_seq + 1;
+    if (Number(seq) > end) throw new Error(`The stream's next message will be #${end}. A later place would skip messages that are not published yet.`);
+    const next = seq ? Number(seq) : await sequenceAt(new Date(at || Date.now() - millisecondsIn("Time ago", ago))) ?? end;
     return changeStream(session, stream, `CONSUMER.RESET.${stream.name}.${info.name}`, { seq: next });
   }
   return html`<${Ask} danger label="Move" verb="Move consumer" title="Move consumer ${plain(info.name)}" run=${move}>

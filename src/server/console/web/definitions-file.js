@@ -34,6 +34,7 @@ function parse(text) {
   try {
     return JSON.parse(text.replace(STRING_OR_COMMENT, blank).replace(STRING_OR_LAST_COMMA, blank), exactly);
   } catch (error) {
+    if (/^\}\s*\{/m.test(text)) throw new Error("The file has several JSON objects, one after the other. Put them into an array, as in [{…}, {…}].");
     throw new Error(`The file is not JSON: ${reason(error)}`);
   }
 }

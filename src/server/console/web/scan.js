@@ -25,14 +25,19 @@ const EXCERPT_LETTERS = 40;
 /** @type {Progress} */
 export const START = { first: 0, last: 0, read: 0, found: 0, matches: [], isAtEnd: false };
 
+/** Some JSON libraries write each letter outside ASCII as its number. @type {(json: string) => string} */
+const unescaped = json => json.replace(/\\u([\da-fA-F]{4})/g, (_, digits) => String.fromCharCode(parseInt(digits, 16)));
+
 /** @type {(wanted: Wanted) => (message: Message) => Match | null} */
 function matcherOf({ id, text }) {
-  const pattern = new RegExp(text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&"), "iu");
+  // Text that is copied from formatted JSON has other white space than the payload.
+  const pattern = new RegExp(text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&").replace(/(":|,(?=\s*"))\s*/g, "$1\\s*"), "iu");
   const decoder = new TextDecoder();
   return message => {
     if (id && headerOf(message, "Nats-Msg-Id") !== id) return null;
     if (!text) return { message };
-    for (const part of [decoder.decode(message.data), ...message.headers.map(header => header.join(": "))]) {
+    const payload = decoder.decode(message.data);
+    for (const part of [payload, ...payload.includes("\\u") ? [unescaped(payload)] : [], ...message.headers.map(header => header.join(": "))]) {
       const found = pattern.exec(part);
       if (!found) continue;
       const [start, end] = [found.index, found.index + found[0].length];

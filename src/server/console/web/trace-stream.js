@@ -3,8 +3,9 @@
 
 import { html } from "./vendor/views.js";
 import { consumerLink, streamLink } from "./address.js";
-import { plain, some } from "./format.js";
+import { bytes, plain, some } from "./format.js";
 import { store, useLoaded } from "./jetstream.js";
+import { useList } from "./polling.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./login.js").Session} Session */
@@ -16,6 +17,7 @@ import { store, useLoaded } from "./jetstream.js";
  * @typedef {{session: Session, root: Report, isHere: boolean, isBehindLeaf: boolean, hasCrossed: boolean}} Way
  */
 
+const TOO_LARGE = "maximum payload exceeded";
 const CONSUMERS_READ = 1024;
 const CONSUMERS_SHOWN = 50;
 
@@ -70,7 +72,7 @@ function Consumers({ step, account, consumers, total }) {
     ${all.length > CONSUMERS_SHOWN && html`<li class="quiet">And ${all.length - CONSUMERS_SHOWN} more.</li>`}`;
   return html`<ul class="steps">
     ${lines(takers)}
-    ${!takers.length && total === consumers.length && html`<li class="warning">${total ? "No consumer's filter matches." : "It has no consumers."}</li>`}
+    ${!takers.length && total === consumers.length && html`<li class="warning">${total ? "No consumer that your user can list has a matching filter." : "It has no consumers that your user can list."}</li>`}
     ${others.length > 0 && html`<li><details>
       <summary class="quiet">${some(others.length, "consumer")} would not get it</summary><ul class="steps">${lines(others)}</ul>
     </details></li>`}
@@ -78,8 +80,19 @@ function Consumers({ step, account, consumers, total }) {
   </ul>`;
 }
 
+/** The limits that a real message can meet, although the empty one of the trace has not. @type {(info: Row) => string} */
+function limitsOf({ config, state }) {
+  const refuses = config.discard === "new";
+  return [
+    config.max_msg_size > 0 && `It refuses messages above ${bytes(config.max_msg_size)}, with their headers.`,
+    refuses && config.max_bytes > 0 && `It has room for ${bytes(Math.max(0, config.max_bytes - state.bytes))}, and refuses a message that does not fit.`,
+    refuses && config.max_msgs > 0 && state.messages >= config.max_msgs && "It has reached its max messages, and refuses new ones.",
+  ].filter(Boolean).join(" ");
+}
+
 /** @type {(step: Row, subject: string) => View} */
 function outcomeOf(step, subject) {
+  if (step.error === TOO_LARGE) return html`<span class="warning">takes this subject, but the trace's own headers are above its max message size. It may store a smaller message.</span>`;
   if (step.error) return html`<span class="critical">would not store it: ${plain(step.error)}</span>`;
   if (step.nointerest) return html`<span class="warning">would drop it: the stream has interest retention, and no consumer wants this subject</span>`;
   if (!step.subject) return "takes this subject, but was still reading its files. Trace again to see whether it would store the message.";
@@ -95,7 +108,10 @@ export function StreamStep({ way, report, step }) {
       const others = [...new Set([report.ingress.acc, ...importersOf(report)])].filter(account => account !== own);
       return { isForeign: true, account: others.length === 1 && !way.isBehindLeaf ? others[0] : undefined };
     }
-    return consumersOf(way, report, step.stream).then(list => ({ account: own, list }), error => ({ account: own, error: error.message }));
+    // A user who may not ask for the stream's info still gets the rest.
+    const limits = await ask(way, report, `STREAM.INFO.${step.stream}`, {}).then(limitsOf, () => "");
+    const listed = await consumersOf(way, report, step.stream).then(list => ({ list }), error => ({ error: error.message }));
+    return { account: own, limits, ...listed };
   }, [step]);
   const account = way.isHere ? data?.account : undefined;
   const unknown = error ?? data?.error ?? (data?.isForeign && "it is in another account than your login.");
@@ -103,7 +119,20 @@ export function StreamStep({ way, report, step }) {
   return html`<li>
     <strong>Stream</strong> ${account ? streamLink(account, step.stream) : plain(step.stream)}${" "}
     ${data?.isForeign && (data.account ? `in account ${plain(data.account)} ` : "in another account ")}${outcomeOf(step, report.ingress.subj)}
+    ${isStored && data?.limits && html`<p class="quiet">${data.limits}</p>`}
     ${isStored && unknown && html`<ul class="steps"><li class="quiet">Its consumers are not known: ${plain(unknown)}</li></ul>`}
     ${isStored && data?.list && html`<${Consumers} step=${step} account=${account} ...${data.list} />`}
   </li>`;
+}
+
+/** The streams of this cluster that have the subject, but do not run, and so are in no trace. @type {(props: {trace: import("./trace-events.js").Trace}) => View} */
+export function StoppedStreams({ trace: { root, all } }) {
+  const { acc, subj } = root.ingress;
+  const subject = root.steps.find(step => step.type === "sm")?.to ?? subj;
+  /** @type {Row[]} */
+  const rows = useList("streams", { acc, search: subject, sort: "trouble" }).data?.rows ?? [];
+  const traced = all.flatMap(report => report.steps.map(step => step.stream));
+  const stopped = rows.filter(row => ["stream_offline", "no_leader"].includes(row.trouble?.kind) && !traced.includes(row.name)
+    && row.subjects?.some((/** @type {string} */ own) => matches(own, subject)));
+  return html`${stopped.map(row => html`<p class="critical">Stream ${streamLink(acc, row.name)} has this subject, but ${plain(row.trouble.text)}.</p>`)}`;
 }

@@ -6,7 +6,7 @@ import { Field } from "./dialogs.js";
 import { plain, reason, some } from "./format.js";
 import { LoginHint, useSession } from "./login.js";
 import { ANSWER_WITHIN_MS, CLIENT, GATEWAY, LEAF, ROUTE, trace } from "./trace-events.js";
-import { importersOf, StreamStep } from "./trace-stream.js";
+import { importersOf, StoppedStreams, StreamStep } from "./trace-stream.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./login.js").Session} Session */
@@ -114,6 +114,7 @@ function Result({ session, result }) {
   const [verdict, level] = verdictOf(session.user, result);
   return html`<section aria-label="Way">
     <div role="status"><h3 class=${level}>${verdict}</h3></div>
+    <${StoppedStreams} key=${root.ingress.subj} trace=${result} />
     <p>Published to ${code(root.ingress.subj)} at server ${plain(root.server.name)}, in account ${plain(root.ingress.acc)}:</p>
     <${Steps} way=${way} report=${root} />
     ${strays.map(report => html`<p>It also reaches server ${plain(report.server.name)}, from ${plain(report.ingress.name)}:</p>

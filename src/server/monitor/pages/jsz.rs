@@ -8,7 +8,7 @@ use crate::monitor::query::{Page, Query};
 use crate::monitor::reply::{JSON, Refusal, Reply};
 use crate::monitor::surveyor::{Scan, StreamsOfAccount};
 use crate::monitor::troubles::rules::Trouble;
-use crate::monitor::troubles::stream_rules::{of_consumer, of_stream, overtaking};
+use crate::monitor::troubles::stream_rules::{of_consumer, of_stream};
 use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -530,7 +530,7 @@ impl StreamDetail {
         let consumer_raft_groups = grouped.collect();
         let mut troubles = BTreeMap::new();
         if wanted.troubles {
-            let own = of_stream(&stream, None).or_else(|| overtaking(&stream, &consumers));
+            let own = of_stream(&stream, None, &consumers).into_iter().next();
             troubles.extend(own.map(|one| (String::new(), one)));
             troubles.extend(
                 consumers

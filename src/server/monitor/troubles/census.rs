@@ -248,16 +248,17 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
         for info in counted {
             let (name, mut row) = (&info.config.name, Stream::row(account, info));
             let own = consumers.remove(name).unwrap_or_default();
-            let trouble = stream_rules::of_stream(info, unhealthy.remove(name).as_deref())
-                .or_else(|| stream_rules::overtaking(info, &own))
-                .map(|found| found.of(account, name, ""));
+            let found = stream_rules::of_stream(info, unhealthy.remove(name).as_deref(), &own);
+            let found = found.into_iter().map(|one| one.of(account, name, ""));
+            let found: Vec<Trouble> = found.collect();
+            let trouble = found.first().cloned();
             let own = own.iter().filter(|info| !info.config.direct);
             let mut own: Vec<_> = own.map(|info| Consumer::row(account, info)).collect();
             if trouble.as_ref().is_some_and(|one| one.kind == "no_leader") {
                 own.iter_mut()
                     .for_each(|one| one.shown.trouble.clone_from(&trouble));
             }
-            if let Some(trouble) = &trouble {
+            for trouble in &found {
                 for one in own
                     .iter_mut()
                     .filter(|one| one.shown.name == trouble.overtaken)
@@ -268,6 +269,7 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
             let letters = letters.remove(name).unwrap_or_default();
             let of_letters =
                 stream_rules::of_letters(info, &letters).map(|found| found.of(account, name, ""));
+            census.troubles.extend(found.into_iter().skip(1));
             census.troubles.extend(of_letters.clone());
             census.letters.extend(letters);
             row.shown.lag = own.iter().map(|one| one.shown.lag()).max().unwrap_or(0);

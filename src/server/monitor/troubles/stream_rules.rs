@@ -1,7 +1,7 @@
 //! What is wrong with a stream or a consumer. Pure.
 
 use super::letters::Letters;
-use super::rules::{NEAR_PERCENT, Trouble, percent, some};
+use super::rules::{Level, NEAR_PERCENT, Trouble, percent, some};
 use crate::monitor::go_json::uptime;
 use std::time::Duration;
 use trunkline_configuration::config::duration::GoDuration;
@@ -29,19 +29,30 @@ pub(super) fn unhealthy(why: &str) -> Trouble {
     }
 }
 
-/// The worst trouble of a stream. `why` it is unhealthy, if it is.
-pub(crate) fn of_stream(info: &StreamInfo, why: Option<&str>) -> Option<Trouble> {
+/// The troubles of a stream, the worst first. `why` it is unhealthy, if it is.
+pub(crate) fn of_stream(
+    info: &StreamInfo,
+    why: Option<&str>,
+    consumers: &[ConsumerInfo],
+) -> Vec<Trouble> {
+    let unhealthy = why.map(unhealthy);
+    // The figures of a stream that does not run say nothing.
+    let offline = unhealthy.clone().filter(|one| one.level == Level::Critical);
+    if let Some(trouble) = leaderless(info).or(offline) {
+        return vec![trouble];
+    }
+    let durable = consumers.iter().filter(|one| one.config.is_durable());
+    let by_age = durable.filter_map(|one| overtaking_by_age(info, one));
     let found = [
-        leaderless(info),
-        why.map(unhealthy),
-        full(info),
+        unhealthy,
+        full(info).or_else(|| overtaking_by_size(info, consumers)),
         degraded(info),
         cut_off(info),
+        by_age.min_by_key(|trouble| trouble.level),
     ];
+    let mut found: Vec<Trouble> = found.into_iter().flatten().collect();
+    found.sort_by_key(|trouble| trouble.level);
     found
-        .into_iter()
-        .flatten()
-        .min_by_key(|trouble| trouble.level)
 }
 
 fn leaderless(info: &StreamInfo) -> Option<Trouble> {
@@ -90,15 +101,6 @@ fn full(info: &StreamInfo) -> Option<Trouble> {
             "stream_full",
             format!("is {used} % full; at its limit it {effect}"),
         ),
-    })
-}
-
-/// A limit of the stream removes messages that one of its durable consumers still needs.
-pub(crate) fn overtaking(info: &StreamInfo, consumers: &[ConsumerInfo]) -> Option<Trouble> {
-    overtaking_by_size(info, consumers).or_else(|| {
-        let durable = consumers.iter().filter(|one| one.config.is_durable());
-        let found = durable.filter_map(|one| overtaking_by_age(info, one));
-        found.min_by_key(|trouble| trouble.level)
     })
 }
 
