@@ -5,6 +5,7 @@ use super::client::EMPTY;
 use super::files;
 use super::founders::{order_founding, start_all_but_the_first, store_alone};
 use super::repeats::Repeats;
+use super::samples::store_command;
 use crate::support::cluster::{Cluster, Member, eventually, require};
 use crate::support::http;
 use crate::support::ledger::Ledger;
@@ -84,4 +85,45 @@ fn a_server_of_the_earlier_cluster_joins_with_its_streams_after_a_detach() {
     cluster.start_all();
     ledger.verify(&cluster, 1);
     await_trouble(&cluster[0], false);
+}
+
+/// As after a migration, each server has had a stream `S`. The copies that are left out are the
+/// younger ones, and the replicas are beside them.
+fn cluster_with_copies_beside_its_replicas() -> Cluster {
+    let mut cluster = Cluster::plan(trunkline(), 3);
+    for (index, count) in [5, 2, 2].into_iter().enumerate() {
+        store_alone(&mut cluster[index], count);
+    }
+    cluster.start_all();
+    cluster.catalog_leader();
+    let mut client = cluster.client();
+    client.await_messages("S", 5);
+    client.update("S", json!({"num_replicas": 3}));
+    cluster.settled("S", 3);
+    assert_eq!(client.store("S.a", &[], "replicated"), 6);
+    for member in &cluster.members {
+        member.await_replica("S", 6);
+    }
+    cluster.stop_all("INT");
+    cluster
+}
+
+#[test]
+fn at_a_start_a_copy_that_was_left_out_gives_way_to_the_replica() {
+    let mut cluster = cluster_with_copies_beside_its_replicas();
+    // They are a majority only with their replicas.
+    start_all_but_the_first(&mut cluster);
+    let _repeats = Repeats::allow();
+    cluster[1].client().await_messages("S", 6);
+}
+
+#[test]
+fn a_detach_keeps_the_replica_and_not_the_copy_that_was_left_out() {
+    let mut cluster = cluster_with_copies_beside_its_replicas();
+    let member = &mut cluster[1];
+    let (code, report) = store_command("detach", member.store());
+    assert!(code == Some(0) && report.contains("set aside"), "{report}");
+    member.routes.clear();
+    member.start();
+    assert_eq!(member.client().info("S")["state"]["messages"], 6);
 }

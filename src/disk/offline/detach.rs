@@ -6,13 +6,14 @@
 //!
 //! Invariant: after a kill at any step, the command can be run again.
 
-use crate::directory::{CHECKPOINT, Found, StoreDirectory};
+use crate::directory::{CHECKPOINT, Found, Listed, StoreDirectory};
 use crate::linked;
 use crate::removal::set_aside;
 use crate::wal::directory::WalDirectory;
 use crate::work::{self, Syncs};
 use crate::{recovery, replay, server_name};
 use rustix::rand::{GetRandomFlags, getrandom};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -20,7 +21,9 @@ use std::sync::Arc;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::{Options, RAFT_ACCOUNT, StoreKeys};
 use trunkline_consensus::Saved;
+use trunkline_jetstream::catalog::Entry;
 use trunkline_jetstream::cluster::detach::{self, Detached};
+use trunkline_jetstream::stream::has_been_in_cluster;
 use trunkline_log::{FileNumber, Log, Opened, Opening};
 use trunkline_os::logger::Logger;
 use trunkline_os::ownership;
@@ -56,11 +59,10 @@ fn detach_all(
 ) -> Result<bool, String> {
     let root = store.path();
     let members = replay::replay(store, logger)?.members;
-    let listed = store.list().map_err(failure(root))?;
-    if let Some((path, error)) = listed.unreadable.into_iter().next() {
-        return Err(failure(&path)(error));
-    }
+    let listed = list(store)?;
     server_name::write(root, server_name::DETACHING).map_err(failure(root))?;
+    set_left_out_copies_aside(store, listed.streams, logger, say)?;
+    let listed = list(store)?;
     let is_internal = |found: &Found| store.is_internal(&found.directory);
     let (logs, mut streams): (Vec<_>, Vec<_>) = listed.streams.into_iter().partition(is_internal);
     let paths: Vec<_> = logs.iter().map(|log| store.of(&log.directory)).collect();
@@ -84,6 +86,53 @@ fn detach_all(
     let _ = fs::remove_dir(internal.join("streams")).and_then(|()| fs::remove_dir(internal));
     sync(root)?;
     Ok(is_whole)
+}
+
+fn list(store: &StoreDirectory) -> Result<Listed, String> {
+    let mut listed = store.list().map_err(failure(store.path()))?;
+    match listed.unreadable.pop() {
+        Some((path, error)) => Err(failure(&path)(error)),
+        None => Ok(listed),
+    }
+}
+
+/// A copy that the cluster has left out gives way to the replica of its name. Once that is
+/// detached, nothing tells the two apart.
+fn set_left_out_copies_aside(
+    store: &StoreDirectory,
+    streams: Vec<Found>,
+    logger: &Logger,
+    say: &mut dyn FnMut(&str),
+) -> Result<(), String> {
+    let mut by_name: BTreeMap<_, Vec<Found>> = BTreeMap::new();
+    for found in streams {
+        let (account, stream) = (&found.directory.account, &found.directory.stream);
+        if !store.is_internal(&found.directory) {
+            let name = (account.clone(), stream.clone());
+            by_name.entry(name).or_default().push(found);
+        }
+    }
+    for ((account, stream), copies) in by_name.into_iter().filter(|(_, all)| all.len() > 1) {
+        let (mut has_replica, mut left_out) = (false, Vec::new());
+        for found in copies {
+            let path = store.of(&found.directory);
+            let states = open(store, found, logger)?.states;
+            match has_been_in_cluster(&states) {
+                // A replica that lacks its first copy has no configuration, and replaces nothing.
+                true => has_replica |= Entry::read(&states).is_some(),
+                false => left_out.push(path),
+            }
+        }
+        for path in left_out.iter().filter(|_| has_replica) {
+            let new = set_aside(path).map_err(failure(path))?;
+            say(&format!(
+                "Stream {stream:?} of account {account:?}: a copy that the cluster did not use is \
+                 set aside as {}",
+                new.display()
+            ));
+        }
+    }
+    sync(store.path())
 }
 
 /// Returns whether the stream is whole, and what the report says about it.

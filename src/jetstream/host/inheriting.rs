@@ -11,6 +11,7 @@ use crate::catalog::{Entry, Placement};
 use crate::host::open_stream::OpenStream;
 use crate::ids::StreamId;
 use crate::restored::{Outage, Restored, Unopened};
+use crate::stream::has_been_in_cluster;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -162,14 +163,15 @@ pub fn spread(
 }
 
 /// Finds the directories of a store that must give way to another one of the same stream, and
-/// returns their places in `found`. The stream that was created last keeps the name.
+/// returns their places in `found`. The stream that was created last keeps the name, except that a
+/// copy which a cluster has left out gives way to the one that the cluster runs.
 ///
 /// A crash between a deletion and its work on the files leaves such a directory, but so does a
 /// backup that is copied back. So the caller sets them aside, and does not remove them.
 pub fn superseded<'a>(
     found: impl Iterator<Item = (&'a StreamDirectory, &'a Restored)>,
 ) -> BTreeSet<usize> {
-    let mut ranked = Vec::new();
+    let (mut ranked, mut in_cluster) = (Vec::new(), BTreeSet::new());
     for (place, (directory, restored)) in found.enumerate() {
         let known = |entry: &Entry| (entry.config.name.clone(), entry.created);
         let known = match restored {
@@ -186,12 +188,31 @@ pub fn superseded<'a>(
         let name = name.unwrap_or_else(|| directory.stream.clone());
         // A copy under another name gives way to its original.
         let rank = Reverse((created, name == directory.stream));
-        ranked.push((rank, &directory.account, name, directory.number, place));
+        let has_been_in_cluster = match restored {
+            Restored::Read(opened) => Some(has_been_in_cluster(&opened.states)),
+            Restored::Unread(checkpoint, _) => Some(has_been_in_cluster(&checkpoint.states())),
+            Restored::Offline(_) | Restored::Unlisted => None,
+        };
+        if has_been_in_cluster == Some(true) {
+            in_cluster.insert((&directory.account, name.clone()));
+        }
+        let is_left_out = has_been_in_cluster == Some(false);
+        ranked.push((
+            is_left_out,
+            rank,
+            &directory.account,
+            name,
+            directory.number,
+            place,
+        ));
+    }
+    for (is_left_out, _, account, name, ..) in &mut ranked {
+        *is_left_out &= in_cluster.contains(&(*account, name.clone()));
     }
     ranked.sort_unstable();
     let (mut names, mut numbers) = (BTreeSet::new(), BTreeSet::new());
     let mut superseded = BTreeSet::new();
-    for (_, account, name, number, place) in ranked {
+    for (_, _, account, name, number, place) in ranked {
         if !names.insert((account, name)) || !numbers.insert((account, number)) {
             superseded.insert(place);
         }
