@@ -177,9 +177,13 @@ impl Usage {
             Storage::Memory => (&mut self.memory, &account.memory, &server.memory),
             Storage::File => (&mut self.storage, &account.storage, &server.storage),
         };
-        // More than the message may be stored: its whole batch, a counter's value, another subject.
+        // More than the message may be stored: its whole batch, a counter's value, another subject,
+        // or the header that names its source.
         let has_batches = config.allow_atomic || config.allow_batched;
-        let may_grow = config.allow_msg_counter || config.subject_transform.is_some();
+        let may_grow = config.allow_msg_counter
+            || config.subject_transform.is_some()
+            || config.mirror.is_some()
+            || !config.sources.is_empty();
         let left_in = |pool: &Pool, lease: &mut Lease, needed: u64| {
             let leased = lease.extend(pool, used.bytes, needed);
             match message.is_none() || has_batches || may_grow {

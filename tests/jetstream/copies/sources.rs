@@ -5,6 +5,7 @@ use super::{
 };
 use crate::support::Launch;
 use crate::support::cluster::{eventually, require};
+use crate::support::jetstream::StoringServer;
 use serde_json::{Value, json};
 
 on_both_servers!(
@@ -17,6 +18,22 @@ on_both_servers!(
 
 fn from_o() -> Value {
     json!({"sources": [{"name": "O"}]})
+}
+
+/// A copy is larger than the message that brings it, by the header that names its source.
+#[test]
+fn a_source_within_the_limit_of_the_store_reports_no_shortage() {
+    let mut server = StoringServer::start_with(Launch::trunkline(1), "max_file_store: 10MB");
+    let mut client = server.client();
+    let origin = "O".repeat(200);
+    add(&mut client, &origin, json!({"subjects": ["o.*"]}));
+    add(&mut client, "S", json!({"sources": [{"name": origin}]}));
+    for count in 1..=3 {
+        store(&mut client, "o.a", &[], "text");
+        await_count(&mut client, "S", count);
+    }
+    let log = server.stop("INT");
+    assert!(!log.contains("resource limits exceeded"), "{log}");
 }
 
 fn sourced_messages_say_where_they_are_from(launch: Launch) {
