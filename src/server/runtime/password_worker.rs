@@ -29,8 +29,8 @@ use trunkline_os::work_queue::WorkQueue;
 use trunkline_routing::auth::{CheckResult, PasswordCheck};
 
 /// The priority of the workers. Where a shard and a worker want the same core, the worker gets a
-/// tenth of it.
-const NICENESS: i32 = 10;
+/// quarter of it. With less, a usual hash would take longer than clients wait for their login.
+const NICENESS: i32 = 5;
 
 /// A handle to the workers. Clones share them. They end when the last handle is dropped.
 #[derive(Clone, Debug)]
