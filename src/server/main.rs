@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::io;
 use std::process::ExitCode;
+use trunkline::commands::output::{show, show_line};
 use trunkline::commands::{doctor, explain, health, jwt, migrate, signal, store, top};
 use trunkline::config::{
     Action, CommandLineError, FileRequest, Identity, Options, parse_command_line,
@@ -37,11 +38,11 @@ fn main() -> ExitCode {
         Action::Run(options) => run(&options, None, &identity, Inbox::open()),
         Action::Configure(request) => configure(&identity, &request),
         Action::Help(text) => {
-            print!("{text}");
+            show(text);
             ExitCode::SUCCESS
         }
         Action::Version => {
-            println!("{}", identity.version_line());
+            show_line(identity.version_line());
             ExitCode::SUCCESS
         }
         Action::Doctor {
@@ -51,14 +52,14 @@ fn main() -> ExitCode {
             store,
         } => doctor::run(shards, pin, io, store.as_deref()),
         Action::Store(words) => {
-            let say = &mut |line: &str| println!("{line}");
+            let say = &mut |line: &str| show_line(line);
             let program = &identity.program;
             let configure = &|flags: &[String]| migrate::configure(&identity, flags);
             let code = store::run(program, &words, &ProcessSurroundings, configure, say);
             ExitCode::from(code)
         }
         Action::Migrate(words) => {
-            let say = &mut |line: &str| println!("{line}");
+            let say = &mut |line: &str| show_line(line);
             ExitCode::from(migrate::run(&identity, &words, say))
         }
         Action::Health(words) => ExitCode::from(health::run(&identity, &words)),

@@ -475,3 +475,19 @@ fn signals_find_processes_by_name() {
     assert_eq!(third.exit_code(), None, "killed");
     assert_eq!(send("stop"), nobody);
 }
+
+#[test]
+fn a_command_goes_on_when_nobody_reads_its_output() {
+    let directory = Directory::new("unread");
+    let store = directory.path("store");
+    let mut server = Server::start(BROKER, &["-js", "-sd", &store]);
+    server.wait_for_line("Server is ready");
+    drop(server);
+    for arguments in [&["--help"][..], &["store", "detach", &store]] {
+        let (reader, writer) = std::io::pipe().expect("a pipe");
+        drop(reader);
+        let output = Command::new(BROKER).args(arguments).stdout(writer).output();
+        let output = output.expect("the program runs");
+        assert_eq!(output.status.code(), Some(0), "{output:?}");
+    }
+}

@@ -1,6 +1,7 @@
 //! `trunkline explain`: why a user may publish or subscribe, or may not. *Control path*, in a
 //! process that is no broker.
 
+use super::output::show;
 use crate::commands::jwt;
 use crate::lookup::TokenSource;
 use crate::supervisor::accounts::load_now;
@@ -39,7 +40,7 @@ pub fn run(identity: &Identity, words: &[String]) -> u8 {
         .arg(option("queue", "NAME", "Queue group of the subscription"));
     match explanation(&command.get_matches_from(words)) {
         Ok(explanation) => {
-            print!("{explanation}");
+            show(&explanation);
             u8::from(!explanation.allowed)
         }
         Err(why) => {

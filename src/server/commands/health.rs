@@ -10,6 +10,7 @@
 //! In a JetStream cluster it checks the server alone. Docker Swarm publishes the name of a task
 //! only when that is healthy, so servers that needed each other for their health would never meet.
 
+use super::output::show_line;
 use crate::commands::signal;
 use crate::net::https;
 use crate::supervisor::config_file::{self, ProcessSurroundings};
@@ -58,7 +59,7 @@ pub fn run(identity: &Identity, words: &[String]) -> u8 {
     };
     match verdict {
         Ok(()) => {
-            println!("ok");
+            show_line("ok");
             0
         }
         Err(why) => {

@@ -3,6 +3,7 @@
 //!
 //! Of a file with a secret key, such as a `.creds` file, only the token is shown.
 
+use super::output::show;
 use crate::supervisor::config_file::ProcessSurroundings;
 use trunkline_configuration::claims::{TOKEN_PREFIX, report, token_in};
 use trunkline_configuration::config::Identity;
@@ -27,7 +28,7 @@ pub fn run(identity: &Identity, words: &[String]) -> u8 {
     };
     let tokens: Vec<&str> = texts.iter().map(|text| token_in(text)).collect();
     let (text, are_valid) = report(&tokens, unix_seconds());
-    print!("{text}");
+    show(text);
     u8::from(!are_valid)
 }
 

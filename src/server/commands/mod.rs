@@ -11,12 +11,14 @@
 //! | [`migrate`] | `trunkline migrate`: converts the store of another server in its place |
 //! | [`explain`] | `trunkline explain`: why a user may publish or subscribe, or may not |
 //! | [`jwt`] | `trunkline jwt`: shows and verifies tokens |
+//! | [`output`] | what they all print with |
 
 pub mod doctor;
 pub mod explain;
 pub mod health;
 pub mod jwt;
 pub mod migrate;
+pub mod output;
 pub mod signal;
 pub mod store;
 pub mod top;

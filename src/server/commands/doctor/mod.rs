@@ -2,6 +2,7 @@
 
 mod disk;
 
+use super::output::{show, show_line};
 use crate::runtime::probe;
 use std::process::ExitCode;
 use trunkline_configuration::config::{Io, Pin};
@@ -11,11 +12,11 @@ pub fn run(shards: Option<u8>, pin: Pin, io: Io, store: Option<&str>) -> ExitCod
     let mut diagnosis = probe::examine(shards, pin, io);
     let findings = &mut diagnosis.findings;
     findings.extend(store.into_iter().flat_map(disk::examine));
-    print!("{diagnosis}");
+    show(&diagnosis);
     let findings = diagnosis.findings;
     if findings.iter().any(|finding| finding.remedy.is_some()) {
         return ExitCode::FAILURE;
     }
-    println!("This machine can run the broker.");
+    show_line("This machine can run the broker.");
     ExitCode::SUCCESS
 }

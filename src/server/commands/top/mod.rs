@@ -35,6 +35,7 @@ mod streams;
 mod summary;
 mod table;
 
+use super::output::show;
 use fetch::Fetcher;
 use names::Names;
 use request::{Output, Refusal, Request};
@@ -46,7 +47,7 @@ pub fn run(words: &[String]) -> u8 {
     let outcome = match request::parse(words) {
         Ok(request) => start(&request).map_err(|why| format!("trunkline top: {why}")),
         Err(Refusal::Help(text)) => {
-            print!("{text}");
+            show(text);
             Ok(())
         }
         Err(Refusal::Mistake(text)) => Err(text),
