@@ -29,6 +29,29 @@ pub fn same(left: &[u8], right: &[u8]) -> bool {
     }
 }
 
+/// The number of dots in a subject, or in a part of one.
+///
+/// It takes eight bytes in a step. `memchr` counts short texts byte by byte, which took 4 % of a
+/// delivery with its ack for a user with grants.
+#[inline]
+pub fn count_dots(text: &[u8]) -> usize {
+    const ONES: u64 = u64::MAX / 255;
+    const LOW: u64 = ONES * 0x7f;
+    // Has a 1 in each byte that was a dot.
+    let marks = |word: &[u8; 8]| {
+        let differences = u64::from_le_bytes(*word) ^ (ONES * u64::from(b'.'));
+        !(((differences & LOW) + LOW) | differences | LOW) >> 7
+    };
+    // The sum must fit into a byte.
+    let Some(last) = text.last_chunk().filter(|_| text.len() < 256) else {
+        return text.iter().map(|byte| usize::from(*byte == b'.')).sum();
+    };
+    let (words, rest) = text.as_chunks();
+    let of_rest = marks(last) & !(u64::MAX >> (8 * rest.len()));
+    let sums = words.iter().map(marks).fold(of_rest, |sum, one| sum + one);
+    usize::from(sums.wrapping_mul(ONES).to_be_bytes()[0])
+}
+
 /// Appends a number in decimal digits.
 #[inline]
 pub fn write_decimal(number: u64, into: &mut Vec<u8>) {
@@ -46,6 +69,13 @@ mod tests {
             let (left, right) = (left.as_bytes(), right.as_bytes());
             prop_assert_eq!(same(left, right), left == right);
             prop_assert!(same(left, left));
+        }
+
+        #[test]
+        fn dots_are_counted(
+            text in prop::collection::vec(prop::sample::select(&b"..../-\xae\0a"[..]), 0..300),
+        ) {
+            prop_assert_eq!(count_dots(&text) + 1, text.split(|byte| *byte == b'.').count());
         }
 
         #[test]

@@ -4,7 +4,7 @@
 //! Invariant: for a user with grants, no entry of `publish` or `subscribe` opens a subject of
 //! JetStream, or all inboxes.
 
-use trunkline_base::bytes::same;
+use trunkline_base::bytes::{count_dots, same};
 use trunkline_base::subject::{covers, tokens};
 use trunkline_configuration::model::{AssetGrant, AssetKind, Grants, Right, as_token};
 
@@ -188,7 +188,7 @@ impl AckStem {
     /// The stem of an ack subject, with its stream and its consumer.
     pub fn of(subject: &[u8]) -> Option<(AckStem, &str, &str)> {
         let rest = subject.strip_prefix(b"$JS.ACK.")?;
-        let dots = memchr::memchr_iter(b'.', rest).count();
+        let dots = count_dots(rest);
         let skipped = match dots {
             6 => 0,
             8.. => 2,
@@ -206,12 +206,12 @@ impl AckStem {
     }
 
     /// Whether a subject is an ack for the same consumer. *Hot path.*
-    #[inline]
+    #[inline(always)]
     pub fn begins(&self, subject: &[u8]) -> bool {
-        let parts = subject.split_at_checked(self.text.len());
-        parts.is_some_and(|(stem, rest)| {
-            same(stem, &self.text) && memchr::memchr_iter(b'.', rest).count() == self.dots_behind
-        })
+        let Some((stem, rest)) = subject.split_at_checked(self.text.len()) else {
+            return false;
+        };
+        same(stem, &self.text) && count_dots(rest) == self.dots_behind
     }
 
     pub fn as_bytes(&self) -> &[u8] {

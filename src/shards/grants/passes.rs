@@ -5,7 +5,7 @@
 //! its shard learns about streams and consumers.
 
 use std::time::Duration;
-use trunkline_base::bytes::same;
+use trunkline_base::bytes::{count_dots, same};
 use trunkline_base::clock::Now;
 use trunkline_base::subject::{Pattern, covers, intersection};
 use trunkline_routing::auth::AckStem;
@@ -18,6 +18,8 @@ pub enum Pass {
     Exactly(Box<[u8]>),
     /// The subjects that begin with this text, which ends with a dot.
     Below(Box<[u8]>),
+    /// Those of them that have only one more token.
+    JustBelow(Box<[u8]>),
     Matching(Box<[u8]>),
     Acks(AckStem),
 }
@@ -33,18 +35,26 @@ pub struct Passes {
 impl Pass {
     pub(super) fn of_pattern(pattern: &[u8]) -> Pass {
         let is_literal = |stem: &[u8]| Pattern::new(stem).is_some_and(Pattern::is_literal);
-        match pattern.strip_suffix(b".>") {
-            Some(stem) if is_literal(stem) => Pass::Below(pattern[..=stem.len()].into()),
+        match pattern {
+            [stem @ .., b'.', b'>'] if is_literal(stem) => {
+                Pass::Below(pattern[..=stem.len()].into())
+            }
+            [stem @ .., b'.', b'*'] if is_literal(stem) => {
+                Pass::JustBelow(pattern[..=stem.len()].into())
+            }
             _ if is_literal(pattern) => Pass::Exactly(pattern.into()),
             _ => Pass::Matching(pattern.into()),
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn admits(&self, subject: &[u8]) -> bool {
         match self {
             Pass::Exactly(own) => same(own, subject),
-            Pass::Below(stem) => subject.get(..stem.len()).is_some_and(|it| same(it, stem)),
+            Pass::Below(stem) => behind(stem, subject).is_some(),
+            Pass::JustBelow(stem) => {
+                matches!(behind(stem, subject), Some(rest) if rest != b">" && count_dots(rest) == 0)
+            }
             Pass::Matching(pattern) => covers(pattern, subject),
             Pass::Acks(stem) => stem.begins(subject),
         }
@@ -55,6 +65,7 @@ impl Pass {
         let own = || match self {
             Pass::Exactly(_) => None,
             Pass::Below(stem) => Some([stem, &b">"[..]].concat()),
+            Pass::JustBelow(stem) => Some([stem, &b"*"[..]].concat()),
             Pass::Matching(pattern) => Some(pattern.to_vec()),
             Pass::Acks(stem) => Some([stem.as_bytes(), b">"].concat()),
         };
@@ -67,10 +78,22 @@ impl Pass {
     }
 }
 
+/// The rest of a subject that begins with `stem`.
+#[inline(always)]
+fn behind<'a>(stem: &[u8], subject: &'a [u8]) -> Option<&'a [u8]> {
+    let (start, rest) = subject.split_at_checked(stem.len())?;
+    same(start, stem).then_some(rest)
+}
+
 impl Passes {
-    #[inline]
+    #[inline(always)]
     pub fn admit(&self, subject: &[u8]) -> bool {
-        self.all.iter().any(|pass| pass.admits(subject))
+        for pass in &self.all {
+            if pass.admits(subject) {
+                return true;
+            }
+        }
+        false
     }
 
     pub fn add(&mut self, pass: Pass, now: Now) {
@@ -89,6 +112,23 @@ impl Passes {
             .is_some_and(|since| now.since(since) >= VALID_FOR)
         {
             *self = Passes::default();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn a_pass_admits_what_its_pattern_covers(
+            pattern in r"([ab*]\.){0,2}[ab*>]",
+            subject in r"([ab]\.){0,3}(a|b|aaaaaaaaa|\*|>)",
+        ) {
+            let (pattern, subject) = (pattern.as_bytes(), subject.as_bytes());
+            prop_assert_eq!(Pass::of_pattern(pattern).admits(subject), covers(pattern, subject));
         }
     }
 }

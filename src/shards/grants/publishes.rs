@@ -15,16 +15,21 @@ const ENTRIES_SEARCHED: usize = 64;
 
 /// Whether a reply subject and headers are the usual ones, which any subject may have.
 /// `private_inbox` is that of the user.
-#[inline]
+#[inline(always)]
 pub fn is_plain_envelope(reply: &[u8], headers: &[u8], private_inbox: &[u8]) -> bool {
-    let is_order = |feed: usize| {
+    (reply.is_empty() || reply.starts_with(INBOX_PREFIX) || reply.starts_with(private_inbox))
+        && (headers.is_empty() || !has_order(headers))
+}
+
+/// Whether headers tell a stream to change other messages.
+#[inline(never)]
+fn has_order(headers: &[u8]) -> bool {
+    memchr::memchr_iter(b'\n', headers).any(|feed| {
         let name = headers[feed + 1..]
             .strip_prefix(b"Nats-")
             .unwrap_or_default();
         name.starts_with(b"Rollup") || name.starts_with(b"Schedule")
-    };
-    (reply.is_empty() || reply.starts_with(INBOX_PREFIX) || reply.starts_with(private_inbox))
-        && (headers.is_empty() || !memchr::memchr_iter(b'\n', headers).any(is_order))
+    })
 }
 
 impl Judge<'_> {

@@ -65,7 +65,7 @@ impl GrantState {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn has_plain_envelope(&self, attempt: Attempt<'_>) -> bool {
         is_plain_envelope(attempt.reply, attempt.headers, &self.private_inbox)
     }
@@ -107,10 +107,12 @@ impl Granted {
     }
 
     /// Whether the client has grants, and these have lately allowed such a message.
-    #[inline]
+    #[inline(always)]
     pub(super) fn has_pass(&self, attempt: Attempt<'_>) -> bool {
-        let state = self.grants.as_deref();
-        state.is_some_and(|it| it.passes.admit(attempt.subject) && it.has_plain_envelope(attempt))
+        let Some(state) = self.grants.as_deref() else {
+            return false;
+        };
+        state.passes.admit(attempt.subject) && state.has_plain_envelope(attempt)
     }
 
     /// Whether a client with grants could send this message as a response.
