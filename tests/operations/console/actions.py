@@ -319,5 +319,5 @@ async def with_a_file_of_credentials(stage):
     file.write_text("\ufeff" + "".join(f"-----BEGIN {title}-----\r\n{text}\r\n------END {title}------\r\n\r\n" for title, text in blocks))
     page = await stage.page(broker.console)
     await act(page, "Log in", fields={"file": str(file)})
-    await expect(page.get_by_role("banner")).to_contain_text(account.public_key.decode())
+    await expect(page.get_by_role("banner")).to_contain_text("in account-1")
     await expect(region(page, "Troubles")).to_contain_text("token of account account-1 expires in 3 days")

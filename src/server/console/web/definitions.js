@@ -7,6 +7,7 @@ import { planImport, runImport } from "./definitions-import.js";
 import { Ask, Doubt, NextStep } from "./dialogs.js";
 import { bytesOf, saveFile } from "./files.js";
 import { bytes, plain, some, span } from "./format.js";
+import { accountName } from "./polling.js";
 import { Table } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -24,7 +25,7 @@ const DURATIONS = ["max_age", "duplicate_window", "subject_delete_marker_ttl", "
 const SIZES = ["max_bytes", "max_msg_size"];
 
 /** @type {(session: Session) => string} */
-const accountOf = ({ account }) => account ? `account ${plain(account)}` : "your account";
+const accountOf = ({ account }) => account ? `account ${accountName(account)}` : "your account";
 /** @type {(texts: string[], between: string) => string} */
 const firstOf = (texts, between) => [...texts.slice(0, NAMED_MAX), ...texts.length > NAMED_MAX ? [`and ${texts.length - NAMED_MAX} more`] : []].join(between);
 
@@ -86,7 +87,7 @@ export function Import({ session }) {
     const { account, definitions } = readDefinitions(await bytesOf(file));
     const steps = await planImport(session, definitions, work);
     const hasWork = steps.some(({ state }) => state === "new" || state === "different");
-    const origin = account && account !== session.account ? ` from account ${plain(account)}` : "";
+    const origin = account && account !== session.account ? ` from account ${accountName(account)}` : "";
     return new NextStep({
       title: "Preview of the import", verb: "Import", wide: true, run: hasWork ? importing(steps) : undefined,
       children: html`<p>The file has ${some(steps.length, "definition")}${origin}. ${hasWork

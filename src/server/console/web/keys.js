@@ -5,6 +5,7 @@ import { Ask, Field } from "./dialogs.js";
 import { plain, some, time } from "./format.js";
 import { changeStream, checkedSubject, getMessage, headerOf, store, useLoaded, WRONG_SEQUENCE } from "./jetstream.js";
 import { Payload, payloadText } from "./payload.js";
+import { accountName } from "./polling.js";
 import { Table } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -88,7 +89,7 @@ export function ofKeys(session, stream, bucket, reload) {
         <${Field} label="Value" name="value" rows=${10} value=${payloadText(entry.data)} />
       <//>`}
       ${!isDeleted(entry) && html`<${Ask} danger label="Delete" verb="Delete key" title="Delete key ${plain(key)}?" run=${() => put(key, "", entry.seq, [["KV-Operation", "DEL"]])}>
-        <p>This destroys the value of ${plain(key)} in bucket ${plain(bucket)} of account ${plain(stream.account)}.</p>
+        <p>This destroys the value of ${plain(key)} in bucket ${plain(bucket)} of account ${accountName(stream.account)}.</p>
       <//>`}
     </div>`;
   }

@@ -4,6 +4,7 @@
 import { html, useEffect, useState } from "./vendor/views.js";
 import { Ask, Field } from "./dialogs.js";
 import { plain, reason } from "./format.js";
+import { accountName, noteAccountName } from "./polling.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./vendor/views.js").View} View */
@@ -50,7 +51,7 @@ export function useSessionIn(account) {
 export function LoginHint({ account, to }) {
   const own = useSession();
   return html`<p class="quiet">${own
-    ? `You are logged in to account ${plain(own.account)}. Log in to ${plain(account)} to ${to}.`
+    ? `You are logged in to account ${accountName(own.account ?? "")}. Log in to ${accountName(account ?? "")} to ${to}.`
     : `Log in to ${to}.`}</p>`;
 }
 
@@ -93,6 +94,7 @@ async function logIn({ address, user, password, token, file, prefix = "" }) {
     throw new Error(await whyNot(error, options));
   });
   const known = await connection.request("$SYS.REQ.USER.INFO", "", { timeout: 2000 }).then(reply => reply.json().data, () => null);
+  noteAccountName(known ?? {});
   /** @type {Session} */
   const own = { connection, nats, user: user || known?.user_name || (token ? "token" : known?.user) || "anonymous", account: known?.account ?? null };
   // The login as a guest and that of the dialog may overlap.
@@ -117,7 +119,7 @@ function NoListener() {
 export function Login() {
   const own = useSession();
   if (own) {
-    return html`<span>${plain(own.user)} ${own.account && html`<span class="quiet">in ${plain(own.account)}</span>`}</span>
+    return html`<span>${plain(own.user)} ${own.account && html`<span class="quiet">in ${accountName(own.account)}</span>`}</span>
       <button type="button" onClick=${() => own.connection.close()}>Log out</button>`;
   }
   const isExposed = ADDRESS.startsWith("ws:") && !["localhost", "127.0.0.1", "[::1]"].includes(location.hostname);

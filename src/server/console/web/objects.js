@@ -7,6 +7,7 @@ import { Ask, Doubt, Field } from "./dialogs.js";
 import { saveFile } from "./files.js";
 import { bytes, plain, time } from "./format.js";
 import { changeStream } from "./jetstream.js";
+import { accountName } from "./polling.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./dialogs.js").Work} Work */
@@ -56,7 +57,7 @@ export function ofObjects(session, stream, bucket, reload) {
     return html`<div class="row">
       ${(!link || link.name) && html`<${Ask} atOnce verb="Download" title="Download ${shown}" run=${download} />`}
       <${Ask} danger label="Delete" verb="Delete object" title="Delete object ${shown}?" run=${remove}>
-        <p>This destroys ${link ? "the link" : "object"} ${shown} in bucket ${plain(bucket)} of account ${plain(stream.account)}.</p>
+        <p>This destroys ${link ? "the link" : "object"} ${shown} in bucket ${plain(bucket)} of account ${accountName(stream.account)}.</p>
       <//>
     </div>`;
   }

@@ -17,6 +17,11 @@ const accountNames = new Map();
 /** An account as people know it. @type {(account: string) => string} */
 export const accountName = account => plain(accountNames.get(account) ?? account);
 
+/** @type {(row: Row) => void} */
+export function noteAccountName({ account, account_name }) {
+  if (account_name) accountNames.set(account, account_name);
+}
+
 /** @type {(path: string) => string} */
 export const urlOf = path => `${document.body.dataset.base}/dashboard/${path}`;
 
@@ -33,7 +38,7 @@ async function ask(path, values) {
   const response = await fetch(`${urlOf(path)}?${query({ ...values, fresh })}`, { signal });
   if (!response.ok) throw new Error(await response.text());
   const data = await response.json();
-  for (const row of data.rows ?? []) if (row.account_name) accountNames.set(row.account, row.account_name);
+  for (const row of data.rows ?? []) noteAccountName(row);
   return data;
 }
 

@@ -5,7 +5,7 @@ import { html } from "./vendor/views.js";
 import { consumerLink, streamLink } from "./address.js";
 import { bytes, plain, some } from "./format.js";
 import { store, useLoaded } from "./jetstream.js";
-import { useList } from "./polling.js";
+import { accountName, useList } from "./polling.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./login.js").Session} Session */
@@ -118,7 +118,7 @@ export function StreamStep({ way, report, step }) {
   const isStored = step.subject && !step.error;
   return html`<li>
     <strong>Stream</strong> ${account ? streamLink(account, step.stream) : plain(step.stream)}${" "}
-    ${data?.isForeign && (data.account ? `in account ${plain(data.account)} ` : "in another account ")}${outcomeOf(step, report.ingress.subj)}
+    ${data?.isForeign && (data.account ? `in account ${accountName(data.account)} ` : "in another account ")}${outcomeOf(step, report.ingress.subj)}
     ${isStored && data?.limits && html`<p class="quiet">${data.limits}</p>`}
     ${isStored && unknown && html`<ul class="steps"><li class="quiet">Its consumers are not known: ${plain(unknown)}</li></ul>`}
     ${isStored && data?.list && html`<${Consumers} step=${step} account=${account} ...${data.list} />`}

@@ -5,6 +5,7 @@ import { change, link } from "./address.js";
 import { Field } from "./dialogs.js";
 import { plain, reason, some } from "./format.js";
 import { LoginHint, useSession } from "./login.js";
+import { accountName } from "./polling.js";
 import { ANSWER_WITHIN_MS, CLIENT, GATEWAY, LEAF, ROUTE, trace } from "./trace-events.js";
 import { importersOf, StoppedStreams, StreamStep } from "./trace-stream.js";
 
@@ -32,7 +33,7 @@ function subscriptionLine(way, { server, steps }, { sub, queue, cid, name = "", 
   const isImported = steps.some(step => step.type === "se" && step.acc === acc);
   return html`<li>
     <strong>Subscription</strong> ${!isImported && code(sub)} of connection ${way.isHere ? link(client, "connection", { server: server.name, cid }) : plain(client)}
-    ${acc && ` in account ${plain(acc)}`}
+    ${acc && ` in account ${accountName(acc)}`}
     ${queue && html`, for the queue group ${code(queue)} <span class="quiet">(each message goes to one of its members)</span>`}
     ${error && html` <span class="critical">${plain(error)}</span>`}
   </li>`;
@@ -49,8 +50,8 @@ const endsAt = (report, step) => !report.steps.some(other => isSubscription(othe
 /** @type {(report: Report, step: Row) => View} */
 const importLine = (report, step) => html`<li>
   ${step.type === "se"
-    ? html`<strong>Stream export</strong> to account ${plain(step.acc)}, which imports it as ${code(step.to)}`
-    : html`<strong>Service import</strong> of ${code(step.from)} from account ${plain(step.acc)}, which gets it as ${code(step.to)}`}
+    ? html`<strong>Stream export</strong> to account ${accountName(step.acc)}, which imports it as ${code(step.to)}`
+    : html`<strong>Service import</strong> of ${code(step.from)} from account ${accountName(step.acc)}, which gets it as ${code(step.to)}`}
   ${endsAt(report, step) && html`<p class="quiet">A trace shows the receivers in that account only if its ${step.type === "se" ? "import" : "export"} has ${code("allow_trace")}.</p>`}
 </li>`;
 
@@ -61,7 +62,7 @@ function linkLine(way, report, step) {
     ...way, isHere: way.isHere && step.kind === ROUTE, isBehindLeaf: way.isBehindLeaf || step.kind === LEAF,
     hasCrossed: way.hasCrossed || importersOf(report).length > 0,
   };
-  const where = next && [next.server.cluster && `cluster ${next.server.cluster}`, `account ${next.ingress.acc}`].filter(Boolean).join(", ");
+  const where = next && [next.server.cluster && `cluster ${next.server.cluster}`, `account ${accountName(next.ingress.acc)}`].filter(Boolean).join(", ");
   return html`<li>
     <strong>${LINKS[/** @type {keyof LINKS} */ (step.kind)]}</strong> to server ${plain(step.name)}${" "}
     ${next
@@ -115,7 +116,7 @@ function Result({ session, result }) {
   return html`<section aria-label="Way">
     <div role="status"><h3 class=${level}>${verdict}</h3></div>
     <${StoppedStreams} key=${root.ingress.subj} trace=${result} />
-    <p>Published to ${code(root.ingress.subj)} at server ${plain(root.server.name)}, in account ${plain(root.ingress.acc)}:</p>
+    <p>Published to ${code(root.ingress.subj)} at server ${plain(root.server.name)}, in account ${accountName(root.ingress.acc)}:</p>
     <${Steps} way=${way} report=${root} />
     ${strays.map(report => html`<p>It also reaches server ${plain(report.server.name)}, from ${plain(report.ingress.name)}:</p>
       <${Steps} way=${{ ...way, isHere: false, isBehindLeaf: true, hasCrossed: true }} report=${report} />`)}
