@@ -43,10 +43,11 @@ pub(crate) const TABLE: &[Intended] = &[
             || (case.verb() == "kill" && has_changed)
     }),
     // A checkpoint has the ids of removed messages, too. nats-server forgets these at a restart.
+    // In a cluster, that shows only if the restarted server happens to become the leader.
     part("the messages of a stream after a restart", |case| {
         case.step_has("Nats-Msg-Id")
             && case.duplicates() == [true, false]
-            && case.script_has("segment_bytes")
+            && (case.script_has("segment_bytes") || case.is_in_cluster())
             && (case.script_has("restart") || case.script_has("kill"))
             && case.stream_has_lost_messages()
     }),
