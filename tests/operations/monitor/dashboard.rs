@@ -103,8 +103,11 @@ fn the_page_loads_nothing_from_other_sites() {
     }
     assert!(texts.len() > 8, "{}", texts.len());
     for text in texts {
-        // The namespace of SVG is not loaded.
-        let text = text.replace("http://www.w3.org/2000/svg", "");
+        // These are not loaded: the namespace of SVG, an advice, and the name of a protocol.
+        let text = text
+            .replace("http://www.w3.org/2000/svg", "")
+            .replace("<code>http://127.0.0.1:8280</code>", "")
+            .replace("location.protocol === \"https:\"", "");
         assert!(
             !text.contains("http:") && !text.contains("https:") && !text.contains("src=\"//"),
             "it loads from another site"
@@ -289,7 +292,7 @@ fn the_dashboard_works_below_a_base_path() {
         .expect("the server replies")
         .text();
     assert!(
-        page.contains("href=\"/mon\"") && page.contains("data-base=\"/mon\""),
+        page.contains("data-home=\"/mon\"") && page.contains("data-base=\"/mon\""),
         "{page}"
     );
 }
