@@ -114,6 +114,13 @@ fn supervise<T: Send>(
     must_wait: impl Fn(&Call) -> bool,
     test: impl FnOnce() -> T + Send,
 ) -> T {
+    // Before glibc gives memory back, it opens a file of `/proc` while it holds the lock of a heap.
+    // That call would wait for the watcher, and the watcher for the lock.
+    // SAFETY: it only sets a number.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::mallopt(libc::M_TRIM_THRESHOLD, i32::MAX);
+    }
     thread::scope(|scope| {
         let (sender, receiver) = mpsc::channel();
         let test = scope.spawn(move || {
