@@ -67,6 +67,8 @@ fn light_streams_gather_with_their_leads_and_their_pulls() {
     eventually("all streams are on the first shards", || {
         stored += 1;
         store_in_all(&mut client, stored);
+        // Without a rest, these requests are no light load for a slow processor.
+        std::thread::sleep(std::time::Duration::from_millis(250));
         let left = [0, 1, 2].map(|it| of_second_shard(cluster[it].server(), "streams"));
         require(left == [0; 3], format!("{left:?}"))
     });
