@@ -15,7 +15,7 @@ pub fn show(text: impl Display) {
     }
 }
 
-/// The same for one line.
+/// Prints a text and a line end, as [`show`] does.
 pub fn show_line(text: impl Display) {
     show(format_args!("{text}\n"));
 }

@@ -57,7 +57,8 @@ function matcherOf({ id, text }) {
 async function readAfter(session, stream, { filter, since }, last, count) {
   const starts = last ? Array.from({ length: count }, (_, step) => ({ seq: last + 1 + step })) : [since ? { start_time: since } : { seq: 1 }];
   const answers = await Promise.all(starts.map(start => getMessage(session, stream, { ...start, next_by_subj: filter })));
-  // What a later get has found was published meanwhile, perhaps behind another new message.
+  // The first get without a message marks the end. Later answers are dropped, because they are new
+  // messages, and taking them could skip another new one.
   const end = answers.indexOf(null);
   const messages = /** @type {Message[]} */ (end < 0 ? answers : answers.slice(0, end));
   return { messages: [...new Map(messages.map(message => [message.seq, message])).values()], isAtEnd: end >= 0 };
