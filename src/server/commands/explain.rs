@@ -77,7 +77,13 @@ fn explanation(arguments: &ArgMatches) -> Result<Explanation, String> {
         .accounts
         .get(identity.account)
         .ok_or("the user has no account")?;
-    Ok(explain(&identity, account, &options.auth, &operation))
+    Ok(explain(
+        &identity,
+        account,
+        &settings.accounts,
+        &options.auth,
+        &operation,
+    ))
 }
 
 fn load_account_of(user: &str, trust: &Arc<Trust>, settings: &mut Settings) -> Result<(), String> {

@@ -9,7 +9,7 @@ use trunkline_base::subject::covers;
 use trunkline_configuration::model::{AssetGrant, AssetKind, Auth, Right};
 use trunkline_jetstream::api::{Call, Kind};
 use trunkline_jetstream::json::UnknownFields;
-use trunkline_routing::account::Account;
+use trunkline_routing::account::{Account, Accounts};
 use trunkline_routing::auth::grants::{is_whole, stream_of_put};
 use trunkline_routing::auth::{self, AckStem, Explanation, Identity, Operation, Topic};
 
@@ -17,6 +17,7 @@ use trunkline_routing::auth::{self, AckStem, Explanation, Identity, Operation, T
 pub fn explain(
     identity: &Identity,
     account: &Account,
+    accounts: &Accounts,
     users: &Auth,
     operation: &Operation,
 ) -> Explanation {
@@ -36,6 +37,7 @@ pub fn explain(
         permissions,
         grants,
         account,
+        accounts,
         unknown_fields: UnknownFields::Ignore,
         asked: &[],
         recent: None,

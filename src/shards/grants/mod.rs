@@ -8,6 +8,7 @@
 //! | `streams` | gets, purges, backups, and the settings of a stream that lead to other data |
 //! | `bodies` | the JSON of such requests, which every server must read in the same way |
 //! | `publishes` | all other subjects, reply subjects, and headers that a stream obeys |
+//! | `imports` | the subjects that lead to the JetStream of another account |
 //! | `passes` | the subjects of a connection that need no new judgement. *Hot path.* |
 //! | `facts` | what JetStream has said of streams and consumers, and a shard's memory of it |
 //! | `listing` | lists with only what the user may use |
@@ -24,6 +25,7 @@ mod bodies;
 mod consumers;
 mod explanation;
 mod facts;
+mod imports;
 mod listing;
 mod passes;
 mod publishes;
@@ -42,7 +44,7 @@ use trunkline_configuration::model::{AssetKind, Grants, Right};
 use trunkline_jetstream::api::Call;
 use trunkline_jetstream::errors::{ApiError, CLUSTER_NOT_AVAILABLE, NOT_GRANTED};
 use trunkline_jetstream::json::UnknownFields;
-use trunkline_routing::account::Account;
+use trunkline_routing::account::{Account, Accounts};
 use trunkline_routing::auth::{Finding, Permissions, Scope, Topic};
 
 pub use explanation::explain;
@@ -92,6 +94,8 @@ pub struct Judge<'a> {
     pub permissions: &'a Permissions,
     pub grants: &'a Grants,
     pub account: &'a Account,
+    /// All accounts, for the imports of those that `account` imports from.
+    pub accounts: &'a Accounts,
     pub unknown_fields: UnknownFields,
     /// What JetStream has answered for this message.
     pub asked: &'a [(Topic, Finding)],

@@ -193,16 +193,4 @@ impl Judge<'_> {
             && !rules.deny.iter().any(overlaps)
             && !self.may_be_imported(pattern)
     }
-
-    fn is_imported_jetstream(&self, subject: &[u8]) -> bool {
-        let mut is_it = false;
-        (self.account.services).matching(subject, &mut |_, there| is_it |= is_of_jetstream(there));
-        is_it
-    }
-
-    /// Whether some subject of a pattern may lead to the JetStream of another account.
-    fn may_be_imported(&self, pattern: &[u8]) -> bool {
-        let mut imports = self.account.services.iter();
-        imports.any(|it| !is_ordinary(it.there()) && intersection(it.here(), pattern).is_some())
-    }
 }

@@ -2,12 +2,30 @@
 
 use super::*;
 use trunkline_configuration::model::{self, predefined};
-use trunkline_routing::account::Accounts;
 use trunkline_routing::auth::{ConsumerFacts, StreamFacts};
+
+mod imports;
 
 /// Whether user `ann` with these grants may send a message. The stream `S` has `s.>`, and `W` is a
 /// work queue. The names of consumers say what they are.
 fn ruling(tags: &str, subject: &str, reply: &str, headers: &str, body: &str) -> Option<Ruling> {
+    let [subject, reply, headers, body] = [subject, reply, headers, body].map(str::as_bytes);
+    let attempt = Attempt {
+        subject,
+        reply,
+        headers,
+        body,
+    };
+    ruling_in(&predefined(), AccountId::GLOBAL, tags, attempt)
+}
+
+/// The same for a user of the account `own`.
+fn ruling_in(
+    accounts: &[model::Account],
+    own: AccountId,
+    tags: &str,
+    attempt: Attempt<'_>,
+) -> Option<Ruling> {
     let tags: Vec<_> = tags
         .split(' ')
         .map(|it| format!("trunkline.grant:{it}"))
@@ -16,24 +34,19 @@ fn ruling(tags: &str, subject: &str, reply: &str, headers: &str, body: &str) -> 
     let mut written = model::Permissions::default().with_grants(grants);
     written.publish.allow = Some(vec!["open.>".to_owned(), "$JS.>".to_owned()]);
     let permissions = Permissions::new(&written.of_user("ann").expect("valid"));
-    let accounts = Accounts::compile(&predefined(), AccountId::SYSTEM).expect("valid");
-    let [subject, reply, headers, body] = [subject, reply, headers, body].map(str::as_bytes);
+    let accounts = Accounts::compile(accounts, AccountId::SYSTEM).expect("valid");
     let mut asked = Vec::new();
     loop {
         let judge = Judge {
             permissions: &permissions,
             grants: permissions.grants().expect("grants"),
-            account: accounts.get(AccountId::GLOBAL).expect("it is there"),
+            account: accounts.get(own).expect("it is there"),
+            accounts: &accounts,
             unknown_fields: UnknownFields::Refuse,
             asked: &asked,
             recent: None,
         };
-        match judge.judge(Attempt {
-            subject,
-            reply,
-            headers,
-            body,
-        }) {
+        match judge.judge(attempt) {
             Err(Stop::Ask(topic)) => asked.push((topic.clone(), answer(&topic))),
             judged => return judged.ok(),
         }
@@ -290,5 +303,129 @@ fn a_writer_stays_on_its_subjects() {
         // A pass for the subject must not let a refused message through.
         let is_plain = is_plain_envelope(reply.as_bytes(), headers.as_bytes(), b"_INBOX_ann.");
         assert!(expected || !is_plain || ruling(TAG, subject, "", "", "").is_none());
+    }
+}
+
+#[test]
+fn a_snapshot_needs_manage_and_read_on_the_whole_stream() {
+    for (tags, expected) in [
+        ("stream:S:manage+read", true),
+        ("stream:S:manage", false),
+        ("stream:S:manage+consume+write", false),
+        ("stream:S:read+consume+write", false),
+        ("stream:S:manage stream:S:read:s.ann", false),
+        ("stream:S:manage:s.> stream:S:read", false),
+        ("stream:S:manage stream:T:manage+read", false),
+    ] {
+        let body = r#"{"deliver_subject":"_INBOX.y"}"#;
+        let begins = is_allowed(tags, "STREAM.SNAPSHOT.S", body);
+        let ack = ruling(tags, "$JS.SNAPSHOT.ACK.S.id.1024.1", "", "", "");
+        assert_eq!([begins, ack.is_some()], [expected; 2], "{tags}");
+    }
+}
+
+#[test]
+fn a_snapshot_goes_only_where_its_user_may_read_or_publish() {
+    const TAG: &str = "stream:S:read+write+manage bucket:b:write";
+    for (to, expected) in [
+        ("_INBOX.y", true),
+        ("_INBOX_ann.y", true),
+        ("open.y", true),
+        ("_INBOX_bob.y", false),
+        ("t.y", false),
+        ("s.y", false),
+        ("$KV.b.k", false),
+        ("$JS.API.STREAM.DELETE.T", false),
+        ("$SYS.REQ.ACCOUNT.PING.CONNZ", false),
+    ] {
+        let body = format!(r#"{{"deliver_subject":"{to}"}}"#);
+        assert_eq!(
+            is_allowed(TAG, "STREAM.SNAPSHOT.S", &body),
+            expected,
+            "{to}"
+        );
+    }
+    for twice in [
+        r#"{"deliver_subject":"_INBOX.y","DELIVER_SUBJECT":"t.y"}"#,
+        r#"{"DELIVER_SUBJECT":"t.y","deliver_subject":"_INBOX.y"}"#,
+    ] {
+        assert!(!is_allowed(TAG, "STREAM.SNAPSHOT.S", twice), "{twice}");
+    }
+}
+
+#[test]
+fn a_writer_of_objects_reads_their_descriptions_and_not_their_chunks() {
+    const WRITER: &str = "object_store:x:write";
+    for (request, body) in [
+        ("DIRECT.GET.OBJ_x.$O.x.@.a", ""),
+        ("DIRECT.GET.OBJ_x.$O.x.@.>", ""),
+        (
+            "DIRECT.GET.OBJ_x",
+            r#"{"batch":9,"next_by_subj":"$O.x.@.>"}"#,
+        ),
+        (
+            "DIRECT.GET.OBJ_x",
+            r#"{"multi_last":["$O.x.M.a","$O.x.@.>"]}"#,
+        ),
+        ("STREAM.MSG.GET.OBJ_x", r#"{"last_by_subj":"$O.x.@.a"}"#),
+    ] {
+        for (part, expected) in [("M", true), ("C", false), ("*", false)] {
+            let [request, body] = [request, body].map(|it| it.replace('@', part));
+            assert_eq!(
+                is_allowed(WRITER, &request, &body),
+                expected,
+                "{request} {body}"
+            );
+            assert!(
+                is_allowed("object_store:x:read", &request, &body),
+                "{request} {body}"
+            );
+        }
+    }
+    for (request, body) in [
+        ("DIRECT.GET.OBJ_x", r#"{"seq":1}"#),
+        ("STREAM.MSG.GET.OBJ_x", r#"{"seq":1}"#),
+        ("STREAM.INFO.OBJ_x", r#"{"subjects_filter":"$O.x.C.>"}"#),
+        (
+            "CONSUMER.CREATE.OBJ_x",
+            r#"{"config":{"filter_subject":"$O.x.C.>"}}"#,
+        ),
+    ] {
+        assert!(!is_allowed(WRITER, request, body), "{request}");
+        assert!(
+            is_allowed("object_store:x:read", request, body),
+            "{request}"
+        );
+    }
+    // The pass for one description admits the others, and no chunk.
+    let descriptions = Pass::Below("$JS.API.DIRECT.GET.OBJ_x.$O.x.M.".as_bytes().into());
+    assert_eq!(
+        ruling(WRITER, "$JS.API.DIRECT.GET.OBJ_x.$O.x.M.a", "", "", ""),
+        Some(Ruling::Pass(descriptions, None))
+    );
+}
+
+#[test]
+fn a_writer_of_objects_puts_and_purges_in_its_own_store() {
+    for (subject, body, expected) in [
+        ("$O.x.C.a", "", true),
+        ("$O.x.M.a", "", true),
+        ("$O.y.C.a", "", false),
+        (
+            "$JS.API.STREAM.PURGE.OBJ_x",
+            r#"{"filter":"$O.x.C.a"}"#,
+            true,
+        ),
+        ("$JS.API.STREAM.PURGE.OBJ_x", "", false),
+        (
+            "$JS.API.STREAM.PURGE.OBJ_y",
+            r#"{"filter":"$O.y.C.a"}"#,
+            false,
+        ),
+    ] {
+        let found = ["write", "read"].map(|right| {
+            ruling(&format!("object_store:x:{right}"), subject, "", "", body).is_some()
+        });
+        assert_eq!(found, [expected, false], "{subject} {body}");
     }
 }

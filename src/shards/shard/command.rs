@@ -196,6 +196,7 @@ fn explained(
     let explanation = crate::grants::explain(
         client.identity(),
         account,
+        &settings.accounts,
         &settings.options.auth,
         operation,
     );

@@ -145,6 +145,7 @@ impl ConnectedUser {
             permissions,
             grants,
             account,
+            accounts: &context.settings.accounts,
             unknown_fields: if is_lenient {
                 UnknownFields::Ignore
             } else {
