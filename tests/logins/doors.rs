@@ -23,6 +23,8 @@ pub(super) enum Door {
     Websocket,
     WebsocketOverHttp2,
     Gateway,
+    /// The login on the console's own port, which is a WebSocket.
+    Console,
     UnixSocket,
 }
 
@@ -66,6 +68,16 @@ pub(super) struct TlsOptions<'a> {
     pub(super) client: &'a str,
     pub(super) websocket: &'a str,
     pub(super) gateway: Option<&'a str>,
+    pub(super) console: &'a str,
+}
+
+impl Door {
+    pub(super) fn is_websocket(self) -> bool {
+        matches!(
+            self,
+            Door::Websocket | Door::WebsocketOverHttp2 | Door::Console
+        )
+    }
 }
 
 impl<'a> TlsOptions<'a> {
@@ -74,6 +86,7 @@ impl<'a> TlsOptions<'a> {
             client: options,
             websocket: options,
             gateway: Some(options),
+            console: options,
         }
     }
 }
@@ -107,7 +120,8 @@ impl<'a> House<'a> {
         let mut config = format!("{config}\nallow_non_tls: true\n{}\n", block(tls.client));
         if launch.is_trunkline() {
             http2 = "http2: true";
-            doors.extend([Door::WebsocketOverHttp2, Door::UnixSocket]);
+            doors.extend([Door::WebsocketOverHttp2, Door::UnixSocket, Door::Console]);
+            config += &format!("console {{ {LISTEN}\n{} }}\n", block(tls.console));
             config += &format!("unix_socket: {:?}\n", folder.path().join("s"));
             if let Some(more) = tls.gateway {
                 doors.push(Door::Gateway);
@@ -177,9 +191,12 @@ impl<'a> House<'a> {
         visitor: &Visitor<'_>,
         tls: Arc<ClientConfig>,
     ) -> io::Result<String> {
-        let websocket = self.server.websocket();
+        let websocket = match door {
+            Door::Console => self.server.listener("console"),
+            _ => self.server.websocket(),
+        };
         let mut stream: Box<dyn Stream> = match door {
-            Door::Websocket => {
+            Door::Websocket | Door::Console => {
                 let mut stream = secured(tcp(websocket)?, &tls);
                 stream.write_all(request(websocket, "").as_bytes())?;
                 stream
@@ -205,7 +222,7 @@ impl<'a> House<'a> {
             format!("PUB {SUBJECT} {size}\r\n{payload}"),
         ] {
             let mut bytes = format!("{text}\r\nPING\r\n").into_bytes();
-            if matches!(door, Door::Websocket | Door::WebsocketOverHttp2) {
+            if door.is_websocket() {
                 bytes = frame(Head::of(Opcode::Binary, bytes.len()), &bytes);
             }
             // If the server has closed the connection, its last line says why.

@@ -30,10 +30,6 @@ fn named(user: &str, password: &str) -> Visitor<'static> {
     Visitor::saying(json!({"user": user, "pass": password}))
 }
 
-fn is_websocket(door: Door) -> bool {
-    matches!(door, Door::Websocket | Door::WebsocketOverHttp2)
-}
-
 fn a_user_of_certificates_needs_one_on_every_listener(launch: Launch) {
     let certificates = Certificates::create();
     certificates.issue_client("svc", "svc@example.com");
@@ -64,8 +60,15 @@ fn a_user_of_certificates_needs_one_on_every_listener(launch: Launch) {
             },
             &[Door::Gateway],
         ),
+        (
+            TlsOptions {
+                console: MAP,
+                ..none
+            },
+            &[Door::Console],
+        ),
     ] {
-        if mapping == [Door::Gateway] && !launch.is_trunkline() {
+        if matches!(mapping, [Door::Gateway | Door::Console]) && !launch.is_trunkline() {
             continue;
         }
         let house = House::start(&launch, &certificates, tls, users);
@@ -153,7 +156,7 @@ fn rules_of_configured_users_hold_on_every_listener(launch: Launch) {
     house.expect("permissions", &Visitor::default(), Denied);
     house.expect("proxy_required", &named("far", "p"), Refused);
     house.expect_each("WEBSOCKET", &named("web", "p"), |door| {
-        if is_websocket(door) {
+        if door.is_websocket() {
             Published
         } else {
             Refused

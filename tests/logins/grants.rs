@@ -65,13 +65,13 @@ fn fill(node: &Node, replicas: u32) -> ApiClient {
 }
 
 #[track_caller]
-fn assert_refused(answer: &Value) {
+pub(super) fn assert_refused(answer: &Value) {
     assert_eq!(answer["error"]["err_code"], NOT_GRANTED, "{answer}");
 }
 
 /// Publishes a message that must be refused. Returns the answer.
 #[track_caller]
-fn refused_publish(client: &mut ApiClient, subject: &str, headers: &[&str]) -> Message {
+pub(super) fn refused_publish(client: &mut ApiClient, subject: &str, headers: &[&str]) -> Message {
     let port = client.raw.local_address().expect("an address").port();
     client.send(subject, &format!("_INBOX.{port}.refused"), headers, b"x");
     // With `default_js_domain`, the line has the subject with that domain.

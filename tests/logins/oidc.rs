@@ -16,10 +16,10 @@ use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-const ACCEPTED: &str = "PONG";
-const REFUSED: &str = "-ERR 'Authorization Violation'";
+pub(super) const ACCEPTED: &str = "PONG";
+pub(super) const REFUSED: &str = "-ERR 'Authorization Violation'";
 
-struct Key {
+pub(super) struct Key {
     id: &'static str,
     pair: EcdsaKeyPair,
 }
@@ -38,19 +38,19 @@ struct Served {
 }
 
 impl Key {
-    fn new(id: &'static str) -> Key {
+    pub(super) fn new(id: &'static str) -> Key {
         let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key");
         Key { id, pair }
     }
 
-    fn set(&self) -> Value {
+    pub(super) fn set(&self) -> Value {
         let (x, y) = self.pair.public_key().as_ref()[1..].split_at(32);
         let [x, y] = [x, y].map(|it| BASE64URL_NOPAD.encode(it));
         json!({"keys": [{"kty": "EC", "crv": "P-256", "kid": self.id, "x": x, "y": y}]})
     }
 
     /// A valid token of `ann`, with these other claims.
-    fn token(&self, issuer: &str, changes: &Value) -> String {
+    pub(super) fn token(&self, issuer: &str, changes: &Value) -> String {
         let mut claims = json!({"iss": issuer, "aud": ["nats"], "sub": "ann", "exp": now() + 600, "groups": ["dev"]});
         for (name, value) in changes.as_object().into_iter().flatten() {
             claims[name] = value.clone();
@@ -119,7 +119,7 @@ fn config(issuer: &str, more: &str, rules: &str) -> String {
 }
 
 /// A client, and the answer to its login.
-fn knock(node: &Node, token: &str) -> (RawClient, String) {
+pub(super) fn knock(node: &Node, token: &str) -> (RawClient, String) {
     let mut client = node.server().connect();
     client
         .patience(Duration::from_secs(60))

@@ -10,7 +10,7 @@ use rcgen::{
 use rustls::crypto;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion};
+use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -118,6 +118,15 @@ impl Certificates {
         format!(
             "tls {{ cert_file: \"{certificate}\", key_file: \"{key}\", ca_file: \"{authority}\"\n {more} }}"
         )
+    }
+
+    /// For a mock that shows the certificate `server`, and asks for none.
+    pub(crate) fn server(&self) -> Arc<ServerConfig> {
+        let certificate = CertificateDer::from_pem_file(self.path("server.pem")).expect("a file");
+        let key = PrivateKeyDer::from_pem_file(self.path("server.key")).expect("a key");
+        let builder = ServerConfig::builder().with_no_client_auth();
+        let config = builder.with_single_cert(vec![certificate], key);
+        Arc::new(config.expect("certificate and key belong together"))
     }
 
     /// A client that trusts the authority.
