@@ -4,7 +4,9 @@ use crate::catalog::Entry;
 use crate::config::StreamConfig;
 use crate::json::Time;
 use crate::stream::UnloadedStream;
-use trunkline_log::{Checkpoint, Opened, StreamDirectory};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use trunkline_log::{Checkpoint, Opened, SavedState, StreamDirectory};
 
 /// What a start knows of a stream.
 #[derive(Debug)]
@@ -36,6 +38,18 @@ pub struct Unopened {
     /// The length of its files.
     pub bytes: u64,
     pub outage: Outage,
+}
+
+impl Restored {
+    /// The stream's saved states, if its files could be opened. Those of an unread stream are
+    /// decoded at each call.
+    pub(crate) fn states(&self) -> Option<Cow<'_, BTreeMap<Box<[u8]>, SavedState>>> {
+        match self {
+            Restored::Read(opened) => Some(Cow::Borrowed(&opened.states)),
+            Restored::Unread(checkpoint, _) => Some(Cow::Owned(checkpoint.states())),
+            Restored::Offline(_) | Restored::Unlisted => None,
+        }
+    }
 }
 
 impl Outage {

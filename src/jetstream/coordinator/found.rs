@@ -66,24 +66,14 @@ impl FoundStreams {
         let mut own = FoundStreams::default();
         for (directory, restored) in streams {
             let number = directory.number;
-            let (entry, has_been_in_cluster, is_unfinished) = match &restored {
-                Restored::Read(opened) => {
-                    let is_empty = opened.states.is_empty() && opened.log.state().last == 0;
-                    (
-                        Entry::read(&opened.states),
-                        has_been_in_cluster(&opened.states),
-                        is_empty,
-                    )
-                }
-                Restored::Unread(checkpoint, _) => {
-                    let states = checkpoint.states();
-                    (Entry::read(&states), has_been_in_cluster(&states), false)
-                }
-                Restored::Offline(_) | Restored::Unlisted => (None, false, false),
-            };
+            let is_unfinished = matches!(&restored, Restored::Read(opened)
+                if opened.states.is_empty() && opened.log.state().last == 0);
             let member = replay.members.remove(&number);
-            let has_been_in_cluster =
-                has_been_in_cluster || member.is_some() || replay.lost.contains(&number);
+            let states = restored.states();
+            let entry = states.as_deref().and_then(Entry::read);
+            let has_been_in_cluster = states.is_some_and(|it| has_been_in_cluster(&it))
+                || member.is_some()
+                || replay.lost.contains(&number);
             let found = FoundFiles {
                 directory,
                 restored,

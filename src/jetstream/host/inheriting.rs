@@ -171,7 +171,7 @@ pub fn spread(
 pub fn superseded<'a>(
     found: impl Iterator<Item = (&'a StreamDirectory, &'a Restored)>,
 ) -> BTreeSet<usize> {
-    let (mut ranked, mut in_cluster) = (Vec::new(), BTreeSet::new());
+    let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (place, (directory, restored)) in found.enumerate() {
         let known = |entry: &Entry| (entry.config.name.clone(), entry.created);
         let known = match restored {
@@ -188,26 +188,18 @@ pub fn superseded<'a>(
         let name = name.unwrap_or_else(|| directory.stream.clone());
         // A copy under another name gives way to its original.
         let rank = Reverse((created, name == directory.stream));
-        let has_been_in_cluster = match restored {
-            Restored::Read(opened) => Some(has_been_in_cluster(&opened.states)),
-            Restored::Unread(checkpoint, _) => Some(has_been_in_cluster(&checkpoint.states())),
-            Restored::Offline(_) | Restored::Unlisted => None,
-        };
-        if has_been_in_cluster == Some(true) {
-            in_cluster.insert((&directory.account, name.clone()));
-        }
-        let is_left_out = has_been_in_cluster == Some(false);
-        ranked.push((
-            is_left_out,
-            rank,
-            &directory.account,
-            name,
-            directory.number,
-            place,
-        ));
+        let copies = by_name.entry((&directory.account, name)).or_default();
+        copies.push((restored, rank, directory.number, place));
     }
-    for (is_left_out, _, account, name, ..) in &mut ranked {
-        *is_left_out &= in_cluster.contains(&(*account, name.clone()));
+    let in_cluster = |restored: &Restored| restored.states().map(|it| has_been_in_cluster(&it));
+    let mut ranked = Vec::new();
+    for ((account, name), copies) in &by_name {
+        let has_replica = copies.len() > 1
+            && (copies.iter()).any(|(restored, ..)| in_cluster(restored) == Some(true));
+        for &(restored, rank, number, place) in copies {
+            let is_left_out = has_replica && in_cluster(restored) == Some(false);
+            ranked.push((is_left_out, rank, account, name, number, place));
+        }
     }
     ranked.sort_unstable();
     let (mut names, mut numbers) = (BTreeSet::new(), BTreeSet::new());
