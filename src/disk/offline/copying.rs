@@ -1,6 +1,7 @@
 //! Copies a stream message by message: the parts that a repair and a migration both need.
 
 use super::check::Files;
+use crate::directory::{Listed, StoreDirectory};
 use rustix::rand::{GetRandomFlags, getrandom};
 use std::hash::BuildHasher;
 use std::io;
@@ -85,5 +86,17 @@ pub fn failure(path: &Path) -> impl Fn(io::Error) -> String {
     move |error| {
         let advice = ownership::advice(path, &error);
         format!("Could not use {}: {error}{advice}", path.display())
+    }
+}
+
+/// Lists a store for a command that must not miss a stream.
+///
+/// # Errors
+/// If any of its directories cannot be read.
+pub fn list_whole(store: &StoreDirectory) -> Result<Listed, String> {
+    let mut listed = store.list().map_err(failure(store.path()))?;
+    match listed.unreadable.pop() {
+        Some((path, error)) => Err(failure(&path)(error)),
+        None => Ok(listed),
     }
 }

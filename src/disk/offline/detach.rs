@@ -6,7 +6,8 @@
 //!
 //! Invariant: after a kill at any step, the command can be run again.
 
-use crate::directory::{CHECKPOINT, Found, Listed, StoreDirectory};
+use super::copying::{failure, list_whole};
+use crate::directory::{CHECKPOINT, Found, StoreDirectory};
 use crate::linked;
 use crate::removal::set_aside;
 use crate::wal::directory::WalDirectory;
@@ -15,7 +16,7 @@ use crate::{recovery, replay, server_name};
 use rustix::rand::{GetRandomFlags, getrandom};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 use trunkline_base::log::{Level, Record};
@@ -26,7 +27,6 @@ use trunkline_jetstream::cluster::detach::{self, Detached};
 use trunkline_jetstream::stream::has_been_in_cluster;
 use trunkline_log::{FileNumber, Log, Opened, Opening};
 use trunkline_os::logger::Logger;
-use trunkline_os::ownership;
 
 /// Detaches the store in `parent`. `say` gets the lines of the report. Returns whether each stream
 /// has all that the server has had.
@@ -59,10 +59,10 @@ fn detach_all(
 ) -> Result<bool, String> {
     let root = store.path();
     let members = replay::replay(store, logger)?.members;
-    let listed = list(store)?;
+    let listed = list_whole(store)?;
     server_name::write(root, server_name::DETACHING).map_err(failure(root))?;
     set_left_out_copies_aside(store, listed.streams, logger, say)?;
-    let listed = list(store)?;
+    let listed = list_whole(store)?;
     let is_internal = |found: &Found| store.is_internal(&found.directory);
     let (logs, mut streams): (Vec<_>, Vec<_>) = listed.streams.into_iter().partition(is_internal);
     let paths: Vec<_> = logs.iter().map(|log| store.of(&log.directory)).collect();
@@ -86,14 +86,6 @@ fn detach_all(
     let _ = fs::remove_dir(internal.join("streams")).and_then(|()| fs::remove_dir(internal));
     sync(root)?;
     Ok(is_whole)
-}
-
-fn list(store: &StoreDirectory) -> Result<Listed, String> {
-    let mut listed = store.list().map_err(failure(store.path()))?;
-    match listed.unreadable.pop() {
-        Some((path, error)) => Err(failure(&path)(error)),
-        None => Ok(listed),
-    }
 }
 
 /// A copy that the cluster has left out gives way to the replica of its name. Once that is
@@ -125,6 +117,7 @@ fn set_left_out_copies_aside(
         }
         for path in left_out.iter().filter(|_| has_replica) {
             let new = set_aside(path).map_err(failure(path))?;
+            sync(store.path())?;
             say(&format!(
                 "Stream {stream:?} of account {account:?}: a copy that the cluster did not use is \
                  set aside as {}",
@@ -132,7 +125,7 @@ fn set_left_out_copies_aside(
             ));
         }
     }
-    sync(store.path())
+    Ok(())
 }
 
 /// Returns whether the stream is whole, and what the report says about it.
@@ -223,13 +216,6 @@ pub(super) fn do_orders(store: &StoreDirectory, log: &mut Log, logger: &Logger) 
 pub(super) fn sync(path: &Path) -> Result<(), String> {
     let synced = File::open(path).and_then(|file| Ok(rustix::fs::syncfs(file)?));
     synced.map_err(failure(path))
-}
-
-fn failure(path: &Path) -> impl Fn(io::Error) -> String {
-    move |error| {
-        let advice = ownership::advice(path, &error);
-        format!("Could not use {}: {error}{advice}", path.display())
-    }
 }
 
 fn stuck(path: &Path) -> String {
