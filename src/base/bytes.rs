@@ -29,6 +29,13 @@ pub fn same(left: &[u8], right: &[u8]) -> bool {
     }
 }
 
+/// The rest of a subject that begins with `stem`.
+#[inline(always)]
+pub fn behind<'a>(stem: &[u8], subject: &'a [u8]) -> Option<&'a [u8]> {
+    let (start, rest) = subject.split_at_checked(stem.len())?;
+    same(start, stem).then_some(rest)
+}
+
 /// The number of dots in a subject, or in a part of one.
 ///
 /// It takes eight bytes in a step. `memchr` counts short texts byte by byte, which took 4 % of a

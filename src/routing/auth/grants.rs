@@ -4,7 +4,7 @@
 //! Invariant: for a user with grants, no entry of `publish` or `subscribe` opens a subject of
 //! JetStream, or all inboxes.
 
-use trunkline_base::bytes::{count_dots, same};
+use trunkline_base::bytes::{behind, count_dots};
 use trunkline_base::subject::{covers, tokens};
 use trunkline_configuration::model::{AssetGrant, AssetKind, Grants, Right, as_token};
 
@@ -208,10 +208,7 @@ impl AckStem {
     /// Whether a subject is an ack for the same consumer. *Hot path.*
     #[inline(always)]
     pub fn begins(&self, subject: &[u8]) -> bool {
-        let Some((stem, rest)) = subject.split_at_checked(self.text.len()) else {
-            return false;
-        };
-        same(stem, &self.text) && count_dots(rest) == self.dots_behind
+        matches!(behind(&self.text, subject), Some(rest) if count_dots(rest) == self.dots_behind)
     }
 
     pub fn as_bytes(&self) -> &[u8] {

@@ -5,7 +5,7 @@
 //! its shard learns about streams and consumers.
 
 use std::time::Duration;
-use trunkline_base::bytes::{count_dots, same};
+use trunkline_base::bytes::{behind, count_dots, same};
 use trunkline_base::clock::Now;
 use trunkline_base::subject::{Pattern, covers, intersection};
 use trunkline_routing::auth::AckStem;
@@ -76,13 +76,6 @@ impl Pass {
         };
         !patterns.is_empty() && own().is_some_and(overlaps)
     }
-}
-
-/// The rest of a subject that begins with `stem`.
-#[inline(always)]
-fn behind<'a>(stem: &[u8], subject: &'a [u8]) -> Option<&'a [u8]> {
-    let (start, rest) = subject.split_at_checked(stem.len())?;
-    same(start, stem).then_some(rest)
 }
 
 impl Passes {
