@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::io;
 use std::process::ExitCode;
-use trunkline::commands::output::{show, show_line};
+use trunkline::commands::output::{exit_status, show, show_line};
 use trunkline::commands::{doctor, explain, health, jwt, migrate, signal, store, top};
 use trunkline::config::{
     Action, CommandLineError, FileRequest, Identity, Options, parse_command_line,
@@ -34,7 +34,7 @@ fn main() -> ExitCode {
             return ExitCode::from(CommandLineError::EXIT_CODE);
         }
     };
-    match action {
+    let status = match action {
         Action::Run(options) => run(&options, None, &identity, Inbox::open()),
         Action::Configure(request) => configure(&identity, &request),
         Action::Help(text) => {
@@ -73,7 +73,8 @@ fn main() -> ExitCode {
                 ExitCode::FAILURE
             }
         },
-    }
+    };
+    exit_status(status)
 }
 
 /// Runs with a configuration file, or only checks the file.

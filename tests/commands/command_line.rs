@@ -491,3 +491,13 @@ fn a_command_goes_on_when_nobody_reads_its_output() {
         assert_eq!(output.status.code(), Some(0), "{output:?}");
     }
 }
+
+#[test]
+fn a_command_fails_when_its_output_cannot_be_written() {
+    let full = std::fs::File::create("/dev/full").expect("the device that is always full");
+    let output = Command::new(BROKER).arg("--help").stdout(full).output();
+    let output = output.expect("the program runs");
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(said.starts_with("Could not write the output: "), "{said}");
+}

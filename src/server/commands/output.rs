@@ -2,14 +2,19 @@
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind, Write};
+use std::process::ExitCode;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
-/// Prints a text. If that fails, the command goes on: its reader may be `head`, and a conversion
-/// must not stop halfway for that.
+static HAS_FAILED: AtomicBool = AtomicBool::new(false);
+
+/// Prints a text. If that fails, the command goes on, because a conversion must not stop halfway
+/// for its report. A reader that has left, such as `head`, is no failure.
 pub fn show(text: impl Display) {
-    let written = write!(io::stdout(), "{text}");
-    if let Some(error) = written
-        .err()
-        .filter(|it| it.kind() != ErrorKind::BrokenPipe)
+    let mut output = io::stdout();
+    if let Err(error) = write!(output, "{text}").and_then(|()| output.flush())
+        && error.kind() != ErrorKind::BrokenPipe
+        && !HAS_FAILED.swap(true, Relaxed)
     {
         let _ = writeln!(io::stderr(), "Could not write the output: {error}");
     }
@@ -18,4 +23,12 @@ pub fn show(text: impl Display) {
 /// Prints a text and a line end, as [`show`] does.
 pub fn show_line(text: impl Display) {
     show(format_args!("{text}\n"));
+}
+
+/// The status of a command that has ended with `own`. It is no success if output was lost.
+pub fn exit_status(own: ExitCode) -> ExitCode {
+    match own == ExitCode::SUCCESS && HAS_FAILED.load(Relaxed) {
+        true => ExitCode::FAILURE,
+        false => own,
+    }
 }
