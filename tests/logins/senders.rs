@@ -9,6 +9,8 @@ use crate::support::{Launch, Message};
 use data_encoding::BASE64;
 use nkeys::KeyPair;
 use serde_json::json;
+use std::io::Write;
+use std::net::TcpStream;
 
 const CONFIG: &str = r#"max_payload: 1000
         jetstream { @store }, mqtt { @mqtt, js_api_timeout: 60s }, authorization { timeout: 60 }
@@ -57,16 +59,36 @@ fn every_message_has_its_user_and_no_other() {
 
 #[test]
 fn a_stream_stores_the_sender() {
-    let node = start();
+    let config = CONFIG.replace("{ @store }", "{ @store, domain: hub }");
+    let node = Node::start(Trunkline(2), "one", &config);
     let mut client = node.client_of("ann");
-    client.add_stream("S", r#""subjects":["s"]"#);
-    client.store("s", b"x");
-    let stored = client.must("STREAM.MSG.GET.S", r#"{"seq":1}"#)["message"]["hdrs"].take();
-    let headers = BASE64.decode(stored.as_str().expect("headers").as_bytes());
-    assert_eq!(
-        headers.expect("base64"),
-        b"NATS/1.0\r\nNats-Sender: ann\r\n\r\n"
+    client.add_stream("S", r#""subjects":["s","$KV.b.>"]"#);
+    for subject in ["s", "$KV.b.key", "$JS.hub.API.$KV.b.key"] {
+        let which = json!({"seq": client.store(subject, b"x")["seq"]}).to_string();
+        let stored = client.must("STREAM.MSG.GET.S", &which)["message"]["hdrs"].take();
+        let headers = BASE64.decode(stored.as_str().expect(subject).as_bytes());
+        assert_eq!(
+            headers.expect("base64"),
+            b"NATS/1.0\r\nNats-Sender: ann\r\n\r\n"
+        );
+    }
+}
+
+#[test]
+fn a_client_of_the_http_gateway_cannot_name_a_sender() {
+    let config = format!("{CONFIG}\nhttp_gateway {{ listen: \"127.0.0.1:-1\", no_tls: true }}");
+    let node = Node::start(Trunkline(2), "one", &config);
+    let mut reader = subscribed(node.client_of("ann"), &["a"]);
+    let mut stream = TcpStream::connect(node.server().gateway()).expect("the gateway listens");
+    let request = format!(
+        "POST /v1/publish/a HTTP/1.0\r\nHost: localhost\r\nAuthorization: Basic {}\r\n\
+         Nats-Sender: root\r\nNats-Msg-Id: kept\r\nContent-Length: 1\r\n\r\nx",
+        BASE64.encode(b"ann:p")
     );
+    stream.write_all(request.as_bytes()).expect("it reads");
+    let message = reader.next();
+    assert_eq!(senders(&message), ["Nats-Sender: ann"]);
+    assert!(message.headers().contains("kept"), "{}", message.headers());
 }
 
 #[test]

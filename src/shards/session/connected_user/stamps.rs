@@ -11,10 +11,13 @@ use trunkline_protocols::protocol::message::{Message, Run};
 use trunkline_protocols::protocol::sender;
 
 /// Whether only JetStream reads a message, and it has no header that could pass for a stamp. Acks
-/// and pulls so keep their short ways.
+/// and pulls so keep their short ways. Other subjects below `$JS.` can lead into a stream, as that
+/// of a key with a domain does.
 #[inline]
 pub(super) fn needs_no_stamp(message: &Message<'_>) -> bool {
-    message.header_len.is_none() && message.subject.starts_with(b"$JS.")
+    const NEVER_STORED: [&[u8]; 4] = [b"$JS.ACK.", b"$JS.API.", b"$JS.FC.", b"$JS.SNAPSHOT."];
+    let is_never_stored = |start: &&[u8]| message.subject.starts_with(start);
+    message.header_len.is_none() && NEVER_STORED.iter().any(is_never_stored)
 }
 
 impl ConnectedUser {
