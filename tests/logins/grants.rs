@@ -277,6 +277,32 @@ fn messages_keep_their_order_while_jetstream_is_asked() {
 }
 
 #[test]
+fn a_publish_outlasts_a_pause_of_the_server_that_has_its_stream() {
+    let users = "accounts { A { jetstream: enabled, users: [{ user: admin, password: p }] } }";
+    let config = format!("{users}\njetstream {{ @store, domain: hub }}");
+    let hub = Node::hub(Trunkline(2), &config);
+    let remote = dialling(&hub.url(Port::Leaf, "admin:p@"), "account: A");
+    let config = accounts("", "ORDERS: consume") + &remote + "default_js_domain { A: hub }";
+    let leaf = Node::start(Trunkline(2), "leaf", &config);
+    let mut admin = fill(&hub, 1);
+    settle_as("admin", &leaf, &hub);
+    let (mut shop, mut asker) = (leaf.client_of("shop"), leaf.client_of("shop"));
+
+    hub.server().signal("STOP").expect("it runs");
+    shop.send("orders.first", "", &[], b"");
+    shop.send("orders.second", "", &[], b"");
+    // Each request waits in vain, and hears so.
+    for _ in 0..2 {
+        let answer = asker.request("orders.asked", &[], b"").json();
+        assert_eq!(answer["error"]["err_code"], 10008, "{answer}");
+    }
+    hub.server().signal("CONT").expect("it runs");
+    assert_eq!(shop.store("orders.last", b"")["seq"], 3);
+    let first = admin.must("STREAM.MSG.GET.ORDERS", r#"{"seq":1}"#);
+    assert_eq!(first["message"]["subject"], "orders.first");
+}
+
+#[test]
 fn a_device_writes_where_its_grants_say() {
     let node = Node::start(Trunkline(2), "one", &config("ORDERS: consume"));
     let mut admin = fill(&node, 1);

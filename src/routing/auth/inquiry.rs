@@ -14,8 +14,18 @@ pub struct Inquiry {
     pub topic: Topic,
     /// Those of the user that it is for.
     pub permissions: Arc<Permissions>,
-    /// The client waits for it. Otherwise it only renews what the shard remembers.
-    pub is_awaited: bool,
+    pub purpose: Purpose,
+}
+
+/// What depends on an inquiry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// It only renews what the shard remembers.
+    Renewal,
+    /// A message with a reply subject waits. Its client can hear an error, and try again.
+    Request,
+    /// A message without a reply subject waits, which is lost if it is refused.
+    Publish,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -62,7 +62,7 @@ pub use distinguished_name::Attribute;
 pub use explanation::{Explanation, Operation, explain};
 pub use grants::{AckStem, Scope};
 pub use identity::{Identity, Name, PermissionSource, TokenUser};
-pub use inquiry::{ConsumerFacts, Finding, Inquiry, StreamFacts, Topic};
+pub use inquiry::{ConsumerFacts, Finding, Inquiry, Purpose, StreamFacts, Topic};
 pub use nonce::{Nonce, NonceKey};
 pub use oidc::{OIDC_TOKEN_BYTES_MAX, TokenCheck};
 pub use password::{Claimant, PasswordCheck};

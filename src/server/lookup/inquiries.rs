@@ -5,7 +5,7 @@
 use super::Lookup;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
-use trunkline_routing::auth::{Finding, Inquiry, Topic};
+use trunkline_routing::auth::{Finding, Inquiry, Purpose, Topic};
 use trunkline_shards::grants::{Listing, finding_in, writable_stream_in};
 
 /// Inquiries that are open at the same time.
@@ -19,12 +19,19 @@ const ATTEMPTS: [Duration; 4] = [
 ];
 /// The whole time for an inquiry, with its wait for a turn and all pages of a list.
 const INQUIRY_TIME_MAX: Duration = Duration::from_secs(10);
+/// The same for [`Purpose::Publish`], whose last attempt is repeated until then. It outlasts an
+/// election, and a link or a server that pauses.
+const PUBLISH_TIME_MAX: Duration = Duration::from_secs(30);
 /// Is in the answers of a JetStream that has no leader at present.
 const UNAVAILABLE: &[u8] = b"\"err_code\":10008";
 
 impl Lookup {
     pub(super) async fn inquire(&self, inquiry: &Inquiry) -> Finding {
-        let found = timeout(INQUIRY_TIME_MAX, async {
+        let time_max = match inquiry.purpose {
+            Purpose::Publish => PUBLISH_TIME_MAX,
+            Purpose::Renewal | Purpose::Request => INQUIRY_TIME_MAX,
+        };
+        let found = timeout(time_max, async {
             let _turn = self.inquiries.acquire().await;
             self.find(inquiry).await
         });
@@ -70,15 +77,25 @@ impl Lookup {
                 .map_err(|_| Finding::Unknown)
         };
         let mut open = begin()?;
-        for wait in ATTEMPTS {
+        let last = ATTEMPTS
+            .last()
+            .filter(|_| inquiry.purpose == Purpose::Publish);
+        let waits = ATTEMPTS.iter().chain(last.into_iter().cycle());
+        for (attempt, &wait) in waits.enumerate() {
             let sent = open.send(&subject, Vec::new(), body.to_vec()).await;
             let answer = match sent {
                 Ok(()) => timeout(wait, open.response()).await,
                 Err(lost) => Ok(Err(lost)),
             };
             match answer {
+                // No JetStream is in reach, so the message would find no stream either.
+                Ok(Ok(answer)) if answer.is_empty() && attempt >= ATTEMPTS.len() => break,
                 Ok(Ok(answer)) if answer.is_empty() || is_unavailable(&answer) => sleep(wait).await,
                 Ok(Ok(answer)) => return Ok(answer),
+                Ok(Err(_)) if attempt >= ATTEMPTS.len() => {
+                    sleep(wait).await;
+                    open = begin()?;
+                }
                 Ok(Err(_)) => open = begin()?,
                 Err(_) => {}
             }

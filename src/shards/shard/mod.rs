@@ -101,7 +101,7 @@ use trunkline_base::sequence::Sequence;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_protocols::wire::handshake::{ClientFacts, Greeting};
 use trunkline_routing::account::Change;
-use trunkline_routing::auth::{Check, CheckResult};
+use trunkline_routing::auth::{Check, CheckResult, Purpose};
 use trunkline_routing::interest::{Memo, Usage};
 use trunkline_routing::lanes::Lanes;
 use trunkline_routing::links::FIRST_LINK_SHARD;
@@ -392,7 +392,7 @@ impl Shard {
         if let CheckResult::Inquiry(answered) = &result {
             let ((inquiry, finding), now) = (&**answered, self.sessions.now);
             (self.sessions.requests.recent_facts).learn(inquiry, finding, now);
-            if !inquiry.is_awaited {
+            if inquiry.purpose == Purpose::Renewal {
                 return;
             }
         }

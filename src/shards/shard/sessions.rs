@@ -29,7 +29,7 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_base::log::Log;
-use trunkline_routing::auth::Check;
+use trunkline_routing::auth::{Check, Purpose};
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::lanes::{Carried, Lanes, Report, Ticket};
 use trunkline_routing::router::{Router, Sender};
@@ -508,7 +508,7 @@ impl Sessions {
     pub(super) fn take_effects(&mut self, into: &mut Vec<Effect>) {
         self.take_wal_effects();
         for (id, check) in self.requests.checks.drain(..) {
-            if !matches!(&check, Check::Inquiry(inquiry) if !inquiry.is_awaited) {
+            if !matches!(&check, Check::Inquiry(inquiry) if inquiry.purpose == Purpose::Renewal) {
                 self.effects.push(Effect::PauseReading(id));
             }
             self.effects.push(Effect::Check(id, check));

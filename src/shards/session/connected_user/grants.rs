@@ -18,7 +18,7 @@ use trunkline_protocols::protocol::dialect::client;
 use trunkline_protocols::protocol::message::{Message, Run, write_tail};
 use trunkline_protocols::protocol::reply::{ErrorReply, quoted};
 use trunkline_routing::auth::grants::is_of_jetstream;
-use trunkline_routing::auth::{Check, Finding, Inquiry, Topic};
+use trunkline_routing::auth::{Check, Finding, Inquiry, Purpose, Topic};
 
 /// No request to JetStream has a longer body.
 const BODY_BYTES_MAX: usize = 256 << 10;
@@ -84,8 +84,12 @@ impl ConnectedUser {
         };
         let state = self.granted.as_mut().and_then(|it| it.grants.as_mut());
         state.expect("it has grants").is_waiting = topic.is_some();
+        let purpose = match attempt.reply.is_empty() {
+            true => Purpose::Publish,
+            false => Purpose::Request,
+        };
         topic
-            .map(|topic| self.inquire(topic, true, context))
+            .map(|topic| self.inquire(topic, purpose, context))
             .is_some()
     }
 
@@ -100,7 +104,7 @@ impl ConnectedUser {
         }
     }
 
-    fn inquire(&self, topic: Topic, is_awaited: bool, context: &mut Context<'_>) {
+    fn inquire(&self, topic: Topic, purpose: Purpose, context: &mut Context<'_>) {
         let (granted, account) = (
             self.granted.as_ref().expect("it has grants"),
             self.account(),
@@ -115,7 +119,7 @@ impl ConnectedUser {
                 .unwrap_or_default(),
             topic,
             permissions: Arc::clone(granted.shared_permissions()),
-            is_awaited,
+            purpose,
         };
         context.router.charge(price::STREAM_REQUEST);
         (context.requests.checks).push((self.endpoint.id, Check::Inquiry(Box::new(inquiry))));
@@ -161,7 +165,7 @@ impl ConnectedUser {
         state.passes.add(pass, now);
         let facts = &mut context.requests.recent_facts;
         if let Some(topic) = topic.filter(|topic| facts.take_renewal(id, topic, now)) {
-            self.inquire(topic, false, context);
+            self.inquire(topic, Purpose::Renewal, context);
         }
         Ok(Ruling::Route)
     }
@@ -237,7 +241,7 @@ impl ConnectedUser {
             }
             // It has come on a way that cannot wait, such as a mapping with weights.
             Err(Stop::Ask(topic)) => {
-                self.inquire(topic, false, context);
+                self.inquire(topic, Purpose::Renewal, context);
                 CLUSTER_NOT_AVAILABLE
             }
             Err(Stop::Refuse(error)) => error,
