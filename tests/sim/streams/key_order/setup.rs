@@ -14,6 +14,7 @@ pub(crate) const LETTERS: &str = "X";
 pub(crate) struct Setup {
     pub(crate) mutant: Mutant,
     pub(crate) has_dead_letters: bool,
+    pub(crate) payload_max: u32,
     pub(super) is_push: bool,
     /// 0: none.
     pub(super) max_deliver: u64,
@@ -65,6 +66,7 @@ impl Setup {
         Setup {
             mutant,
             has_dead_letters: is_true && chance(rng, 25),
+            payload_max: 200,
             is_push: chance(rng, 30),
             max_deliver: if is_true && chance(rng, 30) { 3 } else { 0 },
             keys: *pick(rng, &[1, 3, 12]),

@@ -193,6 +193,10 @@ impl Workers {
         let answer: Value = serde_json::from_slice(payload).unwrap_or_default();
         match number.and_then(|number| self.requests.remove(&number)) {
             Some(Request::Publish(subject)) => {
+                let why = answer["error"]["description"].as_str();
+                if why.is_some_and(|it| it.contains("resource")) {
+                    self.met.insert("full stores");
+                }
                 let sequence = answer["seq"].as_u64().filter(|_| answer["error"].is_null());
                 sequence.map_or(Ok(()), |sequence| {
                     (self.history).stored(key_of(&subject), sequence, subject.ends_with(REPLACED))
@@ -250,7 +254,7 @@ impl Workers {
             (_, true) => format!("o.{key}.{number}"),
             (_, false) => format!("o.{key}.{}", pick(&mut self.rng, &["a", "b"])),
         };
-        let payload = "x".repeat(self.rng.below(200) as usize);
+        let payload = "x".repeat(self.rng.below(self.setup.payload_max) as usize);
         self.send(&subject, Some(Request::Publish(subject.clone())), &payload);
     }
 

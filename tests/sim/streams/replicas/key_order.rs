@@ -7,7 +7,7 @@ use super::super::key_order::setup::{LETTERS, Mutant, STREAM, Setup};
 use super::super::key_order::workers::{CASES, Workers};
 use super::cluster::Cluster;
 use super::faults::Faults;
-use super::plan::{self, Plan, trace};
+use super::plan::{self, Plan, Weather, trace};
 use crate::chance::{Rngs, chance, range};
 use crate::server_lines::{self, Line};
 use serde_json::{Value, json};
@@ -41,7 +41,7 @@ fn keys_stay_in_order_on_replicas() {
     }
     assert!(failed.is_empty(), "these seeds fail: {failed:?}");
     if crate::seeds(SEEDS) == (0..SEEDS) {
-        for case in CASES {
+        for case in CASES.into_iter().chain(["full stores"]) {
             assert!(met.contains(case), "no run has {case}");
         }
     }
@@ -85,9 +85,12 @@ impl Run {
         keyed::make_repeatable();
         let mut rngs = Rngs::new(seed);
         let rng = &mut rngs.workload;
-        // The tenth kind of weather needs large messages.
-        let plan = Plan::new(plan::Mutant::None, rng).with_weather(seed % 9);
-        let setup = Setup::new(mutant, !plan.in_memory, plan.replicas, ACK_WAIT, rng);
+        let plan = Plan::new(plan::Mutant::None, rng).with_weather(seed);
+        let mut setup = Setup::new(mutant, !plan.in_memory, plan.replicas, ACK_WAIT, rng);
+        if plan.weather == Weather::UnequalRoom {
+            // A dead letter that finds no room rightly holds its key.
+            (setup.payload_max, setup.has_dead_letters) = (plan.payload_max, false);
+        }
         let clients = u32::try_from(plan.servers).expect("few");
         Run {
             workers: Workers::new(setup, clients, rng.next_u64()),
