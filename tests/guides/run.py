@@ -37,6 +37,7 @@ PAGES = [
     "docs/building/key-value.md",
     "docs/building/consistent-reads.md",
     "docs/building/exactly-once.md",
+    "docs/operating/production.md",
 ]
 
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
