@@ -5,10 +5,15 @@ use super::output::{Event, Output, ReplySubject};
 use super::{
     Action, Consumer, Interest, Moment, Side, Status, ack_subject, say, say_ended, say_status,
 };
+use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_log::Sequence;
 
 /// Messages whose wait for an ack can end in one slice.
 const EXPIRIES_A_SLICE: usize = 256;
+/// A delivery that waits for the log uses up at most this part of its wait for an ack.
+const HELD_PART: u32 = 10;
+const RENEW_EVERY_MIN: Duration = Duration::from_millis(1);
 
 impl Consumer {
     /// When [`Consumer::run`] has something to do, if no event comes first.
@@ -35,6 +40,22 @@ impl Consumer {
                 .map_or(Now::NEVER, |own| own.next_time()),
         ];
         times.into_iter().fold(Now::NEVER, Now::min)
+    }
+
+    /// A delivery of this message has not left the server yet, so the wait for its ack begins anew.
+    pub fn renew_wait(&mut self, sequence: Sequence, now: Now) {
+        if self.pending.progress(sequence, now, &self.waits) {
+            self.progress_log.changed(now);
+        }
+    }
+
+    /// When [`Consumer::renew_wait`] is due for the deliveries that are held now, if they still are.
+    pub fn next_renewal(&self, now: Now) -> Now {
+        let shortest = self.waits.steps.iter().min().unwrap_or(&self.waits.usual);
+        match self.awaits_acks() && !self.waits.usual.is_zero() {
+            true => now.after((*shortest / HELD_PART).max(RENEW_EVERY_MIN)),
+            false => Now::NEVER,
+        }
     }
 
     /// Returns whether there is more.

@@ -1,6 +1,7 @@
 //! What single dialogues with nats-server cannot show: time, slices, and all limits together.
 
 mod eviction;
+mod held_deliveries;
 mod runs;
 
 use super::*;

@@ -5,6 +5,7 @@
 //!
 //! Invariants
 //! - Only consumers with something to do are run.
+//! - The wait for an ack does not end while its delivery waits for the log.
 //! - A message that only consumers keep is removed when the last of them has released it.
 
 mod arrivals;
@@ -83,6 +84,8 @@ struct Entry {
     /// must not deliver.
     is_ready: bool,
     wake: Now,
+    /// When to look whether its deliveries still wait for the log. Never, if none did at last.
+    renew_at: Now,
     /// Its memory, when it was last counted.
     counted: usize,
 }
@@ -148,6 +151,7 @@ impl Consumers {
             created,
             is_ready: true,
             wake: Now::NEVER,
+            renew_at: Now::NEVER,
             counted: 0,
         }));
         self.names.insert(name, key);

@@ -110,6 +110,22 @@ impl Outputs {
         self.held.is_empty() && self.ready.is_empty()
     }
 
+    /// Whether deliveries wait for the log, so that further ones must wait behind them.
+    pub(super) fn holds_deliveries(&self) -> bool {
+        self.holds_deliveries
+    }
+
+    /// The messages of a consumer whose deliveries wait for the log.
+    pub(super) fn held_of(&self, consumer: &Arc<str>, log: &Log) -> impl Iterator<Item = Sequence> {
+        log.meter.count(self.held.len());
+        let own = (self.held.iter()).filter(|held| Arc::ptr_eq(&held.consumer, consumer));
+        let deliveries = own.filter_map(|held| match &held.output.action {
+            Action::Deliver(delivery) => Some(delivery),
+            _ => None,
+        });
+        deliveries.flat_map(|delivery| delivery.sequences.ranges().flatten())
+    }
+
     pub(super) fn is_behind(&self) -> bool {
         self.is_behind
     }

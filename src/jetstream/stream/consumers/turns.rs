@@ -108,6 +108,9 @@ impl Consumers {
         time: Moment,
         interest: &mut dyn Interest,
     ) -> consumer::Rest {
+        if self.entries[key].renew_at <= time.now {
+            self.renew_waits(key, log, time.now);
+        }
         let entry = &mut *self.entries[key];
         let consumer = &mut entry.consumer;
         entry.is_ready = false;
@@ -122,12 +125,12 @@ impl Consumers {
         let rest = consumer.run(time, log, interest, &mut self.said);
         // Deliveries are paid for when they leave. A price here would let publishers outrun them.
         let is_delivery = |output: &Output| matches!(output.action, Action::Deliver(_));
-        if rest == consumer::Rest::More && !self.said.iter().any(is_delivery) {
+        let has_delivered = self.said.iter().any(is_delivery);
+        if rest == consumer::Rest::More && !has_delivered {
             log.meter.count(price::SLICE / 2);
         }
         // A new leader must know a delivery, or it would make it again at once.
-        let must_note =
-            consumer.notes_deliveries(log.is_replicated()) && self.said.iter().any(is_delivery);
+        let must_note = has_delivered && consumer.notes_deliveries(log.is_replicated());
         if consumer
             .note_due()
             .is_some_and(|due| must_note || due <= time.now)
@@ -142,7 +145,11 @@ impl Consumers {
             // It leaves beside its note. If it waited, a failover or a limit could lose it.
             self.deliveries_noted_at = log.end();
         }
-        let wake = consumer.next_time().min(look_at);
+        let may_be_held = must_note || has_delivered && self.outputs.holds_deliveries();
+        if may_be_held && entry.renew_at == Now::NEVER {
+            entry.renew_at = consumer.next_renewal(time.now);
+        }
+        let wake = consumer.next_time().min(look_at).min(entry.renew_at);
         if wake != entry.wake {
             self.wakes.remove(&(entry.wake, key));
             self.wakes
@@ -152,6 +159,22 @@ impl Consumers {
         self.take_said(key, log);
         self.recount(key);
         rest
+    }
+
+    /// No client can acknowledge a delivery that waits for a slow disk or for other replicas. So
+    /// that time counts neither towards `ack_wait` nor, through timeouts, towards `max_deliver`.
+    #[cold]
+    fn renew_waits(&mut self, key: u32, log: &Log, now: Now) {
+        let (entry, mut renewed) = (&mut *self.entries[key], 0);
+        for sequence in self.outputs.held_of(&entry.name, log) {
+            entry.consumer.renew_wait(sequence, now);
+            renewed += 1;
+        }
+        log.meter.count(renewed * price::OPERATION);
+        entry.renew_at = match renewed {
+            0 => Now::NEVER,
+            _ => entry.consumer.next_renewal(now),
+        };
     }
 
     /// Sorts what a consumer has said: for its clients, for the advisories, and for the stream.

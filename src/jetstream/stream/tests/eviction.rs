@@ -8,12 +8,12 @@ use trunkline_base::rng::Rng;
 use trunkline_log::testing::Disk;
 use trunkline_log::{FileError, FileOp, Shortage as CacheShortage, StreamDirectory, Work};
 
-const SECOND: u64 = 1_000_000_000;
+pub(super) const SECOND: u64 = 1_000_000_000;
 const SEEDS: u64 = 40;
 
 /// A stream with its disk.
-struct World {
-    stream: Stream,
+pub(super) struct World {
+    pub(super) stream: Stream,
     disk: Disk,
     is_evicting: bool,
     /// Reads of indexes so far.
@@ -25,7 +25,7 @@ struct World {
 type Heard = [String; 3];
 
 impl World {
-    fn new(fields: &str, is_evicting: bool, seed: u64) -> World {
+    pub(super) fn new(fields: &str, is_evicting: bool, seed: u64) -> World {
         let directory = StreamDirectory {
             account: "A".to_owned(),
             stream: "S".to_owned(),
@@ -46,7 +46,7 @@ impl World {
     }
 
     /// Runs the stream as its host does: again only if it says so, or if the disk has done work.
-    fn settle(&mut self, now: u64) -> Vec<Heard> {
+    pub(super) fn settle(&mut self, now: u64) -> Vec<Heard> {
         let (stream, mut heard) = (&mut self.stream, Vec::new());
         for _ in 0..100_000 {
             let mut has_more = stream.renew_outdated_state();
@@ -94,12 +94,12 @@ impl World {
         panic!("the stream does not come to rest");
     }
 
-    fn take(&mut self, step: &Step, now: u64) -> Vec<Heard> {
+    pub(super) fn take(&mut self, step: &Step, now: u64) -> Vec<Heard> {
         self.begin(step, now);
         self.settle(now)
     }
 
-    fn begin(&mut self, step: &Step, now: u64) {
+    pub(super) fn begin(&mut self, step: &Step, now: u64) {
         let stream = &mut self.stream;
         match step {
             Step::Publish(messages) => {
@@ -153,7 +153,7 @@ impl World {
 }
 
 #[derive(Debug)]
-enum Step {
+pub(super) enum Step {
     /// Subjects and headers.
     Publish(Vec<(String, &'static str)>),
     Request(String, String),
