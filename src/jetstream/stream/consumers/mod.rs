@@ -84,6 +84,8 @@ struct Entry {
     /// must not deliver.
     is_ready: bool,
     wake: Now,
+    /// Its outputs wait behind its deliveries until the log is durable up to here.
+    held_until: Position,
     /// When to look whether its deliveries still wait for the log. Never, if none did at last.
     renew_at: Now,
     /// Its memory, when it was last counted.
@@ -151,6 +153,7 @@ impl Consumers {
             created,
             is_ready: true,
             wake: Now::NEVER,
+            held_until: Position::default(),
             renew_at: Now::NEVER,
             counted: 0,
         }));

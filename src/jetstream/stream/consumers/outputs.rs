@@ -36,6 +36,8 @@ pub(in crate::stream) struct Outputs {
     held: VecDeque<FromConsumer>,
     /// Whether `held` has had deliveries since it was empty.
     holds_deliveries: bool,
+    /// The log was durable up to here when `held` was last looked at.
+    released_to: Position,
     /// Whether `ready` has had deliveries since it was empty.
     has_deliveries: bool,
     /// A delivery has had to be read again, because the cache has freed it. The consumers wait
@@ -47,8 +49,10 @@ pub(in crate::stream) struct Outputs {
 }
 
 impl Outputs {
+    /// `held_until` belongs to the consumer. Its deliveries have left `held` when the log is durable
+    /// up to there.
     #[inline]
-    pub(in crate::stream) fn push(&mut self, new: FromConsumer, durable: Position) {
+    pub(super) fn push(&mut self, new: FromConsumer, held_until: &mut Position, log: &Log) {
         if let Action::Deliver(delivery) = &new.output.action {
             self.has_deliveries = true;
             if delivery.releases {
@@ -57,12 +61,22 @@ impl Outputs {
                 }
             }
         }
-        // Nothing overtakes a delivery that waits for its commit.
-        self.holds_deliveries |=
-            new.output.waits_for > durable && matches!(new.output.action, Action::Deliver(_));
-        match new.output.waits_for <= durable && !self.holds_deliveries {
-            true => self.ready.push_back(new),
-            false => self.held.push_back(new),
+        // A consumer does not overtake its own delivery that waits for its commit. Others may.
+        let is_early = new.output.waits_for > log.durable();
+        if is_early && matches!(new.output.action, Action::Deliver(_)) || self.holds(*held_until) {
+            (self.holds_deliveries, *held_until) = (true, log.end());
+            self.held.push_back(new);
+        } else {
+            self.push_unordered(new, log);
+        }
+    }
+
+    /// Adds an output that waits only for what it rests on.
+    #[inline]
+    pub(in crate::stream) fn push_unordered(&mut self, new: FromConsumer, log: &Log) {
+        match new.output.waits_for > log.durable() {
+            true => self.held.push_back(new),
+            false => self.ready.push_back(new),
         }
     }
 
@@ -110,9 +124,10 @@ impl Outputs {
         self.held.is_empty() && self.ready.is_empty()
     }
 
-    /// Whether deliveries wait for the log, so that further ones must wait behind them.
-    pub(super) fn holds_deliveries(&self) -> bool {
-        self.holds_deliveries
+    /// Whether the consumer with this `held_until` has deliveries that wait for the log.
+    #[inline]
+    pub(super) fn holds(&self, held_until: Position) -> bool {
+        self.holds_deliveries && held_until > self.released_to
     }
 
     /// The messages of a consumer whose deliveries wait for the log.
@@ -153,6 +168,7 @@ impl Outputs {
             self.ready.extend(self.held.pop_front());
         }
         self.holds_deliveries &= !self.held.is_empty();
+        self.released_to = durable;
         while let Some(FromConsumer { consumer, output }) = self.ready.front() {
             if let Action::Deliver(delivery) = &output.action {
                 let mut sender = (self.buffers).sender(delivery, [ack_tokens, consumer], self.left);

@@ -145,7 +145,7 @@ impl Consumers {
             // It leaves beside its note. If it waited, a failover or a limit could lose it.
             self.deliveries_noted_at = log.end();
         }
-        let may_be_held = must_note || has_delivered && self.outputs.holds_deliveries();
+        let may_be_held = must_note || has_delivered && self.outputs.holds(entry.held_until);
         if may_be_held && entry.renew_at == Now::NEVER {
             entry.renew_at = consumer.next_renewal(time.now);
         }
@@ -183,7 +183,7 @@ impl Consumers {
         if self.said.is_empty() {
             return;
         }
-        let (entry, durable) = (&self.entries[key], log.durable());
+        let entry = &mut *self.entries[key];
         for output in self.said.drain(..) {
             match output.action {
                 Action::Release(first, last) => {
@@ -208,8 +208,8 @@ impl Consumers {
                 Action::DeleteInactive => self.inactive.push(Arc::clone(&entry.name)),
                 Action::Deliver(_) | Action::Status { .. } | Action::AnswerAck { .. } => {
                     let consumer = Arc::clone(&entry.name);
-                    self.outputs
-                        .push(FromConsumer { consumer, output }, durable);
+                    let new = FromConsumer { consumer, output };
+                    self.outputs.push(new, &mut entry.held_until, log);
                 }
             }
         }

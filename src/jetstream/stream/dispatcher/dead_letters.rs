@@ -66,7 +66,7 @@ impl Dispatcher<'_> {
             self.core
                 .consumers
                 .outputs
-                .push(FromConsumer { consumer, output }, self.core.log.durable());
+                .push_unordered(FromConsumer { consumer, output }, &self.core.log);
         }
     }
 

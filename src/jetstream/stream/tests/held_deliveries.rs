@@ -1,49 +1,72 @@
-//! Deliveries that wait for a disk which stands still use up neither `ack_wait` nor `max_deliver`.
+//! Deliveries that wait for a disk which stands still use up neither `ack_wait` nor `max_deliver`,
+//! and hold up no other consumer.
 
 use super::eviction::{SECOND, Step, World};
 use super::*;
 
 const ACK_WAIT: u64 = 2 * SECOND;
-/// The deliveries of the first wait for the disk, and those of the second wait behind them.
-const CONSUMERS: [(&str, &str); 2] = [("ordered", r#""trunkline.order_by":"a.*""#), ("plain", "")];
+/// The deliveries of such a consumer wait for the disk.
+const ORDERED: &str = r#""trunkline.order_by":"a.*""#;
 
-/// Lets the consumers run at their timers until `end`, without any work of the disk.
-fn stand_still(stream: &mut Stream, mut now: u64, end: u64) {
-    while now < end {
-        while stream.dispatcher().run_consumers(at(now), &mut Everybody) == Rest::More {}
-        stream.drain(&mut |message: &Outgoing<'_>| -> bool { panic!("{message:?} has left") });
-        let next = stream.consumers().next_time().nanos();
-        assert!(next > now, "the consumers come to rest");
-        now = next;
-    }
-}
-
-#[test]
-fn the_wait_for_an_ack_begins_when_the_delivery_leaves() {
+/// A stream with two messages of one key, and consumers with this metadata. Each has a pull for
+/// both, and has not run yet.
+fn pulled(consumers: &[(&str, &str)]) -> World {
     let mut world = World::new("", false, 1);
     world.take(&Step::Publish(vec![("a.key".to_owned(), ""); 2]), SECOND);
-    for (name, metadata) in CONSUMERS {
+    for (name, metadata) in consumers {
         let body = format!(
             r#"{{"stream_name":"S","config":{{"durable_name":"{name}","ack_policy":"explicit",
-            "ack_wait":{ACK_WAIT},"max_deliver":1,"max_ack_pending":1,"metadata":{{{metadata}}}}}}}"#
+            "ack_wait":{ACK_WAIT},"max_deliver":1,"metadata":{{{metadata}}}}}}}"#
         );
         let creation = Step::Request(format!("CONSUMER.CREATE.S.{name}"), body);
         world.take(&creation, SECOND);
     }
-    for (name, _) in CONSUMERS {
+    for (name, _) in consumers {
         let pull = Step::Request(format!("CONSUMER.MSG.NEXT.S.{name}"), "2".to_owned());
         world.begin(&pull, SECOND);
     }
-    let thaw = 13 * SECOND;
-    stand_still(&mut world.stream, SECOND, thaw);
+    world
+}
 
-    // The stream sequences of the deliveries that leave at a time.
+/// The consumer and the stream sequence in the reply subject of a delivery.
+fn delivery(reply: &str) -> String {
+    let tokens: Vec<_> = reply.rsplit('.').collect();
+    format!("{} {}", tokens[5], tokens[3])
+}
+
+/// Lets the consumers run at their timers until `end`, without any work of the disk. Returns the
+/// deliveries that leave.
+fn stand_still(stream: &mut Stream, end: u64) -> Vec<String> {
+    let (mut now, mut left) = (SECOND, Vec::new());
+    while now < end {
+        while stream.dispatcher().run_consumers(at(now), &mut Everybody) == Rest::More {}
+        stream.drain(&mut |message: &Outgoing<'_>| {
+            left.push(delivery(&String::from_utf8_lossy(message.reply)));
+            true
+        });
+        let next = stream.consumers().next_time().nanos();
+        assert!(next > now, "the consumers come to rest");
+        now = next;
+    }
+    left
+}
+
+#[test]
+fn the_wait_for_an_ack_begins_when_the_delivery_leaves() {
+    let (mut world, thaw) = (pulled(&[("ordered", ORDERED)]), 13 * SECOND);
+    assert_eq!(stand_still(&mut world.stream, thaw), [""; 0]);
     let mut delivered_at = |now| -> Vec<String> {
         let heard = world.settle(now).into_iter();
-        let sequences = heard.filter_map(|[_, reply, _]| Some(reply.rsplit('.').nth(3)?.into()));
-        sequences.collect()
+        heard.map(|[_, reply, _]| delivery(&reply)).collect()
     };
-    assert_eq!(delivered_at(thaw), ["1", "1"]);
+    assert_eq!(delivered_at(thaw), ["ordered 1"]);
     assert_eq!(delivered_at(thaw + ACK_WAIT / 10 * 8), [""; 0]);
-    assert_eq!(delivered_at(thaw + ACK_WAIT), ["2", "2"]);
+    assert_eq!(delivered_at(thaw + ACK_WAIT), ["ordered 2"]);
+}
+
+#[test]
+fn other_consumers_pass_a_delivery_that_waits_for_the_disk() {
+    let mut world = pulled(&[("ordered", ORDERED), ("plain", "")]);
+    let left = stand_still(&mut world.stream, 2 * SECOND);
+    assert_eq!(left, ["plain 1", "plain 2"]);
 }
