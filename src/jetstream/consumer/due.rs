@@ -49,7 +49,8 @@ impl Consumer {
         }
     }
 
-    /// When [`Consumer::renew_wait`] is due for the deliveries that are held now, if they still are.
+    /// When [`Consumer::renew_wait`] is due for the deliveries that are held now, if they still
+    /// are.
     pub fn next_renewal(&self, now: Now) -> Now {
         let shortest = self.waits.steps.iter().min().unwrap_or(&self.waits.usual);
         match self.awaits_acks() && !self.waits.usual.is_zero() {

@@ -49,8 +49,8 @@ pub(in crate::stream) struct Outputs {
 }
 
 impl Outputs {
-    /// `held_until` belongs to the consumer. Its deliveries have left `held` when the log is durable
-    /// up to there.
+    /// `held_until` belongs to the consumer. Its deliveries have left `held` when the log is
+    /// durable up to there.
     #[inline]
     pub(super) fn push(&mut self, new: FromConsumer, held_until: &mut Position, log: &Log) {
         if let Action::Deliver(delivery) = &new.output.action {
