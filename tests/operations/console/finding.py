@@ -212,7 +212,10 @@ async def traces_over_links(stage):
     assert [(await must(one, "STREAM.INFO.ORDERS"))["state"]["last_seq"] for one in [client, edge]] == [0, 0]
 
     b.kill()
-    await says(page.locator("header .badge"), re.compile(r"\d"))
+    # If a leads the stream, it misses b some time before it gives up the lead.
+    await go(page, "Streams")
+    await says(region(page, "Streams").get_by_role("row", name="ORDERS"), "has no leader")
+    await go(page, "Trace")
     await trace(page, "orders.paid.7")
     await says(way, re.compile("Stream ORDERS has this subject, but has no leader"))
 
