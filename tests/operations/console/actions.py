@@ -8,7 +8,7 @@ import time
 
 import nkeys
 from playwright.async_api import expect
-from stage import HOSTILE, SCRIPT, WEBSOCKET, act, add_consumer, add_stream, api, go
+from stage import HOSTILE, PATIENCE_S, SCRIPT, WEBSOCKET, act, add_consumer, add_stream, api, go
 
 CONFIG = f"""
 {WEBSOCKET}
@@ -87,10 +87,10 @@ async def on_streams_and_consumers(stage):
 
     pulled = await client.subscribe("pulled")
     await client.publish(f"$JS.API.CONSUMER.MSG.NEXT.{HOSTILE}.{HOSTILE}", b"1", reply="pulled")
-    delivery = await pulled.next_msg(timeout=10)
-    await client.request(delivery.reply, f"+TERM {SCRIPT}".encode(), timeout=10)
+    delivery = await pulled.next_msg(timeout=PATIENCE_S)
+    await client.request(delivery.reply, f"+TERM {SCRIPT}".encode())
     forged = {"Nats-Dead-Letter-Subject": "$JS.API.STREAM.DELETE.DEAD", "Nats-Dead-Letter-Stream": "DEAD"}
-    await client.request("dead", b"", headers=forged, timeout=10)
+    await client.request("dead", b"", headers=forged)
     await go(page, "Dead letters")
     await page.get_by_role("link", name="dead", exact=True).click()
     letters = page.locator("article")
@@ -130,11 +130,11 @@ async def on_blocked_keys(stage):
 
     # The stream's page would begin with the last 20 messages.
     for number, key in enumerate([HOSTILE, "b", "b", *[HOSTILE] * 30], 1):
-        await client.request(f"s.{key}.x", f"message {number}".encode(), timeout=10)
+        await client.request(f"s.{key}.x", f"message {number}".encode())
     pulled = await client.subscribe("pulled")
     await client.publish("$JS.API.CONSUMER.MSG.NEXT.S.C", b"9", reply="pulled")
     for _ in range(2):
-        await pulled.next_msg(timeout=10)
+        await pulled.next_msg(timeout=PATIENCE_S)
     await expect(region(page, "Consumer")).to_contain_text(re.compile(r"Of these, deferred\s*31"))
     keys = region(page, "Blocked keys")
     shown = HOSTILE.replace("\u202e", "\ufffd")
@@ -155,7 +155,7 @@ async def on_unusual_streams(stage):
     client = await stage.client(broker, user="admin", password="p")
     await add_stream(client, "S", "s.*", max_msgs=2**63 - 1)
     for subject in ["s.first", *["s.gap"] * 200, "s.last"]:
-        await client.request(subject, subject.encode(), timeout=10)
+        await client.request(subject, subject.encode())
     await api(client, "STREAM.PURGE.S", {"filter": "s.gap"})
     page = await logged_in(stage, broker, "admin", "stream?acc=SHOP&stream=S")
     await expect(page.locator("article")).to_contain_text(["s.last"])
@@ -212,7 +212,7 @@ async def on_a_list_whose_order_changes(stage):
     links = page.locator("tbody td:first-child a")
     await expect(links).to_have_text(["A", "B"])
     link = await links.first.element_handle()
-    await client.request("B", b"larger", timeout=10)
+    await client.request("B", b"larger")
     await expect(links).to_have_text(["B", "A"])
     assert await link.text_content() == "A", "a link that is being clicked leads to another stream"
 

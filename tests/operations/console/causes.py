@@ -65,9 +65,9 @@ async def of_consumers(stage, brokers, places):
     await add_stream(client, "ORDERS", "orders.>", **places[0])
     await add_stream(client, "DEAD", "dead.>", **places[1])
     await add_stream(client, "TICKS", "ticks", max_age=2 * 10**9, **places[0])
-    await client.request("dead.other", b"no letter", timeout=10)
+    await client.request("dead.other", b"no letter")
     for number in range(1, 51):
-        await client.request(f"orders.new.{number}", f"order {number}".encode(), timeout=10)
+        await client.request(f"orders.new.{number}", f"order {number}".encode())
     await add_consumer(client, "ORDERS", "billing", ack_wait=10**9)
     await add_consumer(client, "ORDERS", "fraud", metadata={"trunkline.dead_letter_subject": "dead.orders"})
     await add_consumer(client, "TICKS", "chart", ack_wait=10**12)

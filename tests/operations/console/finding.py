@@ -100,7 +100,7 @@ async def traces_on_one_server(stage):
     await add_stream(client, "UNWANTED", "unwanted", retention="interest")
     await add_stream(client, "IDS", "ids", subject_transform={"src": "ids", "dest": "kept"})
     await add_consumer(client, "IDS", "renamed", filter_subject="kept")
-    await client.request("ids", b"", headers={"Nats-Msg-Id": "one"}, timeout=10)
+    await client.request("ids", b"", headers={"Nats-Msg-Id": "one"})
     await add_stream(bank, "COPIES", "shop.>")
     await add_stream(bank, "PAYMENTS", "pay")
 
@@ -158,7 +158,7 @@ async def traces_on_one_server(stage):
     await must_have_nothing(*listeners)
     assert [(await state(*one))["last_seq"] for one in [(client, "ORDERS"), (client, "UNWANTED"), (bank, "COPIES"), (bank, "PAYMENTS")]] == [0] * 4
     # The trace has not used up its id.
-    ack = json.loads((await client.request("ids", b"", headers={"Nats-Msg-Id": "two"}, timeout=10)).data)
+    ack = json.loads((await client.request("ids", b"", headers={"Nats-Msg-Id": "two"})).data)
     assert (ack["seq"], ack.get("duplicate")) == (2, None), ack
 
 
@@ -251,7 +251,7 @@ async def in_a_stream(stage):
                 since = datetime.datetime.now().astimezone().replace(microsecond=0) + datetime.timedelta(seconds=1)
                 await asyncio.sleep(1.05)
             body = "x" * 20_000 + SCRIPT if number == 33 else f"job {number}"
-            await client.request(f"{name}.{number % 10}", body.encode(), headers={"Nats-Msg-Id": f"id-{number}"}, timeout=10)
+            await client.request(f"{name}.{number % 10}", body.encode(), headers={"Nats-Msg-Id": f"id-{number}"})
         for gap in [1, 10, 11, 12, 13]:
             await api(client, f"STREAM.MSG.DELETE.{name}", {"seq": gap})
 
@@ -293,7 +293,7 @@ async def in_a_stream(stage):
     await add_stream(client, "LONG", "long", storage="memory")
     for _ in range(10_299):
         await client.publish("long", b"hay")
-    await client.request("long", b"needle", timeout=30)
+    await client.request("long", b"needle")
     await page.goto(f"{broker.console}#/stream?acc=SHOP&stream=LONG")
     await expect(region(page, "Messages").locator("article").first).to_contain_text("hay")
     await part.evaluate(STOP_AFTER_100)
@@ -316,7 +316,7 @@ async def formatted_json(stage):
     raw = r'{"b":12345678901234567890,"2":[1.10,1e400,{ },[]],"1":"a, \"{b}\":  \u00e9\\","b":null}'
     await add_stream(client, "S", "s")
     for body in [raw, '{"a":1,}', json.dumps({"long": SCRIPT * 400}), "[" * 2000 + "]" * 2000]:
-        await client.request("s", body.encode(), timeout=10)
+        await client.request("s", body.encode())
     page = await logged_in(stage, broker, "admin", "stream?acc=SHOP&stream=S", "narrow")
     payloads = region(page, "Messages").locator(".payload")
     await expect(payloads).to_have_count(4)

@@ -65,7 +65,8 @@ async def with_users(stage):
 async def over_tls(stage):
     """The browser speaks HTTP/2 here, for the pages and for the login."""
     certificate = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=localhost -keyout tls.key -out tls.pem"
-    assert stage.process(["openssl", *certificate.split()], asyncio.subprocess.DEVNULL, stage.folder).wait() == 0
+    making = stage.process(["openssl", *certificate.split()], asyncio.subprocess.DEVNULL, stage.folder)
+    assert await asyncio.to_thread(making.wait) == 0
     broker = await stage.broker("secure", f"console {{ listen: -1, tls {{ cert_file: tls.pem, key_file: tls.key }} }}\n{USERS}")
     page = await stage.page(broker.own_console)
     assert await page.evaluate("performance.getEntriesByType('navigation')[0].nextHopProtocol") == "h2"

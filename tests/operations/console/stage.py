@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import time
 
 import axe_playwright_python
 import nats
@@ -21,12 +22,26 @@ AXE = (pathlib.Path(axe_playwright_python.__file__).parent / "axe.min.js").read_
 FILES = os.environ.get("CONSOLE_FILES")
 # Builds and other tests may run beside this.
 PATIENCE_MS = 60_000
+PATIENCE_S = PATIENCE_MS / 1000
 expect.set_options(timeout=PATIENCE_MS)
 SCREENS = {"wide": (1440, 900), "narrow": (375, 812)}
 # It would show, or run, if a client could write into the page. Names of streams allow it too.
 HOSTILE = "<img\u202esrc=x&amp;\"'#?%20消息${x}"
 SCRIPT = "<img src=x onerror=alert(1)><script>alert(2)</script>"
 WEBSOCKET = 'websocket { listen: "127.0.0.1:-1", no_tls: true }'
+
+
+class Client(nats.NATS):
+    """The library would wait for as little as half a second."""
+
+    async def request(self, subject, payload=b"", timeout=PATIENCE_S, **options):
+        return await super().request(subject, payload, timeout, **options)
+
+    async def flush(self, timeout=PATIENCE_S):
+        await super().flush(timeout)
+
+    def jetstream(self):
+        return super().jetstream(timeout=PATIENCE_S)
 
 
 class Stage(contextlib.AsyncExitStack):
@@ -75,7 +90,8 @@ class Stage(contextlib.AsyncExitStack):
         raise AssertionError(log.read_text())
 
     async def client(self, broker, **options):
-        client = await nats.connect(broker.url, allow_reconnect=False, **options)
+        client = Client()
+        await client.connect(broker.url, allow_reconnect=False, connect_timeout=PATIENCE_S, **options)
         self.push_async_callback(client.close)
         return client
 
@@ -112,16 +128,25 @@ async def serve_file(route):
     await (route.fulfill(path=path) if path.exists() else route.continue_())
 
 
-async def api(client, call, body=None):
-    reply = await client.request(f"$JS.API.{call}", json.dumps(body).encode() if body else b"", timeout=10)
+async def until(what, is_so):
+    """Waits for a state of a broker, as `expect` does for that of a page."""
+    end = time.monotonic() + PATIENCE_S
+    while not await is_so():
+        assert time.monotonic() < end, f"waited in vain until {what}"
+        await asyncio.sleep(0.25)
+
+
+async def api(client, call, body=None, timeout=PATIENCE_S):
+    reply = await client.request(f"$JS.API.{call}", json.dumps(body).encode() if body else b"", timeout)
     return json.loads(reply.data)
 
 
 async def must(client, call, body=None):
-    """A new cluster needs a while before it answers."""
-    for _ in range(120):
+    """A new cluster needs a while before it answers, and may drop a request until then."""
+    end = time.monotonic() + PATIENCE_S
+    while time.monotonic() < end:
         with contextlib.suppress(nats.errors.Error):
-            answer = await api(client, call, body)
+            answer = await api(client, call, body, PATIENCE_S / 3)
             if "error" not in answer:
                 return answer
             assert answer["error"]["code"] == 503 or "peers" in answer["error"]["description"], answer
@@ -132,7 +157,7 @@ async def must(client, call, body=None):
 async def add_stream(client, name, subject, messages=0, **config):
     await must(client, f"STREAM.CREATE.{name}", {"name": name, "subjects": [subject], **config})
     for number in range(messages):
-        await client.request(subject, f"message {number}".encode(), timeout=10)
+        await client.request(subject, f"message {number}".encode())
 
 
 async def add_consumer(client, stream, name, **config):

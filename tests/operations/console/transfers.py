@@ -59,7 +59,7 @@ async def download_fails(page, name, why):
 
 async def put_info(client, name, **info):
     subject = f"$O.files.M.{base64.urlsafe_b64encode(name.encode()).decode()}"
-    await client.request(subject, json.dumps({"name": name, "bucket": "files", **info}).encode(), timeout=10)
+    await client.request(subject, json.dumps({"name": name, "bucket": "files", **info}).encode())
 
 
 async def of_a_keys_history(stage):

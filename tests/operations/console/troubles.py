@@ -8,7 +8,7 @@ import subprocess
 import urllib.request
 
 from playwright.async_api import expect
-from stage import HOSTILE, SCREENS, SCRIPT, add_consumer, add_stream, go, must
+from stage import HOSTILE, PATIENCE_S, SCREENS, SCRIPT, add_consumer, add_stream, go, must
 
 
 async def shows(page, *texts):
@@ -111,7 +111,7 @@ async def of_logs_and_mirrors(stage):
     await add_stream(client, "JOBS", "jobs", 2)
     await add_consumer(client, "JOBS", "long", max_ack_pending=1)
     jobs = await client.jetstream().pull_subscribe_bind("long", "JOBS")
-    [job] = await jobs.fetch(timeout=10)
+    [job] = await jobs.fetch(timeout=PATIENCE_S)
     await add_stream(client, "LOG", "log", 30, max_msgs=20)
     await add_consumer(client, "LOG", "slow")
     await client.publish("$JS.API.CONSUMER.MSG.NEXT.LOG.slow", b"1", reply=(await client.subscribe("in")).subject)
