@@ -33,6 +33,8 @@ export function useAddress() {
   useEffect(() => {
     const follow = () => set(present());
     addEventListener("hashchange", follow);
+    // An effect runs some time after the page is drawn, and the address may have changed by then.
+    follow();
     return () => removeEventListener("hashchange", follow);
   }, []);
   return address;

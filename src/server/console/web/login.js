@@ -33,9 +33,12 @@ function become(next, why = "") {
 /** @type {() => Session | null} */
 export function useSession() {
   const [, redraw] = useState(0);
+  const drawn = session;
   useEffect(() => {
     const follow = () => redraw(count => count + 1);
     changes.addEventListener("change", follow);
+    // An effect runs some time after the page is drawn, and a login may have ended by then.
+    if (session !== drawn) follow();
     return () => changes.removeEventListener("change", follow);
   }, []);
   return session;
