@@ -13,6 +13,9 @@ import { accountName, noteAccountName } from "./polling.js";
  * @typedef {{connection: import("./vendor/nats.js").Connection, nats: typeof import("./vendor/nats.js"), user: string, account: string | null, refusal?: Error}} Session
  */
 
+/** For the connection, and for the name of its account. A busy browser or a narrow link needs long. */
+const LOGIN_WITHIN_MS = 20_000;
+
 const { websocket = "", console: ownPort = "", guests } = document.body.dataset;
 /** On the console's own port, the server names only a path: a proxy may stand before it. */
 const isOnOwnPort = websocket.startsWith("/");
@@ -85,7 +88,7 @@ async function logIn({ address, user, password, token, file, prefix = "" }) {
   // Most visits need no login, and so not this library.
   const nats = await import("./vendor/nats.js");
   /** @type {Row} */
-  const options = { servers: address.trim(), name: "console", timeout: 20000, ignoreClusterUpdates: true, inboxPrefix: prefix.trim() || undefined };
+  const options = { servers: address.trim(), name: "console", timeout: LOGIN_WITHIN_MS, ignoreClusterUpdates: true, inboxPrefix: prefix.trim() || undefined };
   if (file?.size) {
     const text = (await file.text()).trim().replaceAll("\r\n", "\n");
     const authenticator = text.startsWith("SU") ? nats.nkeyAuthenticator : nats.credsAuthenticator;
@@ -96,7 +99,7 @@ async function logIn({ address, user, password, token, file, prefix = "" }) {
   const connection = await nats.wsconnect({ ...options }).catch(async error => {
     throw new Error(await whyNot(error, options));
   });
-  const known = await connection.request("$SYS.REQ.USER.INFO", "", { timeout: 2000 }).then(reply => reply.json().data, () => null);
+  const known = await connection.request("$SYS.REQ.USER.INFO", "", { timeout: LOGIN_WITHIN_MS }).then(reply => reply.json().data, () => null);
   noteAccountName(known ?? {});
   /** @type {Session} */
   const own = { connection, nats, user: user || known?.user_name || (token ? "token" : known?.user) || "anonymous", account: known?.account ?? null };
