@@ -217,6 +217,21 @@ async def on_a_list_whose_order_changes(stage):
     assert await link.text_content() == "A", "a link that is being clicked leads to another stream"
 
 
+async def while_a_server_is_late(stage):
+    """The list without its server's part is a mock."""
+    broker = await stage.broker("east-1", CONFIG)
+    client = await stage.client(broker, user="admin", password="p")
+    await add_stream(client, "S", "s")
+    await add_consumer(client, "S", "C")
+    page = await logged_in(stage, broker, "admin", "consumer?acc=SHOP&stream=S&consumer=C")
+    await page.get_by_role("button", name="Pause").click()
+    await page.route(lambda url: "stream=S" in url, lambda route: route.fulfill(json={"rows": [], "total": 0, "silent": 1}))
+    await expect(page.locator("main")).to_contain_text("No new figures: no answer from 1 server")
+    await page.get_by_role("dialog").get_by_role("button", name="Pause").click()
+    await expect(page.get_by_role("dialog")).to_have_count(0)
+    assert (await api(client, "CONSUMER.INFO.S.C"))["paused"]
+
+
 async def on_stores(stage):
     broker = await stage.broker("east-1", CONFIG)
     streams = (await stage.client(broker, user="admin", password="p")).jetstream()

@@ -8,7 +8,7 @@ import { bytes, count, endpoint, plain, some, time } from "./format.js";
 import { store } from "./jetstream.js";
 import { useSession } from "./login.js";
 import { TROUBLE } from "./overview.js";
-import { accountName, useList } from "./polling.js";
+import { accountName, useList, useRow } from "./polling.js";
 import { Facts, List, number, Pending, Table, text } from "./table.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -109,7 +109,7 @@ function Kick({ one }) {
 
 /** The server keeps no history of a connection, so its chart begins with the page. @type {(props: {place: Place}) => View} */
 export function Connection({ place }) {
-  const answer = useList("connections", { server: place.server, cid: place.cid, state: "any" });
+  const answer = useRow("connections", { server: place.server, cid: place.cid, state: "any" });
   const [samples, setSamples] = useState(/** @type {number[][]} */ ([]));
   const one = answer.data?.rows[0];
   useEffect(() => {

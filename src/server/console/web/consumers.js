@@ -9,7 +9,7 @@ import { count, limit, plain, some, span, time } from "./format.js";
 import { changeStream, checkedName, getMessage, subjectsIn } from "./jetstream.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { ACCOUNT, TROUBLE, TroubleLine } from "./overview.js";
-import { accountName, useList } from "./polling.js";
+import { accountName, useRow } from "./polling.js";
 import { Facts, List, number, Pending, Table, text } from "./table.js";
 import { amount, duration } from "./units.js";
 
@@ -206,8 +206,8 @@ function BlockedKeys({ acc, stream, order }) {
 
 /** @type {(props: {place: Place}) => View} */
 export function Consumer({ place: { acc, stream, consumer } }) {
-  const answer = useList("consumers", { acc, stream, consumer, detail: true, limit: 1 });
-  const parent = useList("streams", { acc, stream, limit: 1 }).data?.rows[0];
+  const answer = useRow("consumers", { acc, stream, consumer, detail: true });
+  const parent = useRow("streams", { acc, stream }).data?.rows[0];
   const session = useSessionIn(acc);
   const row = answer.data?.rows[0];
   const info = row?.detail;

@@ -1,8 +1,8 @@
 // Asks the monitoring port again and again, while the page is visible.
 
-import { useEffect, useState } from "./vendor/views.js";
+import { useEffect, useRef, useState } from "./vendor/views.js";
 import { query } from "./address.js";
-import { plain, reason } from "./format.js";
+import { plain, reason, some } from "./format.js";
 
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {{data?: Row, error?: string}} Answer The last data stays while there is an error. */
@@ -77,3 +77,19 @@ export function usePolling(path, values = {}) {
  * @type {(of: string, values?: Record<string, unknown>) => Answer}
  */
 export const useList = (of, values = {}) => usePolling("list", { of, grouped: of === "troubles" && !values.search, ...values });
+
+/**
+ * A list with the one row that a page is about. The row stays while its server may only be late, or
+ * the page would say that it is gone, and close its dialog.
+ * @type {(of: string, values: Record<string, unknown>) => Answer}
+ */
+export function useRow(of, values) {
+  const answer = useList(of, { ...values, limit: 1 });
+  const last = useRef(answer.data);
+  const { rows = [], silent = 0 } = answer.data ?? {};
+  if (silent && !rows.length && last.current?.rows.length) {
+    return { data: last.current, error: answer.error ?? `no answer from ${some(silent, "server")}.` };
+  }
+  last.current = answer.data;
+  return answer;
+}

@@ -11,7 +11,7 @@ import { LoginHint, useSessionIn } from "./login.js";
 import { lossOf } from "./losses.js";
 import { Messages } from "./messages.js";
 import { TROUBLE, TroubleLine } from "./overview.js";
-import { accountName, useList } from "./polling.js";
+import { accountName, useRow } from "./polling.js";
 import { Entries, kindOf } from "./stores.js";
 import { Facts, LIMIT_USED, List, Measure, number, Pending, Table, text, whileOnline } from "./table.js";
 import { amount, duration, size } from "./units.js";
@@ -117,7 +117,7 @@ const OfflineStream = ({ answer, row }) => html`<section aria-label="Stream">
 /** @type {(props: {place: Place}) => View} */
 export function Stream({ place }) {
   const { acc, stream } = place;
-  const answer = useList("streams", { acc, stream, detail: true, limit: 1 });
+  const answer = useRow("streams", { acc, stream, detail: true });
   const session = useSessionIn(acc);
   const row = answer.data?.rows[0];
   if (row?.offline) return html`<${OfflineStream} answer=${answer} row=${row} />`;
