@@ -43,6 +43,12 @@ def region(page, name):
     return page.get_by_role("region", name=name, exact=True)
 
 
+async def follow(page, subject):
+    await region(page, "Follow").locator("[name=subject]").fill(subject)
+    await page.get_by_role("button", name="Follow").click()
+    await expect(region(page, "Follow")).to_contain_text("0 messages")
+
+
 async def publish(page, subject, verb, payload=SCRIPT):
     for field, value in {"subject": subject, "headers": f"Note: {SCRIPT}", "payload": payload}.items():
         await region(page, "Publish").locator(f"[name={field}]").fill(value)
@@ -61,8 +67,7 @@ async def on_streams_and_consumers(stage):
     await add_stream(client, "DEAD", "dead")
 
     await go(page, "Messages")
-    await region(page, "Follow").locator("[name=subject]").fill(subject)
-    await page.get_by_role("button", name="Follow").click()
+    await follow(page, subject)
     await publish(page, subject, "Publish")
     await expect(region(page, "Follow").locator("article")).to_contain_text(SCRIPT)
     await page.get_by_role("button", name="Stop").click()

@@ -8,7 +8,7 @@ import re
 import signal
 
 import nats
-from actions import logged_in, publish, region, state
+from actions import follow, logged_in, publish, region, state
 from playwright.async_api import expect
 from stage import HOSTILE, SCRIPT, WEBSOCKET, add_consumer, add_stream, api, go, must
 
@@ -335,8 +335,7 @@ async def formatted_json(stage):
         await expect(region(page, "Find").locator("mark")).to_have_text(text.replace(" ", ""))
 
     await go(page, "Messages")
-    await region(page, "Follow").locator("[name=subject]").fill("s")
-    await page.get_by_role("button", name="Follow").click()
+    await follow(page, "s")
     await publish(page, "s", "Publish", raw)
     assert await region(page, "Follow").locator(".payload").text_content() == FORMATTED
     await page.get_by_role("link", name="Where did it go?").click()

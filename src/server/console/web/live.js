@@ -20,13 +20,13 @@ const A_SECOND_MAX = 5000;
 /** Nothing is followed before the operator says so: an address alone must not subscribe. @type {(props: {session: Session, subject: string}) => View} */
 function Follow({ session, subject }) {
   const [followed, follow] = useState("");
-  const [seen, see] = useState({ messages: /** @type {Message[]} */ ([]), total: 0, error: "" });
+  const [seen, see] = useState({ subject: "", messages: /** @type {Message[]} */ ([]), total: 0, error: "" });
   useEffect(() => {
     if (!followed) return;
     /** @type {Message[]} */
     const messages = [];
     let [total, drawn] = [0, 0];
-    const draw = (error = "") => see({ messages: messages.slice(-SHOWN).reverse(), total: drawn = total, error });
+    const draw = (error = "") => see({ subject: followed, messages: messages.slice(-SHOWN).reverse(), total: drawn = total, error });
     /** @type {(error: unknown) => void} */
     const stop = error => {
       draw(reason(error));
@@ -60,12 +60,13 @@ function Follow({ session, subject }) {
     change({ subject: wanted });
     follow(followed ? "" : wanted);
   }
+  const isSubscribed = followed && followed === seen.subject;
   return html`<section aria-label="Follow">
     <h2>Follow a subject</h2>
     <form class="row" onSubmit=${submit}>
       <label>Subject <input name="subject" placeholder="orders.>" required spellcheck="false" readonly=${Boolean(followed)} defaultValue=${subject} /></label>
       <button class="main">${followed ? "Stop" : "Follow"}</button>
-      ${(followed || seen.total > 0) && html`<span class="quiet">${some(seen.total, "message")}, the newest first</span>`}
+      ${(isSubscribed || seen.total > 0) && html`<span class="quiet">${some(seen.total, "message")}, the newest first</span>`}
     </form>
     ${seen.error && html`<p class="critical" role="alert">${seen.error}</p>`}
     ${seen.messages.map((message, age) => html`<${MessageView} key=${seen.total - age} message=${message} />`)}
