@@ -81,8 +81,10 @@ async def on_streams_and_consumers(stage):
     await act(page, "Edit", "Save", {"max_msgs": "7"}, says="destroys the messages beyond it")
     await expect(region(page, "Stream")).to_contain_text("2 of 7")
     await act(page, "New consumer", "Create", {"durable_name": HOSTILE, "metadata": "dead"})
+    consumer = region(page, "Consumers").get_by_role("link", name="<img")
+    await expect(consumer).to_be_visible()
     await stage.inspect(page, "stream")
-    await region(page, "Consumers").get_by_role("link", name="<img").click()
+    await consumer.click()
     await act(page, "Pause")
     await expect(region(page, "Consumer")).to_contain_text("is paused")
     await act(page, "Resume")
@@ -117,6 +119,7 @@ async def on_streams_and_consumers(stage):
     assert [(await state(client, HOSTILE))[field] for field in ["messages", "consumer_count"]] == [0, 0]
     await act(page, "Delete", "Delete stream", says="in account SHOP")
     assert await state(client, HOSTILE) is None
+    await expect(page.get_by_role("button", name="New stream")).to_be_visible()
     await page.get_by_role("button", name="Log out").click()
     await expect(page.get_by_role("button", name="New stream")).to_have_count(0)
 
@@ -287,7 +290,7 @@ async def of_users_who_may_not(stage):
     # After ten seconds without a client, the stream's trouble has a link to the consumer too.
     await region(page, "Consumers").get_by_role("link", name="C", exact=True).click()
     for label, verb in [("Edit", "Save"), ("Pause", "Pause"), ("Delete", "Delete consumer")]:
-        await act(page, label, verb, fails=REFUSED)
+        await act(page, label, verb, within=region(page, "Consumer"), fails=REFUSED)
     await go(page, "Streams")
     await act(page, "New stream", "Create", {"name": "T"}, fails=REFUSED)
     await page.get_by_role("link", name="KV_b").click()

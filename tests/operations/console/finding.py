@@ -10,7 +10,7 @@ import signal
 import nats
 from actions import follow, logged_in, publish, region, state
 from playwright.async_api import expect
-from stage import HOSTILE, SCRIPT, WEBSOCKET, add_consumer, add_stream, api, go, must
+from stage import HOSTILE, SCRIPT, WEBSOCKET, add_consumer, add_stream, api, go, must, resize, stop_at
 
 CONFIG = f"""
 {WEBSOCKET}
@@ -49,12 +49,6 @@ FORMATTED = r"""{
   "1": "a, \"{b}\":  \u00e9\\",
   "b": null
 }"""
-# The page clicks by itself, so that the search cannot end first on a busy machine.
-STOP_AFTER_100 = r"""part => new MutationObserver((_, observer) => {
-  if (!/ in \d{3} messages/.test(part.textContent)) return;
-  observer.disconnect();
-  [...part.querySelectorAll("button")].find(button => button.textContent === "Stop").click();
-}).observe(part, { subtree: true, childList: true, characterData: true })"""
 
 
 async def trace(page, subject, message_id=""):
@@ -118,7 +112,7 @@ async def traces_on_one_server(stage):
     await expect(way.get_by_role("link", name="paid")).to_be_visible()
     await expect(way).not_to_contain_text("hidden")
     await stage.inspect(page, "trace")
-    await page.set_viewport_size({"width": 375, "height": 812})
+    await resize(page, "narrow")
     await stage.inspect(page, "trace-narrow")
     await way.get_by_role("link", name="teller").click()
     await says(region(page, "Connection"), "teller")
@@ -205,7 +199,7 @@ async def traces_over_links(stage):
     await trace(page, "orders.new.7")
     await says(way, "There may be more, because 1 server has not answered.", re.compile("shop-7 This server has not answered"))
     leaf.send_signal(signal.SIGCONT)
-    await page.set_viewport_size({"width": 375, "height": 812})
+    await resize(page, "narrow")
     await stage.inspect(page, "trace-silent-narrow")
     await until_answered(client, "READY.3")
     await must_have_nothing(*listeners)
@@ -280,9 +274,10 @@ async def in_a_stream(stage):
     await part.get_by_role("button", name="Show in stream").click()
     await expect(region(page, "Messages").locator("article strong").first).to_have_text("#33 QUEUE.3")
     await find(page, text="job 7")
+    await expect(found).to_have_text(["#7 QUEUE.7"])
     await says(part, AT_END, "1 match in 45")
     await stage.inspect(page, "find")
-    await page.set_viewport_size({"width": 375, "height": 812})
+    await resize(page, "narrow")
     await stage.inspect(page, "find-narrow")
     await find(page)
     await says(part.get_by_role("alert"), "Enter a time")
@@ -296,7 +291,7 @@ async def in_a_stream(stage):
     await client.request("long", b"needle")
     await page.goto(f"{broker.console}#/stream?acc=SHOP&stream=LONG")
     await expect(region(page, "Messages").locator("article").first).to_contain_text("hay")
-    await part.evaluate(STOP_AFTER_100)
+    await stop_at(part, r" in \d{3} messages")
     await find(page, text="needle")
     await says(part, "Stopped before the end")
     read = int(re.search(r"0 matches in (\d+) messages", await part.text_content())[1]) + 10_000

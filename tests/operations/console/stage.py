@@ -166,7 +166,26 @@ async def add_consumer(client, stream, name, **config):
 
 
 async def go(page, title):
-    await page.get_by_role("navigation").get_by_role("link", name=title, exact=True).click()
+    """The page before stays for a moment after the click, and may have the same buttons and fields."""
+    link = page.get_by_role("navigation").get_by_role("link", name=title, exact=True)
+    await link.click()
+    await expect(link).to_have_attribute("aria-current", "page")
+
+
+async def resize(page, screen):
+    width, height = SCREENS[screen]
+    await page.set_viewport_size({"width": width, "height": height})
+    # A chart follows the new width a frame later.
+    await page.wait_for_function("width => innerWidth === width && document.documentElement.scrollWidth <= width", arg=width)
+
+
+async def stop_at(part, pattern):
+    """The page will click on Stop as soon as `part` has this text, so that the work cannot end first."""
+    await part.evaluate("""(part, pattern) => new MutationObserver((_, observer) => {
+      if (!new RegExp(pattern).test(part.textContent)) return;
+      observer.disconnect();
+      [...part.querySelectorAll("button")].find(button => button.textContent === "Stop").click();
+    }).observe(part, { subtree: true, childList: true, characterData: true })""", pattern)
 
 
 async def act(page, label, verb=None, fields=None, says=None, within=None, fails=None):

@@ -8,7 +8,7 @@ import random
 
 from actions import REFUSED, logged_in, region, state
 from playwright.async_api import expect
-from stage import HOSTILE, SCRIPT, WEBSOCKET, act, add_consumer, add_stream, api, must
+from stage import HOSTILE, SCRIPT, WEBSOCKET, act, add_consumer, add_stream, api, must, resize, stop_at
 
 CONFIG = f"""
 {WEBSOCKET}
@@ -55,6 +55,7 @@ async def download_fails(page, name, why):
     await press(row(region(page, "Objects"), name), "Download")
     await expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text(why)
     await page.keyboard.press("Escape")
+    await expect(page.get_by_role("dialog")).to_have_count(0)
 
 
 async def put_info(client, name, **info):
@@ -149,9 +150,8 @@ async def of_uploads_that_fail(stage):
     await press(page, "Upload")
     dialog = page.get_by_role("dialog")
     await dialog.locator("[name=file]").set_input_files(large)
+    await stop_at(dialog, "MiB of 1")
     await press(dialog, "Upload")
-    await expect(dialog).to_contain_text("MiB of 1")
-    await press(dialog, "Stop")
     await expect(dialog.get_by_role("alert")).to_have_text("The object is not stored: Stopped.")
     assert await is_unchanged()
 
@@ -248,7 +248,7 @@ async def of_definitions(stage):
     await expect(dialog.get_by_role("alert")).to_contain_text("destroys 3 of the stream's 5 messages")
     assert (await state(other, "SHORT"))["messages"] == 5
     await stage.inspect(page, "import")
-    await page.set_viewport_size({"width": 375, "height": 812})
+    await resize(page, "narrow")
     await stage.inspect(page, "import-narrow")
     await press(dialog, "Import anyway")
     await expect(dialog.get_by_role("status")).to_have_text("2 failed, 1 skipped, 2 updated, 1 created, 3 same")

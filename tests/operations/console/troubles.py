@@ -8,7 +8,7 @@ import subprocess
 import urllib.request
 
 from playwright.async_api import expect
-from stage import HOSTILE, PATIENCE_S, SCREENS, SCRIPT, add_consumer, add_stream, go, must
+from stage import HOSTILE, PATIENCE_S, SCREENS, SCRIPT, add_consumer, add_stream, go, must, resize
 
 
 async def shows(page, *texts):
@@ -16,12 +16,14 @@ async def shows(page, *texts):
         await expect(page.get_by_role("region", name="Troubles")).to_contain_text(re.compile(text))
 
 
+def trouble(page, text):
+    return page.locator(".troubles li", has_text=text)
+
+
 async def inspect_both(stage, page, name):
     """Inspects a page on each screen, and leaves it wide."""
     for screen in ["narrow", "wide"]:
-        await page.set_viewport_size(dict(zip(["width", "height"], SCREENS[screen], strict=True)))
-        # A chart follows the new width a frame later.
-        await page.wait_for_function("() => document.documentElement.scrollWidth <= innerWidth")
+        await resize(page, screen)
         await stage.inspect(page, f"{name}-{screen}")
 
 
@@ -84,6 +86,7 @@ async def of_streams_and_consumers(stage):
         await shows(page, "9 things are wrong")
         for title, links in [("Streams", ["<img", "<img"]), ("Consumers", []), ("Dead letters", []), ("Connections", ["<img"]), ("Accounts", []), ("This server", [])]:
             await go(page, title)
+            await expect(page.locator("main h2").first).to_contain_text("Slow consumers" if title == "This server" else title)
             await stage.inspect(page, f"{title.replace(' ', '-').lower()}-{screen}")
             for depth, link in enumerate(links):
                 await page.get_by_role("table").get_by_role("link", name=link).first.click()
@@ -156,7 +159,7 @@ async def of_a_cluster(stage):
     c.kill()
     # One trouble stands for all that follow from it.
     await shows(page, r"Server c is missing, with \d+ streams offline: its routes were closed.*since", "1 thing is wrong")
-    await page.get_by_text("What follows from it").click()
+    await trouble(page, "Server c is missing").get_by_text("What follows from it").click()
     await shows(page, r"Stream S\d\d is offline: its servers are down \(c\)", "MAIN lacks its replica on c", f"route to {addresses[2]} reaches no server: .*refused")
     await stage.inspect(page, "missing-server")
     await go(page, "Streams")
@@ -196,5 +199,5 @@ async def of_links_and_certificates(stage):
     # Without JetStream and without a route to it, a server is missed because it was there.
     await expect(page.locator("main")).to_contain_text("Traffic of 2 servers")
     other.kill()
-    await shows(page, "Server other is missing")
+    await expect(trouble(page, "Server other is missing").locator(".badge")).to_have_text("critical")
     await must_not_be_green(page)
