@@ -8,7 +8,7 @@ import time
 
 import nkeys
 from playwright.async_api import expect
-from stage import HOSTILE, PATIENCE_S, SCRIPT, WEBSOCKET, act, add_consumer, add_stream, api, go
+from stage import HOSTILE, PATIENCE_S, SCRIPT, WEBSOCKET, act, add_consumer, add_stream, api, go, until
 
 CONFIG = f"""
 {WEBSOCKET}
@@ -96,6 +96,11 @@ async def on_streams_and_consumers(stage):
     await client.publish(f"$JS.API.CONSUMER.MSG.NEXT.{HOSTILE}.{HOSTILE}", b"1", reply="pulled")
     delivery = await pulled.next_msg(timeout=PATIENCE_S)
     await client.request(delivery.reply, f"+TERM {SCRIPT}".encode())
+
+    async def is_dead():
+        return [(await state(client, stream))["messages"] for stream in ["DEAD", HOSTILE]] == [1, 1]
+
+    await until("the letter has replaced its message", is_dead)
     forged = {"Nats-Dead-Letter-Subject": "$JS.API.STREAM.DELETE.DEAD", "Nats-Dead-Letter-Stream": "DEAD"}
     await client.request("dead", b"", headers=forged)
     await go(page, "Dead letters")

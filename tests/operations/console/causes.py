@@ -8,8 +8,8 @@ import subprocess
 import nkeys
 from actions import key_pair, logged_in, token
 from playwright.async_api import expect
-from stage import SCRIPT, WEBSOCKET, act, add_consumer, add_stream, api, go
-from troubles import inspect_both, kinds_in_metrics, shows
+from stage import SCRIPT, WEBSOCKET, act, add_consumer, add_stream, go, must, until
+from troubles import inspect_both, kinds_in_metrics, monitored, shows
 
 ACCOUNTS = """
 jetstream { store_dir: STORE }
@@ -34,6 +34,12 @@ async def cluster(stage, names, config, more=""):
     for name, address in zip(names, addresses, strict=True):
         own = f'server_tags: [{name}]\ncluster {{ name: C, listen: "{address}", routes: {routes} }}'
         brokers.append(await stage.broker(name, "\n".join([config, own, more if address == addresses[-1] else ""])))
+
+    async def is_meshed():
+        routes = [json.loads(await monitored(broker, "routez"))["routes"] for broker in brokers]
+        return all(len({route["remote_id"] for route in own}) == len(brokers) - 1 for own in routes)
+
+    await until("each server has routes to all others", is_meshed)
     return brokers, addresses
 
 
@@ -43,6 +49,8 @@ async def work(client, stream, consumer, answer):
         if message.reply and (body := answer(int(message.reply.split(".")[5]))):
             await client.publish(message.reply, body)
 
+    # A pull is lost if the client's server does not know the way to the consumer yet.
+    await must(client, f"CONSUMER.INFO.{stream}.{consumer}")
     inbox = client.new_inbox()
     await client.subscribe(f"{inbox}.*", cb=take)
     await client.publish(f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}", b"100000", reply=f"{inbox}.1")
@@ -81,8 +89,12 @@ async def of_consumers(stage, brokers, places):
         page, "billing.* gets no ack for message 42 after", "DEAD.* holds 6 dead letters, the oldest for",
         r"TICKS.* has removed \d+ messages that consumer chart has not read: its max_age is 2s",
     )
-    kinds = set().union(*[await asyncio.to_thread(kinds_in_metrics, broker) for broker in brokers])
-    assert {"ack_floor", "letters_waiting", "max_age"} <= kinds, kinds
+
+    # While the worker is held up, billing has the trouble `redelivering` instead.
+    async def are_in_metrics():
+        return {"ack_floor", "letters_waiting", "max_age"} <= await kinds_in_metrics(*brokers)
+
+    await until("the metrics have these troubles", are_in_metrics)
     await inspect_both(stage, page, f"causes-{size}")
     await page.get_by_role("link", name="Show message #42").click()
     await expect(page.locator("article").first).to_contain_text("order 42")
@@ -107,7 +119,7 @@ async def of_consumers(stage, brokers, places):
     connection = page.url.partition("#/")[2]
     await page.get_by_role("link", name="billing").click()
     await act(page, "Terminate", "Terminate message", within=region(page, "Pending acks"), says="#42")
-    assert (await api(client, "CONSUMER.INFO.ORDERS.billing"))["ack_floor"]["stream_seq"] >= 50
+    assert (await must(client, "CONSUMER.INFO.ORDERS.billing"))["ack_floor"]["stream_seq"] >= 50
 
     page = await logged_in(stage, brokers[0], "sys", connection)
     await expect(region(page, "Its consumers")).to_contain_text("billing")
@@ -138,7 +150,7 @@ async def of_a_move(stage, broker, place):
     page = await logged_in(stage, broker, "shop", "consumer?acc=SHOP&stream=LOG&consumer=reader")
     for fields, left in [({"seq": "4"}, 2), ({"ago": "1h"}, 5), ({"at": "2099-01-01T00:00"}, 0)]:
         await act(page, "Move", "Move consumer", fields)
-        assert (await api(client, "CONSUMER.INFO.LOG.reader"))["num_pending"] == left, fields
+        assert (await must(client, "CONSUMER.INFO.LOG.reader"))["num_pending"] == left, fields
     await act(page, "Move", "Move consumer", {"seq": "1", "ago": "1h"}, fails="one of the three")
     await act(page, "Move", "Move consumer", {"seq": "7"}, fails="next message will be #6")
     await act(page, "Move", "Move consumer", {"ago": "soon"}, fails="is not a duration")

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import datetime
 import json
+import os
 import re
 import signal
 
@@ -92,7 +93,7 @@ async def traces_on_one_server(stage):
     await add_stream(client, "SMALL", "small", max_msg_size=40)
     await add_stream(client, "TIGHT", "tight", max_bytes=1000, discard="new")
     await add_stream(client, "UNWANTED", "unwanted", retention="interest")
-    await add_stream(client, "IDS", "ids", subject_transform={"src": "ids", "dest": "kept"})
+    await add_stream(client, "IDS", "ids", duplicate_window=3600 * 10**9, subject_transform={"src": "ids", "dest": "kept"})
     await add_consumer(client, "IDS", "renamed", filter_subject="kept")
     await client.request("ids", b"", headers={"Nats-Msg-Id": "one"})
     await add_stream(bank, "COPIES", "shop.>")
@@ -184,6 +185,10 @@ async def traces_over_links(stage):
         # Once this subscription is known at a, so is the one before it.
         await listeners[-1][0].subscribe(f"READY.{len(listeners)}", cb=answer)
         await until_answered(client, f"READY.{len(listeners)}")
+    # Between clusters, a subscription and a message take different connections. So the trace could
+    # reach w before the subscription to its answer does.
+    await client.subscribe("_INBOX.*.trace", cb=answer)
+    await until_answered(await stage.client(west, **admin), "_INBOX.ready.trace")
 
     page = await logged_in(stage, a, "admin", "trace?subject=orders.new.7")
     way = region(page, "Way")
@@ -196,6 +201,7 @@ async def traces_over_links(stage):
     await stage.inspect(page, "trace-links")
 
     leaf.send_signal(signal.SIGSTOP)
+    await asyncio.to_thread(os.waitid, os.P_PID, leaf.pid, os.WSTOPPED)
     await trace(page, "orders.new.7")
     await says(way, "There may be more, because 1 server has not answered.", re.compile("shop-7 This server has not answered"))
     leaf.send_signal(signal.SIGCONT)
@@ -215,7 +221,8 @@ async def traces_over_links(stage):
 
 
 async def answer(message):
-    await message.respond(b"")
+    if message.reply:
+        await message.respond(b"")
 
 
 async def until_answered(client, subject):

@@ -7,7 +7,7 @@ import shlex
 import sys
 
 from playwright.async_api import expect
-from stage import SCRIPT, WEBSOCKET, act, add_stream
+from stage import SCRIPT, WEBSOCKET, act, add_stream, until
 
 README = (pathlib.Path(__file__).parents[3] / "README.md").read_text()
 USERS = "jetstream { store_dir: STORE }\nauthorization { user: ann, password: p }"
@@ -23,7 +23,11 @@ async def from_the_readme_to_a_stored_message(stage):
     assert f"<http://127.0.0.1:{flags[port]}>" in README
     flags[port] = "-1"
     broker = await stage.start([*flags, "-p", "-1"], "readme")
-    assert f"The console is at {broker.own_console}\n" in broker.log.read_text()
+
+    async def is_announced():
+        return f"The console is at {broker.own_console}\n" in broker.log.read_text()
+
+    await until("the log names the console", is_announced)
     pages = {screen: await stage.page(broker.own_console, screen) for screen in ["wide", "narrow"]}
     for page in pages.values():
         await expect(steps_of(page).get_by_role("button", name="Publish")).to_be_disabled()

@@ -8,7 +8,7 @@ import subprocess
 import urllib.request
 
 from playwright.async_api import expect
-from stage import HOSTILE, PATIENCE_S, SCREENS, SCRIPT, add_consumer, add_stream, go, must, resize
+from stage import HOSTILE, PATIENCE_S, SCREENS, SCRIPT, add_consumer, add_stream, go, must, resize, until
 
 
 async def shows(page, *texts):
@@ -27,9 +27,17 @@ async def inspect_both(stage, page, name):
         await stage.inspect(page, f"{name}-{screen}")
 
 
-def kinds_in_metrics(broker):
-    with urllib.request.urlopen(broker.console.replace("dashboard", "metrics")) as page:
-        return set(re.findall(r'^trunkline_trouble\{.*?kind="(\w+)"', page.read().decode(), re.MULTILINE))
+async def monitored(broker, path):
+    def read():
+        with urllib.request.urlopen(broker.console.replace("dashboard", path)) as page:
+            return page.read().decode()
+
+    return await asyncio.to_thread(read)
+
+
+async def kinds_in_metrics(*brokers):
+    metrics = "".join([await monitored(broker, "metrics") for broker in brokers])
+    return set(re.findall(r'^trunkline_trouble\{.*?kind="(\w+)"', metrics, re.MULTILINE))
 
 
 async def keep_pulling(client, stream, consumer, answer=None):
@@ -68,7 +76,7 @@ async def of_streams_and_consumers(stage):
     )
     await expect(page.get_by_role("status").first).to_have_text("8 troubles")
     kinds = {"stream_full", "paused", "no_client", "max_ack_pending", "redelivering", "dead_letters", "store_full", "account_full"}
-    assert await asyncio.to_thread(kinds_in_metrics, broker) == kinds
+    assert await kinds_in_metrics(broker) == kinds
 
     # A page that opens now has the history, and what is wrong is on its first screen.
     for screen, scheme in [("wide", "light"), ("wide", "dark"), ("narrow", "light")]:
@@ -81,6 +89,7 @@ async def of_streams_and_consumers(stage):
     await add_stream(client, HOSTILE, f"{HOSTILE}.x", 1, description=SCRIPT)
     await add_consumer(client, HOSTILE, HOSTILE + "n" * 150, description=SCRIPT, pause_until="2099-01-01T00:00:00Z")
     await client.subscribe(f"{HOSTILE}.y", queue=HOSTILE)
+    await client.flush()
     for screen, scheme in [("narrow", "dark"), ("wide", "light")]:
         page = await stage.page(broker.console, screen, scheme)
         await shows(page, "9 things are wrong")
@@ -112,7 +121,7 @@ async def of_logs_and_mirrors(stage):
     await add_stream(client, "SEALED", "sealed", 1, max_msgs=1, discard="new")
     await must(client, "STREAM.UPDATE.SEALED", {"name": "SEALED", "subjects": ["sealed"], "max_msgs": 1, "discard": "new", "sealed": True})
     await add_stream(client, "JOBS", "jobs", 2)
-    await add_consumer(client, "JOBS", "long", max_ack_pending=1)
+    await add_consumer(client, "JOBS", "long", max_ack_pending=1, ack_wait=10**13)
     jobs = await client.jetstream().pull_subscribe_bind("long", "JOBS")
     [job] = await jobs.fetch(timeout=PATIENCE_S)
     await add_stream(client, "LOG", "log", 30, max_msgs=20)
@@ -122,11 +131,16 @@ async def of_logs_and_mirrors(stage):
     page = await stage.page(broker.console)
     await shows(page, "LOG.* that consumer slow has not read", "COPY.* cannot copy from GONE: stream not found")
     await expect(page.get_by_role("region", name="Troubles")).not_to_contain_text("SEALED")
-    # A client that says that it is working is not stuck.
-    for _ in range(13):
+
+    async def is_stuck():
+        return "max_ack_pending" in await kinds_in_metrics(broker)
+
+    async def is_working():
         await job.in_progress()
-        await asyncio.sleep(1)
-    assert not {"max_ack_pending"} & await asyncio.to_thread(kinds_in_metrics, broker)
+        return not await is_stuck()
+
+    await until("a silent client counts as stuck", is_stuck)
+    await until("one that says that it is working does not", is_working)
 
 
 async def of_a_cluster(stage):
