@@ -7,8 +7,6 @@ import { bytes, plain, some, time } from "./format.js";
 import { api, changeStream, checkedSubject, getMessage, headerOf, store, useLoaded } from "./jetstream.js";
 import { Payload } from "./payload.js";
 
-export { payloadText } from "./payload.js";
-
 /** @typedef {import("./format.js").Row} Row */
 /** @typedef {import("./jetstream.js").Message} Message */
 /** @typedef {import("./login.js").Session} Session */
