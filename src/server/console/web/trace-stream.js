@@ -31,6 +31,9 @@ function matches(filter, subject) {
 /** @type {(consumer: Row) => string[]} */
 const filtersOf = ({ config }) => config.filter_subjects ?? (config.filter_subject ? [config.filter_subject] : []);
 
+/** The subject after the server's mappings. @type {(report: Report) => string} */
+const mappedSubjectOf = ({ steps, ingress }) => steps.find(step => step.type === "sm")?.to ?? ingress.subj;
+
 /** The other accounts that a server passes the message to. @type {(report: Report) => string[]} */
 export const importersOf = ({ steps }) => steps.filter(step => ["se", "si"].includes(step.type)).map(step => step.acc);
 
@@ -43,8 +46,7 @@ async function isInOwnAccount(way, report, name) {
   if (!way.isBehindLeaf && report.ingress.acc !== way.root.ingress.acc) return false;
   if (!way.hasCrossed && !importersOf(report).length) return true;
   if (report.steps.filter(step => step.stream === name).length > 1) throw new Error("streams of several accounts have this name.");
-  const subject = report.steps.find(step => step.type === "sm")?.to ?? report.ingress.subj;
-  return Boolean((await ask(way, report, "STREAM.NAMES", { subject })).streams?.includes(name));
+  return Boolean((await ask(way, report, "STREAM.NAMES", { subject: mappedSubjectOf(report) })).streams?.includes(name));
 }
 
 /** @type {(way: Way, report: Report, stream: string) => Promise<{consumers: Row[], total: number}>} */
@@ -127,8 +129,8 @@ export function StreamStep({ way, report, step }) {
 
 /** The streams of this cluster that have the subject, but do not run, and so are in no trace. @type {(props: {trace: import("./trace-events.js").Trace}) => View} */
 export function StoppedStreams({ trace: { root, all } }) {
-  const { acc, subj } = root.ingress;
-  const subject = root.steps.find(step => step.type === "sm")?.to ?? subj;
+  const { acc } = root.ingress;
+  const subject = mappedSubjectOf(root);
   /** @type {Row[]} */
   const rows = useList("streams", { acc, search: subject, sort: "trouble" }).data?.rows ?? [];
   const traced = all.flatMap(report => report.steps.map(step => step.stream));
