@@ -104,12 +104,14 @@ function outcomeOf(step, subject) {
 /** @type {(props: {way: Way, report: Report, step: Row}) => View} */
 export function StreamStep({ way, report, step }) {
   const own = way.root.ingress.acc;
+  const isStored = step.subject && !step.error;
   const { data, error } = useLoaded(async () => {
     if (way.isBehindLeaf && !report.server.domain) throw new Error("its server is behind a leaf node link, and has no JetStream domain.");
     if (!await isInOwnAccount(way, report, step.stream)) {
       const others = [...new Set([report.ingress.acc, ...importersOf(report)])].filter(account => account !== own);
       return { isForeign: true, account: others.length === 1 && !way.isBehindLeaf ? others[0] : undefined };
     }
+    if (!isStored) return { account: own };
     // A user who may not ask for the stream's info still gets the rest.
     const limits = await ask(way, report, `STREAM.INFO.${step.stream}`, {}).then(limitsOf, () => "");
     const listed = await consumersOf(way, report, step.stream).then(list => ({ list }), error => ({ error: error.message }));
@@ -117,13 +119,12 @@ export function StreamStep({ way, report, step }) {
   }, [step]);
   const account = way.isHere ? data?.account : undefined;
   const unknown = error ?? data?.error ?? (data?.isForeign && "it is in another account than your login.");
-  const isStored = step.subject && !step.error;
   return html`<li>
     <strong>Stream</strong> ${account ? streamLink(account, step.stream) : plain(step.stream)}${" "}
     ${data?.isForeign && (data.account ? `in account ${accountName(data.account)} ` : "in another account ")}${outcomeOf(step, report.ingress.subj)}
-    ${isStored && data?.limits && html`<p class="quiet">${data.limits}</p>`}
+    ${data?.limits && html`<p class="quiet">${data.limits}</p>`}
     ${isStored && unknown && html`<ul class="steps"><li class="quiet">Its consumers are not known: ${plain(unknown)}</li></ul>`}
-    ${isStored && data?.list && html`<${Consumers} step=${step} account=${account} ...${data.list} />`}
+    ${data?.list && html`<${Consumers} step=${step} account=${account} ...${data.list} />`}
   </li>`;
 }
 
