@@ -6,7 +6,7 @@ import { Chart, lagsOf, Trend } from "./charts.js";
 import { ClientsOfConsumer } from "./connections.js";
 import { Ask, Editor, Field } from "./dialogs.js";
 import { count, limit, plain, some, span, time } from "./format.js";
-import { changeStream, checkedName, getMessage, subjectsIn } from "./jetstream.js";
+import { ANSWER_WITHIN_MS, changeStream, checkedName, getMessage, subjectsIn } from "./jetstream.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { ACCOUNT, TROUBLE, TroubleLine } from "./overview.js";
 import { accountName, useRow } from "./polling.js";
@@ -20,7 +20,6 @@ import { amount, duration } from "./units.js";
 
 const DEAD_LETTER_KEY = "trunkline.dead_letter_subject";
 const ORDER_KEY = "trunkline.order_by";
-const ANSWER_WITHIN_MS = 5000;
 /** The server refuses to move a consumer with another deliver policy. */
 const MOVABLE = ["all", "by_start_sequence", "by_start_time"];
 /** @type {Record<string, string>} */

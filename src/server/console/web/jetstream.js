@@ -7,7 +7,7 @@ import { reason } from "./format.js";
 /** @typedef {import("./login.js").Session} Session */
 /** @typedef {{subject: string, headers: string[][], data: Uint8Array, seq?: number, time?: string, reply?: string}} Message */
 
-const ANSWER_WITHIN_MS = 5000;
+export const ANSWER_WITHIN_MS = 5000;
 const NO_MESSAGE = 10037;
 export const WRONG_SEQUENCE = 10071;
 const TOO_LARGE = "The console cannot show messages with a sequence above 2^53. Use a NATS client.";

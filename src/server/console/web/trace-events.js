@@ -12,7 +12,8 @@ import { checkedSubject, optionsOf } from "./jetstream.js";
  */
 /** `strays` have answered although the server before them has not. @typedef {{root: Report, strays: Report[], all: Report[], silent: number}} Trace */
 
-export const ANSWER_WITHIN_MS = 5000;
+/** For the events of all servers together. A trace that lacks some is shown after this time. */
+export const REPORTS_WITHIN_MS = 5000;
 /** The `kind` of a connection. */
 export const [CLIENT, ROUTE, GATEWAY, LEAF] = [0, 1, 2, 4];
 
@@ -66,7 +67,7 @@ export async function trace(session, subject, id) {
   const cleanUps = [];
   try {
     await new Promise((resolve, reject) => {
-      const timer = setTimeout(resolve, ANSWER_WITHIN_MS);
+      const timer = setTimeout(resolve, REPORTS_WITHIN_MS);
       let isOver = false;
       cleanUps.push(() => clearTimeout(timer), () => isOver = true);
       const subscription = connection.subscribe(inbox, {
@@ -95,6 +96,6 @@ export async function trace(session, subject, id) {
     for (const cleanUp of cleanUps) cleanUp();
   }
   const result = joined(reports);
-  if (!result) throw new Error(`Server ${info.server_name} has not answered the trace within ${ANSWER_WITHIN_MS / 1000} s, so it is not known where the message would go.`);
+  if (!result) throw new Error(`Server ${info.server_name} has not answered the trace within ${REPORTS_WITHIN_MS / 1000} s, so it is not known where the message would go.`);
   return result;
 }

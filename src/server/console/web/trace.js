@@ -6,7 +6,7 @@ import { Field } from "./dialogs.js";
 import { plain, reason, some } from "./format.js";
 import { LoginHint, useSession } from "./login.js";
 import { accountName } from "./polling.js";
-import { ANSWER_WITHIN_MS, CLIENT, GATEWAY, LEAF, ROUTE, trace } from "./trace-events.js";
+import { CLIENT, GATEWAY, LEAF, REPORTS_WITHIN_MS, ROUTE, trace } from "./trace-events.js";
 import { importersOf, StoppedStreams, StreamStep } from "./trace-stream.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -67,7 +67,7 @@ function linkLine(way, report, step) {
     <strong>${LINKS[/** @type {keyof LINKS} */ (step.kind)]}</strong> to server ${plain(step.name)}${" "}
     ${next
       ? html`<span class="quiet">${plain(where)}</span><${Steps} way=${onward} report=${next} />`
-      : html`<p class="warning">${step.error ? plain(step.error) : `This server has not answered within ${ANSWER_WITHIN_MS / 1000} s. It is slow or down, or the link's permissions stop the message or the answer.`}</p>`}
+      : html`<p class="warning">${step.error ? plain(step.error) : `This server has not answered within ${REPORTS_WITHIN_MS / 1000} s. It is slow or down, or the link's permissions stop the message or the answer.`}</p>`}
   </li>`;
 }
 
