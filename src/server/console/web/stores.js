@@ -8,8 +8,8 @@ import { api, checkedSubject, getMessage, useLoaded } from "./jetstream.js";
 import { ofKeys } from "./keys.js";
 import { useSessionIn } from "./login.js";
 import { ofObjects } from "./objects.js";
-import { TROUBLE } from "./overview.js";
-import { LIMIT_USED, List, number, Pager, Table, text, whileOnline } from "./table.js";
+import { ACCOUNT, TROUBLE } from "./overview.js";
+import { LIMIT_USED, List, number, Pager, Table, whileOnline } from "./table.js";
 import { amount, duration, size } from "./units.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -29,7 +29,7 @@ const bucketOf = stream => stream.slice(stream.indexOf("_") + 1);
 const COLUMNS = [
   { title: "Bucket", sort: "name", cell: row => streamLink(row.account, row.name, bucketOf(row.name)) },
   { title: "Kind", kind: "short", cell: row => kindOf(row.name) },
-  text("Account", "account"),
+  ACCOUNT,
   TROUBLE,
   ...whileOnline([
     { ...number("Subjects", "keys"), sort: undefined },

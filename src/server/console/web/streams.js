@@ -10,7 +10,7 @@ import { api, changeStream, checkedName, checkedSubject, subjectsIn } from "./je
 import { LoginHint, useSessionIn } from "./login.js";
 import { lossOf } from "./losses.js";
 import { Messages } from "./messages.js";
-import { TROUBLE, TroubleLine } from "./overview.js";
+import { ACCOUNT, TROUBLE, TroubleLine } from "./overview.js";
 import { accountName, useRow } from "./polling.js";
 import { Entries, kindOf } from "./stores.js";
 import { Facts, LIMIT_USED, List, Measure, number, Pending, Table, text, whileOnline } from "./table.js";
@@ -24,7 +24,7 @@ import { amount, duration, size } from "./units.js";
 /** @type {Column[]} */
 const COLUMNS = [
   { title: "Stream", sort: "name", cell: row => streamLink(row.account, row.name) },
-  text("Account", "account"),
+  ACCOUNT,
   TROUBLE,
   ...whileOnline([
     number("Messages", "messages"),

@@ -29,7 +29,7 @@ export const number = (title, field, show = count, sort = field) =>
   ({ title, sort, kind: "number", cell: row => typeof row[field] === "number" ? show(row[field]) : null });
 
 /** A column of users' texts. @type {(title: string, field: string) => Column} */
-export const text = (title, field) => ({ title, cell: row => plain(field === "account" && row.account_name || row[field]) || null });
+export const text = (title, field) => ({ title, cell: row => plain(row[field]) || null });
 
 /** Names with their values. Those without one are left out. @type {(props: {facts: [string, View][], large?: boolean}) => View} */
 export const Facts = ({ facts, large }) => html`<dl class=${large ? "facts large" : "facts"}>
