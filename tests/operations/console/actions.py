@@ -8,7 +8,18 @@ import time
 
 import nkeys
 from playwright.async_api import expect
-from stage import HOSTILE, PATIENCE_S, SCRIPT, WEBSOCKET, act, add_consumer, add_stream, api, go, until
+from stage import (
+    HOSTILE,
+    PATIENCE_S,
+    SCRIPT,
+    WEBSOCKET,
+    act,
+    add_consumer,
+    add_stream,
+    api,
+    go,
+    until,
+)
 
 CONFIG = f"""
 {WEBSOCKET}

@@ -11,7 +11,18 @@ import signal
 import nats
 from actions import follow, logged_in, publish, region, state
 from playwright.async_api import expect
-from stage import HOSTILE, SCRIPT, WEBSOCKET, add_consumer, add_stream, api, go, must, resize, stop_at
+from stage import (
+    HOSTILE,
+    SCRIPT,
+    WEBSOCKET,
+    add_consumer,
+    add_stream,
+    api,
+    go,
+    must,
+    resize,
+    stop_at,
+)
 
 CONFIG = f"""
 {WEBSOCKET}

@@ -8,7 +8,18 @@ import random
 
 from actions import REFUSED, logged_in, region, state
 from playwright.async_api import expect
-from stage import HOSTILE, SCRIPT, WEBSOCKET, act, add_consumer, add_stream, api, must, resize, stop_at
+from stage import (
+    HOSTILE,
+    SCRIPT,
+    WEBSOCKET,
+    act,
+    add_consumer,
+    add_stream,
+    api,
+    must,
+    resize,
+    stop_at,
+)
 
 CONFIG = f"""
 {WEBSOCKET}

@@ -8,7 +8,18 @@ import subprocess
 import urllib.request
 
 from playwright.async_api import expect
-from stage import HOSTILE, PATIENCE_S, SCREENS, SCRIPT, add_consumer, add_stream, go, must, resize, until
+from stage import (
+    HOSTILE,
+    PATIENCE_S,
+    SCREENS,
+    SCRIPT,
+    add_consumer,
+    add_stream,
+    go,
+    must,
+    resize,
+    until,
+)
 
 
 async def shows(page, *texts):
