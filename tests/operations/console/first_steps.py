@@ -7,7 +7,7 @@ import shlex
 import sys
 
 from playwright.async_api import expect
-from stage import SCRIPT, WEBSOCKET, act, add_stream, until
+from stage import PATIENCE_S, SCRIPT, WEBSOCKET, act, add_stream, until
 
 README = (pathlib.Path(__file__).parents[3] / "README.md").read_text()
 USERS = "jetstream { store_dir: STORE }\nauthorization { user: ann, password: p }"
@@ -66,12 +66,19 @@ async def with_users(stage):
     await expect(steps_of(page).get_by_role("alert")).to_contain_text("overlap")
 
 
+async def with_a_login_that_is_late(stage):
+    broker = await stage.start(["-p", "-1", "--console", "-1", "--user", "ann", "--pass", "p", "--auth_timeout", "1s"], "hasty")
+    page = await stage.page(broker.own_console)
+    await page.evaluate("void (WebSocket.prototype.send = () => {})")
+    await act(page, "Log in", fields={"user": "ann", "password": "p"}, fails="took longer than the server allows")
+
+
 async def over_tls(stage):
     """The browser speaks HTTP/2 here, for the pages and for the login."""
     certificate = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=localhost -keyout tls.key -out tls.pem"
     making = stage.process(["openssl", *certificate.split()], asyncio.subprocess.DEVNULL, stage.folder)
     assert await asyncio.to_thread(making.wait) == 0
-    broker = await stage.broker("secure", f"console {{ listen: -1, tls {{ cert_file: tls.pem, key_file: tls.key }} }}\n{USERS}")
+    broker = await stage.broker("secure", f"console {{ listen: -1, tls {{ cert_file: tls.pem, key_file: tls.key, timeout: {PATIENCE_S} }} }}\n{USERS}")
     page = await stage.page(broker.own_console)
     assert await page.evaluate("performance.getEntriesByType('navigation')[0].nextHopProtocol") == "h2"
     await act(page, "Log in", fields={"user": "ann", "password": "p"})

@@ -22,7 +22,7 @@ ROWS = [
     [first_steps.from_the_readme_to_a_stored_message, first_steps.with_users, first_steps.over_tls, first_steps.behind_a_proxy, first_steps.on_the_monitoring_port],
     [causes.on_three_servers, causes.of_one_name_for_two_servers, causes.on_one_server, causes.with_accounts_of_an_operator],
     [transfers.of_a_keys_history, transfers.of_objects, transfers.of_uploads_that_fail, transfers.of_an_offline_stream],
-    [transfers.of_definitions, transfers.of_more_definitions_than_a_page, actions.while_a_server_is_late],
+    [transfers.of_definitions, transfers.of_more_definitions_than_a_page, actions.while_a_server_is_late, first_steps.with_a_login_that_is_late],
     [finding.traces_on_one_server, finding.traces_over_links, finding.in_a_stream, finding.formatted_json],
 ]
 

@@ -70,7 +70,7 @@ class Stage(contextlib.AsyncExitStack):
     async def broker(self, name, config):
         file = self.folder / f"{len(list(self.folder.glob('*.conf')))}.conf"
         file.write_text(config.replace("STORE", json.dumps(str(file.with_suffix("")))))
-        flags = ["-a", "127.0.0.1", "-p", "-1", "-m", "-1", "-n", name]
+        flags = ["-a", "127.0.0.1", "-p", "-1", "-m", "-1", "-n", name, "--auth_timeout", f"{PATIENCE_S}s"]
         return await self.start([*flags, "-c", file], file.stem)
 
     async def start(self, flags, name):

@@ -79,6 +79,7 @@ async function whyNot(error, { servers, user, token, authenticator }) {
   if (!/Authorization|Authentication/.test(error?.name)) {
     return `No connection to ${servers}${error?.message ? ` (${error.message})` : ""}. ${await adviceFor(servers)}`;
   }
+  if (/timeout/i.test(error.message)) return "The login took longer than the server allows. Try again, or raise the timeout in its block authorization.";
   return user || token || authenticator ? "The server refuses these credentials." : "This server needs credentials: a user and password, a token, or a file.";
 }
 
