@@ -202,4 +202,5 @@ async def act(page, label, verb=None, fields=None, says=None, within=None, fails
     if fails:
         await expect(dialog.get_by_role("alert")).to_contain_text(fails)
         await page.keyboard.press("Escape")
-    await expect(dialog).to_have_count(0)
+    # Unlike a count, this names the text of a dialog that stays.
+    await expect(dialog).to_have_text([])
