@@ -91,3 +91,37 @@ fn a_disk_that_stands_still_for_long_fails_the_full_health_check_only() {
         },
     );
 }
+
+#[test]
+fn the_console_shows_a_stalled_disk_in_the_row_of_an_unreplicated_stream() {
+    let (store, is_frozen) = (OnceLock::new(), AtomicBool::new(true));
+    calls::stall(
+        |call| writes_in(call, &store) && is_frozen.load(SeqCst),
+        || {
+            let cluster = Cluster::start_impatient(trunkline(), 3);
+            let mut client = cluster.client();
+            client.add_stream("S", json!({}));
+            client.add_stream("ONE", json!({"num_replicas": 1}));
+            cluster.settled("S", 3);
+            client.store("ONE.a", &[], "one");
+            let slow = cluster.leader("ONE");
+            let asked = &cluster[(slow + 1) % 3];
+            let list = || asked.page("/dashboard/list?of=streams&stream=ONE");
+            store.get_or_init(|| cluster[slow].store().to_owned());
+            client.begin("S.a", &[], "one");
+            client.begin("ONE.a", &[], "two");
+            let page = eventually("the stream has the trouble", || {
+                let page = list();
+                require(page["rows"][0]["trouble"]["kind"] == "disk", page)
+            });
+            let text = page["rows"][0]["trouble"]["text"].to_string();
+            assert!(text.contains(&cluster[slow].name), "{text}");
+            is_frozen.store(false, SeqCst);
+            eventually("the stream is fine again", || {
+                let page = list();
+                let row = &page["rows"][0];
+                require(row["name"] == "ONE" && row["trouble"].is_null(), page)
+            });
+        },
+    );
+}

@@ -279,3 +279,20 @@ fn a_start_on_slow_disks_takes_one_election_for_each_stream() {
         },
     );
 }
+
+#[test]
+fn the_console_names_a_server_that_does_not_answer() {
+    let mut cluster = Cluster::start(trunkline(), 3);
+    let await_silent = |cluster: &Cluster, names: &[&str]| {
+        eventually(&format!("the silent servers are {names:?}"), || {
+            let page = cluster[0].page("/dashboard/list?of=servers");
+            let is_counted = page["silent"] == names.len() && page["total"] == 3 - names.len();
+            require(is_counted && page["silent_servers"] == json!(names), page)
+        });
+    };
+    await_silent(&cluster, &[]);
+    cluster[2].signal("STOP");
+    await_silent(&cluster, &["s2"]);
+    cluster[2].signal("CONT");
+    await_silent(&cluster, &[]);
+}

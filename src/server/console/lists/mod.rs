@@ -20,6 +20,7 @@ use crate::monitor::context::MonitorContext;
 use crate::monitor::query::Query;
 use crate::monitor::reply::{JSON, Refusal, Reply};
 use listing::Wanted;
+use serde_json::json;
 use std::collections::BTreeMap;
 
 pub(crate) use peers::SUBJECT;
@@ -36,7 +37,8 @@ pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Repl
     )
     .await;
     let offline = parts::offline(context, &wanted, query).await?;
-    let mut page = wanted.merge([own?, offline].into_iter().chain(others), silent);
+    let mut page = wanted.merge([own?, offline].into_iter().chain(others), silent.len());
+    page["silent_servers"] = json!(peers::names(context, &silent).await?);
     parts::name_accounts(context, page["rows"].as_array_mut().into_iter().flatten());
     // Plain data, which always becomes JSON.
     Ok(Reply::page(

@@ -12,7 +12,7 @@ use crate::monitor::query::Query;
 use crate::monitor::reply::Refusal;
 use crate::monitor::troubles::census::{self, Census, Urgency};
 use crate::monitor::troubles::history::{self, Sample};
-use crate::monitor::troubles::link_rules::of_stranded;
+use crate::monitor::troubles::link_rules::{of_stalled, of_stranded};
 use crate::monitor::troubles::rules::{self, Level, Trouble};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -48,7 +48,7 @@ pub(super) async fn own(
         List::ConsumersOfClient => consumers_of_client(context, &census, wanted, query).await?,
         List::Letters => letters(&census, wanted, query),
         List::Accounts => accounts(context, &census, wanted).await?,
-        _ => streams(&census, wanted, query),
+        _ => streams(context, &census, wanted, query).await?,
     };
     if let ([(_, row)], true) = (&mut part.rows[..], query.boolean("detail")?) {
         row["detail"] = detail(context, query).await?;
@@ -158,7 +158,17 @@ fn troubles(mut all: Vec<Trouble>, wanted: &Wanted, query: &Query) -> Result<Par
     ))
 }
 
-fn streams(census: &Census, wanted: &Wanted, query: &Query) -> Part {
+/// A disk that stands still is one trouble of its server, but shows in the row of each stream that
+/// has no other disk.
+async fn streams(
+    context: &MonitorContext,
+    census: &Census,
+    wanted: &Wanted,
+    query: &Query,
+) -> Result<Part, Refusal> {
+    let own = &context.server_state.info.server_name;
+    let stuck_for = context.catalog().await?.and_then(|it| it.disk_stuck_for);
+    let stalled = |one: &census::Stream| of_stalled(one, own, stuck_for?);
     let rows = census.streams.iter().filter(|row| {
         let one = &row.shown;
         let is_chosen = chooses(query, "acc", &one.account) && chooses(query, "stream", &one.name);
@@ -167,7 +177,7 @@ fn streams(census: &Census, wanted: &Wanted, query: &Query) -> Part {
             && (wanted.finds(&row.text) || wanted.finds_subject(one.subjects()))
     });
     let figure = |one: &census::Stream| match wanted.sort {
-        "trouble" => by_trouble(one.trouble.as_ref(), one.bytes),
+        "trouble" => by_trouble(stalled(one).as_ref().or(one.trouble.as_ref()), one.bytes),
         "messages" => one.messages,
         "bytes" => one.bytes,
         "full" => one.full.map_or(0, |full| full + 1),
@@ -176,10 +186,14 @@ fn streams(census: &Census, wanted: &Wanted, query: &Query) -> Part {
         "lag" => one.lag,
         _ => 0,
     };
-    wanted.part(
-        rows.map(|row| (largest_first(figure(&row.shown)), &*row.key, &row.shown)),
-        |one| json!(one),
-    )
+    let rows = rows.map(|row| (largest_first(figure(&row.shown)), &*row.key, &row.shown));
+    Ok(wanted.part(rows, |one| {
+        let mut row = json!(one);
+        if let Some(trouble) = stalled(one) {
+            row["trouble"] = json!(trouble);
+        }
+        row
+    }))
 }
 
 fn letters(census: &Census, wanted: &Wanted, query: &Query) -> Part {

@@ -4,8 +4,10 @@ use super::listing::Part;
 use crate::conversation::{Conversation, Heard};
 use crate::monitor::context::MonitorContext;
 use crate::monitor::query::Query;
+use crate::monitor::reply::Refusal;
 use serde::Deserialize;
 use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -21,27 +23,47 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Deserialize)]
 struct Answer {
+    server: Origin,
     data: Option<Part>,
 }
 
-/// Their parts, and the number of the servers that have sent none.
-pub(super) async fn ask(context: &MonitorContext, query: &Query) -> (Vec<Part>, usize) {
-    let (state, mut parts) = (&context.server_state, Vec::new());
+#[derive(Deserialize)]
+struct Origin {
+    id: String,
+}
+
+/// Their parts, and the ids of the servers that have sent none.
+pub(super) async fn ask(context: &MonitorContext, query: &Query) -> (Vec<Part>, BTreeSet<String>) {
+    let (state, mut parts) = (&context.server_state, BTreeMap::new());
     let others = state.mesh.server_ids.len();
     if others > 0 && !state.options.no_system_account {
-        // The page says how many parts are missing, whatever the reason.
+        // The page says whose parts are missing, whatever the reason.
         let _ =
             tokio::time::timeout(ANSWER_WITHIN, gather(context, query, others, &mut parts)).await;
     }
-    let silent = others - parts.len();
-    (parts, silent)
+    let mut silent = state.mesh.server_ids.clone();
+    silent.retain(|id| !parts.contains_key(id));
+    (parts.into_values().collect(), silent)
+}
+
+/// The names of the servers with these ids, as their routes have them.
+pub(super) async fn names(
+    context: &MonitorContext,
+    ids: &BTreeSet<String>,
+) -> Result<BTreeSet<String>, Refusal> {
+    if ids.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let links = context.links().await?.into_iter().map(|link| link.facts);
+    let found = links.filter(|facts| ids.contains(&facts.server_id));
+    Ok(found.map(|facts| facts.server_name).collect())
 }
 
 async fn gather(
     context: &MonitorContext,
     query: &Query,
     others: usize,
-    parts: &mut Vec<Part>,
+    parts: &mut BTreeMap<String, Part>,
 ) -> io::Result<()> {
     let state = &context.server_state;
     let _permit = ASKING.acquire().await;
@@ -63,8 +85,8 @@ async fn gather(
     let mut answers = 0;
     while answers < others {
         if let Heard::Message(message) = conversation.hear().await? {
-            let answer = serde_json::from_slice::<Answer>(&message.body);
-            parts.extend(answer.ok().and_then(|answer| answer.data));
+            let answer = serde_json::from_slice::<Answer>(&message.body).ok();
+            parts.extend(answer.and_then(|answer| Some((answer.server.id, answer.data?))));
             answers += 1;
         }
     }

@@ -3,6 +3,7 @@
 //! A missing server causes many troubles. Each of them names it in `cause`, so that the console can
 //! show them as one.
 
+use super::census::Stream;
 use super::history::note_servers;
 use super::rules::{Trouble, some};
 use crate::monitor::context::MonitorContext;
@@ -164,6 +165,17 @@ pub(crate) fn of_stranded(stream: &StrandedReport) -> Trouble {
         ..Trouble::critical("stream_offline", text)
     };
     trouble.of(&stream.account, &stream.stream, "")
+}
+
+/// The trouble of a stream whose only copy is on the disk of server `own`, which stands still.
+pub(crate) fn of_stalled(stream: &Stream, own: &str, stuck_for: Duration) -> Option<Trouble> {
+    (stream.replicas == 1 && !stream.is_in_memory()).then(|| {
+        let text = format!(
+            "stores nothing: the disk of server {own} has finished no write for {}s",
+            stuck_for.as_secs()
+        );
+        Trouble::critical("disk", text).of(&stream.account, &stream.name, "")
+    })
 }
 
 /// `own` is the name of this server.
