@@ -73,7 +73,8 @@ async fn try_serve(
     if !tls.allow(client.server.clock.now()) {
         return Ok(());
     }
-    let acceptor = TlsAcceptor::from(Arc::new(tls.for_http().map_err(io::Error::other)?));
+    let (config, explain) = tls.for_http().map_err(io::Error::other)?;
+    let acceptor = TlsAcceptor::from(Arc::new(config));
     let accepted = timeout(tls.timeout(), acceptor.accept(stream))
         .await?
         .and_then(|stream| {
@@ -86,7 +87,10 @@ async fn try_serve(
     let (secured, stream) = accepted.inspect_err(|error| {
         // A probe of a load balancer only connects and leaves.
         if error.kind() != io::ErrorKind::UnexpectedEof {
-            client.log_error(&format!("TLS handshake error: {error}"));
+            let cause = error.get_ref();
+            let cause = cause.and_then(|cause| cause.downcast_ref::<rustls::Error>());
+            let text = cause.map_or_else(|| error.to_string(), |cause| explain(cause).text);
+            client.log_error(&format!("TLS handshake error: {text}"));
         }
     })?;
     client.secured = Some(Box::new(secured));

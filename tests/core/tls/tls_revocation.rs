@@ -144,6 +144,36 @@ fn a_watched_list_closes_the_clients_of_every_listener() {
 }
 
 #[test]
+fn the_ports_for_http_word_a_refusal_as_the_client_port_does() {
+    let certificates = authority();
+    revoke(&certificates, "crl", &[ALICE]);
+    let tls = block(&certificates, "");
+    let server = start(&format!(
+        "{tls}\nhttp_gateway {{ {LISTEN}\n{tls} }}\nconsole {{ {LISTEN}\n{tls} }}"
+    ));
+    let reasons = || -> Vec<String> {
+        let log = server.log();
+        let lines = log
+            .split_inclusive('\n')
+            .filter(|line| line.ends_with('\n'));
+        let parts = lines.filter_map(|line| line.split_once("TLS handshake error: "));
+        parts.map(|(_, reason)| reason.to_owned()).collect()
+    };
+    for (shown, wanted) in [(Some("alice"), REFUSED), (None, "provide a certificate")] {
+        let (before, config) = (reasons().len(), certificates.client_of(&[&TLS13], shown));
+        assert!(!gets_in(&server, &config));
+        for name in ["http_gateway", "console"] {
+            let mut client = RawClient::connect(server.listener(name)).expect("a connection");
+            assert!(client.secure(&config, "localhost").is_err() || is_closed(&mut client));
+        }
+        assert!(poll(|| reasons().len() == before + 3), "{}", server.log());
+        let new = reasons().split_off(before);
+        let is_alike = |reason: &String| reason.contains(wanted) && *reason == new[0];
+        assert!(new.iter().all(is_alike), "{new:?}");
+    }
+}
+
+#[test]
 fn lists_count_in_der_in_a_bundle_and_after_their_end() {
     let certificates = authority();
     let der = certificates.revocation_list(&[ALICE], FAR).der().to_vec();

@@ -213,14 +213,17 @@ impl Acceptor {
         Ok((Arc::new(config), witness))
     }
 
-    /// The configuration for one handshake of a client that speaks HTTP.
+    /// The configuration for one handshake of a client that speaks HTTP, and a function that words
+    /// an error of this handshake as the other ports do.
     ///
     /// # Errors
     /// When rustls refuses the configuration.
-    pub fn for_http(&self) -> Result<ServerConfig, Error> {
-        let mut config = Arc::unwrap_or_clone(self.begin()?.0);
+    pub fn for_http(&self) -> Result<(ServerConfig, impl Fn(&Error) -> Failure + use<>), Error> {
+        let (config, witness) = self.begin()?;
+        let mut config = Arc::unwrap_or_clone(config);
         config.alpn_protocols = vec![super::HTTP2.to_vec(), super::HTTP1.to_vec()];
-        Ok(config)
+        let explain = move |error: &Error| failure_of(error, witness.as_deref());
+        Ok((config, explain))
     }
 
     /// For a listener without client certificates, such as the monitor's. It shares no sessions
@@ -359,11 +362,10 @@ pub(super) struct Witness {
     refusal: OnceLock<Failure>,
 }
 
-impl Witness {
-    /// Why the chain was refused, if it was.
-    pub(super) fn refusal(&self) -> Option<Failure> {
-        self.refusal.get().cloned()
-    }
+/// Why a handshake has ended with `error`. Its witness knows more, if it has refused the chain.
+pub(super) fn failure_of(error: &Error, witness: Option<&Witness>) -> Failure {
+    let refusal = witness.and_then(|witness| witness.refusal.get().cloned());
+    refusal.unwrap_or_else(|| Failure::of(error, &[]))
 }
 
 impl ClientCertVerifier for Witness {

@@ -4,7 +4,7 @@
 //! bytes are for the [`Stream`]. A handshake takes 0.3 ms with an RSA key of 2048 bits, and 0.1 ms
 //! with a P-256 key (docs/decisions/0007). The driver decides when there is time for it.
 
-use super::acceptor::Witness;
+use super::acceptor::{Witness, failure_of};
 use super::fault::Failure;
 use super::peer::{PeerCertificate, hex};
 use super::record::{HEADER_BYTES, SEALED_BYTES_MAX, whole_len};
@@ -172,8 +172,7 @@ impl TlsHandshake {
             let stepped = self.connection.step(&mut incoming[..self.shown], outgoing);
             let (outcome, used) = stepped.map_err(|error| {
                 self.take_alert(outgoing);
-                let refusal = self.witness.as_ref().and_then(|witness| witness.refusal());
-                refusal.unwrap_or_else(|| Failure::of(&error, &[]))
+                failure_of(&error, self.witness.as_deref())
             })?;
             incoming.drain(..used);
             self.shown -= used;
