@@ -105,10 +105,11 @@ impl Failure {
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
-        Failure::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            format!("the server has ended the session: {error}"),
-        )
+        let text = match error.kind() {
+            io::ErrorKind::UnexpectedEof => "the server has ended the session".to_owned(),
+            _ => format!("the server has ended the session: {error}"),
+        };
+        Failure::new(StatusCode::SERVICE_UNAVAILABLE, text)
     }
 }
 

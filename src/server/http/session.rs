@@ -10,8 +10,11 @@ use futures_lite::future::poll_once;
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::io;
 use std::time::Duration;
+use tokio::sync::watch;
 use trunkline_protocols::wire::handshake::{ClientFacts, Relayed};
+use trunkline_protocols::wire::listener::ListenerPolicies;
 
 /// The numbers of its two subscriptions.
 const INBOX: usize = 0;
@@ -26,6 +29,8 @@ pub(super) struct Session {
     requests: u64,
     /// The server may still say something about an earlier request, or has closed the session.
     is_unsettled: bool,
+    /// The supervisor drops its sender before it tells the shards to close their clients.
+    policies: watch::Receiver<ListenerPolicies>,
 }
 
 /// The part of `INFO` that matters here.
@@ -69,6 +74,7 @@ impl Session {
             prefix: None,
             requests: 0,
             is_unsettled: false,
+            policies: client.policies.clone(),
         };
         session.hear().await?;
         Ok(session)
@@ -109,7 +115,8 @@ impl Session {
     ) -> Result<Option<ReceivedMessage>, Failure> {
         let queue = queue.map_or("", Word::as_str);
         let lines = format!("SUB {} {queue} {EVENTS}\r\nPING\r\n", pattern.as_str());
-        self.conversation.send(lines.as_bytes()).await?;
+        let sent = self.conversation.send(lines.as_bytes()).await;
+        sent.map_err(|error| self.explain_loss(error))?;
         loop {
             match self.hear().await? {
                 Heard::Pong => return Ok(None),
@@ -181,7 +188,8 @@ impl Session {
 
     /// The next event. It can be cancelled without losing data.
     pub(super) async fn hear(&mut self) -> Result<Heard, Failure> {
-        match self.conversation.hear().await? {
+        let heard = self.conversation.hear().await;
+        match heard.map_err(|error| self.explain_loss(error))? {
             Heard::Error(text) => Err(Failure::of_session(text)),
             Heard::Info(json) => {
                 self.info = serde_json::from_slice(&json).unwrap_or_default();
@@ -210,6 +218,17 @@ impl Session {
         Ok(())
     }
 
+    /// Why the connection to the shard has ended.
+    fn explain_loss(&self, error: io::Error) -> Failure {
+        match self.policies.has_changed() {
+            Ok(_) => error.into(),
+            Err(_) => Failure::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the server is shutting down",
+            ),
+        }
+    }
+
     /// Sends lines, and waits until the server has handled them. Returns the first error.
     async fn order(&mut self, lines: &str) -> Result<(), Failure> {
         // If the server has closed the session, its last words say why.
@@ -227,7 +246,7 @@ impl Session {
                 Ok(Heard::Pong) => break,
                 Ok(Heard::Error(text)) => outcome = outcome.and(Err(Failure::of_session(text))),
                 Ok(_) => {}
-                Err(error) => return outcome.and(Err(error.into())),
+                Err(error) => return outcome.and(Err(self.explain_loss(error))),
             }
         }
         self.is_unsettled = false;
