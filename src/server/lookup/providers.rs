@@ -4,6 +4,7 @@
 //! - Known keys stay in use until a fetch brings others.
 //! - One task fetches for each issuer, with a pause in between, whatever tokens come. Only a
 //!   reload shortens the pause.
+//! - A fetch that hangs in a file counts as failed. Its task starts no other one until it ends.
 
 use super::key_set::{Invalid, KeySet};
 use crate::net::https;
@@ -144,10 +145,23 @@ async fn keep_fetching(
     [wanted, reloaded]: [Rc<Notify>; 2],
     logger: Logger,
 ) {
+    // Discovery takes two requests, and each may read files first.
+    let limit = match provider.keys {
+        OidcKeys::File(_) => REQUEST_TIME_MAX,
+        OidcKeys::Url(_) | OidcKeys::Discovered => 3 * REQUEST_TIME_MAX,
+    };
+    let mut unfinished = None;
     loop {
         let own = Arc::clone(&provider);
-        let fetched = spawn_blocking(move || fetch(&own)).await;
-        let fetched = fetched.unwrap_or_else(|error| Err(error.to_string()));
+        let start = || spawn_blocking(move || fetch(&own));
+        let mut fetching = unfinished.take().unwrap_or_else(start);
+        let fetched = match timeout(limit, &mut fetching).await {
+            Ok(ended) => ended.unwrap_or_else(|error| Err(error.to_string())),
+            Err(_) => {
+                unfinished = Some(fetching);
+                Err(stalled(&provider))
+            }
+        };
         // This fetch has served the wishes so far.
         let _ = timeout(Duration::ZERO, wanted.notified()).await;
         let wait = if fetched.is_ok() {
@@ -180,6 +194,26 @@ async fn keep_fetching(
             false
         });
         let _ = timeout(wait, wanted.notified()).await;
+    }
+}
+
+/// Why a fetch has not ended. Requests have their own time limit, so only files can hold it up.
+fn stalled(provider: &OidcProvider) -> String {
+    let files = match &provider.keys {
+        OidcKeys::File(path) => vec![path],
+        _ => provider
+            .ca_file
+            .iter()
+            .chain(&provider.token_file)
+            .collect(),
+    };
+    let names: Vec<_> = files
+        .iter()
+        .map(|path| path.display().to_string())
+        .collect();
+    match names.is_empty() {
+        true => "the files of the system's authorities do not answer".to_owned(),
+        false => format!("{} does not answer", names.join(" or ")),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Reads the certificates and keys of a `tls` block. *At start and on reload.*
 //!
-//! This is on the main thread, which may wait for files. No error shows the contents of a key file.
+//! It waits for files, so no shard may call it. No error shows the contents of a key file.
 
 use rustls::pki_types::CertificateDer;
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};

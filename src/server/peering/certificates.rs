@@ -1,5 +1,5 @@
 //! The `tls` blocks of routes, gateways and remotes, ready for handshakes. *At start and on
-//! reload*, on the main thread.
+//! reload*, on the main thread, and on the threads that watch their files.
 
 use crate::net::tls_files::{self, connector};
 use std::collections::BTreeMap;
@@ -71,6 +71,18 @@ impl Certificates {
             self.read_remotes(leafnodes, is_due, warn)?;
         }
         Ok(())
+    }
+
+    /// Takes over the blocks that `renewed` has read with the same options. The other blocks stay
+    /// as they are.
+    pub fn renew(&mut self, renewed: Certificates) {
+        self.routes = renewed.routes.or_else(|| self.routes.take());
+        self.gateways = renewed.gateways.or_else(|| self.gateways.take());
+        self.of_clusters.extend(renewed.of_clusters);
+        for (own, new) in self.of_remotes.iter_mut().zip(renewed.of_remotes) {
+            own.hub = new.hub.or_else(|| own.hub.take());
+            own.proxy = new.proxy.or_else(|| own.proxy.take());
+        }
     }
 
     fn read_gateways(

@@ -1,27 +1,14 @@
-//! Notices that the files of a `tls` block with `watch_files` have changed. *Control path*, on the
-//! main thread.
+//! Notices that the files of a `tls` block with `watch_files` have changed. *Control path.* Each
+//! function may wait for a file.
 //!
-//! It looks at the files once a second, and follows symbolic links. inotify would miss a link that
-//! is swapped further up in the path, as Kubernetes does it, and changes on network file systems.
+//! It compares the files with the last look, and follows symbolic links. inotify would miss changes
+//! on network file systems, and a link that is swapped further up in the path, as in Kubernetes.
 //!
-//! Invariants
-//! - A change is reported once, when two looks in a row have seen the same files.
-//! - Without such a block nothing is ever due, so the main thread does not wake up.
+//! Invariant: a change is reported once, when two looks in a row have seen the same files.
 
 use std::fs::metadata;
 use std::os::unix::fs::MetadataExt;
-use std::time::Duration;
-use trunkline_base::clock::Now;
 use trunkline_configuration::config::{Options, Tls};
-
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-
-/// The blocks whose files are watched. Equal blocks count as one.
-#[derive(Clone, Debug, Default)]
-pub(super) struct FileWatch {
-    blocks: Vec<WatchedBlock>,
-    next_look: Now,
-}
 
 /// A `tls` block, and the state of its files.
 #[derive(Clone, Debug)]
@@ -45,44 +32,35 @@ struct Stamp {
     changed_at: (i64, i64),
 }
 
-impl FileWatch {
+impl WatchedBlock {
+    /// The blocks whose files are watched. Equal blocks count as one.
+    ///
     /// Call it before the files are read, so that no change gets lost in between.
-    pub(super) fn new(options: &Options) -> FileWatch {
-        let mut watch = FileWatch::default();
+    pub(super) fn all(options: &Options) -> Vec<WatchedBlock> {
+        let mut all: Vec<WatchedBlock> = Vec::new();
         for tls in blocks_of(options) {
-            if tls.watches_files && watch.blocks.iter().all(|known| known.tls != *tls) {
+            if tls.watches_files && all.iter().all(|known| known.tls != *tls) {
                 let seen = stamps(tls);
-                watch.blocks.push(WatchedBlock {
+                all.push(WatchedBlock {
                     tls: tls.clone(),
                     read: seen.clone(),
                     seen,
                 });
             }
         }
-        watch
+        all
     }
 
-    /// When [`FileWatch::look`] is due.
-    pub(super) fn deadline(&self) -> Option<Now> {
-        (!self.blocks.is_empty()).then_some(self.next_look)
-    }
-
-    /// The blocks whose files have changed, and have not changed again since the last look.
-    pub(super) fn look(&mut self, now: Now) -> Vec<WatchedBlock> {
-        self.next_look = now.after(LOOK_EVERY);
-        let mut changed = Vec::new();
-        for block in &mut self.blocks {
-            let before = std::mem::replace(&mut block.seen, stamps(&block.tls));
-            if block.seen == before && block.seen != block.read {
-                block.read = before;
-                changed.push(block.clone());
-            }
+    /// Returns whether the files have changed, and have not changed again since the last look.
+    pub(super) fn look(&mut self) -> bool {
+        let before = std::mem::replace(&mut self.seen, stamps(&self.tls));
+        let is_due = self.seen == before && self.seen != self.read;
+        if is_due {
+            self.read = before;
         }
-        changed
+        is_due
     }
-}
 
-impl WatchedBlock {
     /// Whether the files are not those of the last look any more. A later look reports them then.
     pub(super) fn has_changed_again(&self) -> bool {
         stamps(&self.tls) != self.seen

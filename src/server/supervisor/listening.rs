@@ -3,7 +3,7 @@
 //! `listeners` is the list. A new listener is one more entry there: the log, the ports file, the
 //! acceptor, reloads and lame duck mode all work over the list.
 
-use super::file_watch::FileWatch;
+use super::file_watch::WatchedBlock;
 use super::introductions::Ports;
 use super::process_files::{PortsList, urls};
 use super::signals::Start;
@@ -46,7 +46,7 @@ pub(super) struct TlsBlocks {
     leafs: Option<Arc<Acceptor>>,
     mqtt: Option<Arc<Acceptor>>,
     pub(super) peers: Certificates,
-    pub(super) watch: FileWatch,
+    pub(super) watched: Vec<WatchedBlock>,
 }
 
 impl TlsBlocks {
@@ -56,7 +56,7 @@ impl TlsBlocks {
     /// The first fault, with the name of its file or option.
     pub(super) fn load(options: &Options, warn: impl Fn(String)) -> Result<TlsBlocks, String> {
         let mut all = TlsBlocks {
-            watch: FileWatch::new(options),
+            watched: WatchedBlock::all(options),
             ..TlsBlocks::default()
         };
         all.read(options, &|_: &Tls| true, &warn)?;
@@ -89,6 +89,21 @@ impl TlsBlocks {
             }
         }
         Ok(())
+    }
+
+    /// Takes over the blocks that `renewed` has read. The other blocks stay as they are.
+    pub(super) fn renew(&mut self, renewed: TlsBlocks) {
+        self.peers.renew(renewed.peers);
+        for (own, new) in [
+            (&mut self.leafs, renewed.leafs),
+            (&mut self.mqtt, renewed.mqtt),
+            (&mut self.clients, renewed.clients),
+            (&mut self.websocket, renewed.websocket),
+            (&mut self.gateway, renewed.gateway),
+            (&mut self.console, renewed.console),
+        ] {
+            *own = new.or_else(|| own.take());
+        }
     }
 
     /// The revocation lists by which the shards judge their clients.

@@ -20,7 +20,7 @@
 //! | `main_loop` | handles the signals and reports that reach the main thread |
 //! | `signals` | handles signals, on a thread of its own |
 //! | `reload` | reloads the configuration file |
-//! | `file_watch`, `renewal` | notice changed certificate files, and take them up |
+//! | `file_watch`, `watchers`, `renewal` | notice changed certificate files, read and use them |
 //! | `accounts` | drives the account loader, in operator mode |
 //! | `cluster` | has the ports for routes and gateways, and the thread that makes links |
 //! | `introductions` | makes the description of this server for other servers |
@@ -56,6 +56,7 @@ mod tuning;
 mod unlisted;
 mod wals;
 mod watchdog;
+mod watchers;
 
 use crate::http::HttpServer;
 use crate::lookup::{Fetched, Lookups, TokenSource};

@@ -19,6 +19,7 @@ use super::config_file::{self, ProcessSurroundings};
 use super::listening::{self, TlsBlocks};
 use super::process_files::{self, PortsFile};
 use super::start::server_info;
+use super::watchers::Watchers;
 use super::{Broker, store_limits};
 use crate::lookup::TokenSource;
 use crate::monitor::CertificateEnds;
@@ -59,6 +60,7 @@ pub(super) struct Running {
     pub(super) certificate_ends: CertificateEnds,
     /// All certificates, so that one block can be renewed alone.
     pub(super) blocks: TlsBlocks,
+    pub(super) watchers: Watchers,
 }
 
 /// A reload that has not reached all shards.
@@ -258,6 +260,7 @@ impl Broker<'_> {
         self.running.listener_policies = reload.listener_policies.clone();
         self.running.certificate_ends = tls.ends();
         self.running.blocks = tls.clone();
+        self.running.watchers = Watchers::new(&tls.watched);
         self.running.tls = tls.clients;
         self.peers.tls = tls.peers;
         if let Some(http) = &self.http {

@@ -4,46 +4,68 @@
 //! Invariants
 //! - The configuration file is not read. The options stay those of the last reload.
 //! - A block takes all of its files or none. A faulty block holds up no other block.
+//! - No file is touched here, because it may hang. The threads of `watchers` do that.
 //! - New certificates take the way of a reload to the shards, so they wait while one is under way.
 
-use super::file_watch::WatchedBlock;
+use super::watchers::FileEvent;
 use super::{Broker, listening};
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::log::Level;
-use trunkline_configuration::config::Tls;
+
+const OLD_ONES_STAY: &str = "the old ones stay in use";
 
 impl Broker<'_> {
     /// How long until [`Broker::advance_certificates`] has something to do.
     pub(super) fn certificates_due_in(&self) -> Option<Duration> {
-        let at = self.running.blocks.watch.deadline()?;
+        let at = self.running.watchers.deadline()?;
         self.reloading.is_none().then(|| at.since(self.clock.now()))
     }
 
-    /// Looks at the watched files if that is due, and takes up those that have changed.
+    /// If a round is due, takes up the files that have changed, and asks for the next looks.
     pub(super) fn advance_certificates(&mut self) {
         if self.certificates_due_in() != Some(Duration::ZERO) {
             return;
         }
-        let now = self.clock.now();
-        // Several blocks may name the same files.
+        let (now, running) = (self.clock.now(), &mut self.running);
         let (mut lines, mut is_renewed) = (Vec::new(), false);
-        for block in self.running.blocks.watch.look(now) {
-            let line = match self.read_again(&block) {
-                None => continue,
-                Some(Ok(())) => {
-                    is_renewed = true;
-                    let files = block.tls.files().map(|path| path.display().to_string());
-                    let files = files.collect::<Vec<_>>().join(", ");
-                    (Level::Info, format!("Reloaded certificate files: {files}"))
-                }
-                Some(Err(why)) => (
-                    Level::Error,
-                    format!("Failed to reload certificate files, the old ones stay in use: {why}"),
-                ),
-            };
+        // Several blocks may name the same files.
+        let mut say = |level: Level, text: String| {
+            let line = (level, text);
             if !lines.contains(&line) {
                 lines.push(line);
+            }
+        };
+        for (files, event) in running.watchers.run_round(now, &running.settings.options) {
+            match event {
+                FileEvent::Read(reading) => {
+                    for text in reading.warnings {
+                        say(Level::Warn, text);
+                    }
+                    match reading.outcome {
+                        Ok(renewed) => {
+                            is_renewed = true;
+                            running.blocks.renew(*renewed);
+                            say(Level::Info, format!("Reloaded certificate files: {files}"));
+                        }
+                        Err(why) => say(
+                            Level::Error,
+                            format!("Failed to reload certificate files, {OLD_ONES_STAY}: {why}"),
+                        ),
+                    }
+                }
+                FileEvent::Stalled => say(
+                    Level::Warn,
+                    format!("Certificate files do not answer, {OLD_ONES_STAY}: {files}"),
+                ),
+                FileEvent::Recovered => say(
+                    Level::Info,
+                    format!("Certificate files answer again: {files}"),
+                ),
+                FileEvent::NoThread(why) => say(
+                    Level::Error,
+                    format!("Could not start a thread to watch {files}: {why}"),
+                ),
             }
         }
         if is_renewed {
@@ -52,22 +74,6 @@ impl Broker<'_> {
         for (level, text) in lines {
             self.log(level, text);
         }
-    }
-
-    /// Reads the files of one block. `None` if they have changed meanwhile: then they may be a
-    /// mixture of old and new ones.
-    fn read_again(&mut self, block: &WatchedBlock) -> Option<Result<(), String>> {
-        let mut next = self.running.blocks.clone();
-        let is_due = |tls: &Tls| *tls == block.tls;
-        let warn = |text: String| self.log(Level::Warn, text);
-        let outcome = next.read(&self.running.settings.options, &is_due, &warn);
-        if block.has_changed_again() {
-            return None;
-        }
-        if outcome.is_ok() {
-            self.running.blocks = next;
-        }
-        Some(outcome)
     }
 
     /// Gives the certificates to all threads that make handshakes.

@@ -11,6 +11,7 @@ use super::service_manager::ServiceManager;
 use super::signals::Inbox;
 use super::threads::{OpenStore, Spawned};
 use super::watchdog::Watchdog;
+use super::watchers::Watchers;
 use super::{
     Broker, Message, cluster, listening, process, process_files, store_limits, threads, tuning,
 };
@@ -171,6 +172,7 @@ impl<'a> Broker<'a> {
                 tls: tls.clients.clone(),
                 certificate_ends: tls.ends(),
                 blocks: tls.clone(),
+                watchers: Watchers::new(&tls.watched),
             },
             reloading: None,
             operator_mode,

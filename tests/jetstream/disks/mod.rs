@@ -18,6 +18,7 @@ mod power_cuts;
 mod repair;
 mod rig;
 mod slow_disk;
+mod stalled_files;
 mod tools;
 mod unwritable;
 mod workload;

@@ -1,0 +1,159 @@
+//! The threads that look at the files of `tls` blocks with `watch_files`, and read those that have
+//! changed. *Control path.* The main thread asks them once a second, and never waits for them.
+//!
+//! Invariants
+//! - Each block has one thread with one look at a time. So files that hang hold up no other block,
+//!   and neither threads nor looks pile up.
+//! - A reload replaces all watchers, so files that were read before it never replace newer ones.
+//! - Without such a block nothing is ever due, so the main thread does not wake up.
+
+use super::file_watch::WatchedBlock;
+use super::listening::TlsBlocks;
+use std::cell::RefCell;
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_configuration::config::{Options, Tls};
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// After so many rounds without an answer, the files count as stalled.
+const SILENT_ROUNDS_MAX: u32 = 5;
+
+/// Dropping them ends their threads, as soon as the files let them go.
+#[derive(Debug)]
+pub(super) struct Watchers {
+    all: Vec<Watcher>,
+    next_round: Now,
+}
+
+#[derive(Debug)]
+struct Watcher {
+    block: WatchedBlock,
+    /// It starts in the first round.
+    thread: Option<WatcherThread>,
+    /// Rounds since the last answer.
+    silent_rounds: u32,
+}
+
+#[derive(Debug)]
+struct WatcherThread {
+    looks: Sender<()>,
+    /// One for each look.
+    answers: Receiver<Option<Reading>>,
+}
+
+/// The outcome of reading the changed files of a block.
+#[derive(Debug)]
+pub(super) struct Reading {
+    /// Has only what is made from this block.
+    pub(super) outcome: Result<Box<TlsBlocks>, String>,
+    pub(super) warnings: Vec<String>,
+}
+
+/// What has happened to the files of a block.
+pub(super) enum FileEvent {
+    Read(Reading),
+    Stalled,
+    Recovered,
+    NoThread(io::Error),
+}
+
+impl Watchers {
+    pub(super) fn new(blocks: &[WatchedBlock]) -> Watchers {
+        let all = blocks.iter().map(|block| Watcher {
+            block: block.clone(),
+            thread: None,
+            silent_rounds: 0,
+        });
+        Watchers {
+            all: all.collect(),
+            next_round: Now::default(),
+        }
+    }
+
+    /// When [`Watchers::run_round`] is due.
+    pub(super) fn deadline(&self) -> Option<Now> {
+        (!self.all.is_empty()).then_some(self.next_round)
+    }
+
+    /// Takes the answers that have come, and asks for the next looks. Each event comes with the
+    /// names of its block's files.
+    pub(super) fn run_round(
+        &mut self,
+        now: Now,
+        options: &Arc<Options>,
+    ) -> Vec<(String, FileEvent)> {
+        self.next_round = now.after(LOOK_EVERY);
+        let mut events = Vec::new();
+        for watcher in &mut self.all {
+            for event in watcher.run_round(options) {
+                let files = watcher.block.tls.files();
+                let files: Vec<_> = files.map(|path| path.display().to_string()).collect();
+                events.push((files.join(", "), event));
+            }
+        }
+        events
+    }
+}
+
+impl Watcher {
+    fn run_round(&mut self, options: &Arc<Options>) -> Vec<FileEvent> {
+        let mut events = Vec::new();
+        let Some(thread) = &self.thread else {
+            match WatcherThread::start(self.block.clone(), Arc::clone(options)) {
+                Ok(thread) => (self.thread, self.silent_rounds) = (Some(thread), 0),
+                // Each round tries again. Only the first failure is reported.
+                Err(error) if self.silent_rounds == 0 => {
+                    self.silent_rounds = 1;
+                    events.push(FileEvent::NoThread(error));
+                }
+                Err(_) => {}
+            }
+            return events;
+        };
+        if let Ok(answer) = thread.answers.try_recv() {
+            if std::mem::take(&mut self.silent_rounds) >= SILENT_ROUNDS_MAX {
+                events.push(FileEvent::Recovered);
+            }
+            events.extend(answer.map(FileEvent::Read));
+            // The thread runs as long as this sender exists.
+            let _ = thread.looks.send(());
+        } else {
+            self.silent_rounds = self.silent_rounds.saturating_add(1);
+            if self.silent_rounds == SILENT_ROUNDS_MAX {
+                events.push(FileEvent::Stalled);
+            }
+        }
+        events
+    }
+}
+
+impl WatcherThread {
+    /// The thread makes its first look at once.
+    fn start(mut block: WatchedBlock, options: Arc<Options>) -> io::Result<WatcherThread> {
+        let ((looks, asked), (answer, answers)) = (channel(), channel());
+        let builder = std::thread::Builder::new().name("tls-files".to_owned());
+        builder.spawn(move || {
+            while answer.send(read_changed(&mut block, &options)).is_ok() && asked.recv().is_ok() {}
+        })?;
+        Ok(WatcherThread { looks, answers })
+    }
+}
+
+/// `None` if the files have not changed, or have changed again while they were read: then they may
+/// be a mixture of old and new ones.
+fn read_changed(block: &mut WatchedBlock, options: &Options) -> Option<Reading> {
+    if !block.look() {
+        return None;
+    }
+    let (mut renewed, warnings) = (Box::<TlsBlocks>::default(), RefCell::new(Vec::new()));
+    let is_due = |tls: &Tls| *tls == block.tls;
+    let warn = |text: String| warnings.borrow_mut().push(text);
+    let outcome = renewed.read(options, &is_due, &warn);
+    (!block.has_changed_again()).then(|| Reading {
+        outcome: outcome.map(|()| renewed),
+        warnings: warnings.into_inner(),
+    })
+}
