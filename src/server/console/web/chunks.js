@@ -12,9 +12,12 @@ import { api, checkedName, checkedSubject, decoded, getMessage, store, WRONG_SEQ
 /** The last message about a name. @typedef {{subject: string, seq?: number, info: Row}} Entry */
 
 const CHUNK_BYTES = 128 * 1024;
-/** Chunks that are sent before their acks are awaited. A slow line must carry them in the time below. */
+/** The most chunks that are sent before their acks are awaited. An upload begins with one. */
 const CHUNKS_AT_ONCE = 8;
-const CHUNKS_WITHIN_MS = 30_000;
+/** The next round has twice the chunks if this one took less, and otherwise half. So a slow line shows progress. */
+const ROUND_MS = 2000;
+/** For each chunk of a round, because a chunk waits behind those before it. */
+const CHUNK_WITHIN_MS = 30_000;
 const DIGEST = "SHA-256=";
 
 /** Base64 for URLs, with padding. @type {(data: Uint8Array) => string} */
@@ -96,17 +99,20 @@ export async function putObject(session, config, old, object, file, { signal, re
     return new Error(`The object is not stored: ${reason(error).replace(/\.?$/, ".")} ${left}`);
   }
   try {
-    for (let at = 0; at < file.size; at += chunkBytes * CHUNKS_AT_ONCE) {
+    for (let at = 0, atOnce = 1; at < file.size;) {
       report(at / file.size, `${bytes(at)} of ${bytes(file.size)}`);
-      const part = await bytesOf(file.slice(at, at + chunkBytes * CHUNKS_AT_ONCE));
+      const part = await bytesOf(file.slice(at, at + chunkBytes * atOnce));
+      const began = performance.now();
       const acks = Array.from({ length: Math.ceil(part.length / chunkBytes) }, (_, index) =>
-        store(session, chunkSubject(bucket, nuid), part.subarray(index * chunkBytes, (index + 1) * chunkBytes), [], CHUNKS_WITHIN_MS));
+        store(session, chunkSubject(bucket, nuid), part.subarray(index * chunkBytes, (index + 1) * chunkBytes), [], (index + 1) * CHUNK_WITHIN_MS));
       hash.update(part);
       // All are awaited, so that no chunk arrives after the purge.
       const errors = (await Promise.allSettled(acks)).flatMap(ack => ack.status === "rejected" ? [ack.reason] : []);
       mayHaveChunks ||= errors.filter(isRefusal).length < acks.length;
       if (errors.length) throw errors[0];
       signal.throwIfAborted();
+      at += chunkBytes * atOnce;
+      atOnce = performance.now() - began < ROUND_MS ? Math.min(2 * atOnce, CHUNKS_AT_ONCE) : Math.ceil(atOnce / 2);
     }
   } catch (error) {
     throw await failure(error);

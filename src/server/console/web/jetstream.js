@@ -91,12 +91,13 @@ export async function getMessage(session, stream, which) {
 /** @type {(message: Message, key: string) => string | undefined} */
 export const headerOf = ({ headers }, key) => headers.find(([own]) => own === key)?.[1];
 
-/** The result of `load`, which runs again when an input changes. @type {(load: () => Promise<Row>, inputs: unknown[]) => import("./polling.js").Answer & {reload: () => void}} */
+/** The result of `load`, which runs again when an input changes. The last result stays meanwhile. @type {(load: () => Promise<Row>, inputs: unknown[]) => import("./polling.js").Answer & {isLoading?: boolean, reload: () => void}} */
 export function useLoaded(load, inputs) {
   const [answer, set] = useState({});
   const [round, setRound] = useState(0);
   useEffect(() => {
     let isWanted = true;
+    set(last => ({ ...last, isLoading: true }));
     load().then(data => ({ data }), error => ({ error: reason(error) })).then(next => isWanted && set(next));
     return () => void (isWanted = false);
   }, [...inputs, round]);

@@ -67,7 +67,7 @@ async function startBefore(next, end) {
 export function Messages({ session, stream, subject = "", first = 0 }) {
   const newest = { before: stream.last_seq + 1 };
   const [wanted, want] = useState(/** @type {Row} */ ({ ...subject || first ? { from: first || 1 } : newest, filter: subject }));
-  const { data, error, reload } = useLoaded(async () => {
+  const { data, error, isLoading, reload } = useLoaded(async () => {
     const messages = [];
     const next_by_subj = checkedSubject(wanted.filter || ">", true);
     const next = (/** @type {number} */ seq) => getMessage(session, stream.name, { seq, next_by_subj });
@@ -131,6 +131,7 @@ export function Messages({ session, stream, subject = "", first = 0 }) {
       <button type="button" disabled=${messages.length < PAGE_MESSAGES} onClick=${go({ from: (messages.at(-1)?.seq ?? 0) + 1 })}>Later</button>
       <button type="button" onClick=${go(newest)}>Newest</button>
       ${letters.length > 1 && resend(letters, `Send these ${letters.length} again`)}
+      ${isLoading && html`<span class="quiet">Loading…</span>`}
     </div>
     ${error && html`<p class="critical" role="alert">${error}</p>`}
     ${first > 0 && data?.from === first && !wanted.filter && messages[0]?.seq !== first && html`<p class="warning">Message #${first} is no longer in the stream.</p>`}
