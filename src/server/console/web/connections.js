@@ -4,7 +4,7 @@ import { html, useEffect, useState } from "./vendor/views.js";
 import { change, consumerLink, link, streamLink } from "./address.js";
 import { Chart } from "./charts.js";
 import { Ask } from "./dialogs.js";
-import { bytes, count, endpoint, plain, some, time } from "./format.js";
+import { bytes, count, endpoint, noAnswer, plain, some, time } from "./format.js";
 import { store } from "./jetstream.js";
 import { useSession } from "./login.js";
 import { TROUBLE } from "./overview.js";
@@ -115,7 +115,7 @@ export function Connection({ place }) {
   useEffect(() => {
     if (one) setSamples(last => [...last.slice(-SAMPLES_MAX), [Date.now() / 1000, one.in_msgs, one.out_msgs]]);
   }, [one]);
-  if (!one) return html`<${Pending} answer=${answer} />${answer.data && html`<p>${answer.data.silent ? "Its server has not answered, or does not know this connection any more. A nats-server never answers the console." : "The server does not know this connection any more."}</p>`}`;
+  if (!one) return html`<${Pending} answer=${answer} />${answer.data && html`<p>${answer.data.silent ? `${noAnswer(answer.data)}. The connection is there, or its server does not know it any more. A nats-server never answers the console.` : "The server does not know this connection any more."}</p>`}`;
   const later = samples.slice(1);
   /** @type {(figure: number) => number[]} */
   const rates = figure => later.map((sample, before) => (sample[figure] - samples[before][figure]) / (sample[0] - samples[before][0]));

@@ -5,7 +5,7 @@ import { consumerLink, href, link, streamLink } from "./address.js";
 import { Chart, lagsOf, Trend } from "./charts.js";
 import { ClientsOfConsumer } from "./connections.js";
 import { Ask, Editor, Field } from "./dialogs.js";
-import { count, limit, plain, some, span, time } from "./format.js";
+import { count, limit, noAnswer, plain, some, span, time } from "./format.js";
 import { ANSWER_WITHIN_MS, changeStream, checkedName, getMessage, subjectsIn } from "./jetstream.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { ACCOUNT, TROUBLE, TroubleLine } from "./overview.js";
@@ -210,6 +210,9 @@ export function Consumer({ place: { acc, stream, consumer } }) {
   const session = useSessionIn(acc);
   const row = answer.data?.rows[0];
   const info = row?.detail;
+  if (!row && answer.data?.silent && !parent?.offline) {
+    return html`<${Pending} answer=${answer} /><p class="warning">${noAnswer(answer.data)}. Consumer ${plain(consumer)} of ${streamLink(acc, stream)} may be there.</p>`;
+  }
   if (!info) return html`<${Pending} answer=${answer} />${answer.data && html`<p>There is no consumer ${plain(consumer)} of ${streamLink(acc, stream)}${parent?.offline && ", or none that runs: the stream is offline"}.</p>`}`;
   const { config } = info;
   const lags = lagsOf(row);

@@ -20,6 +20,10 @@ export const percent = share => `${(share * 100).toFixed(share < 0.0995 ? 1 : 0)
 /** A number with its noun. @type {(value: number, noun: string, plural?: string) => string} */
 export const some = (value, noun, plural = `${noun}s`) => `${value.toLocaleString()} ${value === 1 ? noun : plural}`;
 
+/** The start of a sentence about the servers that have not answered for a list. @type {(list: Row) => string} */
+export const noAnswer = ({ silent, silent_servers: names = [] }) =>
+  `No answer from ${some(silent, "server")}${names.length ? ` (${plain(names.join(", "))})` : ""}`;
+
 /** @type {(seconds: number) => string} */
 export function span(seconds) {
   /** @type {[number, string][]} */

@@ -5,7 +5,7 @@ import { href, streamLink } from "./address.js";
 import { CONSUMER_COLUMNS, NewConsumer } from "./consumers.js";
 import { Export, Import } from "./definitions.js";
 import { Ask, Editor, Field } from "./dialogs.js";
-import { bytes, count, limit, plain, some, span, time } from "./format.js";
+import { bytes, count, limit, noAnswer, plain, some, span, time } from "./format.js";
 import { api, changeStream, checkedName, checkedSubject, subjectsIn } from "./jetstream.js";
 import { LoginHint, useSessionIn } from "./login.js";
 import { lossOf } from "./losses.js";
@@ -121,6 +121,9 @@ export function Stream({ place }) {
   const session = useSessionIn(acc);
   const row = answer.data?.rows[0];
   if (row?.offline) return html`<${OfflineStream} answer=${answer} row=${row} />`;
+  if (!row && answer.data?.silent) {
+    return html`<${Pending} answer=${answer} /><p class="warning">${noAnswer(answer.data)}. Stream ${plain(stream)} of account ${accountName(acc)} may be there.</p>`;
+  }
   if (!row?.detail) return html`<${Pending} answer=${answer} />${answer.data && html`<p>There is no stream ${plain(stream)} in account ${accountName(acc)}, or it is offline.</p>`}`;
   const { config, state, cluster, mirror, sources = [] } = row.detail;
   const replicas = cluster?.name ? [...cluster.leader ? [{ name: cluster.leader, leads: true }] : [], ...cluster.replicas ?? []] : [];

@@ -2,7 +2,7 @@
 
 import { html, useRef } from "./vendor/views.js";
 import { change } from "./address.js";
-import { count, plain, some, span } from "./format.js";
+import { count, noAnswer, plain, span } from "./format.js";
 import { useList } from "./polling.js";
 
 /** @typedef {import("./format.js").Row} Row */
@@ -113,8 +113,8 @@ export function List({ of, title, columns, sort, place, only = {}, tools, empty 
       <div class="row end">${tools}</div>
     </div>
     <${Pending} answer=${answer} />
-    ${silent > 0 && html`<p class="warning">No answer from ${some(silent, "server")}, whose rows are missing.</p>`}
-    ${answer.data && !total && html`<p class="quiet">${place.search ? "The search finds nothing." : empty}</p>`}
+    ${silent > 0 && html`<p class="warning">${noAnswer(answer.data ?? {})}, whose rows are missing.</p>`}
+    ${answer.data && !total && !silent && html`<p class="quiet">${place.search ? "The search finds nothing." : empty}</p>`}
     <${Table} columns=${columns} rows=${rows} order=${order} />
     <${Pager} offset=${offset} size=${PAGE_ROWS} total=${total} go=${(/** @type {number} */ offset) => change({ offset })} />
     ${age >= 10 && html`<p class="quiet">Counted ${span(age)} ago. The more streams there are, the less often.</p>`}

@@ -1,7 +1,7 @@
 // The servers of the cluster, and their links to each other, to leaf nodes and to other clusters.
 
 import { html } from "./vendor/views.js";
-import { bytes, count, endpoint, percent, plain, some, span, time } from "./format.js";
+import { bytes, count, endpoint, noAnswer, percent, plain, span, time } from "./format.js";
 import { ACCOUNT, FIGURES, figureOf, TroubleList } from "./overview.js";
 import { useList } from "./polling.js";
 import { List, Measure, number, Pending, Table, text } from "./table.js";
@@ -23,8 +23,9 @@ const store = (title, kind) => ({
 });
 
 /** @type {(server: Row) => View} */
-function stateOf({ missing, isDuplicate }) {
+function stateOf({ missing, isSilent, isDuplicate }) {
   if (missing) return html`<span class="critical">down${missing.since && ` since ${time(missing.since)}: ${plain(missing.reason)}`}</span>`;
+  if (isSilent) return html`<span class="warning">does not answer in time</span>`;
   return isDuplicate ? html`<span class="critical">duplicate name</span>` : html`<span class="good">up</span>`;
 }
 
@@ -58,16 +59,17 @@ const LINKS = [
   number("Dropped", "dropped"),
 ];
 
-/** The servers that answer, and those that are missed. @type {(answering: Row[], troubles: Row[]) => Row[]} */
-function serversOf(answering, troubles) {
+/** The servers that are missed, those that are silent, and those that answer. @type {(answering: Row[], silent: string[], troubles: Row[]) => Row[]} */
+function serversOf(answering, silent, troubles) {
   const ofKind = (/** @type {string} */ kind) => troubles.filter(trouble => trouble.kind === kind && trouble.server);
   const duplicates = ofKind("duplicate_name").map(trouble => trouble.server);
   const missing = ofKind("server_missing");
   const rows = answering.map(row => ({
     ...row, key: row.id, isDuplicate: duplicates.includes(row.name), missing: missing.find(trouble => trouble.server === row.name),
   }));
-  const silent = missing.filter(trouble => !answering.some(row => row.name === trouble.server));
-  return [...silent.map(trouble => ({ name: trouble.server, missing: trouble })), ...rows];
+  const down = missing.filter(trouble => !answering.some(row => row.name === trouble.server));
+  const late = silent.filter(name => !down.some(trouble => trouble.server === name));
+  return [...down.map(trouble => ({ name: trouble.server, missing: trouble })), ...late.map(name => ({ name, isSilent: true })), ...rows];
 }
 
 /** @type {(props: {place: import("./address.js").Place}) => View} */
@@ -80,8 +82,8 @@ export function Topology({ place }) {
       <h2>Servers</h2>
       <${Pending} answer=${servers} />
       <${TroubleList} troubles=${troubles} />
-      ${servers.data?.silent > 0 && html`<p class="warning">No answer from ${some(servers.data?.silent, "server")}.</p>`}
-      <${Table} columns=${SERVERS} rows=${serversOf(servers.data?.rows ?? [], troubles)} />
+      ${servers.data?.silent > 0 && html`<p class="warning">${noAnswer(servers.data ?? {})}.</p>`}
+      <${Table} columns=${SERVERS} rows=${serversOf(servers.data?.rows ?? [], servers.data?.silent_servers ?? [], troubles)} />
     </section>
     <${List} of="links" title="Links" columns=${LINKS} sort="name" place=${place} empty="There are no routes, leaf nodes or gateways." />`;
 }
