@@ -289,6 +289,22 @@ fn requests_that_a_killed_leader_has_got_are_answered_by_their_own_server() {
 }
 
 #[test]
+fn lists_that_a_killed_leader_of_the_catalog_has_got_have_no_unknown_outcome() {
+    let (mut cluster, ..) = begin();
+    let leader = cluster.catalog_leader();
+    let mut client = cluster[cluster.others(leader)[0]].client();
+    cluster[leader].signal("STOP");
+    let replies = ["STREAM.NAMES", "STREAM.LIST", "INFO"]
+        .map(|call| client.begin(&format!("$JS.API.{call}"), &[], ""));
+    std::thread::sleep(Duration::from_millis(300));
+    cluster[leader].stop("KILL");
+    for answer in answers(&mut client, &replies) {
+        let answer = answer.json();
+        assert!(matches!(code(&answer), 0 | 10008), "{answer}");
+    }
+}
+
+#[test]
 fn a_leader_that_was_removed_in_a_pause_denies_no_stored_message() {
     let mut cluster = Cluster::start_impatient(trunkline(), 4);
     cluster.client().add_stream("S", json!({}));

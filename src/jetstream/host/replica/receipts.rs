@@ -82,7 +82,10 @@ impl Open {
 pub(super) fn only_reads(kind: Kind) -> bool {
     matches!(
         kind,
-        Kind::StreamInfo
+        Kind::AccountInfo
+            | Kind::StreamNames
+            | Kind::StreamList
+            | Kind::StreamInfo
             | Kind::MessageGet
             | Kind::ConsumerInfo
             | Kind::ConsumerNames
