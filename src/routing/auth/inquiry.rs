@@ -17,7 +17,7 @@ pub struct Inquiry {
     pub purpose: Purpose,
 }
 
-/// What depends on an inquiry.
+/// The reason for an inquiry, which decides whether a client waits for it, and for how long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// It only renews what the shard remembers.

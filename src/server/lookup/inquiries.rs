@@ -19,8 +19,8 @@ const ATTEMPTS: [Duration; 4] = [
 ];
 /// The whole time for an inquiry, with its wait for a turn and all pages of a list.
 const INQUIRY_TIME_MAX: Duration = Duration::from_secs(10);
-/// The same for [`Purpose::Publish`], whose last attempt is repeated until then. It outlasts an
-/// election, and a link or a server that pauses.
+/// The whole time for an inquiry with [`Purpose::Publish`], whose last attempt is repeated until
+/// then. It outlasts an election, and a link or a server that pauses.
 const PUBLISH_TIME_MAX: Duration = Duration::from_secs(30);
 /// Is in the answers of a JetStream that has no leader at present.
 const UNAVAILABLE: &[u8] = b"\"err_code\":10008";

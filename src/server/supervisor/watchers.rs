@@ -52,7 +52,7 @@ pub(super) struct Reading {
     pub(super) warnings: Vec<String>,
 }
 
-/// What has happened to the files of a block.
+/// An event of a watched `tls` block: its files were read, have stalled, or answer again.
 pub(super) enum FileEvent {
     Read(Reading),
     Stalled,

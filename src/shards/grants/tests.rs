@@ -19,7 +19,7 @@ fn ruling(tags: &str, subject: &str, reply: &str, headers: &str, body: &str) -> 
     ruling_in(&predefined(), AccountId::GLOBAL, tags, attempt)
 }
 
-/// The same for a user of the account `own`.
+/// Judges an attempt of a user of the account `own`, whose grants are in `tags`.
 fn ruling_in(
     accounts: &[model::Account],
     own: AccountId,

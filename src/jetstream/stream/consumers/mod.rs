@@ -86,7 +86,7 @@ struct Entry {
     wake: Now,
     /// Its outputs wait behind its deliveries until the log is durable up to here.
     held_until: Position,
-    /// When to look whether its deliveries still wait for the log. Never, if none did at last.
+    /// The next renewal of the ack waits of its held deliveries. Never, if it has none.
     renew_at: Now,
     /// Its memory, when it was last counted.
     counted: usize,
