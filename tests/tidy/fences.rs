@@ -14,18 +14,30 @@ struct Fence {
 }
 
 /// All other crates are sans-IO.
-const CRATES_WITH_IO: &[&str] = &["os/", "disk/", "migration/", "server/"];
+const CRATES_WITH_IO: &[&str] = &[
+    "os/",
+    "disk/",
+    "migration/",
+    "runtime/",
+    "net/",
+    "monitor/",
+    "console/",
+    "http/",
+    "server/",
+    "commands/",
+    "main.rs",
+];
 
 const FENCES: &[Fence] = &[
     Fence {
         words: &["glommio"],
-        inside: &["server/runtime/"],
+        inside: &["runtime/"],
         but_not: &[],
         why: "upstream is dormant, so it must be replaceable",
     },
     Fence {
         words: &["unsafe"],
-        inside: &["server/runtime/", "os/machine/"],
+        inside: &["runtime/", "os/machine/"],
         but_not: &[],
         why: "only the drivers' memory and some calls of libc need it",
     },
@@ -50,7 +62,7 @@ const FENCES: &[Fence] = &[
     Fence {
         words: &["std::fs"],
         inside: CRATES_WITH_IO,
-        but_not: &["server/runtime/"],
+        but_not: &["runtime/"],
         why: "a file can block a whole shard: give the work to a thread of `disk` or `os`",
     },
     Fence {
@@ -76,12 +88,12 @@ const FENCES: &[Fence] = &[
 /// Exceptions to [`FENCES`]: the file, the word, and the reason.
 pub(crate) const FENCE_EXCEPTIONS: &[(&str, &str, &str)] = &[
     (
-        "src/server/runtime/engine.rs",
+        "src/runtime/engine.rs",
         "std::fs",
         "reads a setting in /proc to explain why the kernel has refused io_uring",
     ),
     (
-        "src/server/runtime/unix_listener.rs",
+        "src/runtime/unix_listener.rs",
         "std::fs",
         "makes and removes the file of a Unix socket when the server starts and stops",
     ),

@@ -56,17 +56,7 @@ const ORDERS: &[(&str, &[&str])] = &[
         "migration",
         &["report", "nats_server own", "nats_mqtt streaming_server"],
     ),
-    (
-        "server",
-        &[
-            "net runtime",
-            "conversation monitor peering",
-            "console http lookup",
-            "system",
-            "supervisor",
-            "commands",
-        ],
-    ),
+    ("server", &["lookup peering", "system", "supervisor"]),
 ];
 
 /// In the crates of [`ORDERS`], each room has a place, and uses only rooms below it.

@@ -26,15 +26,14 @@ fn arrows_that_point_up_are_found() {
         &arrows_of("src/jetstream/stream/mod.rs", upward),
         &["mod.rs:1: `stream` must not use `host`"],
     );
-    let grouped =
-        "use crate::{\n    net::{self, tls as t},\n    system::{a, b},\n    runtime::*,\n};\n";
+    let grouped = "use crate::{\n    lookup::{self, tls as t},\n    supervisor::{a, b},\n    peering::*,\n};\n";
     assert_found(
-        &arrows_of("src/server/conversation.rs", grouped),
-        &["rs:3: `conversation` must not use `system`"],
+        &arrows_of("src/server/system/mod.rs", grouped),
+        &["rs:3: `system` must not use `supervisor`"],
     );
     let in_passing = "fn f() -> crate::supervisor::Broker { todo }\n";
     assert_found(
-        &arrows_of("src/server/runtime/pump.rs", in_passing),
+        &arrows_of("src/server/peering/leaf.rs", in_passing),
         &["`supervisor`"],
     );
     let around = "use super::super::router::Router;\nuse super::services;\n";
@@ -75,15 +74,15 @@ fn an_arrow_through_a_re_export_is_found() {
 
 #[test]
 fn comments_and_strings_are_no_uses() {
-    let quoted = "// use crate::supervisor;\n/* crate::http */\nconst A: &str = \"crate::http\";\n\
-                  const B: &str = r#\"crate::\"http\"#;\nconst C: char = '\"'; // crate::http\n";
-    assert_found(&arrows_of("src/server/net/mod.rs", quoted), &[]);
+    let quoted = "// use crate::supervisor;\n/* crate::system */\nconst A: &str = \"crate::system\";\n\
+                  const B: &str = r#\"crate::\"system\"#;\nconst C: char = '\"'; // crate::system\n";
+    assert_found(&arrows_of("src/server/lookup/mod.rs", quoted), &[]);
 }
 
 #[test]
 fn super_begins_at_the_module_within_the_file() {
-    let text = "mod tests {\n    use super::super::http;\n}\nuse super::super::system;\n";
-    assert_found(&arrows_of("src/server/net/tls.rs", text), &["`system`"]);
+    let text = "mod tests {\n    use super::super::supervisor;\n}\nuse super::super::system;\n";
+    assert_found(&arrows_of("src/server/lookup/tls.rs", text), &["`system`"]);
 }
 
 #[test]
@@ -128,9 +127,9 @@ fn words_beyond_their_fence_are_found() {
         ],
     );
     assert_fenced("src/disk/work.rs", &["glommio", "unsafe"]);
-    assert_fenced("src/server/commands/top/mod.rs", &["glommio", "unsafe"]);
+    assert_fenced("src/commands/top/mod.rs", &["glommio", "unsafe"]);
     assert_fenced("src/os/machine/memory.rs", &["glommio"]);
-    assert_fenced("src/server/runtime/pump.rs", &["std::fs"]);
+    assert_fenced("src/runtime/pump.rs", &["std::fs"]);
     assert_found(&fences(&source("tests/sim.rs", text)), &["unsafe"]);
     assert_found(
         &fences(&source("src/log/lib.rs", "#![deny(unsafe_code)]")),
@@ -191,24 +190,21 @@ fn unfinished_code_is_found() {
 fn an_unsafe_without_a_reason_is_found() {
     let bare = "let a = unsafe { b() };\n";
     assert_found(
-        &unsafe_says_why(&source("src/server/runtime/a.rs", bare)),
+        &unsafe_says_why(&source("src/runtime/a.rs", bare)),
         &["rs:1"],
     );
     let other = "// SAFETY: fine.\nlet a = unsafe { b() };\nlet c = unsafe { d() };\n";
     assert_found(
-        &unsafe_says_why(&source("src/server/runtime/a.rs", other)),
+        &unsafe_says_why(&source("src/runtime/a.rs", other)),
         &["rs:3"],
     );
     let spread =
         "// SAFETY: b outlives the call,\n// and so does c.\nlet a =\n    unsafe { b() };\n";
-    assert_found(
-        &unsafe_says_why(&source("src/server/runtime/a.rs", spread)),
-        &[],
-    );
+    assert_found(&unsafe_says_why(&source("src/runtime/a.rs", spread)), &[]);
     let function =
         "/// Does it.\nunsafe fn f() {}\n/// # Safety\n/// Never twice.\npub unsafe fn g() {}\n";
     assert_found(
-        &unsafe_says_why(&source("src/server/runtime/a.rs", function)),
+        &unsafe_says_why(&source("src/runtime/a.rs", function)),
         &["rs:2"],
     );
 }

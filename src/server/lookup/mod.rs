@@ -25,9 +25,6 @@ mod requests;
 mod resolver;
 pub mod token_files;
 
-use crate::net::tasks;
-use crate::runtime::directive::{Directive, LookupJob};
-use crate::runtime::doorbell::Doorbells;
 use nkeys::{KeyPair, XKey};
 use providers::Providers;
 use requests::{Request, Requesters};
@@ -44,10 +41,13 @@ use trunkline_configuration::claims::authorization::{
     Exchange, Grant, SUBJECT, ServerKeys, XKEY_HEADER,
 };
 use trunkline_configuration::model::{OidcIssuer, OidcProvider, Resolver, TrustedAccount};
+use trunkline_net::tasks;
 use trunkline_os::clock::unix_seconds;
 use trunkline_os::logger::Logger;
 use trunkline_protocols::protocol::headers;
 use trunkline_routing::auth::{CalloutRequest, Check, CheckResult};
+use trunkline_runtime::directive::{Directive, LookupJob};
+use trunkline_runtime::doorbell::Doorbells;
 use trunkline_shards::account_loader::Fetch;
 
 pub use resolver::TokenSource;

@@ -8,12 +8,12 @@
 
 use super::{Lookup, TokenSource};
 use crate::lookup::token_files::NOT_FOUND;
-use crate::runtime::directive::{CommandRequest, Directive};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 use trunkline_base::ids::ShardId;
 use trunkline_configuration::model::TrustedAccount;
+use trunkline_runtime::directive::{CommandRequest, Directive};
 use trunkline_shards::shard::command::{Command, Outcome};
 
 /// Questions that are open at the same time.

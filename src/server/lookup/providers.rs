@@ -7,8 +7,6 @@
 //! - A fetch that hangs in a file counts as failed. Its task starts no other one until it ends.
 
 use super::key_set::{Invalid, KeySet};
-use crate::net::https;
-use crate::net::tls_files::ThisMachine;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -19,6 +17,8 @@ use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
 use tokio::time::timeout;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::model::{OidcKeys, OidcProvider, ResolverTls, is_safe_for_keys};
+use trunkline_net::https;
+use trunkline_net::tls_files::ThisMachine;
 use trunkline_os::logger::Logger;
 use trunkline_protocols::wire::tls::acceptor::World;
 use trunkline_routing::auth::TokenCheck;

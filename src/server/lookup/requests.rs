@@ -7,8 +7,6 @@
 //! - Accounts have their limits apart, and take turns on the thread.
 //! - Only a client that has received a request knows its reply subject.
 
-use crate::conversation::{Conversation, Heard};
-use crate::runtime::doorbell::Doorbells;
 use futures_lite::future::or;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,6 +18,8 @@ use tokio::task::{spawn_local, yield_now};
 use tokio::time::timeout;
 use trunkline_base::ids::AccountId;
 use trunkline_base::secrets::Secrets;
+use trunkline_net::conversation::{Conversation, Heard};
+use trunkline_runtime::doorbell::Doorbells;
 
 /// Requests of one account that wait. Each holds little more than one `CONNECT`.
 const WAITING_MAX: usize = 4096;

@@ -1,11 +1,11 @@
 //! Reads and stores the tokens of accounts, as the configured resolver does. All of it may block.
 
 use crate::lookup::token_files;
-use crate::net::https;
-use crate::net::tls_files::ThisMachine;
 use std::sync::Arc;
 use trunkline_configuration::claims::{TOKEN_BYTES_MAX, token_in};
 use trunkline_configuration::model::{Resolver, Trust, TrustedAccount};
+use trunkline_net::https;
+use trunkline_net::tls_files::ThisMachine;
 use trunkline_protocols::wire::tls::acceptor::World;
 use ureq::Agent;
 

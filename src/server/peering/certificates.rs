@@ -1,11 +1,11 @@
 //! The `tls` blocks of routes, gateways and remotes, ready for handshakes. *At start and on
 //! reload*, on the main thread, and on the threads that watch their files.
 
-use crate::net::tls_files::{self, connector};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_configuration::config::cluster::RouteUrl;
 use trunkline_configuration::config::{Gateway, Leafnodes, Options, Tls};
+use trunkline_net::tls_files::{self, connector};
 use trunkline_protocols::wire::tls::{Acceptor, Connector};
 
 /// TLS of all links.

@@ -1,7 +1,6 @@
 //! A connection to another server during its handshake: lines over a socket, through the stages
 //! that it will have on its shard. *Control path.*
 
-use crate::runtime::directive::NewLink;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,6 +22,7 @@ use trunkline_protocols::wire::websocket::codec::Codec;
 use trunkline_protocols::wire::websocket::{
     dial::head_len, framing::Framing, upgrade::REQUEST_BYTES_MAX,
 };
+use trunkline_runtime::directive::NewLink;
 
 const READ_BYTES: usize = 4096;
 /// Opened bytes that may wait: the largest block of S2, and the lines before it.

@@ -37,9 +37,6 @@ mod replica_link;
 mod revocation;
 mod tunnel;
 
-use crate::net::tasks;
-use crate::runtime::directive::Directive;
-use crate::runtime::doorbell::Doorbells;
 use connection::{Broken, Connection};
 use futures_lite::future::or;
 use names::Names;
@@ -61,6 +58,7 @@ use trunkline_base::ids::{ClientNumber, ShardId};
 use trunkline_base::log::{Level, Record};
 use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::Leafnodes;
+use trunkline_net::tasks;
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
 use trunkline_protocols::protocol::info::Topology;
@@ -69,6 +67,8 @@ use trunkline_routing::links::{
     self, Effect, GatewaySetup, Gateways, Hubs, Link, LinkFacts, LinkKind,
 };
 use trunkline_routing::links::{LinkNews, LinkOrder, Membership, MeshStatus, Placement, RouteSlot};
+use trunkline_runtime::directive::Directive;
+use trunkline_runtime::doorbell::Doorbells;
 
 pub use certificates::Certificates;
 

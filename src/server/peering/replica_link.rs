@@ -12,13 +12,13 @@
 use super::Shared;
 use super::connection::{Broken, Connection};
 use super::handshakes::{CONNECT_WITHIN, HANDSHAKE_WITHIN, login, secure, stage_for};
-use crate::runtime::directive::Directive;
 use std::rc::Rc;
 use tokio::time::timeout;
 use trunkline_configuration::config::cluster::Compression;
 use trunkline_protocols::protocol::route::greeting::{PortKind, RouteInfo};
 use trunkline_routing::auth::ServerCredentials;
 use trunkline_routing::links::{Introduction, LinkNews, Refusal, ReplicaDial};
+use trunkline_runtime::directive::Directive;
 
 /// A connection that has only to be given to its shard.
 pub(super) struct Agreed {

@@ -10,7 +10,6 @@
 use super::Broker;
 use crate::lookup::token_files;
 use crate::lookup::{Fetched, TokenSource};
-use crate::runtime::directive::{Directive, WaitingLogin};
 use crate::system::{ClaimsAnswer, ClaimsChange, ClaimsRequest, ReloadReply};
 use nkeys::KeyPairType;
 use std::collections::BTreeMap;
@@ -25,6 +24,7 @@ use trunkline_os::clock::unix_seconds;
 use trunkline_os::logger::Logger;
 use trunkline_os::progress;
 use trunkline_routing::auth::CheckResult;
+use trunkline_runtime::directive::{Directive, WaitingLogin};
 use trunkline_shards::account_loader::{AccountLoader, Outcome, check_mappings};
 use trunkline_shards::session::settings::Settings;
 
@@ -120,7 +120,7 @@ impl Broker<'_> {
 ///
 /// # Errors
 /// What is wrong with an account.
-pub(crate) fn load_now<W>(
+pub fn load_now<W>(
     loader: &mut AccountLoader<W>,
     source: &TokenSource,
     settings: &mut Settings,

@@ -7,7 +7,6 @@
 use super::introductions::{self, Ports};
 use super::{Broker, Message, process};
 use crate::peering::{self, Certificates, Peering, Survey};
-use crate::runtime::listener;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::mpsc::Sender;
@@ -19,6 +18,7 @@ use trunkline_base::log::Level;
 use trunkline_configuration::config::{Options, host_port, listening_host};
 use trunkline_protocols::protocol::info::{Routed, Topology};
 use trunkline_routing::links::{LinkNews, MeshStatus};
+use trunkline_runtime::listener;
 
 /// How long clients wait with `accept_clients_after: synced`.
 const SYNC_WITHIN: Duration = Duration::from_secs(5);

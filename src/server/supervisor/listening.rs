@@ -7,12 +7,7 @@ use super::file_watch::WatchedBlock;
 use super::introductions::Ports;
 use super::process_files::{PortsList, urls};
 use super::signals::Start;
-use crate::monitor::CertificateEnds;
-use crate::net::tls_files;
 use crate::peering::Certificates;
-use crate::runtime::acceptor::{Callers, ListenerKind, ListeningSocket, ListeningSockets};
-use crate::runtime::listener;
-use crate::runtime::unix_listener::{self, SocketFile, UnixAddress};
 use std::fmt;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -22,9 +17,14 @@ use trunkline_base::go_text::go_error;
 use trunkline_configuration::config::listening_host;
 use trunkline_configuration::config::{Options, Tls, Websocket, host_port};
 use trunkline_configuration::model::ConnectionType;
+use trunkline_monitor::CertificateEnds;
+use trunkline_net::tls_files;
 use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies, ListenerPolicy};
 use trunkline_protocols::wire::tls::Acceptor;
 use trunkline_protocols::wire::websocket;
+use trunkline_runtime::acceptor::{Callers, ListenerKind, ListeningSocket, ListeningSockets};
+use trunkline_runtime::listener;
+use trunkline_runtime::unix_listener::{self, SocketFile, UnixAddress};
 use trunkline_shards::session::settings::ListenerRevocations;
 
 /// Lists in the ports file.

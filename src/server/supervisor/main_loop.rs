@@ -3,11 +3,11 @@
 use super::accounts::Waiter;
 use super::pinning::Move;
 use super::{Broker, ENTERING_LAME_DUCK, Message, pinning};
-use crate::runtime::directive::{Directive, Report};
 use crate::system::Departure;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use std::sync::mpsc::{RecvError, RecvTimeoutError};
 use trunkline_base::log::Level;
+use trunkline_runtime::directive::{Directive, Report};
 
 impl Broker<'_> {
     /// Waits for the next message. Meanwhile it checks the shards' cores once a second, and goes on

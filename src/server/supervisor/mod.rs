@@ -33,7 +33,7 @@
 //! | `lame_duck` | follows the progress of lame duck mode |
 //! | `stop` | ends the broker in steps, each with a time limit |
 
-pub(crate) mod accounts;
+pub mod accounts;
 mod cluster;
 pub mod config_file;
 mod file_watch;
@@ -42,7 +42,7 @@ mod lame_duck;
 pub mod listening;
 mod main_loop;
 mod pinning;
-pub(crate) mod process;
+pub mod process;
 pub mod process_files;
 mod reload;
 mod renewal;
@@ -58,12 +58,8 @@ mod wals;
 mod watchdog;
 mod watchers;
 
-use crate::http::HttpServer;
 use crate::lookup::{Fetched, Lookups, TokenSource};
-use crate::monitor;
 use crate::peering::Survey;
-use crate::runtime::directive::{Directive, Report};
-use crate::runtime::doorbell::Doorbells;
 use crate::system::{self, ClaimsRequest, Departure, ReloadReply};
 use accounts::OperatorMode;
 use cluster::Peers;
@@ -80,11 +76,15 @@ use std::thread::JoinHandle;
 use trunkline_base::ids::ShardId;
 use trunkline_base::log::{Level, Record};
 use trunkline_configuration::config::{FileRequest, Identity, Options};
+use trunkline_http::HttpServer;
+use trunkline_monitor as monitor;
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
 use trunkline_os::machine::cores;
 use trunkline_os::machine::locked_memory;
 use trunkline_routing::account::Accounts;
+use trunkline_runtime::directive::{Directive, Report};
+use trunkline_runtime::doorbell::Doorbells;
 use watchdog::Watchdog;
 
 const ENTERING_LAME_DUCK: &str = "Entering lame duck mode, stop accepting new clients";

@@ -47,7 +47,7 @@ pub(super) fn abort_on_panic() {
 }
 
 /// The key that nonces are made from.
-pub(crate) fn nonce_key() -> Result<NonceKey, String> {
+pub fn nonce_key() -> Result<NonceKey, String> {
     random().map(NonceKey::new)
 }
 

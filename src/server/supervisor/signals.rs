@@ -11,7 +11,6 @@
 
 use super::main_loop::signal_text;
 use super::{ENTERING_LAME_DUCK, Message};
-use crate::runtime::unix_listener::SocketFile;
 use nix::sys::signal::{SigSet, SigmaskHow};
 use signal_hook::consts::{
     SIGABRT, SIGALRM, SIGHUP, SIGINT, SIGIO, SIGPROF, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2,
@@ -24,6 +23,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use trunkline_base::log::{Level, Record};
 use trunkline_os::logger::Logger;
+use trunkline_runtime::unix_listener::SocketFile;
 
 /// Signals that the main thread handles.
 const HEEDED: [i32; 5] = [SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2];

@@ -15,13 +15,8 @@ use super::watchers::Watchers;
 use super::{
     Broker, Message, cluster, listening, process, process_files, store_limits, threads, tuning,
 };
-use crate::http::{self, HttpServer};
 use crate::lookup::{self, Lookups};
-use crate::runtime::account_changes::AccountChanges;
-use crate::runtime::directive::{Directive, LookupJob, Report};
-use crate::runtime::driver_choice::DriverChoice;
 use crate::system;
-use crate::{console, monitor};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -35,6 +30,9 @@ use trunkline_configuration::config::{
     FileRequest, Identity, Jetstream, NATS_SERVER_VERSION, Options, Pin, host_port, listening_host,
 };
 use trunkline_configuration::model::Auth;
+use trunkline_console as console;
+use trunkline_http::{self as http, HttpServer};
+use trunkline_monitor as monitor;
 use trunkline_os::clock::Clock;
 use trunkline_os::logger::Logger;
 use trunkline_os::machine::cores::{self, ThreadId};
@@ -42,6 +40,9 @@ use trunkline_protocols::protocol::info::ServerInfo;
 use trunkline_protocols::wire::listener::ListenerId;
 use trunkline_protocols::wire::tls::Acceptor;
 use trunkline_routing::links::MeshStatus;
+use trunkline_runtime::account_changes::AccountChanges;
+use trunkline_runtime::directive::{Directive, LookupJob, Report};
+use trunkline_runtime::driver_choice::DriverChoice;
 use trunkline_shards::session::settings::Settings;
 
 impl<'a> Broker<'a> {

@@ -5,13 +5,13 @@
 use super::service_manager::ServiceManager;
 use super::watchdog::Watchdog;
 use super::{Broker, Message};
-use crate::runtime::directive::{Directive, Report};
 use crate::system::Departure;
 use signal_hook::consts::SIGINT;
 use std::thread::JoinHandle;
 use std::time::Duration;
 use trunkline_base::log::Level;
 use trunkline_os::progress;
+use trunkline_runtime::directive::{Directive, Report};
 
 /// How long the shards may take to close their connections.
 const STOP_WAIT_MAX: Duration = Duration::from_secs(5);

@@ -6,8 +6,6 @@
     reason = "this thread may wait"
 )]
 
-use crate::runtime::directive::Directive;
-use crate::runtime::doorbell::Doorbells;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use std::{io, thread};
@@ -18,6 +16,8 @@ use trunkline_disk::directory::StoreDirectory;
 use trunkline_disk::recovery::recover_listed;
 use trunkline_jetstream::host::Inherited;
 use trunkline_os::logger::Logger;
+use trunkline_runtime::directive::Directive;
+use trunkline_runtime::doorbell::Doorbells;
 use trunkline_shards::shard::{front_shard_of, place};
 
 const RETRY_EVERY: Duration = Duration::from_secs(1);

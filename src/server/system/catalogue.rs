@@ -5,8 +5,8 @@
 use super::claims::TokenService;
 use super::cluster::{COUNTS_INBOX, INBOX};
 use super::options::{Field, Form, OptionType};
-use crate::console;
-use crate::monitor::Page;
+use trunkline_console as console;
+use trunkline_monitor::Page;
 use trunkline_protocols::events::{MEASUREMENTS, server_hash};
 
 /// A service.

@@ -6,7 +6,6 @@
 use super::cluster::CLOSED_AT_ONCE;
 use super::envelope::{json, object};
 use super::handler::{Publication, RequestHandler};
-use crate::conversation::ReceivedMessage;
 use crate::lookup::token_files;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
@@ -14,6 +13,7 @@ use std::fmt;
 use std::ops::Deref;
 use tokio::sync::oneshot;
 use trunkline_configuration::model::{Auth, Resolver, TokenDirectory};
+use trunkline_net::conversation::ReceivedMessage;
 
 /// A service for tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

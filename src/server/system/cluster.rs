@@ -10,13 +10,13 @@ use super::handler::{Publication, RequestHandler, SubscriberQuery, account_in};
 use super::peers::{Counts, Peers};
 use super::sums::{Sum, Sums};
 use super::{UNAVAILABLE, publish};
-use crate::conversation::{Conversation, ReceivedMessage};
-use crate::monitor::MonitorContext;
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
+use trunkline_monitor::MonitorContext;
+use trunkline_net::conversation::{Conversation, ReceivedMessage};
 use trunkline_protocols::events::LeafConnected;
 use trunkline_routing::account::{Account, Accounts};
 

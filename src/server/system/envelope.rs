@@ -1,12 +1,12 @@
 //! The envelope of answers: the server that answers, and the data or an error (nats-server
 //! `ServerAPIResponse`).
 
-use crate::monitor::MonitorContext;
 use serde::Serialize;
 use std::cell::RefCell;
 use std::time::SystemTime;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::sequence::Sequence;
+use trunkline_monitor::MonitorContext;
 use trunkline_protocols::events::{EventServer, rfc3339};
 
 /// Writes envelopes. Each describes the current state of the server.

@@ -47,10 +47,6 @@ mod token_sync;
 mod user;
 mod waiting;
 
-use crate::conversation::{Conversation, Heard, ReceivedMessage};
-use crate::monitor::{AccountStat, CompanionTask, MonitorContext};
-use crate::runtime::account_changes::{AccountChanges, Counted};
-use crate::runtime::doorbell::Doorbells;
 use cadence::Cadence;
 use catalogue::{OfAccount, Service};
 pub use claims::{AskClaims, ClaimsAnswer, ClaimsChange, ClaimsRequest};
@@ -73,6 +69,10 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_base::secrets::Secrets;
 use trunkline_base::sequence::Sequence;
+use trunkline_monitor::{AccountStat, CompanionTask, MonitorContext};
+use trunkline_net::conversation::{Conversation, Heard, ReceivedMessage};
+use trunkline_runtime::account_changes::{AccountChanges, Counted};
+use trunkline_runtime::doorbell::Doorbells;
 use waiting::{Request, RequestQueues};
 
 /// How long the supervisor waits for the services to start. The machine may be busy, and their

@@ -3,7 +3,6 @@
 //! The account need not exist any more. The answer comes when no restart brings a stream back.
 
 use super::handler::RequestHandler;
-use crate::conversation::ReceivedMessage;
 use serde::Serialize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +12,7 @@ use trunkline_jetstream::api;
 use trunkline_jetstream::errors::{ApiError, STREAM_DELETE, STREAM_GENERAL};
 use trunkline_jetstream::host::Purging;
 use trunkline_jetstream::json::is_default;
+use trunkline_net::conversation::ReceivedMessage;
 use trunkline_protocols::events::client_info::{ClientInfo, REQUEST_INFO};
 use trunkline_protocols::protocol::headers;
 

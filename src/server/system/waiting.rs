@@ -8,10 +8,10 @@
 //!   caller, which refuses it.
 
 use super::catalogue::Service;
-use crate::conversation::ReceivedMessage;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use trunkline_base::subject::is_imported_reply;
+use trunkline_net::conversation::ReceivedMessage;
 
 /// Bytes of waiting requests from the system account: more than 100,000 small ones.
 const OPERATOR_BYTES_MAX: usize = 32 << 20;

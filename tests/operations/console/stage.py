@@ -18,7 +18,7 @@ from playwright.async_api import expect
 
 BROKER, BROWSER, FOLDER = sys.argv[1:4]
 AXE = (pathlib.Path(axe_playwright_python.__file__).parent / "axe.min.js").read_text()
-# A folder such as src/server/console/web, whose scripts and styles replace those in the broker.
+# A folder such as src/console/web, whose scripts and styles replace those in the broker.
 FILES = os.environ.get("CONSOLE_FILES")
 # Builds and other tests may run beside this.
 PATIENCE_MS = 60_000

@@ -127,7 +127,7 @@ fn each_kind_of_trouble_has_an_alert_and_a_row_in_the_guide() {
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).expect("the file")
     };
     let code = ["rules", "link_rules", "stream_rules"]
-        .map(|name| read(&format!("src/server/monitor/troubles/{name}.rs")))
+        .map(|name| read(&format!("src/monitor/troubles/{name}.rs")))
         .concat();
     let (guide, rules) = (
         read("docs/operating/console.md"),

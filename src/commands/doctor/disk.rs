@@ -1,0 +1,279 @@
+//! `trunkline doctor --store DIR`: what the disk of a directory can do, and what its file system
+//! promises. *In a process of its own.*
+#![allow(
+    clippy::disallowed_methods,
+    reason = "it measures time, and no shard runs in this process"
+)]
+
+use rustix::fs::FallocateFlags;
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use trunkline_disk::wal::WalFile;
+use trunkline_runtime::probe::Finding;
+
+/// Flushes that are measured, and the longest time for them.
+const FLUSHES: u64 = 1000;
+const WAL_WRITES: u64 = 256;
+const FLUSHING_MAX: Duration = Duration::from_secs(3);
+
+/// What a flush of the measurement writes. Small commit batches of messages have this size.
+const BLOCK: [u8; 4096] = [b'x'; 4096];
+
+/// Bytes that are written for the bandwidth, at most, and the longest time for them.
+const WRITTEN_MAX: u64 = 256 << 20;
+const WRITING_MAX: Duration = Duration::from_secs(3);
+const PIECE_BYTES: usize = 1 << 20;
+
+/// Measures the disk of a directory.
+pub(super) fn examine(directory: &str) -> Vec<Finding> {
+    let directory = Path::new(directory);
+    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let path = directory.canonicalize();
+    let path = path.unwrap_or_else(|_| directory.to_owned());
+    let mount = Mount::of(&mounts, &path).unwrap_or_default();
+    let Mount { kind, source, .. } = &mount;
+    let place = Finding {
+        what: "store",
+        found: format!("{} is on {kind} ({source})", directory.display()),
+        remedy: None,
+    };
+    let mut findings = vec![place, mount.promise(&path)];
+    match Scratch::new(directory).and_then(|scratch| Ok((scratch.flush()?, scratch.write()?))) {
+        Ok((mut flushes, bandwidth)) => {
+            flushes.sort_unstable();
+            let millis = |part: usize| {
+                let index = (flushes.len() * part / 100).min(flushes.len() - 1);
+                flushes[index].as_secs_f64() * 1000.0
+            };
+            let (median, slow, count) = (millis(50), millis(99), flushes.len());
+            findings.push(Finding {
+                what: "flush",
+                found: format!("median {median:.3} ms, p99 {slow:.3} ms, of {count}"),
+                remedy: None,
+            });
+            findings.push(Finding {
+                what: "bandwidth",
+                found: format!("{bandwidth:.0} MB/s written and flushed"),
+                remedy: None,
+            });
+            findings.extend(examine_wal(directory).ok());
+        }
+        Err(error) => findings.push(Finding {
+            what: "flush",
+            found: format!("could not be measured: {error}"),
+            remedy: Some("the server must be able to write to the directory".to_owned()),
+        }),
+    }
+    findings
+}
+
+/// Writes single blocks as a write-ahead log does.
+fn examine_wal(directory: &Path) -> io::Result<Finding> {
+    let path = directory.join(format!("trunkline-doctor-wal-{}", std::process::id()));
+    let file = WalFile::make(&path, WAL_WRITES * BLOCK.len() as u64)?;
+    fs::remove_file(path)?;
+    let buffer = BLOCK.repeat(2);
+    let address = buffer.as_ptr().addr();
+    let block = &buffer[address.next_multiple_of(BLOCK.len()) - address..][..BLOCK.len()];
+    let (begun, mut writes) = (Instant::now(), Vec::new());
+    for number in 0..WAL_WRITES {
+        let one = Instant::now();
+        file.write(block, number * BLOCK.len() as u64)?;
+        writes.push(one.elapsed());
+        if begun.elapsed() > FLUSHING_MAX {
+            break;
+        }
+    }
+    writes.sort_unstable();
+    let median = writes[writes.len() / 2].as_secs_f64() * 1000.0;
+    let how = file
+        .direct()
+        .map_or("written and flushed", |_| "written directly");
+    Ok(Finding {
+        what: "wal",
+        found: format!("median {median:.3} ms for a block of the write-ahead log, {how}"),
+        remedy: None,
+    })
+}
+
+/// A file for the measurement. It goes at the end.
+struct Scratch {
+    path: PathBuf,
+    file: File,
+}
+
+impl Scratch {
+    fn new(directory: &Path) -> io::Result<Scratch> {
+        let path = directory.join(format!("trunkline-doctor-{}", std::process::id()));
+        let mut options = OpenOptions::new();
+        let file = options.write(true).create_new(true).open(&path)?;
+        Ok(Scratch { path, file })
+    }
+
+    /// Writes and flushes small blocks one after the other, as streams do. Returns how long each
+    /// took.
+    fn flush(&self) -> io::Result<Vec<Duration>> {
+        // Streams reserve space too. Without it, each flush would write metadata. Not all file
+        // systems can.
+        let length = FLUSHES * BLOCK.len() as u64;
+        let _ = rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, length);
+        self.file.sync_all()?;
+        let begun = Instant::now();
+        let mut flushes = Vec::new();
+        for number in 0..FLUSHES {
+            let one = Instant::now();
+            self.file
+                .write_all_at(&BLOCK, number * BLOCK.len() as u64)?;
+            self.file.sync_data()?;
+            flushes.push(one.elapsed());
+            if begun.elapsed() > FLUSHING_MAX {
+                break;
+            }
+        }
+        Ok(flushes)
+    }
+
+    /// Writes a large file. Returns the megabytes of a second.
+    fn write(&self) -> io::Result<f64> {
+        let piece = vec![b'x'; PIECE_BYTES];
+        let begun = Instant::now();
+        let mut written = 0;
+        while written < WRITTEN_MAX && begun.elapsed() < WRITING_MAX {
+            self.file.write_all_at(&piece, written)?;
+            written += PIECE_BYTES as u64;
+        }
+        self.file.sync_data()?;
+        let megabytes = f64::from(u32::try_from(written / 1_000_000).unwrap_or(u32::MAX));
+        Ok(megabytes / begun.elapsed().as_secs_f64())
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+/// A mounted file system.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Mount {
+    /// Such as `ext4`.
+    kind: String,
+    /// Such as `/dev/sda1`.
+    source: String,
+    /// The options of the file system.
+    options: String,
+}
+
+impl Mount {
+    /// The file system of a path, from the text of `/proc/self/mountinfo`.
+    fn of(mounts: &str, path: &Path) -> Option<Mount> {
+        let mut found: Option<(usize, Mount)> = None;
+        for line in mounts.lines() {
+            let Some((place, file_system)) = line.split_once(" - ") else {
+                continue;
+            };
+            let point = place.split(' ').nth(4)?.replace("\\040", " ");
+            let mut words = file_system.split(' ');
+            let mut word = || words.next().unwrap_or_default().to_owned();
+            let mount = Mount {
+                kind: word(),
+                source: word(),
+                options: word(),
+            };
+            // A later mount at the same place hides the earlier one.
+            let is_nearer = found
+                .as_ref()
+                .is_none_or(|(length, _)| point.len() >= *length);
+            if path.starts_with(&point) && is_nearer {
+                found = Some((point.len(), mount));
+            }
+        }
+        found.map(|(_, mount)| mount)
+    }
+
+    /// What a flush means there.
+    fn promise(&self, path: &Path) -> Finding {
+        let has_barriers = !self
+            .options
+            .split(',')
+            .any(|option| matches!(option, "nobarrier" | "barrier=0"));
+        let (found, remedy) = match self.kind.as_str() {
+            "tmpfs" | "ramfs" => (
+                "the file system is in memory",
+                Some("streams are gone when the machine restarts: use a directory on a disk"),
+            ),
+            _ if !has_barriers => (
+                "the file system is mounted without barriers",
+                Some("a power cut can take acknowledged messages: mount it with barriers"),
+            ),
+            "overlay" => ("a flush waits for the file system below the overlay", None),
+            "nfs" | "nfs4" | "cifs" | "9p" | "virtiofs" | "ceph" => (
+                "a flush waits for the file server, and is as safe as that",
+                None,
+            ),
+            kind if kind.starts_with("fuse") => (
+                "a flush is as safe as the program behind this file system",
+                None,
+            ),
+            _ => match write_cache(path).as_deref() {
+                Some("write back") => ("a flush waits until the disk has emptied its cache", None),
+                Some("write through") => (
+                    "the disk says that it needs no flush. A virtual disk may say so and be wrong",
+                    None,
+                ),
+                _ => ("a flush waits for the disk", None),
+            },
+        };
+        Finding {
+            what: "power cut",
+            found: found.to_owned(),
+            remedy: remedy.map(str::to_owned),
+        }
+    }
+}
+
+/// What the kernel knows of the cache in a path's disk.
+fn write_cache(path: &Path) -> Option<String> {
+    let device = fs::metadata(path).ok()?.dev();
+    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    let device = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
+    // A partition has the queue of its disk.
+    let mut queues = ["queue/write_cache", "../queue/write_cache"].into_iter();
+    let text = queues.find_map(|queue| fs::read_to_string(device.join(queue)).ok())?;
+    Some(text.trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MOUNTS: &str = "\
+22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw,discard
+30 22 0:27 / /tmp rw - tmpfs tmpfs rw,size=10k
+31 22 8:1 / /srv/my\\040disk rw - xfs /dev/sda1 rw,nobarrier
+";
+
+    #[test]
+    fn the_nearest_mount_counts() {
+        let kind = |path: &str| Mount::of(MOUNTS, Path::new(path)).expect("a mount").kind;
+        assert_eq!(kind("/var/lib"), "ext4");
+        assert_eq!(kind("/tmp/x"), "tmpfs");
+        assert_eq!(kind("/tmpfile"), "ext4");
+        assert_eq!(kind("/srv/my disk/x"), "xfs");
+    }
+
+    #[test]
+    fn file_systems_that_lose_data_are_findings() {
+        let is_safe = |path: &str| {
+            let path = Path::new(path);
+            let mount = Mount::of(MOUNTS, path).expect("a mount");
+            mount.promise(path).remedy.is_none()
+        };
+        assert!(is_safe("/var"));
+        assert!(!is_safe("/tmp/x") && !is_safe("/srv/my disk"));
+    }
+}

@@ -1,0 +1,22 @@
+//! `trunkline doctor`: prints whether this machine can run the broker, and what to do if not.
+
+mod disk;
+
+use super::output::{show, show_line};
+use std::process::ExitCode;
+use trunkline_configuration::config::{Io, Pin};
+use trunkline_runtime::probe;
+
+/// Checks the machine, and measures the disk of the directory `store`.
+pub fn run(shards: Option<u8>, pin: Pin, io: Io, store: Option<&str>) -> ExitCode {
+    let mut diagnosis = probe::examine(shards, pin, io);
+    let findings = &mut diagnosis.findings;
+    findings.extend(store.into_iter().flat_map(disk::examine));
+    show(&diagnosis);
+    let findings = diagnosis.findings;
+    if findings.iter().any(|finding| finding.remedy.is_some()) {
+        return ExitCode::FAILURE;
+    }
+    show_line("This machine can run the broker.");
+    ExitCode::SUCCESS
+}

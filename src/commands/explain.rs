@@ -1,0 +1,97 @@
+//! `trunkline explain`: why a user may publish or subscribe, or may not. *Control path*, in a
+//! process that is no broker.
+
+use super::output::show;
+use crate::jwt;
+use clap::{Arg, ArgMatches, Command};
+use std::sync::Arc;
+use std::time::Duration;
+use trunkline_configuration::claims::{Token, token_in};
+use trunkline_configuration::config::{FileRequest, Identity};
+use trunkline_configuration::model::{ConnectionType, Trust};
+use trunkline_os::clock::unix_seconds;
+use trunkline_protocols::protocol::info::ServerInfo;
+use trunkline_routing::auth::{Explanation, Operation};
+use trunkline_server::lookup::TokenSource;
+use trunkline_server::supervisor::accounts::load_now;
+use trunkline_server::supervisor::config_file::ProcessSurroundings;
+use trunkline_server::supervisor::process;
+use trunkline_shards::account_loader::AccountLoader;
+use trunkline_shards::grants::explain;
+use trunkline_shards::session::settings::Settings;
+
+/// Returns the exit code of the process: 0 for allowed, 1 for denied, 2 after an error.
+pub fn run(identity: &Identity, words: &[String]) -> u8 {
+    let option = |name: &'static str, value: &'static str, help: &'static str| {
+        Arg::new(name).long(name).value_name(value).help(help)
+    };
+    let user = "Name, nkey or OIDC token; in operator mode, a token or a .creds file";
+    let command = Command::new(format!("{} explain", identity.program))
+        .about("Says why a user may publish or subscribe, or may not")
+        .no_binary_name(true)
+        .arg(
+            option("config", "FILE", "Configuration of the server")
+                .short('c')
+                .required(true),
+        )
+        .arg(option("user", "USER", user).required(true))
+        .arg(option("publish", "SUBJECT", "Subject of a message"))
+        .arg(option("subscribe", "SUBJECT", "Subject of a subscription"))
+        .arg(option("queue", "NAME", "Queue group of the subscription"));
+    match explanation(&command.get_matches_from(words)) {
+        Ok(explanation) => {
+            show(&explanation);
+            u8::from(!explanation.allowed)
+        }
+        Err(why) => {
+            eprintln!("{}: {why}", identity.program);
+            2
+        }
+    }
+}
+
+fn explanation(arguments: &ArgMatches) -> Result<Explanation, String> {
+    let text = |name| arguments.get_one::<String>(name).map_or("", String::as_str);
+    let operation = Operation::new(text("publish"), text("subscribe"), text("queue"))?;
+    let configured = FileRequest::of(text("config")).configure(&ProcessSurroundings);
+    let options = configured
+        .map_err(|faults| trunkline_server::supervisor::config_file::lines(&faults))?
+        .options;
+    let settings = Settings::new(
+        &options,
+        ServerInfo::new(&options, ""),
+        process::nonce_key()?,
+    );
+    let mut settings = settings.map_err(|error| error.to_string())?;
+    let mut user = text("user").to_owned();
+    if let Some(trust) = options.trust() {
+        user = token_in(&jwt::text(&user)?).to_owned();
+        load_account_of(&user, trust, &mut settings)?;
+    }
+    let now = Duration::from_secs(unix_seconds().unsigned_abs());
+    let identity = settings
+        .directory(ConnectionType::Standard)
+        .identity_of(&user, now);
+    let identity = identity.map_err(|refusal| refusal.to_string())?;
+    let account = settings
+        .accounts
+        .get(identity.account)
+        .ok_or("the user has no account")?;
+    Ok(explain(
+        &identity,
+        account,
+        &settings.accounts,
+        &options.auth,
+        &operation,
+    ))
+}
+
+fn load_account_of(user: &str, trust: &Arc<Trust>, settings: &mut Settings) -> Result<(), String> {
+    let user = Token::user(user).map_err(|error| format!("the user's token: {error}"))?;
+    let source = TokenSource::new(trust)?;
+    let preloaded = source.preload(user.account())?;
+    let mut loader = AccountLoader::<()>::new(&settings.options);
+    loader.set_now(unix_seconds());
+    loader.update(preloaded.map_or_else(|| source.read(user.account()), Ok)?);
+    load_now(&mut loader, &source, settings)
+}

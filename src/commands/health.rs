@@ -1,0 +1,226 @@
+//! `trunkline health`: asks a server whether it is healthy, for images that have no HTTP client.
+//!
+//! *Control path*, in a process that is no broker.
+//!
+//! The `HEALTHCHECK` of an image cannot know the arguments of a container. So without a URL, the
+//! command finds the running server, and reads its command line and configuration file as the
+//! server did. It asks `/healthz` if there is a monitoring port, and otherwise connects as a
+//! client.
+//!
+//! In a JetStream cluster it checks the server alone. Docker Swarm publishes the name of a task
+//! only when that is healthy, so servers that needed each other for their health would never meet.
+
+use super::output::show_line;
+use crate::signal;
+use clap::{Arg, ArgAction, Command};
+use std::ffi::{OsStr, OsString};
+use std::io::{self, Read};
+use std::net::{IpAddr, Ipv4Addr, TcpStream, ToSocketAddrs};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::Duration;
+use trunkline_configuration::config::tls::HandshakeFirst;
+use trunkline_configuration::config::{Action, Identity, Options, host_port, parse_command_line};
+use trunkline_configuration::model::ResolverTls;
+use trunkline_net::https;
+use trunkline_server::supervisor::config_file::{self, ProcessSurroundings};
+
+/// The time for an answer.
+const ANSWER_MAX: Duration = Duration::from_secs(5);
+/// How much of an answer is shown.
+const SHOWN_BYTES_MAX: u64 = 1024;
+
+/// Returns the exit code of the process: 0 for healthy, and 1 for all else, as Docker demands.
+pub fn run(identity: &Identity, words: &[String]) -> u8 {
+    let url = "Monitoring port or page, such as host:8222 or https://host:8222/healthz?mesh=true \
+               [default: that of the only running server]";
+    let command = Command::new(format!("{} health", identity.program))
+        .about("Exits with 0 if a server is healthy, and with 1 if it is not")
+        .no_binary_name(true)
+        .arg(Arg::new("url").value_name("URL").help(url))
+        .arg(
+            Arg::new("insecure")
+                .short('k')
+                .help("Do not verify the certificate of the URL")
+                .action(ArgAction::SetTrue),
+        );
+    let arguments = match command.try_get_matches_from(words) {
+        Ok(arguments) => arguments,
+        Err(error) => {
+            // The exit code tells the result even if the output is closed.
+            let _ = error.print();
+            return u8::from(error.use_stderr());
+        }
+    };
+    let verdict = match arguments.get_one::<String>("url") {
+        Some(url) => ask_page(&page_url(url), arguments.get_flag("insecure")),
+        None => options_of_running_server(identity).and_then(|options| ask_server(&options)),
+    };
+    match verdict {
+        Ok(()) => {
+            show_line("ok");
+            0
+        }
+        Err(why) => {
+            eprintln!("{}: {why}", identity.program);
+            1
+        }
+    }
+}
+
+/// Completes what the user wrote to the URL of `/healthz`.
+fn page_url(given: &str) -> String {
+    let (address, query) = given.split_at(given.find('?').unwrap_or(given.len()));
+    let address = address.trim_end_matches('/');
+    let address = address.strip_suffix("/healthz").unwrap_or(address);
+    let scheme = if address.contains("://") {
+        ""
+    } else {
+        "http://"
+    };
+    format!("{scheme}{address}/healthz{query}")
+}
+
+fn options_of_running_server(identity: &Identity) -> Result<Options, String> {
+    let names = [&*identity.program, "trunkline", "nats-server"];
+    let pids = signal::running(&names);
+    let pids = pids.map_err(|error| format!("cannot list processes: {error}; name a URL"))?;
+    let mut servers = pids
+        .into_iter()
+        .filter_map(|pid| Some((pid, server_action(pid)?)));
+    match (servers.next(), servers.next()) {
+        (Some((_, Action::Run(options))), None) => Ok(*options),
+        (Some((pid, Action::Configure(request))), None) => {
+            // Relative paths are those of the server. Only its user may follow this link.
+            let _ = std::env::set_current_dir(format!("/proc/{pid}/cwd"));
+            match request.configure(&ProcessSurroundings) {
+                Ok(configured) => Ok(configured.options),
+                Err(faults) => Err(format!(
+                    "cannot find the ports of the server: {}",
+                    config_file::one_line(&faults)
+                )),
+            }
+        }
+        (Some(_), Some(_)) => Err("several servers are running; name a URL".to_owned()),
+        _ => Err("no server is running".to_owned()),
+    }
+}
+
+/// What the command line of a process asks for, if that is to run a server.
+fn server_action(pid: i32) -> Option<Action> {
+    let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+    let words = line.strip_suffix(b"\0")?.split(|byte| *byte == 0);
+    let words: Vec<OsString> = words.map(|word| OsStr::from_bytes(word).into()).collect();
+    let (identity, arguments) = Identity::from_command_line(&words);
+    let action = parse_command_line(&identity, arguments, &ProcessSurroundings).ok()?;
+    match &action {
+        Action::Run(_) => Some(action),
+        Action::Configure(request) if !request.check_only => Some(action),
+        _ => None,
+    }
+}
+
+fn ask_server(options: &Options) -> Result<(), String> {
+    let ports = [
+        ("http", options.monitor_port),
+        ("https", options.monitor_https_port),
+    ];
+    // Port 0 is one that the kernel has chosen.
+    let monitor = ports
+        .into_iter()
+        .find_map(|(scheme, port)| Some((scheme, port.filter(|port| *port != 0)?)));
+    if let Some((scheme, port)) = monitor {
+        let address = local_address(options.monitor_host(), port);
+        let base = format!(
+            "{scheme}://{address}/{}",
+            options.monitor_base_path.trim_matches('/')
+        );
+        let query = match options.is_replicated() {
+            true => "?js-server-only=true",
+            false => "",
+        };
+        // The certificate is for the server's public name, and the request has no secret.
+        return ask_page(&(page_url(&base) + query), true);
+    }
+    if let Some(path) = &options.unix_socket {
+        return greet_at_socket(path).map_err(|error| format!("{}: {error}", path.display()));
+    }
+    if options.port == 0 {
+        return Err("the server has no fixed port; name a URL".to_owned());
+    }
+    let address = local_address(&options.host, options.port);
+    greet_at_port(&address, options).map_err(|error| format!("{address}: {error}"))
+}
+
+/// Where this machine reaches a listener. One on all addresses accepts IPv4, too.
+fn local_address(host: &str, port: u16) -> String {
+    if host.is_empty() || host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
+        host_port(&Ipv4Addr::LOCALHOST.to_string(), port)
+    } else {
+        host_port(host, port)
+    }
+}
+
+fn ask_page(url: &str, insecure: bool) -> Result<(), String> {
+    let config = ureq::Agent::config_builder()
+        .timeout_global(Some(ANSWER_MAX))
+        // Docker passes its proxy to every container, and the proxy cannot reach the server.
+        .proxy(None)
+        .max_redirects(0)
+        .http_status_as_error(false)
+        .build();
+    let agent = if url.starts_with("https:") {
+        let tls = ResolverTls {
+            insecure,
+            ..ResolverTls::default()
+        };
+        let read = |path: &Path| std::fs::read(path).map_err(|error| error.to_string());
+        https::agent(config, &tls, read)?
+    } else {
+        config.new_agent()
+    };
+    let response = agent.get(url).call();
+    let response = response.map_err(|error| format!("{url}: {error}"))?;
+    let status = response.status().as_u16();
+    if status == 200 {
+        return Ok(());
+    }
+    let body = response.into_body().into_reader().take(SHOWN_BYTES_MAX);
+    let body = io::read_to_string(body).unwrap_or_default();
+    Err(format!("{url}: status {status}: {}", body.trim()))
+}
+
+fn greet_at_port(address: &str, options: &Options) -> io::Result<()> {
+    let mut connected = Err(io::ErrorKind::AddrNotAvailable.into());
+    for address in address.to_socket_addrs()? {
+        connected = connected.or_else(|_| TcpStream::connect_timeout(&address, ANSWER_MAX));
+    }
+    let stream = connected?;
+    let tls = options.tls.as_ref();
+    let is_tls_first = tls.is_some_and(|tls| tls.handshake_first != HandshakeFirst::No);
+    if options.proxy_protocol || is_tls_first {
+        // The server waits for the client to speak.
+        return Ok(());
+    }
+    stream.set_read_timeout(Some(ANSWER_MAX))?;
+    expect_info(stream)
+}
+
+fn greet_at_socket(path: &Path) -> io::Result<()> {
+    let stream = UnixStream::connect(path)?;
+    stream.set_read_timeout(Some(ANSWER_MAX))?;
+    expect_info(stream)
+}
+
+/// Reads the whole line: closing a socket with unread bytes would reset the connection.
+fn expect_info(stream: impl Read) -> io::Result<()> {
+    const LINE_BYTES_MAX: u64 = 1 << 20;
+    let mut line = Vec::new();
+    let mut reader = io::BufReader::new(stream.take(LINE_BYTES_MAX));
+    match io::BufRead::read_until(&mut reader, b'\n', &mut line) {
+        Ok(_) if line.starts_with(b"INFO ") => Ok(()),
+        Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
+        _ => Err(io::Error::other("the server sends no INFO")),
+    }
+}

@@ -1,0 +1,43 @@
+//! `trunkline jwt`: shows tokens, and verifies them. *Control path*, in a process that is no
+//! broker.
+//!
+//! Of a file with a secret key, such as a `.creds` file, only the token is shown.
+
+use super::output::show;
+use trunkline_configuration::claims::{TOKEN_PREFIX, report, token_in};
+use trunkline_configuration::config::Identity;
+use trunkline_configuration::config::language::{Surroundings, as_utf8};
+use trunkline_os::clock::unix_seconds;
+use trunkline_server::supervisor::config_file::ProcessSurroundings;
+
+/// Shows the tokens that the words are, or the first one of each file that they name. Returns the
+/// exit code of the process: 0 if all tokens are valid.
+pub fn run(identity: &Identity, words: &[String]) -> u8 {
+    let program = &identity.program;
+    if words.is_empty() || words.iter().any(|word| word.starts_with('-')) {
+        eprintln!("usage: {program} jwt FILE|TOKEN...");
+        return 1;
+    }
+    let texts: Result<Vec<String>, String> = words.iter().map(|word| text(word)).collect();
+    let texts = match texts {
+        Ok(texts) => texts,
+        Err(why) => {
+            eprintln!("{program}: {why}");
+            return 1;
+        }
+    };
+    let tokens: Vec<&str> = texts.iter().map(|text| token_in(text)).collect();
+    let (text, are_valid) = report(&tokens, unix_seconds());
+    show(text);
+    u8::from(!are_valid)
+}
+
+/// The word if it is a token, or the contents of the file that it names.
+pub(super) fn text(word: &str) -> Result<String, String> {
+    if word.starts_with(TOKEN_PREFIX) {
+        return Ok(word.to_owned());
+    }
+    let bytes = ProcessSurroundings.read(word)?;
+    let bytes = as_utf8(bytes).map_err(|why| format!("{word}: {why}"))?;
+    String::from_utf8(bytes).map_err(|_| format!("{word} is no text"))
+}

@@ -1,0 +1,27 @@
+//! The commands of the binary other than the server itself. Each runs in a process that is no
+//! broker.
+//!
+//! | module | command |
+//! |---|---|
+//! | [`top`] | `trunkline top`: a live view of a server in the terminal |
+//! | [`health`] | `trunkline health`: asks a running server |
+//! | [`signal`] | `--signal`: finds running servers and sends them a signal |
+//! | [`doctor`] | `trunkline doctor`: whether this machine can run the broker |
+//! | [`store`] | `trunkline store`: checks, repairs and converts the store of a stopped server |
+//! | [`migrate`] | `trunkline migrate`: converts the store of another server in its place |
+//! | [`explain`] | `trunkline explain`: why a user may publish or subscribe, or may not |
+//! | [`jwt`] | `trunkline jwt`: shows and verifies tokens |
+//! | [`output`] | what they all print with |
+//!
+//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+#![forbid(unsafe_code)]
+
+pub mod doctor;
+pub mod explain;
+pub mod health;
+pub mod jwt;
+pub mod migrate;
+pub mod output;
+pub mod signal;
+pub mod store;
+pub mod top;

@@ -1,0 +1,227 @@
+//! A thread that reads the pages of a monitoring port again and again.
+//!
+//! - After an error, it asks again at the next refresh.
+//! - An answer has limits ([`ANSWER_MAX`], [`PAGE_MAX`]): another program may listen at the
+//!   address.
+
+use super::edges::Edges;
+use super::request::Source;
+use super::sample::{Connections, Sample};
+use super::state::Options;
+use super::streams::Streams;
+use serde::de::DeserializeOwned;
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::time::{Duration, Instant};
+use trunkline_configuration::model::ResolverTls;
+use trunkline_net::https;
+
+/// The time for one page.
+const ANSWER_MAX: Duration = Duration::from_secs(5);
+/// The bytes of one page: 100,000 connections of 1 KiB each.
+const PAGE_MAX: u64 = 128 << 20;
+
+/// An answer of the server, or why there is none.
+type Answer = Result<Sample, String>;
+
+/// The other end of the thread.
+#[derive(Debug)]
+pub(super) struct Fetcher {
+    options: Sender<Options>,
+    answers: Receiver<Answer>,
+}
+
+impl Fetcher {
+    /// Asks at once, and then every `every`.
+    ///
+    /// # Errors
+    /// A certificate file cannot be used, or the thread does not start.
+    pub(super) fn start(
+        source: &Source,
+        options: Options,
+        every: Duration,
+    ) -> Result<Fetcher, String> {
+        let reader = Reader::new(source)?;
+        let (options_sender, changes) = channel();
+        let (sender, answers) = channel();
+        std::thread::Builder::new()
+            .name("fetcher".to_owned())
+            .spawn(move || run(&reader, options, every, &changes, &sender))
+            .map_err(|error| error.to_string())?;
+        Ok(Fetcher {
+            options: options_sender,
+            answers,
+        })
+    }
+
+    /// Asks with these options, at once and from now on.
+    pub(super) fn change(&self, options: &Options) {
+        // The thread runs as long as its fetcher exists.
+        let _ = self.options.send(options.clone());
+    }
+
+    /// The next answer, if it has come.
+    pub(super) fn answer(&self) -> Option<Answer> {
+        self.answers.try_recv().ok()
+    }
+
+    /// Waits for the next answer.
+    pub(super) fn wait(&self) -> Answer {
+        self.answers
+            .recv()
+            .unwrap_or_else(|_| Err("the thread that asks has ended".to_owned()))
+    }
+}
+
+fn run(
+    reader: &Reader,
+    mut options: Options,
+    every: Duration,
+    changes: &Receiver<Options>,
+    answers: &Sender<Answer>,
+) {
+    loop {
+        if answers.send(reader.read(&options)).is_err() {
+            return;
+        }
+        match changes.recv_timeout(every) {
+            Ok(changed) => options = changes.try_iter().last().unwrap_or(changed),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
+    }
+}
+
+/// Reads pages over one connection.
+struct Reader {
+    agent: ureq::Agent,
+    base: String,
+    started: Instant,
+}
+
+impl Reader {
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "rates need the time, and no shard runs in this process"
+    )]
+    fn new(source: &Source) -> Result<Reader, String> {
+        let config = ureq::Agent::config_builder()
+            .timeout_global(Some(ANSWER_MAX))
+            // Monitoring ports are in the local network. A proxy of the environment is for the
+            // others.
+            .proxy(None)
+            // A refusal says more than its status.
+            .http_status_as_error(false)
+            .user_agent(concat!("trunkline-top/", env!("CARGO_PKG_VERSION")))
+            .build();
+        Ok(Reader {
+            agent: agent(config, source)?,
+            base: source.base.clone(),
+            started: Instant::now(),
+        })
+    }
+
+    fn read(&self, options: &Options) -> Result<Sample, String> {
+        let Options {
+            sort,
+            limit,
+            with_subscriptions,
+            with_streams,
+            with_edges,
+            ..
+        } = options;
+        let sort = sort.of_server();
+        let subscriptions = u8::from(*with_subscriptions);
+        let (mut connections, mut streams) = (Connections::default(), Streams::default());
+        let mut edges = Edges::default();
+        if *with_edges {
+            edges = Edges::new(self.page("/leafz")?, self.page("/gatewayz")?);
+        } else if *with_streams {
+            streams = self.page("/jsz?accounts=1&streams=1&consumers=1&troubles=1")?;
+        } else {
+            connections = self.page(&format!(
+                "/connz?limit={limit}&sort={sort}&subs={subscriptions}&auth=1"
+            ))?;
+        }
+        let server = self.page("/varz")?;
+        Ok(Sample {
+            at: self.started.elapsed(),
+            server,
+            connections,
+            streams,
+            edges,
+        })
+    }
+
+    fn page<T: DeserializeOwned>(&self, page: &str) -> Result<T, String> {
+        let url = format!("{}{page}", self.base);
+        let failed = |error: ureq::Error| why(&error, &self.base);
+        let response = self.agent.get(&url).call().map_err(failed)?;
+        let status = response.status().as_u16();
+        let body = response.into_body().into_with_config().limit(PAGE_MAX);
+        let mut text = Vec::new();
+        body.reader()
+            .read_to_end(&mut text)
+            .map_err(|error| failed(error.into()))?;
+        match status {
+            200 => serde_json::from_slice(&text).map_err(|error| {
+                let name = page.split_once('?').map_or(page, |(name, _)| name);
+                format!("{name} is not a page of a NATS server: {error}")
+            }),
+            // The words of nats-server, Trunkline and most proxies.
+            400 if memchr::memmem::find(&text, b"HTTPS").is_some() => {
+                Err(format!("the port speaks TLS; try {}", with_tls(&self.base)))
+            }
+            404 => Err("there is no monitoring page at this address (404)".to_owned()),
+            status => Err(format!("the server answers with status {status}")),
+        }
+    }
+}
+
+/// `https://host:port` for `http://host:port`.
+fn with_tls(base: &str) -> String {
+    base.replacen("http:", "https:", 1)
+}
+
+/// What went wrong, and what the user can do.
+fn why(error: &ureq::Error, base: &str) -> String {
+    match error {
+        ureq::Error::HostNotFound => "the host is not known".to_owned(),
+        ureq::Error::Protocol(_) => format!(
+            "the answer is not HTTP. Is this the monitoring port? With TLS, try {}",
+            with_tls(base)
+        ),
+        ureq::Error::Io(error) => explained(&error.to_string(), base),
+        error => explained(&error.to_string(), base),
+    }
+}
+
+/// The text of rustls alone does not tell an operator what to do.
+fn explained(error: &str, base: &str) -> String {
+    if error.contains("InvalidContentType") {
+        let plain = base.replacen("https:", "http:", 1);
+        format!("the port does not speak TLS; try {plain}")
+    } else if error.contains("UnknownIssuer") || error.contains("CaUsedAsEndEntity") {
+        format!("{error}; -cacert names the file of an authority to trust")
+    } else {
+        error.to_owned()
+    }
+}
+
+fn agent(config: ureq::config::Config, source: &Source) -> Result<ureq::Agent, String> {
+    if !source.base.starts_with("https:") {
+        return Ok(config.new_agent());
+    }
+    let tls = ResolverTls {
+        ca_file: source.authorities.clone(),
+        identity: source.certificate.clone().zip(source.key.clone()),
+        insecure: source.is_unverified,
+    };
+    https::agent(config, &tls, read)
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, String> {
+    let failed = |error: io::Error| format!("{}: {error}", path.display());
+    std::fs::read(path).map_err(failed)
+}

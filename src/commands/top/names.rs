@@ -1,0 +1,151 @@
+//! Host names of addresses, looked up by threads: a name server may take seconds to answer.
+//!
+//! - Each address is looked up once, whatever the outcome, and [`NAMES_MAX`] addresses at most. The
+//!   others stay numbers.
+//! - The owner of an address chooses its name, so the name is made printable.
+
+use super::sample::printable;
+use super::state::State;
+use std::collections::HashSet;
+use std::net::IpAddr;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread;
+use std::time::Duration;
+
+/// A look-up that hangs delays only the addresses of its thread.
+const WORKERS: usize = 8;
+const NAMES_MAX: usize = 100_000;
+/// How long a snapshot waits for the next name.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+
+type LookUp = fn(&IpAddr) -> Option<String>;
+type Answer = (IpAddr, Option<String>);
+
+/// Threads start with the first look-up.
+#[derive(Debug)]
+pub(super) struct Names {
+    resolver: LookUp,
+    workers: Vec<Sender<IpAddr>>,
+    answers: Receiver<Answer>,
+    /// For new workers.
+    answer_sender: Sender<Answer>,
+    /// Every address that has been sent to a worker.
+    known: HashSet<IpAddr>,
+    /// Look-ups without an answer so far.
+    pending: usize,
+}
+
+impl Names {
+    pub(super) fn new() -> Names {
+        Names::with_resolver(|address| dns_lookup::lookup_addr(address).ok())
+    }
+
+    fn with_resolver(resolver: LookUp) -> Names {
+        let (answer_sender, answers) = channel();
+        Names {
+            resolver,
+            workers: Vec::new(),
+            answers,
+            answer_sender,
+            known: HashSet::new(),
+            pending: 0,
+        }
+    }
+
+    /// Gives new names to the state. Returns whether there were any.
+    pub(super) fn update(&mut self, state: &mut State) -> bool {
+        let mut names = Vec::new();
+        while let Ok(answer) = self.answers.try_recv() {
+            names.extend(self.name(answer));
+        }
+        let is_new = !names.is_empty();
+        if is_new {
+            state.add_host_names(names);
+        }
+        is_new
+    }
+
+    /// Looks up all addresses, and waits for the names.
+    pub(super) fn complete(&mut self, state: &mut State) {
+        self.look_up(state);
+        let mut names = Vec::new();
+        while self.pending > 0 {
+            let Ok(answer) = self.answers.recv_timeout(ANSWER_WITHIN) else {
+                break;
+            };
+            names.extend(self.name(answer));
+        }
+        state.add_host_names(names);
+    }
+
+    /// Starts to look up the addresses that are new.
+    pub(super) fn look_up(&mut self, state: &State) {
+        for row in state.rows() {
+            let Ok(address) = row.connection.ip.parse() else {
+                continue;
+            };
+            if self.known.len() >= NAMES_MAX || !self.known.insert(address) {
+                continue;
+            }
+            if self.workers.len() < WORKERS {
+                self.workers.extend(self.worker());
+            }
+            // Without any thread, addresses stay numbers.
+            let Some(worker) = self.known.len().checked_rem(self.workers.len()) else {
+                return;
+            };
+            // A worker runs as long as its sender exists.
+            let _ = self.workers[worker].send(address);
+            self.pending += 1;
+        }
+    }
+
+    fn worker(&self) -> Option<Sender<IpAddr>> {
+        let (sender, addresses) = channel::<IpAddr>();
+        let (resolver, answers) = (self.resolver, self.answer_sender.clone());
+        let work = move || {
+            for address in addresses {
+                if answers.send((address, resolver(&address))).is_err() {
+                    break;
+                }
+            }
+        };
+        let thread = thread::Builder::new().name("names".to_owned());
+        thread.spawn(work).ok().map(|_| sender)
+    }
+
+    fn name(&mut self, (address, name): Answer) -> Option<(IpAddr, String)> {
+        self.pending -= 1;
+        Some((address, printable(name?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::top::snapshot::tests::state;
+
+    #[test]
+    fn an_address_is_looked_up_once_and_its_name_made_printable() {
+        let mut names = Names::with_resolver(|address| {
+            let is_known = address.to_string() == "127.0.0.1";
+            is_known.then(|| "a\u{1b}b.example".to_owned())
+        });
+        let mut state = state();
+        names.complete(&mut state);
+        // Two connections have this address.
+        assert_eq!((names.known.len(), names.pending), (1, 0));
+        for row in state.rows() {
+            assert_eq!(row.host_name.as_deref(), Some("a?b.example"));
+        }
+        assert!(!names.update(&mut state), "there is no other name");
+    }
+
+    #[test]
+    fn an_address_without_a_name_stays_a_number() {
+        let mut names = Names::with_resolver(|_| None);
+        let mut state = state();
+        names.complete(&mut state);
+        assert!(state.rows().iter().all(|row| row.host_name.is_none()));
+    }
+}

@@ -1,0 +1,452 @@
+//! The arguments of `trunkline top`. Pure.
+//!
+//! The flags are those of nats-top, in Go's style: `-sort bytes_to` and `--sort=bytes_to` are the
+//! same.
+
+use super::state::{LIMIT_MAX, Options, SortKey};
+use clap::builder::PossibleValuesParser;
+use clap::error::ErrorKind;
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use std::path::PathBuf;
+use std::time::Duration;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Request {
+    pub(super) source: Source,
+    pub(super) options: Options,
+    pub(super) every: Duration,
+    /// Stop after so many refreshes. `None` is never, but for a file it is 1.
+    pub(super) rounds: Option<u32>,
+    pub(super) output: Option<Output>,
+}
+
+/// The monitoring port, and how to speak TLS with it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Source {
+    /// `http://127.0.0.1:8222`, without a slash at its end.
+    pub(super) base: String,
+    pub(super) authorities: Option<PathBuf>,
+    pub(super) certificate: Option<PathBuf>,
+    pub(super) key: Option<PathBuf>,
+    /// Accept every certificate of the server.
+    pub(super) is_unverified: bool,
+}
+
+/// Where to write snapshots instead of showing them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Output {
+    /// `None` is standard output.
+    pub(super) path: Option<PathBuf>,
+    /// The text between two cells. `None` aligns the cells instead.
+    pub(super) delimiter: Option<String>,
+}
+
+/// Why `top` does not run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Refusal {
+    /// The user asked for help or for the version.
+    Help(String),
+    Mistake(String),
+}
+
+pub(super) fn parse(words: &[String]) -> Result<Request, Refusal> {
+    let words = words.iter().map(|word| with_claps_dashes(word));
+    let matches = command().try_get_matches_from(words).map_err(|error| {
+        let text = error.to_string();
+        if matches!(
+            error.kind(),
+            ErrorKind::DisplayHelp | ErrorKind::DisplayVersion
+        ) {
+            Refusal::Help(text)
+        } else {
+            Refusal::Mistake(text.trim_end().to_owned())
+        }
+    })?;
+    let source = Source {
+        base: base(&matches)?,
+        authorities: matches.get_one("cacert").cloned(),
+        certificate: matches.get_one("cert").cloned(),
+        key: matches.get_one("key").cloned(),
+        is_unverified: matches.get_flag("k"),
+    };
+    let sort = matches.get_one::<String>("sort");
+    let is_for_programs = matches.contains_id("l");
+    let options = Options {
+        sort: sort
+            .and_then(|name| SortKey::named(name))
+            .unwrap_or(SortKey::Cid),
+        is_reversed: false,
+        limit: matches.get_one("n").copied().unwrap_or(LIMIT),
+        raw_bytes: is_for_programs || matches.get_flag("b"),
+        raw_counts: is_for_programs,
+        with_subscriptions: matches.get_flag("u"),
+        with_streams: matches.get_flag("streams"),
+        with_edges: matches.get_flag("edges"),
+        with_names: matches.get_flag("lookup"),
+        as_rates: false,
+        recent_only: false,
+    };
+    let output = matches.get_one::<String>("o").map(|path| Output {
+        path: (path != "-").then(|| PathBuf::from(path)),
+        delimiter: matches.get_one("l").cloned(),
+    });
+    // As in nats-top, 0 and negative numbers mean never.
+    let rounds: Option<i32> = matches.get_one("r").copied();
+    let rounds = rounds.and_then(|rounds| u32::try_from(rounds).ok());
+    let rounds = rounds.filter(|rounds| *rounds > 0);
+    let seconds = matches.get_one("d").copied().unwrap_or(1.0);
+    Ok(Request {
+        source,
+        options,
+        every: Duration::from_secs_f64(seconds),
+        rounds,
+        output,
+    })
+}
+
+/// nats-top's default.
+const LIMIT: u32 = 1024;
+/// The usual monitoring port.
+const PORT: u16 = 8222;
+
+fn command() -> Command {
+    let value = |name: &'static str, value: &'static str, help: &'static str| {
+        let argument = Arg::new(name).value_name(value).help(help);
+        if name.len() == 1 {
+            argument.short(name.chars().next())
+        } else {
+            argument.long(name)
+        }
+    };
+    let switch = |name: char, help: &'static str| {
+        let argument = Arg::new(name.to_string()).short(name);
+        argument.help(help).action(ArgAction::SetTrue)
+    };
+    let sort_keys = SortKey::ALL.map(SortKey::name);
+    Command::new("trunkline top")
+        .no_binary_name(true)
+        .about("Shows live what a NATS server does, from its monitoring port")
+        .version(env!("CARGO_PKG_VERSION"))
+        .disable_help_flag(true)
+        .disable_version_flag(true)
+        .arg(Arg::new("url").value_name("URL").help(
+            "The monitoring port, such as host:8222 or https://host:8443 [default: 127.0.0.1:8222]",
+        ))
+        .arg(value("s", "HOST", "Host of the monitoring port").conflicts_with("url"))
+        .arg(
+            value("m", "PORT", "Monitoring port for HTTP [default: 8222]")
+                .value_parser(value_parser!(u16).range(1..))
+                .conflicts_with_all(["url", "ms"]),
+        )
+        .arg(
+            value("ms", "PORT", "Monitoring port for HTTPS")
+                .value_parser(value_parser!(u16).range(1..))
+                .conflicts_with("url"),
+        )
+        .arg(
+            value(
+                "n",
+                "CONNECTIONS",
+                "Show at most so many connections [default: 1024]",
+            )
+            .value_parser(value_parser!(u32).range(1..=i64::from(LIMIT_MAX))),
+        )
+        .arg(value("d", "SECONDS", "Time between refreshes [default: 1]").value_parser(seconds))
+        .arg(
+            value(
+                "r",
+                "TIMES",
+                "Stop after so many refreshes [default: never, with -o 1]",
+            )
+            .value_parser(value_parser!(i32))
+            .allow_negative_numbers(true),
+        )
+        .arg(value(
+            "o",
+            "FILE",
+            "Write to a file instead of the screen; - is standard output",
+        ))
+        .arg(
+            value(
+                "l",
+                "DELIMITER",
+                "With -o: write a table with this text between the cells, and with all digits",
+            )
+            .value_parser(delimiter)
+            .requires("o"),
+        )
+        .arg(
+            value("sort", "KEY", "The order of the connections [default: cid]")
+                .value_parser(PossibleValuesParser::new(sort_keys)),
+        )
+        .arg(switch('b', "Show bytes with all digits"))
+        .arg(switch('u', "Show subscriptions").long("display-subscriptions-column"))
+        .arg(
+            Arg::new("streams")
+                .long("streams")
+                .help("Show streams and consumers instead of connections")
+                .action(ArgAction::SetTrue),
+        )
+        .arg(
+            Arg::new("edges")
+                .long("edges")
+                .help("Show leaf nodes and gateways instead of connections")
+                .action(ArgAction::SetTrue)
+                .conflicts_with("streams"),
+        )
+        .arg(
+            Arg::new("lookup")
+                .long("lookup")
+                .help("Show host names instead of addresses")
+                .action(ArgAction::SetTrue),
+        )
+        .arg(
+            value(
+                "cacert",
+                "FILE",
+                "Trust these certificate authorities instead of the system's",
+            )
+            .value_parser(value_parser!(PathBuf)),
+        )
+        .arg(
+            value("cert", "FILE", "Client certificate")
+                .value_parser(value_parser!(PathBuf))
+                .requires("key"),
+        )
+        .arg(
+            value("key", "FILE", "Key of the client certificate")
+                .value_parser(value_parser!(PathBuf))
+                .requires("cert"),
+        )
+        .arg(switch('k', "Do not verify the server's certificate"))
+        .arg(
+            Arg::new("help")
+                .short('h')
+                .long("help")
+                .help("Print help")
+                .action(ArgAction::Help),
+        )
+        .arg(
+            Arg::new("version")
+                .short('v')
+                .long("version")
+                .help("Print the version")
+                .action(ArgAction::Version),
+        )
+}
+
+/// Clap wants one dash before a letter and two before a word. Go accepts both for both.
+fn with_claps_dashes(word: &str) -> String {
+    let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
+        return word.to_owned();
+    };
+    let name = flag.split_once('=').map_or(flag, |(name, _)| name);
+    match name.len() {
+        0 => word.to_owned(),
+        // A negative number.
+        _ if flag.starts_with(|first: char| first.is_ascii_digit()) => word.to_owned(),
+        1 => format!("-{flag}"),
+        _ => format!("--{flag}"),
+    }
+}
+
+fn seconds(text: &str) -> Result<f64, String> {
+    let seconds: f64 = text
+        .parse()
+        .map_err(|_| "not a number of seconds".to_owned())?;
+    if SECONDS.contains(&seconds) {
+        Ok(seconds)
+    } else {
+        Err("use 0.1 to 3600".to_owned())
+    }
+}
+
+const SECONDS: std::ops::RangeInclusive<f64> = 0.1..=3600.0;
+
+/// The URL, or one made of `-s`, `-m` and `-ms`.
+fn base(matches: &ArgMatches) -> Result<String, Refusal> {
+    if let Some(url) = matches.get_one::<String>("url") {
+        return base_of_url(url);
+    }
+    let host: &str = matches
+        .get_one::<String>("s")
+        .map_or("127.0.0.1", |host| host);
+    let host = if host.contains(':') && !host.starts_with('[') {
+        format!("[{host}]")
+    } else {
+        host.to_owned()
+    };
+    let url = match matches.get_one::<u16>("ms") {
+        Some(port) => format!("https://{host}:{port}"),
+        None => {
+            let port = matches.get_one("m").copied().unwrap_or(PORT);
+            format!("http://{host}:{port}")
+        }
+    };
+    base_of_url(&url)
+}
+
+fn base_of_url(url: &str) -> Result<String, Refusal> {
+    let mistake = |what: &str| Refusal::Mistake(format!("error: invalid URL '{url}': {what}"));
+    let whole = if url.contains("://") {
+        url.to_owned()
+    } else {
+        format!("http://{url}")
+    };
+    let whole = whole.trim_end_matches('/');
+    let uri: ureq::http::Uri = whole.parse().map_err(|_| mistake("it is not a URL"))?;
+    if !matches!(uri.scheme_str(), Some("http" | "https")) {
+        return Err(mistake("it must be http or https"));
+    }
+    let authority = uri.authority().ok_or_else(|| mistake("it has no host"))?;
+    if authority.as_str().contains('@') {
+        // `top` shows the URL on the screen, and monitoring ports have no passwords.
+        return Err(Refusal::Mistake(
+            "error: invalid URL: it must not have a user or a password".to_owned(),
+        ));
+    }
+    if authority.host().is_empty() {
+        return Err(mistake("it has no host"));
+    }
+    if authority.as_str().ends_with(':') {
+        return Err(mistake("the port after the colon is missing"));
+    }
+    if uri.query().is_some() {
+        return Err(mistake("it must not have a query"));
+    }
+    let has_port = uri.port().is_some() || uri.scheme_str() == Some("https");
+    if has_port || uri.path().len() > 1 || url.contains("://") {
+        return Ok(whole.to_owned());
+    }
+    Ok(format!("{whole}:{PORT}"))
+}
+
+/// Quotes and line ends have other meanings in a table, so they cannot separate its cells.
+fn delimiter(text: &str) -> Result<String, &'static str> {
+    match text.is_empty() || text.contains(['"', '\n', '\r']) {
+        true => Err("expected a text without quotes and line ends, such as , or ;"),
+        false => Ok(text.to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(line: &str) -> Result<Request, String> {
+        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        parse(&words).map_err(|refusal| match refusal {
+            Refusal::Help(text) => format!("help: {text}"),
+            Refusal::Mistake(text) => text,
+        })
+    }
+
+    fn base(line: &str) -> String {
+        parsed(line).unwrap().source.base
+    }
+
+    #[test]
+    fn the_defaults_are_those_of_nats_top() {
+        let request = parsed("").unwrap();
+        assert_eq!(request.source.base, "http://127.0.0.1:8222");
+        assert_eq!(request.options, crate::top::state::tests::options());
+        assert_eq!(request.every, Duration::from_secs(1));
+        assert_eq!((request.rounds, request.output), (None, None));
+    }
+
+    #[test]
+    fn a_server_is_named_by_url_or_by_host_and_port() {
+        assert_eq!(base("example.org"), "http://example.org:8222");
+        assert_eq!(base("example.org:80"), "http://example.org:80");
+        assert_eq!(base("http://example.org"), "http://example.org");
+        assert_eq!(
+            base("https://example.org:8443/nats/"),
+            "https://example.org:8443/nats"
+        );
+        assert_eq!(base("[::1]:8222"), "http://[::1]:8222");
+        assert_eq!(base("-s ::1 -m 81"), "http://[::1]:81");
+        assert_eq!(base("-s example.org"), "http://example.org:8222");
+        assert_eq!(base("-ms 8443"), "https://127.0.0.1:8443");
+        for wrong in [
+            "ftp://example.org",
+            "http://",
+            "http://a b",
+            "x?y=1",
+            "x:",
+            "http://x:/nats",
+            "-m 0",
+            "-m 70000",
+        ] {
+            assert!(parsed(wrong).is_err(), "{wrong}");
+        }
+        assert!(parsed("example.org -s other").is_err());
+        let error = parsed("http://ann:secret@example.org").unwrap_err();
+        assert!(error.contains("password") && !error.contains("secret"));
+    }
+
+    #[test]
+    fn flags_are_gos() {
+        for line in [
+            "-sort bytes_to -n 5 -d 2 -b",
+            "--sort=bytes_to -n=5 --d=2 --b",
+        ] {
+            let request = parsed(line).unwrap();
+            assert_eq!(request.options.sort, SortKey::BytesTo, "{line}");
+            assert_eq!(request.options.limit, 5);
+            assert_eq!(request.every, Duration::from_secs(2));
+            assert!(request.options.raw_bytes && !request.options.with_subscriptions);
+        }
+        let request = parsed("-o - -l ; -r 3 -d 0.5 -u").unwrap();
+        let delimiter = Some(";".to_owned());
+        assert_eq!(
+            request.output,
+            Some(Output {
+                path: None,
+                delimiter
+            })
+        );
+        assert_eq!(request.rounds, Some(3));
+        assert!(request.options.raw_counts && request.options.raw_bytes);
+        assert!(request.options.with_subscriptions);
+        for never in ["-r 0", "-r -1", "-r -10"] {
+            assert_eq!(parsed(never).unwrap().rounds, None, "{never}");
+        }
+        let request = parsed("-lookup --display-subscriptions-column -streams").unwrap();
+        assert!(request.options.with_names && request.options.with_subscriptions);
+        assert!(request.options.with_streams);
+        let tls = parsed("-ms 8443 -cacert ca.pem -cert c.pem -key k.pem -k").unwrap();
+        assert_eq!(tls.source.authorities, Some(PathBuf::from("ca.pem")));
+        assert!(tls.source.key.is_some() && tls.source.is_unverified);
+    }
+
+    #[test]
+    fn errors_name_the_wrong_argument() {
+        for (line, part) in [
+            ("-n 0", "'0'"),
+            ("-n 100001", "100000"),
+            ("-d 0", "0.1 to 3600"),
+            ("-d nan", "0.1 to 3600"),
+            ("-d soon", "not a number"),
+            ("-sort size", "msgs_to"),
+            ("-l ,", "-o"),
+            ("-cert c.pem", "--key"),
+            ("-x", "'-x'"),
+            ("a b", "'b'"),
+        ] {
+            let error = parsed(line).unwrap_err();
+            assert!(error.contains(part), "{line}: {error}");
+        }
+        assert!(parsed("-n 100000").is_ok() && parsed("-d 3600").is_ok());
+        for line in ["-v", "-version", "--version"] {
+            let version = parsed(line).unwrap_err();
+            assert!(version.contains(env!("CARGO_PKG_VERSION")), "{version}");
+        }
+        for line in ["-h", "-help", "--help"] {
+            let help = parsed(line).unwrap_err();
+            assert!(
+                help.starts_with("help: ") && help.contains("-sort"),
+                "{help}"
+            );
+        }
+    }
+}

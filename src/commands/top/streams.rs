@@ -1,0 +1,348 @@
+//! Streams and consumers: the fields of `/jsz` that are shown, and their table. Pure.
+
+use super::figure;
+use super::replicas::Group;
+use super::sample::{list, text as printed};
+use super::state::Options;
+use super::table::{Column, number, text};
+use serde::Deserialize;
+use std::collections::HashMap;
+
+/// From `/jsz`.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub(super) struct Streams {
+    /// The server has no JetStream.
+    pub(super) disabled: bool,
+    #[serde(rename = "streams")]
+    pub(super) count: u64,
+    pub(super) consumers: u64,
+    pub(super) messages: u64,
+    pub(super) bytes: u64,
+    /// In a cluster.
+    #[serde(rename = "meta_cluster")]
+    pub(super) catalog: Option<Group>,
+    #[serde(rename = "account_details", deserialize_with = "list")]
+    accounts: Vec<Account>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+struct Account {
+    #[serde(deserialize_with = "printed")]
+    name: String,
+    #[serde(rename = "stream_detail", deserialize_with = "list")]
+    streams: Vec<Stream>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+struct Stream {
+    #[serde(deserialize_with = "printed")]
+    name: String,
+    state: StreamState,
+    cluster: Option<Group>,
+    #[serde(rename = "consumer_detail", deserialize_with = "list")]
+    consumers: Vec<Consumer>,
+    /// By consumer. The stream's own has an empty name. nats-server tells none.
+    troubles: HashMap<String, Trouble>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+struct Trouble {
+    level: String,
+    #[serde(deserialize_with = "printed")]
+    kind: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+struct StreamState {
+    messages: u64,
+    bytes: u64,
+    last_seq: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+struct Consumer {
+    #[serde(deserialize_with = "printed")]
+    name: String,
+    delivered: Delivered,
+    num_ack_pending: u64,
+    num_redelivered: u64,
+    num_pending: u64,
+    num_waiting: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+struct Delivered {
+    consumer_seq: u64,
+}
+
+/// Names a line between two samples: account, stream and consumer.
+type Key = [String; 3];
+
+/// What has moved through each stream and consumer.
+pub(super) type Moved = HashMap<Key, u64>;
+
+/// A line of the table: a stream, or one of its consumers.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct StreamRow {
+    /// The consumer is empty for a stream.
+    key: Key,
+    /// Messages that the stream has stored, or the consumer has delivered, since it was created.
+    moved: u64,
+    /// The same per second, from the second sample on.
+    rate: Option<f64>,
+    messages: Option<u64>,
+    bytes: Option<u64>,
+    lag: Option<u64>,
+    unacked: Option<u64>,
+    redelivered: Option<u64>,
+    waiting: Option<u64>,
+    replica_lag: Option<u64>,
+    group: Option<Group>,
+    trouble: Option<Trouble>,
+}
+
+impl Streams {
+    pub(super) fn columns(&self) -> Vec<Column<StreamRow>> {
+        match self.catalog {
+            Some(_) => [COLUMNS, IN_CLUSTER].concat(),
+            None => COLUMNS.to_vec(),
+        }
+    }
+
+    /// Takes out the lines, by account and name: each stream, then its consumers. `server` is the
+    /// name of the server that has answered.
+    pub(super) fn take_rows(&mut self, server: &str) -> Vec<StreamRow> {
+        let mut rows = Vec::new();
+        for account in std::mem::take(&mut self.accounts) {
+            for mut stream in account.streams {
+                rows.push(StreamRow {
+                    key: [account.name.clone(), stream.name.clone(), String::new()],
+                    moved: stream.state.last_seq,
+                    messages: Some(stream.state.messages),
+                    bytes: Some(stream.state.bytes),
+                    replica_lag: stream.cluster.as_ref().and_then(|group| group.lag(server)),
+                    group: stream.cluster,
+                    trouble: stream.troubles.remove(""),
+                    ..StreamRow::default()
+                });
+                rows.extend(stream.consumers.into_iter().map(|consumer| StreamRow {
+                    trouble: stream.troubles.remove(&consumer.name),
+                    key: [account.name.clone(), stream.name.clone(), consumer.name],
+                    moved: consumer.delivered.consumer_seq,
+                    lag: Some(consumer.num_pending),
+                    unacked: Some(consumer.num_ack_pending),
+                    redelivered: Some(consumer.num_redelivered),
+                    waiting: Some(consumer.num_waiting),
+                    ..StreamRow::default()
+                }));
+            }
+        }
+        // nats-server lists streams in random order.
+        rows.sort_by(|left, right| left.key.cmp(&right.key));
+        let mut streams: Vec<&[StreamRow]> = rows
+            .chunk_by(|left, right| left.key[..2] == right.key[..2])
+            .collect();
+        streams.sort_by_key(|rows| rows.iter().map(StreamRow::rank).min());
+        let mut sorted = Vec::with_capacity(rows.len());
+        for rows in streams {
+            let first = sorted.len();
+            sorted.extend_from_slice(rows);
+            // Consumers stay below their stream.
+            sorted[first + 1..].sort_by_key(StreamRow::rank);
+        }
+        sorted
+    }
+}
+
+impl StreamRow {
+    /// The worst trouble comes first.
+    fn rank(&self) -> u8 {
+        match &self.trouble {
+            Some(trouble) if trouble.level == "critical" => 0,
+            Some(_) => 1,
+            None => 2,
+        }
+    }
+
+    pub(super) fn moved(&self) -> (Key, u64) {
+        (self.key.clone(), self.moved)
+    }
+
+    /// Compares the line with what had moved `seconds` before. A smaller number means that the
+    /// stream or consumer is a new one.
+    pub(super) fn set_rate(&mut self, before: &Moved, seconds: f64) {
+        let before = before.get(&self.key);
+        let moved = before.and_then(|before| self.moved.checked_sub(*before));
+        self.rate = moved
+            .filter(|_| seconds > 0.0)
+            .map(|moved| figure::as_float(moved) / seconds);
+    }
+}
+
+/// What only the other kind of line has is empty.
+fn count(of: Option<u64>, options: &Options) -> String {
+    of.map_or_else(String::new, |count| {
+        figure::count(count, options.raw_counts)
+    })
+}
+
+const COLUMNS: &[Column<StreamRow>] = &[
+    text("STREAM", 20, 0, |row, _| row.key[1].clone()),
+    text("CONSUMER", 20, 1, |row, _| row.key[2].clone()),
+    text("ACCOUNT", 16, 8, |row, _| row.key[0].clone()),
+    number("MSGS", 3, |row, options| count(row.messages, options)),
+    number("BYTES", 7, |row, options| {
+        let bytes = |bytes| figure::bytes(bytes, options.raw_bytes);
+        row.bytes.map_or_else(String::new, bytes)
+    }),
+    number("MSGS/S", 5, |row, options| {
+        let rate = |rate| figure::rate(rate, options.raw_counts);
+        row.rate.map_or_else(|| "-".to_owned(), rate)
+    }),
+    number("LAG", 2, |row, options| count(row.lag, options)),
+    number("UNACKED", 4, |row, options| count(row.unacked, options)),
+    number("REDELIVERED", 6, |row, options| {
+        count(row.redelivered, options)
+    }),
+    number("WAITING", 9, |row, options| count(row.waiting, options)),
+    // Last, because programs read the other columns by their places.
+    text("TROUBLE", 16, 1, |row, _| {
+        row.trouble
+            .as_ref()
+            .map(|one| one.kind.clone())
+            .unwrap_or_default()
+    }),
+];
+
+const IN_CLUSTER: &[Column<StreamRow>] = &[
+    text("LEADER", 16, 6, |row, _| {
+        row.group.as_ref().map_or("", Group::leader).to_owned()
+    }),
+    number("REPLICA_LAG", 5, |row, options| {
+        count(row.replica_lag, options)
+    }),
+    text("MISSING", 24, 5, |row, _| {
+        row.group.as_ref().map(Group::missing).unwrap_or_default()
+    }),
+];
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::top::state::tests::options;
+    use crate::top::table::Table;
+
+    /// Two streams, and a consumer that has delivered all but two messages.
+    pub(in crate::top) fn page(stored: u64) -> Streams {
+        let delivered = stored - 2;
+        let page = format!(
+            r#"{{"streams":2,"consumers":1,"messages":{stored},"bytes":2048,"account_details":[
+               {{"name":"ACME","stream_detail":[
+                 {{"name":"ORDERS","state":{{"messages":{stored},"bytes":2048,"last_seq":{stored}}},"consumer_detail":[
+                   {{"name":"billing","delivered":{{"consumer_seq":{delivered}}},"num_ack_pending":3,
+                     "num_redelivered":1,"num_pending":2,"num_waiting":4}}]}},
+                 {{"name":"EVENTS","state":{{"messages":0}},"consumer_detail":null}}]}}]}}"#
+        );
+        serde_json::from_str(&page).unwrap()
+    }
+
+    #[test]
+    fn a_line_for_each_stream_and_consumer() {
+        let before: Moved = page(10)
+            .take_rows("a")
+            .iter()
+            .map(StreamRow::moved)
+            .collect();
+        let mut rows = page(30).take_rows("a");
+        for row in &mut rows {
+            row.set_rate(&before, 2.0);
+        }
+        let (titles, lines) = Table::with(COLUMNS, &rows, &options()).aligned(None);
+        let titles: Vec<&str> = titles.split_whitespace().collect();
+        assert_eq!(titles.len(), COLUMNS.len());
+        let cells = |line: &String| line.split_whitespace().collect::<Vec<_>>().join(" ");
+        let lines: Vec<String> = lines.iter().map(cells).collect();
+        assert_eq!(
+            lines,
+            [
+                "EVENTS ACME 0 0 0",
+                "ORDERS ACME 30 2.0K 10",
+                "ORDERS billing ACME 10 2 3 1 4"
+            ]
+        );
+    }
+
+    #[test]
+    fn a_cluster_adds_leaders_lag_and_missing_replicas() {
+        let page = r#"{"meta_cluster":{"leader":"a"},"account_details":[{"stream_detail":[
+            {"name":"FOLLOWED","cluster":{"leader":"b","replicas":[{"name":"b"},{"name":"c","lag":9}]}},
+            {"name":"LED","cluster":{"leader":"a","replicas":[{"name":"b","lag":2},{"name":"c","lag":7,"offline":true}]}},
+            {"name":"LOST","cluster":{"replicas":[{"name":"b","offline":true},{"name":"c","offline":true}]}}]}]}"#;
+        let mut page: Streams = serde_json::from_str(page).unwrap();
+        let table = Table::with(&page.columns(), &page.take_rows("a"), &options());
+        let added: Vec<_> = table
+            .lines
+            .iter()
+            .map(|cells| &cells[COLUMNS.len()..])
+            .collect();
+        assert_eq!(
+            added,
+            [["b", "", ""], ["a", "7", "c"], ["(none)", "", "b,c"]]
+        );
+    }
+
+    #[test]
+    fn troubles_come_first_and_show_in_80_columns() {
+        let page = r#"{"account_details":[{"name":"A_LONG_ACCOUNT","stream_detail":[{"name":"A"},
+  {"name":"B","troubles":{"":{"level":"warning","kind":"stream_full"}}},
+  {"name":"ORDERS_OF_ALL_THE_SHOPS","consumer_detail":[{"name":"a"},{"name":"billing_of_all_the_shops","num_pending":7}],
+   "troubles":{"billing_of_all_the_shops":{"level":"critical","kind":"max_ack_pending"}}}]}]}"#;
+        let rows = serde_json::from_str::<Streams>(page)
+            .unwrap()
+            .take_rows("a");
+        let order: Vec<String> = rows
+            .iter()
+            .map(|row| format!("{:.1}{:.1}", row.key[1], row.key[2]))
+            .collect();
+        assert_eq!(order, ["O", "Ob", "Oa", "B", "A"]);
+        let (titles, lines) = Table::with(COLUMNS, &rows, &options()).aligned(Some(80));
+        for title in ["STREAM", "CONSUMER", "TROUBLE", "MSGS", "LAG", "UNACKED"] {
+            assert!(
+                titles.split_whitespace().any(|shown| shown == title),
+                "{titles}"
+            );
+        }
+        assert!(
+            lines[1].contains("max_ack_pending") && lines[1].len() <= 84,
+            "{lines:?}"
+        );
+    }
+
+    #[test]
+    fn a_stream_that_was_created_again_has_no_rate() {
+        let before: Moved = page(30)
+            .take_rows("a")
+            .iter()
+            .map(StreamRow::moved)
+            .collect();
+        let mut rows = page(10).take_rows("a");
+        rows[1].set_rate(&before, 2.0);
+        assert_eq!(rows[1].rate, None);
+        rows[1].set_rate(&Moved::new(), 2.0);
+        assert_eq!(rows[1].rate, None);
+    }
+
+    #[test]
+    fn names_cannot_send_commands_to_the_terminal() {
+        let page = r#"{"account_details":[{"stream_detail":[{"name":"\u001b[2J"}]}]}"#;
+        let mut page: Streams = serde_json::from_str(page).unwrap();
+        assert_eq!(page.take_rows("a")[0].key[1], "?[2J");
+    }
+}

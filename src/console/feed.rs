@@ -1,0 +1,166 @@
+//! `/dashboard/events`: the counters of the server and its shards, once a second.
+
+use bytes::Bytes;
+use serde::Serialize;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::mpsc::channel;
+use tokio::time::timeout;
+use trunkline_base::clock::Now;
+use trunkline_monitor::context::{MonitorContext, WATCHERS_MAX};
+use trunkline_monitor::go_json::{Time, uptime};
+use trunkline_monitor::pages::index::heading;
+use trunkline_monitor::reply::{EVENTS, Refusal, Reply};
+use trunkline_monitor::surveyor::ShardCounts;
+use trunkline_monitor::totals::Totals;
+use trunkline_os::machine::cores::ThreadId;
+use trunkline_os::machine::usage;
+
+const EVERY: Duration = Duration::from_secs(1);
+
+/// A stream with an event each second, until the browser leaves or the server stops.
+pub(crate) fn events(context: &Rc<MonitorContext>) -> Result<Reply, Refusal> {
+    let Some(watcher) = context.watcher() else {
+        let text =
+            format!("{WATCHERS_MAX} browsers already show this dashboard, and this is the limit");
+        return Err(Refusal::Unavailable(text));
+    };
+    // The channel holds one event, so a slow browser gets fewer events.
+    let (sender, receiver) = channel(1);
+    let context = Rc::clone(context);
+    tokio::task::spawn_local(async move {
+        let _watcher = watcher;
+        while let Ok(shards) = context.surveyor.counts().await {
+            let context = context.current();
+            if sender
+                .send(event(&Event::new(&context, &shards)))
+                .await
+                .is_err()
+            {
+                break;
+            }
+            // Ends the wait early if the browser leaves.
+            let _ = timeout(EVERY, sender.closed()).await;
+        }
+    });
+    let mut reply = Reply::page(EVENTS, "retry: 2000\n\n");
+    reply.more = Some(receiver);
+    Ok(reply)
+}
+
+fn event(event: &Event<'_>) -> Bytes {
+    // Plain data, which always becomes JSON.
+    let json = serde_json::to_string(event).unwrap_or_default();
+    format!("data: {json}\n\n").into()
+}
+
+#[derive(Debug, Serialize)]
+struct Event<'a> {
+    now: Time,
+    /// The page notices another server by it, whose counters begin at zero.
+    server_id: &'a str,
+    /// The page's heading. Another server at the same address may have another name.
+    heading: String,
+    version: &'a str,
+    io: &'a str,
+    uptime: String,
+    lame_duck: bool,
+    cpu: f64,
+    mem: u64,
+    connections: u64,
+    connections_max: u32,
+    connected: u64,
+    subscriptions: u64,
+    in_msgs: u64,
+    in_bytes: u64,
+    out_msgs: u64,
+    out_bytes: u64,
+    slow_consumers: u64,
+    /// With more waiting bytes, a consumer is too slow.
+    pending_max: usize,
+    dropped: u64,
+    shards: Vec<Shard>,
+}
+
+#[derive(Debug, Serialize)]
+struct Shard {
+    connections: usize,
+    /// Connections that have moved to another shard.
+    moved: u64,
+    in_msgs: u64,
+    out_msgs: u64,
+    busy_us: u64,
+    pinned: bool,
+    /// The time in which the shard had work, but no core. Not known without `/proc`.
+    waited_us: Option<u64>,
+    turns: u64,
+    /// In classes, see [`trunkline_base::histogram::Histogram::steps`].
+    turn_times: Vec<u64>,
+    lane_times: Vec<u64>,
+    /// Parcels that wait because their lane is full.
+    waiting: usize,
+}
+
+impl<'a> Event<'a> {
+    fn new(context: &'a MonitorContext, counts: &[ShardCounts]) -> Event<'a> {
+        let totals = Totals::of(counts);
+        Event {
+            now: Time(context.now()),
+            server_id: &context.server_state.info.server_id,
+            heading: heading(&context.server_state.info),
+            version: &context.server_state.info.trunkline,
+            io: context.server_state.io.name(),
+            uptime: uptime(context.server_state.clock.now().since(Now::ZERO)),
+            lame_duck: totals.in_lame_duck,
+            cpu: context.load_percent(),
+            mem: usage::resident_bytes(),
+            connections: totals.connections,
+            connections_max: context.server_state.options.max_connections,
+            connected: totals.connected,
+            subscriptions: totals.subscriptions,
+            in_msgs: totals.all_received.messages,
+            in_bytes: totals.all_received.bytes,
+            out_msgs: totals.all_sent.messages,
+            out_bytes: totals.all_sent.bytes,
+            slow_consumers: totals.slow.clients,
+            pending_max: context.server_state.options.max_pending,
+            dropped: counts.iter().map(dropped).sum(),
+            shards: counts
+                .iter()
+                .zip(&context.server_state.threads)
+                .map(|(shard, thread)| Shard::new(shard, *thread))
+                .collect(),
+        }
+    }
+}
+
+impl Shard {
+    fn new(shard: &ShardCounts, thread: ThreadId) -> Shard {
+        let snapshot = &shard.counts.snapshot;
+        let micros = |span: Duration| u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
+        Shard {
+            connections: snapshot.connections,
+            moved: snapshot.tally.moved_away,
+            in_msgs: snapshot.routed.published.messages + snapshot.routed.from_links.messages,
+            out_msgs: snapshot.routed.delivered.messages + snapshot.routed.to_links.messages,
+            busy_us: micros(shard.pulse.turn_times.sum()),
+            pinned: thread.is_pinned(),
+            waited_us: thread.scheduled().map(|scheduled| micros(scheduled.waited)),
+            turns: shard.pulse.turns,
+            turn_times: shard.pulse.turn_times.counts().to_vec(),
+            lane_times: shard.counts.lane_times.counts().to_vec(),
+            waiting: shard.counts.lanes.iter().map(|lane| lane.waiting).sum(),
+        }
+    }
+}
+
+fn dropped(shard: &ShardCounts) -> u64 {
+    let routed = &shard.counts.snapshot.routed;
+    routed.dropped_no_interest
+        + routed.dropped_interest_gone
+        + routed.dropped_group_gone
+        + routed.dropped_link_full
+        + routed.dropped_link_payload
+        + routed.dropped_unfit
+        + routed.dropped_slow
+}

@@ -1,0 +1,335 @@
+//! The arguments of a list, and the merge of the servers' parts into one page. Pure.
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use trunkline_base::subject::{Pattern, intersection, matches};
+use trunkline_monitor::query::Query;
+use trunkline_monitor::reply::Refusal;
+
+const LIMIT_DEFAULT: usize = 50;
+const LIMIT_MAX: usize = 1000;
+/// Each server sends all its rows up to the end of the page.
+const ROWS_MAX: usize = 20_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum List {
+    Troubles,
+    Servers,
+    Links,
+    Streams,
+    Stores,
+    Consumers,
+    /// Those that deliver to a client with the subscriptions in `inboxes`.
+    ConsumersOfClient,
+    /// The subjects that have dead letters.
+    Letters,
+    Connections,
+    /// The connections that have subscribed to one of `inboxes`.
+    ClientsOfConsumer,
+    Accounts,
+}
+
+/// The lists, each with the orders that it has. The first is its usual one.
+const LISTS: &[(&str, List, &[&str])] = &[
+    ("troubles", List::Troubles, &["trouble"]),
+    ("servers", List::Servers, &["name"]),
+    (
+        "links",
+        List::Links,
+        &["name", "pending", "in_msgs", "out_msgs", "dropped"],
+    ),
+    ("streams", List::Streams, OF_STREAMS),
+    ("stores", List::Stores, OF_STREAMS),
+    ("consumers", List::Consumers, OF_CONSUMERS),
+    ("consumers_of_client", List::ConsumersOfClient, OF_CONSUMERS),
+    ("letters", List::Letters, &["messages"]),
+    ("connections", List::Connections, OF_CONNECTIONS),
+    (
+        "clients_of_consumer",
+        List::ClientsOfConsumer,
+        OF_CONNECTIONS,
+    ),
+    (
+        "accounts",
+        List::Accounts,
+        &[
+            "connections",
+            "name",
+            "subscriptions",
+            "in_msgs",
+            "out_msgs",
+            "slow_consumers",
+            "streams",
+            "bytes",
+        ],
+    ),
+];
+const OF_CONSUMERS: &[&str] = &[
+    "trouble",
+    "name",
+    "pending",
+    "ack_pending",
+    "redelivered",
+    "waiting",
+];
+const OF_CONNECTIONS: &[&str] = &[
+    "pending",
+    "cid",
+    "subs",
+    "msgs_from",
+    "msgs_to",
+    "bytes_from",
+    "bytes_to",
+    "rtt",
+    "idle",
+];
+const OF_STREAMS: &[&str] = &[
+    "trouble",
+    "name",
+    "messages",
+    "bytes",
+    "full",
+    "rate",
+    "consumers",
+    "lag",
+];
+
+#[derive(Debug)]
+pub(super) struct Wanted {
+    pub(super) list: List,
+    pub(super) sort: &'static str,
+    pub(super) is_reversed: bool,
+    /// In lower case.
+    search: String,
+    /// The search as it was typed, if it may be a subject, and whether it has no wildcard.
+    subject: Option<(String, bool)>,
+    offset: usize,
+    limit: usize,
+}
+
+/// The place of a row: a figure, and then a name that no other row has. The lowest comes first.
+pub(super) type Key = (u64, String);
+
+/// The first rows of one server.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Part {
+    /// All its rows that the search finds.
+    pub(super) total: usize,
+    pub(super) rows: Vec<(Key, Value)>,
+    /// Seconds since its figures were counted.
+    pub(super) age: u64,
+}
+
+/// The figure of a key by which large values come first.
+pub(super) fn largest_first(value: u64) -> u64 {
+    u64::MAX - value
+}
+
+impl Wanted {
+    pub(super) fn read(query: &Query) -> Result<Wanted, Refusal> {
+        let refuse = |what: &str, known: &[&str]| {
+            Refusal::Bad(format!("{what} must be one of {}", known.join(", ")))
+        };
+        let found = LISTS.iter().find(|(name, ..)| *name == query.text("of"));
+        let names = || LISTS.iter().map(|(name, ..)| *name).collect::<Vec<_>>();
+        let (_, list, sorts) = found.ok_or_else(|| refuse("of", &names()))?;
+        let sort = sorts
+            .iter()
+            .find(|sort| [**sort, ""].contains(&query.text("sort")));
+        let number =
+            |name| Ok::<_, Refusal>(usize::try_from(query.unsigned(name)?).unwrap_or(usize::MAX));
+        let limit = Some(number("limit")?).filter(|limit| *limit > 0);
+        let (offset, limit) = (
+            number("offset")?,
+            limit.unwrap_or(LIMIT_DEFAULT).min(LIMIT_MAX),
+        );
+        if offset > ROWS_MAX - limit {
+            return Err(Refusal::Bad(format!(
+                "a list ends after {ROWS_MAX} rows: search, or sort the other way"
+            )));
+        }
+        let search = query.text("search").trim();
+        Ok(Wanted {
+            list: *list,
+            sort: sort.ok_or_else(|| refuse("sort", sorts))?,
+            is_reversed: query.boolean("reverse")?,
+            search: search.to_lowercase(),
+            subject: Pattern::new(search.as_bytes()).map(|it| (search.to_owned(), it.is_literal())),
+            offset,
+            limit,
+        })
+    }
+
+    /// The rows that a part needs.
+    pub(super) fn end(&self) -> usize {
+        self.offset + self.limit
+    }
+
+    /// Whether the search finds a row with this text, which is in lower case.
+    pub(super) fn finds(&self, text: &str) -> bool {
+        text.contains(&self.search)
+    }
+
+    /// Whether the search is a subject that a stream with these subjects would store.
+    pub(super) fn finds_subject<'a>(&self, mut subjects: impl Iterator<Item = &'a String>) -> bool {
+        self.subject.as_ref().is_some_and(|(wanted, is_literal)| {
+            subjects.any(|own| match is_literal {
+                true => matches(own.as_bytes(), wanted.as_bytes()),
+                false => intersection(own.as_bytes(), wanted.as_bytes()).is_some(),
+            })
+        })
+    }
+
+    /// A part of these rows, each with the figure and the name of its key.
+    pub(super) fn part<'a, T>(
+        &self,
+        rows: impl Iterator<Item = (u64, &'a str, T)>,
+        show: impl Fn(T) -> Value,
+    ) -> Part {
+        let mut rows: Vec<_> = rows.collect();
+        let total = rows.len();
+        let order = |one: &(u64, &str, T), other: &(u64, &str, T)| {
+            self.directed((one.0, one.1).cmp(&(other.0, other.1)))
+        };
+        if total > self.end() {
+            rows.select_nth_unstable_by(self.end(), order);
+            rows.truncate(self.end());
+        }
+        let rows = rows
+            .into_iter()
+            .map(|(figure, name, row)| ((figure, name.to_owned()), show(row)));
+        Part {
+            total,
+            rows: rows.collect(),
+            age: 0,
+        }
+    }
+
+    /// The page. `silent` servers have sent no part.
+    pub(super) fn merge(&self, parts: impl Iterator<Item = Part>, silent: usize) -> Value {
+        let (mut rows, mut total, mut age) = (Vec::new(), 0_usize, 0);
+        for part in parts {
+            (total, age) = (total.saturating_add(part.total), age.max(part.age));
+            rows.extend(part.rows);
+        }
+        let sent = rows.len();
+        if self.list == List::Accounts {
+            rows = self.add_up(rows);
+        }
+        rows.sort_by(|(one, _), (other, _)| self.directed(one.cmp(other)));
+        // Several servers may tell of one trouble.
+        rows.dedup_by(|(one, _), (other, _)| one == other);
+        let total = total.saturating_sub(sent - rows.len());
+        let page = rows.into_iter().skip(self.offset).take(self.limit);
+        let rows: Vec<Value> = page.map(|(_, row)| row).collect();
+        json!({"total": total, "offset": self.offset, "limit": self.limit, "age": age, "silent": silent, "rows": rows})
+    }
+
+    /// Makes one row of those with one name, whose numbers are their sums.
+    fn add_up(&self, rows: Vec<(Key, Value)>) -> Vec<(Key, Value)> {
+        let mut sums: BTreeMap<String, Value> = BTreeMap::new();
+        for ((_, name), row) in rows {
+            let Some(Value::Object(sum)) = sums.get_mut(&name) else {
+                sums.insert(name, row);
+                continue;
+            };
+            for (field, value) in sum {
+                if let Some((one, other)) = value.as_u64().zip(row[field].as_u64()) {
+                    *value = one.saturating_add(other).into();
+                }
+            }
+        }
+        let figure = |row: &Value| row[self.sort].as_u64().map_or(0, largest_first);
+        sums.into_iter()
+            .map(|(name, row)| ((figure(&row), name), row))
+            .collect()
+    }
+
+    fn directed(&self, order: std::cmp::Ordering) -> std::cmp::Ordering {
+        if self.is_reversed {
+            order.reverse()
+        } else {
+            order
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn page(query: &str, servers: &[&[(u64, &'static str)]]) -> Value {
+        let wanted = Wanted::read(&Query::parse(query)).expect("a valid query");
+        let part = |rows: &&[(u64, &'static str)]| {
+            let rows = rows
+                .iter()
+                .map(|(count, name)| (largest_first(*count), *name, (*count, *name)));
+            wanted.part(
+                rows,
+                |(count, name)| json!({"name": name, "connections": count}),
+            )
+        };
+        wanted.merge(servers.iter().map(part), 0)
+    }
+
+    fn names(page: &Value) -> String {
+        let rows = page["rows"].as_array().expect("rows");
+        rows.iter().filter_map(|row| row["name"].as_str()).collect()
+    }
+
+    #[test]
+    fn a_page_has_the_rows_of_all_servers_in_one_order() {
+        let servers: [&[_]; 2] = [
+            &[(1, "a"), (5, "e"), (3, "c"), (7, "g")],
+            &[(6, "f"), (2, "b"), (4, "d")],
+        ];
+        let second = page("of=streams&offset=1&limit=2", &servers);
+        assert_eq!(
+            (names(&second), &second["total"]),
+            ("fe".to_owned(), &json!(7))
+        );
+        assert_eq!(
+            names(&page("of=streams&limit=3&reverse=1", &servers)),
+            "abc"
+        );
+    }
+
+    #[test]
+    fn an_account_is_one_row_with_the_sums_of_the_servers() {
+        let page = page("of=accounts", &[&[(3, "a"), (2, "b")], &[(2, "b")]]);
+        assert_eq!((names(&page), &page["total"]), ("ba".to_owned(), &json!(2)));
+        assert_eq!(page["rows"][0]["connections"], 4);
+    }
+
+    #[test]
+    fn a_search_finds_the_stream_that_takes_a_subject() {
+        let subjects = ["billing".to_owned(), "orders.>".to_owned()];
+        for (search, is_found) in [
+            ("orders.new.7", true),
+            ("*.new", true),
+            ("order.new", false),
+            ("Orders.new", false),
+            ("orders..", false),
+        ] {
+            let query = Query::parse(&format!("of=streams&search={search}"));
+            let wanted = Wanted::read(&query).expect("a valid query");
+            assert_eq!(wanted.finds_subject(subjects.iter()), is_found, "{search}");
+        }
+    }
+
+    #[test]
+    fn wrong_arguments_are_named() {
+        for (query, cause) in [
+            ("of=x", "of must"),
+            ("of=streams&sort=x", "sort must"),
+            ("of=streams&offset=20000", "ends after"),
+        ] {
+            let refusal = Wanted::read(&Query::parse(query)).expect_err("it is wrong");
+            assert!(
+                matches!(refusal, Refusal::Bad(text) if text.contains(cause)),
+                "{query}"
+            );
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! The data of the console: lists that are searched, sorted and paged here, for the whole cluster.
+//! *Control path.*
+//!
+//! Each server makes its *part* of a list: its first rows in the wanted order. The server that was
+//! asked merges the parts (docs/decisions/0031).
+//!
+//! Invariant: nothing here changes the server or reads a payload.
+//!
+//! | file | what |
+//! |---|---|
+//! | `listing` | the order of rows, parts, and their merge |
+//! | `parts` | this server's part of each list |
+//! | `peers` | the parts of the other servers |
+
+mod listing;
+mod parts;
+mod peers;
+
+use listing::Wanted;
+use serde_json::json;
+use std::collections::BTreeMap;
+use trunkline_monitor::context::MonitorContext;
+use trunkline_monitor::query::Query;
+use trunkline_monitor::reply::{JSON, Refusal, Reply};
+
+pub use peers::SUBJECT;
+
+const NOT_FROM_A_CONSOLE: &str = "this request is for the consoles of other servers, which send a \
+    query with it: for monitoring, use requests such as $SYS.REQ.SERVER.PING.CONNZ";
+
+/// `/dashboard/list`.
+pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+    let wanted = Wanted::read(query)?;
+    let (own, (others, silent)) = futures_lite::future::zip(
+        parts::own(context, &wanted, query),
+        peers::ask(context, query),
+    )
+    .await;
+    let offline = parts::offline(context, &wanted, query).await?;
+    let mut page = wanted.merge([own?, offline].into_iter().chain(others), silent.len());
+    page["silent_servers"] = json!(peers::names(context, &silent).await?);
+    parts::name_accounts(context, page["rows"].as_array_mut().into_iter().flatten());
+    // Plain data, which always becomes JSON.
+    Ok(Reply::page(
+        JSON,
+        serde_json::to_vec(&page).unwrap_or_default(),
+    ))
+}
+
+/// This server's part, for the server that has sent these arguments. `None` if it is this one.
+pub async fn part(
+    context: &MonitorContext,
+    arguments: &BTreeMap<&'static str, Vec<String>>,
+) -> Result<Option<Vec<u8>>, Refusal> {
+    let arguments = Query::of(arguments);
+    if arguments.text("asker") == context.server_state.info.server_id {
+        return Ok(None);
+    }
+    if arguments.text("query").is_empty() {
+        return Err(Refusal::Bad(NOT_FROM_A_CONSOLE.to_owned()));
+    }
+    let query = Query::parse(arguments.text("query"));
+    let mut part = parts::own(context, &Wanted::read(&query)?, &query).await?;
+    // The asker may not have loaded these accounts.
+    parts::name_accounts(context, part.rows.iter_mut().map(|(_, row)| row));
+    Ok(Some(serde_json::to_vec(&part).unwrap_or_default()))
+}

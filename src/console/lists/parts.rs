@@ -1,0 +1,436 @@
+//! This server's part of each list of the console.
+//!
+//! `acc`, `stream`, `consumer` and `server` choose rows by their exact names. With `detail`, a
+//! stream or a consumer has its whole state and configuration, as they are now.
+
+use super::listing::{List, Part, Wanted, largest_first};
+use crate::summaries::edges::Link;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use trunkline_base::clock::Now;
+use trunkline_jetstream::cluster::report::StrandedReport;
+use trunkline_monitor::context::MonitorContext;
+use trunkline_monitor::go_json::uptime;
+use trunkline_monitor::pages::connz;
+use trunkline_monitor::query::Query;
+use trunkline_monitor::reply::Refusal;
+use trunkline_monitor::troubles::census::{self, Census, Urgency};
+use trunkline_monitor::troubles::history::{self, Sample};
+use trunkline_monitor::troubles::link_rules::{of_stalled, of_stranded};
+use trunkline_monitor::troubles::rules::{self, Level, Trouble};
+use trunkline_shards::shard::survey::Inboxes;
+
+pub(super) async fn own(
+    context: &MonitorContext,
+    wanted: &Wanted,
+    query: &Query,
+) -> Result<Part, Refusal> {
+    if !chooses(query, "server", &context.server_state.info.server_name) {
+        return Ok(Part::default());
+    }
+    match wanted.list {
+        List::Servers => return server(context, query).await,
+        List::Links => return links(context, wanted).await,
+        List::Connections | List::ClientsOfConsumer => {
+            return connections(context, wanted, query).await;
+        }
+        _ => {}
+    }
+    let urgency = if query.boolean("fresh")? {
+        Urgency::Fresh
+    } else {
+        Urgency::Usual
+    };
+    let census = census::take(context, urgency).await?;
+    let mut part = match wanted.list {
+        List::Troubles => troubles(rules::find(context, &census).await?, wanted, query)?,
+        List::Consumers => consumers(&census, wanted, query, |_| true),
+        List::ConsumersOfClient => consumers_of_client(context, &census, wanted, query).await?,
+        List::Letters => letters(&census, wanted, query),
+        List::Accounts => accounts(context, &census, wanted).await?,
+        _ => streams(context, &census, wanted, query).await?,
+    };
+    if let ([(_, row)], true) = (&mut part.rows[..], query.boolean("detail")?) {
+        row["detail"] = detail(context, query).await?;
+    }
+    part.age = census
+        .at
+        .map_or(0, |at| context.clock().since(at).as_secs());
+    Ok(part)
+}
+
+/// The streams whose servers are all down. Each server of the cluster knows them, so only the one
+/// that was asked adds them.
+pub(super) async fn offline(
+    context: &MonitorContext,
+    wanted: &Wanted,
+    query: &Query,
+) -> Result<Part, Refusal> {
+    if !matches!(wanted.list, List::Streams | List::Stores) || !query.text("server").is_empty() {
+        return Ok(Part::default());
+    }
+    let all = context.catalog().await?.unwrap_or_default().stranded;
+    let keyed = all
+        .iter()
+        .map(|one| (format!("{} {}", one.stream, one.account), one));
+    let keyed: Vec<(String, &StrandedReport)> = keyed.collect();
+    let rows = keyed.iter().filter(|(key, one)| {
+        let text = format!("{key} {}", one.subjects.join(" ")).to_lowercase();
+        chooses(query, "acc", &one.account)
+            && chooses(query, "stream", &one.stream)
+            && (wanted.list == List::Streams || census::is_store(&one.stream))
+            && (wanted.finds(&text) || wanted.finds_subject(one.subjects.iter()))
+    });
+    let figure = |one| match wanted.sort {
+        "trouble" => by_trouble(Some(&of_stranded(one)), 0),
+        _ => 0,
+    };
+    let rows = rows.map(|(key, one)| (largest_first(figure(one)), &**key, *one));
+    Ok(wanted.part(rows, |one| {
+        json!({
+            "account": one.account,
+            "name": one.stream,
+            "subjects": one.subjects,
+            "storage": one.storage,
+            "retention": one.retention,
+            "replicas": one.replicas,
+            "full": null,
+            "offline": true,
+            "trouble": of_stranded(one),
+        })
+    }))
+}
+
+/// In operator mode, `account` is a public key. This adds the name in the account's JWT.
+pub(super) fn name_accounts<'a>(
+    context: &MonitorContext,
+    rows: impl Iterator<Item = &'a mut Value>,
+) {
+    let accounts = context.accounts().map(|(_, one)| (&*one.name, one.tag()));
+    let names: HashMap<&str, &str> = accounts.filter(|(key, name)| key != name).collect();
+    for row in rows {
+        if let Some(name) = row["account"].as_str().and_then(|key| names.get(key)) {
+            row["account_name"] = json!(name);
+        }
+    }
+}
+
+/// The subjects in the argument `inboxes`, which has spaces between them.
+fn inboxes(query: &Query) -> impl Iterator<Item = &[u8]> + Clone {
+    query
+        .text("inboxes")
+        .split_ascii_whitespace()
+        .map(str::as_bytes)
+}
+
+/// Whether an argument is missing, or has this value.
+fn chooses(query: &Query, argument: &str, name: &str) -> bool {
+    ["", name].contains(&query.text(argument))
+}
+
+/// The figure by which the worst comes first, and among equals the largest.
+fn by_trouble(trouble: Option<&Trouble>, size: u64) -> u64 {
+    let rank = match trouble.map(|trouble| trouble.level) {
+        Some(Level::Critical) => 2,
+        Some(Level::Warning) => 1,
+        None => 0,
+    };
+    rank << 62 | size.min((1 << 62) - 1)
+}
+
+/// With `of_servers`, those of streams and consumers are left out. With `grouped`, so are those
+/// that follow from a missing server, and `cause` asks for these by the server's name.
+fn troubles(mut all: Vec<Trouble>, wanted: &Wanted, query: &Query) -> Result<Part, Refusal> {
+    if query.boolean("of_servers")? {
+        all.retain(|one| one.stream.is_empty());
+    }
+    if !query.text("cause").is_empty() || query.boolean("grouped")? {
+        all.retain(|one| one.cause == query.text("cause"));
+    }
+    let keys: Vec<String> = all.iter().map(Trouble::key).collect();
+    let found = all
+        .iter()
+        .zip(&keys)
+        .filter(|(_, key)| wanted.finds(&key.to_lowercase()));
+    Ok(wanted.part(
+        found.map(|(one, key)| (one.level as u64, &**key, one)),
+        |one| json!(one),
+    ))
+}
+
+/// A disk that stands still is one trouble of its server, but shows in the row of each stream that
+/// has no other disk.
+async fn streams(
+    context: &MonitorContext,
+    census: &Census,
+    wanted: &Wanted,
+    query: &Query,
+) -> Result<Part, Refusal> {
+    let own = &context.server_state.info.server_name;
+    let stuck_for = context.catalog().await?.and_then(|it| it.disk_stuck_for);
+    let stalled = |one: &census::Stream| of_stalled(one, own, stuck_for?);
+    let rows = census.streams.iter().filter(|row| {
+        let one = &row.shown;
+        let is_chosen = chooses(query, "acc", &one.account) && chooses(query, "stream", &one.name);
+        is_chosen
+            && (wanted.list == List::Streams || one.is_store())
+            && (wanted.finds(&row.text) || wanted.finds_subject(one.subjects()))
+    });
+    let figure = |one: &census::Stream| match wanted.sort {
+        "trouble" => by_trouble(stalled(one).as_ref().or(one.trouble.as_ref()), one.bytes),
+        "messages" => one.messages,
+        "bytes" => one.bytes,
+        "full" => one.full.map_or(0, |full| full + 1),
+        "rate" => one.rate.unwrap_or(0),
+        "consumers" => one.consumers as u64,
+        "lag" => one.lag,
+        _ => 0,
+    };
+    let rows = rows.map(|row| (largest_first(figure(&row.shown)), &*row.key, &row.shown));
+    Ok(wanted.part(rows, |one| {
+        let mut row = json!(one);
+        if let Some(trouble) = stalled(one) {
+            row["trouble"] = json!(trouble);
+        }
+        row
+    }))
+}
+
+fn letters(census: &Census, wanted: &Wanted, query: &Query) -> Part {
+    let all = census.letters.iter().filter(|one| {
+        chooses(query, "acc", &one.account) && chooses(query, "subject", &one.subject)
+    });
+    let keyed: Vec<_> = all
+        .map(|one| (format!("{} {}", one.subject, one.account), one))
+        .collect();
+    let rows = keyed
+        .iter()
+        .filter(|(key, _)| wanted.finds(&key.to_lowercase()));
+    let rows = rows.map(|(key, one)| (largest_first(one.stored.messages), &**key, one));
+    wanted.part(rows, |one| json!(one))
+}
+
+async fn consumers_of_client(
+    context: &MonitorContext,
+    census: &Census,
+    wanted: &Wanted,
+    query: &Query,
+) -> Result<Part, Refusal> {
+    let Some((account, _)) = context.account_named(query.text("acc")) else {
+        return Ok(Part::default());
+    };
+    let scan = context.surveyor.scan().await?;
+    let found = scan
+        .consumers_of_client(account, Inboxes::of_client(inboxes(query)))
+        .await?;
+    let found: HashSet<[&str; 2]> = found
+        .iter()
+        .map(|[stream, name]| [&**stream, &**name])
+        .collect();
+    Ok(consumers(census, wanted, query, |one| {
+        found.contains(&[&*one.stream, &*one.name])
+    }))
+}
+
+fn consumers<'a>(
+    census: &'a Census,
+    wanted: &Wanted,
+    query: &Query,
+    is_meant: impl Fn(&'a census::Consumer) -> bool,
+) -> Part {
+    let wants_letters = !query.text("dead_letters").is_empty();
+    let rows = census.consumers.iter().filter(|row| {
+        let one = &row.shown;
+        let names = [
+            ("acc", &*one.account),
+            ("stream", &one.stream),
+            ("consumer", &one.name),
+        ];
+        let is_chosen = names
+            .iter()
+            .all(|(argument, name)| chooses(query, argument, name));
+        is_chosen
+            && is_meant(one)
+            && (!wants_letters || one.dead_letter_subject.is_some())
+            && wanted.finds(&row.text)
+    });
+    let figure = |one: &census::Consumer| match wanted.sort {
+        "trouble" => by_trouble(one.trouble.as_ref(), one.lag()),
+        "pending" => one.pending,
+        "ack_pending" => one.ack_pending,
+        "redelivered" => one.redelivered,
+        "waiting" => one.waiting,
+        _ => 0,
+    };
+    wanted.part(
+        rows.map(|row| (largest_first(figure(&row.shown)), &*row.key, &row.shown)),
+        |one| json!(one),
+    )
+}
+
+/// The stream or the consumer that a request names. Null if it is gone.
+async fn detail(context: &MonitorContext, query: &Query) -> Result<Value, Refusal> {
+    let (stream, consumer) = (query.text("stream"), query.text("consumer"));
+    let Some((account, _)) = context.account_named(query.text("acc")) else {
+        return Ok(Value::Null);
+    };
+    let scan = context.surveyor.scan().await?;
+    Ok(match (scan.stream(account, stream).await?, consumer) {
+        (None, _) => Value::Null,
+        (Some((_, info)), "") => json!(info),
+        (Some((shard, _)), _) => {
+            let all = scan.consumers(shard, account, stream).await?;
+            let mut detail = json!(all.iter().find(|info| info.name == consumer));
+            if detail.is_object() {
+                detail["in_flight"] =
+                    json!(scan.in_flight(shard, account, [stream, consumer]).await?);
+            }
+            detail
+        }
+    })
+}
+
+/// All rows, because their order is known only when the servers' figures are added up.
+async fn accounts(
+    context: &MonitorContext,
+    census: &Census,
+    wanted: &Wanted,
+) -> Result<Part, Refusal> {
+    let figures = context.surveyor.scan().await?.accounts().await?;
+    let mut stored: BTreeMap<&str, [u64; 2]> = BTreeMap::new();
+    for stream in census.streams.iter().map(|row| &row.shown) {
+        let [streams, bytes] = stored.entry(&stream.account).or_default();
+        (*streams, *bytes) = (*streams + 1, *bytes + stream.bytes);
+    }
+    let all = context
+        .accounts()
+        .filter(|(_, one)| wanted.finds(&format!("{} {}", one.name, one.tag()).to_lowercase()));
+    let rows = all.map(|(id, account)| {
+        let (own, [streams, bytes]) = (
+            figures.of(id),
+            stored.get(&*account.name).copied().unwrap_or_default(),
+        );
+        let row = json!({
+            "account": account.name,
+            "name": account.tag(),
+            "connections": own.sums.connections,
+            "subscriptions": own.subscriptions,
+            "in_msgs": own.received().messages,
+            "out_msgs": own.sent().messages,
+            "slow_consumers": own.ended.slow_consumers,
+            "streams": streams,
+            "bytes": bytes,
+        });
+        ((0, format!("{} {}", account.tag(), account.name)), row)
+    });
+    let rows: Vec<_> = rows.collect();
+    Ok(Part {
+        total: rows.len(),
+        rows,
+        age: 0,
+    })
+}
+
+async fn connections(
+    context: &MonitorContext,
+    wanted: &Wanted,
+    query: &Query,
+) -> Result<Part, Refusal> {
+    let server = &context.server_state.info.server_name;
+    let (total, first) = connz::first(
+        context,
+        query,
+        (wanted.sort, wanted.is_reversed),
+        wanted.end(),
+        (wanted.list == List::ClientsOfConsumer).then(|| Inboxes::of_consumer(inboxes(query))),
+    )
+    .await?;
+    let rows = first.into_iter().map(|((figure, number), mut row)| {
+        row["server"] = json!(server);
+        // A user of that account can ask this server to close the connection.
+        row["server_id"] = json!(context.server_state.info.server_id);
+        row["system_account"] = json!(context.system_account());
+        ((figure, format!("{number:020} {server}")), row)
+    });
+    Ok(Part {
+        total,
+        rows: rows.collect(),
+        age: 0,
+    })
+}
+
+async fn links(context: &MonitorContext, wanted: &Wanted) -> Result<Part, Refusal> {
+    let own = &context.server_state.info.server_name;
+    let all = [
+        context.links().await?,
+        context.gateways().await?,
+        context.leafs().await?,
+    ];
+    let keyed: Vec<_> = all
+        .iter()
+        .flatten()
+        .map(|link| {
+            let facts = &link.facts;
+            (
+                format!("{own} {} {:020}", facts.server_name, facts.link.number.0),
+                link,
+            )
+        })
+        .collect();
+    let rows = keyed
+        .iter()
+        .filter(|(key, _)| wanted.finds(&key.to_lowercase()))
+        .map(|(key, link)| {
+            let figure = match wanted.sort {
+                "pending" => link.pending as u64,
+                "in_msgs" => link.received.messages,
+                "out_msgs" => link.sent.messages,
+                "dropped" => link.dropped,
+                _ => 0,
+            };
+            (largest_first(figure), &**key, *link)
+        });
+    Ok(wanted.part(rows, |link| {
+        let mut row = json!(Link::new(link));
+        row["server"] = json!(own);
+        row
+    }))
+}
+
+/// Its samples are those of the last `history` seconds, and one of now.
+async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Refusal> {
+    let (state, seconds) = (&context.server_state, query.unsigned("history")?);
+    // A server that a page has shown is missed when it leaves, however soon that is.
+    history::note_servers(context).await?;
+    let now = Sample::new(context, &context.surveyor.counts().await?);
+    let totals = context.surveyor.scan().await?.stream_totals().await?;
+    let samples: Vec<Sample> = context
+        .trends
+        .history
+        .borrow()
+        .of_last(seconds)
+        .chain([now])
+        .collect();
+    let stores = state.options.jetstream.as_ref().map(|options| {
+        json!({"file": [totals.storage, options.file_store()], "memory": [totals.memory, options.memory_store()]})
+    });
+    let row = json!({
+        "name": state.info.server_name,
+        "id": state.info.server_id,
+        "cluster": state.info.topology.cluster,
+        "version": state.info.trunkline,
+        "uptime": uptime(context.clock().since(Now::ZERO)),
+        "streams": totals.streams,
+        "stores": stores,
+        "samples": samples,
+    });
+    let key = (
+        0,
+        format!("{} {}", state.info.server_name, state.info.server_id),
+    );
+    Ok(Part {
+        total: 1,
+        rows: vec![(key, row)],
+        age: 0,
+    })
+}

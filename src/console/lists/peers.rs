@@ -1,0 +1,94 @@
+//! Asks the other servers of the cluster for their parts of a list, in the system account.
+
+use super::listing::Part;
+use serde::Deserialize;
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use trunkline_monitor::context::MonitorContext;
+use trunkline_monitor::query::Query;
+use trunkline_monitor::reply::Refusal;
+use trunkline_net::conversation::{Conversation, Heard};
+
+pub const SUBJECT: &str = "$SYS.REQ.SERVER.PING.CONSOLE";
+
+/// Lists that wait for other servers at a time. Each has a connection to a shard.
+const ASKING_MAX: usize = 16;
+static ASKING: Semaphore = Semaphore::const_new(ASKING_MAX);
+
+/// A nats-server never answers, so a page of a mixed cluster takes this long.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+
+#[derive(Deserialize)]
+struct Answer {
+    server: Origin,
+    data: Option<Part>,
+}
+
+#[derive(Deserialize)]
+struct Origin {
+    id: String,
+}
+
+/// Their parts, and the ids of the servers that have sent none.
+pub(super) async fn ask(context: &MonitorContext, query: &Query) -> (Vec<Part>, BTreeSet<String>) {
+    let (state, mut parts) = (&context.server_state, BTreeMap::new());
+    let others = state.mesh.server_ids.len();
+    if others > 0 && !state.options.no_system_account {
+        // The page says whose parts are missing, whatever the reason.
+        let _ =
+            tokio::time::timeout(ANSWER_WITHIN, gather(context, query, others, &mut parts)).await;
+    }
+    let mut silent = state.mesh.server_ids.clone();
+    silent.retain(|id| !parts.contains_key(id));
+    (parts.into_values().collect(), silent)
+}
+
+/// The names of the servers with these ids, as their routes have them.
+pub(super) async fn names(
+    context: &MonitorContext,
+    ids: &BTreeSet<String>,
+) -> Result<BTreeSet<String>, Refusal> {
+    if ids.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let links = context.links().await?.into_iter().map(|link| link.facts);
+    let found = links.filter(|facts| ids.contains(&facts.server_id));
+    Ok(found.map(|facts| facts.server_name).collect())
+}
+
+async fn gather(
+    context: &MonitorContext,
+    query: &Query,
+    others: usize,
+    parts: &mut BTreeMap<String, Part>,
+) -> io::Result<()> {
+    let state = &context.server_state;
+    let _permit = ASKING.acquire().await;
+    let mut conversation =
+        Conversation::internal(&state.bells, state.options.system_account).await?;
+    let inbox = format!(
+        "$SYS._CONSOLE.{}.{}",
+        state.info.server_id,
+        context.clock().nanos()
+    );
+    conversation.subscribe(std::slice::from_ref(&inbox)).await?;
+    let request = json!({
+        "cluster": state.info.topology.cluster,
+        "exact_match": true,
+        "asker": state.info.server_id,
+        "query": query.encoded(),
+    });
+    conversation.request_later(SUBJECT, &inbox, b"", request.to_string().as_bytes());
+    let mut answers = 0;
+    while answers < others {
+        if let Heard::Message(message) = conversation.hear().await? {
+            let answer = serde_json::from_slice::<Answer>(&message.body).ok();
+            parts.extend(answer.and_then(|answer| Some((answer.server.id, answer.data?))));
+            answers += 1;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,72 @@
+//! `/dashboard`: the console's page, and its files from the folder `web`.
+
+use trunkline_monitor::context::MonitorContext;
+use trunkline_monitor::pages::index::{ICON, STYLE, escaped, heading};
+use trunkline_monitor::pages::{Route, done};
+use trunkline_monitor::reply::{CSS, HTML, JAVASCRIPT, Reply, TEXT};
+
+macro_rules! files {
+    ($($kind:ident: $($name:literal)*;)*) => {
+        &[
+            ("/dashboard/index.css", |_, _| {
+                done(Ok(Reply::page(CSS, STYLE)))
+            }),
+            $($((concat!("/dashboard/", $name), |_, _| {
+                done(Ok(Reply::page($kind, include_str!(concat!("web/", $name)))))
+            }),)*)*
+        ]
+    };
+}
+
+/// The files of the page, by their type.
+pub(super) const FILES: &[Route] = files! {
+    CSS: "style.css" "vendor/charts.css";
+    JAVASCRIPT: "accounts.js" "address.js" "charts.js" "chunks.js" "connections.js" "consumers.js"
+        "definitions-export.js" "definitions-file.js" "definitions-import.js" "definitions.js"
+        "dialogs.js" "files.js" "find.js" "first-programs.js" "first-steps.js" "format.js"
+        "jetstream.js" "keys.js" "letters.js" "live.js" "login.js" "losses.js" "messages.js"
+        "objects.js" "overview.js" "page.js" "payload.js" "polling.js" "scan.js" "server.js"
+        "stores.js" "streams.js" "table.js" "topology.js" "trace-events.js" "trace-stream.js"
+        "trace.js" "units.js" "vendor/charts.js" "vendor/nats.js" "vendor/sha256.js"
+        "vendor/views.js";
+    TEXT: "vendor/LICENSES.txt";
+};
+
+/// The page on the monitoring port. Its login needs the WebSocket listener.
+pub(super) fn page(context: &MonitorContext) -> Reply {
+    let (options, info) = (&context.server_state.options, &context.server_state.info);
+    let listener = options.websocket.as_ref().zip(info.websocket.as_ref());
+    // Without a host, the page takes its own.
+    let websocket = listener.map_or_else(String::new, |(listener, (_, port))| {
+        let scheme = if listener.tls.is_some() { "wss" } else { "ws" };
+        match &listener.advertise {
+            Some(address) => format!("{scheme}://{address}"),
+            None => format!("{scheme}://:{port}"),
+        }
+    });
+    filled(context, &websocket, &context.index_path(), false)
+}
+
+/// The page on the console's own port. Its login goes to the address that the browser has opened.
+pub(super) fn with_login(context: &MonitorContext) -> Reply {
+    let state = &context.server_state;
+    let takes_guests = !state.info.auth_required || state.options.no_auth_user.is_some();
+    filled(context, &context.link("/dashboard/nats"), "", takes_guests)
+}
+
+/// `home` is the path of the monitoring pages, if the port has them. With `takes_guests`, the page
+/// logs in at once, without credentials.
+fn filled(context: &MonitorContext, websocket: &str, home: &str, takes_guests: bool) -> Reply {
+    let info = &context.server_state.info;
+    let own_port = context.server_state.console_url.as_deref();
+    // A name is the last to be filled in: it may look like a placeholder.
+    let page = include_str!("web/page.html")
+        .replace("{guests}", &takes_guests.to_string())
+        .replace("{console}", &escaped(own_port.unwrap_or_default()))
+        .replace("{websocket}", &escaped(websocket))
+        .replace("{base}", &escaped(&context.link("")))
+        .replace("{home}", &escaped(home))
+        .replace("{icon}", ICON)
+        .replace("{name}", &escaped(&heading(info)));
+    Reply::page(HTML, page)
+}

@@ -1,0 +1,82 @@
+//! `/dashboard/cluster`: the other servers, each with the sum of its links, and what the mesh
+//! lacks. The list has no limit of its own: it is shorter than that of `/routez`.
+
+use serde::Serialize;
+use std::net::IpAddr;
+use trunkline_monitor::context::MonitorContext;
+use trunkline_monitor::go_json::{Time, pretty};
+use trunkline_monitor::reply::{JSON, Refusal, Reply};
+use trunkline_shards::session::route::RouteRecord;
+
+pub(crate) async fn cluster(context: &MonitorContext) -> Result<Reply, Refusal> {
+    let mut links = context.links().await?;
+    links.sort_by(|one, other| server_of(one).cmp(&server_of(other)));
+    let by_server = links.chunk_by(|one, other| server_of(one) == server_of(other));
+    let state = &context.server_state;
+    let options = state.options.cluster.as_ref();
+    let page = Cluster {
+        now: Time(context.now()),
+        pending_max: options.map_or(0, |cluster| cluster.max_pending),
+        links_missing: state.mesh.links_missing,
+        unreachable: &state.mesh.unreachable,
+        servers: by_server.filter_map(Server::new).collect(),
+    };
+    Ok(Reply::page(JSON, pretty(&page)))
+}
+
+fn server_of(link: &RouteRecord) -> (&str, &str) {
+    (&link.facts.server_name, &link.facts.server_id)
+}
+
+#[derive(Debug, Serialize)]
+struct Cluster<'a> {
+    now: Time,
+    /// With more waiting bytes, a link drops messages.
+    pending_max: usize,
+    links_missing: usize,
+    unreachable: &'a [String],
+    servers: Vec<Server<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+struct Server<'a> {
+    id: &'a str,
+    name: &'a str,
+    version: String,
+    ip: IpAddr,
+    links: usize,
+    /// Of the slowest link.
+    rtt_us: u128,
+    /// Of the fullest link, because the limit applies to each link.
+    pending: usize,
+    in_msgs: u64,
+    in_bytes: u64,
+    out_msgs: u64,
+    out_bytes: u64,
+    dropped: u64,
+    subscriptions: usize,
+}
+
+impl<'a> Server<'a> {
+    /// `None` without links.
+    fn new(links: &'a [RouteRecord]) -> Option<Server<'a>> {
+        let facts = &links.first()?.facts;
+        let sum = |counter: fn(&RouteRecord) -> u64| links.iter().map(counter).sum();
+        let round_trips = links.iter().map(|link| link.facts.round_trip);
+        Some(Server {
+            id: &facts.server_id,
+            name: &facts.server_name,
+            version: facts.program(),
+            ip: facts.address.ip(),
+            links: links.len(),
+            rtt_us: round_trips.max()?.as_micros(),
+            pending: links.iter().map(|link| link.pending).max()?,
+            in_msgs: sum(|link| link.received.messages),
+            in_bytes: sum(|link| link.received.bytes),
+            out_msgs: sum(|link| link.sent.messages),
+            out_bytes: sum(|link| link.sent.bytes),
+            dropped: sum(|link| link.dropped),
+            subscriptions: links.iter().map(|link| link.subscriptions).sum(),
+        })
+    }
+}

@@ -1,0 +1,100 @@
+//! `/dashboard/edges`: the gateways, the busiest leaf nodes, and those that are down.
+
+use serde::Serialize;
+use std::cmp::Reverse;
+use std::net::IpAddr;
+use trunkline_monitor::context::MonitorContext;
+use trunkline_monitor::dials::{self, Dialled};
+use trunkline_monitor::go_json::{Time, pretty};
+use trunkline_monitor::pages::gatewayz::cluster_of;
+use trunkline_monitor::reply::{JSON, Refusal, Reply};
+use trunkline_routing::links::LinkKind;
+use trunkline_shards::session::route::RouteRecord;
+
+/// Leaf nodes, links of gateways, and those that are down: so many of each are listed.
+const LISTED_MAX: usize = 50;
+
+pub(crate) async fn edges(context: &MonitorContext) -> Result<Reply, Refusal> {
+    let (mut gateways, mut leafs) = (context.gateways().await?, context.leafs().await?);
+    gateways.sort_by(|one, other| cluster_of(one).cmp(cluster_of(other)));
+    leafs.sort_by_cached_key(|link| {
+        Reverse((link.pending, link.received.messages + link.sent.messages))
+    });
+    let mut down = dials::gateways(context);
+    down.extend(dials::remotes(context));
+    down.retain(|one| !one.is_up);
+    let listed = gateways.iter().take(LISTED_MAX);
+    let listed = listed.chain(leafs.iter().take(LISTED_MAX));
+    let page = Edges {
+        now: Time(context.now()),
+        leafs: leafs.len(),
+        gateways: gateways.len(),
+        links: listed.map(Link::new).collect(),
+        down_total: down.len(),
+        down: &down[..down.len().min(LISTED_MAX)],
+    };
+    Ok(Reply::page(JSON, pretty(&page)))
+}
+
+#[derive(Debug, Serialize)]
+struct Edges<'a> {
+    now: Time,
+    /// The numbers of all links.
+    leafs: usize,
+    gateways: usize,
+    links: Vec<Link<'a>>,
+    down_total: usize,
+    down: &'a [Dialled<'a>],
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Link<'a> {
+    id: u64,
+    /// What the other end is.
+    kind: &'static str,
+    name: &'a str,
+    cluster: &'a str,
+    /// Of a leaf node.
+    account: &'a str,
+    version: String,
+    ip: IpAddr,
+    port: u16,
+    rtt_us: u128,
+    pending: usize,
+    in_msgs: u64,
+    in_bytes: u64,
+    out_msgs: u64,
+    out_bytes: u64,
+    dropped: u64,
+    subscriptions: usize,
+}
+
+impl<'a> Link<'a> {
+    pub(crate) fn new(link: &'a RouteRecord) -> Link<'a> {
+        let facts = &link.facts;
+        Link {
+            id: facts.link.number.0,
+            kind: match facts.kind() {
+                LinkKind::Route => "route",
+                LinkKind::Spoke => "leaf node",
+                LinkKind::Hub => "hub",
+                LinkKind::GatewayIn => "gateway in",
+                LinkKind::GatewayOut => "gateway out",
+            },
+            name: &facts.server_name,
+            cluster: cluster_of(link),
+            account: facts.share.pinned_account().unwrap_or_default(),
+            version: facts.program(),
+            ip: facts.address.ip(),
+            port: facts.address.port(),
+            rtt_us: facts.round_trip.as_micros(),
+            pending: link.pending,
+            in_msgs: link.received.messages,
+            in_bytes: link.received.bytes,
+            out_msgs: link.sent.messages,
+            out_bytes: link.sent.bytes,
+            dropped: link.dropped,
+            subscriptions: link.subscriptions,
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! `/dashboard/replicas`: the catalog of a cluster, and the streams that have a replica on this
+//! server. Streams in trouble come first.
+
+use serde::Serialize;
+use std::cmp::Reverse;
+use trunkline_jetstream::cluster::report::ReplicaReport;
+use trunkline_monitor::context::MonitorContext;
+use trunkline_monitor::go_json::pretty;
+use trunkline_monitor::reply::{JSON, Refusal, Reply};
+
+/// The length of the list: users do not read more on one page.
+const STREAMS_MAX: usize = 50;
+
+pub(crate) async fn replicas(context: &MonitorContext) -> Result<Reply, Refusal> {
+    let Some(catalog) = context.catalog().await? else {
+        return Err(Refusal::NotFound("JetStream is not in a cluster"));
+    };
+    let replicas = context.surveyor.scan().await?.replicas().await?;
+    let streams = replicas
+        .iter()
+        .map(|(id, one)| Stream::new(context.account_name(*id), one));
+    let mut streams: Vec<Stream<'_>> = streams.collect();
+    streams.sort_by_key(|one| Reverse(one.urgency()));
+    streams.truncate(STREAMS_MAX);
+    let offline = catalog.servers.iter().filter(|server| !server.is_up);
+    let page = Replicas {
+        leader: &catalog.cluster.leader,
+        servers: catalog.servers.len(),
+        missing: offline.map(|server| &*server.name).collect(),
+        trouble: catalog.trouble.as_deref(),
+        total: replicas.len(),
+        led: replicas.iter().filter(|(_, one)| one.is_leader).count(),
+        streams,
+    };
+    Ok(Reply::page(JSON, pretty(&page)))
+}
+
+#[derive(Debug, Serialize)]
+struct Replicas<'a> {
+    /// Of the catalog. Empty if there is none.
+    leader: &'a str,
+    servers: usize,
+    missing: Vec<&'a str>,
+    trouble: Option<&'a str>,
+    total: usize,
+    led: usize,
+    streams: Vec<Stream<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+struct Stream<'a> {
+    account: &'a str,
+    name: &'a str,
+    replicas: usize,
+    /// Empty if there is none.
+    leader: &'a str,
+    /// The entries that the slowest follower lacks. Only the leader knows them.
+    lag: Option<u64>,
+    /// The servers that are down.
+    missing: Vec<&'a str>,
+    /// Why the replica on this server is not current.
+    trouble: Option<&'a str>,
+}
+
+impl<'a> Stream<'a> {
+    fn new(account: &'a str, replica: &'a ReplicaReport) -> Stream<'a> {
+        let peers = &replica.cluster.replicas;
+        let offline = peers.iter().filter(|peer| peer.offline);
+        Stream {
+            account,
+            name: &replica.stream,
+            replicas: replica.replicas,
+            leader: &replica.cluster.leader,
+            lag: peers
+                .iter()
+                .map(|peer| peer.lag)
+                .max()
+                .filter(|_| replica.is_leader),
+            missing: offline.map(|peer| &*peer.name).collect(),
+            trouble: replica.trouble.as_deref(),
+        }
+    }
+
+    fn urgency(&self) -> (bool, bool, usize, u64) {
+        let lag = self.lag.unwrap_or(0);
+        (
+            self.leader.is_empty(),
+            self.trouble.is_some(),
+            self.missing.len(),
+            lag,
+        )
+    }
+}

@@ -1,0 +1,225 @@
+//! The keys of key-value buckets as resources of HTTP. The revision of a value is its `ETag`.
+//!
+//! The gateway uses the subjects and headers of the client libraries (ADR-8), so the same
+//! permissions apply.
+
+use super::api::text;
+use super::message::{self, Content, Word, has_status};
+use super::refusals;
+use super::response::{Failure, JSON, Response, set, whole};
+use super::session::{ReplyOptions, Session};
+use data_encoding::BASE64;
+use hyper::header::{ETAG, IF_MATCH, IF_NONE_MATCH};
+use hyper::http::request::Parts;
+use hyper::{Method, StatusCode};
+use serde_json::{Value, json};
+use trunkline_net::conversation::ReceivedMessage;
+
+/// Errors of JetStream.
+const NO_MESSAGE: u64 = 10037;
+const NO_STREAM: u64 = 10059;
+
+pub(super) struct Key {
+    stream: String,
+    subject: Word,
+    options: ReplyOptions,
+}
+
+/// The last message of a key.
+#[derive(Default)]
+struct Entry {
+    /// 0 if there is no message.
+    revision: u64,
+    message: ReceivedMessage,
+}
+
+impl Key {
+    pub(super) fn new(bucket: &str, key: &str, options: ReplyOptions) -> Result<Key, Failure> {
+        check_names(bucket, key)?;
+        Ok(Key {
+            stream: format!("KV_{bucket}"),
+            subject: Word::literal(&format!("$KV.{bucket}.{key}"))?,
+            options,
+        })
+    }
+
+    pub(super) async fn perform(
+        &self,
+        head: &Parts,
+        mut content: Content,
+        session: &mut Session,
+    ) -> Result<Response, Failure> {
+        if head.method == Method::GET {
+            let entry = self.last(session).await?;
+            return match entry.has_value() {
+                true => Ok(tagged(
+                    message::shown(StatusCode::OK, entry.message),
+                    entry.revision,
+                )),
+                false => Err(Failure::new(StatusCode::NOT_FOUND, "no such key")),
+            };
+        }
+        if head.method == Method::DELETE {
+            content.payload.clear();
+            content.set("KV-Operation", "DEL");
+        }
+        if let Some(revision) = self.expected(head, session).await? {
+            content.set("Nats-Expected-Last-Subject-Sequence", &revision.to_string());
+        }
+        let ack = answer(
+            session
+                .request(&self.subject, &content, &self.options)
+                .await?,
+            "bucket",
+        )?;
+        let revision = ack["seq"].as_u64().ok_or_else(misunderstood)?;
+        Ok(tagged(
+            whole(
+                StatusCode::OK,
+                JSON,
+                format!("{}\n", json!({"revision": revision})),
+            ),
+            revision,
+        ))
+    }
+
+    /// The revision that the key must have when the stream takes the change.
+    async fn expected(&self, head: &Parts, session: &mut Session) -> Result<Option<u64>, Failure> {
+        let invalid =
+            || Failure::bad("expected either If-Match with a revision or *, or If-None-Match: *");
+        let must_exist = match (text(head, IF_MATCH), text(head, IF_NONE_MATCH)) {
+            (None, None) => return Ok(None),
+            (Some("*"), None) => true,
+            (None, Some("*")) => false,
+            (Some(tag), None) => {
+                return tag
+                    .trim_matches('"')
+                    .parse()
+                    .map(Some)
+                    .map_err(|_| invalid());
+            }
+            _ => return Err(invalid()),
+        };
+        let entry = self.last(session).await?;
+        match (entry.has_value(), must_exist) {
+            (true, false) => Err(Failure::new(
+                StatusCode::PRECONDITION_FAILED,
+                "the key exists",
+            )),
+            (false, true) => Err(Failure::new(StatusCode::PRECONDITION_FAILED, "no such key")),
+            _ => Ok(Some(entry.revision)),
+        }
+    }
+
+    async fn last(&self, session: &mut Session) -> Result<Entry, Failure> {
+        let direct = Word::literal(&format!(
+            "$JS.API.DIRECT.GET.{}.{}",
+            self.stream,
+            self.subject.as_str()
+        ))?;
+        match session
+            .request(&direct, &Content::default(), &self.options)
+            .await?
+        {
+            Some(message) if has_status(&message, "404") => Ok(Entry::default()),
+            Some(message) if has_status(&message, "403") => {
+                let mut refusal = refusal_of(&message);
+                refusal.status = StatusCode::FORBIDDEN;
+                Err(refusal)
+            }
+            Some(message) if has_status(&message, "429") || has_status(&message, "500") => {
+                Err(refusal_of(&message))
+            }
+            Some(message) => {
+                // A publisher may have stored a header of this name. The stream's own is the last.
+                let revision =
+                    message::header(&message, "Nats-Sequence").and_then(|text| text.parse().ok());
+                Ok(Entry {
+                    revision: revision.ok_or_else(misunderstood)?,
+                    message,
+                })
+            }
+            None => self.last_without_direct(session).await,
+        }
+    }
+
+    async fn last_without_direct(&self, session: &mut Session) -> Result<Entry, Failure> {
+        let subject = Word::literal(&format!("$JS.API.STREAM.MSG.GET.{}", self.stream))?;
+        let request = Content::of(&json!({"last_by_subj": self.subject.as_str()}));
+        let reply = session.request(&subject, &request, &self.options).await?;
+        let stored = &answer(reply, "bucket")?["message"];
+        let bytes = |name| {
+            BASE64
+                .decode(stored[name].as_str().unwrap_or_default().as_bytes())
+                .map_err(|_| misunderstood())
+        };
+        Ok(Entry {
+            revision: stored["seq"].as_u64().unwrap_or_default(),
+            message: ReceivedMessage {
+                headers: bytes("hdrs")?,
+                body: bytes("data")?,
+                ..ReceivedMessage::default()
+            },
+        })
+    }
+}
+
+impl Entry {
+    fn has_value(&self) -> bool {
+        self.revision > 0 && !is_deletion(&self.message)
+    }
+}
+
+/// The failure for a status with which a stream refuses a direct get.
+fn refusal_of(status: &ReceivedMessage) -> Failure {
+    let text = String::from_utf8_lossy(&status.headers);
+    let line = text.lines().next().unwrap_or_default();
+    let description = line.splitn(3, ' ').nth(2).unwrap_or_default();
+    Failure::new(StatusCode::SERVICE_UNAVAILABLE, description)
+}
+
+/// Whether a message says that its key has no value.
+pub(super) fn is_deletion(message: &ReceivedMessage) -> bool {
+    let header = |name| message::header(message, name);
+    matches!(header("KV-Operation"), Some("DEL" | "PURGE"))
+        || header("Nats-Marker-Reason").is_some()
+}
+
+pub(super) fn check_names(bucket: &str, key: &str) -> Result<(), Failure> {
+    let has_only = |text: &str, signs: &str| {
+        text.chars()
+            .all(|one| one.is_ascii_alphanumeric() || signs.contains(one))
+    };
+    match has_only(bucket, "-_") && has_only(key, "-_/=.") {
+        true => Ok(()),
+        false => Err(Failure::bad(
+            "a bucket has letters, digits, - and _; a key also /, = and dots",
+        )),
+    }
+}
+
+/// The JSON of an answer of JetStream about a bucket or a stream, as `what` says. A missing message
+/// is no error.
+pub(super) fn answer(reply: Option<ReceivedMessage>, what: &str) -> Result<Value, Failure> {
+    let missing = || Failure::new(StatusCode::NOT_FOUND, format!("no such {what}"));
+    let answer: Value =
+        serde_json::from_slice(&reply.ok_or_else(missing)?.body).map_err(|_| misunderstood())?;
+    let status = match answer["error"]["err_code"].as_u64() {
+        None | Some(NO_MESSAGE) => return Ok(answer),
+        Some(NO_STREAM) => return Err(missing()),
+        Some(_) => refusals::status_of(&answer["error"]),
+    };
+    Err(Failure::new(
+        status,
+        answer["error"]["description"].as_str().unwrap_or_default(),
+    ))
+}
+
+pub(super) fn misunderstood() -> Failure {
+    Failure::new(StatusCode::BAD_GATEWAY, "the reply is not one of JetStream")
+}
+
+fn tagged(mut response: Response, revision: u64) -> Response {
+    set(&mut response, ETAG, &format!("\"{revision}\""));
+    response
+}

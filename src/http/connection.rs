@@ -1,0 +1,189 @@
+//! One HTTP connection: TLS, then HTTP/1.1 or HTTP/2, as the client has asked in its handshake.
+//!
+//! On the WebSocket port, this thread only peeks at the ClientHello. If the client does not ask for
+//! HTTP/2, a shard gets the untouched socket. So those clients pay nothing for each message.
+
+use super::{HttpClient, api, console, websocket};
+use futures_lite::future::or;
+use hyper::body::Incoming;
+use hyper::server::conn::{http1, http2};
+use hyper::service::service_fn;
+use hyper::{Method, Request};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use std::convert::Infallible;
+use std::io;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tokio_io_timeout::TimeoutStream;
+use tokio_rustls::TlsAcceptor;
+use trunkline_net::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_MAX};
+use trunkline_net::tasks::OnThisThread;
+use trunkline_protocols::wire::tls::{HTTP2, handshake};
+use trunkline_protocols::wire::websocket::upgrade::HEADERS_MAX;
+
+/// Bytes of a ClientHello that are looked at.
+const HELLO_BYTES_MAX: usize = 16 * 1024;
+/// How long a connection may be without a whole request.
+const IDLE_MAX: Duration = Duration::from_secs(30);
+/// Requests and WebSockets on one connection with HTTP/2, and the bytes that may wait for each.
+const STREAMS_MAX: u32 = 100;
+const STREAM_BYTES: u16 = u16::MAX;
+
+/// Serves until the client or a limit ends the connection.
+pub(super) async fn serve(stream: TcpStream, client: HttpClient, permit: &Rc<ConnectionPermit>) {
+    let limit = client.policy.websocket.as_ref().map(|own| own.timeout());
+    // An error concerns only this client.
+    let _ = or(try_serve(stream, client, permit), late(limit, permit)).await;
+}
+
+/// Returns only if the first request has not come within `limit`.
+async fn late(limit: Option<Duration>, permit: &ConnectionPermit) -> io::Result<()> {
+    if let Some(limit) = limit {
+        let before = permit.idle_period();
+        sleep(limit).await;
+        if permit.idle_period() == before {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+    }
+    std::future::pending().await
+}
+
+async fn try_serve(
+    stream: TcpStream,
+    mut client: HttpClient,
+    permit: &Rc<ConnectionPermit>,
+) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let is_websocket_port = client.policy.websocket.is_some() && client.policy.console.is_none();
+    if is_websocket_port && !wants_http2(&stream).await? {
+        client.hand_over(stream.into_std()?.into(), None).await;
+        return Ok(());
+    }
+    let mut stream = TimeoutStream::new(stream);
+    stream.set_write_timeout(Some(STUCK_MAX));
+    let stream = Box::pin(stream);
+    let Some(tls) = client.policy.tls.clone() else {
+        return talk(stream, false, client, permit).await;
+    };
+    if !tls.allow(client.server.clock.now()) {
+        return Ok(());
+    }
+    let (config, explain) = tls.for_http().map_err(io::Error::other)?;
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let accepted = timeout(tls.timeout(), acceptor.accept(stream))
+        .await?
+        .and_then(|stream| {
+            let secured = handshake::accepted(&tls, stream.get_ref().1);
+            Ok((
+                secured.map_err(|failure| io::Error::other(failure.text))?,
+                stream,
+            ))
+        });
+    let (secured, stream) = accepted.inspect_err(|error| {
+        // A probe of a load balancer only connects and leaves.
+        if error.kind() != io::ErrorKind::UnexpectedEof {
+            let cause = error.get_ref();
+            let cause = cause.and_then(|cause| cause.downcast_ref::<rustls::Error>());
+            let text = cause.map_or_else(|| error.to_string(), |cause| explain(cause).text);
+            client.log_error(&format!("TLS handshake error: {text}"));
+        }
+    })?;
+    client.secured = Some(Box::new(secured));
+    let is_http2 = stream.get_ref().1.alpn_protocol() == Some(HTTP2);
+    let revoked = client.until_revoked();
+    or(revoked, talk(stream, is_http2, client, permit)).await
+}
+
+/// Whether the ClientHello offers HTTP/2. It stays in the socket.
+async fn wants_http2(stream: &TcpStream) -> io::Result<bool> {
+    stream.readable().await?;
+    let mut bytes = vec![0; HELLO_BYTES_MAX];
+    let mut pause = Duration::from_millis(1);
+    loop {
+        let len = stream.peek(&mut bytes).await?;
+        let (mut reader, mut unread) = (rustls::server::Acceptor::default(), &bytes[..len]);
+        while !unread.is_empty() && reader.read_tls(&mut unread)? > 0 {}
+        match reader.accept() {
+            Ok(Some(hello)) => {
+                return Ok(hello
+                    .client_hello()
+                    .alpn()
+                    .is_some_and(|mut names| names.any(|name| name == HTTP2)));
+            }
+            Ok(None) if (1..bytes.len()).contains(&len) => {}
+            // The shard says what is wrong with it.
+            Ok(None) | Err(_) => return Ok(false),
+        }
+        // The socket is readable already, so nothing tells when more has come.
+        sleep(pause).await;
+        pause *= 2;
+    }
+}
+
+async fn talk(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    is_http2: bool,
+    client: HttpClient,
+    permit: &Rc<ConnectionPermit>,
+) -> io::Result<()> {
+    let (client, own_permit) = (Rc::new(client), Rc::clone(permit));
+    let service = service_fn(move |request: Request<Incoming>| {
+        let (client, asking) = (Rc::clone(&client), own_permit.asks());
+        async move {
+            let wants_no_body = is_http2 && request.method() == Method::HEAD;
+            let mut response = match (client.console(), &client.policy.websocket) {
+                (Some(own), Some(login)) => {
+                    console::answer(request, &client, (&own, login), asking).await
+                }
+                (None, Some(policy)) => {
+                    let response = websocket::answer(request, &client, policy, asking).await;
+                    response.map(|body| body.map_guard(|()| None))
+                }
+                (_, None) => {
+                    let mut response = api::answer(request, &client).await;
+                    // A client that never reads a whole body counts as idle.
+                    if response.body().is_stream() {
+                        response.body_mut().asked_by(asking);
+                    }
+                    response.map(|body| body.map_guard(|()| None))
+                }
+            };
+            if wants_no_body {
+                response.body_mut().leave_out();
+            }
+            Ok::<_, Infallible>(response)
+        }
+    });
+    if !is_http2 {
+        let connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(IDLE_MAX)
+            .max_buf_size(HEAD_BYTES_MAX)
+            .max_headers(HEADERS_MAX)
+            .serve_connection(TokioIo::new(stream), service)
+            .with_upgrades();
+        return connection.await.map_err(io::Error::other);
+    }
+    let connection = http2::Builder::new(OnThisThread)
+        .timer(TokioTimer::new())
+        .enable_connect_protocol()
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size(u32::try_from(HEAD_BYTES_MAX).unwrap_or(u32::MAX))
+        .initial_stream_window_size(u32::from(STREAM_BYTES))
+        .max_send_buf_size(STREAM_BYTES.into())
+        .keep_alive_interval(IDLE_MAX)
+        .serve_connection(TokioIo::new(stream), service);
+    let mut connection = pin!(connection);
+    loop {
+        let before = permit.idle_period();
+        let is_over = timeout(IDLE_MAX, &mut connection).await.is_ok();
+        if is_over || before.is_some() && permit.idle_period() == before {
+            return Ok(());
+        }
+    }
+}

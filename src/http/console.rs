@@ -1,0 +1,71 @@
+//! The requests of the console's port: its pages, which the monitor's thread makes, and its login,
+//! which is a WebSocket like any other (docs/decisions/0045).
+//!
+//! Invariant: no page is made and no session begins before `Host` and `Origin` are checked.
+
+use super::{HttpClient, websocket};
+use hyper::body::Incoming;
+use hyper::header::{ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, HOST, HeaderName, HeaderValue, ORIGIN};
+use hyper::{Method, Request, Response, StatusCode};
+use std::sync::Arc;
+use trunkline_configuration::config::Console;
+use trunkline_monitor::reply::{Counted, Reply, TEXT};
+use trunkline_net::connection_permits::Asking;
+use trunkline_net::http_body::HttpBody;
+use trunkline_protocols::wire::websocket::Policy;
+
+/// Browsers send no origin when a page embeds a file. With this header they withhold the answer.
+const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
+
+pub(super) async fn answer(
+    request: Request<Incoming>,
+    client: &HttpClient,
+    (console, login): (&Console, &Arc<Policy>),
+    asking: Asking,
+) -> Response<HttpBody<Option<Counted>>> {
+    let outgoing = &client.outgoing;
+    let refuse = |status, text: String| {
+        let mut response = outgoing.send(Reply::page(TEXT, text + "\n"));
+        *response.status_mut() = status;
+        response
+    };
+    let is_login = websocket::is_asked_for(&request);
+    let mut response = if let Err(why) = check(&request, is_login, console) {
+        client.log_error(&format!("console request refused: {why}"));
+        refuse(StatusCode::FORBIDDEN, why)
+    } else if is_login {
+        let response = websocket::answer(request, client, login, asking).await;
+        return response.map(|body| body.map_guard(|()| None));
+    } else if ![Method::GET, Method::HEAD].contains(request.method()) {
+        let text = "the console's pages can only be read".to_owned();
+        let mut response = refuse(StatusCode::METHOD_NOT_ALLOWED, text);
+        let allowed = HeaderValue::from_static("GET, HEAD");
+        response.headers_mut().insert(ALLOW, allowed);
+        response
+    } else {
+        let pages = client.server.console_pages.as_ref();
+        let pages = pages.expect("a server with a console port has its pages");
+        outgoing.send(pages.page(request.uri().clone()).await)
+    };
+    response.body_mut().asked_by(asking);
+    let headers = response.headers_mut();
+    // Only the monitoring port lets other sites read its figures.
+    headers.remove(ACCESS_CONTROL_ALLOW_ORIGIN);
+    headers.insert(RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
+    response.map(|body| body.map_guard(Some))
+}
+
+fn check(request: &Request<Incoming>, is_login: bool, console: &Console) -> Result<(), String> {
+    // A header that is repeated, or is no text, must not count as absent.
+    let header = |name: HeaderName| {
+        let mut values = request.headers().get_all(name).iter();
+        let first = values.next()?.to_str().ok();
+        Some(first.filter(|_| values.next().is_none()).unwrap_or(""))
+    };
+    let authority = request.uri().authority().map(|host| host.as_str());
+    let host = authority.or_else(|| header(HOST)).unwrap_or("");
+    // The scripts are the same on every server. Behind a proxy that is not listed yet they load, so
+    // that the login can say what is missing.
+    let is_script = !is_login && request.uri().path().ends_with(".js");
+    console.check_request(host, header(ORIGIN).filter(|_| !is_script))
+}

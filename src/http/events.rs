@@ -1,0 +1,118 @@
+//! A subscription as server-sent events.
+//!
+//! Little waits here. The messages of a slow client wait in the outbox of its session, which is a
+//! slow consumer like any other.
+
+use super::message::Word;
+use super::response::{self, Failure, Response};
+use super::session::{EVENTS, Session};
+use bytes::Bytes;
+use data_encoding::BASE64;
+use futures_lite::future::{or, poll_once};
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::mpsc::{Sender, channel};
+use tokio::time::timeout;
+use trunkline_net::connection_permits::STUCK_MAX;
+use trunkline_net::conversation::{Heard, ReceivedMessage};
+use trunkline_protocols::protocol::headers;
+
+/// Proxies close connections that are quiet for long.
+const HEARTBEAT: Duration = Duration::from_secs(15);
+/// Events that have come together are sent together, up to about so many bytes.
+pub(super) const BATCH_BYTES: usize = 32 * 1024;
+
+struct EventStream {
+    session: Session,
+    /// The id of the last event.
+    count: u64,
+    batch: String,
+}
+
+pub(super) async fn subscribe(
+    mut session: Session,
+    pattern: &Word,
+    queue: Option<&Word>,
+) -> Result<Response, Failure> {
+    let first = session.subscribe(pattern, queue).await?;
+    let mut stream = EventStream {
+        session,
+        count: 0,
+        batch: String::new(),
+    };
+    first.iter().for_each(|message| stream.add(message));
+    let (sender, receiver) = channel(1);
+    tokio::task::spawn_local(async move { or(sender.closed(), stream.run(&sender)).await });
+    Ok(response::events(receiver))
+}
+
+impl EventStream {
+    async fn run(mut self, sender: &Sender<Bytes>) {
+        loop {
+            let outcome = timeout(HEARTBEAT, self.gather()).await;
+            match &outcome {
+                Ok(Ok(())) => {}
+                Ok(Err(failure)) => self.batch += &closed(failure),
+                Err(_) => self.batch += ": heartbeat\n\n",
+            }
+            let sent = sender
+                .send_timeout(std::mem::take(&mut self.batch).into(), STUCK_MAX)
+                .await;
+            if sent.is_err() || matches!(outcome, Ok(Err(_))) {
+                return;
+            }
+        }
+    }
+
+    /// Waits for a message, and adds those that have come with it.
+    async fn gather(&mut self) -> Result<(), Failure> {
+        while self.batch.len() < BATCH_BYTES {
+            let heard = match self.batch.is_empty() {
+                true => Some(self.session.hear().await),
+                false => poll_once(self.session.hear()).await,
+            };
+            match heard.transpose()? {
+                Some(Heard::Message(message)) if message.subscription == EVENTS => {
+                    self.add(&message)
+                }
+                Some(_) => {}
+                None => break,
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, message: &ReceivedMessage) {
+        let mut event = event_of(message);
+        if !message.reply.is_empty() {
+            event["reply"] = json!(message.reply);
+        }
+        self.count += 1;
+        self.batch += &format!("id: {}\ndata: {event}\n\n", self.count);
+    }
+}
+
+/// The last event, which says why no more come.
+pub(super) fn closed(failure: &Failure) -> String {
+    format!("event: closed\ndata: {}\n\n", failure.json())
+}
+
+/// The subject, the headers and the payload of a message.
+pub(super) fn event_of(message: &ReceivedMessage) -> serde_json::Value {
+    let mut event = json!({"subject": message.subject});
+    match str::from_utf8(&message.body) {
+        Ok(text) => event["data"] = json!(text),
+        Err(_) => event["data_base64"] = json!(BASE64.encode(&message.body)),
+    }
+    let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (name, value) in headers::iter(&message.headers) {
+        all.entry(String::from_utf8_lossy(name))
+            .or_default()
+            .push(String::from_utf8_lossy(value));
+    }
+    if !all.is_empty() {
+        event["headers"] = json!(all);
+    }
+    event
+}

@@ -1,0 +1,240 @@
+//! Clients that speak HTTP: the HTTP gateway, the console's port, and WebSocket over HTTP/2
+//! (RFC 8441).
+//!
+//! hyper runs on a thread of its own, which exists only if one of these is configured. It reaches
+//! the shards through pairs of sockets. Behind each pair is an ordinary session, with the client's
+//! address and certificate (docs/decisions/0015).
+//!
+//! Invariants
+//! - This crate decides nothing about users. Logins, permissions, limits and accounts are those of
+//!   the session, and each session counts in `max_connections`.
+//! - No shard knows HTTP, and no message of another client waits for this thread.
+//! - No text of a request reaches a protocol line unless it is a checked subject.
+//!
+//! | file | what |
+//! |---|---|
+//! | `connection` | TLS, HTTP/1.1 and HTTP/2 on one connection, and their limits |
+//! | `websocket` | a stream of HTTP/2, or a connection to the console, as a WebSocket |
+//! | `console` | the requests of the console's port, and the checks of their host and origin |
+//! | `api` | the requests of the gateway, and CORS |
+//! | `events`, `buckets` | subscriptions as server-sent events; key-value buckets |
+//! | `keys`, `replay`, `reader` | the keys of a bucket; a stream as events; the consumer of both |
+//! | `logins`, `session` | from credentials to a session, and what a request does with it |
+//! | `message`, `response` | between HTTP and messages; bodies and errors |
+//! | `refusals` | the refusals of JetStream as statuses of HTTP |
+//!
+//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+#![forbid(unsafe_code)]
+
+mod api;
+mod buckets;
+mod connection;
+mod console;
+mod events;
+mod keys;
+mod logins;
+mod message;
+mod reader;
+mod refusals;
+mod replay;
+mod response;
+mod session;
+mod websocket;
+
+use futures_lite::future::or;
+use logins::{Challenges, Pool};
+use std::cell::RefCell;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::spawn_local;
+use trunkline_base::ids::ShardId;
+use trunkline_base::log::{Level, Record};
+use trunkline_base::secrets::Secrets;
+use trunkline_configuration::config::Console;
+use trunkline_monitor::RelayedPages;
+use trunkline_monitor::reply::Outgoing;
+use trunkline_net::connection_permits::ConnectionPermits;
+use trunkline_net::tasks;
+use trunkline_os::clock::Clock;
+use trunkline_os::logger::Logger;
+use trunkline_protocols::wire::handshake::Relayed;
+use trunkline_protocols::wire::listener::{ListenerId, ListenerPolicies, ListenerPolicy};
+use trunkline_protocols::wire::tls::{Secured, revocation};
+use trunkline_runtime::directive::{Accepted, Directive};
+use trunkline_runtime::doorbell::Doorbells;
+
+/// Connections of one listener. Idle ones make room for new ones.
+const CONNECTIONS_MAX: usize = 8192;
+/// How long to wait before accepting again when the process is out of descriptors.
+const BACK_OFF: Duration = Duration::from_millis(250);
+
+/// The parts of the server that the thread uses.
+#[derive(Debug)]
+pub struct Dependencies {
+    pub bells: Doorbells,
+    pub clock: Clock,
+    pub logger: Logger,
+    /// For reply subjects.
+    pub secrets: RefCell<Secrets>,
+    /// A bearer shows the token of a user, and not the server's `token`.
+    pub has_operators: bool,
+    /// With a port for the console.
+    pub console_pages: Option<RelayedPages>,
+}
+
+/// The supervisor's end. Dropping it closes the listeners. Connections go on until their sessions
+/// end.
+#[derive(Debug)]
+pub struct HttpServer(watch::Sender<ListenerPolicies>);
+
+impl HttpServer {
+    /// Starts the thread.
+    ///
+    /// # Errors
+    /// When the thread cannot be started.
+    pub fn start(
+        sockets: Vec<(ListenerId, OwnedFd)>,
+        policies: ListenerPolicies,
+        dependencies: Dependencies,
+    ) -> io::Result<HttpServer> {
+        let (sender, mut policies) = watch::channel(policies);
+        tasks::spawn_thread("gateway", async move || {
+            let server = Rc::new(dependencies);
+            let listen = |(id, socket)| {
+                spawn_local(accept(id, socket, policies.clone(), Rc::clone(&server)))
+            };
+            let listeners: Vec<_> = sockets.into_iter().map(listen).collect();
+            while policies.changed().await.is_ok() {}
+            listeners.iter().for_each(|listener| listener.abort());
+            std::future::pending().await
+        })?;
+        Ok(HttpServer(sender))
+    }
+
+    /// New connections get these policies.
+    pub fn reload(&self, policies: ListenerPolicies) {
+        self.0.send_replace(policies);
+    }
+}
+
+async fn accept(
+    id: ListenerId,
+    socket: OwnedFd,
+    policies: watch::Receiver<ListenerPolicies>,
+    server: Rc<Dependencies>,
+) {
+    let failed = |error| {
+        server.logger.log(Record::new(
+            Level::Error,
+            format!("HTTP Accept Error ({error})"),
+        ))
+    };
+    let listener = match TcpListener::from_std(socket.into()) {
+        Ok(listener) => listener,
+        Err(error) => return failed(error),
+    };
+    let permits = ConnectionPermits::new(CONNECTIONS_MAX);
+    let challenges = Rc::default();
+    let outgoing = Outgoing::default();
+    loop {
+        let Ok((stream, address)) = listener.accept().await.map_err(failed) else {
+            tokio::time::sleep(BACK_OFF).await;
+            continue;
+        };
+        let permit = permits.take().await;
+        let client = HttpClient {
+            server: Rc::clone(&server),
+            listener: id,
+            policy: Arc::clone(&policies.borrow()[usize::from(id.0)]),
+            policies: policies.clone(),
+            address,
+            secured: None,
+            pool: Pool::default(),
+            outgoing: outgoing.clone(),
+            challenges: Rc::clone(&challenges),
+        };
+        spawn_local(async move {
+            or(
+                connection::serve(stream, client, &permit),
+                permit.dismissed(),
+            )
+            .await;
+        });
+    }
+}
+
+/// The client of one HTTP connection.
+struct HttpClient {
+    server: Rc<Dependencies>,
+    listener: ListenerId,
+    policy: Arc<ListenerPolicy>,
+    /// The newest ones, for their revocation lists and the console's origins.
+    policies: watch::Receiver<ListenerPolicies>,
+    address: SocketAddr,
+    secured: Option<Box<Secured>>,
+    pool: Pool,
+    /// The console's pages that are being sent to all clients of the listener.
+    outgoing: Outgoing,
+    /// Those of all clients of the listener.
+    challenges: Rc<Challenges>,
+}
+
+impl HttpClient {
+    /// The console's options as the last reload has left them, if this is its port.
+    fn console(&self) -> Option<Arc<Console>> {
+        let policies = self.policies.borrow();
+        policies[usize::from(self.listener.0)].console.clone()
+    }
+
+    /// Gives a socket to the shards, as a connection of this client.
+    async fn hand_over(&self, socket: OwnedFd, relayed: Option<Relayed>) {
+        let accepted = Accepted {
+            socket,
+            listener: self.listener,
+            origin: self.address.into(),
+            relayed: relayed.map(Box::new),
+        };
+        self.server
+            .bells
+            .tell_when_ready(ShardId(0), Directive::Place(accepted))
+            .await;
+    }
+
+    /// Ends only when the client's certificate is revoked.
+    fn until_revoked(&self) -> impl Future<Output = io::Result<()>> + use<> {
+        let own = self.secured.as_ref().and_then(|tls| tls.peer.first());
+        let (own, mut policies) = (own.cloned(), self.policies.clone());
+        let (server, address) = (Rc::clone(&self.server), self.address);
+        let index = usize::from(self.listener.0);
+        async move {
+            let Some(own) = own else {
+                return std::future::pending().await;
+            };
+            let is_revoked = |all: &ListenerPolicies| {
+                let lists = all[index].tls.as_ref().and_then(|tls| tls.revocations());
+                lists.is_some_and(|lists| lists.revokes(&own))
+            };
+            // An error means that the listeners are closed, and no new lists will come.
+            let has_come = policies.wait_for(is_revoked).await.is_ok();
+            if !has_come {
+                return std::future::pending().await;
+            }
+            let text = format!("{address} - {}", revocation::DISCONNECTED);
+            server.logger.log(Record::new(Level::Info, text));
+            Ok(())
+        }
+    }
+
+    fn log_error(&self, text: &str) {
+        self.server.logger.log(Record::new(
+            Level::Error,
+            format!("{} - {text}", self.address),
+        ));
+    }
+}

@@ -1,0 +1,161 @@
+//! Between HTTP and messages: subjects, headers and payloads.
+//!
+//! `Nats-Name` is the same header on both sides. Any other header `Name` of a message is
+//! `X-Nats-Header-Name` in HTTP. So credentials and cookies never get into a message, and a
+//! responder cannot set a header that has a meaning for a browser.
+
+use super::response::{BYTES, Failure, Response, whole};
+use hyper::body::{Body, Incoming};
+use hyper::header::HeaderName;
+use hyper::{HeaderMap, StatusCode};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::time::Duration;
+use trunkline_base::subject::Pattern;
+use trunkline_net::conversation::ReceivedMessage;
+use trunkline_protocols::protocol::headers;
+
+const OWN: &str = "nats-";
+const OTHER: &str = "x-nats-header-";
+/// Headers of a message that a response shows.
+const SHOWN_MAX: usize = 100;
+const BODY_WITHIN: Duration = Duration::from_secs(30);
+
+/// A subject or a queue name that can stand in a protocol line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Word(String);
+
+impl Word {
+    pub(super) fn pattern(text: &str) -> Result<Word, Failure> {
+        Word::checked(text, |_| true)
+    }
+
+    pub(super) fn literal(text: &str) -> Result<Word, Failure> {
+        Word::checked(text, |pattern| pattern.is_literal())
+    }
+
+    fn checked(text: &str, fits: fn(Pattern<'_>) -> bool) -> Result<Word, Failure> {
+        let is_one_word = !text.contains(|letter: char| letter == ' ' || letter.is_control());
+        match is_one_word && Pattern::new(text.as_bytes()).is_some_and(fits) {
+            true => Ok(Word(text.to_owned())),
+            false => Err(Failure::bad(format!(
+                "{text:?} is not a valid subject here"
+            ))),
+        }
+    }
+
+    pub(super) fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+/// The header block and the payload of a message.
+#[derive(Debug, Default)]
+pub(super) struct Content {
+    pub(super) headers: Vec<u8>,
+    pub(super) payload: Vec<u8>,
+}
+
+impl Content {
+    /// Reads a request. Headers and payload together may have `bytes_max`.
+    pub(super) async fn read(
+        http: &HeaderMap,
+        mut body: Incoming,
+        bytes_max: usize,
+    ) -> Result<Content, Failure> {
+        let mut content = Content {
+            headers: header_block(http),
+            payload: Vec::new(),
+        };
+        let read = async {
+            loop {
+                let len = (content.headers.len() + content.payload.len()) as u64;
+                if len.saturating_add(body.size_hint().lower()) > bytes_max as u64 {
+                    let text = format!("a message may have {bytes_max} bytes");
+                    return Err(Failure::new(StatusCode::PAYLOAD_TOO_LARGE, text));
+                }
+                match poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
+                    None => return Ok(content),
+                    Some(Err(error)) => return Err(Failure::bad(error.to_string())),
+                    Some(Ok(frame)) => content
+                        .payload
+                        .extend_from_slice(&frame.into_data().unwrap_or_default()),
+                }
+            }
+        };
+        let late = |_| Failure::new(StatusCode::REQUEST_TIMEOUT, "the body has not come in time");
+        tokio::time::timeout(BODY_WITHIN, read)
+            .await
+            .map_err(late)?
+    }
+
+    /// A request with this JSON.
+    pub(super) fn of(json: &serde_json::Value) -> Content {
+        Content {
+            payload: json.to_string().into_bytes(),
+            ..Content::default()
+        }
+    }
+
+    pub(super) fn set(&mut self, name: &str, value: &str) {
+        self.headers = headers::with(&self.headers, name, value.as_bytes());
+    }
+}
+
+fn header_block(http: &HeaderMap) -> Vec<u8> {
+    let mut lines = Vec::new();
+    for (name, value) in http {
+        let own = Some(name.as_str()).filter(|name| name.starts_with(OWN));
+        if let Some(name) = name
+            .as_str()
+            .strip_prefix(OTHER)
+            .or(own)
+            .filter(|name| !name.is_empty())
+        {
+            lines.extend([spelled(name).as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
+        }
+    }
+    match lines.is_empty() {
+        true => lines,
+        false => [b"NATS/1.0\r\n", &lines[..], b"\r\n"].concat(),
+    }
+}
+
+/// HTTP loses the case of a name, and NATS cares about it: `nats-msg-id` is `Nats-Msg-Id`.
+fn spelled(name: &str) -> String {
+    let word = |word: &str| match (word, word.split_at_checked(1)) {
+        ("ttl" | "kv", _) | (_, None) => word.to_ascii_uppercase(),
+        (_, Some((first, rest))) => first.to_ascii_uppercase() + rest,
+    };
+    name.split('-').map(word).collect::<Vec<_>>().join("-")
+}
+
+/// The last value of a header of a message.
+pub(super) fn header<'a>(message: &'a ReceivedMessage, name: &str) -> Option<&'a str> {
+    let (_, value) = headers::iter(&message.headers)
+        .filter(|(own, _)| *own == name.as_bytes())
+        .last()?;
+    str::from_utf8(value).ok()
+}
+
+/// Whether a message is nothing but this status, such as `503`.
+pub(super) fn has_status(message: &ReceivedMessage, status: &str) -> bool {
+    let rest = message.headers.strip_prefix(b"NATS/1.0 ");
+    message.body.is_empty() && rest.is_some_and(|rest| rest.starts_with(status.as_bytes()))
+}
+
+/// A message as a response. Headers that HTTP cannot carry are left out.
+pub(super) fn shown(status: StatusCode, message: ReceivedMessage) -> Response {
+    let mut response = whole(status, BYTES, message.body);
+    for (name, value) in headers::iter(&message.headers).take(SHOWN_MAX) {
+        let name = String::from_utf8_lossy(name).to_ascii_lowercase();
+        let prefix = if name.starts_with(OWN) { "" } else { OTHER };
+        if let (Ok(name), Ok(value)) = (
+            HeaderName::try_from(format!("{prefix}{name}")),
+            value.try_into(),
+        ) {
+            response.headers_mut().append(name, value);
+        }
+    }
+    response
+}

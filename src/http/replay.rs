@@ -1,0 +1,104 @@
+//! The messages of a stream as server-sent events. The id of an event is the message's sequence,
+//! so a browser that connects again goes on where it was.
+
+use super::api::text;
+use super::events::{BATCH_BYTES, closed, event_of};
+use super::message::Word;
+use super::reader::{Reading, StreamReader};
+use super::response::{self, Failure, Response};
+use super::session::{ReplyOptions, Session};
+use bytes::Bytes;
+use futures_lite::future::or;
+use hyper::header::HeaderName;
+use hyper::http::request::Parts;
+use serde_json::json;
+use std::time::Duration;
+use tokio::sync::mpsc::{Sender, channel};
+use trunkline_net::connection_permits::STUCK_MAX;
+use trunkline_protocols::events::rfc3339;
+
+/// Checks a request. `Last-Event-ID` comes before `from`.
+pub(super) fn reading(
+    head: &Parts,
+    stream: &str,
+    from: Option<&str>,
+    filter: Option<&str>,
+    options: ReplyOptions,
+) -> Result<Reading, Failure> {
+    if stream.contains(['.', '/']) || Word::literal(stream).is_err() {
+        return Err(Failure::bad(format!(
+            "{stream:?} is not the name of a stream"
+        )));
+    }
+    let last = text(head, HeaderName::from_static("last-event-id")).filter(|id| !id.is_empty());
+    let start = match (last, from) {
+        (Some(id), _) => id.parse().ok().and_then(|last: u64| last.checked_add(1)),
+        (None, Some(from)) if from != "new" => from.parse().ok().filter(|from| *from > 0),
+        (None, _) => Some(1),
+    };
+    let invalid = || Failure::bad("from must be a sequence or new, and Last-Event-ID a sequence");
+    let config = match (last, from, start.ok_or_else(invalid)?) {
+        (None, Some("new"), _) => json!({"deliver_policy": "new"}),
+        (.., start) => json!({"deliver_policy": "by_start_sequence", "opt_start_seq": start}),
+    };
+    Ok(Reading {
+        stream: stream.to_owned(),
+        filter: filter.map(Word::pattern).transpose()?,
+        config,
+        options,
+    })
+}
+
+pub(super) async fn replay(
+    head: &Parts,
+    session: Session,
+    reading: Reading,
+) -> Result<Response, Failure> {
+    let (sender, receiver) = channel(1);
+    let mut reader = match StreamReader::open(session, reading).await {
+        // A browser gives up for good at a status, but tries again after the end of the events.
+        Err(failure)
+            if failure.status.is_server_error() && head.headers.contains_key("last-event-id") =>
+        {
+            let _ = sender.try_send(closed(&failure).into());
+            return Ok(response::events(receiver));
+        }
+        opened => opened?,
+    };
+    // So a browser that loses its connection before the first message has its place too.
+    if let Some(start) = reader.start() {
+        let _ = sender.try_send(format!("id: {}\n\n", start - 1).into());
+    }
+    tokio::task::spawn_local(async move {
+        or(sender.closed(), send_all(&mut reader, &sender)).await;
+        drop(sender);
+        reader.close().await;
+    });
+    Ok(response::events(receiver))
+}
+
+async fn send_all(reader: &mut StreamReader, sender: &Sender<Bytes>) {
+    let mut batch = String::new();
+    loop {
+        let next = reader.next().await;
+        match &next {
+            Ok(Some((numbers, message))) => {
+                let mut event = event_of(message);
+                event["sequence"] = json!(numbers.stream_sequence);
+                event["time"] = json!(rfc3339(Duration::from_nanos(numbers.time)));
+                batch += &format!("id: {}\ndata: {event}\n\n", numbers.stream_sequence);
+                if reader.has_more_at_hand() && batch.len() < BATCH_BYTES {
+                    continue;
+                }
+            }
+            Ok(None) => batch += ": heartbeat\n\n",
+            Err(failure) => batch += &closed(failure),
+        }
+        let sent = sender
+            .send_timeout(std::mem::take(&mut batch).into(), STUCK_MAX)
+            .await;
+        if sent.is_err() || next.is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Responses: whole ones, streams of events, and errors.
+
+use bytes::Bytes;
+use hyper::StatusCode;
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, WWW_AUTHENTICATE};
+use std::io;
+use tokio::sync::mpsc::Receiver;
+use trunkline_net::http_body::HttpBody;
+
+pub(super) type Response = hyper::Response<HttpBody>;
+
+pub(super) const JSON: &str = "application/json";
+/// The type of all payloads. A publisher must not be able to make a browser run one.
+pub(super) const BYTES: &str = "application/octet-stream";
+
+/// Why a request has no success.
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub(super) status: StatusCode,
+    pub(super) text: String,
+    header: Option<(HeaderName, String)>,
+}
+
+pub(super) fn empty(status: StatusCode) -> Response {
+    let mut response = Response::default();
+    *response.status_mut() = status;
+    response
+}
+
+pub(super) fn whole(status: StatusCode, kind: &'static str, bytes: impl Into<Bytes>) -> Response {
+    with_body(status, kind, HttpBody::new(bytes.into(), None, ()))
+}
+
+/// Server-sent events. The first comment makes clients and proxies pass the head on at once.
+pub(super) fn events(more: Receiver<Bytes>) -> Response {
+    let body = HttpBody::new(": subscribed\n\n".into(), Some(more), ());
+    with_body(StatusCode::OK, "text/event-stream", body)
+}
+
+fn with_body(status: StatusCode, kind: &'static str, body: HttpBody) -> Response {
+    let mut response = empty(status).map(|_| body);
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response
+}
+
+/// Sets a header, if HTTP can carry its value.
+pub(super) fn set(response: &mut Response, name: HeaderName, value: &str) {
+    if let Ok(value) = value.try_into() {
+        response.headers_mut().insert(name, value);
+    }
+}
+
+impl Failure {
+    pub(super) fn new(status: StatusCode, text: impl Into<String>) -> Failure {
+        let schemes = || {
+            (
+                WWW_AUTHENTICATE,
+                "Basic realm=\"NATS\", Bearer, Nkey".to_owned(),
+            )
+        };
+        Failure {
+            status,
+            text: text.into(),
+            header: (status == StatusCode::UNAUTHORIZED).then(schemes),
+        }
+    }
+
+    pub(super) fn bad(text: impl Into<String>) -> Failure {
+        Failure::new(StatusCode::BAD_REQUEST, text)
+    }
+
+    pub(super) fn with(self, name: HeaderName, value: impl Into<String>) -> Failure {
+        Failure {
+            header: Some((name, value.into())),
+            ..self
+        }
+    }
+
+    /// The failure for a `-ERR` of the session.
+    pub(super) fn of_session(text: String) -> Failure {
+        const STATUSES: &[(&str, StatusCode)] = &[
+            ("Permissions Violation", StatusCode::FORBIDDEN),
+            ("Auth", StatusCode::UNAUTHORIZED),
+            ("User Auth", StatusCode::UNAUTHORIZED),
+            ("Account Auth", StatusCode::UNAUTHORIZED),
+            ("Maximum Payload", StatusCode::PAYLOAD_TOO_LARGE),
+            ("maximum control line", StatusCode::BAD_REQUEST),
+            ("Invalid", StatusCode::BAD_REQUEST),
+        ];
+        let known = STATUSES
+            .iter()
+            .find(|(beginning, _)| text.starts_with(beginning));
+        Failure::new(
+            known.map_or(StatusCode::SERVICE_UNAVAILABLE, |(_, status)| *status),
+            text,
+        )
+    }
+
+    pub(super) fn json(&self) -> String {
+        serde_json::json!({"error": self.text}).to_string()
+    }
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Failure {
+        let text = match error.kind() {
+            io::ErrorKind::UnexpectedEof => "the server has ended the session".to_owned(),
+            _ => format!("the server has ended the session: {error}"),
+        };
+        Failure::new(StatusCode::SERVICE_UNAVAILABLE, text)
+    }
+}
+
+impl From<Failure> for Response {
+    fn from(failure: Failure) -> Response {
+        let mut response = whole(failure.status, JSON, failure.json() + "\n");
+        if let Some((name, value)) = failure.header {
+            set(&mut response, name, &value);
+        }
+        response
+    }
+}

@@ -1,0 +1,255 @@
+//! The gateway as a NATS client, in the name of an HTTP client.
+//!
+//! Invariant: a session serves one request at a time, so each `-ERR` belongs to that request.
+
+use super::HttpClient;
+use super::message::{Content, Word, has_status};
+use super::response::Failure;
+use futures_lite::future::poll_once;
+use hyper::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::io;
+use std::time::Duration;
+use tokio::sync::watch;
+use trunkline_net::conversation::{Conversation, Heard, ReceivedMessage, socket_pair};
+use trunkline_protocols::wire::handshake::{ClientFacts, Relayed};
+use trunkline_protocols::wire::listener::ListenerPolicies;
+
+/// The numbers of its two subscriptions.
+const INBOX: usize = 0;
+pub(super) const EVENTS: usize = 1;
+
+pub(super) struct Session {
+    conversation: Conversation,
+    pub(super) info: Info,
+    /// The secret token of its reply subjects, and the prefix under which it has subscribed.
+    inbox: String,
+    prefix: Option<Word>,
+    requests: u64,
+    /// The server may still say something about an earlier request, or has closed the session.
+    is_unsettled: bool,
+    /// The supervisor drops its sender before it tells the shards to close their clients.
+    policies: watch::Receiver<ListenerPolicies>,
+}
+
+/// The part of `INFO` that matters here.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Info {
+    pub(super) nonce: String,
+    pub(super) max_payload: usize,
+    headers: bool,
+}
+
+/// How a request waits for its reply.
+pub(super) struct ReplyOptions {
+    pub(super) inbox_prefix: Word,
+    pub(super) timeout: Duration,
+}
+
+impl Session {
+    /// Connects, and reads the greeting.
+    pub(super) async fn open(client: &HttpClient) -> Result<Session, Failure> {
+        let (ours, theirs) = socket_pair()?;
+        let facts = ClientFacts {
+            secured: client.secured.clone(),
+            introduction: None,
+        };
+        client
+            .hand_over(
+                theirs,
+                Some(Relayed {
+                    facts,
+                    framing: None,
+                }),
+            )
+            .await;
+        let inbox = client.server.secrets.borrow_mut().name();
+        let conversation = Conversation::on(ours);
+        let mut session = Session {
+            conversation,
+            info: Info::default(),
+            inbox,
+            prefix: None,
+            requests: 0,
+            is_unsettled: false,
+            policies: client.policies.clone(),
+        };
+        session.hear().await?;
+        Ok(session)
+    }
+
+    /// Logs in. `credentials` is an object with fields of `CONNECT`.
+    pub(super) async fn log_in(mut self, mut credentials: Value) -> Result<Session, Failure> {
+        let headers = self.info.headers;
+        for (name, value) in [
+            ("verbose", false),
+            ("pedantic", false),
+            ("headers", headers),
+            ("no_responders", headers),
+        ] {
+            credentials[name] = json!(value);
+        }
+        credentials["lang"] = json!("http");
+        self.order(&format!("CONNECT {credentials}\r\n")).await?;
+        Ok(self)
+    }
+
+    /// Returns when the server has handled the message.
+    pub(super) async fn publish(
+        &mut self,
+        subject: &Word,
+        content: &Content,
+    ) -> Result<(), Failure> {
+        self.write(subject, "", content)?;
+        self.order("").await
+    }
+
+    /// Returns when the subscription counts. Its messages have the number [`EVENTS`]. The first
+    /// one may have come already.
+    pub(super) async fn subscribe(
+        &mut self,
+        pattern: &Word,
+        queue: Option<&Word>,
+    ) -> Result<Option<ReceivedMessage>, Failure> {
+        let queue = queue.map_or("", Word::as_str);
+        let lines = format!("SUB {} {queue} {EVENTS}\r\nPING\r\n", pattern.as_str());
+        let sent = self.conversation.send(lines.as_bytes()).await;
+        sent.map_err(|error| self.explain_loss(error))?;
+        loop {
+            match self.hear().await? {
+                Heard::Pong => return Ok(None),
+                Heard::Message(first) if first.subscription == EVENTS => return Ok(Some(first)),
+                _ => {}
+            }
+        }
+    }
+
+    /// Subscribes to an inbox for many messages, with the number [`EVENTS`]. Its subjects have one
+    /// token more than the result.
+    pub(super) async fn subscribe_inbox(
+        &mut self,
+        options: &ReplyOptions,
+    ) -> Result<Word, Failure> {
+        let inbox = format!("{}.{}-all", options.inbox_prefix.as_str(), self.inbox);
+        self.order(&format!("SUB {inbox}.* {EVENTS}\r\n")).await?;
+        Word::literal(&inbox)
+    }
+
+    /// A name that no other session has. It is too short to tell its inbox.
+    pub(super) fn name(&self) -> &str {
+        &self.inbox[..self.inbox.len() / 2]
+    }
+
+    /// The first reply. `None` if there are no responders.
+    pub(super) async fn request(
+        &mut self,
+        subject: &Word,
+        content: &Content,
+        options: &ReplyOptions,
+    ) -> Result<Option<ReceivedMessage>, Failure> {
+        let inbox = format!("{}.{}", options.inbox_prefix.as_str(), self.inbox);
+        // A request whose reply the user may not read is not sent.
+        if self.prefix.take().as_ref() != Some(&options.inbox_prefix) {
+            self.order(&format!("UNSUB {INBOX}\r\nSUB {inbox}.* {INBOX}\r\n"))
+                .await?;
+        }
+        self.prefix = Some(options.inbox_prefix.clone());
+        self.requests += 1;
+        let reply = format!("{inbox}.{}", self.requests);
+        self.write(subject, &reply, content)?;
+        self.is_unsettled = true;
+        let answer = async {
+            loop {
+                if let Heard::Message(message) = self.hear().await?
+                    && message.subject == reply
+                {
+                    self.is_unsettled = false;
+                    return Ok(Some(message).filter(|message| !has_status(message, "503")));
+                }
+            }
+        };
+        let late = |_| Failure::new(StatusCode::GATEWAY_TIMEOUT, "no reply has come in time");
+        tokio::time::timeout(options.timeout, answer)
+            .await
+            .map_err(late)?
+    }
+
+    /// Whether another request can use the session. This reads what has come while it was idle.
+    pub(super) async fn check_usable(&mut self) -> bool {
+        let has_news = poll_once(self.hear()).await;
+        match has_news {
+            None if !self.is_unsettled => true,
+            Some(Err(_)) => false,
+            _ => self.order("").await.is_ok(),
+        }
+    }
+
+    /// The next event. It can be cancelled without losing data.
+    pub(super) async fn hear(&mut self) -> Result<Heard, Failure> {
+        let heard = self.conversation.hear().await;
+        match heard.map_err(|error| self.explain_loss(error))? {
+            Heard::Error(text) => Err(Failure::of_session(text)),
+            Heard::Info(json) => {
+                self.info = serde_json::from_slice(&json).unwrap_or_default();
+                Ok(Heard::Info(json))
+            }
+            heard => Ok(heard),
+        }
+    }
+
+    /// Publishes a message with the next read or order.
+    pub(super) fn write(
+        &mut self,
+        subject: &Word,
+        reply: &str,
+        content: &Content,
+    ) -> Result<(), Failure> {
+        if !self.info.headers && !content.headers.is_empty() {
+            return Err(Failure::bad("this server does not support headers"));
+        }
+        self.conversation.request_later(
+            subject.as_str(),
+            reply,
+            &content.headers,
+            &content.payload,
+        );
+        Ok(())
+    }
+
+    /// Why the connection to the shard has ended.
+    fn explain_loss(&self, error: io::Error) -> Failure {
+        match self.policies.has_changed() {
+            Ok(_) => error.into(),
+            Err(_) => Failure::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the server is shutting down",
+            ),
+        }
+    }
+
+    /// Sends lines, and waits until the server has handled them. Returns the first error.
+    async fn order(&mut self, lines: &str) -> Result<(), Failure> {
+        // If the server has closed the session, its last words say why.
+        if self
+            .conversation
+            .send(format!("{lines}PING\r\n").as_bytes())
+            .await
+            .is_err()
+        {
+            self.conversation.forget_unwritten();
+        }
+        let mut outcome = Ok(());
+        loop {
+            match self.conversation.hear().await {
+                Ok(Heard::Pong) => break,
+                Ok(Heard::Error(text)) => outcome = outcome.and(Err(Failure::of_session(text))),
+                Ok(_) => {}
+                Err(error) => return outcome.and(Err(self.explain_loss(error))),
+            }
+        }
+        self.is_unsettled = false;
+        outcome
+    }
+}

@@ -1,0 +1,139 @@
+//! A stream of HTTP/2 as a WebSocket (RFC 8441), and a connection to the console's port that
+//! becomes one with HTTP/1.1.
+//!
+//! The request is written as one of HTTP/1.1, and `wire::websocket` judges that. So origins,
+//! cookies and compression have one set of rules. Frames pass through here unread.
+
+use super::HttpClient;
+use super::response::{Failure, Response, empty, set};
+use futures_lite::future::or;
+use hyper::body::Incoming;
+use hyper::ext::Protocol;
+use hyper::header::{self, HeaderName};
+use hyper::upgrade::OnUpgrade;
+use hyper::{Method, Request, StatusCode, Version};
+use hyper_util::rt::TokioIo;
+use std::io;
+use std::sync::Arc;
+use tokio::io::{AsyncWriteExt, copy};
+use tokio::net::UnixStream;
+use tokio_io_timeout::TimeoutWriter;
+use trunkline_net::connection_permits::{Asking, STUCK_MAX};
+use trunkline_net::conversation::socket_pair;
+use trunkline_protocols::wire::handshake::{ClientFacts, Relayed};
+use trunkline_protocols::wire::websocket::framing::Framing;
+use trunkline_protocols::wire::websocket::{Policy, upgrade};
+
+/// HTTP/2 needs no key. HTTP/1.1 does, and any will do.
+const UPGRADE: &str =
+    "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n";
+
+/// Whether a request asks for a WebSocket instead of a page, correctly or not.
+pub(super) fn is_asked_for(request: &Request<Incoming>) -> bool {
+    let mut upgrades = request.headers().get_all(header::UPGRADE).iter();
+    request.method() == Method::CONNECT
+        || upgrades.any(|name| name.as_bytes().eq_ignore_ascii_case(b"websocket"))
+}
+
+pub(super) async fn answer(
+    request: Request<Incoming>,
+    client: &HttpClient,
+    policy: &Arc<Policy>,
+    asking: Asking,
+) -> Response {
+    open(request, client, policy, asking)
+        .await
+        .unwrap_or_else(|failure| {
+            client.log_error(&format!("websocket handshake error: {}", failure.text));
+            failure.into()
+        })
+}
+
+async fn open(
+    request: Request<Incoming>,
+    client: &HttpClient,
+    policy: &Arc<Policy>,
+    asking: Asking,
+) -> Result<Response, Failure> {
+    let protocol = request.extensions().get::<Protocol>().map(Protocol::as_str);
+    let is_http2 = request.version() == Version::HTTP_2;
+    if is_http2 && (request.method() != Method::CONNECT || protocol != Some("websocket")) {
+        return Err(Failure::bad("expected CONNECT with the protocol websocket"));
+    }
+    let accepted = upgrade::answer(&as_http1(&request), true, policy).map_err(|refused| {
+        Failure::new(
+            StatusCode::from_u16(refused.status).unwrap_or(StatusCode::BAD_REQUEST),
+            refused.reason,
+        )
+    })?;
+    let accepted = accepted.ok_or_else(|| Failure::bad("malformed request"))?;
+    let (ours, theirs) = socket_pair()?;
+    let relayed = Relayed {
+        facts: ClientFacts {
+            secured: client.secured.clone(),
+            introduction: Some(Box::new(accepted.introduction)),
+        },
+        framing: Some(Box::new(Framing::new(
+            Arc::clone(policy),
+            accepted.agreement,
+        ))),
+    };
+    client.hand_over(theirs, Some(relayed)).await;
+    let mut response = match is_http2 {
+        true => empty(StatusCode::OK),
+        false => switch_protocols(&request),
+    };
+    tokio::task::spawn_local(pass_on(hyper::upgrade::on(request), ours, asking));
+    for (name, value) in upgrade::agreed_headers(accepted.agreement, policy) {
+        if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), value.try_into()) {
+            response.headers_mut().append(name, value);
+        }
+    }
+    Ok(response)
+}
+
+/// The response that accepts a checked request of HTTP/1.1.
+fn switch_protocols(request: &Request<Incoming>) -> Response {
+    let key = request.headers().get(header::SEC_WEBSOCKET_KEY);
+    let proof = upgrade::proof_of(key.and_then(|key| key.to_str().ok()).unwrap_or_default());
+    let mut response = empty(StatusCode::SWITCHING_PROTOCOLS);
+    set(&mut response, header::UPGRADE, "websocket");
+    set(&mut response, header::CONNECTION, "Upgrade");
+    set(&mut response, header::SEC_WEBSOCKET_ACCEPT, &proof);
+    response
+}
+
+/// hyper has refused line ends in all of these texts.
+fn as_http1(request: &Request<Incoming>) -> Vec<u8> {
+    let uri = request.uri();
+    let host = uri.authority().map_or("", |host| host.as_str());
+    let path = uri.path();
+    let head = match request.version() {
+        Version::HTTP_2 => format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{UPGRADE}"),
+        _ => format!("{} {path} HTTP/1.1\r\n", request.method()),
+    };
+    let mut head = head.into_bytes();
+    for (name, value) in request.headers() {
+        head.extend([name.as_ref(), &b": "[..], value.as_bytes(), b"\r\n"].concat());
+    }
+    head.extend_from_slice(b"\r\n");
+    head
+}
+
+/// Passes bytes on in both directions, until the session ends or the client stops reading.
+async fn pass_on(stream: OnUpgrade, mut session: UnixStream, _asking: Asking) -> io::Result<()> {
+    let stream = TokioIo::new(stream.await.map_err(io::Error::other)?);
+    let (mut from_client, to_client) = tokio::io::split(stream);
+    let mut to_client = TimeoutWriter::new(to_client);
+    to_client.set_timeout(Some(STUCK_MAX));
+    let mut to_client = std::pin::pin!(to_client);
+    let (mut from_session, mut to_session) = session.split();
+    let inwards = async {
+        // Whatever has ended this direction, the session has the last word.
+        let _ = copy(&mut from_client, &mut to_session).await;
+        let _ = to_session.shutdown().await;
+        std::future::pending().await
+    };
+    or(inwards, copy(&mut from_session, &mut to_client)).await?;
+    to_client.shutdown().await
+}

@@ -1,0 +1,64 @@
+//! Trunkline: a message broker that speaks the NATS protocol. Each folder of `src` is a crate, and
+//! `docs/internals/architecture.md` says how they work together. This library only gathers their
+//! modules, for the program and the tests.
+//!
+//! The Rust items are the broker's inside, not an interface: any release may change them.
+#![forbid(unsafe_code)]
+
+pub use trunkline_base as base;
+pub use trunkline_base::subject;
+pub use trunkline_commands as commands;
+pub use trunkline_configuration::{claims, config, model};
+pub use trunkline_consensus as consensus;
+pub use trunkline_disk as disk;
+pub use trunkline_http as http;
+pub use trunkline_log as log;
+pub use trunkline_migration as migration;
+pub use trunkline_monitor as monitor;
+pub use trunkline_net as net;
+pub use trunkline_os as os;
+pub use trunkline_protocols::{events, wire};
+pub use trunkline_routing::{account, auth, interest, lanes, links, router, services, tracing};
+pub use trunkline_runtime as runtime;
+pub use trunkline_server::{lookup, peering, supervisor, system};
+pub use trunkline_shards::{SERVICES, account_loader, grants, session, shard};
+pub use trunkline_wal as wal;
+pub use {trunkline_mqtt as mqtt, trunkline_stan as stan};
+
+// Other paths to the same modules, for code outside this repository.
+#[doc(hidden)]
+pub use self::{account_loader as registry, http as gateway, lanes as mesh, links as cluster};
+#[doc(hidden)]
+pub use self::{commands::health, commands::top, os::logger};
+
+/// The crate `trunkline_jetstream`, with other paths to its services for code outside this
+/// repository.
+pub mod jetstream {
+    pub use trunkline_jetstream::*;
+    #[doc(hidden)]
+    pub use {trunkline_mqtt as mqtt, trunkline_stan as streaming};
+
+    #[doc(hidden)]
+    pub mod home {
+        pub use trunkline_jetstream::host::*;
+        pub use trunkline_jetstream::host::{HostMessage as Letter, JetStreamAccount as Home};
+        pub use trunkline_jetstream::ids::StreamId;
+        pub use trunkline_jetstream::interest::*;
+        pub use trunkline_jetstream::restored::*;
+    }
+
+    #[doc(hidden)]
+    pub mod foreign {
+        pub use trunkline_jetstream::archive::nats_files::*;
+        pub use trunkline_migration::nats_mqtt::format as mqtt;
+        pub use trunkline_migration::nats_server::{sealing, sources, survey};
+        pub use trunkline_migration::streaming_server as streaming;
+    }
+}
+
+/// The wire protocols, with another path to that of NATS Streaming.
+pub mod protocol {
+    pub use trunkline_protocols::protocol::*;
+    #[doc(hidden)]
+    pub use trunkline_stan::protocol as streaming;
+}

@@ -1,0 +1,268 @@
+//! What the pages may ask. *Control path.*
+
+use super::reply::Refusal;
+use super::server_state::ServerState;
+use super::site::{RequestCounts, Site};
+use super::surveyor::Surveyor;
+use super::troubles::Trends;
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tokio::sync::watch;
+use trunkline_base::clock::{Now, WallClock};
+use trunkline_base::ids::AccountId;
+use trunkline_configuration::model::Account;
+use trunkline_jetstream::cluster::report::CatalogReport;
+use trunkline_os::machine::usage;
+use trunkline_routing::links::Family;
+use trunkline_shards::session::route::RouteRecord;
+use trunkline_shards::shard::survey::WantedEdges;
+
+/// Everything that a page may ask. When the server reads its configuration again, a page that is
+/// being made keeps the state that it began with.
+#[derive(Clone, Debug)]
+pub struct MonitorContext {
+    pub server_state: Arc<ServerState>,
+    newest: watch::Receiver<Arc<ServerState>>,
+    pub surveyor: Rc<Surveyor>,
+    requests: RequestCounts,
+    pub(super) base_path: String,
+    /// The wall clock at the start. A change of the system time does not affect it.
+    wall: WallClock,
+    load: Rc<Cell<Load>>,
+    watchers: Rc<Cell<usize>>,
+    distant_servers: Rc<Cell<usize>>,
+    pub trends: Rc<Trends>,
+}
+
+/// The processor time of the process when a page last showed it.
+#[derive(Clone, Copy, Debug, Default)]
+struct Load {
+    at: Now,
+    processor_time: Duration,
+    percent: f64,
+}
+
+/// Browsers that may watch the dashboard. For each, the monitor asks every shard once a second.
+pub const WATCHERS_MAX: usize = 32;
+
+/// A browser that watches the dashboard.
+#[derive(Debug)]
+pub struct Watcher(Rc<Cell<usize>>);
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        self.0.set(self.0.get().saturating_sub(1));
+    }
+}
+
+/// The shortest time over which the load is measured.
+const LOAD_OVER: Duration = Duration::from_secs(1);
+
+impl MonitorContext {
+    pub(super) fn new(newest: watch::Receiver<Arc<ServerState>>, site: &Site) -> MonitorContext {
+        let server_state = Arc::clone(&newest.borrow());
+        MonitorContext {
+            surveyor: Rc::new(Surveyor::new(server_state.bells.clone())),
+            requests: Rc::clone(&site.requests),
+            base_path: site.base_path.clone(),
+            wall: server_state.clock.wall(),
+            load: Rc::default(),
+            watchers: Rc::default(),
+            distant_servers: Rc::default(),
+            trends: Rc::default(),
+            server_state,
+            newest,
+        }
+    }
+
+    /// The same with the newest state of the server.
+    pub fn current(self: &Rc<MonitorContext>) -> Rc<MonitorContext> {
+        let newest = Arc::clone(&self.newest.borrow());
+        if Arc::ptr_eq(&newest, &self.server_state) {
+            return Rc::clone(self);
+        }
+        Rc::new(MonitorContext {
+            server_state: newest,
+            ..MonitorContext::clone(self)
+        })
+    }
+
+    /// Waits until [`MonitorContext::current`] is another context.
+    pub async fn outdated(&self) {
+        let mut newest = self.newest.clone();
+        let is_newer = |state: &Arc<ServerState>| !Arc::ptr_eq(state, &self.server_state);
+        let has_stopped = newest.wait_for(is_newer).await.is_err();
+        if has_stopped {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// The time of day now.
+    pub fn now(&self) -> SystemTime {
+        self.time_of_day(self.server_state.clock.now())
+    }
+
+    pub(super) fn since_epoch(&self) -> Duration {
+        self.wall.at(self.server_state.clock.now())
+    }
+
+    pub(super) fn unix_seconds(&self) -> u64 {
+        self.since_epoch().as_secs()
+    }
+
+    /// The routes to other servers. Outside a cluster no shard is asked.
+    pub async fn links(&self) -> Result<Vec<RouteRecord>, Refusal> {
+        match self.server_state.route_address {
+            Some(_) => self.surveyor.links().await,
+            None => Ok(Vec::new()),
+        }
+    }
+
+    /// The links of all leaf nodes, the oldest first. Without any, no shard is asked.
+    pub async fn leafs(&self) -> Result<Vec<RouteRecord>, Refusal> {
+        if self.server_state.options.leafnodes.is_none() {
+            return Ok(Vec::new());
+        }
+        let scan = self.surveyor.scan().await?;
+        let edges = scan.edges(WantedEdges::all(Family::Leafs)).await?;
+        Ok(edges.into_iter().map(|edge| edge.link).collect())
+    }
+
+    /// The same for gateways. They are few, so this does not wait for other pages.
+    pub async fn gateways(&self) -> Result<Vec<RouteRecord>, Refusal> {
+        if self.server_state.options.gateway.is_none() {
+            return Ok(Vec::new());
+        }
+        let wanted = WantedEdges::all(Family::Gateways);
+        let edges = self.surveyor.edges(wanted, |_| Ok(())).await?;
+        Ok(edges.into_iter().map(|edge| edge.link).collect())
+    }
+
+    /// The number of leaf nodes in all accounts.
+    pub fn leaf_count(&self) -> u64 {
+        let state = &self.server_state;
+        let accounts = state
+            .options
+            .leafnodes
+            .iter()
+            .flat_map(|_| state.accounts.iter());
+        accounts
+            .map(|(_, account)| u64::from(account.leafnodes()))
+            .sum()
+    }
+
+    /// Notes how many servers without a route to this one share its system account.
+    pub fn set_distant_servers(&self, count: usize) {
+        self.distant_servers.set(count);
+    }
+
+    /// This server, and all others that it knows of.
+    pub(super) fn active_servers(&self) -> usize {
+        1 + self.server_state.mesh.server_ids.len() + self.distant_servers.get()
+    }
+
+    /// The catalog, if JetStream is in a cluster. Otherwise no shard is asked.
+    pub async fn catalog(&self) -> Result<Option<CatalogReport>, Refusal> {
+        match self.server_state.options.is_replicated() {
+            true => Ok(Some(self.surveyor.catalog().await?.unwrap_or_default())),
+            false => Ok(None),
+        }
+    }
+
+    pub fn time_of_day(&self, at: Now) -> SystemTime {
+        SystemTime::UNIX_EPOCH + self.wall.at(at)
+    }
+
+    /// Per cent of one core that the process has used lately. nats-server measures it every second.
+    /// The monitor measures it when a page shows it.
+    pub fn load_percent(&self) -> f64 {
+        let now = self.server_state.clock.now();
+        let last = self.load.get();
+        let span = now.since(last.at);
+        if span >= LOAD_OVER {
+            let processor_time = usage::processor_time();
+            let used = processor_time.saturating_sub(last.processor_time);
+            let percent = used.as_secs_f64() / span.as_secs_f64() * 100.0;
+            self.load.set(Load {
+                at: now,
+                processor_time,
+                percent: (percent * 10.0).round() / 10.0,
+            });
+        }
+        self.load.get().percent
+    }
+
+    /// The accounts with their numbers. `$SYS` always has a number, but is an account
+    /// only if it is the system account.
+    pub fn accounts(&self) -> impl Iterator<Item = (AccountId, &Account)> {
+        let options = &self.server_state.options;
+        let has_its_own = options.system_account == AccountId::SYSTEM && !options.no_system_account;
+        let all = self
+            .server_state
+            .accounts
+            .iter()
+            .map(|(id, account)| (id, account.model()));
+        all.filter(move |(id, account)| {
+            !account.is_former && (has_its_own || *id != AccountId::SYSTEM)
+        })
+    }
+
+    pub fn account_named(&self, name: &str) -> Option<(AccountId, &Account)> {
+        self.accounts().find(|(_, account)| account.name == name)
+    }
+
+    /// Whether an account can have streams.
+    pub(super) fn has_jetstream(&self, account: &Account) -> bool {
+        self.server_state.options.jetstream.is_some() && account.jetstream.is_some()
+    }
+
+    /// The name of an account.
+    pub fn account_name(&self, account: AccountId) -> &str {
+        self.server_state.accounts.name(account)
+    }
+
+    /// The account for people: the name in its token, or its only name.
+    pub(super) fn account_tag(&self, account: AccountId) -> &str {
+        let account = self.server_state.accounts.get(account);
+        account.map_or("$G", |account| account.tag())
+    }
+
+    /// The name of the system account; empty if there is none.
+    pub fn system_account(&self) -> &str {
+        let options = &self.server_state.options;
+        if options.no_system_account {
+            return "";
+        }
+        self.account_name(options.system_account)
+    }
+
+    /// Lets a browser watch the dashboard. `None` if there are too many.
+    pub fn watcher(&self) -> Option<Watcher> {
+        let others = self.watchers.get();
+        (others < WATCHERS_MAX).then(|| {
+            self.watchers.set(others + 1);
+            Watcher(Rc::clone(&self.watchers))
+        })
+    }
+
+    /// The link to the first page.
+    pub fn index_path(&self) -> String {
+        self.base_path.clone()
+    }
+
+    /// The link to a page, from the address of the host.
+    pub fn link(&self, path: &str) -> String {
+        match self.base_path.as_str() {
+            "/" => path.to_owned(),
+            base => format!("{base}{path}"),
+        }
+    }
+
+    /// How many requests there were for each page.
+    pub(super) fn requests(&self) -> BTreeMap<&'static str, u64> {
+        self.requests.borrow().clone()
+    }
+}

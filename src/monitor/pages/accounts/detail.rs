@@ -1,0 +1,224 @@
+//! All details of one account, for `/accountz?acc=`. Exports, imports and mappings come from the
+//! configuration.
+
+use super::mapped::{Destination, destinations};
+use crate::context::MonitorContext;
+use crate::go_json::Time;
+use crate::surveyor::InAccount;
+use crate::totals::SublistStats;
+use serde::Serialize;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+use trunkline_base::ids::AccountId;
+use trunkline_configuration::claims::unverified_claims;
+use trunkline_configuration::model::{
+    Account, Export, ExportKind, Import, ImportKind, ResponseKind,
+};
+use trunkline_os::clock::unix_seconds;
+
+/// The year 9000, in seconds since the Unix epoch. Later times have no date in JSON.
+const SECONDS_MAX: i64 = 221_845_392_000;
+
+#[derive(Debug, Serialize)]
+pub(crate) struct AccountDetail<'a> {
+    account_name: &'a str,
+    update_time: Time,
+    #[serde(skip_serializing_if = "is_false")]
+    is_system: bool,
+    expired: bool,
+    complete: bool,
+    jetstream_enabled: bool,
+    leafnode_connections: u64,
+    client_connections: u64,
+    subscriptions: u64,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    mappings: BTreeMap<&'a str, Vec<Destination<'a>>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    exports: Vec<Exported<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    imports: Vec<Imported<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    jwt: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    issuer_key: Option<&'a str>,
+    name_tag: &'a str,
+    #[serde(skip_serializing_if = "<[String]>::is_empty")]
+    tags: &'a [String],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    decoded_jwt: Option<serde_json::Value>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    revoked_user: BTreeMap<&'a str, Time>,
+    sublist_stats: SublistStats,
+}
+
+#[derive(Debug, Serialize)]
+struct Exported<'a> {
+    subject: &'a str,
+    #[serde(rename = "type")]
+    kind: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    response_type: Option<&'static str>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    approved_accounts: Vec<&'a str>,
+}
+
+#[derive(Debug, Serialize)]
+struct Imported<'a> {
+    subject: Cow<'a, str>,
+    account: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    to: Option<&'a str>,
+    local_subject: &'a str,
+    #[serde(rename = "type")]
+    kind: &'static str,
+    invalid: bool,
+    share: bool,
+    tracking: bool,
+}
+
+impl<'a> AccountDetail<'a> {
+    pub(super) fn new(
+        context: &'a MonitorContext,
+        id: AccountId,
+        account: &'a Account,
+        figures: &InAccount,
+    ) -> AccountDetail<'a> {
+        let mappings = account
+            .mappings
+            .iter()
+            .map(|mapping| (mapping.source.as_str(), destinations(mapping)));
+        let trusted = account.token.as_deref();
+        let revocations = trusted
+            .into_iter()
+            .flat_map(|trusted| &trusted.claims.claims.revocations);
+        let revoked = revocations.map(|(key, seconds)| {
+            let since = Duration::from_secs((*seconds).clamp(0, SECONDS_MAX).unsigned_abs());
+            (key.as_str(), Time(SystemTime::UNIX_EPOCH + since))
+        });
+        AccountDetail {
+            account_name: &account.name,
+            update_time: Time(context.time_of_day(context.server_state.accounts_at)),
+            is_system: id == context.server_state.options.system_account,
+            expired: trusted.is_some_and(|trusted| trusted.claims.base.has_expired(unix_seconds())),
+            complete: account.omissions.is_empty(),
+            jetstream_enabled: context.has_jetstream(account),
+            leafnode_connections: super::leaf_count(context, id),
+            client_connections: figures.sums.connections,
+            subscriptions: figures.subscriptions as u64,
+            mappings: mappings.collect(),
+            exports: exports(context, id, account),
+            imports: imports(context, id, account),
+            jwt: trusted.map(|trusted| &*trusted.token),
+            issuer_key: trusted.map(|trusted| &*trusted.claims.base.issuer),
+            name_tag: account.tag(),
+            tags: trusted.map_or(&[], |trusted| &trusted.claims.claims.tags),
+            decoded_jwt: trusted.and_then(|trusted| unverified_claims(&trusted.token)),
+            revoked_user: revoked.collect(),
+            sublist_stats: SublistStats::of_account(figures.subscriptions),
+        }
+    }
+}
+
+/// The configured exports, and those that the system account always has.
+fn exports<'a>(
+    context: &'a MonitorContext,
+    id: AccountId,
+    account: &'a Account,
+) -> Vec<Exported<'a>> {
+    let written = account
+        .exports
+        .iter()
+        .map(|export| Exported::new(context, export));
+    let mut exports: Vec<Exported<'a>> = written.collect();
+    if id == context.server_state.options.system_account {
+        let services = context.server_state.accounts.system_exports();
+        exports.extend(services.map(|(subject, responses)| Exported {
+            subject,
+            kind: "service",
+            response_type: Some(response_type(responses)),
+            approved_accounts: Vec::new(),
+        }));
+    }
+    exports
+}
+
+/// The configured imports, and those that all accounts have.
+fn imports<'a>(
+    context: &'a MonitorContext,
+    id: AccountId,
+    account: &'a Account,
+) -> Vec<Imported<'a>> {
+    let server_state = &context.server_state;
+    let written = account
+        .imports
+        .iter()
+        .map(|import| Imported::new(context, import));
+    let services = server_state.accounts.system_services_of(id).into_iter();
+    let services = services.map(|(subject, local, share)| Imported {
+        subject: Cow::Owned(subject),
+        account: context.account_name(server_state.options.system_account),
+        to: Some(local),
+        local_subject: local,
+        kind: "service",
+        invalid: false,
+        share,
+        tracking: false,
+    });
+    written.chain(services).collect()
+}
+
+fn response_type(responses: ResponseKind) -> &'static str {
+    match responses {
+        ResponseKind::Singleton => "Singleton",
+        ResponseKind::Stream => "Streamed",
+        ResponseKind::Chunked => "Chunked",
+    }
+}
+
+impl<'a> Exported<'a> {
+    fn new(context: &'a MonitorContext, export: &'a Export) -> Exported<'a> {
+        let (kind, response_type) = match &export.kind {
+            ExportKind::Stream => ("stream", None),
+            ExportKind::Service { responses, .. } => ("service", Some(response_type(*responses))),
+        };
+        let approved = export.accounts.iter().flatten();
+        Exported {
+            subject: &export.subject,
+            kind,
+            response_type,
+            approved_accounts: approved
+                .map(|account| context.account_name(*account))
+                .collect(),
+        }
+    }
+}
+
+impl<'a> Imported<'a> {
+    fn new(context: &'a MonitorContext, import: &'a Import) -> Imported<'a> {
+        let (kind, to, share) = match &import.kind {
+            ImportKind::Stream { to } => ("stream", to, false),
+            ImportKind::Service { to, share } => ("service", to, *share),
+        };
+        let local = to.as_deref().unwrap_or(&import.subject);
+        Imported {
+            subject: Cow::Borrowed(&import.subject),
+            account: context.account_name(import.from),
+            // nats-server shows this for services only.
+            to: (kind == "service").then_some(local),
+            local_subject: local,
+            kind,
+            invalid: false,
+            share,
+            tracking: false,
+        }
+    }
+}
+
+#[allow(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference"
+)]
+fn is_false(value: &bool) -> bool {
+    !*value
+}

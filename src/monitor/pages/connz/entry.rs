@@ -1,0 +1,248 @@
+//! One connection as `/connz` shows it.
+//!
+//! The fields for proxies are missing, as nats-server omits them for connections without one. The
+//! text of a token is missing too.
+
+use crate::context::MonitorContext;
+use crate::go_json::{Time, rtt, text, uptime};
+use crate::pages::subsz::SubscriptionDetail;
+use crate::query::Subscriptions;
+use serde::Serialize;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
+use trunkline_protocols::wire::tls::peer::{PeerCertificate, hex};
+use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord};
+
+/// Which details are shown.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Shown {
+    pub(super) auth: bool,
+    pub(super) subscriptions: Subscriptions,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct ConnectionEntry<'a> {
+    pub(super) cid: u64,
+    kind: &'static str,
+    #[serde(rename = "type", skip_serializing_if = "str::is_empty")]
+    protocol: &'static str,
+    ip: String,
+    port: u16,
+    start: Time,
+    last_activity: Time,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stop: Option<Time>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    reason: String,
+    rtt: String,
+    uptime: String,
+    idle: String,
+    pending_bytes: usize,
+    in_msgs: u64,
+    out_msgs: u64,
+    in_bytes: u64,
+    out_bytes: u64,
+    #[serde(skip_serializing_if = "is_zero")]
+    stalls: u64,
+    /// Only Trunkline has it.
+    #[serde(skip_serializing_if = "is_zero")]
+    dropped_msgs: u64,
+    subscriptions: usize,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    name: Box<str>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    lang: Box<str>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    version: Box<str>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    tls_version: &'static str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    tls_cipher_suite: &'static str,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tls_peer_certs: Vec<PeerCert>,
+    #[serde(skip_serializing_if = "is_false")]
+    tls_first: bool,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    authorized_user: Box<str>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    account: &'a str,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    subscriptions_list: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    subscriptions_list_detail: Vec<SubscriptionDetail<'a>>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    jwt: Box<str>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    issuer_key: Box<str>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    name_tag: Box<str>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tags: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mqtt_client: Option<Box<str>>,
+}
+
+impl<'a> ConnectionEntry<'a> {
+    pub(super) fn open(
+        context: &'a MonitorContext,
+        shown: Shown,
+        record: &ConnectionRecord,
+        subscriptions: &[SubscriptionRecord],
+        now: Now,
+    ) -> ConnectionEntry<'a> {
+        let mut entry = ConnectionEntry::new(context, shown, record, now);
+        match shown.subscriptions {
+            Subscriptions::None => {}
+            Subscriptions::Subjects => entry.subscriptions_list = subjects(subscriptions),
+            Subscriptions::Detail => {
+                entry.subscriptions_list_detail =
+                    subscriptions.iter().map(SubscriptionDetail::bare).collect();
+            }
+        }
+        entry
+    }
+
+    pub(super) fn closed(
+        context: &'a MonitorContext,
+        shown: Shown,
+        closed: &ClosedConnection,
+    ) -> ConnectionEntry<'a> {
+        let mut entry = ConnectionEntry::new(context, shown, &closed.record, closed.stopped_at);
+        entry.stop = Some(Time(context.time_of_day(closed.stopped_at)));
+        entry.reason = closed.reason.to_string();
+        // nats-server shows this even without `auth`.
+        entry.issuer_key = issuer_key(context, &closed.record);
+        if let Some((user, _)) = &closed.record.token_user {
+            // Here it is the name of the user, also without `auth`.
+            entry.name_tag.clone_from(&user.name);
+            entry.tags.clone_from(&user.tags);
+        }
+        if closed.record.account == AccountId::GLOBAL {
+            // nats-server does not keep its name.
+            entry.name_tag = "".into();
+        }
+        let subscriptions = &closed.subscriptions;
+        match shown.subscriptions {
+            Subscriptions::None => {}
+            Subscriptions::Subjects => entry.subscriptions_list = subjects(subscriptions),
+            Subscriptions::Detail => {
+                let details = subscriptions
+                    .iter()
+                    .map(|one| SubscriptionDetail::of_closed(context, one));
+                entry.subscriptions_list_detail = details.collect();
+            }
+        }
+        entry
+    }
+
+    fn new(
+        context: &'a MonitorContext,
+        shown: Shown,
+        record: &ConnectionRecord,
+        now: Now,
+    ) -> ConnectionEntry<'a> {
+        let account = context.account_name(record.account);
+        let name_tag = context.account_tag(record.account);
+        let (user, account, name_tag) = match (shown.auth, record.account) {
+            (false, _) => ("".into(), "", ""),
+            (true, AccountId::GLOBAL) => (record.user.clone(), "", name_tag),
+            (true, _) => (record.user.clone(), account, name_tag),
+        };
+        let token_user = record.token_user.as_ref().filter(|_| shown.auth);
+        let secured = record.secured.as_deref();
+        let peer = secured
+            .filter(|_| shown.auth)
+            .map(|secured| secured.peer.as_slice());
+        let peer = peer.unwrap_or_default();
+        ConnectionEntry {
+            cid: record.number.0,
+            kind: if record.is_leaf { "Leafnode" } else { "Client" },
+            protocol: if record.is_leaf { "" } else { record.protocol },
+            ip: record.origin.host(),
+            port: record.origin.address().port(),
+            start: Time(context.time_of_day(record.started_at)),
+            last_activity: Time(context.time_of_day(record.active_at)),
+            stop: None,
+            reason: String::new(),
+            rtt: rtt(record.rtt),
+            uptime: uptime(now.since(record.started_at)),
+            idle: uptime(now.since(record.active_at)),
+            pending_bytes: record.pending_bytes,
+            in_msgs: record.received.messages,
+            out_msgs: record.sent.messages,
+            in_bytes: record.received.bytes,
+            out_bytes: record.sent.bytes,
+            stalls: record.stalls,
+            dropped_msgs: record.dropped,
+            subscriptions: record.subscriptions,
+            name: record.name.clone(),
+            lang: record.language.clone(),
+            version: record.version.clone(),
+            tls_version: secured.map_or("", |secured| secured.version),
+            tls_cipher_suite: secured.map_or("", |secured| secured.cipher_suite),
+            tls_peer_certs: peer.iter().map(PeerCert::new).collect(),
+            tls_first: secured.is_some_and(|secured| secured.is_first),
+            authorized_user: user,
+            account,
+            subscriptions_list: Vec::new(),
+            subscriptions_list_detail: Vec::new(),
+            jwt: token_user.map(|(_, text)| text.clone()).unwrap_or_default(),
+            issuer_key: if shown.auth {
+                issuer_key(context, record)
+            } else {
+                "".into()
+            },
+            name_tag: name_tag.into(),
+            mqtt_client: record.mqtt_client().map(Into::into),
+            tags: token_user.map_or_else(Vec::new, |(user, _)| user.tags.clone()),
+        }
+    }
+}
+
+/// A client's certificate.
+#[derive(Debug, Serialize)]
+struct PeerCert {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    subject: String,
+    spki_sha256: String,
+    cert_sha256: String,
+}
+
+impl PeerCert {
+    fn new(certificate: &PeerCertificate) -> PeerCert {
+        PeerCert {
+            subject: certificate.subject_text(),
+            spki_sha256: hex(&certificate.key_sha256),
+            cert_sha256: hex(&certificate.sha256),
+        }
+    }
+}
+
+/// The key that has signed the user's token. For an nkey without a token it is the account.
+fn issuer_key(context: &MonitorContext, record: &ConnectionRecord) -> Box<str> {
+    match &record.token_user {
+        Some((user, _)) => user.issuer().into(),
+        None if record.has_nkey => context.account_name(record.account).into(),
+        None => "".into(),
+    }
+}
+
+fn subjects(subscriptions: &[SubscriptionRecord]) -> Vec<String> {
+    subscriptions.iter().map(|one| text(&one.subject)).collect()
+}
+
+#[allow(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference"
+)]
+fn is_zero(value: &u64) -> bool {
+    *value == 0
+}
+
+#[allow(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference"
+)]
+fn is_false(value: &bool) -> bool {
+    !*value
+}

@@ -1,0 +1,202 @@
+//! `/gatewayz`: the links to other clusters. Names, order and omissions are nats-server's
+//! (`monitor.go`).
+
+use super::subsz::SubscriptionDetail;
+use crate::context::MonitorContext;
+use crate::dials::{self, Dialled};
+use crate::go_json::{Time, pretty, rtt, text, uptime};
+use crate::query::{Query, Subscriptions};
+use crate::reply::{JSON, Refusal, Reply};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use trunkline_configuration::config::listening_host;
+use trunkline_routing::links::{Family, LinkKind};
+use trunkline_shards::session::route::RouteRecord;
+use trunkline_shards::shard::survey::{EdgeDetail, EdgeRecord, WantedEdges};
+
+/// The only mode here. nats-server shows a threshold for the change to it even then.
+const INTEREST_MODE: &str = "Interest-Only";
+const INTEREST_ONLY_THRESHOLD: u32 = 1000;
+
+pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+    let subscriptions = query.subscriptions()?;
+    let with_accounts = query.boolean("accs")?;
+    let (state, account_name) = (&context.server_state, query.text("acc_name"));
+    let account = state.accounts.named(account_name.as_bytes());
+    let account = account.filter(|_| !account_name.is_empty());
+    let detail = match subscriptions {
+        _ if account.is_none() && !(with_accounts && account_name.is_empty()) => EdgeDetail::None,
+        Subscriptions::None => EdgeDetail::Counted,
+        Subscriptions::Subjects | Subscriptions::Detail => EdgeDetail::Listed,
+    };
+    let (own, mut edges) = (state.options.gateway.as_ref(), Vec::new());
+    if own.is_some() {
+        let wanted = WantedEdges {
+            account,
+            detail,
+            ..WantedEdges::all(Family::Gateways)
+        };
+        edges = context.surveyor.scan().await?.edges(wanted).await?;
+    }
+    let is_wanted = |name: &str| ["", name].contains(&query.text("gw_name"));
+    let mut page = Gatewayz {
+        server_id: &state.info.server_id,
+        now: Time(context.now()),
+        name: own.map(|own| own.name.as_str()),
+        host: own.map(|own| listening_host(&own.host)),
+        port: state.mesh.gateway_address.map(|address| address.port()),
+        outbound_gateways: (own.is_none() || is_wanted("")).then(BTreeMap::new),
+        inbound_gateways: BTreeMap::new(),
+        gateways_down: dials::gateways(context),
+    };
+    page.gateways_down
+        .retain(|one| !one.is_up && is_wanted(one.name));
+    for edge in edges
+        .iter()
+        .filter(|edge| is_wanted(cluster_of(&edge.link)))
+    {
+        let entry = GatewayEntry::new(context, edge, subscriptions);
+        let name = cluster_of(&edge.link);
+        if is_outbound(&edge.link) {
+            page.outbound_gateways
+                .get_or_insert_default()
+                .insert(name, entry);
+        } else {
+            page.inbound_gateways.entry(name).or_default().push(entry);
+        }
+    }
+    Ok(Reply::page(JSON, pretty(&page)))
+}
+
+/// The name of the cluster at the other end.
+pub fn cluster_of(link: &RouteRecord) -> &str {
+    link.facts.edge.as_ref().map_or("", |edge| &edge.cluster)
+}
+
+pub(super) fn is_outbound(link: &RouteRecord) -> bool {
+    link.facts.kind() == LinkKind::GatewayOut
+}
+
+#[derive(Debug, Serialize)]
+struct Gatewayz<'a> {
+    server_id: &'a str,
+    now: Time,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    host: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    port: Option<u16>,
+    /// As in nats-server, `None` if the one that is asked for has no link.
+    outbound_gateways: Option<BTreeMap<&'a str, GatewayEntry<'a>>>,
+    inbound_gateways: BTreeMap<&'a str, Vec<GatewayEntry<'a>>>,
+    /// Not in nats-server.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    gateways_down: Vec<Dialled<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+struct GatewayEntry<'a> {
+    configured: bool,
+    connection: Connection<'a>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    accounts: Vec<AccountEntry<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+struct Connection<'a> {
+    cid: u64,
+    kind: &'static str,
+    ip: IpAddr,
+    port: u16,
+    start: Time,
+    last_activity: Time,
+    rtt: String,
+    uptime: String,
+    idle: String,
+    pending_bytes: usize,
+    in_msgs: u64,
+    out_msgs: u64,
+    in_bytes: u64,
+    out_bytes: u64,
+    subscriptions: usize,
+    /// The id of the other server.
+    name: &'a str,
+    /// Not in nats-server: as on `/routez`.
+    shard: u8,
+    dropped_msgs: u64,
+    remote_version: String,
+}
+
+#[derive(Debug, Serialize)]
+struct AccountEntry<'a> {
+    name: &'a str,
+    interest_mode: &'static str,
+    interest_only_threshold: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    num_subs: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    num_queue_subs: Option<usize>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    subscriptions_list: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    subscriptions_list_detail: Vec<SubscriptionDetail<'a>>,
+}
+
+impl<'a> GatewayEntry<'a> {
+    fn new(
+        context: &'a MonitorContext,
+        edge: &'a EdgeRecord,
+        shown: Subscriptions,
+    ) -> GatewayEntry<'a> {
+        let facts = &edge.link.facts;
+        let accounts = edge.accounts.iter().map(|(account, interest)| {
+            let listed = |wanted| interest.listed.iter().filter(move |_| shown == wanted);
+            let detail = |one| SubscriptionDetail::of_gateway(facts.link.number, one);
+            AccountEntry {
+                name: context.account_name(*account),
+                interest_mode: INTEREST_MODE,
+                interest_only_threshold: INTEREST_ONLY_THRESHOLD,
+                num_subs: Some(interest.count).filter(|count| *count > 0),
+                num_queue_subs: Some(interest.groups).filter(|count| *count > 0),
+                subscriptions_list: listed(Subscriptions::Subjects)
+                    .map(|one| text(&one.pattern))
+                    .collect(),
+                subscriptions_list_detail: listed(Subscriptions::Detail).map(detail).collect(),
+            }
+        });
+        GatewayEntry {
+            configured: facts.is_configured && is_outbound(&edge.link),
+            connection: Connection::new(context, &edge.link),
+            accounts: accounts.collect(),
+        }
+    }
+}
+
+impl<'a> Connection<'a> {
+    fn new(context: &MonitorContext, link: &'a RouteRecord) -> Connection<'a> {
+        let (facts, now) = (&link.facts, context.clock());
+        Connection {
+            cid: facts.link.number.0,
+            kind: "Gateway",
+            ip: facts.address.ip(),
+            port: facts.address.port(),
+            start: Time(context.time_of_day(link.started_at)),
+            last_activity: Time(context.time_of_day(link.active_at)),
+            rtt: rtt(facts.round_trip),
+            uptime: uptime(now.since(link.started_at)),
+            idle: uptime(now.since(link.active_at)),
+            pending_bytes: link.pending,
+            in_msgs: link.received.messages,
+            out_msgs: link.sent.messages,
+            in_bytes: link.received.bytes,
+            out_bytes: link.sent.bytes,
+            subscriptions: link.subscriptions,
+            name: &facts.server_id,
+            shard: link.facts.link.shard.0,
+            dropped_msgs: link.dropped,
+            remote_version: facts.program(),
+        }
+    }
+}

@@ -1,0 +1,385 @@
+//! `/healthz`: whether clients can connect. On request also whether the mesh of the cluster is
+//! complete, and whether there is a certain stream or consumer. With JetStream also whether streams
+//! are online and can write, and in a cluster whether the disk makes progress and the catalog and
+//! the replicas are current.
+
+use crate::context::MonitorContext;
+use crate::query::Query;
+use crate::reply::{JSON, Refusal, Reply};
+use crate::troubles::disk_fault;
+use hyper::StatusCode;
+use serde::Serialize;
+use trunkline_base::go_text::go_quote;
+use trunkline_base::log::{Level, Record};
+use trunkline_jetstream::cluster::report::CatalogReport;
+use trunkline_os::logger::Logger;
+
+pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+    examine(context, query).await.map(reply)
+}
+
+/// The page before the shards run. As in nats-server, every valid check fails until clients can
+/// connect, also one that leaves the streams out.
+pub(crate) fn at_start(logger: &Logger, query: &Query) -> Result<Reply, Refusal> {
+    let check = Check::read(query)?;
+    let failure = missing_name(query).unwrap_or_else(|| not_ready("server"));
+    Ok(reply(verdict(logger, Some(failure), check.with_details)))
+}
+
+fn reply((status, health): (StatusCode, Health)) -> Reply {
+    Reply {
+        status,
+        // Plain data can always be serialized.
+        ..Reply::page(JSON, serde_json::to_vec(&health).unwrap_or_default())
+    }
+}
+
+/// The same with the HTTP status inside, for services, whose answers have none.
+pub(super) async fn with_code(context: &MonitorContext, query: &Query) -> Result<Vec<u8>, Refusal> {
+    let (status, mut health) = examine(context, query).await?;
+    health.status_code = Some(status.as_u16());
+    Ok(serde_json::to_vec(&health).unwrap_or_default())
+}
+
+/// What a request wants checked.
+struct Check {
+    with_jetstream: bool,
+    /// In a cluster, the check ends after the catalog.
+    is_meta_only: bool,
+    with_mesh: bool,
+    with_details: bool,
+}
+
+impl Check {
+    fn read(query: &Query) -> Result<Check, Refusal> {
+        let enabled_only = query.boolean("js-enabled")? | query.boolean("js-enabled-only")?;
+        let server_only = query.boolean("js-server-only")?;
+        Ok(Check {
+            with_jetstream: !enabled_only && !server_only,
+            is_meta_only: query.boolean("js-meta-only")?,
+            with_details: query.boolean("details")?,
+            with_mesh: query.boolean("mesh")?,
+        })
+    }
+}
+
+/// A request names a stream without its account, or a consumer without its stream.
+fn missing_name(query: &Query) -> Option<Failure> {
+    let is_set = |name: &str| !query.text(name).is_empty();
+    let (what, of) = [("account", "stream"), ("stream", "consumer")]
+        .into_iter()
+        .find(|(what, of)| is_set(of) && !is_set(what))?;
+    let text = format!("\"{what}\" must not be empty when checking {of} health");
+    Some(Failure::new(StatusCode::BAD_REQUEST, "BAD_REQUEST", text))
+}
+
+async fn examine(context: &MonitorContext, query: &Query) -> Result<(StatusCode, Health), Refusal> {
+    let check = Check::read(query)?;
+    let mut failure = missing_name(query);
+    if failure.is_none() {
+        failure = readiness(context).await;
+    }
+    if failure.is_none() && check.with_mesh {
+        failure = mesh(context);
+    }
+    if failure.is_none() && check.with_jetstream {
+        let names = ["account", "stream", "consumer"].map(|name| query.text(name));
+        failure = jetstream(context, names, check.is_meta_only).await?;
+    }
+    let logger = &context.server_state.logger;
+    Ok(verdict(logger, failure, check.with_details))
+}
+
+/// Whether the page finds no fault with the streams. This logs nothing.
+pub(super) async fn streams_are_healthy(context: &MonitorContext) -> Result<bool, Refusal> {
+    Ok(jetstream(context, [""; 3], false).await?.is_none())
+}
+
+/// Why a check has failed.
+struct Failure {
+    code: StatusCode,
+    /// The status of the answer, unless it has details.
+    status: &'static str,
+    fault: Fault,
+}
+
+impl Failure {
+    fn new(code: StatusCode, kind: &'static str, error: String) -> Failure {
+        Failure {
+            code,
+            status: "error",
+            fault: Fault {
+                kind,
+                error,
+                ..Fault::default()
+            },
+        }
+    }
+
+    /// `names` are those of an account, a stream and a consumer, as far as it concerns them.
+    fn of_jetstream(
+        code: StatusCode,
+        kind: &'static str,
+        error: String,
+        names: &[&str],
+    ) -> Failure {
+        let name = |place: usize| names.get(place).copied().unwrap_or_default().to_owned();
+        let fault = Fault {
+            kind,
+            account: name(0),
+            stream: name(1),
+            consumer: name(2),
+            error,
+        };
+        let status = "unavailable";
+        Failure {
+            code,
+            status,
+            fault,
+        }
+    }
+}
+
+/// Why clients cannot connect, if so: the server is about to stop, or a shard does not answer.
+async fn readiness(context: &MonitorContext) -> Option<Failure> {
+    let failed = |what: &str| Some(not_ready(what));
+    match context.surveyor.counts().await {
+        Ok(shards) if shards.iter().any(|shard| shard.counts.in_lame_duck) => failed("server"),
+        Ok(_) => None,
+        Err(Refusal::Unavailable(text)) => failed(&text),
+        Err(_) => failed("server"),
+    }
+}
+
+fn not_ready(what: &str) -> Failure {
+    let text = format!("failed to be ready for connections after 1ms: {what}");
+    Failure::new(StatusCode::INTERNAL_SERVER_ERROR, "CONNECTION", text)
+}
+
+/// What the mesh of the cluster lacks, if anything. It is checked only on request: a server that
+/// has lost another one still serves its clients, and must not be restarted for it.
+fn mesh(context: &MonitorContext) -> Option<Failure> {
+    let status = &context.server_state.mesh;
+    let text = match (status.unreachable.as_slice(), status.links_missing) {
+        ([], 0) => return None,
+        ([], links) => format!("links to other servers are missing: {links}"),
+        (routes, _) => format!("no server answers at {}", routes.join(", ")),
+    };
+    Some(Failure::new(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "CONNECTION",
+        text,
+    ))
+}
+
+/// Checks the catalog, if there is a cluster, and then the streams.
+async fn jetstream(
+    context: &MonitorContext,
+    names: [&str; 3],
+    is_meta_only: bool,
+) -> Result<Option<Failure>, Refusal> {
+    if let Some(report) = context.catalog().await? {
+        // This comes first, because it is the cause of whatever else is wrong then.
+        if let Some(time) = report.disk_stuck_for.filter(|_| !is_meta_only) {
+            let text = format!(
+                "JetStream's disk has finished no write for {}s",
+                time.as_secs()
+            );
+            let code = StatusCode::SERVICE_UNAVAILABLE;
+            return Ok(Some(Failure::of_jetstream(code, "JETSTREAM", text, &[])));
+        }
+        // Kubernetes replaces the pod that the founders wait for only when they are healthy.
+        if report.is_standing_by && names[0].is_empty() {
+            return Ok(None);
+        }
+        let failure = catalog(&report);
+        if failure.is_some() || is_meta_only {
+            return Ok(failure);
+        }
+        let mut accounts = report.unplaced.iter().map(|(account, _)| account.as_str());
+        if let Some(account) = accounts.find(|one| names[0].is_empty() || *one == names[0]) {
+            let text = format!(
+                "JetStream can not lookup account {}: account missing",
+                go_quote(account)
+            );
+            let code = StatusCode::SERVICE_UNAVAILABLE;
+            return Ok(Some(Failure::of_jetstream(
+                code,
+                "ACCOUNT",
+                text,
+                &[account],
+            )));
+        }
+    }
+    streams(context, names).await
+}
+
+/// Why the catalog on this server is not current, if so.
+fn catalog(report: &CatalogReport) -> Option<Failure> {
+    let text = match &report.group {
+        _ if report.cluster.leader.is_empty() => {
+            "JetStream has not established contact with a meta leader"
+        }
+        _ if report.is_current => return None,
+        Some(group) if group.is_catching_up => "JetStream is still recovering meta layer",
+        _ => "JetStream is not current with the meta leader",
+    };
+    let text = match (&report.trouble, &report.awaited) {
+        (Some(why), _) => format!("{text}: {why}"),
+        (None, Some(absent)) => format!("{text}: the cluster waits for {absent}"),
+        (None, None) => text.to_owned(),
+    };
+    let code = StatusCode::SERVICE_UNAVAILABLE;
+    Some(Failure::of_jetstream(code, "JETSTREAM", text, &[]))
+}
+
+fn disk(context: &MonitorContext) -> Option<Failure> {
+    let (directory, why) = disk_fault(context)?;
+    let names = [&*directory.account, &*directory.stream];
+    let [account, stream] = names.map(go_quote);
+    let code = StatusCode::SERVICE_UNAVAILABLE;
+    if directory.stream.is_empty() {
+        let text = format!("JetStream {why}");
+        return Some(Failure::of_jetstream(code, "JETSTREAM", text, &[]));
+    }
+    let text = format!("JetStream stream {stream} on account {account} {why}");
+    Some(Failure::of_jetstream(code, "STREAM", text, &names))
+}
+
+/// A stream is offline, damaged or not current. Without a name, all streams of the account are.
+fn unhealthy(account: &str, stream: &str, why: &str) -> Failure {
+    let [of_account, of_stream] = [account, stream].map(go_quote);
+    let (kind, subject) = match stream {
+        "" => ("ACCOUNT", "Each JetStream stream".to_owned()),
+        _ => ("STREAM", format!("JetStream stream {of_stream}")),
+    };
+    let text = match why.starts_with("is not current") {
+        true => format!("JetStream stream '{account} > {stream}' {why}"),
+        false => format!("{subject} on account {of_account} {why}"),
+    };
+    let code = StatusCode::SERVICE_UNAVAILABLE;
+    Failure::of_jetstream(code, kind, text, &[account, stream])
+}
+
+/// Whether there are all streams, or the account, stream or consumer that the client names. Without
+/// JetStream there is nothing to check.
+async fn streams(context: &MonitorContext, names: [&str; 3]) -> Result<Option<Failure>, Refusal> {
+    if context.server_state.options.jetstream.is_none() {
+        return Ok(None);
+    }
+    if let Some(failure) = disk(context) {
+        return Ok(Some(failure));
+    }
+    let [account, stream, consumer] = names;
+    let scan = context.surveyor.scan().await?;
+    let mut accounts = scan.streams().await?;
+    let restoring = accounts.iter().find(|(_, found)| found.is_restoring);
+    if let Some((id, _)) = restoring {
+        let name = context.account_name(*id);
+        let text = format!(
+            "JetStream still reads the streams of account {}",
+            go_quote(name)
+        );
+        let code = StatusCode::SERVICE_UNAVAILABLE;
+        return Ok(Some(Failure::of_jetstream(code, "ACCOUNT", text, &[name])));
+    }
+    for (id, found) in accounts
+        .iter()
+        .filter(|(_, found)| !found.unhealthy.is_empty())
+    {
+        let name = context.account_name(*id);
+        let is_asked_for = |own: &str| stream.is_empty() || own.is_empty() || own == stream;
+        if (account.is_empty() || account == name)
+            && let Some((own, why)) = found.unhealthy.iter().find(|(own, _)| is_asked_for(own))
+        {
+            return Ok(Some(unhealthy(name, own, why)));
+        }
+    }
+    if account.is_empty() {
+        return Ok(None);
+    }
+    let not_found = |kind, text, names| {
+        let code = StatusCode::NOT_FOUND;
+        Ok(Some(Failure::of_jetstream(code, kind, text, names)))
+    };
+    let [of_account, of_stream, of_consumer] = names.map(go_quote);
+    let id = context.account_named(account).map(|(id, _)| id);
+    let Some((id, found)) = id.and_then(|id| Some((id, accounts.remove(&id)?))) else {
+        let text = format!("JetStream account {of_account} not found");
+        return not_found("ACCOUNT", text, &names[..1]);
+    };
+    let mut known = found.streams.iter();
+    if !stream.is_empty() && !known.any(|info| info.config.name == stream) {
+        let text = format!("JetStream stream {of_stream} not found on account {of_account}");
+        return not_found("STREAM", text, &names[..2]);
+    }
+    if consumer.is_empty() {
+        return Ok(None);
+    }
+    let consumers = match found.shards.get(stream) {
+        Some(shard) => scan.consumers(*shard, id, stream).await?,
+        None => Vec::new(),
+    };
+    if consumers.iter().any(|info| info.name == consumer) {
+        return Ok(None);
+    }
+    let text = format!(
+        "JetStream consumer {of_consumer} not found for stream {of_stream} on account {of_account}"
+    );
+    not_found("CONSUMER", text, &names)
+}
+
+fn verdict(logger: &Logger, failure: Option<Failure>, with_details: bool) -> (StatusCode, Health) {
+    let mut health = Health {
+        status: "ok",
+        status_code: None,
+        error: String::new(),
+        errors: Vec::new(),
+    };
+    let Some(failure) = failure else {
+        return (StatusCode::OK, health);
+    };
+    let Failure {
+        code,
+        status,
+        fault,
+    } = failure;
+    let text = if with_details {
+        "Healthcheck failed: 1 errors".to_owned()
+    } else {
+        format!("Healthcheck failed: {}", go_quote(&fault.error))
+    };
+    logger.log(Record::new(Level::Warn, text));
+    if with_details {
+        health.status = "error";
+        health.errors.push(fault);
+    } else {
+        health.status = status;
+        health.error = fault.error;
+    }
+    (code, health)
+}
+
+#[derive(Debug, Serialize)]
+struct Health {
+    status: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    status_code: Option<u16>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    error: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    errors: Vec<Fault>,
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Fault {
+    #[serde(rename = "type")]
+    kind: &'static str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    account: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    stream: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    consumer: String,
+    error: String,
+}

@@ -1,0 +1,578 @@
+//! `/jsz`: the streams and consumers of all accounts. Names, order and omissions are nats-server's
+//! (`monitor.go`).
+
+use super::meta::Meta;
+use crate::context::MonitorContext;
+use crate::go_json::{Time, nanos, pretty};
+use crate::query::{Page, Query};
+use crate::reply::{JSON, Refusal, Reply};
+use crate::surveyor::{Scan, StreamsOfAccount};
+use crate::troubles::rules::Trouble;
+use crate::troubles::stream_rules::{of_consumer, of_stream};
+use serde::Serialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trunkline_base::ids::AccountId;
+use trunkline_configuration::config::Options;
+use trunkline_configuration::config::jetstream::SyncInterval;
+use trunkline_jetstream::api::{
+    ApiCounts, Cluster, ConsumerInfo, SourceInfo, StreamInfo, StreamState,
+};
+use trunkline_jetstream::config::{API_LEVEL, Storage, StreamConfig};
+use trunkline_jetstream::host::StreamTotals;
+use trunkline_jetstream::json;
+use trunkline_protocols::events::server_hash;
+
+pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+    let page = Jsz::new(context, &Wanted::read(query)?).await?;
+    Ok(Reply::page(JSON, pretty(&page)))
+}
+
+/// What `$SYS.REQ.ACCOUNT.*.JSZ` shows of an account.
+pub(crate) async fn of_account<'a>(
+    context: &'a MonitorContext,
+    name: &str,
+    query: &Query,
+) -> Result<AccountDetail<'a>, Refusal> {
+    let wanted = Wanted::read(query)?;
+    let refuse = |text: String| Err(Refusal::Bad(text));
+    if context.server_state.options.jetstream.is_none() {
+        return refuse("jetstream not enabled".to_owned());
+    }
+    let Some((id, _)) = context.account_named(name) else {
+        return refuse(format!("account {name:?} not found"));
+    };
+    let scan = context.surveyor.scan().await?;
+    let Some(streams) = scan.streams().await?.remove(&id) else {
+        return refuse(format!("account {name:?} not jetstream enabled"));
+    };
+    AccountDetail::new(context, &scan, id, streams, &wanted).await
+}
+
+/// The arguments of a request.
+#[derive(Debug, Default)]
+pub(super) struct Wanted {
+    account: String,
+    accounts: bool,
+    streams: bool,
+    consumers: bool,
+    /// Also those that feed mirrors and sources.
+    direct_consumers: bool,
+    config: bool,
+    /// Only the leader of the catalog answers.
+    leader_only: bool,
+    /// The names of Raft groups, and the numbers of leaders.
+    raft: bool,
+    /// Only the streams that this server leads.
+    stream_leader_only: bool,
+    /// Only Trunkline has it: what is wrong with each stream and its consumers.
+    troubles: bool,
+    page: Option<Page>,
+}
+
+impl Wanted {
+    fn read(query: &Query) -> Result<Wanted, Refusal> {
+        let account = query.text("acc").to_owned();
+        let accounts = query.boolean("accounts")?;
+        let streams = query.boolean("streams")?;
+        let consumers = query.boolean("consumers")?;
+        let direct_consumers = query.boolean("direct-consumers")?;
+        let config = query.boolean("config")?;
+        let page = Some(query.page()?);
+        let streams = streams || consumers;
+        Ok(Wanted {
+            accounts: accounts || (streams && account.is_empty()),
+            account,
+            streams,
+            consumers,
+            direct_consumers,
+            config,
+            leader_only: query.boolean("leader-only")?,
+            raft: query.boolean("raft")?,
+            stream_leader_only: query.boolean("stream-leader-only")?,
+            troubles: query.boolean("troubles")?,
+            page,
+        })
+    }
+
+    /// All there is.
+    pub(super) fn everything() -> Wanted {
+        Wanted {
+            accounts: true,
+            streams: true,
+            consumers: true,
+            config: true,
+            raft: true,
+            ..Wanted::default()
+        }
+    }
+}
+
+/// What all streams together hold.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub(super) struct Stats {
+    memory: u64,
+    storage: u64,
+    reserved_memory: u64,
+    reserved_storage: u64,
+    accounts: usize,
+    ha_assets: u64,
+    api: ApiCounts,
+}
+
+impl Stats {
+    fn add(&mut self, stream: &StreamInfo) {
+        let reserved = u64::try_from(stream.config.max_bytes).unwrap_or(0);
+        let (used, all_reserved) = match stream.config.storage {
+            Storage::Memory => (&mut self.memory, &mut self.reserved_memory),
+            Storage::File => (&mut self.storage, &mut self.reserved_storage),
+        };
+        *used += stream.state.bytes;
+        *all_reserved = all_reserved.saturating_add(reserved);
+    }
+
+    fn of<'a>(accounts: impl Iterator<Item = &'a StreamsOfAccount>) -> Stats {
+        let mut stats = Stats::default();
+        stats.api.level = API_LEVEL;
+        for account in accounts {
+            stats.accounts += 1;
+            stats.api.total += account.requests.total;
+            stats.api.errors += account.requests.errors;
+            account.streams.iter().for_each(|stream| stats.add(stream));
+        }
+        stats
+    }
+}
+
+/// What nats-server would count as Raft groups: the catalog, and replicated streams and consumers.
+fn ha_assets(totals: &StreamTotals) -> u64 {
+    1 + totals.replicated + totals.replicated_consumers
+}
+
+/// The servers of a stream. Without a cluster, this server leads it.
+fn cluster_of(context: &MonitorContext, stream: &StreamInfo) -> Cluster {
+    let state = &context.server_state;
+    let known = stream
+        .cluster
+        .as_ref()
+        .filter(|_| state.options.is_replicated());
+    known.cloned().unwrap_or_else(|| Cluster {
+        leader: state.info.server_name.clone(),
+        ..Cluster::default()
+    })
+}
+
+impl From<StreamTotals> for Stats {
+    fn from(totals: StreamTotals) -> Stats {
+        Stats {
+            memory: totals.memory,
+            storage: totals.storage,
+            reserved_memory: totals.reserved_memory,
+            reserved_storage: totals.reserved_storage,
+            accounts: totals.accounts,
+            ha_assets: 0,
+            api: ApiCounts {
+                level: API_LEVEL,
+                total: totals.requests,
+                errors: totals.refused_requests,
+            },
+        }
+    }
+}
+
+/// The settings of the server.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Config {
+    max_memory: u64,
+    max_storage: u64,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    store_dir: String,
+    #[serde(skip_serializing_if = "json::is_default")]
+    sync_interval: u64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    sync_always: bool,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    domain: String,
+    #[serde(skip_serializing_if = "json::is_default")]
+    strict: bool,
+}
+
+/// Limits of each stream and consumer.
+#[derive(Debug, Serialize)]
+struct Limits {
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_request_batch: i64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_ack_pending: i64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_duplicate_window: u64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_batch_inflight_per_stream: u64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_batch_inflight_total: u64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_batch_size: u64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    max_batch_timeout: u64,
+    #[serde(skip_serializing_if = "json::is_default")]
+    default_max_consumers: i64,
+}
+
+/// The part of `/varz` and of the statistics. Empty without JetStream.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct InVarz {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    config: Option<Config>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stats: Option<Stats>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    meta: Option<Meta>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    limits: Option<Limits>,
+}
+
+impl InVarz {
+    pub(crate) async fn new(context: &MonitorContext) -> Result<InVarz, Refusal> {
+        let options = &context.server_state.options;
+        if options.jetstream.is_none() {
+            return Ok(InVarz::default());
+        }
+        let totals = context.surveyor.scan().await?.stream_totals().await?;
+        let meta = context.catalog().await?.map(Meta::from);
+        let stats = Stats {
+            ha_assets: meta.as_ref().map_or(0, |_| ha_assets(&totals)),
+            ..Stats::from(totals)
+        };
+        Ok(InVarz {
+            config: config(options),
+            stats: Some(stats),
+            meta,
+            limits: limits(options),
+        })
+    }
+
+    /// As other servers see it: the directory concerns only this one.
+    pub(super) fn for_others(mut self, server: &str) -> Option<InVarz> {
+        self.config.as_mut()?.store_dir.clear();
+        if let Some(meta) = &mut self.meta {
+            meta.shorten_unless_led_by(server);
+        }
+        Some(self)
+    }
+}
+
+fn config(options: &Options) -> Option<Config> {
+    let jetstream = options.jetstream.as_ref()?;
+    let (sync_interval, sync_always) = match jetstream.sync_interval {
+        // nats-server shows its default beside it.
+        SyncInterval::Always => (SYNC_INTERVAL, true),
+        SyncInterval::Every(interval) => (interval, false),
+    };
+    Some(Config {
+        max_memory: jetstream.memory_store(),
+        max_storage: jetstream.file_store(),
+        store_dir: jetstream.shown_directory(),
+        sync_interval: nanos(sync_interval),
+        sync_always,
+        domain: jetstream.domain.clone(),
+        strict: jetstream.strict,
+    })
+}
+
+fn limits(options: &Options) -> Option<Limits> {
+    let jetstream = options.jetstream.as_ref()?;
+    Some(Limits {
+        max_request_batch: jetstream.max_request_batch,
+        max_ack_pending: jetstream.max_ack_pending,
+        max_duplicate_window: nanos(jetstream.duplicate_window),
+        max_batch_inflight_per_stream: jetstream.batch.max_inflight_per_stream,
+        max_batch_inflight_total: jetstream.batch.max_inflight_total,
+        max_batch_size: jetstream.batch.max_msgs,
+        max_batch_timeout: nanos(jetstream.batch.timeout),
+        default_max_consumers: jetstream.default_max_consumers,
+    })
+}
+
+const SYNC_INTERVAL: Duration = Duration::from_secs(120);
+
+/// The whole page.
+#[derive(Debug, Serialize)]
+pub(super) struct Jsz<'a> {
+    #[serde(flatten)]
+    stats: Stats,
+    server_id: &'a str,
+    now: Time,
+    #[serde(skip_serializing_if = "json::is_default")]
+    disabled: bool,
+    config: Config,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    limits: Option<Limits>,
+    streams: usize,
+    #[serde(skip_serializing_if = "json::is_default")]
+    streams_leader: usize,
+    consumers: usize,
+    #[serde(skip_serializing_if = "json::is_default")]
+    consumers_leader: usize,
+    messages: u64,
+    bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    meta_cluster: Option<Meta>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    account_details: Vec<AccountDetail<'a>>,
+    total: usize,
+}
+
+impl<'a> Jsz<'a> {
+    pub(super) async fn new(
+        context: &'a MonitorContext,
+        wanted: &Wanted,
+    ) -> Result<Jsz<'a>, Refusal> {
+        let options = &context.server_state.options;
+        let server = &context.server_state.info.server_name;
+        let meta_cluster = context.catalog().await?.map(Meta::from);
+        let is_leader = match &meta_cluster {
+            Some(meta) => meta.is_led_by(server),
+            None => options.jetstream.is_some(),
+        };
+        if wanted.leader_only && !is_leader {
+            return Err(Refusal::NotLeader);
+        }
+        let mut page = Jsz {
+            stats: Stats::default(),
+            server_id: &context.server_state.info.server_id,
+            now: Time(context.now()),
+            disabled: options.jetstream.is_none(),
+            config: config(options).unwrap_or_default(),
+            limits: limits(options),
+            streams: 0,
+            streams_leader: 0,
+            consumers: 0,
+            consumers_leader: 0,
+            messages: 0,
+            bytes: 0,
+            meta_cluster,
+            account_details: Vec::new(),
+            total: 0,
+        };
+        if page.disabled {
+            return Ok(page);
+        }
+        let scan = context.surveyor.scan().await?;
+        let mut accounts = scan.streams().await?;
+        page.stats = Stats::of(accounts.values());
+        if page.meta_cluster.is_some() {
+            page.stats.ha_assets = ha_assets(&scan.stream_totals().await?);
+        }
+        page.total = accounts.len();
+        for stream in accounts.values().flat_map(|account| &account.streams) {
+            page.streams += 1;
+            page.consumers += stream.state.consumer_count;
+            page.messages += stream.state.messages;
+            page.bytes += stream.state.bytes;
+            if wanted.raft && cluster_of(context, stream).leader == *server {
+                page.streams_leader += 1;
+                page.consumers_leader += stream.state.consumer_count;
+            }
+        }
+        for id in selected(context, &accounts, wanted) {
+            if let Some(streams) = accounts.remove(&id) {
+                let detail = AccountDetail::new(context, &scan, id, streams, wanted).await?;
+                page.account_details.push(detail);
+            }
+        }
+        Ok(page)
+    }
+}
+
+/// The accounts whose details are wanted, by name.
+fn selected(
+    context: &MonitorContext,
+    accounts: &BTreeMap<AccountId, StreamsOfAccount>,
+    wanted: &Wanted,
+) -> Vec<AccountId> {
+    let asked_for = context.account_named(&wanted.account).map(|(id, _)| id);
+    if let Some(id) = asked_for.filter(|id| accounts.contains_key(id)) {
+        return vec![id];
+    }
+    if !wanted.accounts {
+        return Vec::new();
+    }
+    let mut ids: Vec<AccountId> = accounts.keys().copied().collect();
+    ids.sort_by_key(|id| context.account_name(*id));
+    match wanted.page {
+        Some(page) => page.cut(ids),
+        None => ids,
+    }
+}
+
+/// One account.
+#[derive(Debug, Serialize)]
+pub(crate) struct AccountDetail<'a> {
+    name: &'a str,
+    id: &'a str,
+    #[serde(flatten)]
+    stats: Stats,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    stream_detail: Vec<StreamDetail>,
+}
+
+impl<'a> AccountDetail<'a> {
+    async fn new(
+        context: &'a MonitorContext,
+        scan: &Scan<'_>,
+        id: AccountId,
+        of_account: StreamsOfAccount,
+        wanted: &Wanted,
+    ) -> Result<AccountDetail<'a>, Refusal> {
+        let limits = context.server_state.accounts.get(id);
+        let limits = limits.and_then(|account| account.jetstream);
+        // nats-server shows limits in these places. Without a limit it shows the largest number.
+        let shown = |limit: Option<i64>| limit.unwrap_or(-1).cast_unsigned();
+        let mut stats = Stats::of(std::iter::once(&of_account));
+        (stats.accounts, stats.api.level) = (0, 0);
+        stats.reserved_memory = shown(limits.map(|limits| limits.max_memory));
+        stats.reserved_storage = shown(limits.map(|limits| limits.max_storage));
+        let mut stream_detail = Vec::new();
+        if wanted.streams {
+            let mut all = match wanted.consumers {
+                true => scan.all_consumers(id, &of_account).await?,
+                false => BTreeMap::new(),
+            };
+            for stream in of_account.streams {
+                let cluster = cluster_of(context, &stream);
+                let is_led = cluster.leader == context.server_state.info.server_name;
+                if wanted.stream_leader_only && !is_led {
+                    continue;
+                }
+                let name = &stream.config.name;
+                let consumers = match wanted.consumers && wanted.direct_consumers {
+                    true => scan.consumers(of_account.shards[name], id, name).await?,
+                    false => all.remove(name).unwrap_or_default(),
+                };
+                stream_detail.push(StreamDetail::new(stream, cluster, consumers, wanted));
+            }
+        }
+        let name = context.account_name(id);
+        Ok(AccountDetail {
+            name,
+            id: name,
+            stats,
+            stream_detail,
+        })
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct StreamDetail {
+    name: String,
+    created: json::Time,
+    cluster: Cluster,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    config: Option<StreamConfig>,
+    state: StreamState,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    consumer_detail: Vec<ConsumerDetail>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    direct_consumer_detail: Vec<ConsumerDetail>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mirror: Option<Box<SourceInfo>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    sources: Vec<SourceInfo>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    stream_raft_group: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    consumer_raft_groups: Vec<ConsumerGroup>,
+    /// By the name of the consumer. That of the stream itself has an empty name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    troubles: BTreeMap<String, Trouble>,
+}
+
+/// Empty outside a cluster. A stream with one replica has no group, but nats-server shows a name,
+/// and `nats server stream-check` tells the streams of an account apart by it.
+fn group_name(config: &StreamConfig, cluster: &Cluster) -> String {
+    if cluster.name.is_empty() || !cluster.raft_group.is_empty() {
+        return cluster.raft_group.clone();
+    }
+    let storage = match config.storage {
+        Storage::File => 'F',
+        Storage::Memory => 'M',
+    };
+    format!("S-R1{storage}-{}", server_hash(&config.name))
+}
+
+/// The Raft group of a consumer, which is that of its stream.
+#[derive(Debug, Serialize)]
+struct ConsumerGroup {
+    name: String,
+    raft_group: String,
+}
+
+impl StreamDetail {
+    fn new(
+        stream: StreamInfo,
+        cluster: Cluster,
+        consumers: Vec<ConsumerInfo>,
+        wanted: &Wanted,
+    ) -> StreamDetail {
+        let group = if wanted.raft {
+            group_name(&stream.config, &cluster)
+        } else {
+            String::new()
+        };
+        let (direct, consumers): (Vec<_>, Vec<_>) =
+            consumers.into_iter().partition(|it| it.config.direct);
+        let grouped = consumers.iter().filter(|_| !group.is_empty());
+        let grouped = grouped.map(|consumer| ConsumerGroup {
+            name: consumer.name.clone(),
+            raft_group: group.clone(),
+        });
+        let consumer_raft_groups = grouped.collect();
+        let mut troubles = BTreeMap::new();
+        if wanted.troubles {
+            let own = of_stream(&stream, None, &consumers).into_iter().next();
+            troubles.extend(own.map(|one| (String::new(), one)));
+            troubles.extend(
+                consumers
+                    .iter()
+                    .filter_map(|it| Some((it.name.clone(), of_consumer(it)?))),
+            );
+        }
+        let detail = |consumer| match wanted.config {
+            true => ConsumerDetail::Full(Box::new(consumer)),
+            false => ConsumerDetail::without_config(&consumer),
+        };
+        let direct = direct.into_iter().filter(|_| wanted.direct_consumers);
+        StreamDetail {
+            name: stream.config.name.clone(),
+            created: stream.created,
+            stream_raft_group: group,
+            consumer_raft_groups,
+            troubles,
+            cluster,
+            config: wanted.config.then_some(stream.config),
+            state: stream.state,
+            consumer_detail: consumers.into_iter().map(detail).collect(),
+            direct_consumer_detail: direct.map(detail).collect(),
+            mirror: stream.mirror,
+            sources: stream.sources,
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum ConsumerDetail {
+    Full(Box<ConsumerInfo>),
+    Bare(Value),
+}
+
+impl ConsumerDetail {
+    fn without_config(consumer: &ConsumerInfo) -> ConsumerDetail {
+        let mut json = serde_json::to_value(consumer).unwrap_or_default();
+        if let Some(fields) = json.as_object_mut() {
+            fields.remove("config");
+        }
+        ConsumerDetail::Bare(json)
+    }
+}

@@ -1,0 +1,50 @@
+//! `/ipqueuesz`: the lanes between the shards. nats-server shows its internal queues here.
+//!
+//! `pending` counts the parcels on a lane. `in_progress` counts those that wait at the sending
+//! shard because the lane is full.
+
+use crate::context::MonitorContext;
+use crate::go_json::pretty;
+use crate::query::Query;
+use crate::reply::{JSON, Refusal, Reply};
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+    let wants_all = query.boolean("all")?;
+    let filter = query.text("queues");
+    let mut queues: BTreeMap<String, Queue> = BTreeMap::new();
+    for shard in context.surveyor.counts().await? {
+        for lane in shard.counts.lanes {
+            let (here, there) = (shard.shard, lane.peer);
+            queues
+                .entry(format!("lane {there} to {here}"))
+                .or_default()
+                .pending = lane.arrived;
+            queues
+                .entry(format!("lane {here} to {there}"))
+                .or_default()
+                .in_progress = lane.waiting;
+        }
+    }
+    queues.retain(|name, queue| {
+        let is_busy = queue.pending > 0 || queue.in_progress > 0;
+        (wants_all || is_busy) && name.contains(filter)
+    });
+    Ok(Reply::page(JSON, pretty(&queues)))
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Queue {
+    pending: usize,
+    #[serde(skip_serializing_if = "is_zero")]
+    in_progress: usize,
+}
+
+#[allow(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference"
+)]
+fn is_zero(value: &usize) -> bool {
+    *value == 0
+}

@@ -1,0 +1,118 @@
+//! `/metrics`: metrics for Prometheus, in OpenMetrics. `docs/reference/metrics.md` lists them.
+//!
+//! There are two families. `gnatsd_*`, `jetstream_*` and `nss_*` are the metrics of
+//! prometheus-nats-exporter, made from our pages by its rules: its dashboards and alerts work
+//! without it. `trunkline_*` are our own, by shard.
+//!
+//! Invariant: the configuration limits the values of labels, and clients do not: a server, a shard,
+//! a lane, a link, an account, a reason. The exceptions have limits of their own: the last
+//! [`SLOW_CONSUMERS_MAX`] slow consumers, the streams and their consumers ([`jetstream`],
+//! [`replicas`], [`streaming`], [`troubles`]), and the first leaf nodes and gateways
+//! ([`edges`]). Single connections are on `/connz`.
+
+mod cluster;
+mod edges;
+mod exporter;
+mod family;
+mod jetstream;
+mod own;
+mod replica_links;
+mod replicas;
+mod streaming;
+mod troubles;
+
+use super::accounts::Accstatz;
+use super::jsz::{InVarz, Jsz, Wanted};
+use super::routez::Routez;
+use super::subsz::Subsz;
+use super::varz::Varz;
+use crate::context::MonitorContext;
+use crate::exposition::OPEN_METRICS;
+use crate::reply::{Refusal, Reply};
+use crate::slow_consumers::newest_slow_consumers;
+use crate::totals::Totals;
+use exporter::Exporter;
+use family::Families;
+use prometheus_client::encoding::text::encode;
+use prometheus_client::registry::Registry;
+
+/// Slow consumers that are listed.
+const SLOW_CONSUMERS_MAX: usize = 16;
+
+pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
+    let shards = context.surveyor.counts().await?;
+    let accounts = context.surveyor.scan().await?.accounts().await?;
+    let slow = newest_slow_consumers(context, SLOW_CONSUMERS_MAX).await?;
+    let sums = accounts.together().sums;
+    let totals = Totals::of(&shards);
+    let mut families = Families::default();
+    let mut exporter = Exporter::new(&mut families, &context.server_state.info.server_id);
+    let in_varz = InVarz::new(context).await?;
+    exporter.add_page("varz", &Varz::new(context, &shards, in_varz));
+    exporter.add_page("subsz", &Subsz::new(context, totals.index.into()));
+    let links = context.links().await?;
+    exporter.add_page("routez", &Routez::new(context, &links));
+    exporter.add_connections(&sums);
+    let with_jetstream = context.accounts().map(|(_, account)| account);
+    let with_jetstream = with_jetstream.filter(|account| context.has_jetstream(account));
+    exporter.add_accounts(
+        &Accstatz::new(context, &accounts, true),
+        context.system_account(),
+        &with_jetstream.map(|account| &*account.name).collect(),
+    );
+    let streams_are_healthy = super::healthz::streams_are_healthy(context).await?;
+    exporter.add_health(!totals.in_lame_duck, streams_are_healthy);
+    let streams = Jsz::new(context, &Wanted::everything()).await?;
+    jetstream::add(&mut families, &context.server_state.info, &streams);
+    streaming::add(&mut families, context).await?;
+    edges::add(&mut families, context).await?;
+    replicas::add(&mut families, context).await?;
+    troubles::add(&mut families, context, &shards).await?;
+    own::add(
+        &mut families,
+        &context.server_state.info.server_id,
+        &shards,
+        &sums,
+    );
+    own::add_driver(&mut families, context.server_state.io);
+    own::add_memory_limit(&mut families, context.server_state.options.memory);
+    own::add_threads(&mut families, &context.server_state.threads);
+    if context.server_state.route_address.is_some() {
+        cluster::add(&mut families, &context.server_state, &links);
+    }
+    if context.server_state.options.is_replicated() {
+        for shard in &shards {
+            let labels = vec![("shard", shard.shard.to_string())];
+            replica_links::add(&mut families, &labels, &shard.counts.snapshot.replica_links);
+        }
+    }
+    own::add_log(
+        &mut families,
+        &context.server_state.info.server_id,
+        context.server_state.logger.lost_lines(),
+    );
+    if let Some(store) = &context.server_state.store {
+        let server_id = &context.server_state.info.server_id;
+        own::add_store(&mut families, server_id, &store.get());
+        let by_shard = (context.surveyor.scan().await?)
+            .stream_totals_by_shard()
+            .await?;
+        let totals = by_shard.iter().sum();
+        own::add_streams(&mut families, &by_shard);
+        let options = context.server_state.options.jetstream.as_ref();
+        own::add_memory(&mut families, server_id, &totals, options);
+        own::add_troubles(&mut families, server_id, &totals);
+    }
+    for one in &slow {
+        own::add_slow_consumer(&mut families, context.account_name(one.account), one);
+    }
+    let mut registry = Registry::default();
+    registry.register_collector(Box::new(families));
+    let mut text = String::new();
+    match encode(&mut text, &registry) {
+        Ok(()) => Ok(Reply::page(OPEN_METRICS, text)),
+        Err(error) => Err(Refusal::Unavailable(format!(
+            "the metrics could not be written: {error}"
+        ))),
+    }
+}

@@ -1,0 +1,94 @@
+//! The metrics of the cluster, and of each link. `docs/reference/metrics.md` says what each is for.
+
+use super::family::{Families, Value, figure};
+use crate::server_state::ServerState;
+use trunkline_routing::links::RouteSlot;
+use trunkline_shards::session::route::RouteRecord;
+
+pub(super) fn add(families: &mut Families, state: &ServerState, links: &[RouteRecord]) {
+    let gauge = |value: usize| Value::Gauge(figure(value as u64));
+    let mesh = &state.mesh;
+    for (name, help, value) in [
+        (
+            "remotes",
+            "Other servers with a link",
+            mesh.server_ids.len(),
+        ),
+        (
+            "links_missing",
+            "Links that those servers lack",
+            mesh.links_missing,
+        ),
+        (
+            "routes_unreachable",
+            "Configured routes that lead to no server",
+            mesh.unreachable.len(),
+        ),
+    ] {
+        let labels = vec![("server_id", state.info.server_id.clone())];
+        families.add(
+            &format!("trunkline_cluster_{name}"),
+            help,
+            labels,
+            gauge(value),
+        );
+    }
+    for link in links {
+        let (received, sent) = (link.received, link.sent);
+        // The number of a link changes with every reconnect. Its slot does not.
+        let slot = match &link.facts.share.slot {
+            RouteSlot::Pooled(index) => format!("pool:{index}"),
+            RouteSlot::Pinned(account) => format!("account:{account}"),
+        };
+        let labels = vec![("remote", link.facts.server_name.clone()), ("slot", slot)];
+        for (name, help, value) in [
+            (
+                "messages_received",
+                "Messages from the other server",
+                Value::Count(received.messages),
+            ),
+            (
+                "bytes_received",
+                "Their headers and payloads",
+                Value::Count(received.bytes),
+            ),
+            (
+                "messages_sent",
+                "Messages for the other server",
+                Value::Count(sent.messages),
+            ),
+            (
+                "bytes_sent",
+                "Their headers and payloads",
+                Value::Count(sent.bytes),
+            ),
+            (
+                "messages_dropped",
+                "Messages for which the link had no room",
+                Value::Count(link.dropped),
+            ),
+            (
+                "pending_bytes",
+                "Bytes waiting for the link",
+                gauge(link.pending),
+            ),
+            (
+                "subscriptions",
+                "Subscriptions of the other server",
+                gauge(link.subscriptions),
+            ),
+            (
+                "round_trip_seconds",
+                "Time that the last ping took",
+                Value::Gauge(link.facts.round_trip.as_secs_f64()),
+            ),
+        ] {
+            families.add(
+                &format!("trunkline_link_{name}"),
+                help,
+                labels.clone(),
+                value,
+            );
+        }
+    }
+}

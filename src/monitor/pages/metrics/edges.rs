@@ -1,0 +1,148 @@
+//! The metrics of leaf nodes and gateways. Those of links have the names and labels of
+//! prometheus-nats-exporter (`leafz.go`, `gatewayz.go`).
+
+use super::family::{Families, Labels, Value, figure};
+use crate::context::MonitorContext;
+use crate::dials;
+use crate::pages::gatewayz::{cluster_of, is_outbound};
+use crate::reply::Refusal;
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+use trunkline_shards::session::route::RouteRecord;
+
+/// Leaf nodes, and links of gateways, that have metrics.
+const LINKS_MAX: usize = 1000;
+/// Other servers choose their names.
+const NAME_CHARACTERS_MAX: usize = 128;
+
+pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Result<(), Refusal> {
+    let server_id = &context.server_state.info.server_id;
+    add_leafs(families, server_id, &context.leafs().await?);
+    let mut gateways = context.gateways().await?;
+    gateways.sort_by_key(|link| !is_outbound(link));
+    for link in gateways.iter().take(LINKS_MAX) {
+        add_gateway(families, context, link);
+    }
+    add_dials(families, context);
+    Ok(())
+}
+
+fn add_leafs(families: &mut Families, server_id: &str, links: &[RouteRecord]) {
+    let total = Value::Gauge(figure(links.len() as u64));
+    let labels = vec![("server_id", server_id.to_owned())];
+    families.add(
+        "gnatsd_leafz_conn_nodes_total",
+        "nodes_total",
+        labels,
+        total,
+    );
+    // Two remotes may lead from one account to one server. Their labels are equal, so they add up.
+    let mut by_labels: BTreeMap<_, Vec<&RouteRecord>> = BTreeMap::new();
+    for link in links {
+        let facts = &link.facts;
+        let account = facts.share.pinned_account().unwrap_or_default();
+        let key = (account, shortened(&facts.server_name), facts.address);
+        by_labels.entry(key).or_default().push(link);
+    }
+    for ((account, name, address), links) in by_labels.into_iter().take(LINKS_MAX) {
+        let labels: Labels = vec![
+            ("server_id", server_id.to_owned()),
+            ("account", account.to_owned()),
+            ("account_id", account.to_owned()),
+            ("ip", address.ip().to_string()),
+            ("port", address.port().to_string()),
+            ("name", name.to_owned()),
+        ];
+        let sum = |of: fn(&RouteRecord) -> u64| figure(links.iter().copied().map(of).sum());
+        let round_trip = links.iter().map(|link| link.facts.round_trip).max();
+        for (key, value) in [
+            ("info", 1.0),
+            ("conn_rtt", round_trip.unwrap_or_default().as_secs_f64()),
+            ("conn_in_msgs", sum(|link| link.received.messages)),
+            ("conn_out_msgs", sum(|link| link.sent.messages)),
+            ("conn_in_bytes", sum(|link| link.received.bytes)),
+            ("conn_out_bytes", sum(|link| link.sent.bytes)),
+            (
+                "conn_subscriptions_total",
+                sum(|link| link.subscriptions as u64),
+            ),
+        ] {
+            let name = format!("gnatsd_leafz_{key}");
+            families.add(&name, key, labels.clone(), Value::Gauge(value));
+        }
+    }
+}
+
+fn add_gateway(families: &mut Families, context: &MonitorContext, link: &RouteRecord) {
+    let (state, facts, now) = (&context.server_state, &link.facts, context.clock());
+    let labels: Labels = vec![
+        ("gateway_name", state.info.topology.cluster.clone()),
+        ("cid", facts.link.number.0.to_string()),
+        (
+            "remote_gateway_name",
+            shortened(cluster_of(link)).to_owned(),
+        ),
+        ("server_id", state.info.server_id.clone()),
+    ];
+    let seconds = |at| {
+        let since_epoch = context
+            .time_of_day(at)
+            .duration_since(SystemTime::UNIX_EPOCH);
+        figure(since_epoch.unwrap_or_default().as_secs())
+    };
+    let direction = if is_outbound(link) {
+        "outbound"
+    } else {
+        "inbound"
+    };
+    for (key, value) in [
+        (
+            "configured",
+            f64::from(facts.is_configured && is_outbound(link)),
+        ),
+        ("conn_start_time_seconds", seconds(link.started_at)),
+        ("conn_last_activity_seconds", seconds(link.active_at)),
+        (
+            "conn_uptime_seconds",
+            figure(now.since(link.started_at).as_secs()),
+        ),
+        (
+            "conn_idle_seconds",
+            figure(now.since(link.active_at).as_secs()),
+        ),
+        ("conn_rtt", facts.round_trip.as_secs_f64()),
+        ("conn_pending_bytes", figure(link.pending as u64)),
+        ("conn_in_msgs", figure(link.received.messages)),
+        ("conn_out_msgs", figure(link.sent.messages)),
+        ("conn_in_bytes", figure(link.received.bytes)),
+        ("conn_out_bytes", figure(link.sent.bytes)),
+        ("conn_subscriptions", figure(link.subscriptions as u64)),
+    ] {
+        let name = format!("gnatsd_gatewayz_{direction}_gateway_{key}");
+        families.add(&name, key, labels.clone(), Value::Gauge(value));
+    }
+}
+
+fn add_dials(families: &mut Families, context: &MonitorContext) {
+    let mut remotes = BTreeMap::new();
+    for remote in dials::remotes(context) {
+        let first_url = remote.urls.first().map_or("", String::as_str);
+        *remotes.entry((remote.account, first_url)).or_insert(true) &= remote.is_up;
+    }
+    for ((account, url), is_up) in remotes {
+        let labels = vec![("account", account.to_owned()), ("url", url.to_owned())];
+        let (help, value) = ("1 if the remote has a link", Value::Gauge(f64::from(is_up)));
+        families.add("trunkline_leaf_remote_up", help, labels, value);
+    }
+    for gateway in dials::gateways(context).iter().take(LINKS_MAX) {
+        let labels = vec![("gateway", gateway.name.to_owned())];
+        let value = Value::Gauge(f64::from(gateway.is_up));
+        let help = "1 if this server has a link to the cluster";
+        families.add("trunkline_gateway_up", help, labels, value);
+    }
+}
+
+fn shortened(name: &str) -> &str {
+    let end = name.char_indices().nth(NAME_CHARACTERS_MAX);
+    end.map_or(name, |(end, _)| &name[..end])
+}

@@ -1,0 +1,111 @@
+//! The metrics of JetStream in a cluster: the catalog, and the replicas on this server.
+//! `docs/reference/metrics.md` says what each is for.
+
+use super::family::{Families, Value, figure};
+use super::jetstream::STREAMS_MAX;
+use crate::context::MonitorContext;
+use crate::reply::Refusal;
+use trunkline_jetstream::api::PeerInfo;
+use trunkline_jetstream::cluster::report::ReplicaReport;
+
+pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Result<(), Refusal> {
+    let Some(catalog) = context.catalog().await? else {
+        return Ok(());
+    };
+    let replicas = context.surveyor.scan().await?.replicas().await?;
+    let info = &context.server_state.info;
+    let count = |is: fn(&ReplicaReport) -> bool| replicas.iter().filter(|(_, one)| is(one)).count();
+    let (leader, servers) = (&catalog.cluster.leader, &catalog.servers);
+    for (name, help, value) in [
+        (
+            "meta_has_leader",
+            "The catalog has a leader",
+            usize::from(!leader.is_empty()),
+        ),
+        (
+            "meta_is_leader",
+            "This server leads the catalog",
+            usize::from(*leader == info.server_name),
+        ),
+        (
+            "meta_is_current",
+            "This server has applied the catalog",
+            usize::from(catalog.is_current),
+        ),
+        ("meta_servers", "Servers of the catalog", servers.len()),
+        (
+            "meta_servers_offline",
+            "Those that are down",
+            servers.iter().filter(|one| !one.is_up).count(),
+        ),
+        (
+            "replicas",
+            "Streams with a replica on this server",
+            replicas.len(),
+        ),
+        (
+            "replicas_leading",
+            "Those that this server leads",
+            count(|one| one.is_leader),
+        ),
+        (
+            "replicas_leaderless",
+            "Those without a leader",
+            count(|one| one.cluster.leader.is_empty()),
+        ),
+        (
+            "replicas_behind",
+            "Those that are not current here",
+            count(|one| one.trouble.is_some()),
+        ),
+        (
+            "replicas_degraded",
+            "Streams that this server leads, and that lack a current follower",
+            count(|one| one.is_leader && !one.cluster.replicas.iter().all(is_sound)),
+        ),
+    ] {
+        let labels = vec![("server_id", info.server_id.clone())];
+        let value = Value::Gauge(figure(value as u64));
+        families.add(&format!("trunkline_{name}"), help, labels, value);
+    }
+    let budget = &context.server_state.capacity.replication;
+    for (name, help, bytes) in [
+        ("bytes", "Memory that replication takes now", budget.used()),
+        ("max_bytes", "The limit of this memory", budget.limit()),
+    ] {
+        let labels = vec![("server_id", info.server_id.clone())];
+        let name = format!("trunkline_replica_memory_{name}");
+        families.add(&name, help, labels, Value::Gauge(figure(bytes)));
+    }
+    // Only the leader knows how far the followers are.
+    let led = replicas.iter().filter(|(_, one)| one.is_leader);
+    for (account, replica) in led.take(STREAMS_MAX) {
+        for peer in &replica.cluster.replicas {
+            let labels = vec![
+                ("account", context.account_name(*account).to_owned()),
+                ("stream_name", replica.stream.clone()),
+                ("peer", peer.name.clone()),
+            ];
+            for (name, help, value) in [
+                (
+                    "lag_entries",
+                    "Committed entries that a follower lacks",
+                    peer.lag,
+                ),
+                (
+                    "is_current",
+                    "A follower is up and current",
+                    is_sound(peer).into(),
+                ),
+            ] {
+                let name = format!("trunkline_follower_{name}");
+                families.add(&name, help, labels.clone(), Value::Gauge(figure(value)));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn is_sound(peer: &PeerInfo) -> bool {
+    peer.current && !peer.offline
+}

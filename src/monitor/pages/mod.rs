@@ -1,0 +1,145 @@
+//! The monitoring pages, one file each. *Control path.*
+//!
+//! A new page is a file here and a row of [`PAGES`].
+//!
+//! | file | what it has |
+//! |---|---|
+//! | `index` | `/`, with links to the other pages |
+//! | `varz`, `healthz` | the state of the server, and whether it is healthy |
+//! | `connz`, `subsz` | connections and subscriptions |
+//! | `accounts` | `/accountz` and `/accstatz` |
+//! | `routez`, `leafz`, `gatewayz` | the links of routes, leaf nodes and gateways |
+//! | `jsz`, `raftz` | streams and consumers; Raft groups |
+//! | `meta` | the catalog of a cluster, as a part of `/jsz`, `/varz` and the statistics |
+//! | `streaming` | the pages of NATS Streaming, under `/streaming` |
+//! | `metrics` | `/metrics`, for Prometheus |
+//! | `lanes` | `/ipqueuesz`, with the lanes between the shards |
+//! | `process` | `/stacksz` and `/debug/vars` |
+//! | `statistics` | the statistics in the system account, which have no HTTP page |
+
+pub mod accounts;
+pub mod connz;
+pub mod gatewayz;
+pub(super) mod healthz;
+pub mod index;
+pub(super) mod jsz;
+mod lanes;
+mod leafz;
+mod meta;
+mod metrics;
+mod process;
+mod raftz;
+mod routez;
+mod statistics;
+mod streaming;
+pub mod subsz;
+mod varz;
+
+use super::context::MonitorContext;
+use super::query::Query;
+use super::reply::{Refusal, Reply};
+use std::future::ready;
+use std::pin::Pin;
+use std::rc::Rc;
+
+pub(super) use connz::subject_filter;
+pub(super) use healthz::at_start as health_at_start;
+pub(super) use statistics::statistics;
+
+pub(super) const HEALTH: &str = "/healthz";
+
+pub(crate) type Making<'a> = Pin<Box<dyn Future<Output = Result<Reply, Refusal>> + 'a>>;
+
+/// Makes a page from the arguments of a request.
+pub(crate) type Page = for<'a> fn(&'a Rc<MonitorContext>, &'a Query) -> Making<'a>;
+
+/// A page and its path.
+pub type Route = (&'static str, Page);
+
+/// The monitor's own pages. The console adds its pages at the start.
+pub(super) const PAGES: &[Route] = &[
+    ("/", |context, _| done(Ok(index::page(context)))),
+    ("/accountz", |context, query| {
+        Box::pin(accounts::accountz(context, query))
+    }),
+    ("/accstatz", |context, query| {
+        Box::pin(accounts::accstatz(context, query))
+    }),
+    ("/connz", |context, query| {
+        Box::pin(connz::page(context, query))
+    }),
+    ("/debug/vars", |context, _| Box::pin(process::vars(context))),
+    ("/gatewayz", |context, query| {
+        Box::pin(gatewayz::page(context, query))
+    }),
+    (HEALTH, |context, query| {
+        Box::pin(healthz::page(context, query))
+    }),
+    ("/ipqueuesz", |context, query| {
+        Box::pin(lanes::page(context, query))
+    }),
+    ("/jsz", |context, query| Box::pin(jsz::page(context, query))),
+    ("/leafz", |context, query| {
+        Box::pin(leafz::page(context, query))
+    }),
+    ("/metrics", |context, _| Box::pin(metrics::page(context))),
+    ("/raftz", |context, query| {
+        Box::pin(raftz::page(context, query))
+    }),
+    ("/routez", |context, query| {
+        Box::pin(routez::page(context, query))
+    }),
+    ("/stacksz", |_, _| done(Ok(process::threads()))),
+    ("/streaming", |context, _| done(streaming::root(context))),
+    ("/streaming/channelsz", |context, query| {
+        Box::pin(streaming::channelsz(context, query))
+    }),
+    ("/streaming/clientsz", |context, query| {
+        Box::pin(streaming::clientsz(context, query))
+    }),
+    ("/streaming/isFTActive", |context, _| {
+        done(streaming::is_ft_active(context))
+    }),
+    ("/streaming/serverz", |context, _| {
+        Box::pin(streaming::serverz(context))
+    }),
+    ("/streaming/storez", |context, _| {
+        Box::pin(streaming::storez(context))
+    }),
+    ("/subscriptionsz", |context, query| {
+        Box::pin(subsz::page(context, query))
+    }),
+    ("/subsz", |context, query| {
+        Box::pin(subsz::page(context, query))
+    }),
+    ("/varz", |context, _| Box::pin(varz::page(context))),
+];
+
+/// The path of one of these pages, if it is one.
+pub(super) fn find(routes: &[Route], path: &str) -> Option<&'static str> {
+    let mut paths = routes.iter().map(|(known, _)| *known);
+    paths.find(|known| *known == path)
+}
+
+/// Makes the page at a path that [`find`] has found.
+pub(super) async fn page(
+    routes: &[Route],
+    path: &str,
+    context: &Rc<MonitorContext>,
+    query: &Query,
+) -> Result<Reply, Refusal> {
+    match routes.iter().find(|(known, _)| *known == path) {
+        Some((_, make)) => make(context, query).await,
+        None => Err(Refusal::NotFound("404 page not found\n")),
+    }
+}
+
+/// A page that needs no answer of a shard.
+pub fn done<'a>(page: Result<Reply, Refusal>) -> Making<'a> {
+    Box::pin(ready(page))
+}
+
+/// What `/healthz` shows, with the status of its answer among it.
+pub(super) async fn health(context: &MonitorContext, query: &Query) -> Result<Vec<u8>, Refusal> {
+    healthz::with_code(context, query).await
+}

@@ -1,0 +1,86 @@
+//! `/stacksz` and `/debug/vars`: the inside of the process. nats-server shows figures of Go's
+//! runtime. Here are figures that answer the same questions: what the threads do, where the memory
+//! goes, and what the shards do.
+
+use crate::context::MonitorContext;
+use crate::go_json::pretty;
+use crate::reply::{EXPVAR_JSON, JSON, Refusal, Reply};
+use serde::Serialize;
+use trunkline_os::machine::usage;
+
+pub(super) fn threads() -> Reply {
+    // It is text, but nats-server sends it as JSON.
+    Reply::page(JSON, usage::threads())
+}
+
+pub(super) async fn vars(context: &MonitorContext) -> Result<Reply, Refusal> {
+    let shards = context.surveyor.counts().await?;
+    let page = Vars {
+        // Without arguments, which may contain passwords.
+        cmdline: [usage::program()],
+        memstats: Memory {
+            resident: usage::resident_bytes(),
+            resident_most: usage::status_bytes("VmHWM:"),
+            mapped: usage::status_bytes("VmSize:"),
+            locked: usage::status_bytes("VmLck:"),
+        },
+        processor_seconds: usage::processor_time().as_secs_f64(),
+        shards: shards
+            .iter()
+            .zip(&context.server_state.threads)
+            .map(|(shard, thread)| Shard {
+                shard: shard.shard.0,
+                pinned: thread.is_pinned(),
+                waited_for_core_seconds: thread
+                    .scheduled()
+                    .map(|scheduled| scheduled.waited.as_secs_f64()),
+                turns: shard.pulse.turns,
+                busy_seconds: shard.pulse.turn_times.sum().as_secs_f64(),
+                spins: shard.pulse.spins,
+                spins_paid: shard.pulse.spins_paid,
+                parks: shard.pulse.parks,
+                reads: shard.pulse.reads,
+                sends: shard.pulse.sends,
+                parcels: shard.counts.snapshot.tally.parcels,
+                patterns: shard.counts.snapshot.patterns,
+                cached_subjects: shard.counts.snapshot.cached_subjects,
+            })
+            .collect(),
+    };
+    Ok(Reply::page(EXPVAR_JSON, pretty(&page)))
+}
+
+#[derive(Debug, Serialize)]
+struct Vars {
+    cmdline: [String; 1],
+    memstats: Memory,
+    processor_seconds: f64,
+    shards: Vec<Shard>,
+}
+
+/// In bytes.
+#[derive(Debug, Serialize)]
+struct Memory {
+    resident: u64,
+    resident_most: u64,
+    mapped: u64,
+    locked: u64,
+}
+
+#[derive(Debug, Serialize)]
+struct Shard {
+    shard: u8,
+    pinned: bool,
+    /// Unknown without `/proc`.
+    waited_for_core_seconds: Option<f64>,
+    turns: u64,
+    busy_seconds: f64,
+    spins: u64,
+    spins_paid: u64,
+    parks: u64,
+    reads: u64,
+    sends: u64,
+    parcels: u64,
+    patterns: usize,
+    cached_subjects: usize,
+}

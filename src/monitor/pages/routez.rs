@@ -1,0 +1,141 @@
+//! `/routez`: the links to other servers. Names, order and omissions are nats-server's
+//! (`monitor.go`).
+
+use super::subsz::SubscriptionDetail;
+use crate::context::MonitorContext;
+use crate::go_json::{Time, pretty, rtt, text, uptime};
+use crate::query::{Query, Subscriptions};
+use crate::reply::{JSON, Refusal, Reply};
+use serde::Serialize;
+use std::net::IpAddr;
+use trunkline_base::ids::ShardId;
+use trunkline_protocols::protocol::route::greeting::Rules;
+use trunkline_shards::session::route::RouteRecord;
+
+pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+    let wanted = query.subscriptions()?;
+    let records = context.links().await?;
+    let mut routez = Routez::new(context, &records);
+    if !matches!(wanted, Subscriptions::None) {
+        let scan = context.surveyor.scan().await?;
+        for (route, record) in routez.routes.iter_mut().zip(&records) {
+            let link = record.facts.link;
+            for one in scan.remote_subscriptions(link).await? {
+                match wanted {
+                    Subscriptions::Detail => {
+                        let detail = SubscriptionDetail::of_link(context, link.number, &one);
+                        route.subscriptions_list_detail.push(detail);
+                    }
+                    _ => route.subscriptions_list.push(text(&one.pattern)),
+                }
+            }
+        }
+    }
+    Ok(Reply::page(JSON, pretty(&routez)))
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Routez<'a> {
+    server_id: &'a str,
+    server_name: &'a str,
+    now: Time,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    import: Option<Rules>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    export: Option<Rules>,
+    num_routes: usize,
+    routes: Vec<RouteEntry<'a>>,
+}
+
+/// One link.
+#[derive(Debug, Serialize)]
+struct RouteEntry<'a> {
+    rid: u64,
+    remote_id: &'a str,
+    remote_name: &'a str,
+    did_solicit: bool,
+    is_configured: bool,
+    ip: IpAddr,
+    port: u16,
+    start: Time,
+    last_activity: Time,
+    rtt: String,
+    uptime: String,
+    idle: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    import: Option<&'a Rules>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    export: Option<&'a Rules>,
+    pending_size: usize,
+    in_msgs: u64,
+    out_msgs: u64,
+    in_bytes: u64,
+    out_bytes: u64,
+    subscriptions: usize,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    subscriptions_list: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    subscriptions_list_detail: Vec<SubscriptionDetail<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    account: Option<&'a str>,
+    compression: &'static str,
+    /// Not in nats-server: the shard of the link, the messages for which it had no room, and what
+    /// the other server runs.
+    shard: u8,
+    dropped_msgs: u64,
+    remote_version: String,
+}
+
+impl<'a> Routez<'a> {
+    pub(super) fn new(context: &'a MonitorContext, records: &'a [RouteRecord]) -> Routez<'a> {
+        let state = &context.server_state;
+        let cluster = state.options.cluster.as_ref();
+        let permissions = cluster.and_then(|cluster| cluster.permissions.as_ref());
+        let entries = records.iter().map(|one| RouteEntry::new(context, one));
+        Routez {
+            server_id: &state.info.server_id,
+            server_name: &state.info.server_name,
+            now: Time(context.now()),
+            import: permissions.and_then(|both| Rules::of(&both.publish)),
+            export: permissions.and_then(|both| Rules::of(&both.subscribe)),
+            num_routes: records.len(),
+            routes: entries.collect(),
+        }
+    }
+}
+
+impl<'a> RouteEntry<'a> {
+    fn new(context: &MonitorContext, record: &'a RouteRecord) -> RouteEntry<'a> {
+        let (facts, now) = (&record.facts, context.server_state.clock.now());
+        let ShardId(shard) = facts.link.shard;
+        RouteEntry {
+            rid: facts.link.number.0,
+            remote_id: &facts.server_id,
+            remote_name: &facts.server_name,
+            did_solicit: facts.is_dialled,
+            is_configured: facts.is_configured,
+            ip: facts.address.ip(),
+            port: facts.address.port(),
+            start: Time(context.time_of_day(record.started_at)),
+            last_activity: Time(context.time_of_day(record.active_at)),
+            rtt: rtt(facts.round_trip),
+            uptime: uptime(now.since(record.started_at)),
+            idle: uptime(now.since(record.active_at)),
+            import: facts.import.as_ref(),
+            export: facts.export.as_ref(),
+            pending_size: record.pending,
+            in_msgs: record.received.messages,
+            out_msgs: record.sent.messages,
+            in_bytes: record.received.bytes,
+            out_bytes: record.sent.bytes,
+            subscriptions: record.subscriptions,
+            subscriptions_list: Vec::new(),
+            subscriptions_list_detail: Vec::new(),
+            account: facts.share.pinned_account(),
+            compression: facts.compression.name(),
+            shard,
+            dropped_msgs: record.dropped,
+            remote_version: facts.program(),
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! The statistics that the server publishes in the system account, at intervals and on `STATSZ`.
+//! They have no HTTP page. Names, order and omissions are nats-server's (`events.go`).
+
+use super::accounts::MsgBytes;
+use super::gatewayz::{cluster_of, is_outbound};
+use super::jsz::InVarz;
+use crate::context::MonitorContext;
+use crate::go_json::{Float, Time};
+use crate::reply::Refusal;
+use crate::totals::{ByKind, Totals};
+use serde::Serialize;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::AccountId;
+use trunkline_os::machine::usage;
+use trunkline_routing::account::Account;
+use trunkline_routing::router::Traffic;
+use trunkline_shards::session::route::RouteRecord;
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Statistics {
+    start: Time,
+    mem: u64,
+    cores: usize,
+    cpu: Float,
+    connections: u64,
+    total_connections: u64,
+    active_accounts: usize,
+    subscriptions: u64,
+    sent: MsgBytes,
+    sent_to_clients: MsgBytes,
+    received: MsgBytes,
+    received_from_clients: MsgBytes,
+    slow_consumers: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    slow_consumer_stats: Option<ByKind>,
+    #[serde(skip_serializing_if = "is_zero")]
+    stale_connections: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stale_connection_stats: Option<ByKind>,
+    #[serde(skip_serializing_if = "is_zero")]
+    stalled_clients: u64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    routes: Vec<RouteStatistics>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    gateways: Vec<GatewayStatistics>,
+    active_servers: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    jetstream: Option<InVarz>,
+    gomaxprocs: usize,
+}
+
+/// One link to another server.
+#[derive(Debug, Serialize)]
+struct RouteStatistics {
+    rid: u64,
+    name: String,
+    sent: MsgBytes,
+    received: MsgBytes,
+    pending: usize,
+}
+
+impl From<RouteRecord> for RouteStatistics {
+    fn from(record: RouteRecord) -> RouteStatistics {
+        RouteStatistics {
+            rid: record.facts.link.number.0,
+            name: record.facts.server_name,
+            sent: record.sent.into(),
+            received: record.received.into(),
+            pending: record.pending,
+        }
+    }
+}
+
+/// The link to another cluster, and the links that its servers have to this one.
+#[derive(Debug, Serialize)]
+struct GatewayStatistics {
+    gwid: u64,
+    name: String,
+    sent: MsgBytes,
+    received: MsgBytes,
+    inbound_connections: usize,
+}
+
+impl GatewayStatistics {
+    fn new(outbound: &RouteRecord, all: &[RouteRecord]) -> GatewayStatistics {
+        let name = cluster_of(outbound);
+        let (mut received, mut inbound_connections) = (Traffic::default(), 0);
+        for inbound in all
+            .iter()
+            .filter(|one| !is_outbound(one) && cluster_of(one) == name)
+        {
+            received.add(inbound.received);
+            inbound_connections += 1;
+        }
+        GatewayStatistics {
+            gwid: outbound.facts.link.number.0,
+            name: name.to_owned(),
+            sent: outbound.sent.into(),
+            received: received.into(),
+            inbound_connections,
+        }
+    }
+}
+
+pub(crate) async fn statistics(context: &MonitorContext) -> Result<Statistics, Refusal> {
+    let counts = context.surveyor.counts().await?;
+    let totals = Totals::of(&counts);
+    let some = |counts: ByKind| (counts.sum() > 0).then_some(counts);
+    let links = context.links().await?;
+    let gateways = context.gateways().await?;
+    let outbound = gateways.iter().filter(|link| is_outbound(link));
+    Ok(Statistics {
+        start: Time(context.time_of_day(Now::ZERO)),
+        mem: usage::resident_bytes(),
+        cores: std::thread::available_parallelism().map_or(1, usize::from),
+        cpu: Float(context.load_percent()),
+        connections: totals.connections,
+        total_connections: totals.connected,
+        active_accounts: active_accounts(context, totals.connections),
+        subscriptions: totals.subscriptions,
+        sent: totals.all_sent.into(),
+        sent_to_clients: totals.sent.into(),
+        received: totals.all_received.into(),
+        received_from_clients: totals.received.into(),
+        slow_consumers: totals.slow.sum(),
+        slow_consumer_stats: some(totals.slow),
+        stale_connections: totals.stale.sum(),
+        stale_connection_stats: some(totals.stale),
+        stalled_clients: totals.pauses,
+        routes: links.into_iter().map(RouteStatistics::from).collect(),
+        gateways: outbound
+            .map(|link| GatewayStatistics::new(link, &gateways))
+            .collect(),
+        active_servers: context.active_servers(),
+        jetstream: InVarz::new(context)
+            .await?
+            .for_others(&context.server_state.info.server_name),
+        gomaxprocs: counts.len(),
+    })
+}
+
+/// The number of accounts with clients or leaf nodes. `connections` is the number of all clients.
+/// The system account always counts, because the server itself is in it. `$G` also has the clients
+/// that have not logged in yet.
+fn active_accounts(context: &MonitorContext, connections: u64) -> usize {
+    let (accounts, system) = (
+        &context.server_state.accounts,
+        context.server_state.options.system_account,
+    );
+    let counted = |account: &Account| u64::from(account.connections());
+    let known: u64 = accounts.iter().map(|(_, account)| counted(account)).sum();
+    let is_active = |(id, account): &(AccountId, &Account)| {
+        let has_others = *id == AccountId::GLOBAL && connections > known;
+        *id == system || has_others || account.is_in_use()
+    };
+    accounts.iter().filter(is_active).count()
+}
+
+#[allow(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference"
+)]
+fn is_zero(value: &u64) -> bool {
+    *value == 0
+}

@@ -1,0 +1,314 @@
+//! The pages under `/streaming`. Names, order and omissions are nats-streaming-server's.
+//!
+//! Without streaming they do not exist, as in nats-server.
+
+pub(super) mod census;
+
+use super::index;
+use crate::context::MonitorContext;
+use crate::go_json::{Time, nanos, pretty, uptime};
+use crate::query::{LIMIT_DEFAULT, Page, Query};
+use crate::reply::{JSON, Refusal, Reply, TEXT};
+use census::{Census, Channel, Client};
+use hyper::StatusCode;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use trunkline_base::clock::Now;
+use trunkline_configuration::config::streaming::{ChannelLimits, Streaming};
+use trunkline_jetstream::json::is_default;
+use trunkline_os::machine::usage;
+
+/// The release of nats-streaming-server whose behaviour the server has.
+const VERSION: &str = "0.25.6";
+
+fn options(context: &MonitorContext) -> Result<&Streaming, Refusal> {
+    let options = context.server_state.options.streaming.as_deref();
+    options.ok_or(Refusal::NotFound("404 page not found\n"))
+}
+
+pub(super) fn root(context: &MonitorContext) -> Result<Reply, Refusal> {
+    options(context).map(|_| index::page(context))
+}
+
+/// 200 is for the active server of a fault tolerance group, and there are no such groups.
+pub(super) fn is_ft_active(context: &MonitorContext) -> Result<Reply, Refusal> {
+    options(context).map(|_| plain(StatusCode::NO_CONTENT, String::new()))
+}
+
+pub(super) async fn serverz(context: &MonitorContext) -> Result<Reply, Refusal> {
+    let census = Census::begin(context, options(context)?).await?;
+    let channels = census.channels().await?;
+    Ok(json(&Serverz::new(context, &census, &channels).await?))
+}
+
+pub(super) async fn storez(context: &MonitorContext) -> Result<Reply, Refusal> {
+    let options = options(context)?;
+    let channels = Census::begin(context, options).await?.channels().await?;
+    let own = options.channels.iter();
+    Ok(json(&Storez {
+        head: Head::new(context, options),
+        kind: if options.is_in_memory {
+            "MEMORY"
+        } else {
+            "FILE"
+        },
+        limits: StoreLimits {
+            max_channels: options.max_channels,
+            of_each: Limits::from(&options.limits),
+            channels: own.map(|(name, its)| (&**name, its.into())).collect(),
+        },
+        stored: Stored::in_all(&channels),
+    }))
+}
+
+pub(super) async fn clientsz(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+    let options = options(context)?;
+    let census = Census::begin(context, options).await?;
+    let (id, with_subscriptions) = (query.text("client"), wants_subscriptions(query));
+    if !id.is_empty() {
+        return Ok(match census.client(id, with_subscriptions).await? {
+            Some(client) => json(&client),
+            None => plain(StatusCode::NOT_FOUND, format!("Client {id} not found\n")),
+        });
+    }
+    let page = wanted_page(query);
+    let clients = census.clients(page, with_subscriptions).await?;
+    let total = usize::try_from(census.counts().clients).unwrap_or(usize::MAX);
+    let list = List::new(Head::new(context, options), page, clients.len(), total);
+    Ok(json(&Clientsz { list, clients }))
+}
+
+pub(super) async fn channelsz(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+    let options = options(context)?;
+    let census = Census::begin(context, options).await?;
+    let mut channels = census.channels().await?;
+    let (name, with_subscriptions) = (query.text("channel"), wants_subscriptions(query));
+    if !name.is_empty() {
+        channels.retain(|channel| channel.name == name);
+        match with_subscriptions {
+            true => census.list_all_subscriptions(&mut channels).await?,
+            false => census.count_subscriptions(&mut channels).await?,
+        }
+        return Ok(match channels.first() {
+            Some(channel) => json(channel),
+            None => plain(StatusCode::NOT_FOUND, format!("Channel {name} not found\n")),
+        });
+    }
+    let (page, total) = (wanted_page(query), channels.len());
+    let mut channels = page.cut(channels);
+    let list = List::new(Head::new(context, options), page, channels.len(), total);
+    let mut names = Vec::new();
+    match with_subscriptions {
+        true => census.list_all_subscriptions(&mut channels).await?,
+        false => names.extend(channels.drain(..).map(|channel| channel.name)),
+    }
+    Ok(json(&Channelsz {
+        list,
+        names,
+        channels,
+    }))
+}
+
+fn wants_subscriptions(query: &Query) -> bool {
+    query.integer("subs") == Ok(1)
+}
+
+/// Unlike nats-server, nats-streaming-server takes a wrong number for none.
+fn wanted_page(query: &Query) -> Page {
+    let number = |name| usize::try_from(query.integer(name).ok()?).ok();
+    let limit = number("limit").filter(|limit| *limit > 0);
+    Page {
+        offset: number("offset").unwrap_or(0),
+        limit: limit.unwrap_or(LIMIT_DEFAULT),
+    }
+}
+
+fn json(page: &impl Serialize) -> Reply {
+    Reply::page(JSON, pretty(page))
+}
+
+fn plain(status: StatusCode, text: String) -> Reply {
+    Reply {
+        status,
+        ..Reply::page(TEXT, text)
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Serverz<'a> {
+    cluster_id: &'a str,
+    server_id: &'a str,
+    version: &'a str,
+    go: &'a str,
+    state: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    role: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    node_id: &'a str,
+    now: Time,
+    start_time: Time,
+    uptime: String,
+    clients: u64,
+    subscriptions: u64,
+    channels: usize,
+    #[serde(flatten)]
+    stored: Stored,
+    in_msgs: u64,
+    in_bytes: u64,
+    out_msgs: u64,
+    out_bytes: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    open_fds: usize,
+    max_fds: u64,
+}
+
+impl<'a> Serverz<'a> {
+    pub(super) async fn new(
+        context: &'a MonitorContext,
+        census: &Census<'a>,
+        channels: &[Channel],
+    ) -> Result<Serverz<'a>, Refusal> {
+        let (server, counts) = (&context.server_state, census.counts());
+        let (state, role, node_id) = match (server.options.is_replicated(), census.is_active()) {
+            (false, _) => ("STANDALONE", "", ""),
+            (true, true) => ("CLUSTERED", "Leader", &*server.info.server_name),
+            (true, false) => ("CLUSTERED", "Follower", &*server.info.server_name),
+        };
+        let offline = census.offline_durables(channels).await?;
+        Ok(Serverz {
+            cluster_id: &census.options.cluster_id,
+            server_id: &server.info.server_id,
+            version: VERSION,
+            go: &server.info.go,
+            state,
+            role,
+            node_id,
+            now: Time(context.now()),
+            start_time: Time(context.time_of_day(Now::ZERO)),
+            uptime: uptime(server.clock.now().since(Now::ZERO)),
+            clients: counts.clients,
+            subscriptions: counts.subscriptions + offline,
+            channels: channels.len(),
+            stored: Stored::in_all(channels),
+            in_msgs: counts.in_msgs,
+            in_bytes: counts.in_bytes,
+            out_msgs: counts.out_msgs,
+            out_bytes: counts.out_bytes,
+            open_fds: usage::open_descriptors(),
+            max_fds: usage::descriptors_max(),
+        })
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Stored {
+    total_msgs: u64,
+    total_bytes: u64,
+}
+
+impl Stored {
+    fn in_all(channels: &[Channel]) -> Stored {
+        Stored {
+            total_msgs: channels.iter().map(|channel| channel.msgs).sum(),
+            total_bytes: channels.iter().map(|channel| channel.bytes).sum(),
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Head<'a> {
+    cluster_id: &'a str,
+    server_id: &'a str,
+    now: Time,
+}
+
+impl<'a> Head<'a> {
+    fn new(context: &'a MonitorContext, options: &'a Streaming) -> Head<'a> {
+        Head {
+            cluster_id: &options.cluster_id,
+            server_id: &context.server_state.info.server_id,
+            now: Time(context.now()),
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Storez<'a> {
+    #[serde(flatten)]
+    head: Head<'a>,
+    #[serde(rename = "type")]
+    kind: &'a str,
+    limits: StoreLimits<'a>,
+    #[serde(flatten)]
+    stored: Stored,
+}
+
+#[derive(Debug, Serialize)]
+struct StoreLimits<'a> {
+    max_channels: u64,
+    #[serde(flatten)]
+    of_each: Limits,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    channels: BTreeMap<&'a str, Limits>,
+}
+
+#[derive(Debug, Serialize)]
+struct Limits {
+    max_msgs: u64,
+    max_bytes: u64,
+    max_age: u64,
+    max_subscriptions: u64,
+    max_inactivity: u64,
+}
+
+impl From<&ChannelLimits> for Limits {
+    fn from(limits: &ChannelLimits) -> Limits {
+        Limits {
+            max_msgs: limits.max_msgs,
+            max_bytes: limits.max_bytes,
+            max_age: nanos(limits.max_age),
+            max_subscriptions: limits.max_subscriptions,
+            max_inactivity: nanos(limits.max_inactivity),
+        }
+    }
+}
+
+/// What stands before the entries of a list.
+#[derive(Debug, Serialize)]
+struct List<'a> {
+    #[serde(flatten)]
+    head: Head<'a>,
+    offset: usize,
+    limit: usize,
+    count: usize,
+    total: usize,
+}
+
+impl<'a> List<'a> {
+    fn new(head: Head<'a>, page: Page, count: usize, total: usize) -> List<'a> {
+        List {
+            head,
+            offset: page.offset,
+            limit: page.limit,
+            count,
+            total,
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Clientsz<'a> {
+    #[serde(flatten)]
+    list: List<'a>,
+    clients: Vec<Client>,
+}
+
+#[derive(Debug, Serialize)]
+struct Channelsz<'a> {
+    #[serde(flatten)]
+    list: List<'a>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    names: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    channels: Vec<Channel>,
+}

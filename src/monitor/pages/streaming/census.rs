@@ -1,0 +1,423 @@
+//! Puts channels, clients and subscriptions together from streams, consumers and the adapter.
+//!
+//! Only the server on which the adapter runs knows which durables are in use. So the others of a
+//! cluster show no subscriptions at all.
+
+use crate::context::MonitorContext;
+use crate::query::Page;
+use crate::reply::Refusal;
+use crate::surveyor::{Adapter, Scan};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use trunkline_base::ids::{AccountId, ShardId};
+use trunkline_configuration::config::streaming::Streaming;
+use trunkline_jetstream::api::ConsumerInfo;
+use trunkline_stan::mapping::{CLIENT_KEY, DURABLE_KEY, GROUP_KEY, channel_of, stream_name};
+use trunkline_stan::report::{ClientReport, Counts, SubscriptionReport};
+
+/// The subscriptions of one page. Each takes some 500 bytes.
+const LISTED_MAX: usize = 200_000;
+
+#[derive(Debug)]
+pub(in crate::pages) struct Census<'a> {
+    pub(super) options: &'a Streaming,
+    scan: Scan<'a>,
+    /// `None` until the account's token has come.
+    account: Option<AccountId>,
+    adapter: Option<Adapter>,
+}
+
+#[derive(Debug, Serialize)]
+pub(in crate::pages) struct Channel {
+    pub name: String,
+    pub msgs: u64,
+    pub bytes: u64,
+    first_seq: u64,
+    pub last_seq: u64,
+    subs_count: usize,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub subscriptions: Vec<Subscription>,
+    #[serde(skip)]
+    stream: Stream,
+}
+
+#[derive(Debug)]
+struct Stream {
+    shard: ShardId,
+    pub account: AccountId,
+    pub name: String,
+    pub consumers: usize,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Client {
+    id: String,
+    hb_inbox: String,
+    subs_count: usize,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    subscriptions: BTreeMap<String, Vec<Subscription>>,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(in crate::pages) struct Subscription {
+    pub client_id: String,
+    pub inbox: String,
+    ack_inbox: String,
+    /// Empty in a group, whose name has it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    durable_name: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    queue_name: String,
+    pub is_durable: bool,
+    pub is_offline: bool,
+    pub max_inflight: u64,
+    ack_wait: u64,
+    pub last_sent: u64,
+    pub pending_count: u64,
+    is_stalled: bool,
+    #[serde(skip)]
+    consumer: String,
+}
+
+/// The subscriptions that clients have on one channel.
+#[derive(Debug, Default)]
+struct Members {
+    count: usize,
+    consumers: BTreeSet<String>,
+    listed: Vec<Subscription>,
+}
+
+impl<'a> Census<'a> {
+    /// Other pages that need many queries wait until it is dropped.
+    pub(in crate::pages) async fn begin(
+        context: &'a MonitorContext,
+        options: &'a Streaming,
+    ) -> Result<Census<'a>, Refusal> {
+        let scan = context.surveyor.scan().await?;
+        let account = context.account_named(&options.account).map(|(id, _)| id);
+        let adapter = match account {
+            Some(account) => scan.adapter(account).await?,
+            None => None,
+        };
+        Ok(Census {
+            options,
+            scan,
+            account,
+            adapter,
+        })
+    }
+
+    /// Whether this server serves the clients.
+    pub(in crate::pages) fn is_active(&self) -> bool {
+        self.adapter.is_some()
+    }
+
+    pub(super) fn counts(&self) -> Counts {
+        self.adapter.map(|it| it.counts).unwrap_or_default()
+    }
+
+    /// All channels by name, without their subscriptions.
+    pub(in crate::pages) async fn channels(&self) -> Result<Vec<Channel>, Refusal> {
+        let mut accounts = self.scan.streams().await?;
+        let Some((account, found)) = self.account.and_then(|id| accounts.remove_entry(&id)) else {
+            return Ok(Vec::new());
+        };
+        let channels = found.streams.iter().filter_map(|info| {
+            Some(Channel {
+                name: channel_of(&info.config)?.to_owned(),
+                msgs: info.state.messages,
+                bytes: info.state.bytes,
+                first_seq: info.state.first_seq,
+                last_seq: info.state.last_seq,
+                subs_count: 0,
+                subscriptions: Vec::new(),
+                stream: Stream {
+                    shard: *found.shards.get(&info.config.name)?,
+                    account,
+                    name: info.config.name.clone(),
+                    consumers: info.state.consumer_count,
+                },
+            })
+        });
+        let mut channels: Vec<Channel> = channels.collect();
+        // A copy of a channel's stream has the same metadata.
+        let is_copy = |channel: &Channel| channel.stream.name != stream_name(&channel.name);
+        channels.sort_by(|one, other| {
+            let by_name = one.name.cmp(&other.name);
+            by_name.then_with(|| is_copy(one).cmp(&is_copy(other)))
+        });
+        channels.dedup_by(|one, other| one.name == other.name);
+        Ok(channels)
+    }
+
+    pub(super) async fn offline_durables(&self, channels: &[Channel]) -> Result<u64, Refusal> {
+        let mut count = 0;
+        for (channel, members) in channels.iter().zip(self.members(channels, 0).await?) {
+            count += self.count_offline(channel, &members).await? as u64;
+        }
+        Ok(count)
+    }
+
+    pub(super) async fn count_subscriptions(
+        &self,
+        channels: &mut [Channel],
+    ) -> Result<(), Refusal> {
+        let members = self.members(channels, 0).await?;
+        for (channel, members) in channels.iter_mut().zip(members) {
+            channel.subs_count = members.count + self.count_offline(channel, &members).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn list_all_subscriptions(
+        &self,
+        channels: &mut [Channel],
+    ) -> Result<(), Refusal> {
+        self.list_subscriptions(channels, LISTED_MAX + 1).await?;
+        check_listed(channels.iter().map(|it| it.subscriptions.len()).sum())
+    }
+
+    /// Gives the channels their subscriptions, `max` in all. Offline durables come last.
+    pub(in crate::pages) async fn list_subscriptions(
+        &self,
+        channels: &mut [Channel],
+        max: usize,
+    ) -> Result<(), Refusal> {
+        let members = self.members(channels, max).await?;
+        let mut room = max - members.iter().map(|it| it.listed.len()).sum::<usize>();
+        for (channel, members) in channels.iter_mut().zip(members) {
+            let mut listed = members.listed;
+            if room > 0 || !listed.is_empty() {
+                let consumers = self.consumers(channel).await?;
+                let online = listed.len();
+                listed.iter_mut().for_each(|it| it.catch_up(&consumers));
+                let offline = offline_among(&consumers, &members.consumers);
+                listed.extend(offline.take(room).map(Subscription::offline));
+                room -= listed.len() - online;
+            }
+            (channel.subs_count, channel.subscriptions) = (listed.len(), listed);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn clients(
+        &self,
+        page: Page,
+        with_subscriptions: bool,
+    ) -> Result<Vec<Client>, Refusal> {
+        self.clients_after("", page, with_subscriptions).await
+    }
+
+    pub(super) async fn client(
+        &self,
+        id: &str,
+        with_subscriptions: bool,
+    ) -> Result<Option<Client>, Refusal> {
+        let first = Page {
+            offset: 0,
+            limit: 1,
+        };
+        let after = just_before(id);
+        let next = self
+            .clients_after(&after, first, with_subscriptions)
+            .await?;
+        Ok(next.into_iter().find(|client| client.id == id))
+    }
+
+    async fn clients_after(
+        &self,
+        after: &str,
+        page: Page,
+        with_subscriptions: bool,
+    ) -> Result<Vec<Client>, Refusal> {
+        let Some(adapter) = &self.adapter else {
+            return Ok(Vec::new());
+        };
+        let (mut clients, mut skipped, mut listed) = (Vec::new(), 0, 0);
+        let visit = |report: ClientReport| {
+            if skipped < page.offset {
+                skipped += 1;
+                return ControlFlow::Continue(());
+            }
+            listed += report.subscriptions.len() * usize::from(with_subscriptions);
+            clients.push(Client::new(report, with_subscriptions));
+            match clients.len() < page.limit && listed <= LISTED_MAX {
+                true => ControlFlow::Continue(()),
+                false => ControlFlow::Break(()),
+            }
+        };
+        self.scan.visit_clients(adapter, after, visit).await?;
+        check_listed(listed)?;
+        self.catch_up(&mut clients).await?;
+        Ok(clients)
+    }
+
+    /// Gives the subscriptions that have got nothing yet the positions of their consumers.
+    async fn catch_up(&self, clients: &mut [Client]) -> Result<(), Refusal> {
+        let mut waiting: BTreeMap<&str, Vec<&mut Subscription>> = BTreeMap::new();
+        for (channel, own) in clients.iter_mut().flat_map(|it| &mut it.subscriptions) {
+            for subscription in own.iter_mut().filter(|it| it.last_sent == 0) {
+                waiting.entry(channel).or_default().push(subscription);
+            }
+        }
+        if waiting.is_empty() {
+            return Ok(());
+        }
+        for channel in self.channels().await? {
+            if let Some(own) = waiting.remove(&*channel.name) {
+                let consumers = self.consumers(&channel).await?;
+                own.into_iter().for_each(|it| it.catch_up(&consumers));
+            }
+        }
+        Ok(())
+    }
+
+    /// The members of each of these sorted channels, of which `max` in all are listed. Empty
+    /// without the adapter.
+    async fn members(&self, channels: &[Channel], max: usize) -> Result<Vec<Members>, Refusal> {
+        let Some(adapter) = &self.adapter else {
+            return Ok(Vec::new());
+        };
+        let mut all: Vec<Members> = channels.iter().map(|_| Members::default()).collect();
+        let mut room = max;
+        let visit = |client: ClientReport| {
+            for report in client.subscriptions {
+                let Ok(at) = channels.binary_search_by(|it| it.name.cmp(&report.channel)) else {
+                    continue;
+                };
+                all[at].count += 1;
+                all[at].consumers.insert(report.consumer.clone());
+                if room > 0 {
+                    room -= 1;
+                    all[at].listed.push(Subscription::of(&client.id, report));
+                }
+            }
+            ControlFlow::Continue(())
+        };
+        if adapter.counts.subscriptions > 0 && !channels.is_empty() {
+            self.scan.visit_clients(adapter, "", visit).await?;
+        }
+        Ok(all)
+    }
+
+    async fn count_offline(&self, channel: &Channel, members: &Members) -> Result<usize, Refusal> {
+        if channel.stream.consumers <= members.consumers.len() {
+            return Ok(0);
+        }
+        let consumers = self.consumers(channel).await?;
+        Ok(offline_among(&consumers, &members.consumers).count())
+    }
+
+    /// By name.
+    async fn consumers(&self, channel: &Channel) -> Result<Vec<ConsumerInfo>, Refusal> {
+        let it = &channel.stream;
+        match it.consumers {
+            0 => Ok(Vec::new()),
+            _ => self.scan.consumers(it.shard, it.account, &it.name).await,
+        }
+    }
+}
+
+fn offline_among<'a>(
+    consumers: &'a [ConsumerInfo],
+    in_use: &BTreeSet<String>,
+) -> impl Iterator<Item = &'a ConsumerInfo> {
+    let is_durable = |it: &&ConsumerInfo| it.config.metadata.contains_key(DURABLE_KEY);
+    let durables = consumers.iter().filter(is_durable);
+    durables.filter(|it| !in_use.contains(&it.name))
+}
+
+fn check_listed(subscriptions: usize) -> Result<(), Refusal> {
+    if subscriptions > LISTED_MAX {
+        return Err(Refusal::Unavailable(format!(
+            "more than {LISTED_MAX} subscriptions for one page: ask for fewer with limit"
+        )));
+    }
+    Ok(())
+}
+
+/// A text that sorts before `id`, with no client id between the two.
+fn just_before(id: &str) -> String {
+    let mut text = id.to_owned();
+    let last = text.pop().map(u32::from);
+    if let Some(lower) = last.and_then(|last| char::from_u32(last.checked_sub(1)?)) {
+        text.extend([lower, char::MAX]);
+    }
+    text
+}
+
+impl Client {
+    fn new(report: ClientReport, with_subscriptions: bool) -> Client {
+        let subs_count = report.subscriptions.len();
+        let mut subscriptions: BTreeMap<String, Vec<Subscription>> = BTreeMap::new();
+        let listed = report.subscriptions.into_iter();
+        for one in listed.filter(|_| with_subscriptions) {
+            let of_channel = subscriptions.entry(one.channel.clone()).or_default();
+            of_channel.push(Subscription::of(&report.id, one));
+        }
+        Client {
+            id: report.id,
+            hb_inbox: report.heartbeat_inbox,
+            subs_count,
+            subscriptions,
+        }
+    }
+}
+
+impl Subscription {
+    fn named(client: &str, durable: &str, group: &str) -> Subscription {
+        let (durable_name, queue_name) = match (durable, group) {
+            ("", _) | (_, "") => (durable.to_owned(), group.to_owned()),
+            _ => (String::new(), format!("{durable}:{group}")),
+        };
+        Subscription {
+            client_id: client.to_owned(),
+            durable_name,
+            queue_name,
+            is_durable: !durable.is_empty(),
+            ..Subscription::default()
+        }
+    }
+
+    /// The durable name and the group, as the client gave them.
+    pub(in crate::pages) fn durable_and_group(&self) -> (&str, &str) {
+        let both = self.queue_name.split_once(':').filter(|_| self.is_durable);
+        both.unwrap_or((&self.durable_name, &self.queue_name))
+    }
+
+    fn of(client: &str, report: SubscriptionReport) -> Subscription {
+        Subscription {
+            inbox: report.inbox,
+            ack_inbox: report.ack_inbox,
+            max_inflight: report.max_in_flight.into(),
+            ack_wait: report.ack_wait.into(),
+            last_sent: report.last_sent,
+            pending_count: report.pending.into(),
+            is_stalled: report.pending >= report.max_in_flight,
+            consumer: report.consumer,
+            ..Subscription::named(client, &report.durable, &report.group)
+        }
+    }
+
+    fn offline(consumer: &ConsumerInfo) -> Subscription {
+        let config = &consumer.config;
+        let text = |key| config.metadata.get(key).map_or("", String::as_str);
+        Subscription {
+            is_offline: true,
+            max_inflight: u64::try_from(config.max_ack_pending).unwrap_or(0),
+            ack_wait: u64::try_from(config.ack_wait.0 / 1_000_000_000).unwrap_or(0),
+            last_sent: consumer.last_delivered(),
+            pending_count: consumer.num_ack_pending as u64,
+            ..Subscription::named(text(CLIENT_KEY), text(DURABLE_KEY), text(GROUP_KEY))
+        }
+    }
+
+    /// One that has got nothing yet stands where its consumer does.
+    fn catch_up(&mut self, consumers: &[ConsumerInfo]) {
+        let found = consumers.binary_search_by(|it| it.name.cmp(&self.consumer));
+        if let (0, Ok(at)) = (self.last_sent, found) {
+            self.last_sent = consumers[at].last_delivered();
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! `/subsz` and `/subscriptionsz`: figures about the index of subscriptions, and a list of
+//! subscriptions on request.
+
+use crate::context::MonitorContext;
+use crate::go_json::{Time, pretty, text};
+use crate::query::{LIMIT_DEFAULT, Query};
+use crate::reply::{JSON, Refusal, Reply};
+use crate::totals::{SublistStats, Totals};
+use serde::Serialize;
+use std::sync::Arc;
+use trunkline_base::ids::ClientNumber;
+use trunkline_base::subject;
+use trunkline_shards::session::record::SubscriptionRecord;
+use trunkline_shards::session::route::RemoteSubscription;
+use trunkline_shards::shard::survey::WantedSubscriptions;
+
+pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
+    let with_list = query.boolean("subs")?;
+    let page = query.page()?;
+    let test = query.text("test");
+    if !test.is_empty() && !subject::is_pedantic_publish(test.as_bytes()) {
+        return Err(Refusal::Bad(format!(
+            "invalid test subject, must be valid publish subject: {test}"
+        )));
+    }
+    let name = query.text("acc");
+    let account = context.account_named(name).map(|(id, _)| id);
+    let is_known = name.is_empty() || account.is_some();
+    let stats = match account {
+        None if is_known => Totals::of(&context.surveyor.counts().await?).index.into(),
+        None => SublistStats::default(),
+        Some(account) => {
+            let figures = context.surveyor.scan().await?.accounts().await?;
+            SublistStats::of_account(figures.of(account).subscriptions)
+        }
+    };
+    let mut subsz = Subsz {
+        offset: page.offset,
+        limit: page.limit,
+        ..Subsz::new(context, stats)
+    };
+    if !with_list || !is_known {
+        return Ok(Reply::page(JSON, pretty(&subsz)));
+    }
+    let wanted = Arc::new(WantedSubscriptions {
+        slots: None,
+        account,
+        subject: (!test.is_empty()).then(|| test.as_bytes().into()),
+        ..WantedSubscriptions::default()
+    });
+    let scan = context.surveyor.scan().await?;
+    let mut records = Vec::new();
+    for shard in context.surveyor.shards() {
+        let skip = page.offset.saturating_sub(subsz.total);
+        let take = page
+            .limit
+            .min(SUBSCRIPTIONS_MAX)
+            .saturating_sub(records.len());
+        let (found, matching) = scan.subscriptions(shard, &wanted, skip, take).await?;
+        records.extend(found);
+        subsz.total += matching;
+    }
+    drop(scan);
+    let details = records
+        .iter()
+        .map(|one| SubscriptionDetail::with_account(context, one));
+    subsz.subscriptions_list = details.collect();
+    Ok(Reply::page(JSON, pretty(&subsz)))
+}
+
+/// Subscriptions that one page lists at most, even if `limit` is higher: some 150 MB of JSON.
+const SUBSCRIPTIONS_MAX: usize = 1_000_000;
+
+#[derive(Debug, Serialize)]
+pub(super) struct Subsz<'a> {
+    server_id: &'a str,
+    now: Time,
+    #[serde(flatten)]
+    stats: SublistStats,
+    total: usize,
+    offset: usize,
+    limit: usize,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    subscriptions_list: Vec<SubscriptionDetail<'a>>,
+}
+
+impl<'a> Subsz<'a> {
+    /// The page without a list.
+    pub(super) fn new(context: &'a MonitorContext, stats: SublistStats) -> Subsz<'a> {
+        Subsz {
+            server_id: &context.server_state.info.server_id,
+            now: Time(context.now()),
+            stats,
+            total: 0,
+            offset: 0,
+            limit: LIMIT_DEFAULT,
+            subscriptions_list: Vec::new(),
+        }
+    }
+}
+
+/// One subscription.
+#[derive(Debug, Serialize)]
+pub struct SubscriptionDetail<'a> {
+    #[serde(skip_serializing_if = "str::is_empty")]
+    account: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    account_tag: &'a str,
+    subject: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    qgroup: String,
+    sid: String,
+    msgs: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max: Option<u64>,
+    cid: u64,
+}
+
+impl<'a> SubscriptionDetail<'a> {
+    /// For the list of one connection, which names the account already.
+    pub(super) fn bare(record: &SubscriptionRecord) -> SubscriptionDetail<'a> {
+        SubscriptionDetail {
+            account: "",
+            account_tag: "",
+            subject: text(&record.subject),
+            qgroup: text(&record.queue),
+            sid: text(&record.sid),
+            msgs: record.delivered,
+            max: record.limit,
+            cid: record.client.0,
+        }
+    }
+
+    /// For a subscription of another server. As in nats-server, its `sid` is its key.
+    pub(super) fn of_link(
+        context: &'a MonitorContext,
+        link: ClientNumber,
+        one: &RemoteSubscription,
+    ) -> SubscriptionDetail<'a> {
+        let (account, subject) = (context.account_name(one.account), text(&one.pattern));
+        let qgroup = text(&one.queue);
+        SubscriptionDetail {
+            account: "",
+            account_tag: "",
+            sid: format!("R {account} {subject} {qgroup}")
+                .trim_end()
+                .to_owned(),
+            subject,
+            qgroup,
+            msgs: 0,
+            max: None,
+            cid: link.0,
+        }
+    }
+
+    /// For a subscription of another cluster, which has no `sid` in nats-server.
+    pub(super) fn of_gateway(
+        link: ClientNumber,
+        one: &RemoteSubscription,
+    ) -> SubscriptionDetail<'a> {
+        SubscriptionDetail {
+            account: "",
+            account_tag: "",
+            subject: text(&one.pattern),
+            qgroup: text(&one.queue),
+            sid: String::new(),
+            msgs: 0,
+            max: None,
+            cid: link.0,
+        }
+    }
+
+    /// For a closed connection. As in nats-server, the limit of the subscription is not kept.
+    pub(super) fn of_closed(
+        context: &'a MonitorContext,
+        record: &SubscriptionRecord,
+    ) -> SubscriptionDetail<'a> {
+        SubscriptionDetail {
+            msgs: record.delivered,
+            max: None,
+            ..SubscriptionDetail::with_account(context, record)
+        }
+    }
+
+    /// For the list of all subscriptions. nats-server has a second entry, with its own count, for
+    /// the copy of a subscription that a stream import makes. Here one entry stands for both.
+    pub fn with_account(
+        context: &'a MonitorContext,
+        record: &SubscriptionRecord,
+    ) -> SubscriptionDetail<'a> {
+        let account = context.account_name(record.account);
+        SubscriptionDetail {
+            account,
+            account_tag: account,
+            msgs: record.delivered + record.imported,
+            ..SubscriptionDetail::bare(record)
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! The blocks `leaf` and `gateway` of `/varz`. All their fields are missing if they are not used.
+
+use super::{is_false, tls_timeout};
+use crate::context::MonitorContext;
+use crate::dials;
+use crate::go_json::{Float, nanos};
+use serde::Serialize;
+use trunkline_configuration::config::leafnodes::LeafRemote;
+use trunkline_configuration::config::listening_host;
+
+/// What both blocks say of their ports.
+#[derive(Debug, Serialize)]
+struct Port<'a> {
+    host: &'a str,
+    port: u16,
+    auth_timeout: Float,
+    tls_timeout: Float,
+    #[serde(skip_serializing_if = "is_false")]
+    tls_required: bool,
+    #[serde(skip_serializing_if = "is_false")]
+    tls_verify: bool,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Leaf<'a> {
+    #[serde(flatten)]
+    port: Option<Port<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    remotes: Vec<Remote<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    write_deadline: Option<u64>,
+}
+
+#[derive(Debug, Serialize)]
+struct Remote<'a> {
+    local_account: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tls_timeout: Option<Float>,
+    urls: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deny: Option<Denied<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+struct Denied<'a> {
+    #[serde(skip_serializing_if = "<[String]>::is_empty")]
+    exports: &'a [String],
+    #[serde(skip_serializing_if = "<[String]>::is_empty")]
+    imports: &'a [String],
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Gateway<'a> {
+    #[serde(skip_serializing_if = "str::is_empty")]
+    name: &'a str,
+    #[serde(flatten)]
+    port: Option<Port<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    advertise: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    connect_retries: Option<u32>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    gateways: Vec<OtherCluster<'a>>,
+    #[serde(skip_serializing_if = "is_false")]
+    reject_unknown: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    write_deadline: Option<u64>,
+}
+
+#[derive(Debug, Serialize)]
+struct OtherCluster<'a> {
+    name: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tls_timeout: Option<Float>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    urls: Vec<String>,
+}
+
+impl<'a> Leaf<'a> {
+    pub(super) fn new(context: &'a MonitorContext) -> Leaf<'a> {
+        let Some(own) = &context.server_state.options.leafnodes else {
+            return Leaf::default();
+        };
+        let (tls, address) = (own.tls.as_ref(), context.server_state.mesh.leaf_address);
+        Leaf {
+            port: address.map(|address| Port {
+                host: listening_host(&own.host),
+                port: address.port(),
+                auth_timeout: Float(own.auth_timeout.as_secs_f64()),
+                tls_timeout: tls_timeout(tls),
+                tls_required: tls.is_some(),
+                tls_verify: tls.is_some_and(|tls| tls.verify),
+            }),
+            remotes: own.remotes.iter().map(Remote::new).collect(),
+            write_deadline: own.write_deadline.map(nanos),
+        }
+    }
+}
+
+impl<'a> Remote<'a> {
+    fn new(remote: &'a LeafRemote) -> Remote<'a> {
+        let (exports, imports) = (&remote.deny_exports, &remote.deny_imports);
+        let denies = !exports.is_empty() || !imports.is_empty();
+        Remote {
+            local_account: &remote.account,
+            tls_timeout: remote.tls.as_ref().map(|tls| tls_timeout(Some(tls))),
+            urls: remote.urls.iter().map(ToString::to_string).collect(),
+            deny: denies.then_some(Denied { exports, imports }),
+        }
+    }
+}
+
+impl<'a> Gateway<'a> {
+    pub(super) fn new(context: &'a MonitorContext) -> Gateway<'a> {
+        let Some(own) = &context.server_state.options.gateway else {
+            return Gateway::default();
+        };
+        let (tls, dialled) = (own.tls.as_ref(), dials::gateways(context));
+        let gateways = own.gateways.iter().map(|remote| {
+            // The other cluster tells of its further servers.
+            let known = dialled.iter().find(|one| one.name == remote.name);
+            let written = || remote.urls.iter().map(ToString::to_string).collect();
+            OtherCluster {
+                name: &remote.name,
+                tls_timeout: remote.tls.as_ref().map(|tls| tls_timeout(Some(tls))),
+                urls: known.map_or_else(written, |known| known.urls.to_vec()),
+            }
+        });
+        Gateway {
+            name: &own.name,
+            port: context
+                .server_state
+                .mesh
+                .gateway_address
+                .map(|address| Port {
+                    host: listening_host(&own.host),
+                    port: address.port(),
+                    auth_timeout: Float(own.admission().auth_timeout().as_secs_f64()),
+                    tls_timeout: tls_timeout(tls),
+                    tls_required: tls.is_some(),
+                    tls_verify: tls.is_some(),
+                }),
+            advertise: own.advertise.as_ref().map(ToString::to_string),
+            connect_retries: Some(own.connect_retries).filter(|retries| *retries > 0),
+            gateways: gateways.collect(),
+            reject_unknown: own.rejects_unknown,
+            write_deadline: own.write_deadline.map(nanos),
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! Sends pages, and limits how many bytes of pages are being sent at a time.
+
+use bytes::Bytes;
+use hyper::header::{
+    ACCESS_CONTROL_ALLOW_ORIGIN, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY,
+    CONTENT_TYPE, HeaderValue, LOCATION, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+};
+use hyper::{Response, StatusCode};
+use std::cell::Cell;
+use std::rc::Rc;
+use tokio::sync::mpsc::Receiver;
+use trunkline_net::http_body::HttpBody;
+
+/// Bytes of all pages that are being sent. A page of 50,000 connections has some 30 MB.
+const BYTES_MAX: usize = 256 << 20;
+/// Pages up to this size are always sent. All connections together cannot hold much of them.
+const SMALL_BYTES_MAX: usize = 64 * 1024;
+/// A page up to this size fits the socket's buffers, so its connection is free at once, even if the
+/// client reads slowly.
+const QUICK_BYTES_MAX: usize = 8 * 1024;
+/// Larger pages that may be sent at a time. The monitor has 256 connections: the rest stays free
+/// for health checks, even if many clients read large pages slowly.
+const SLOW_PAGES_MAX: usize = 192;
+
+pub const JSON: &str = "application/json";
+/// The type that Go gives to `/debug/vars`. Scripts of other sites may not read that page.
+pub(super) const EXPVAR_JSON: &str = "application/json; charset=utf-8";
+pub const TEXT: &str = "text/plain; charset=utf-8";
+pub const HTML: &str = "text/html; charset=utf-8";
+pub const CSS: &str = "text/css; charset=utf-8";
+pub const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
+pub const EVENTS: &str = "text/event-stream";
+
+pub(super) const NOT_LEADER: &str = "filtered response: not leader";
+
+/// Our own pages load nothing from other sites. The policy also stops whatever a client's name
+/// might inject. The console's login goes to a WebSocket, whose address the operator may change.
+const OWN_ONLY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
+                        connect-src 'self' ws: wss:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+/// An answer that is ready to be sent.
+#[derive(Debug)]
+pub struct Reply {
+    pub(super) status: StatusCode,
+    pub(super) content_type: &'static str,
+    pub(super) body: Vec<u8>,
+    pub(super) is_gzip: bool,
+    /// Data that follows later, for streams.
+    pub more: Option<Receiver<Bytes>>,
+    /// The new address, for a redirect.
+    pub(super) location: Option<String>,
+}
+
+/// Why there is no page.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// The request is wrong.
+    Bad(String),
+    NotFound(&'static str),
+    /// The request is for the leader of the catalog only.
+    NotLeader,
+    /// The server cannot answer now.
+    Unavailable(String),
+}
+
+impl Reply {
+    pub fn page(content_type: &'static str, body: impl Into<Vec<u8>>) -> Reply {
+        Reply {
+            status: StatusCode::OK,
+            content_type,
+            body: body.into(),
+            is_gzip: false,
+            more: None,
+            location: None,
+        }
+    }
+
+    pub(super) fn elsewhere(path: &str) -> Reply {
+        Reply {
+            status: StatusCode::TEMPORARY_REDIRECT,
+            content_type: HTML,
+            body: b"Temporary Redirect\n".to_vec(),
+            is_gzip: false,
+            more: None,
+            location: Some(path.to_owned()),
+        }
+    }
+}
+
+impl From<Refusal> for Reply {
+    fn from(refusal: Refusal) -> Reply {
+        let (status, text) = match refusal {
+            Refusal::Bad(text) => (StatusCode::BAD_REQUEST, text),
+            Refusal::NotLeader => (StatusCode::BAD_REQUEST, NOT_LEADER.to_owned()),
+            Refusal::NotFound(text) => (StatusCode::NOT_FOUND, text.to_owned()),
+            Refusal::Unavailable(text) => (StatusCode::SERVICE_UNAVAILABLE, text),
+        };
+        Reply {
+            status,
+            content_type: TEXT,
+            body: text.into_bytes(),
+            is_gzip: false,
+            more: None,
+            location: None,
+        }
+    }
+}
+
+/// Counts the pages that are being sent, and their bytes.
+#[derive(Clone, Debug, Default)]
+pub struct Outgoing(Rc<Owed>);
+
+#[derive(Debug, Default)]
+struct Owed {
+    bytes: Cell<usize>,
+    /// Pages of more than [`QUICK_BYTES_MAX`].
+    slow_pages: Cell<usize>,
+}
+
+impl Outgoing {
+    /// Sends a reply, or refuses because too many pages are being sent. A small reply is always
+    /// sent: slow readers of large pages must not make a health check fail.
+    pub fn send(&self, reply: Reply) -> Response<Sending> {
+        let owed = self.0.bytes.get();
+        let size = reply.body.len();
+        let bytes_are_spent = owed > 0 && owed + size > BYTES_MAX && size > SMALL_BYTES_MAX;
+        let pages_are_spent = size > QUICK_BYTES_MAX && self.0.slow_pages.get() >= SLOW_PAGES_MAX;
+        if bytes_are_spent || pages_are_spent {
+            let text = "too many pages are being read; try again".to_owned();
+            return self.response(Refusal::Unavailable(text).into());
+        }
+        self.response(reply)
+    }
+
+    fn response(&self, reply: Reply) -> Response<Sending> {
+        self.0.add(reply.body.len());
+        let counted = Counted {
+            bytes: reply.body.len(),
+            outgoing: self.clone(),
+        };
+        let mut response = Response::new(Sending::new(reply.body.into(), reply.more, counted));
+        *response.status_mut() = reply.status;
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static(reply.content_type));
+        // Pages contain names that clients choose. Browsers must not guess another type from them.
+        headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        if reply.content_type == JSON {
+            let any_site = HeaderValue::from_static("*");
+            headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, any_site);
+        } else if reply.content_type == EVENTS {
+            headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        } else if matches!(reply.content_type, HTML | CSS | JAVASCRIPT) {
+            // After an upgrade, a page needs its new files.
+            headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        }
+        if reply.content_type == HTML {
+            headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(OWN_ONLY));
+            headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+        }
+        if reply.is_gzip {
+            headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        }
+        if let Some(location) = reply.location
+            && let Ok(location) = HeaderValue::try_from(location)
+        {
+            headers.insert(LOCATION, location);
+        }
+        response
+    }
+}
+
+impl Owed {
+    fn add(&self, size: usize) {
+        self.bytes.set(self.bytes.get() + size);
+        if size > QUICK_BYTES_MAX {
+            self.slow_pages.set(self.slow_pages.get() + 1);
+        }
+    }
+
+    /// Removes a size that [`Owed::add`] has added.
+    fn remove(&self, size: usize) {
+        self.bytes.set(self.bytes.get().saturating_sub(size));
+        if size > QUICK_BYTES_MAX {
+            let others = self.slow_pages.get().saturating_sub(1);
+            self.slow_pages.set(others);
+        }
+    }
+}
+
+/// The body of a page.
+pub(crate) type Sending = HttpBody<Counted>;
+
+/// A page counts among the [`Outgoing`] ones until this value is dropped.
+#[derive(Debug)]
+pub struct Counted {
+    bytes: usize,
+    outgoing: Outgoing,
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.outgoing.0.remove(self.bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn page(bytes: usize) -> Reply {
+        Reply::page(TEXT, vec![b'x'; bytes])
+    }
+
+    #[test]
+    fn pages_are_refused_at_the_limit() {
+        const LARGE: usize = SMALL_BYTES_MAX + 1;
+        let outgoing = Outgoing::default();
+        let first = outgoing.send(page(BYTES_MAX - LARGE));
+        let second = outgoing.send(page(LARGE));
+        assert_eq!(
+            second.status(),
+            StatusCode::OK,
+            "the limit itself is allowed"
+        );
+        let third = outgoing.send(page(LARGE));
+        assert_eq!(third.status(), StatusCode::SERVICE_UNAVAILABLE);
+        drop((first, third));
+        assert_eq!(outgoing.send(page(BYTES_MAX / 2)).status(), StatusCode::OK);
+        drop(second);
+        assert_eq!(outgoing.0.bytes.get(), 0, "no bytes are left over");
+    }
+
+    #[test]
+    fn a_page_larger_than_the_limit_goes_alone() {
+        let outgoing = Outgoing::default();
+        let large = outgoing.send(page(BYTES_MAX + 1));
+        assert_eq!(large.status(), StatusCode::OK);
+        let another = outgoing.send(page(SMALL_BYTES_MAX + 1));
+        assert_eq!(another.status(), StatusCode::SERVICE_UNAVAILABLE);
+        let small = outgoing.send(page(SMALL_BYTES_MAX));
+        assert_eq!(small.status(), StatusCode::OK, "small ones are always sent");
+    }
+
+    #[test]
+    fn slow_pages_leave_connections_for_quick_ones() {
+        let outgoing = Outgoing::default();
+        let slow = || outgoing.send(page(QUICK_BYTES_MAX + 1));
+        let mut sent: Vec<_> = (0..SLOW_PAGES_MAX).map(|_| slow()).collect();
+        assert!(sent.iter().all(|page| page.status() == StatusCode::OK));
+        assert_eq!(slow().status(), StatusCode::SERVICE_UNAVAILABLE);
+        let quick = outgoing.send(page(QUICK_BYTES_MAX));
+        assert_eq!(quick.status(), StatusCode::OK);
+        sent.pop();
+        assert_eq!(slow().status(), StatusCode::OK, "one page was dropped");
+    }
+}

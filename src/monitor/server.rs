@@ -1,0 +1,238 @@
+//! The monitor's thread. It accepts connections and runs hyper on them, with HTTP/1.1 or HTTP/2
+//! (`http2`).
+//!
+//! Limits: the number of connections, where idle ones make room for new ones
+//! (`connection_permits`); the time and the length of a request's head; and how long a client may
+//! stop reading.
+
+use super::context::MonitorContext;
+use super::http2;
+use super::pages::Route;
+use super::relay::PageRequests;
+use super::server_state::ServerState;
+use super::site::Site;
+use super::targets::Escaped;
+use super::{CompanionTask, HTTP2};
+use futures_lite::future::or;
+use hyper::Request;
+use hyper::body::{Body, Incoming};
+use hyper::header::{CONNECTION, HeaderValue};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use rustls::ServerConfig;
+use std::convert::Infallible;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{oneshot, watch};
+use tokio::time::timeout;
+use tokio_io_timeout::TimeoutStream;
+use tokio_rustls::TlsAcceptor;
+use trunkline_base::log::{Level, Record};
+use trunkline_net::connection_permits::{
+    ConnectionPermit, ConnectionPermits, HEAD_BYTES_MAX, STUCK_MAX,
+};
+use trunkline_net::tasks;
+use trunkline_os::logger::Logger;
+use trunkline_protocols::wire::websocket::upgrade::HEADERS_MAX;
+
+const CONNECTIONS_MAX: usize = 256;
+/// Time for a request's head, including the wait for the next request on a connection (nats-server:
+/// 5 s, and any time for the next request).
+const HEAD_WITHIN: Duration = Duration::from_secs(10);
+/// How long to wait before accepting again when the process is out of descriptors.
+const BACK_OFF: Duration = Duration::from_millis(250);
+/// The type of the first TLS record on a connection.
+const TLS_HANDSHAKE: u8 = 22;
+/// The first bytes of plain HTTP requests that nats-server recognises (Go's `net/http`).
+const PLAIN_REQUESTS: [&[u8; 5]; 5] = [b"GET /", b"HEAD ", b"POST ", b"PUT /", b"OPTIO"];
+const PLAIN_REFUSAL: &[u8] =
+    b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
+
+/// What the thread gets when the shards run.
+pub(super) struct Started {
+    pub(super) server_state: watch::Receiver<Arc<ServerState>>,
+    pub(super) companion: Option<CompanionTask>,
+    pub(super) relayed: Option<PageRequests>,
+}
+
+/// Starts the thread.
+///
+/// # Errors
+/// When the thread cannot be started.
+pub(super) fn spawn(
+    port: Option<(OwnedFd, Option<watch::Receiver<Arc<ServerConfig>>>)>,
+    base_path: String,
+    added: Vec<Route>,
+    logger: Logger,
+    started: oneshot::Receiver<Started>,
+    stop: oneshot::Receiver<()>,
+) -> io::Result<()> {
+    tasks::spawn_thread("monitor", async move || {
+        let site = Rc::new(Site::new(&base_path, &added, logger.clone()));
+        tokio::task::spawn_local(open_when_started(Rc::clone(&site), port.is_some(), started));
+        let Some((socket, tls)) = port else {
+            // Returns when the monitor stops.
+            let _ = stop.await;
+            return;
+        };
+        if let Err(error) = serve(socket, tls, site, stop).await {
+            let text = format!("Error starting monitor: {error}");
+            logger.log(Record::new(Level::Error, text));
+        }
+    })
+}
+
+async fn open_when_started(site: Rc<Site>, has_port: bool, started: oneshot::Receiver<Started>) {
+    // A start that fails sends nothing.
+    let Ok(started) = started.await else {
+        return;
+    };
+    let context = Rc::new(MonitorContext::new(started.server_state, &site));
+    site.open(Rc::clone(&context));
+    // The console of another server may show this one.
+    if has_port || started.relayed.is_some() || context.server_state.options.cluster.is_some() {
+        tokio::task::spawn_local(super::troubles::record(Rc::clone(&context)));
+    }
+    if let Some(relayed) = started.relayed {
+        tokio::task::spawn_local(relayed.serve(Rc::clone(&context)));
+    }
+    if let Some(companion) = started.companion {
+        companion(context).await;
+    }
+}
+
+async fn serve(
+    socket: OwnedFd,
+    tls: Option<watch::Receiver<Arc<ServerConfig>>>,
+    site: Rc<Site>,
+    mut stop: oneshot::Receiver<()>,
+) -> io::Result<()> {
+    let listener = TcpListener::from_std(socket.into())?;
+    let connection_permits = ConnectionPermits::new(CONNECTIONS_MAX);
+    loop {
+        let next = async {
+            // Accept first, then ask an idle connection to close. No connection has to close for
+            // one that never comes.
+            let accepted = listener.accept().await;
+            Some((connection_permits.take().await, accepted))
+        };
+        let stopped = async {
+            // Also ready when the sender is dropped.
+            let _ = (&mut stop).await;
+            None
+        };
+        let Some((permit, accepted)) = or(next, stopped).await else {
+            return Ok(());
+        };
+        match accepted {
+            Ok((stream, _)) => {
+                let tls = tls.as_ref().map(|tls| Arc::clone(&tls.borrow()));
+                let (site, tls) = (Rc::clone(&site), tls.map(TlsAcceptor::from));
+                tokio::task::spawn_local(async move {
+                    let dismissed = permit.dismissed();
+                    or(welcome(stream, tls, site, &permit), dismissed).await;
+                });
+            }
+            Err(_) => {
+                drop(permit);
+                tokio::time::sleep(BACK_OFF).await;
+            }
+        }
+    }
+}
+
+/// Sets up a connection: a limit on the time without progress, TLS if configured, then requests.
+/// Errors concern only this client.
+async fn welcome(
+    stream: TcpStream,
+    tls: Option<TlsAcceptor>,
+    site: Rc<Site>,
+    permit: &Rc<ConnectionPermit>,
+) {
+    let _ = stream.set_nodelay(true);
+    if tls.is_some()
+        && !matches!(
+            timeout(HEAD_WITHIN, begins_tls(&stream)).await,
+            Ok(Ok(true))
+        )
+    {
+        let _ = timeout(HEAD_WITHIN, refuse_plain(stream)).await;
+        return;
+    }
+    let mut stream = TimeoutStream::new(stream);
+    stream.set_write_timeout(Some(STUCK_MAX));
+    let stream = Box::pin(stream);
+    match tls {
+        None => talk(stream, site, permit).await,
+        Some(tls) => {
+            if let Ok(Ok(stream)) = timeout(HEAD_WITHIN, tls.accept(stream)).await {
+                if stream.get_ref().1.alpn_protocol() == Some(HTTP2) {
+                    http2::talk(stream, site, permit).await;
+                } else {
+                    talk(stream, site, permit).await;
+                }
+            }
+        }
+    }
+}
+
+async fn begins_tls(stream: &TcpStream) -> io::Result<bool> {
+    let mut first = [0];
+    Ok(stream.peek(&mut first).await? == 1 && first[0] == TLS_HANDSHAKE)
+}
+
+/// Tells a client with plain HTTP that this port speaks TLS. Anything else gets no answer.
+async fn refuse_plain(mut stream: TcpStream) -> io::Result<()> {
+    let mut beginning = [0; 5];
+    stream.read_exact(&mut beginning).await?;
+    if !PLAIN_REQUESTS.contains(&&beginning) {
+        return Ok(());
+    }
+    stream.write_all(PLAIN_REFUSAL).await?;
+    stream.shutdown().await?;
+    // Closing a socket with unread bytes causes a reset, which may overtake the answer.
+    let mut rest = stream.take(HEAD_BYTES_MAX as u64);
+    tokio::io::copy(&mut rest, &mut tokio::io::sink()).await?;
+    Ok(())
+}
+
+/// Answers requests until the client or a limit ends the connection.
+async fn talk(
+    stream: impl AsyncRead + AsyncWrite + Unpin + 'static,
+    site: Rc<Site>,
+    permit: &Rc<ConnectionPermit>,
+) {
+    let (reader, writer) = tokio::io::split(stream);
+    let stream = tokio::io::join(Escaped::new(reader), writer);
+    let answer = service_fn(|request: Request<Incoming>| {
+        let (site, asking) = (Rc::clone(&site), permit.asks());
+        async move {
+            let mut response = site.answer(&request).await;
+            response.body_mut().asked_by(asking);
+            if !request.body().is_end_stream() {
+                // What follows a body may have been changed by `Escaped`.
+                let close = HeaderValue::from_static("close");
+                response.headers_mut().insert(CONNECTION, close);
+            }
+            Ok::<_, Infallible>(response)
+        }
+    });
+    let _ = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_WITHIN)
+        .max_buf_size(HEAD_BYTES_MAX)
+        .max_headers(HEADERS_MAX)
+        // A client may close its sending direction after its last request. The answer then ends the
+        // connection.
+        .half_close(true)
+        // Like Go, for tools that compare header names with their case.
+        .title_case_headers(true)
+        .serve_connection(TokioIo::new(stream), answer)
+        .await;
+}

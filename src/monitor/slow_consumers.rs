@@ -1,0 +1,17 @@
+//! The slow consumers that the shards have closed lately, for the metrics and the console.
+
+use super::context::MonitorContext;
+use super::reply::Refusal;
+use std::cmp::Reverse;
+use trunkline_shards::session::slow_consumer::SlowConsumer;
+
+/// At most `count` slow consumers of all shards, the latest first.
+pub async fn newest_slow_consumers(
+    context: &MonitorContext,
+    count: usize,
+) -> Result<Vec<SlowConsumer>, Refusal> {
+    let mut all = context.surveyor.scan().await?.slow_consumers().await?;
+    all.sort_by_key(|one| Reverse(one.closed_at));
+    all.truncate(count);
+    Ok(all)
+}

@@ -1,0 +1,506 @@
+//! Queries the shards and combines their answers.
+//!
+//! Invariants
+//! - At most one query per shard is open for all pages that need many queries. Such pages queue
+//!   here, not at the shards.
+//! - A page that is given up leaves nothing behind: shards keep no cursor, and a late answer is
+//!   dropped.
+
+mod consumers;
+mod links;
+mod replicas;
+mod streaming;
+mod streams;
+mod subjects;
+
+use super::reply::Refusal;
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+pub(super) use streaming::Adapter;
+pub(super) use streams::StreamsOfAccount;
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
+use tokio::time::{sleep, timeout};
+use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
+use trunkline_base::limits::{SURVEYED_ACCOUNTS, SURVEYED_CONNECTIONS, SURVEYED_RECORDS};
+use trunkline_routing::router::LinkTraffic;
+use trunkline_routing::router::Traffic;
+use trunkline_runtime::directive::{
+    CommandRequest, Directive, MoveReply, MoveRequest, SurveyRequest,
+};
+use trunkline_runtime::doorbell::Doorbells;
+use trunkline_runtime::pulse::Pulse;
+use trunkline_shards::session::moving::{Immovable, Mover};
+use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord};
+use trunkline_shards::session::slow_consumer::SlowConsumer;
+use trunkline_shards::shard::command::{Command, Outcome};
+use trunkline_shards::shard::ended::Ended;
+use trunkline_shards::shard::survey::{
+    AccountCounts, Counts, Ranked, Sums, SurveyPage, SurveyQuery, WantedConnections,
+    WantedSubscriptions,
+};
+
+/// How long a shard may take for an answer. One that takes longer is stuck.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// How long to wait before trying a full mailbox again.
+const MAILBOX_WAIT: Duration = Duration::from_millis(1);
+
+/// Sends queries to the shards.
+#[derive(Debug)]
+pub struct Surveyor {
+    bells: Doorbells,
+    scans: Semaphore,
+}
+
+/// The counters of one shard.
+#[derive(Debug)]
+pub struct ShardCounts {
+    pub(super) shard: ShardId,
+    pub counts: Counts,
+    pub pulse: Pulse,
+}
+
+type Answer = (SurveyPage, Pulse);
+
+impl Surveyor {
+    pub(super) fn new(bells: Doorbells) -> Surveyor {
+        Surveyor {
+            bells,
+            scans: Semaphore::new(1),
+        }
+    }
+
+    pub(super) fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
+        let count = u8::try_from(self.bells.shards()).unwrap_or(u8::MAX);
+        (0..count).map(ShardId)
+    }
+
+    /// The counters of all shards. Asks all of them at the same time.
+    pub async fn counts(&self) -> Result<Vec<ShardCounts>, Refusal> {
+        let mut asked = Vec::new();
+        for shard in self.shards() {
+            asked.push((shard, self.send(shard, SurveyQuery::Counts).await?));
+        }
+        let mut all = Vec::new();
+        for (shard, answer) in asked {
+            let (piece, pulse) = receive(shard, answer).await?;
+            if let SurveyPage::Counts(counts) = piece {
+                all.push(ShardCounts {
+                    shard,
+                    counts: *counts,
+                    pulse,
+                });
+            }
+        }
+        Ok(all)
+    }
+
+    /// Waits for the right to send many queries.
+    pub async fn scan(&self) -> Result<Scan<'_>, Refusal> {
+        match self.scans.acquire().await {
+            Ok(permit) => Ok(Scan {
+                surveyor: self,
+                listed_bytes: Cell::new(0),
+                _permit: permit,
+            }),
+            Err(_) => Err(Refusal::Unavailable("the server is stopping".to_owned())),
+        }
+    }
+
+    /// Runs a command on a shard.
+    pub(super) async fn run(&self, shard: ShardId, command: Command) -> Result<Outcome, Refusal> {
+        let (sender, receiver) = oneshot::channel();
+        let command_request = CommandRequest {
+            command,
+            reply: Box::new(move |outcome| {
+                let _ = sender.send(outcome);
+            }),
+        };
+        self.send_directive(shard, Directive::Run(command_request))
+            .await?;
+        receive(shard, receiver).await
+    }
+
+    /// Has a shard move one of its connections to another one. Returns once that has left.
+    pub(super) async fn relocate(
+        &self,
+        shard: ShardId,
+        mover: Mover,
+        to: ShardId,
+    ) -> Result<Result<(), Immovable>, Refusal> {
+        let (sender, receiver) = oneshot::channel();
+        let reply = MoveReply::new(move |outcome| {
+            let _ = sender.send(outcome);
+        });
+        let request = MoveRequest { mover, to, reply };
+        self.send_directive(shard, Directive::Move(request)).await?;
+        receive(shard, receiver).await
+    }
+
+    /// Sends a directive to a shard. Its mailbox may be full for a while.
+    pub(super) async fn send_directive(
+        &self,
+        shard: ShardId,
+        directive: Directive,
+    ) -> Result<(), Refusal> {
+        let mut waiting = Some(directive);
+        let offer = async {
+            while let Some(directive) = waiting.take() {
+                waiting = self.bells.tell(shard, directive);
+                if waiting.is_some() {
+                    sleep(MAILBOX_WAIT).await;
+                }
+            }
+        };
+        match timeout(ANSWER_WITHIN, offer).await {
+            Ok(()) => Ok(()),
+            Err(_) => Err(silent(shard)),
+        }
+    }
+
+    async fn ask(&self, shard: ShardId, survey_query: SurveyQuery) -> Result<SurveyPage, Refusal> {
+        let answer = self.send(shard, survey_query).await?;
+        receive(shard, answer).await.map(|(piece, _)| piece)
+    }
+
+    async fn send(
+        &self,
+        shard: ShardId,
+        survey_query: SurveyQuery,
+    ) -> Result<oneshot::Receiver<Answer>, Refusal> {
+        let (sender, receiver) = oneshot::channel();
+        let survey_request = SurveyRequest {
+            survey_query,
+            reply: Box::new(move |piece, pulse| {
+                // The page may have been given up.
+                let _ = sender.send((piece, pulse.clone()));
+            }),
+        };
+        self.send_directive(shard, Directive::Answer(survey_request))
+            .await?;
+        Ok(receiver)
+    }
+}
+
+async fn receive<T>(shard: ShardId, answer: oneshot::Receiver<T>) -> Result<T, Refusal> {
+    match timeout(ANSWER_WITHIN, answer).await {
+        Ok(Ok(answer)) => Ok(answer),
+        Ok(Err(_)) | Err(_) => Err(silent(shard)),
+    }
+}
+
+fn silent(shard: ShardId) -> Refusal {
+    Refusal::Unavailable(format!("shard {shard} does not answer"))
+}
+
+/// The right to send many queries. Only one exists at a time.
+#[derive(Debug)]
+pub struct Scan<'a> {
+    surveyor: &'a Surveyor,
+    /// What the texts of the subscriptions that it has fetched may take as JSON.
+    listed_bytes: Cell<usize>,
+    _permit: SemaphorePermit<'a>,
+}
+
+/// The limit of that. A million subscriptions of the usual length fit.
+const LISTED_BYTES_MAX: usize = 64 << 20;
+
+/// The matching open connections of all shards, and how many open ones the account has.
+#[derive(Debug, Default)]
+pub(super) struct OpenConnections {
+    pub(super) ranked: Vec<(ShardId, Ranked)>,
+    pub(super) of_account: usize,
+}
+
+/// Statistics by account.
+#[derive(Debug, Default)]
+pub struct PerAccount(BTreeMap<AccountId, InAccount>);
+
+/// The statistics of one account.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct InAccount {
+    /// Sums over its open connections.
+    pub sums: Sums,
+    pub subscriptions: usize,
+    /// Sums over its closed connections.
+    pub ended: Ended,
+    /// To and from other servers, by the `Family` of the links.
+    pub(super) routed: [LinkTraffic; 3],
+}
+
+impl PerAccount {
+    pub fn of(&self, account: AccountId) -> InAccount {
+        self.0.get(&account).copied().unwrap_or_default()
+    }
+
+    /// The sums over all accounts.
+    pub fn together(&self) -> InAccount {
+        let mut together = InAccount::default();
+        for account in self.0.values() {
+            together.sums.add(&account.sums);
+            together.subscriptions += account.subscriptions;
+            together.ended.add(&account.ended);
+            together.add_routed(&account.routed);
+        }
+        together
+    }
+
+    fn entry(&mut self, account: AccountId) -> &mut InAccount {
+        self.0.entry(account).or_default()
+    }
+}
+
+impl InAccount {
+    fn add(&mut self, counts: &AccountCounts) {
+        self.subscriptions += counts.subscriptions;
+        self.ended.add(&counts.ended);
+        self.add_routed(&counts.routed);
+    }
+
+    fn add_routed(&mut self, routed: &[LinkTraffic; 3]) {
+        for (sum, more) in self.routed.iter_mut().zip(routed) {
+            sum.add(more);
+        }
+    }
+
+    /// All messages that its clients have published.
+    pub fn received(&self) -> Traffic {
+        let mut received = self.sums.received;
+        received.add(self.ended.received);
+        received
+    }
+
+    /// All messages that were delivered to its clients.
+    pub fn sent(&self) -> Traffic {
+        let mut sent = self.sums.sent;
+        sent.add(self.ended.sent);
+        sent
+    }
+}
+
+/// Finds connections that closed during a scan. A scan takes several turns of a shard, so such a
+/// connection may be missing both in the sums over closed connections and in those over open ones.
+#[derive(Debug, Default)]
+struct EndedDuringScan {
+    /// For each answer about accounts: it includes closed connections with numbers below this one.
+    counted: Vec<u64>,
+    /// For each answer about slots: connections with numbers below this one had closed already.
+    scanned: Vec<u64>,
+}
+
+impl EndedDuringScan {
+    /// The number of the first closed connection that may be missing, if any.
+    fn begin(&self) -> Option<u64> {
+        let begin = *self.counted.first()?;
+        self.scanned
+            .iter()
+            .any(|gone| *gone > begin)
+            .then_some(begin)
+    }
+
+    fn is_missing(&self, number: u64, connection: &ConnectionRecord) -> bool {
+        let piece = connection.account.index() / SURVEYED_ACCOUNTS;
+        let is_counted = self.counted.get(piece).is_none_or(|next| number < *next);
+        let piece = connection.id.slot.0 / SURVEYED_CONNECTIONS;
+        let was_gone = self.scanned.get(piece as usize);
+        !is_counted && !connection.is_leaf && was_gone.is_none_or(|next| number < *next)
+    }
+}
+
+impl Scan<'_> {
+    /// The statistics of each account that has any. Each connection counts once, even if it closes
+    /// during the scan. So the sums of an account never go down, and never exceed those of the
+    /// server.
+    pub async fn accounts(&self) -> Result<PerAccount, Refusal> {
+        let mut accounts = PerAccount::default();
+        for shard in self.surveyor.shards() {
+            let mut ended_meanwhile = EndedDuringScan::default();
+            let mut from = Some(0);
+            while let Some(next) = from.take() {
+                let survey_query = SurveyQuery::Accounts { from: next };
+                if let SurveyPage::Accounts {
+                    counts,
+                    ended,
+                    next,
+                } = self.surveyor.ask(shard, survey_query).await?
+                {
+                    for counts in counts {
+                        accounts.entry(counts.account).add(&counts);
+                    }
+                    ended_meanwhile.counted.push(ended);
+                    from = next;
+                }
+            }
+            let mut from = Some(0);
+            while let Some(next) = from.take() {
+                let survey_query = SurveyQuery::Sums { from: next };
+                if let SurveyPage::Sums { sums, ended, next } =
+                    self.surveyor.ask(shard, survey_query).await?
+                {
+                    for (account, sums) in sums {
+                        accounts.entry(account).sums.add(&sums);
+                    }
+                    ended_meanwhile.scanned.push(ended);
+                    from = next;
+                }
+            }
+            self.add_missing(shard, &ended_meanwhile, &mut accounts)
+                .await?;
+        }
+        Ok(accounts)
+    }
+
+    /// Adds the connections that closed during the scan.
+    async fn add_missing(
+        &self,
+        shard: ShardId,
+        ended_meanwhile: &EndedDuringScan,
+        accounts: &mut PerAccount,
+    ) -> Result<(), Refusal> {
+        let mut from = ended_meanwhile.begin();
+        while let Some(next) = from.take() {
+            let survey_query = SurveyQuery::Closed { from: next };
+            if let SurveyPage::Closed {
+                connections,
+                first,
+                next,
+            } = self.surveyor.ask(shard, survey_query).await?
+            {
+                for (number, closed) in (first..).zip(connections) {
+                    if ended_meanwhile.is_missing(number, &closed.record) {
+                        let ended = &mut accounts.entry(closed.record.account).ended;
+                        ended.add(&Ended {
+                            received: closed.record.received,
+                            sent: closed.record.sent,
+                            slow_consumers: u64::from(closed.reason.is_slowness()),
+                        });
+                    }
+                }
+                from = next;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn connections(
+        &self,
+        wanted: WantedConnections,
+    ) -> Result<OpenConnections, Refusal> {
+        let wanted = Arc::new(wanted);
+        let mut open = OpenConnections::default();
+        for shard in self.surveyor.shards() {
+            let mut from = Some(0);
+            while let Some(next) = from.take() {
+                let wanted = Arc::clone(&wanted);
+                let survey_query = SurveyQuery::Connections { from: next, wanted };
+                if let SurveyPage::Connections {
+                    ranked,
+                    of_account,
+                    next,
+                } = self.surveyor.ask(shard, survey_query).await?
+                {
+                    open.ranked
+                        .extend(ranked.into_iter().map(|one| (shard, one)));
+                    open.of_account += of_account;
+                    from = next;
+                }
+            }
+        }
+        Ok(open)
+    }
+
+    /// All details of these connections of one shard, in any order. Those that have closed are
+    /// missing.
+    pub(super) async fn records(
+        &self,
+        shard: ShardId,
+        of: &[ConnectionId],
+    ) -> Result<Vec<ConnectionRecord>, Refusal> {
+        let mut all = Vec::with_capacity(of.len());
+        for piece in of.chunks(SURVEYED_RECORDS) {
+            let survey_query = SurveyQuery::Records { of: piece.to_vec() };
+            if let SurveyPage::Records(records) = self.surveyor.ask(shard, survey_query).await? {
+                all.extend(records);
+            }
+        }
+        Ok(all)
+    }
+
+    /// The latest slow consumers of all shards, in any order.
+    pub(super) async fn slow_consumers(&self) -> Result<Vec<SlowConsumer>, Refusal> {
+        let mut all = Vec::new();
+        for shard in self.surveyor.shards() {
+            let survey_query = SurveyQuery::SlowConsumers;
+            if let SurveyPage::SlowConsumers(some) = self.surveyor.ask(shard, survey_query).await? {
+                all.extend(some);
+            }
+        }
+        Ok(all)
+    }
+
+    /// The closed connections that the shards remember, in any order.
+    pub(super) async fn closed(&self) -> Result<Vec<Arc<ClosedConnection>>, Refusal> {
+        let mut all = Vec::new();
+        for shard in self.surveyor.shards() {
+            let mut from = Some(0);
+            while let Some(next) = from.take() {
+                if let SurveyPage::Closed {
+                    connections, next, ..
+                } = self
+                    .surveyor
+                    .ask(shard, SurveyQuery::Closed { from: next })
+                    .await?
+                {
+                    all.extend(connections);
+                    from = next;
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    /// The matching subscriptions of one shard: it skips the first `skip` and returns up to `take`.
+    /// The second value is the number of all matching ones.
+    pub(super) async fn subscriptions(
+        &self,
+        shard: ShardId,
+        wanted: &Arc<WantedSubscriptions>,
+        skip: usize,
+        take: usize,
+    ) -> Result<(Vec<SubscriptionRecord>, usize), Refusal> {
+        let (mut all, mut matching) = (Vec::new(), 0_usize);
+        let mut from = Some(0);
+        while let Some(next) = from.take() {
+            let survey_query = SurveyQuery::Subscriptions {
+                from: next,
+                wanted: Arc::clone(wanted),
+                skip: skip.saturating_sub(matching),
+                take: take - all.len(),
+            };
+            if let SurveyPage::Subscriptions {
+                matching: more,
+                records,
+                next,
+            } = self.surveyor.ask(shard, survey_query).await?
+            {
+                matching += more;
+                let bytes = records.iter().map(SubscriptionRecord::json_bytes).sum();
+                self.count_listed(bytes, "ask for fewer with limit")?;
+                all.extend(records);
+                from = next;
+            }
+        }
+        Ok((all, matching))
+    }
+
+    /// Counts the bytes of subscriptions that it has fetched. Too many are refused with `advice`.
+    fn count_listed(&self, bytes: usize, advice: &str) -> Result<(), Refusal> {
+        self.listed_bytes.set(self.listed_bytes.get() + bytes);
+        if self.listed_bytes.get() > LISTED_BYTES_MAX {
+            let why = format!("the subjects are too long for one page: {advice}");
+            return Err(Refusal::Unavailable(why));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,87 @@
+//! The work and the clients of consumers, and their dead letters.
+
+use super::Scan;
+use crate::reply::Refusal;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use trunkline_base::ids::{AccountId, ShardId};
+use trunkline_base::limits::SURVEYED_STREAMS;
+use trunkline_jetstream::host::{InFlight, StoredSubject};
+use trunkline_shards::shard::survey::{Inboxes, SurveyPage, SurveyQuery};
+
+impl Scan<'_> {
+    /// Nothing is in flight for a consumer whose stream is not loaded.
+    pub async fn in_flight(
+        &self,
+        shard: ShardId,
+        account: AccountId,
+        [stream, consumer]: [&str; 2],
+    ) -> Result<InFlight, Refusal> {
+        let query = SurveyQuery::InFlight {
+            account,
+            stream: stream.into(),
+            consumer: consumer.into(),
+        };
+        Ok(match self.surveyor.ask(shard, query).await? {
+            SurveyPage::InFlight(Some(found)) => found,
+            _ => InFlight::default(),
+        })
+    }
+
+    /// The streams and names of the consumers here that deliver to a client with these inboxes.
+    pub async fn consumers_of_client(
+        &self,
+        account: AccountId,
+        inboxes: Inboxes,
+    ) -> Result<Vec<[String; 2]>, Refusal> {
+        let (inboxes, mut all) = (Arc::new(inboxes), Vec::new());
+        for shard in self.surveyor.shards() {
+            let mut from = Some(Default::default());
+            while let Some(after) = from.take() {
+                let query = SurveyQuery::ConsumersOfClient {
+                    account,
+                    after,
+                    inboxes: Arc::clone(&inboxes),
+                };
+                if let SurveyPage::ConsumersOfClient { found, next } =
+                    self.surveyor.ask(shard, query).await?
+                {
+                    all.extend(found);
+                    from = next;
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    /// What these streams of one shard have of these subjects, in the same order.
+    pub(crate) async fn stored_subjects(
+        &self,
+        shard: ShardId,
+        account: AccountId,
+        of: &[[String; 2]],
+    ) -> Result<Vec<Option<StoredSubject>>, Refusal> {
+        let mut all = Vec::new();
+        for piece in of.chunks(SURVEYED_STREAMS) {
+            let of = piece.to_vec();
+            let query = SurveyQuery::StoredSubjects { account, of };
+            if let SurveyPage::StoredSubjects(some) = self.surveyor.ask(shard, query).await? {
+                all.extend(some);
+            }
+        }
+        Ok(all)
+    }
+
+    /// The accounts and subjects for the dead letters of a whole cluster. Shard 0 has its catalog.
+    pub(crate) async fn letter_subjects(&self) -> Result<BTreeSet<(String, String)>, Refusal> {
+        let (mut all, mut next) = (BTreeSet::new(), Some(Box::default()));
+        while let Some(from) = next.take() {
+            let query = SurveyQuery::LetterSubjects { from };
+            if let SurveyPage::LetterSubjects(page) = self.surveyor.ask(ShardId(0), query).await? {
+                all.extend(page.subjects);
+                next = page.next;
+            }
+        }
+        Ok(all)
+    }
+}

@@ -1,0 +1,137 @@
+//! The links to other servers, from all shards.
+
+use super::{Scan, Surveyor};
+use crate::reply::Refusal;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+use trunkline_base::ids::ClientNumber;
+use trunkline_routing::links::Link;
+use trunkline_shards::session::route::{RemoteSubscription, RouteRecord};
+use trunkline_shards::shard::command::{Command, Outcome};
+use trunkline_shards::shard::survey::{
+    EdgeCursor, EdgeRecord, SurveyPage, SurveyQuery, WantedEdges,
+};
+
+const FLUSH_CHECKED_EVERY: Duration = Duration::from_millis(1);
+
+impl Surveyor {
+    /// All routes, the oldest first.
+    pub(crate) async fn links(&self) -> Result<Vec<RouteRecord>, Refusal> {
+        let (mut all, mut left) = (Vec::new(), Vec::new());
+        for shard in self.shards() {
+            if let Outcome::Routes(own, gone) = self.run(shard, Command::Routes).await? {
+                all.extend(own);
+                left.extend(gone);
+            }
+        }
+        all.extend(left);
+        keep_one_of_each(&mut all, |record| record);
+        Ok(all)
+    }
+
+    /// Waits until the other servers have all subscriptions that this one has now. A link that ends
+    /// is not waited for: the next one begins with all subscriptions.
+    pub(crate) async fn flush_links(&self) -> Result<(), Refusal> {
+        let mut ends = self.begin_flushes().await?;
+        let is_missed = |one: &RouteRecord| !ends.contains_key(&one.facts.link.number);
+        // A link may have been between two shards.
+        if self.links().await?.iter().any(is_missed) {
+            ends = self.begin_flushes().await?;
+        }
+        let is_behind = |one: &RouteRecord| ends.get(&one.facts.link.number) > Some(&one.flushed);
+        while self.links().await?.iter().any(is_behind) {
+            sleep(FLUSH_CHECKED_EVERY).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the routes, each with the end of its flush.
+    async fn begin_flushes(&self) -> Result<BTreeMap<ClientNumber, u64>, Refusal> {
+        let mut ends = BTreeMap::new();
+        for shard in self.shards() {
+            if let Outcome::Flushing(some) = self.run(shard, Command::FlushRoutes).await? {
+                ends.extend(some);
+            }
+        }
+        Ok(ends)
+    }
+}
+
+impl Surveyor {
+    /// Leaf nodes or gateways, the oldest first. `check` sees each page, and may refuse it.
+    pub(crate) async fn edges(
+        &self,
+        wanted: WantedEdges,
+        check: impl Fn(&EdgeRecord) -> Result<(), Refusal>,
+    ) -> Result<Vec<EdgeRecord>, Refusal> {
+        let (wanted, mut all) = (Arc::new(wanted), Vec::<EdgeRecord>::new());
+        let mut gone = Vec::new();
+        for shard in self.shards() {
+            let mut from = Some(EdgeCursor::default());
+            while let Some(next) = from.take() {
+                let wanted = Arc::clone(&wanted);
+                let page = self.ask(shard, SurveyQuery::Edges { from: next, wanted });
+                if let SurveyPage::Edges { edges, left, next } = page.await? {
+                    edges.iter().try_for_each(&check)?;
+                    edges.into_iter().for_each(|edge| add(edge, &mut all));
+                    gone.extend(left);
+                    from = next;
+                }
+            }
+        }
+        all.extend(gone.into_iter().map(|link| EdgeRecord {
+            link,
+            accounts: BTreeMap::new(),
+        }));
+        keep_one_of_each(&mut all, |edge| &edge.link);
+        Ok(all)
+    }
+}
+
+impl Scan<'_> {
+    /// Leaf nodes or gateways, the oldest first.
+    pub(crate) async fn edges(&self, wanted: WantedEdges) -> Result<Vec<EdgeRecord>, Refusal> {
+        let check = |edge: &EdgeRecord| {
+            let bytes = edge.subscriptions().map(RemoteSubscription::json_bytes);
+            self.count_listed(bytes.sum(), "ask without subs, or for one account")
+        };
+        self.surveyor.edges(wanted, check).await
+    }
+
+    /// The subscriptions behind a link, in any order. None if it has ended.
+    pub(crate) async fn remote_subscriptions(
+        &self,
+        link: Link,
+    ) -> Result<Vec<RemoteSubscription>, Refusal> {
+        let mut all = Vec::new();
+        let mut from = Some(0);
+        while let Some(next) = from.take() {
+            let command = Command::RouteSubscriptions(link.number, next);
+            if let Outcome::RouteSubscriptions(page, next) =
+                self.surveyor.run(link.shard, command).await?
+            {
+                let bytes = page.iter().map(RemoteSubscription::json_bytes).sum();
+                self.count_listed(bytes, "ask without subs")?;
+                all.extend(page);
+                from = next;
+            }
+        }
+        Ok(all)
+    }
+}
+
+/// Adds the record of a page. It may go on with the last link of the page before.
+fn add(edge: EdgeRecord, all: &mut Vec<EdgeRecord>) {
+    match all.last_mut() {
+        Some(last) if last.link.facts.link == edge.link.facts.link => last.extend(edge),
+        _ => all.push(edge),
+    }
+}
+
+/// Sorts records by their numbers. Of a link that has moved, the first record stays.
+fn keep_one_of_each<T>(all: &mut Vec<T>, record: impl Fn(&T) -> &RouteRecord) {
+    all.sort_by_cached_key(|one| record(one).facts.link.number);
+    all.dedup_by_key(|one| record(one).facts.link.number);
+}

@@ -1,0 +1,38 @@
+//! The catalog of a cluster, and the replicas on this server.
+
+use super::{Scan, Surveyor};
+use crate::reply::Refusal;
+use trunkline_base::ids::{AccountId, ShardId};
+use trunkline_jetstream::cluster::report::{CatalogReport, ReplicaReport};
+use trunkline_shards::shard::survey::{StreamCursor, SurveyPage, SurveyQuery};
+
+impl Surveyor {
+    /// The catalog as this server sees it. Shard 0 has it.
+    pub(crate) async fn catalog(&self) -> Result<Option<CatalogReport>, Refusal> {
+        match self.ask(ShardId(0), SurveyQuery::Catalog).await? {
+            SurveyPage::Catalog(report) => Ok(report.map(|report| *report)),
+            _ => Ok(None),
+        }
+    }
+}
+
+impl Scan<'_> {
+    /// All streams that are placed on this server, by account and name. In a cluster, streams stay
+    /// on their shards, so one pass meets each of them once.
+    pub async fn replicas(&self) -> Result<Vec<(AccountId, ReplicaReport)>, Refusal> {
+        let mut all = Vec::new();
+        for shard in self.surveyor.shards() {
+            let mut from = Some(StreamCursor::default());
+            while let Some(next) = from.take() {
+                let query = SurveyQuery::Replicas { from: next };
+                let page = self.surveyor.ask(shard, query).await?;
+                if let SurveyPage::Replicas { replicas, next } = page {
+                    all.extend(replicas);
+                    from = next;
+                }
+            }
+        }
+        all.sort_by(|(a, one), (b, other)| (a, &one.stream).cmp(&(b, &other.stream)));
+        Ok(all)
+    }
+}

@@ -1,0 +1,153 @@
+//! The sums of the shards' counters.
+
+use crate::go_json::Float;
+use crate::surveyor::ShardCounts;
+use serde::Serialize;
+use trunkline_routing::links::Family;
+use trunkline_routing::router::Traffic;
+use trunkline_shards::shard::survey::Counts;
+
+/// The counters of the whole server.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Totals {
+    pub connections: u64,
+    pub connected: u64,
+    /// Of clients and other servers.
+    pub subscriptions: u64,
+    /// Of clients.
+    pub(super) received: Traffic,
+    pub(super) sent: Traffic,
+    /// Of clients and other servers.
+    pub all_received: Traffic,
+    pub all_sent: Traffic,
+    pub slow: ByKind,
+    pub(super) stale: ByKind,
+    pub(super) pauses: u64,
+    pub in_lame_duck: bool,
+    pub(super) index: IndexTotals,
+}
+
+/// Numbers of connections by kind.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct ByKind {
+    pub clients: u64,
+    routes: u64,
+    gateways: u64,
+    leafs: u64,
+}
+
+impl ByKind {
+    fn add(&mut self, clients: u64, links: [u64; 3]) {
+        self.clients += clients;
+        self.routes += links[Family::Routes as usize];
+        self.gateways += links[Family::Gateways as usize];
+        self.leafs += links[Family::Leafs as usize];
+    }
+
+    pub(super) fn sum(self) -> u64 {
+        self.clients + self.routes + self.gateways + self.leafs
+    }
+}
+
+/// The counters of the index of subscriptions.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct IndexTotals {
+    cached: u64,
+    named: u64,
+    widest: u64,
+    inserts: u64,
+    removes: u64,
+    looked_up: u64,
+    misses: u64,
+    subscriptions: u64,
+}
+
+impl Totals {
+    pub fn of(shards: &[ShardCounts]) -> Totals {
+        let mut totals = Totals::default();
+        for shard in shards {
+            totals.add(&shard.counts);
+        }
+        totals
+    }
+
+    fn add(&mut self, counts: &Counts) {
+        let snapshot = &counts.snapshot;
+        let tally = &snapshot.tally;
+        self.connections += snapshot.connections as u64;
+        self.connected += tally.connected - tally.connected_as_leafs;
+        let subscriptions = (snapshot.subscriptions + snapshot.usage.remote) as u64;
+        self.subscriptions += subscriptions;
+        self.received.add(snapshot.routed.published);
+        self.sent.add(snapshot.routed.delivered);
+        self.all_received.add(snapshot.routed.published);
+        self.all_received.add(snapshot.routed.from_links);
+        self.all_sent.add(snapshot.routed.delivered);
+        self.all_sent.add(snapshot.routed.to_links);
+        let slow_clients = tally.slow_consumers_pending + tally.slow_consumers_deadline;
+        self.slow.add(slow_clients, tally.slow_links);
+        self.stale.add(tally.stale, tally.stale_links);
+        self.pauses += tally.pauses;
+        self.in_lame_duck |= counts.in_lame_duck;
+        let (index, usage) = (&mut self.index, &snapshot.usage);
+        index.subscriptions += subscriptions;
+        index.cached += snapshot.cached_subjects as u64;
+        index.named += usage.named as u64;
+        index.widest = index.widest.max(usage.widest as u64);
+        index.inserts += usage.inserts;
+        index.removes += usage.removes;
+        index.misses += usage.misses;
+        // The number of look-ups is estimated: one for each published message, and one for each run
+        // of messages from a lane. Runs that are published may need fewer.
+        index.looked_up += snapshot.routed.published.messages + tally.runs_from_lanes;
+    }
+}
+
+/// The index as nats-server describes its own.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct SublistStats {
+    num_subscriptions: u64,
+    num_cache: u64,
+    num_inserts: u64,
+    num_removes: u64,
+    num_matches: u64,
+    cache_hit_rate: Float,
+    max_fanout: u64,
+    avg_fanout: Float,
+}
+
+impl SublistStats {
+    /// For one account only the number of subscriptions is known: the index is shared by all.
+    pub(super) fn of_account(subscriptions: usize) -> SublistStats {
+        SublistStats {
+            num_subscriptions: subscriptions as u64,
+            ..SublistStats::default()
+        }
+    }
+}
+
+impl From<IndexTotals> for SublistStats {
+    fn from(index: IndexTotals) -> SublistStats {
+        let hits = index.looked_up.saturating_sub(index.misses);
+        SublistStats {
+            num_subscriptions: index.subscriptions,
+            num_cache: index.cached,
+            num_inserts: index.inserts,
+            num_removes: index.removes,
+            num_matches: index.looked_up,
+            cache_hit_rate: Float(share(hits, index.looked_up)),
+            max_fanout: index.widest,
+            avg_fanout: Float(share(index.named, index.cached)),
+        }
+    }
+}
+
+/// `part` divided by `whole`, or zero if `whole` is zero.
+#[allow(clippy::cast_precision_loss, reason = "a figure to look at")]
+fn share(part: u64, whole: u64) -> f64 {
+    if whole == 0 {
+        0.0
+    } else {
+        part as f64 / whole as f64
+    }
+}

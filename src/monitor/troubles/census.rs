@@ -1,0 +1,364 @@
+//! The streams and consumers of this server, as they were when they were last counted.
+//!
+//! A count costs by their number, so the time between two counts grows with it. In a cluster, a
+//! stream is counted by its leader, or without one by the first of its servers that is up.
+
+use super::letters::{self, Letters};
+use super::rules::Trouble;
+use super::stream_rules::{self, fullness};
+use crate::context::MonitorContext;
+use crate::reply::Refusal;
+use serde::Serialize;
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
+use trunkline_jetstream::config::{Retention, Storage};
+use trunkline_jetstream::consumer::config::dead_letter_subject;
+use trunkline_jetstream::json::Time;
+
+/// The time between two counts for a console: this, and so much for each stream and consumer.
+const KEPT: Duration = Duration::from_secs(1);
+const KEPT_FOR_EACH: Duration = Duration::from_millis(4);
+/// Without a console, counts are only for the trends.
+const BACKGROUND_EVERY: Duration = Duration::from_secs(30);
+/// A trend has so many points, which are at least so far apart.
+const TREND_POINTS: usize = 60;
+const TREND_STEP: Duration = Duration::from_secs(9);
+/// Subjects of a stream that a list shows, and in whose text it searches.
+const SUBJECTS_SHOWN: usize = 8;
+
+/// How old a count may be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Urgency {
+    Background,
+    Usual,
+    /// An operator has just changed something.
+    Fresh,
+}
+
+#[derive(Debug, Default)]
+pub struct Census {
+    pub at: Option<Now>,
+    pub streams: Vec<Row<Stream>>,
+    pub consumers: Vec<Row<Consumer>>,
+    pub letters: Vec<Letters>,
+    /// Of streams that are offline, so that they have no row, and of dead letters.
+    pub(super) troubles: Vec<Trouble>,
+    /// When the trends got their last point.
+    trend_at: Option<Now>,
+}
+
+#[derive(Debug)]
+pub struct Row<T> {
+    /// Its names, its own first.
+    pub key: String,
+    /// The text for searches, in lower case.
+    pub text: String,
+    pub shown: T,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Stream {
+    pub account: String,
+    pub name: String,
+    created: Time,
+    subjects: Vec<String>,
+    /// Those that are not shown.
+    #[serde(skip)]
+    further_subjects: Vec<String>,
+    storage: Storage,
+    retention: Retention,
+    pub messages: u64,
+    pub bytes: u64,
+    /// Its subjects with messages: the keys of a bucket.
+    keys: u64,
+    last_seq: u64,
+    /// The part of its nearest limit that is used, in percent.
+    pub full: Option<u64>,
+    /// New messages in a second, since the count before.
+    pub rate: Option<u64>,
+    pub consumers: usize,
+    /// Of its slowest consumer.
+    pub lag: u64,
+    pub(super) replicas: i64,
+    leader: String,
+    /// Its own, or else the worst of its consumers.
+    pub trouble: Option<Trouble>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Consumer {
+    pub account: String,
+    pub stream: String,
+    pub name: String,
+    is_push: bool,
+    pub pending: u64,
+    pub ack_pending: u64,
+    pub redelivered: u64,
+    pub waiting: u64,
+    pub dead_letter_subject: Option<String>,
+    /// Its lag at some times: seconds since the Unix epoch, and messages.
+    trend: VecDeque<[u32; 2]>,
+    pub trouble: Option<Trouble>,
+}
+
+/// Whether a stream of this name is a bucket or an object store.
+pub fn is_store(stream: &str) -> bool {
+    stream.starts_with("KV_") || stream.starts_with("OBJ_")
+}
+
+impl Stream {
+    pub fn is_store(&self) -> bool {
+        is_store(&self.name)
+    }
+
+    pub fn subjects(&self) -> impl Iterator<Item = &String> {
+        self.subjects.iter().chain(&self.further_subjects)
+    }
+
+    pub(super) fn is_in_memory(&self) -> bool {
+        self.storage == Storage::Memory
+    }
+
+    fn row(account: &str, info: &StreamInfo) -> Row<Stream> {
+        let (config, state) = (&info.config, &info.state);
+        let subjects: Vec<String> = config
+            .subjects
+            .iter()
+            .take(SUBJECTS_SHOWN)
+            .cloned()
+            .collect();
+        Row {
+            key: format!("{} {account}", config.name),
+            text: format!("{} {account} {}", config.name, subjects.join(" ")).to_lowercase(),
+            shown: Stream {
+                account: account.to_owned(),
+                name: config.name.clone(),
+                created: info.created,
+                subjects,
+                further_subjects: config
+                    .subjects
+                    .iter()
+                    .skip(SUBJECTS_SHOWN)
+                    .cloned()
+                    .collect(),
+                storage: config.storage,
+                retention: config.retention,
+                messages: state.messages,
+                bytes: state.bytes,
+                keys: state.num_subjects,
+                last_seq: state.last_seq,
+                full: fullness(info),
+                rate: None,
+                consumers: state.consumer_count,
+                lag: 0,
+                replicas: config.num_replicas.max(1),
+                leader: info
+                    .cluster
+                    .as_ref()
+                    .map(|cluster| cluster.leader.clone())
+                    .unwrap_or_default(),
+                trouble: None,
+            },
+        }
+    }
+}
+
+impl Consumer {
+    pub fn lag(&self) -> u64 {
+        self.pending + self.ack_pending
+    }
+
+    fn row(account: &str, info: &ConsumerInfo) -> Row<Consumer> {
+        let key = format!("{} {} {account}", info.name, info.stream);
+        let shown = Consumer {
+            account: account.to_owned(),
+            stream: info.stream.clone(),
+            name: info.name.clone(),
+            is_push: info.config.is_push(),
+            pending: info.num_pending,
+            ack_pending: info.num_ack_pending as u64,
+            redelivered: info.num_redelivered,
+            waiting: info.num_waiting as u64,
+            dead_letter_subject: dead_letter_subject(&info.config).map(str::to_owned),
+            trend: VecDeque::new(),
+            trouble: stream_rules::of_consumer(info)
+                .map(|found| found.of(account, &info.stream, &info.name)),
+        };
+        Row {
+            text: key.to_lowercase(),
+            key,
+            shown,
+        }
+    }
+}
+
+/// The last count, or a new one if that is too old.
+pub async fn take(context: &MonitorContext, urgency: Urgency) -> Result<Rc<Census>, Refusal> {
+    let mut last = context.trends.census.lock().await;
+    let is_due = last
+        .at
+        .is_none_or(|at| context.clock().since(at) >= last.kept(urgency));
+    if is_due && context.server_state.options.jetstream.is_some() {
+        let mut census = count(context).await?;
+        census.follow(&last, context);
+        *last = Rc::new(census);
+    }
+    Ok(Rc::clone(&last))
+}
+
+async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
+    let scan = context.surveyor.scan().await?;
+    let mut census = Census::default();
+    let of_cluster = match context.server_state.options.is_replicated() {
+        true => scan.letter_subjects().await?,
+        false => BTreeSet::new(),
+    };
+    for (id, found) in scan.streams().await? {
+        let account = context.account_name(id);
+        let mut consumers = scan.all_consumers(id, &found).await?;
+        let mut unhealthy: HashMap<_, _> = found.unhealthy.iter().cloned().collect();
+        let counted = found
+            .streams
+            .iter()
+            .filter(|info| is_counted_here(context, info));
+        let counted: Vec<&StreamInfo> = counted.collect();
+        let elsewhere = of_cluster.range((account.to_owned(), String::new())..);
+        let elsewhere =
+            elsewhere.map_while(|(own, subject)| (own == account).then_some(&**subject));
+        let here = consumers
+            .values()
+            .flatten()
+            .filter_map(|one| dead_letter_subject(&one.config));
+        let subjects = here.chain(elsewhere).collect();
+        let mut letters = letters::count(
+            &scan,
+            (id, account),
+            subjects,
+            (&found, &counted),
+            &consumers,
+        )
+        .await?;
+        let first_rows = (census.streams.len(), census.consumers.len());
+        for info in counted {
+            let (name, mut row) = (&info.config.name, Stream::row(account, info));
+            let own = consumers.remove(name).unwrap_or_default();
+            let found = stream_rules::of_stream(info, unhealthy.remove(name).as_deref(), &own);
+            let found = found.into_iter().map(|one| one.of(account, name, ""));
+            let found: Vec<Trouble> = found.collect();
+            let trouble = found.first().cloned();
+            let own = own.iter().filter(|info| !info.config.direct);
+            let mut own: Vec<_> = own.map(|info| Consumer::row(account, info)).collect();
+            if trouble.as_ref().is_some_and(|one| one.kind == "no_leader") {
+                own.iter_mut()
+                    .for_each(|one| one.shown.trouble.clone_from(&trouble));
+            }
+            for trouble in &found {
+                for one in own
+                    .iter_mut()
+                    .filter(|one| one.shown.name == trouble.overtaken)
+                {
+                    one.shown.trouble.get_or_insert_with(|| trouble.clone());
+                }
+            }
+            let letters = letters.remove(name).unwrap_or_default();
+            let of_letters =
+                stream_rules::of_letters(info, &letters).map(|found| found.of(account, name, ""));
+            census.troubles.extend(found.into_iter().skip(1));
+            census.troubles.extend(of_letters.clone());
+            census.letters.extend(letters);
+            row.shown.lag = own.iter().map(|one| one.shown.lag()).max().unwrap_or(0);
+            let of_consumers = own.iter().filter_map(|one| one.shown.trouble.as_ref());
+            let worst = || of_consumers.min_by_key(|one| one.level).cloned();
+            row.shown.trouble = trouble.or_else(worst).or(of_letters);
+            census.streams.push(row);
+            census.consumers.extend(own);
+        }
+        let tag = context.account_tag(id);
+        if tag != account {
+            let streams = census.streams[first_rows.0..]
+                .iter_mut()
+                .map(|row| &mut row.text);
+            let consumers = census.consumers[first_rows.1..]
+                .iter_mut()
+                .map(|row| &mut row.text);
+            streams
+                .chain(consumers)
+                .for_each(|text| *text += &format!(" {}", tag.to_lowercase()));
+        }
+        let others = unhealthy
+            .iter()
+            .map(|(name, why)| stream_rules::unhealthy(why).of(account, name, ""));
+        census.troubles.extend(others);
+    }
+    census.at = Some(context.clock());
+    Ok(census)
+}
+
+fn is_counted_here(context: &MonitorContext, info: &StreamInfo) -> bool {
+    let (state, own) = (
+        &context.server_state,
+        &context.server_state.info.server_name,
+    );
+    match info
+        .cluster
+        .as_ref()
+        .filter(|_| state.options.is_replicated())
+    {
+        Some(cluster) if cluster.leader.is_empty() => cluster
+            .replicas
+            .iter()
+            .all(|peer| peer.offline || peer.name >= *own),
+        Some(cluster) => cluster.leader == *own,
+        None => true,
+    }
+}
+
+impl Census {
+    fn kept(&self, urgency: Urgency) -> Duration {
+        let count = u32::try_from(self.streams.len() + self.consumers.len()).unwrap_or(u32::MAX);
+        let for_all = KEPT_FOR_EACH.saturating_mul(count);
+        match urgency {
+            Urgency::Background => BACKGROUND_EVERY + 2 * for_all,
+            Urgency::Usual => KEPT + for_all,
+            Urgency::Fresh => for_all / 64,
+        }
+    }
+
+    /// Takes over the trends of the count before, and finds the rates since then.
+    fn follow(&mut self, before: &Census, context: &MonitorContext) {
+        let now = context.clock();
+        let millis = before.at.map_or(0, |at| now.since(at).as_millis());
+        let known: HashMap<&str, u64> = before
+            .streams
+            .iter()
+            .map(|row| (&*row.key, row.shown.last_seq))
+            .collect();
+        for Row { key, shown, .. } in &mut self.streams {
+            let new = known
+                .get(&**key)
+                .and_then(|last| shown.last_seq.checked_sub(*last));
+            let rate = new
+                .filter(|_| millis > 0)
+                .map(|new| (u128::from(new) * 1000).div_ceil(millis));
+            shown.rate = rate.and_then(|rate| rate.try_into().ok());
+        }
+        let is_step = before.trend_at.is_none_or(|at| now.since(at) >= TREND_STEP);
+        self.trend_at = if is_step { Some(now) } else { before.trend_at };
+        let narrow = |value: u64| u32::try_from(value).unwrap_or(u32::MAX);
+        let time = narrow(context.unix_seconds());
+        let known: HashMap<&str, _> = before
+            .consumers
+            .iter()
+            .map(|row| (&*row.key, &row.shown.trend))
+            .collect();
+        for Row { key, shown, .. } in &mut self.consumers {
+            let old = known.get(&**key).into_iter().copied().flatten().copied();
+            let surplus = (old.clone().count() + usize::from(is_step)).saturating_sub(TREND_POINTS);
+            let new = is_step.then_some([time, narrow(shown.lag())]);
+            shown.trend = old.skip(surplus).chain(new).collect();
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! The counters of the last hour, and the servers that have left the cluster lately.
+
+use crate::context::MonitorContext;
+use crate::reply::Refusal;
+use crate::surveyor::ShardCounts;
+use crate::totals::Totals;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_jetstream::cluster::report::CatalogReport;
+use trunkline_os::machine::usage;
+
+pub(super) const STEP_SECONDS: u64 = 5;
+const SAMPLES_MAX: usize = 720;
+/// Slow consumers are a trouble for so long, which is so many samples.
+pub(super) const RECENT_MINUTES: usize = 5;
+const RECENT_SAMPLES: usize = 60;
+/// A server without JetStream may have left for good, so it is missed only for this long.
+const MISSED_FOR: Duration = Duration::from_secs(3600);
+
+#[derive(Debug, Default)]
+pub struct History {
+    samples: VecDeque<Sample>,
+    /// The ids and the names of the other servers, and the names of those that have left.
+    ids: BTreeSet<String>,
+    names: BTreeSet<String>,
+    departed: VecDeque<(Now, String)>,
+    /// The servers of the catalog that are down, each with the first time that they were.
+    down: BTreeMap<String, Now>,
+}
+
+/// Counters are those since the start. The first array has milliseconds since the Unix epoch,
+/// messages in and out, bytes in and out, microseconds of the processor, connections, and bytes of
+/// memory. The second has the slow consumers that were closed, and the messages dropped for them.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Sample([u64; 8], [u64; 2]);
+
+pub(super) async fn record(context: &MonitorContext) -> Result<(), Refusal> {
+    let sample = Sample::new(context, &context.surveyor.counts().await?);
+    context.trends.history.borrow_mut().add(sample);
+    if let Some(catalog) = context.catalog().await? {
+        let mut history = context.trends.history.borrow_mut();
+        history.note_down(&catalog, context.clock());
+    }
+    note_servers(context).await
+}
+
+/// Notes the servers that have come or left.
+pub async fn note_servers(context: &MonitorContext) -> Result<(), Refusal> {
+    let (history, ids) = (
+        &context.trends.history,
+        &context.server_state.mesh.server_ids,
+    );
+    if history.borrow().ids != *ids {
+        let names = context
+            .links()
+            .await?
+            .into_iter()
+            .map(|link| link.facts.server_name.clone());
+        let mut history = history.borrow_mut();
+        history.meet(names.collect(), context.clock());
+        history.ids.clone_from(ids);
+    }
+    Ok(())
+}
+
+impl Sample {
+    pub fn new(context: &MonitorContext, shards: &[ShardCounts]) -> Sample {
+        let totals = Totals::of(shards);
+        let (received, sent) = (totals.all_received, totals.all_sent);
+        let wide = |value: u128| u64::try_from(value).unwrap_or(u64::MAX);
+        let time = wide(context.since_epoch().as_millis());
+        let processor = wide(usage::processor_time().as_micros());
+        let figures = [
+            time,
+            received.messages,
+            sent.messages,
+            received.bytes,
+            sent.bytes,
+            processor,
+            totals.connections,
+            usage::resident_bytes(),
+        ];
+        Sample(figures, slow(shards))
+    }
+}
+
+fn slow(shards: &[ShardCounts]) -> [u64; 2] {
+    let dropped = shards
+        .iter()
+        .map(|shard| shard.counts.snapshot.routed.dropped_slow);
+    [Totals::of(shards).slow.clients, dropped.sum()]
+}
+
+impl History {
+    fn add(&mut self, sample: Sample) {
+        if self.samples.len() == SAMPLES_MAX {
+            self.samples.pop_front();
+        }
+        self.samples.push_back(sample);
+    }
+
+    /// The samples of the last seconds, the oldest first.
+    pub fn of_last(&self, seconds: u64) -> impl Iterator<Item = Sample> {
+        let count = usize::try_from(seconds.div_ceil(STEP_SECONDS)).unwrap_or(usize::MAX);
+        self.samples
+            .iter()
+            .skip(self.samples.len().saturating_sub(count))
+            .copied()
+    }
+
+    /// The slow consumers that were closed lately, and the messages that were dropped for them.
+    pub(super) fn slow_lately(&self, shards: &[ShardCounts]) -> [u64; 2] {
+        let then = self
+            .samples
+            .len()
+            .checked_sub(RECENT_SAMPLES)
+            .map_or([0; 2], |at| self.samples[at].1);
+        let now = slow(shards);
+        [
+            now[0].saturating_sub(then[0]),
+            now[1].saturating_sub(then[1]),
+        ]
+    }
+
+    /// These are the other servers now. One with a new name stands in for one that has left: a
+    /// server without `server_name` has another name after each start.
+    fn meet(&mut self, names: BTreeSet<String>, now: Now) {
+        self.departed.retain(|(at, _)| now.since(*at) < MISSED_FOR);
+        self.departed.extend(
+            self.names
+                .difference(&names)
+                .map(|name| (now, name.clone())),
+        );
+        for name in names.difference(&self.names) {
+            let place = self.departed.iter().position(|(_, gone)| gone == name);
+            self.departed.remove(place.unwrap_or(0));
+        }
+        self.names = names;
+    }
+
+    /// Returns the servers that are down, each with the time since when.
+    pub(super) fn note_down(&mut self, catalog: &CatalogReport, now: Now) -> Vec<(String, Now)> {
+        let since = |name: &String| self.down.get(name).copied().unwrap_or(now);
+        let down = catalog.servers.iter().filter(|server| !server.is_up);
+        let down: Vec<_> = down
+            .map(|one| (one.name.clone(), since(&one.name)))
+            .collect();
+        self.down = down.iter().cloned().collect();
+        down
+    }
+
+    /// The servers that are missed, each with the time when it left.
+    pub(super) fn departed(&self, now: Now) -> Vec<(String, Now)> {
+        let missed = self
+            .departed
+            .iter()
+            .filter(|(at, _)| now.since(*at) < MISSED_FOR);
+        missed.map(|(at, name)| (name.clone(), *at)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_is_missed_until_it_or_another_one_comes() {
+        let mut history = History::default();
+        let mut meet = |names: &str| {
+            history.meet(names.chars().map(String::from).collect(), Now::ZERO);
+            (
+                String::from_iter(
+                    history
+                        .departed(Now::ZERO)
+                        .into_iter()
+                        .map(|(name, _)| name),
+                ),
+                history.departed(Now::ZERO.after(MISSED_FOR)).len(),
+            )
+        };
+        for (names, missed) in [("abc", ""), ("a", "bc"), ("ac", "b"), ("acd", "")] {
+            assert_eq!(meet(names), (missed.to_owned(), 0));
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! The dead letters in the streams that this server counts.
+//!
+//! A letter is any message on a subject that a consumer has for its dead letters. The letters of
+//! consumers with the same subject are not told apart.
+
+use crate::reply::Refusal;
+use crate::surveyor::{Scan, StreamsOfAccount};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use trunkline_base::budget::Meter;
+use trunkline_base::ids::{AccountId, ShardId};
+use trunkline_base::subject::matches;
+use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
+use trunkline_jetstream::host::StoredSubject;
+use trunkline_jetstream::patterns::Patterns;
+
+/// The letters of one subject.
+#[derive(Clone, Debug, Serialize)]
+pub struct Letters {
+    pub account: String,
+    pub(crate) stream: String,
+    pub subject: String,
+    #[serde(flatten)]
+    pub stored: StoredSubject,
+    /// A durable consumer of their stream has acknowledged all of them.
+    pub(super) is_handled: bool,
+}
+
+/// The letters on `subjects` in those of an account's streams that are `counted`, by stream.
+pub(super) async fn count(
+    scan: &Scan<'_>,
+    (id, account): (AccountId, &str),
+    subjects: BTreeSet<&str>,
+    (found, counted): (&StreamsOfAccount, &[&StreamInfo]),
+    consumers: &BTreeMap<String, Vec<ConsumerInfo>>,
+) -> Result<BTreeMap<String, Vec<Letters>>, Refusal> {
+    let mut all: BTreeMap<String, Vec<Letters>> = BTreeMap::new();
+    for (shard, pairs) in places(&subjects, found, counted) {
+        let stored = scan.stored_subjects(shard, id, &pairs).await?;
+        for ([stream, subject], stored) in pairs.into_iter().zip(stored) {
+            let Some(stored) = stored else {
+                continue;
+            };
+            let mut readers = consumers.get(&stream).into_iter().flatten();
+            let letters = Letters {
+                is_handled: readers.any(|reader| has_handled(reader, &subject, stored.last_seq)),
+                account: account.to_owned(),
+                stream: stream.clone(),
+                subject,
+                stored,
+            };
+            all.entry(stream).or_default().push(letters);
+        }
+    }
+    Ok(all)
+}
+
+/// The streams that may have messages of the subjects, each with its subject, by shard.
+fn places(
+    subjects: &BTreeSet<&str>,
+    found: &StreamsOfAccount,
+    counted: &[&StreamInfo],
+) -> BTreeMap<ShardId, Vec<[String; 2]>> {
+    let mut places: BTreeMap<ShardId, Vec<[String; 2]>> = BTreeMap::new();
+    if subjects.is_empty() {
+        return places;
+    }
+    let (mut patterns, meter) = (Patterns::default(), Meter::default());
+    for (index, info) in (0..)
+        .zip(counted)
+        .filter(|(_, info)| info.state.messages > 0)
+    {
+        for pattern in &info.config.subjects {
+            patterns.insert(pattern.as_bytes(), index);
+        }
+    }
+    for subject in subjects {
+        if let Some(index) = patterns.matching(subject.as_bytes(), &meter).first() {
+            let name = &counted[*index as usize].config.name;
+            let pairs = places.entry(found.shards[name]).or_default();
+            pairs.push([name.clone(), (*subject).to_owned()]);
+        }
+    }
+    places
+}
+
+fn has_handled(reader: &ConsumerInfo, subject: &str, last_seq: u64) -> bool {
+    let takes = |filter: &str| matches(filter.as_bytes(), subject.as_bytes());
+    let mut filters = reader.config.filters();
+    reader.config.is_durable()
+        && reader.last_acked() >= last_seq
+        // One that has begun behind the letters has not seen them.
+        && reader.has_delivered()
+        && (filters.clone().next().is_none() || filters.any(takes))
+}

@@ -1,0 +1,213 @@
+//! What is wrong with the cluster of this server, and with its links.
+//!
+//! A missing server causes many troubles. Each of them names it in `cause`, so that the console can
+//! show them as one.
+
+use super::census::Stream;
+use super::history::note_servers;
+use super::rules::{Trouble, some};
+use crate::context::MonitorContext;
+use crate::dials;
+use crate::go_json::Time;
+use crate::reply::Refusal;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_jetstream::cluster::report::{CatalogReport, StrandedReport};
+use trunkline_routing::links::RouteFault;
+
+/// Another server with this one's name counts for so long after its last handshake. It is longer
+/// than the longest pause between two dials.
+const NAMESAKE_FOR: Duration = Duration::from_secs(40);
+
+pub(super) async fn of_links(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
+    let (mesh, now) = (&context.server_state.mesh, context.clock());
+    let own = &context.server_state.info.server_name;
+    note_servers(context).await?;
+    let mut all = of_names(context);
+    let has_namesake = all.iter().any(|one| one.server == *own);
+    let catalog = context.catalog().await?;
+    let missing = match &catalog {
+        Some(catalog) => context.trends.history.borrow_mut().note_down(catalog, now),
+        None => context.trends.history.borrow().departed(now),
+    };
+    let stranded = catalog.as_ref().map_or(&[][..], |it| &it.stranded);
+    all.extend(of_missing(context, missing, stranded).await?);
+    if let Some(catalog) = &catalog {
+        all.extend(of_catalog(catalog, own));
+        // A server that is shut out for its name cannot tell whether the others have a leader.
+        all.extend(leaderless(catalog).filter(|_| !has_namesake));
+    }
+    let faults = mesh.route_faults.iter();
+    all.extend(faults.filter(|one| !one.is_namesake).map(of_route));
+    if mesh.links_missing > 0 {
+        let text = format!(
+            "lacks {} to other servers",
+            some(mesh.links_missing as u64, "link")
+        );
+        all.push(Trouble::warning("route_down", text).about(format!("Server {own}")));
+    }
+    for (kind, what, dials) in [
+        ("leaf_down", "leaf", dials::remotes(context)),
+        ("gateway_down", "gateway", dials::gateways(context)),
+    ] {
+        for dial in dials.iter().filter(|dial| !dial.is_up) {
+            let text = ["is down", dial.error].join(": ");
+            let to = if dial.name.is_empty() {
+                &dial.urls.join(", ")
+            } else {
+                dial.name
+            };
+            all.push(
+                Trouble::critical(kind, text.trim_end_matches(": "))
+                    .about(format!("The {what} link from {own} to {to}")),
+            );
+        }
+    }
+    Ok(all)
+}
+
+fn of_route(fault: &RouteFault) -> Trouble {
+    let what = if fault.is_refused {
+        "is refused"
+    } else {
+        "reaches no server"
+    };
+    let trouble = Trouble {
+        cause: fault.departed.clone().unwrap_or_default(),
+        ..Trouble::warning("route_down", format!("{what}: {}", fault.reason))
+    };
+    trouble.about(format!("The route to {}", fault.address))
+}
+
+/// The names that several servers have.
+fn of_names(context: &MonitorContext) -> Vec<Trouble> {
+    let state = &context.server_state;
+    let mut names: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
+    for one in &state.mesh.duplicate_names {
+        if one
+            .met_at
+            .is_none_or(|at| context.clock().since(at) < NAMESAKE_FOR)
+        {
+            let own = one.met_at.and(state.route_address);
+            let addresses = names.entry(&one.name).or_default();
+            addresses.extend(one.addresses.iter().cloned());
+            addresses.extend(own.map(|address| address.to_string()));
+        }
+    }
+    let troubles = names.into_iter().map(|(name, addresses)| {
+        let text = format!(
+            "is used by the servers at {}. Give each server its own server_name",
+            Vec::from_iter(addresses).join(" and ")
+        );
+        let trouble = Trouble {
+            server: name.to_owned(),
+            ..Trouble::critical("duplicate_name", text)
+        };
+        trouble.about(format!("The name {name}"))
+    });
+    troubles.collect()
+}
+
+/// `missing` has the names of servers, each with the time when it was first missed.
+async fn of_missing(
+    context: &MonitorContext,
+    missing: Vec<(String, Now)>,
+    stranded: &[StrandedReport],
+) -> Result<Vec<Trouble>, Refusal> {
+    if missing.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (state, links) = (&context.server_state, context.links().await?);
+    let troubles = missing.into_iter().map(|(name, noticed_at)| {
+        let departure = state.mesh.departures.iter().find(|one| one.name == name);
+        let mut reason = match departure {
+            _ if links.iter().any(|link| link.facts.server_name == name) => {
+                "its routes are open, but its JetStream does not answer".to_owned()
+            }
+            Some(departure) => departure.reason.to_owned(),
+            None => format!("{} has no route to it", state.info.server_name),
+        };
+        let mut faults = state.mesh.route_faults.iter();
+        if let Some(fault) = faults.find(|one| one.departed.as_ref() == Some(&name)) {
+            reason = format!(
+                "{reason}, and a new route to {} fails: {}",
+                fault.address, fault.reason
+            );
+        }
+        let offline = match stranded
+            .iter()
+            .filter(|one| one.servers.contains(&name))
+            .count()
+        {
+            0 => String::new(),
+            count => format!(", with {} offline", some(count as u64, "stream")),
+        };
+        let since = departure.map_or(noticed_at, |one| one.at.min(noticed_at));
+        Trouble {
+            about: format!("Server {name}"),
+            since: Some(Time(context.time_of_day(since))),
+            server: name,
+            reason: reason.clone(),
+            ..Trouble::critical("server_missing", format!("is missing{offline}: {reason}"))
+        }
+    });
+    Ok(troubles.collect())
+}
+
+pub fn of_stranded(stream: &StrandedReport) -> Trouble {
+    let text = format!(
+        "is offline: its servers are down ({})",
+        stream.servers.join(", ")
+    );
+    let trouble = Trouble {
+        cause: stream.servers.first().cloned().unwrap_or_default(),
+        ..Trouble::critical("stream_offline", text)
+    };
+    trouble.of(&stream.account, &stream.stream, "")
+}
+
+/// The trouble of a stream whose only copy is on the disk of server `own`, which stands still.
+pub fn of_stalled(stream: &Stream, own: &str, stuck_for: Duration) -> Option<Trouble> {
+    (stream.replicas == 1 && !stream.is_in_memory()).then(|| {
+        let text = format!(
+            "stores nothing: the disk of server {own} has finished no write for {}s",
+            stuck_for.as_secs()
+        );
+        Trouble::critical("disk", text).of(&stream.account, &stream.name, "")
+    })
+}
+
+/// `own` is the name of this server.
+fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
+    let mut all: Vec<Trouble> = catalog.stranded.iter().map(of_stranded).collect();
+    for left in &catalog.left_out {
+        let text = format!("is left out on server {own}: {}", left.why);
+        let trouble = match left.is_superseded {
+            true => Trouble::warning("stream_left_out", text),
+            false => Trouble::critical("stream_left_out", text),
+        };
+        all.push(trouble.of(&left.account, &left.stream, ""));
+    }
+    if let Some(time) = catalog.disk_stuck_for {
+        let text = format!(
+            "stores nothing: its disk has finished no write for {}s",
+            time.as_secs()
+        );
+        all.push(Trouble::critical("disk", text).about(format!("Server {own}")));
+    }
+    if let Some(why) = &catalog.trouble {
+        let text = format!("has a problem with its JetStream cluster. {why}");
+        all.push(Trouble::critical("catalog", text).about(format!("Server {own}")));
+    }
+    all
+}
+
+fn leaderless(catalog: &CatalogReport) -> Option<Trouble> {
+    let text = match &catalog.awaited {
+        _ if !catalog.cluster.leader.is_empty() => return None,
+        Some(absent) => format!("is not founded yet: it waits for {absent}"),
+        None => "has no leader: streams and consumers cannot be created or changed".to_owned(),
+    };
+    Some(Trouble::critical("no_leader", text).about("The cluster"))
+}

@@ -1,0 +1,59 @@
+//! Finds what is wrong with this server, for `/jsz`, the metrics and the console. *Control path.*
+//!
+//! Invariant: however many pages ask, streams and consumers are counted only as often as their
+//! number allows.
+//!
+//! | file | what |
+//! |---|---|
+//! | `rules`, `link_rules` | when the server, its cluster or a link is in trouble |
+//! | `stream_rules` | the same for a stream or a consumer |
+//! | `census` | streams and consumers, with the trends of their lags |
+//! | `letters` | the dead letters in these streams |
+//! | `history` | the counters of the last hour, and the servers that have left |
+
+pub mod census;
+pub mod history;
+pub(crate) mod letters;
+pub mod link_rules;
+pub mod rules;
+pub(super) mod stream_rules;
+
+use super::context::MonitorContext;
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+use trunkline_log::{FileError, StreamDirectory};
+
+/// The figures that are kept between requests.
+#[derive(Debug, Default)]
+pub struct Trends {
+    census: Mutex<Rc<census::Census>>,
+    pub history: RefCell<history::History>,
+}
+
+/// Keeps the history and the trends, so that a page has them when it opens.
+pub(super) async fn record(context: Rc<MonitorContext>) {
+    let step = Duration::from_secs(history::STEP_SECONDS);
+    loop {
+        // A shard that does not answer leaves a gap.
+        let context = context.current();
+        let _ = history::record(&context).await;
+        let _ = census::take(&context, census::Urgency::Background).await;
+        drop(context);
+        tokio::time::sleep(step).await;
+    }
+}
+
+/// Why a stream cannot write or read its files, if there is such a stream.
+pub(super) fn disk_fault(context: &MonitorContext) -> Option<(Arc<StreamDirectory>, &'static str)> {
+    let store = context.server_state.store.as_ref()?;
+    Some(match store.faults.any() {
+        Some(fault) if fault.error == FileError::Full => {
+            (fault.directory, "cannot write: the disk is full")
+        }
+        Some(fault) => (fault.directory, "cannot write: the disk has an error"),
+        None => (store.unreadable_stream()?, "cannot read its files"),
+    })
+}

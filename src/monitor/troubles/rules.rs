@@ -1,0 +1,345 @@
+//! What is wrong with this server. The console, the metric `trunkline_trouble` and `trunkline top`
+//! all use these rules. docs/operating/console.md lists them.
+
+use super::census::{self, Census, Urgency};
+use super::disk_fault;
+use super::history::RECENT_MINUTES;
+use super::link_rules::of_links;
+use crate::context::MonitorContext;
+use crate::go_json::Time;
+use crate::reply::Refusal;
+use crate::slow_consumers::newest_slow_consumers;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use trunkline_configuration::config::Options;
+use trunkline_configuration::model::ConnectionType;
+
+/// A limit is near from here on.
+pub(super) const NEAR_PERCENT: u64 = 90;
+/// Days before the end of a certificate or a token: a warning, and then a critical trouble.
+const END_NEAR_DAYS: i64 = 30;
+const END_CLOSE_DAYS: i64 = 7;
+const DAY_SECONDS: i64 = 86_400;
+
+/// The worse one comes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Level {
+    Critical,
+    Warning,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub struct Trouble {
+    pub level: Level,
+    pub(crate) kind: &'static str,
+    /// What it is about, if that is no stream or consumer.
+    pub(crate) about: String,
+    pub(crate) account: String,
+    pub stream: String,
+    pub(crate) consumer: String,
+    /// The rest of a sentence about that.
+    pub(crate) text: String,
+    /// The name of the missing server that it follows from.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cause: String,
+    /// The name of the server that is missing, has a namesake, or has slow clients.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) server: String,
+    /// Since when that server is missing, and why.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) since: Option<Time>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) reason: String,
+    /// The last slow client that was closed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) cid: Option<u64>,
+    /// The message that a consumer's ack floor waits for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) sequence: Option<u64>,
+    /// The consumer that loses messages to a limit of the stream.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) overtaken: String,
+}
+
+impl Trouble {
+    pub(super) fn warning(kind: &'static str, text: impl Into<String>) -> Trouble {
+        let [about, account, stream, consumer] = Default::default();
+        let [cause, server, reason, overtaken] = Default::default();
+        Trouble {
+            level: Level::Warning,
+            kind,
+            about,
+            account,
+            stream,
+            consumer,
+            text: text.into(),
+            cause,
+            server,
+            since: None,
+            reason,
+            cid: None,
+            sequence: None,
+            overtaken,
+        }
+    }
+
+    pub(super) fn critical(kind: &'static str, text: impl Into<String>) -> Trouble {
+        Trouble {
+            level: Level::Critical,
+            ..Trouble::warning(kind, text)
+        }
+    }
+
+    pub(super) fn of(self, account: &str, stream: &str, consumer: &str) -> Trouble {
+        let [account, stream, consumer] = [account, stream, consumer].map(str::to_owned);
+        Trouble {
+            account,
+            stream,
+            consumer,
+            ..self
+        }
+    }
+
+    pub(super) fn about(self, about: impl Into<String>) -> Trouble {
+        Trouble {
+            about: about.into(),
+            ..self
+        }
+    }
+
+    /// Equal for one trouble, whichever server tells of it.
+    pub fn key(&self) -> String {
+        let Trouble {
+            about,
+            account,
+            stream,
+            consumer,
+            kind,
+            ..
+        } = self;
+        format!("{account} {stream} {consumer} {about} {kind}")
+    }
+}
+
+/// A number with its noun.
+pub(super) fn some(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// The part of a limit that is used. `None` without a limit.
+pub(super) fn percent(used: u64, limit: impl TryInto<u64>) -> Option<u64> {
+    used.saturating_mul(100).checked_div(limit.try_into().ok()?)
+}
+
+/// All troubles, the worst first, and each once.
+pub(crate) async fn all(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
+    find(context, &*census::take(context, Urgency::Usual).await?).await
+}
+
+pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Trouble>, Refusal> {
+    let mut all = of_server(context).await?;
+    all.extend(of_links(context).await?);
+    all.extend(of_ends(context));
+    all.extend(of_accounts(context, census));
+    all.extend(census.troubles.iter().cloned());
+    let of_streams = census
+        .streams
+        .iter()
+        .filter_map(|row| row.shown.trouble.as_ref());
+    let of_consumers = census
+        .consumers
+        .iter()
+        .filter_map(|row| row.shown.trouble.as_ref());
+    all.extend(
+        of_streams
+            .filter(|one| one.consumer.is_empty())
+            .chain(of_consumers)
+            .cloned(),
+    );
+    all.sort_by_cached_key(|one| (one.level, one.key()));
+    all.dedup_by_key(|one| one.key());
+    let missing = all.iter().filter(|one| one.kind == "server_missing");
+    let missing: Vec<String> = missing.map(|one| one.server.clone()).collect();
+    for one in all.iter_mut().filter(|one| !missing.contains(&one.cause)) {
+        one.cause.clear();
+    }
+    Ok(all)
+}
+
+async fn of_server(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
+    let (state, mut all) = (&context.server_state, Vec::new());
+    let server = format!("Server {}", state.info.server_name);
+    if let Some(options) = &state.options.jetstream {
+        if options.has_empty_key && options.keys.key.is_none() {
+            let text = "has an empty encryption key, so its store is not encrypted";
+            all.push(Trouble::warning("not_encrypted", text).about(&server));
+        }
+        let totals = context.surveyor.scan().await?.stream_totals().await?;
+        for (kind, used, limit) in [
+            ("file", totals.storage, options.file_store()),
+            ("memory", totals.memory, options.memory_store()),
+        ] {
+            all.extend(
+                near("store_full", percent(used, limit)).map(|one| {
+                    one.about(format!("The {kind} store of {}", state.info.server_name))
+                }),
+            );
+        }
+    }
+    if let Some((directory, why)) = disk_fault(context) {
+        all.push(
+            Trouble::critical("disk", why)
+                .of(&directory.account, &directory.stream, "")
+                .about(&server),
+        );
+    }
+    let shards = context.surveyor.counts().await?;
+    if shards.iter().any(|shard| shard.counts.in_lame_duck) {
+        all.push(
+            Trouble::warning(
+                "lame_duck",
+                "is in lame duck mode, and sends its clients away",
+            )
+            .about(&server),
+        );
+    }
+    let connections = shards
+        .iter()
+        .map(|shard| shard.counts.snapshot.connections as u64)
+        .sum();
+    let used = percent(connections, state.options.max_connections);
+    all.extend(
+        near("max_connections", used)
+            .map(|one| one.about(format!("max_connections of {}", state.info.server_name))),
+    );
+    let [closed, dropped] = context.trends.history.borrow().slow_lately(&shards);
+    let lately = format!("in the last {RECENT_MINUTES} minutes");
+    let of_clients = |trouble: Trouble| Trouble {
+        server: state.info.server_name.clone(),
+        ..trouble.about(&server)
+    };
+    if closed > 0 {
+        let text = format!("has closed {} {lately}", some(closed, "slow consumer"));
+        let last = newest_slow_consumers(context, 1).await?;
+        all.push(Trouble {
+            cid: last.first().map(|slow| slow.number.0),
+            ..of_clients(Trouble::warning("slow_consumers", text))
+        });
+    }
+    if dropped > 0 {
+        let text = format!(
+            "has dropped {} for slow consumers {lately}",
+            some(dropped, "message")
+        );
+        all.push(of_clients(Trouble::warning("slow_drops", text)));
+    }
+    Ok(all)
+}
+
+fn near(kind: &'static str, used: Option<u64>) -> Option<Trouble> {
+    Some(match used.filter(|used| *used >= NEAR_PERCENT)? {
+        used @ 99.. => Trouble::critical(kind, format!("is {} % used", used.min(100))),
+        used => Trouble::warning(kind, format!("is {used} % used")),
+    })
+}
+
+/// Where the certificate of a listener is, as the end of a sentence.
+fn certificate_files(options: &Options, listener: &str) -> String {
+    let tls = match listener {
+        "clients" => options.tls_of(ConnectionType::Standard),
+        "WebSocket" => options.tls_of(ConnectionType::Websocket),
+        "the HTTP gateway" => options.tls_of(ConnectionType::Http),
+        "the console" => options.tls_of(ConnectionType::Console),
+        "leaf nodes" => options.tls_of(ConnectionType::Leafnode),
+        "MQTT" => options.tls_of(ConnectionType::Mqtt),
+        "routes" => options.cluster.as_ref().and_then(|it| it.tls.as_ref()),
+        "gateways" => options.gateway.as_ref().and_then(|it| it.tls.as_ref()),
+        _ => None,
+    };
+    let files = tls.iter().flat_map(|tls| &tls.certificates);
+    let files: Vec<_> = files.map(|it| it.certificate.to_string_lossy()).collect();
+    match files.len() {
+        0 => String::new(),
+        1 => format!(": its file is {}", files[0]),
+        _ => format!(": its file is one of {}", files.join(", ")),
+    }
+}
+
+/// Certificates of listeners, and the tokens of operators and of loaded accounts.
+fn of_ends(context: &MonitorContext) -> Vec<Trouble> {
+    let state = &context.server_state;
+    let now = i64::try_from(context.unix_seconds()).unwrap_or(i64::MAX);
+    let ending = |kind, end: i64| {
+        let days = end.saturating_sub(now).div_euclid(DAY_SECONDS);
+        Some(match days {
+            _ if end == 0 => return None,
+            ..0 => Trouble::critical(kind, "has expired"),
+            0 => Trouble::critical(kind, "expires within a day"),
+            1..END_CLOSE_DAYS => Trouble::critical(kind, format!("expires in {days} days")),
+            END_CLOSE_DAYS..END_NEAR_DAYS => {
+                Trouble::warning(kind, format!("expires in {days} days"))
+            }
+            _ => return None,
+        })
+    };
+    let mut all = Vec::new();
+    for (listener, end) in &state.certificate_ends {
+        let about = || {
+            format!(
+                "The certificate of {} for {listener}",
+                state.info.server_name
+            )
+        };
+        all.extend(ending("certificate", *end).map(|mut one| {
+            one.text += &certificate_files(&state.options, listener);
+            one.about(about())
+        }));
+    }
+    for operator in state
+        .options
+        .trust()
+        .iter()
+        .flat_map(|trust| &trust.operators)
+    {
+        let about = || format!("The token of operator {}", operator.base.name);
+        all.extend(ending("token", operator.base.expires).map(|one| one.about(about())));
+    }
+    for (_, account) in context.accounts() {
+        let end = account
+            .token
+            .as_ref()
+            .and_then(|token| ending("token", token.claims.base.expires));
+        all.extend(end.map(|one| {
+            one.about(format!("The token of account {}", account.tag()))
+                .of(&account.name, "", "")
+        }));
+    }
+    all
+}
+
+/// In a cluster, a server sees only the streams that it counts.
+fn of_accounts(context: &MonitorContext, census: &Census) -> Vec<Trouble> {
+    let mut used: BTreeMap<&str, [u64; 2]> = BTreeMap::new();
+    for stream in census.streams.iter().map(|row| &row.shown) {
+        let bytes = stream.bytes.saturating_mul(stream.replicas.unsigned_abs());
+        used.entry(&stream.account).or_default()[usize::from(stream.is_in_memory())] += bytes;
+    }
+    let mut all = Vec::new();
+    for (_, account) in context.accounts() {
+        let (Some(limits), Some([file, memory])) = (&account.jetstream, used.get(&*account.name))
+        else {
+            continue;
+        };
+        for (kind, used) in [
+            ("file", percent(*file, limits.max_storage)),
+            ("memory", percent(*memory, limits.max_memory)),
+        ] {
+            let about = || format!("The {kind} storage of account {}", account.tag());
+            all.extend(
+                near("account_full", used).map(|one| one.about(about()).of(&account.name, "", "")),
+            );
+        }
+    }
+    all
+}

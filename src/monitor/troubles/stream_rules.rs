@@ -1,0 +1,244 @@
+//! What is wrong with a stream or a consumer. Pure.
+
+use super::letters::Letters;
+use super::rules::{Level, NEAR_PERCENT, Trouble, percent, some};
+use crate::go_json::uptime;
+use std::time::Duration;
+use trunkline_configuration::config::duration::GoDuration;
+use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
+use trunkline_jetstream::config::{Discard, Retention};
+use trunkline_jetstream::consumer::Stall;
+use trunkline_jetstream::json::Time;
+
+/// From here on, the next message hardly fits.
+const FULL_PERCENT: u64 = 99;
+/// A loss to `max_age` is a trouble for so long after the last message of the stream has expired.
+const LOSS_SHOWN_FOR: Duration = Duration::from_secs(3600);
+
+/// The part of its nearest limit that a stream uses, in percent.
+pub(super) fn fullness(info: &StreamInfo) -> Option<u64> {
+    let (config, state) = (&info.config, &info.state);
+    percent(state.messages, config.max_msgs).max(percent(state.bytes, config.max_bytes))
+}
+
+/// `why` is the rest of a sentence about the stream.
+pub(super) fn unhealthy(why: &str) -> Trouble {
+    match why.starts_with("is not current") {
+        true => Trouble::warning("replica_behind", why),
+        false => Trouble::critical("stream_offline", why),
+    }
+}
+
+/// The troubles of a stream, the worst first. `why` it is unhealthy, if it is.
+pub(crate) fn of_stream(
+    info: &StreamInfo,
+    why: Option<&str>,
+    consumers: &[ConsumerInfo],
+) -> Vec<Trouble> {
+    let unhealthy = why.map(unhealthy);
+    // The figures of a stream that does not run say nothing.
+    let offline = unhealthy.clone().filter(|one| one.level == Level::Critical);
+    if let Some(trouble) = leaderless(info).or(offline) {
+        return vec![trouble];
+    }
+    let durable = consumers.iter().filter(|one| one.config.is_durable());
+    let by_age = durable.filter_map(|one| overtaking_by_age(info, one));
+    let found = [
+        unhealthy,
+        full(info).or_else(|| overtaking_by_size(info, consumers)),
+        degraded(info),
+        cut_off(info),
+        by_age.min_by_key(|trouble| trouble.level),
+    ];
+    let mut found: Vec<Trouble> = found.into_iter().flatten().collect();
+    found.sort_by_key(|trouble| trouble.level);
+    found
+}
+
+fn leaderless(info: &StreamInfo) -> Option<Trouble> {
+    let cluster = info.cluster.as_ref()?;
+    let is_leaderless = cluster.leader.is_empty() && !cluster.replicas.is_empty();
+    let offline = cluster.replicas.iter().find(|peer| peer.offline);
+    is_leaderless.then(|| Trouble {
+        cause: offline.map(|peer| peer.name.clone()).unwrap_or_default(),
+        ..Trouble::critical("no_leader", "has no leader, and takes no messages")
+    })
+}
+
+fn cut_off(info: &StreamInfo) -> Option<Trouble> {
+    let mut origins = info.mirror.as_deref().into_iter().chain(&info.sources);
+    let (name, error) = origins.find_map(|origin| Some((&origin.name, origin.error.as_ref()?)))?;
+    Some(Trouble::warning(
+        "origin_down",
+        format!("cannot copy from {name}: {}", error.description),
+    ))
+}
+
+fn degraded(info: &StreamInfo) -> Option<Trouble> {
+    let peers = info.cluster.iter().flat_map(|cluster| &cluster.replicas);
+    let names: Vec<&str> = peers
+        .filter(|peer| peer.offline)
+        .map(|peer| &*peer.name)
+        .collect();
+    let text = || format!("lacks its replica on {}", names.join(", "));
+    names.first().map(|first| Trouble {
+        cause: (*first).to_owned(),
+        ..Trouble::warning("replica_missing", text())
+    })
+}
+
+/// A log that drops its oldest messages is meant to be at its limit.
+fn full(info: &StreamInfo) -> Option<Trouble> {
+    let effect = match (info.config.discard, info.config.retention) {
+        _ if info.config.sealed => return None,
+        (Discard::New, _) => "refuses new messages",
+        (_, Retention::Limits) => return None,
+        _ => "drops messages that are not handled",
+    };
+    Some(match fullness(info).filter(|used| *used >= NEAR_PERCENT)? {
+        FULL_PERCENT.. => Trouble::critical("stream_full", format!("is full, and {effect}")),
+        used => Trouble::warning(
+            "stream_full",
+            format!("is {used} % full; at its limit it {effect}"),
+        ),
+    })
+}
+
+/// The oldest message that a consumer needs is near `max_age`, or has expired.
+fn overtaking_by_age(info: &StreamInfo, consumer: &ConsumerInfo) -> Option<Trouble> {
+    let (config, state, name) = (&info.config, &info.state, &consumer.name);
+    let max_age = Some(config.max_age.duration()).filter(|age| !age.is_zero())?;
+    // Sequences show a loss only if the consumer wants all messages, and no other limit applies.
+    let is_countable = consumer.config.filters().next().is_none()
+        && config.mirror.is_none()
+        && config.max_msgs_per_subject <= 0
+        && fullness(info) < Some(NEAR_PERCENT);
+    let lost = state
+        .first_seq
+        .saturating_sub(consumer.last_delivered().saturating_add(1));
+    let is_recent = age(state.last_time, info.time) < max_age.saturating_add(LOSS_SHOWN_FOR);
+    let limit = GoDuration(max_age);
+    let trouble = if is_countable && lost > 0 && is_recent {
+        let lost = messages(lost);
+        let text =
+            format!("has removed {lost} that consumer {name} has not read: its max_age is {limit}");
+        Trouble::critical("max_age", text)
+    } else if consumer.backlog_age? >= max_age - max_age / 10 {
+        let text = format!(
+            "is about to remove messages that consumer {name} has not processed: its max_age is {limit}"
+        );
+        Trouble::warning("max_age", text)
+    } else {
+        return None;
+    };
+    Some(Trouble {
+        overtaken: name.clone(),
+        ..trouble
+    })
+}
+
+fn age(then: Time, now: Time) -> Duration {
+    Duration::from_nanos(u64::try_from(now.nanos().saturating_sub(then.nanos())).unwrap_or(0))
+}
+
+/// A stream has dead letters that no consumer has processed.
+pub(super) fn of_letters(info: &StreamInfo, letters: &[Letters]) -> Option<Trouble> {
+    let open = letters.iter().filter(|one| !one.is_handled);
+    let oldest = open.clone().map(|one| one.stored.oldest).min()?;
+    let is_exact = open.clone().all(|one| one.stored.is_exact);
+    let count: u64 = open.map(|one| one.stored.messages).sum();
+    let text = format!(
+        "holds {}{}, the oldest for {}",
+        if is_exact { "" } else { "up to " },
+        some(count.min(info.state.messages), "dead letter"),
+        uptime(age(oldest, info.time))
+    );
+    Some(Trouble::warning("letters_waiting", text))
+}
+
+/// A log at its limit, with a consumer that still needs the oldest tenth of it.
+fn overtaking_by_size(info: &StreamInfo, consumers: &[ConsumerInfo]) -> Option<Trouble> {
+    let (config, state) = (&info.config, &info.state);
+    let is_dropping =
+        config.discard != Discard::New && !config.sealed && fullness(info) >= Some(NEAR_PERCENT);
+    let oldest = state
+        .first_seq
+        .saturating_add(state.last_seq.saturating_sub(state.first_seq) / 10);
+    let is_behind = |one: &&ConsumerInfo| {
+        one.config.is_durable() && one.num_pending > 0 && one.last_delivered() <= oldest
+    };
+    let name = &consumers
+        .iter()
+        .find(is_behind)
+        .filter(|_| is_dropping)?
+        .name;
+    let text =
+        format!("is near its limit, where it drops messages that consumer {name} has not read");
+    Some(Trouble {
+        overtaken: name.clone(),
+        ..Trouble::warning("stream_full", text)
+    })
+}
+
+fn messages(count: u64) -> String {
+    some(count, "message")
+}
+
+pub(crate) fn of_consumer(info: &ConsumerInfo) -> Option<Trouble> {
+    let (left, unacked) = (info.num_pending, info.num_ack_pending);
+    let trouble = match info.stall.as_ref()? {
+        Stall::Paused => {
+            Trouble::warning("paused", format!("is paused, with {} left", messages(left)))
+        }
+        Stall::NoClient => {
+            let lack = if info.config.is_push() {
+                "subscribes"
+            } else {
+                "pulls"
+            };
+            Trouble::warning(
+                "no_client",
+                format!(
+                    "has no client that {lack}, with {} left",
+                    messages(left + unacked as u64)
+                ),
+            )
+        }
+        Stall::AckPending => Trouble::critical(
+            "max_ack_pending",
+            format!(
+                "has reached max_ack_pending: {} without an ack, and {left} more left",
+                messages(unacked as u64)
+            ),
+        ),
+        Stall::Redelivering => Trouble::critical(
+            "redelivering",
+            format!(
+                "delivers {} again and again, and gets no ack",
+                messages(info.num_redelivered)
+            ),
+        ),
+        Stall::DeadLetters(why) => Trouble::critical(
+            "dead_letters",
+            format!("cannot store its dead letters: {why}"),
+        ),
+        Stall::AckFloor { deliveries } => Trouble::warning(
+            "ack_floor",
+            format!(
+                "gets no ack for message {} after {deliveries} {}, so its ack floor stands still",
+                info.first_pending?,
+                if *deliveries == 1 {
+                    "delivery"
+                } else {
+                    "deliveries"
+                }
+            ),
+        ),
+    };
+    Some(Trouble {
+        sequence: info
+            .first_pending
+            .filter(|_| info.stall != Some(Stall::Paused)),
+        ..trouble
+    })
+}

@@ -1,0 +1,225 @@
+//! Limits the number of connections. When all permits are taken, a new connection gets the permit
+//! of the one that has been idle for longest. So clients that connect and ask nothing cannot shut
+//! out others.
+//!
+//! - A connection whose request is being answered keeps its permit. If all are, new ones wait.
+//! - Dropping a permit frees it, however the connection ends.
+//!
+//! This file does not close connections. It asks them to close.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::Notify;
+use trunkline_protocols::wire::websocket::upgrade::REQUEST_BYTES_MAX;
+
+/// Bytes of a request without its body.
+pub const HEAD_BYTES_MAX: usize = REQUEST_BYTES_MAX;
+/// How long a client may stop reading.
+pub const STUCK_MAX: Duration = Duration::from_secs(10);
+
+/// All permits.
+#[derive(Clone, Debug)]
+pub struct ConnectionPermits(Rc<Permits>);
+
+#[derive(Debug)]
+struct Permits {
+    free: Cell<usize>,
+    /// Idle connections in the order in which they became idle.
+    idle: RefCell<BTreeMap<u64, Rc<Notify>>>,
+    next_moment: Cell<u64>,
+    /// A connection was asked to close and is still open.
+    is_leaving: Cell<bool>,
+    /// A permit was freed, or a connection became idle.
+    changed: Notify,
+}
+
+impl ConnectionPermits {
+    pub fn new(count: usize) -> ConnectionPermits {
+        ConnectionPermits(Rc::new(Permits {
+            free: Cell::new(count),
+            idle: RefCell::default(),
+            next_moment: Cell::new(0),
+            is_leaving: Cell::new(false),
+            changed: Notify::new(),
+        }))
+    }
+
+    /// Takes a permit. If none is free, the connection that has been idle for longest is asked to
+    /// close. If none is idle, this waits.
+    pub async fn take(&self) -> Rc<ConnectionPermit> {
+        loop {
+            let free = self.0.free.get();
+            if free > 0 {
+                self.0.free.set(free - 1);
+                let permit = Rc::new(ConnectionPermit {
+                    connection_permits: self.clone(),
+                    dismissed: Rc::new(Notify::new()),
+                    asking: Cell::new(0),
+                    idle_since: Cell::new(0),
+                });
+                permit.become_idle();
+                return permit;
+            }
+            if !self.0.is_leaving.get() {
+                self.dismiss();
+            }
+            // No other task runs before this line waits, so no notification is missed.
+            self.0.changed.notified().await;
+        }
+    }
+
+    fn dismiss(&self) {
+        let longest = self.0.idle.borrow_mut().pop_first();
+        if let Some((_, dismissed)) = longest {
+            dismissed.notify_one();
+            self.0.is_leaving.set(true);
+        }
+    }
+}
+
+/// The permit of one connection.
+#[derive(Debug)]
+pub struct ConnectionPermit {
+    connection_permits: ConnectionPermits,
+    dismissed: Rc<Notify>,
+    /// Requests that are being answered.
+    asking: Cell<usize>,
+    idle_since: Cell<u64>,
+}
+
+impl ConnectionPermit {
+    /// Returns when the connection has to close.
+    pub async fn dismissed(&self) {
+        self.dismissed.notified().await;
+    }
+
+    /// A number that stays the same while the connection stays idle. `None` while it is not.
+    pub fn idle_period(&self) -> Option<u64> {
+        (self.asking.get() == 0).then(|| self.idle_since.get())
+    }
+
+    /// A request has arrived. Its answer ends when the result is dropped.
+    pub fn asks(self: &Rc<ConnectionPermit>) -> Asking {
+        self.asking.set(self.asking.get() + 1);
+        self.become_busy();
+        Asking(Rc::clone(self))
+    }
+
+    fn become_idle(&self) {
+        let state = &self.connection_permits.0;
+        let moment = state.next_moment.get();
+        state.next_moment.set(moment + 1);
+        self.idle_since.set(moment);
+        let dismissed = Rc::clone(&self.dismissed);
+        state.idle.borrow_mut().insert(moment, dismissed);
+    }
+
+    fn become_busy(&self) {
+        let since = self.idle_since.get();
+        self.connection_permits.0.idle.borrow_mut().remove(&since);
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        self.become_busy();
+        let state = &self.connection_permits.0;
+        state.free.set(state.free.get() + 1);
+        state.is_leaving.set(false);
+        state.changed.notify_waiters();
+    }
+}
+
+/// A request that is being answered.
+#[derive(Debug)]
+pub struct Asking(Rc<ConnectionPermit>);
+
+impl Drop for Asking {
+    fn drop(&mut self) {
+        let permit = &self.0;
+        permit.asking.set(permit.asking.get() - 1);
+        if permit.asking.get() == 0 {
+            permit.become_idle();
+            permit.connection_permits.0.changed.notify_waiters();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::pin::{Pin, pin};
+    use std::task::{Context, Poll, Waker};
+
+    fn poll<F: Future>(future: Pin<&mut F>) -> Option<F::Output> {
+        match future.poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(output) => Some(output),
+            Poll::Pending => None,
+        }
+    }
+
+    fn taken(connection_permits: &ConnectionPermits) -> Rc<ConnectionPermit> {
+        poll(pin!(connection_permits.take())).expect("there is room")
+    }
+
+    fn is_dismissed(permit: &ConnectionPermit) -> bool {
+        poll(pin!(permit.dismissed())).is_some()
+    }
+
+    #[test]
+    fn the_longest_idle_connection_closes_for_a_new_one() {
+        let connection_permits = ConnectionPermits::new(3);
+        let (first, second, third) = (
+            taken(&connection_permits),
+            taken(&connection_permits),
+            taken(&connection_permits),
+        );
+        // The first one is idle again, but for a shorter time than the second.
+        drop(first.asks());
+        {
+            let mut fourth = pin!(connection_permits.take());
+            assert!(poll(fourth.as_mut()).is_none(), "all permits are taken");
+            assert!(is_dismissed(&second));
+            drop(second);
+            assert!(poll(fourth.as_mut()).is_some());
+        }
+        assert!(!is_dismissed(&first) && !is_dismissed(&third));
+        let _fifth = taken(&connection_permits);
+        assert!(!is_dismissed(&first), "the fourth has freed its permit");
+    }
+
+    #[test]
+    fn a_connection_keeps_its_permit_during_an_answer() {
+        let connection_permits = ConnectionPermits::new(2);
+        let (one, other) = (taken(&connection_permits), taken(&connection_permits));
+        let (asking, again, others) = (one.asks(), one.asks(), other.asks());
+        let mut late = pin!(connection_permits.take());
+        assert!(poll(late.as_mut()).is_none());
+        drop(asking);
+        assert!(poll(late.as_mut()).is_none());
+        assert!(!is_dismissed(&one), "there is another question");
+        drop(again);
+        assert!(poll(late.as_mut()).is_none());
+        assert!(is_dismissed(&one) && !is_dismissed(&other));
+        drop(one);
+        assert!(poll(late.as_mut()).is_some());
+        drop(others);
+    }
+
+    #[test]
+    fn a_cancelled_wait_takes_no_permit() {
+        let connection_permits = ConnectionPermits::new(1);
+        let permit = taken(&connection_permits);
+        let asking = permit.asks();
+        assert!(poll(pin!(connection_permits.take())).is_none());
+        drop(asking);
+        drop(permit);
+        let _permit = taken(&connection_permits);
+        assert!(
+            poll(pin!(connection_permits.take())).is_none(),
+            "there is one permit"
+        );
+    }
+}

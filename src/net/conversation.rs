@@ -1,0 +1,353 @@
+//! The client side of the protocol: a connection of another thread to a shard, over a private pair
+//! of sockets.
+//!
+//! Invariants
+//! - An invalid message ends the connection. Only a mistake in this program can cause one.
+//! - [`Conversation::hear`] and [`Conversation::flush`] can be cancelled at any time without losing
+//!   data.
+
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
+use std::io;
+use std::os::fd::OwnedFd;
+use tokio::io::Interest;
+use tokio::net::UnixStream;
+use trunkline_base::ids::{AccountId, ShardId};
+use trunkline_protocols::protocol::dialect::client::read_line;
+use trunkline_protocols::protocol::message::write_tail;
+use trunkline_protocols::protocol::reply::{PING, PONG};
+use trunkline_runtime::directive::Directive;
+use trunkline_runtime::doorbell::Doorbells;
+
+/// The client's end of the connection.
+#[derive(Debug)]
+pub struct Conversation {
+    stream: UnixStream,
+    incoming: Vec<u8>,
+    /// Bytes of it that were parsed.
+    heard: usize,
+    /// Data for the shard.
+    outgoing: Vec<u8>,
+    /// Bytes of it that were written.
+    written: usize,
+    /// Subscriptions made so far.
+    sids: usize,
+}
+
+/// An event on the connection.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Heard {
+    Message(ReceivedMessage),
+    /// The shard has handled everything before the last `PING`.
+    Pong,
+    /// The JSON of an `INFO`, and the text of a `-ERR`. Only sessions of clients send these.
+    Info(Vec<u8>),
+    Error(String),
+    /// All data has been written.
+    Written,
+}
+
+/// A message to one of the subscriptions.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ReceivedMessage {
+    /// The subscription, counted from zero.
+    pub subscription: usize,
+    pub subject: String,
+    /// Empty for none.
+    pub reply: String,
+    pub headers: Vec<u8>,
+    pub body: Vec<u8>,
+}
+
+impl Conversation {
+    /// The client's end of a [`socket_pair`].
+    pub fn on(stream: UnixStream) -> Conversation {
+        Conversation {
+            stream,
+            incoming: Vec::new(),
+            heard: 0,
+            outgoing: Vec::new(),
+            written: 0,
+            sids: 0,
+        }
+    }
+
+    /// Connects the server to itself, as a client of `account`.
+    ///
+    /// # Errors
+    /// When the process is out of descriptors.
+    pub async fn internal(bells: &Doorbells, account: AccountId) -> io::Result<Conversation> {
+        let (ours, theirs) = socket_pair()?;
+        bells
+            .tell_when_ready(ShardId(0), Directive::Host(theirs, account))
+            .await;
+        Ok(Conversation::on(ours))
+    }
+
+    /// Subscribes to all of these subjects. The numbers continue those of earlier calls.
+    pub async fn subscribe(&mut self, subjects: &[String]) -> io::Result<()> {
+        let mut lines = String::new();
+        for subject in subjects {
+            lines.push_str(&format!("SUB {subject} {}\r\n", self.sids));
+            self.sids += 1;
+        }
+        self.send(lines.as_bytes()).await
+    }
+
+    /// Publishes a message and waits until it is written.
+    pub async fn publish(&mut self, subject: &str, headers: &[u8], body: &[u8]) -> io::Result<()> {
+        self.publish_later(subject, headers, body);
+        self.flush().await
+    }
+
+    /// Publishes a message, which is written by the next [`Conversation::flush`] or
+    /// [`Conversation::hear`].
+    pub fn publish_later(&mut self, subject: &str, headers: &[u8], body: &[u8]) {
+        self.request_later(subject, "", headers, body);
+    }
+
+    /// The same with a reply subject.
+    pub fn request_later(&mut self, subject: &str, reply: &str, headers: &[u8], body: &[u8]) {
+        let verb: &[u8] = if headers.is_empty() {
+            b"PUB "
+        } else {
+            b"HPUB "
+        };
+        self.outgoing.extend_from_slice(verb);
+        self.outgoing.extend_from_slice(subject.as_bytes());
+        self.outgoing.push(b' ');
+        write_tail(&mut self.outgoing, reply.as_bytes(), headers, body);
+    }
+
+    /// Bytes that are not written yet.
+    pub fn unwritten(&self) -> usize {
+        self.outgoing.len() - self.written
+    }
+
+    /// Gives up writing, so that what the shard has sent can still be heard.
+    pub fn forget_unwritten(&mut self) {
+        self.written = self.outgoing.len();
+    }
+
+    /// Asks for a [`Heard::Pong`].
+    pub async fn ping(&mut self) -> io::Result<()> {
+        self.send(PING).await
+    }
+
+    pub async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.outgoing.extend_from_slice(bytes);
+        self.flush().await
+    }
+
+    /// Writes all data.
+    ///
+    /// # Errors
+    /// When the connection is lost.
+    pub async fn flush(&mut self) -> io::Result<()> {
+        while self.unwritten() > 0 {
+            self.stream.writable().await?;
+            self.write_some()?;
+        }
+        Ok(())
+    }
+
+    /// Writes as much as the socket accepts now.
+    pub fn write_some(&mut self) -> io::Result<()> {
+        match self.stream.try_write(&self.outgoing[self.written..]) {
+            Ok(written) => self.written += written,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
+        }
+        if self.unwritten() == 0 {
+            self.outgoing.clear();
+            // One large message may have made it large.
+            self.outgoing.shrink_to(READ_AT_ONCE);
+            self.written = 0;
+        }
+        Ok(())
+    }
+
+    /// Waits for the next event, and writes data meanwhile.
+    ///
+    /// # Errors
+    /// When the connection is lost, or the shard sends an invalid message.
+    pub async fn hear(&mut self) -> io::Result<Heard> {
+        loop {
+            if self.unwritten() > 0 {
+                self.write_some()?;
+                if self.unwritten() == 0 {
+                    return Ok(Heard::Written);
+                }
+            }
+            if let Some(heard) = self.next_parsed()? {
+                return Ok(heard);
+            }
+            let mut interest = Interest::READABLE;
+            if self.unwritten() > 0 {
+                interest |= Interest::WRITABLE;
+            }
+            let ready = self.stream.ready(interest).await?;
+            if ready.is_readable() || ready.is_read_closed() {
+                self.read_some()?;
+            }
+        }
+    }
+
+    /// The next event in the bytes that were read.
+    fn next_parsed(&mut self) -> io::Result<Option<Heard>> {
+        let mut found = None;
+        while found.is_none()
+            && let Some((heard, len)) = next(&self.incoming[self.heard..])?
+        {
+            if self.incoming[self.heard..].starts_with(PING) {
+                self.outgoing.extend_from_slice(PONG);
+            }
+            self.heard += len;
+            found = heard;
+        }
+        // After an event, the conversation may be idle for long.
+        if found.is_none() || self.heard >= self.incoming.len() / 2 {
+            self.incoming.drain(..self.heard);
+            self.heard = 0;
+        }
+        if self.incoming.len() < READ_AT_ONCE && (found.is_some() || self.incoming.is_empty()) {
+            // One large message may have made it large.
+            self.incoming.shrink_to(READ_AT_ONCE);
+        }
+        Ok(found)
+    }
+
+    fn read_some(&mut self) -> io::Result<()> {
+        let mut piece = [0; READ_AT_ONCE];
+        match self.stream.try_read(&mut piece) {
+            Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(len) => {
+                self.incoming.extend_from_slice(&piece[..len]);
+                Ok(())
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Two connected sockets: one for this thread, and one for a shard.
+///
+/// # Errors
+/// When the process is out of descriptors.
+pub fn socket_pair() -> io::Result<(UnixStream, OwnedFd)> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    Ok((UnixStream::from_std(ours.into())?, theirs))
+}
+
+/// Bytes that one call reads from the socket.
+const READ_AT_ONCE: usize = 16 * 1024;
+
+type Next = Option<(Option<Heard>, usize)>;
+
+/// The first operation in `bytes` if it is complete, and its length. Operations without a meaning
+/// here give no event.
+fn next(bytes: &[u8]) -> io::Result<Next> {
+    let Some(end) = memchr::memchr(b'\n', bytes) else {
+        return Ok(None);
+    };
+    let line = bytes[..end].trim_ascii_end();
+    let len = end + 1;
+    let (verb, arguments) = match memchr::memchr(b' ', line) {
+        Some(space) => (&line[..space], &line[space + 1..]),
+        None => (line, &line[line.len()..]),
+    };
+    match verb {
+        b"MSG" | b"HMSG" => {
+            let announced = read_line(line).ok_or_else(|| misunderstood(line))?;
+            let sid = std::str::from_utf8(announced.sid).ok();
+            let subscription = sid.and_then(|sid| sid.parse().ok());
+            let subscription = subscription.ok_or_else(|| misunderstood(line))?;
+            let end = len + announced.size + 2;
+            let Some(tail) = bytes.get(len..end) else {
+                return Ok(None);
+            };
+            let (headers, body) = tail[..announced.size].split_at(announced.header_len);
+            let message = ReceivedMessage {
+                subscription,
+                // Other clients choose the subjects, which need not be UTF-8.
+                subject: String::from_utf8_lossy(announced.subject).into_owned(),
+                reply: String::from_utf8_lossy(announced.reply).into_owned(),
+                headers: headers.to_vec(),
+                body: body.to_vec(),
+            };
+            Ok(Some((Some(Heard::Message(message)), end)))
+        }
+        b"PONG" => Ok(Some((Some(Heard::Pong), len))),
+        b"INFO" => Ok(Some((Some(Heard::Info(arguments.to_vec())), len))),
+        b"-ERR" => {
+            let text = String::from_utf8_lossy(arguments)
+                .trim_matches('\'')
+                .to_owned();
+            Ok(Some((Some(Heard::Error(text)), len)))
+        }
+        _ => Ok(Some((None, len))),
+    }
+}
+
+fn misunderstood(line: &[u8]) -> io::Error {
+    let text = format!("the shard said {:?}", String::from_utf8_lossy(line));
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(text: &str) -> Option<(ReceivedMessage, usize)> {
+        match next(text.as_bytes()).expect("understood")? {
+            (Some(Heard::Message(message)), len) => Some((message, len)),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn messages_are_parsed_when_they_are_complete() {
+        let plain = "MSG a.b 3 5\r\nhello\r\n";
+        let message = ReceivedMessage {
+            subscription: 3,
+            subject: "a.b".to_owned(),
+            body: b"hello".to_vec(),
+            ..ReceivedMessage::default()
+        };
+        for cut in 0..plain.len() {
+            assert_eq!(read(&plain[..cut]), None, "{cut}");
+        }
+        assert_eq!(read(&format!("{plain}MSG")), Some((message, plain.len())));
+        let with_headers = "HMSG a 0 _I.1 12 14\r\nNATS/1.0\r\n\r\nhi\r\n";
+        let message = ReceivedMessage {
+            subject: "a".to_owned(),
+            reply: "_I.1".to_owned(),
+            headers: b"NATS/1.0\r\n\r\n".to_vec(),
+            body: b"hi".to_vec(),
+            ..ReceivedMessage::default()
+        };
+        assert_eq!(read(with_headers), Some((message, with_headers.len())));
+    }
+
+    #[test]
+    fn other_operations_are_ignored_or_end_the_connection() {
+        let pong = next(b"PONG\r\nMSG").expect("understood");
+        assert_eq!(pong, Some((Some(Heard::Pong), 6)));
+        let error = next(b"-ERR 'x'\r\n").expect("valid");
+        assert_eq!(error, Some((Some(Heard::Error("x".to_owned())), 10)));
+        for nothing in ["+OK\r\n", "PING\r\n"] {
+            let heard = next(nothing.as_bytes()).expect("understood");
+            assert_eq!(heard, Some((None, nothing.len())), "{nothing}");
+        }
+        for wrong in [
+            "MSG a 1\r\n",
+            "MSG a x 5\r\n",
+            "MSG a 1 x\r\n",
+            "HMSG a 1 9 5\r\n",
+            "MSG a 1 b c 5\r\n",
+        ] {
+            assert!(next(wrong.as_bytes()).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! The body of an HTTP response: bytes that exist already, then perhaps a stream of further ones.
+
+use crate::connection_permits::Asking;
+use bytes::Bytes;
+use hyper::body::{Body, Frame, SizeHint};
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use tokio::sync::mpsc::Receiver;
+
+/// Bytes that hyper gets at a time. The rest is known to be unsent.
+const PIECE_BYTES: usize = 64 * 1024;
+
+/// A body that is sent in pieces. Its `Guard` is dropped when the body is sent or given up.
+#[derive(Debug, Default)]
+pub struct HttpBody<Guard = ()> {
+    left: Bytes,
+    more: Option<Receiver<Bytes>>,
+    _guard: Guard,
+    _asking: Option<Asking>,
+}
+
+impl<Guard> HttpBody<Guard> {
+    pub fn new(first: Bytes, more: Option<Receiver<Bytes>>, guard: Guard) -> Self {
+        HttpBody {
+            left: first,
+            more,
+            _guard: guard,
+            _asking: None,
+        }
+    }
+
+    /// The same body with another guard.
+    pub fn map_guard<Other>(self, change: impl FnOnce(Guard) -> Other) -> HttpBody<Other> {
+        HttpBody {
+            left: self.left,
+            more: self.more,
+            _guard: change(self._guard),
+            _asking: self._asking,
+        }
+    }
+
+    /// For the response to `HEAD`. hyper leaves its body out in HTTP/1, but not in HTTP/2.
+    pub fn leave_out(&mut self) {
+        (self.left, self.more) = (Bytes::new(), None);
+    }
+
+    pub fn is_stream(&self) -> bool {
+        self.more.is_some()
+    }
+
+    /// The connection of this request does not count as idle while the body is being sent.
+    pub fn asked_by(&mut self, asking: Asking) {
+        self._asking = Some(asking);
+    }
+}
+
+impl<Guard: Unpin> Body for HttpBody<Guard> {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        if self.left.is_empty() {
+            let Some(more) = &mut self.more else {
+                return Poll::Ready(None);
+            };
+            return more
+                .poll_recv(context)
+                .map(|next| Some(Ok(Frame::data(next?))));
+        }
+        let piece = self.left.len().min(PIECE_BYTES);
+        Poll::Ready(Some(Ok(Frame::data(self.left.split_to(piece)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.left.is_empty() && self.more.is_none()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self.more {
+            Some(_) => SizeHint::default(),
+            None => SizeHint::with_exact(self.left.len() as u64),
+        }
+    }
+}

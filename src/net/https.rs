@@ -1,0 +1,138 @@
+//! HTTPS to a resolver or a monitoring port. All of it may block.
+//!
+//! ureq takes no verifier of certificates. So it gets its TLS from here, and all servers are
+//! trusted by the same rules.
+
+use crate::tls_files::ThisMachine;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use std::fmt;
+use std::io::{Read, Write};
+use std::path::Path;
+use std::sync::Arc;
+use trunkline_configuration::model::ResolverTls;
+use trunkline_protocols::wire::tls::acceptor::World;
+use trunkline_protocols::wire::tls::trust::{Authorities, ServerVerifier};
+use ureq::config::Config;
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::transport::{
+    Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, TcpConnector, Transport,
+    TransportAdapter,
+};
+use ureq::{Agent, Error};
+
+/// Reads a file with certificates or a key.
+type ReadFile = fn(&Path) -> Result<Vec<u8>, String>;
+
+/// An agent that speaks TLS on all of its connections.
+///
+/// # Errors
+/// If a file cannot be used.
+pub fn agent(config: Config, tls: &ResolverTls, read: ReadFile) -> Result<Agent, String> {
+    let tls = TlsConnector(Arc::new(client_config(tls, read)?));
+    let connector = ().chain(TcpConnector::default()).chain(tls);
+    Ok(Agent::with_parts(
+        config,
+        connector,
+        DefaultResolver::default(),
+    ))
+}
+
+fn client_config(tls: &ResolverTls, read: ReadFile) -> Result<ClientConfig, String> {
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let authorities = Authorities::of_readable(match &tls.ca_file {
+        Some(path) => certificates(path, read)?,
+        None if tls.insecure => Vec::new(),
+        None => ThisMachine.system_authorities()?,
+    });
+    let verifier = match tls.insecure {
+        true => ServerVerifier::insecure(&provider),
+        false => ServerVerifier::new(authorities, &provider).map_err(|error| error.to_string())?,
+    };
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier));
+    let Some((chain, path)) = &tls.identity else {
+        return Ok(builder.with_no_client_auth());
+    };
+    let key = PrivateKeyDer::from_pem_slice(&read(path)?);
+    let key = key.map_err(|_| format!("{} has no private key", path.display()))?;
+    let config = builder.with_client_auth_cert(certificates(chain, read)?, key);
+    config.map_err(|error| format!("the key in {} cannot be used: {error}", path.display()))
+}
+
+fn certificates(path: &Path, read: ReadFile) -> Result<Vec<CertificateDer<'static>>, String> {
+    let text = read(path)?;
+    let all: Vec<_> = CertificateDer::pem_slice_iter(&text).flatten().collect();
+    match all.is_empty() {
+        true => Err(format!("{} has no certificate", path.display())),
+        false => Ok(all),
+    }
+}
+
+#[derive(Debug)]
+struct TlsConnector(Arc<ClientConfig>);
+
+struct TlsTransport {
+    stream: StreamOwned<ClientConnection, TransportAdapter>,
+    buffers: LazyBuffers,
+}
+
+impl<Socket: Transport> Connector<Socket> for TlsConnector {
+    type Out = TlsTransport;
+
+    fn connect(
+        &self,
+        details: &ConnectionDetails<'_>,
+        socket: Option<Socket>,
+    ) -> Result<Option<TlsTransport>, Error> {
+        let socket: Box<dyn Transport> = Box::new(socket.ok_or(Error::ConnectionFailed)?);
+        let host = details.uri.host().unwrap_or_default();
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
+        let name = name.map_err(|_| Error::Tls("the host is no valid name"))?;
+        let connection = ClientConnection::new(Arc::clone(&self.0), name)?;
+        let socket = TransportAdapter::new(socket, Arc::clone(&details.current_time));
+        let config = details.config;
+        // The first write makes the handshake, within its own time limit.
+        Ok(Some(TlsTransport {
+            stream: StreamOwned::new(connection, socket),
+            buffers: LazyBuffers::new(config.input_buffer_size(), config.output_buffer_size()),
+        }))
+    }
+}
+
+impl Transport for TlsTransport {
+    fn buffers(&mut self) -> &mut dyn Buffers {
+        &mut self.buffers
+    }
+
+    fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
+        self.stream.sock.set_timeout(timeout);
+        self.stream.write_all(&self.buffers.output()[..amount])?;
+        Ok(self.stream.flush()?)
+    }
+
+    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
+        self.stream.sock.set_timeout(timeout);
+        let len = self.stream.read(self.buffers.input_append_buf())?;
+        self.buffers.input_appended(len);
+        Ok(len > 0)
+    }
+
+    fn is_open(&mut self) -> bool {
+        self.stream.sock.get_mut().is_open()
+    }
+
+    fn is_tls(&self) -> bool {
+        true
+    }
+}
+
+impl fmt::Debug for TlsTransport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TlsTransport").finish_non_exhaustive()
+    }
+}

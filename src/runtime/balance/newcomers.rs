@@ -1,0 +1,102 @@
+//! Which shard gets a new connection, with `placement: pack`. *Once per connection, on shard 0.*
+//!
+//! Thousands of clients can connect within the window in which a shard measures its load. So the
+//! estimated work of the logins that a shard has been given counts as load, too.
+
+use super::loads::load_of;
+use super::{FULL, Loads, WINDOW};
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::ShardId;
+
+/// The estimated work of a login, without and with a TLS handshake. The measured load corrects an
+/// estimate that is too low.
+const LOGIN: Duration = Duration::from_micros(50);
+const TLS_LOGIN: Duration = Duration::from_micros(500);
+/// Limits how long an estimate that is too high matters after a storm.
+const BACKLOG_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(crate) struct Newcomers {
+    loads: Loads,
+    /// For each shard, when it will be done with the logins that it has been given.
+    done_at: Vec<Now>,
+}
+
+impl Newcomers {
+    pub(crate) fn new(loads: Loads) -> Newcomers {
+        let done_at = vec![Now::ZERO; loads.shards.read(Now::ZERO).count()];
+        Newcomers { loads, done_at }
+    }
+
+    /// Chooses the first shard with room, or the least busy one.
+    pub(crate) fn place(&mut self, has_tls: bool, now: Now) -> ShardId {
+        let now = self.loads.time(now);
+        let backlog = |shard: ShardId| self.done_at[shard.index()].since(now);
+        let measured = self.loads.shards.read(now);
+        let loads = measured.map(|(shard, load)| (shard, load + load_of(backlog(shard), WINDOW)));
+        let with_room = loads.clone().find(|(_, load)| *load < FULL);
+        let chosen = with_room.or_else(|| loads.min_by_key(|(_, load)| *load));
+        let (shard, _) = chosen.expect("a server has a shard");
+
+        let backlog = backlog(shard) + if has_tls { TLS_LOGIN } else { LOGIN };
+        self.done_at[shard.index()] = now.after(backlog);
+        if backlog > BACKLOG_MAX {
+            for done_at in &mut self.done_at {
+                *done_at = now.after(done_at.since(now) / 2);
+            }
+        }
+        shard
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::loads::FRESH;
+    use super::*;
+
+    /// How many of so many clients, which come at this interval, each of eight shards gets.
+    fn counts(newcomers: &mut Newcomers, clients: u32, interval: Duration) -> [u32; 8] {
+        let mut counts = [0; 8];
+        for client in 0..clients {
+            let now = Now::ZERO.after(interval * client);
+            counts[newcomers.place(true, now).index()] += 1;
+        }
+        counts
+    }
+
+    #[test]
+    fn newcomers_go_to_the_first_shard_with_room() {
+        let loads = Loads::new(3, 3);
+        let now = Now::ZERO.after(WINDOW);
+        let place = |now| Newcomers::new(loads.clone()).place(false, now);
+        assert_eq!(place(now), ShardId(0));
+        loads.shards.write(ShardId(0), FULL, now);
+        assert_eq!(place(now), ShardId(1));
+        loads.shards.write(ShardId(1), 900, now);
+        loads.shards.write(ShardId(2), 800, now);
+        assert_eq!(place(now), ShardId(0), "the least busy one");
+        loads.shards.write(ShardId(0), 1000, now);
+        assert_eq!(place(now.after(FRESH)), ShardId(0), "all sleep");
+    }
+
+    #[test]
+    fn a_storm_of_handshakes_spreads_before_any_load_is_measured() {
+        let mut newcomers = Newcomers::new(Loads::new(8, 8));
+        assert_eq!(counts(&mut newcomers, 10_000, Duration::ZERO), [1250; 8]);
+    }
+
+    #[test]
+    fn handshakes_that_one_shard_keeps_up_with_stay_there() {
+        let mut newcomers = Newcomers::new(Loads::new(8, 8));
+        assert_eq!(counts(&mut newcomers, 10_000, 2 * TLS_LOGIN)[0], 10_000);
+    }
+
+    #[test]
+    fn a_long_storm_is_soon_forgotten() {
+        let mut newcomers = Newcomers::new(Loads::new(8, 8));
+        counts(&mut newcomers, 50_000, Duration::ZERO);
+        let later = Now::ZERO.after(BACKLOG_MAX);
+        assert!(newcomers.done_at.iter().all(|done_at| *done_at <= later));
+    }
+}

@@ -1,0 +1,228 @@
+//! Which shard runs a stream, with `placement: pack`. *Ten times a second on a busy shard.*
+//!
+//! Streams follow the rules of connections, more slowly:
+//! - A busy shard gives streams to the shard with the least work of streams, if that makes the two
+//!   more even. Connections then even out the rest.
+//! - A shard gives its active streams to an earlier shard, if that can take all its load easily.
+//!
+//! The work of a stream is counted in steps, and only compared with that of other streams.
+
+use super::loads::{STREAMS_FRESH, load_of};
+use super::{FULL, GAIN_MIN, Loads, successor};
+use std::cmp::Reverse;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::ShardId;
+
+/// How long a shard measures its streams.
+const WINDOW: Duration = Duration::from_millis(100);
+/// After this time, a stream has moved and its new shard has measured it.
+const MEASURED_AFTER: Duration = Duration::from_millis(200);
+/// With this load, a shard looks for one that could take some of its streams.
+const BUSY: u64 = 500;
+/// In so many windows in a row, a shard is busy before it gives streams away.
+const BUSY_WINDOWS: u32 = 2;
+/// For so long, another shard can take all before this one gives all away.
+const EASY_TIME: Duration = Duration::from_secs(1);
+/// Before that, its streams work in so many windows, which need not follow each other.
+const ACTIVE_WINDOWS: u32 = 10;
+/// A move must take this part of its streams' work from the busier shard.
+const GAIN_PART: u64 = 5;
+/// Streams that a shard gives away at once.
+const MOVES_MAX: usize = 16;
+
+/// The measurements by which one shard decides to move streams. Its times are on the clock of the
+/// loads.
+#[derive(Debug)]
+pub(crate) struct StreamBalance {
+    shard: ShardId,
+    loads: Loads,
+    /// When the current window began, and the time with work since then.
+    began: Now,
+    worked: Duration,
+    is_due: bool,
+    /// Windows in a row in which the shard was busy.
+    busy: u32,
+    /// The time since another shard could last not have taken all. A sleep counts as
+    /// [`STREAMS_FRESH`].
+    easy: Duration,
+    /// Windows with work of streams, since the shard was last busy for [`BUSY_WINDOWS`].
+    active: u32,
+}
+
+impl StreamBalance {
+    pub(super) fn new(shard: ShardId, loads: Loads) -> StreamBalance {
+        StreamBalance {
+            shard,
+            loads,
+            began: Now::ZERO,
+            worked: Duration::ZERO,
+            is_due: false,
+            busy: 0,
+            easy: Duration::ZERO,
+            active: 0,
+        }
+    }
+
+    /// The shard has worked for so long since the last call.
+    pub(super) fn add_work(&mut self, time: Duration, now: Now) {
+        self.worked += time;
+        self.is_due = now.since(self.began) >= WINDOW;
+    }
+
+    /// Whether [`StreamBalance::decide`] should be called.
+    #[inline]
+    pub(crate) fn is_due(&self) -> bool {
+        self.is_due
+    }
+
+    /// Ends a window. `streams` have worked in it, for so many steps each.
+    /// Returns those that should move now, and where to.
+    pub(crate) fn decide<S>(&mut self, now: Now, mut streams: Vec<(S, u64)>) -> Vec<(S, ShardId)> {
+        let now = self.loads.time(now);
+        let window = now.since(self.began);
+        let micros = u64::try_from(window.as_micros()).unwrap_or(u64::MAX);
+        let load = load_of(std::mem::take(&mut self.worked), window);
+        (self.began, self.is_due) = (now, false);
+        let steps: u64 = streams.iter().map(|(_, steps)| steps).sum();
+        // In steps for 100 µs, so that a full core has about 15,000.
+        self.loads
+            .streams
+            .write(self.shard, steps * 100 / micros, now);
+
+        let mut loads: Vec<_> = self.loads.shards.read(now).collect();
+        loads[self.shard.index()].1 = load;
+        let successor = successor(self.shard, &loads);
+        self.busy = if load < BUSY { 0 } else { self.busy + 1 };
+        self.easy = successor.map_or(Duration::ZERO, |_| self.easy + window.min(STREAMS_FRESH));
+        self.active = match self.busy < BUSY_WINDOWS {
+            true => self.active.saturating_add(u32::from(steps > 0)),
+            false => 0,
+        };
+        let is_light = self.easy >= EASY_TIME && self.active >= ACTIVE_WINDOWS;
+        streams.sort_by_key(|(_, steps)| Reverse(*steps));
+        if let Some(to) = successor.filter(|_| is_light) {
+            if !streams.is_empty() {
+                self.loads.shards.expect(to, load, now, WINDOW);
+            }
+            let moved = streams.into_iter().take(MOVES_MAX);
+            return moved.map(|(stream, _)| (stream, to)).collect();
+        }
+        if self.busy < BUSY_WINDOWS {
+            return Vec::new();
+        }
+        let rates = self.loads.streams.read(now).zip(loads);
+        let others = rates.filter(|(_, (shard, there))| {
+            *shard != self.shard && *there <= load.max(FULL) + GAIN_MIN
+        });
+        let emptiest = others.min_by_key(|((_, rate), (_, load))| (*rate, *load));
+        let Some(((to, rate), _)) = emptiest else {
+            return Vec::new();
+        };
+        let (mut here, mut there, mut moves) = (steps, rate * micros / 100, Vec::new());
+        for (stream, part) in streams {
+            if moves.len() < MOVES_MAX && there + part + steps / GAIN_PART <= here {
+                moves.push((stream, to));
+                (here, there) = (here - part, there + part);
+            }
+        }
+        if !moves.is_empty() {
+            // The next window has these streams in part.
+            self.busy = 0;
+            let rate = (steps - here) * 100 / micros;
+            self.loads.streams.expect(to, rate, now, MEASURED_AFTER);
+        }
+        moves
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Streams that cause these loads, beginning on these shards. Runs them for ten seconds, and
+    /// gives the load of each shard at the end and the number of moves.
+    fn run(shards: u8, streams: &[(u8, u64)]) -> (Vec<u64>, usize) {
+        let loads = Loads::new(shards, shards.into());
+        let mut balances: Vec<_> = (0..shards)
+            .map(|shard| StreamBalance::new(ShardId(shard), loads.clone()))
+            .collect();
+        let (mut streams, mut moved) = (streams.to_vec(), 0);
+        let load_of = |streams: &[(u8, u64)], shard: u8| -> u64 {
+            let here = streams.iter().filter(|(place, _)| *place == shard);
+            here.map(|(_, load)| load).sum::<u64>().min(1000)
+        };
+        for window in 1..=100 {
+            let (now, before) = (Now::ZERO.after(WINDOW * window), streams.clone());
+            for shard in 0..shards {
+                loads
+                    .shards
+                    .write(ShardId(shard), load_of(&before, shard), now);
+            }
+            for (shard, balance) in (0..).zip(&mut balances) {
+                balance.add_work(WINDOW.mul_f64(load_of(&before, shard) as f64 / 1000.0), now);
+                let here = before.iter().enumerate().filter(|(_, one)| one.0 == shard);
+                let work = here.map(|(index, (_, load))| (index, load * 10_000));
+                for (index, to) in balance.decide(now, work.collect()) {
+                    streams[index].0 = to.0;
+                    moved += 1;
+                }
+            }
+        }
+        let loads = (0..shards).map(|shard| load_of(&streams, shard));
+        (loads.collect(), moved)
+    }
+
+    #[test]
+    fn light_streams_gather_on_the_first_shard() {
+        let streams = [(0, 20), (1, 50), (2, 10), (3, 100), (3, 1)];
+        assert_eq!(run(4, &streams), (vec![181, 0, 0, 0], 4));
+    }
+
+    #[test]
+    fn a_stream_that_seldom_works_moves_between_the_bursts_of_the_first_shard() {
+        let loads = Loads::new(2, 2);
+        let mut balance = StreamBalance::new(ShardId(1), loads.clone());
+        let moves_in = |window: &u32| {
+            let now = Now::ZERO.after(WINDOW * *window);
+            let load = if window % 20 == 1 { 900 } else { 50 };
+            loads.shards.write(ShardId(0), load, now);
+            let work = window.is_multiple_of(5).then_some(((), 100));
+            !balance.decide(now, Vec::from_iter(work)).is_empty()
+        };
+        assert_eq!((1..100).find(moves_in), Some(55));
+    }
+
+    #[test]
+    fn busy_streams_get_a_shard_each() {
+        assert_eq!(run(2, &[(1, 450), (1, 450)]), (vec![450, 450], 1));
+        let (loads, moves) = run(4, &[(0, 700); 4]);
+        assert_eq!(loads, [700; 4]);
+        assert_eq!(
+            moves, 4,
+            "two go to the second shard, and then one from each"
+        );
+    }
+
+    #[test]
+    fn shards_that_merge_at_once_do_not_fill_their_successor() {
+        let streams: Vec<_> = (0..8).map(|shard| (shard, 150)).collect();
+        let (loads, _) = run(8, &streams);
+        assert_eq!(loads, [300, 300, 300, 300, 0, 0, 0, 0]);
+    }
+
+    #[test]
+    fn many_streams_are_divided_evenly() {
+        let (loads, moves) = run(2, &[(0, 5); 200]);
+        assert!(loads.iter().all(|load| *load <= 600), "{loads:?}");
+        assert!(moves <= 100, "{moves}");
+    }
+
+    #[test]
+    fn streams_do_not_go_back_and_forth() {
+        assert_eq!(run(2, &[(1, 950)]), (vec![0, 950], 0));
+        assert_eq!(run(2, &[(0, 400), (0, 400), (1, 400)]).1, 0);
+        assert_eq!(run(2, &[(0, 200), (1, 250)]).1, 0);
+        assert_eq!(run(2, &[(0, 200), (0, 250)]).1, 0);
+    }
+}

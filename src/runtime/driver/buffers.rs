@@ -1,0 +1,342 @@
+//! The pool of receive buffers. One is taken when bytes come, so an idle connection has none. With
+//! io_uring the kernel takes it (a provided-buffer ring), and with epoll the driver does.
+//!
+//! Invariants
+//! - A buffer is free, or belongs to exactly one [`Lent`] and what has been made of it with
+//!   [`Buffers::share`]. It is free again when all of them are gone.
+//! - The memory lives as long as the kernel may write to it. Once a receive has named it, this
+//!   means until the process ends: the kernel ends a ring on a thread of its own, some time after
+//!   the descriptor is closed. A shard keeps its ring until then anyway.
+//!
+//! Why `unsafe`: the kernel reads the descriptor ring and writes the buffers, and the compiler does
+//! not know it. Neither `io-uring` nor the standard library has a safe interface for this. What it
+//! buys: one system call can bring bytes of any number of connections, and 10,000 idle connections
+//! have no receive memory.
+#![allow(unsafe_code)]
+
+use bytes::Bytes;
+use io_uring::IoUring;
+use io_uring::types::BufRingEntry;
+use rustix::io::Errno;
+use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
+use std::io;
+use std::ptr::NonNull;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
+
+/// Buffers of one shard. It must be a power of two. Together they should fit into the L2 cache,
+/// because they are used in turn.
+pub(crate) const BUFFERS: u16 = 32;
+/// Bytes of one buffer. One receive brings at most so many.
+pub(crate) const BUFFER_BYTES: u32 = 64 * 1024;
+
+/// The largest page of the machines that we run on: aarch64 kernels may have 64 KiB.
+const PAGE: usize = 64 * 1024;
+const GROUP: u16 = 0;
+
+/// The buffers of one shard.
+#[derive(Debug)]
+pub(crate) struct Buffers {
+    descriptors: NonNull<BufRingEntry>,
+    memory: NonNull<u8>,
+    tail: u16,
+    /// Without a ring: the free buffers. The last one is the likeliest to be in the cache.
+    unregistered: Option<Vec<u16>>,
+    /// A receive has named them. Its bytes may be shared, and outlive this value.
+    is_named: bool,
+    /// The shared bytes of each buffer whose [`Lent`] is still there.
+    shared: [Option<Bytes>; BUFFERS as usize],
+    free: FreedBuffers,
+}
+
+/// One bit for each buffer that was shared and is free now. The last owner may be on another shard:
+/// a connection can take its outbox there.
+type FreedBuffers = Arc<AtomicU32>;
+
+const _: () = assert!(BUFFERS as u32 <= u32::BITS);
+
+/// The received bytes of a buffer, in shared ownership.
+struct SharedBuffer {
+    id: u16,
+    start: NonNull<u8>,
+    len: usize,
+    free: FreedBuffers,
+}
+
+// SAFETY: the bytes do not change while this value exists, and the memory is never freed.
+unsafe impl Send for SharedBuffer {}
+
+impl AsRef<[u8]> for SharedBuffer {
+    fn as_ref(&self) -> &[u8] {
+        // SAFETY: `Buffers::share` has taken both from a slice. The kernel does not write to it
+        // before this value is dropped.
+        unsafe { std::slice::from_raw_parts(self.start.as_ptr(), self.len) }
+    }
+}
+
+impl Drop for SharedBuffer {
+    fn drop(&mut self) {
+        self.free.fetch_or(1 << self.id, Ordering::Release);
+    }
+}
+
+/// A buffer with received bytes in it.
+#[derive(Debug)]
+pub(crate) struct Lent {
+    id: u16,
+    /// Where the bytes begin that are still needed, and how many they are.
+    start: usize,
+    len: usize,
+}
+
+impl Lent {
+    /// Drops the first `count` bytes. Gives whether there are more.
+    pub(crate) fn skip(&mut self, count: usize) -> bool {
+        assert!(count <= self.len, "no more is taken than there is");
+        self.start += count;
+        self.len -= count;
+        self.len > 0
+    }
+}
+
+impl Buffers {
+    /// The group to name in a receive.
+    #[inline]
+    pub(crate) fn group(&mut self) -> u16 {
+        self.is_named = true;
+        GROUP
+    }
+
+    /// Makes the buffers and registers them with `uring`.
+    ///
+    /// # Errors
+    /// When the kernel refuses: it is older than 5.19, or the process may not lock memory.
+    pub(crate) fn register(uring: &IoUring) -> io::Result<Buffers> {
+        let mut buffers = Buffers::new(None);
+        let address = buffers.descriptors.as_ptr() as u64;
+        // SAFETY: the descriptor ring is page-aligned, zeroed, has BUFFERS entries, and outlives
+        // the registration (see the invariants).
+        unsafe {
+            uring
+                .submitter()
+                .register_buf_ring_with_flags(address, BUFFERS, GROUP, 0)?
+        };
+        for id in 0..BUFFERS {
+            buffers.offer(id);
+        }
+        Ok(buffers)
+    }
+
+    /// Makes buffers for [`Buffers::fill`].
+    pub(super) fn unregistered() -> Buffers {
+        Buffers::new(Some((0..BUFFERS).collect()))
+    }
+
+    fn new(unregistered: Option<Vec<u16>>) -> Buffers {
+        Buffers {
+            descriptors: allocate(descriptors_layout()).cast(),
+            memory: allocate(memory_layout()),
+            tail: 0,
+            unregistered,
+            is_named: false,
+            shared: [const { None }; BUFFERS as usize],
+            free: FreedBuffers::default(),
+        }
+    }
+
+    /// Lets `receive` write to a free buffer. `None` if it has written nothing.
+    ///
+    /// # Errors
+    /// Those of `receive`, and `ENOBUFS` if no buffer is free.
+    pub(super) fn fill(
+        &mut self,
+        receive: impl FnOnce(&mut [u8]) -> Result<usize, Errno>,
+    ) -> Result<Option<Lent>, Errno> {
+        let free = self.unregistered.as_mut().and_then(Vec::pop);
+        let id = free.ok_or(Errno::NOBUFS)?;
+        self.is_named = true;
+        let mut whole = self.lend(id, BUFFER_BYTES as usize);
+        match receive(self.bytes_mut(&mut whole)) {
+            Ok(len @ 1..) => Ok(Some(self.lend(id, len))),
+            nothing => {
+                self.offer(id);
+                nothing.map(|_| None)
+            }
+        }
+    }
+
+    /// The buffer that a completion names.
+    pub(crate) fn lend(&self, id: u16, len: usize) -> Lent {
+        assert!(
+            id < BUFFERS && len <= BUFFER_BYTES as usize,
+            "the kernel names one of its buffers"
+        );
+        Lent { id, start: 0, len }
+    }
+
+    /// The received bytes.
+    #[inline]
+    pub(crate) fn bytes(&self, lent: &Lent) -> &[u8] {
+        // SAFETY: `lent` is inside the allocation (`lend` and `skip` check it). The kernel has
+        // written it, and does not touch it before `give_back`, which consumes `lent`.
+        unsafe {
+            let start = self
+                .memory
+                .as_ptr()
+                .add(usize::from(lent.id) * BUFFER_BYTES as usize + lent.start);
+            std::slice::from_raw_parts(start, lent.len)
+        }
+    }
+
+    /// The received bytes, for decryption in place.
+    #[inline]
+    pub(crate) fn bytes_mut(&mut self, lent: &mut Lent) -> &mut [u8] {
+        assert!(
+            self.shared[usize::from(lent.id)].is_none(),
+            "shared bytes do not change"
+        );
+        // SAFETY: as in `bytes`. There is no other reference, because `self` and `lent` are both
+        // borrowed mutably.
+        unsafe {
+            let start = self
+                .memory
+                .as_ptr()
+                .add(usize::from(lent.id) * BUFFER_BYTES as usize + lent.start);
+            std::slice::from_raw_parts_mut(start, lent.len)
+        }
+    }
+
+    /// The received bytes in shared ownership.
+    pub(crate) fn share(&mut self, lent: &Lent) -> Bytes {
+        let Lent { id, .. } = *lent;
+        if let Some(shared) = &self.shared[usize::from(id)] {
+            return shared.clone();
+        }
+        let bytes = self.bytes(lent);
+        let shared = Bytes::from_owner(SharedBuffer {
+            id,
+            start: NonNull::from(bytes).cast(),
+            len: bytes.len(),
+            free: Arc::clone(&self.free),
+        });
+        self.shared[usize::from(id)] = Some(shared.clone());
+        shared
+    }
+
+    /// The bytes are not needed any more, apart from those that are still shared.
+    pub(crate) fn give_back(&mut self, lent: Lent) {
+        if self.shared[usize::from(lent.id)].take().is_none() {
+            self.offer(lent.id);
+        }
+    }
+
+    /// Frees shared buffers that have no owner any more.
+    #[inline]
+    pub(crate) fn take_back_shared(&mut self) {
+        if self.free.load(Ordering::Relaxed) == 0 {
+            return;
+        }
+        let free = self.free.swap(0, Ordering::Acquire);
+        for id in (0..BUFFERS).filter(|id| free & 1 << id != 0) {
+            self.offer(id);
+        }
+    }
+
+    fn offer(&mut self, id: u16) {
+        if let Some(free) = &mut self.unregistered {
+            return free.push(id);
+        }
+        let index = usize::from(self.tail & (BUFFERS - 1));
+        // SAFETY: `index` is within the descriptor ring. The kernel reads an entry only once the
+        // tail has passed it, which happens with the release store below. The tail is the `resv`
+        // field of the first entry.
+        unsafe {
+            let entry = &mut *self.descriptors.as_ptr().add(index);
+            entry.set_addr(
+                self.memory
+                    .as_ptr()
+                    .add(usize::from(id) * BUFFER_BYTES as usize) as u64,
+            );
+            entry.set_len(BUFFER_BYTES);
+            entry.set_bid(id);
+            self.tail = self.tail.wrapping_add(1);
+            let tail = BufRingEntry::tail(self.descriptors.as_ptr()).cast::<AtomicU16>();
+            (*tail).store(self.tail, Ordering::Release);
+        }
+    }
+}
+
+impl Buffers {
+    /// The kernel writes to the buffers and reads the descriptors only for a receive.
+    fn may_be_freed(&self) -> bool {
+        !self.is_named
+    }
+}
+
+impl Drop for Buffers {
+    fn drop(&mut self) {
+        if !self.may_be_freed() {
+            return;
+        }
+        // SAFETY: both were allocated with these layouts, and the kernel does not use them.
+        unsafe {
+            dealloc(self.descriptors.as_ptr().cast(), descriptors_layout());
+            dealloc(self.memory.as_ptr(), memory_layout());
+        }
+    }
+}
+
+fn descriptors_layout() -> Layout {
+    pages(usize::from(BUFFERS) * size_of::<BufRingEntry>())
+}
+
+fn memory_layout() -> Layout {
+    pages(usize::from(BUFFERS) * BUFFER_BYTES as usize)
+}
+
+fn pages(size: usize) -> Layout {
+    Layout::from_size_align(size, PAGE).expect("constants make a valid layout")
+}
+
+fn allocate(layout: Layout) -> NonNull<u8> {
+    // SAFETY: the layouts are not empty.
+    let memory = unsafe { alloc_zeroed(layout) };
+    NonNull::new(memory).unwrap_or_else(|| handle_alloc_error(layout))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shared_buffer_is_free_when_its_last_owner_has_gone() {
+        let uring = IoUring::new(8).expect("a ring");
+        let mut buffers = Buffers::register(&uring).expect("the kernel takes them");
+        let offered = buffers.tail;
+        let mut lent = buffers.lend(3, 100);
+        let first = buffers.share(&lent);
+        assert!(lent.skip(60));
+        let second = buffers.share(&lent);
+        assert_eq!((first.len(), second.as_ptr()), (100, first.as_ptr()));
+        drop(first);
+        buffers.give_back(lent);
+        buffers.take_back_shared();
+        assert_eq!(buffers.tail, offered, "one owner is left");
+        drop(second);
+        buffers.take_back_shared();
+        buffers.take_back_shared();
+        assert_eq!(buffers.tail, offered + 1);
+        let lent = buffers.lend(3, 100);
+        buffers.give_back(lent);
+        assert_eq!(buffers.tail, offered + 2, "without sharing, at once");
+    }
+
+    #[test]
+    fn memory_that_a_receive_may_write_to_is_never_freed() {
+        let uring = IoUring::new(8).expect("a ring");
+        let mut buffers = Buffers::register(&uring).expect("the kernel takes them");
+        assert!(buffers.may_be_freed());
+        buffers.group();
+        assert!(!buffers.may_be_freed());
+    }
+}

@@ -1,0 +1,150 @@
+//! Connections whose sessions are over, until their sockets are closed. *Once per connection.*
+//!
+//! Invariant: a socket is closed only when nothing of it is in flight, and no queued submission
+//! names it.
+
+use super::shard_io::{ShardIo, socket_of};
+use crate::socket::{CLOSING_STALL_MAX, CloseDeadline};
+use std::collections::VecDeque;
+use std::time::Duration;
+use trunkline_base::ids::ConnectionId;
+use trunkline_shards::session::close::CloseReason;
+
+/// Connections that one turn looks at.
+const CLOSING_MAX: usize = 256;
+
+#[derive(Debug, Default)]
+pub(super) struct Closing {
+    /// Their sockets are still open.
+    connections: VecDeque<ConnectionId>,
+    /// This turn has closed some, so others may be ready, too.
+    has_closed_some: bool,
+}
+
+impl Closing {
+    /// Whether the next turn may find more to close at once.
+    pub(super) fn has_more(&self) -> bool {
+        self.has_closed_some && !self.connections.is_empty()
+    }
+
+    /// How long a sleeping shard may leave them alone. `None`: there are none.
+    pub(super) fn wait(&self) -> Option<Duration> {
+        self.connections.front()?;
+        // Each turn looks at some of them. All get their turn within a tenth of the time that they
+        // have.
+        let turns = u32::try_from(self.connections.len() / CLOSING_MAX + 1);
+        Some(CLOSING_STALL_MAX / 10 / turns.unwrap_or(u32::MAX))
+    }
+}
+
+impl ShardIo {
+    /// The session of a connection is over. What it has written is still sent, for a while.
+    pub(super) fn begin_close(&mut self, id: ConnectionId, reason: CloseReason) {
+        if let Some(socket) = self.sockets.get(id) {
+            if let Some(stages) = &mut socket.transport.stages {
+                stages.part(reason.websocket_status(), &reason.to_string());
+            }
+            // The kernel would go on sending the old messages of a link that is silent, replaced or
+            // ended by `-ERR`. nats-server may still read them, after newer ones from the next
+            // link.
+            let is_given_up = matches!(
+                reason,
+                CloseReason::DuplicateRoute | CloseReason::ParseError
+            );
+            let mut deadline = CloseDeadline::new(self.now, self.shard.pending(id));
+            if socket.transport.is_link && (is_given_up || reason.is_silence()) {
+                socket.transport.reset_on_close();
+                // A full socket would stay open for the rest of the outbox.
+                if socket
+                    .in_flight
+                    .as_ref()
+                    .is_some_and(|load| !load.in_kernel)
+                {
+                    deadline.end_at(self.now);
+                }
+            }
+            socket.closing = Some(Box::new(deadline));
+            self.closing.connections.push_back(id);
+            self.forget_waiting(id);
+        }
+    }
+
+    /// Lets the client of a closing connection finish what it is sending.
+    pub(super) fn drain(&mut self, id: ConnectionId) {
+        let socket = self.sockets.get(id);
+        if let Some(deadline) = socket.and_then(|socket| socket.closing.as_mut()) {
+            deadline.drain(self.now);
+            // The client may be one whose reading was paused.
+            self.resume_reading(id);
+        }
+    }
+
+    /// Closes the sockets of ended sessions that have nothing left to send, or no time left.
+    pub(super) fn close_sockets(&mut self) {
+        self.closing.has_closed_some = false;
+        for _ in 0..self.closing.connections.len().min(CLOSING_MAX) {
+            let Some(id) = self.closing.connections.pop_front() else {
+                break;
+            };
+            let pending = self.shard.pending(id);
+            // Some of what the connection is owed may be on another shard.
+            let is_arriving = self.socket(id).is_arriving && !self.is_stopping;
+            let owes = is_arriving || pending > 0 || self.owes_goodbye(id);
+            let socket = socket_of(&mut self.sockets, id);
+            let is_draining = !self.is_stopping && socket.is_draining(self.now);
+            // When the server stops, it waits for no slow connection, even if there is progress.
+            let owed = if self.is_stopping {
+                usize::MAX
+            } else {
+                pending
+            };
+            let deadline = socket.closing.as_mut();
+            let is_late = deadline.is_some_and(|deadline| deadline.check_expired(self.now, owed));
+            let in_kernel = socket.in_flight.as_ref().is_some_and(|load| load.in_kernel);
+            if (owes || is_draining) && !is_late && !socket.transport.is_broken {
+                self.closing.connections.push_back(id);
+            } else if in_kernel {
+                // The kernel still reads the load. It lets go of it soon after the shutdown.
+                socket.transport.shut_down();
+                self.closing.connections.push_back(id);
+            } else {
+                self.close(id);
+            }
+        }
+    }
+
+    fn close(&mut self, id: ConnectionId) {
+        if let Some(transport) = self.sockets.remove(id) {
+            transport.shut_down();
+            if transport.is_counted {
+                self.bells.count_departure(self.id());
+            }
+            self.driver.close(transport.into_descriptor(), id);
+        }
+        self.shard.release(id);
+        self.closing.has_closed_some = true;
+    }
+
+    /// Has the stages send their last words, now that the session has nothing left to send. Gives
+    /// whether they have not left yet.
+    #[inline]
+    fn owes_goodbye(&mut self, id: ConnectionId) -> bool {
+        let socket = socket_of(&mut self.sockets, id);
+        socket.transport.stages.is_some() && self.say_goodbye(id)
+    }
+
+    fn say_goodbye(&mut self, id: ConnectionId) -> bool {
+        let socket = socket_of(&mut self.sockets, id);
+        if socket.transport.is_broken {
+            return false;
+        }
+        if let Some(stages) = &mut socket.transport.stages {
+            stages.say_goodbye();
+        }
+        if socket.in_flight.is_none() && socket.stages_owe_bytes() {
+            self.send_staged(id, false);
+        }
+        let socket = self.socket(id);
+        socket.stages_owe_bytes() || socket.in_flight.is_some()
+    }
+}

@@ -1,0 +1,186 @@
+//! What the supervisor and the acceptor want of a shard, and what the shard reports. *Control
+//! path.*
+
+use super::Pump;
+use super::uncounted;
+use crate::acceptor::Acceptor;
+use crate::directive::{Directive, Reload, Report};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender};
+use trunkline_base::ids::ShardId;
+use trunkline_base::limits::BUDGET_UNLIMITED;
+use trunkline_shards::shard::Shard;
+
+/// Directives that one turn follows.
+const DIRECTIVES_MAX: usize = 16;
+
+/// The directives of a shard, and the reports that it owes for them.
+#[derive(Debug)]
+pub(super) struct Mailbox {
+    directives: Receiver<Directive>,
+    /// There may be directives that no turn has looked at.
+    has_more: bool,
+    /// Reloads that the supervisor does not know to be done.
+    reloads_owed: u32,
+    /// The supervisor does not know yet that the listeners are closed.
+    owes_closed_doors: bool,
+    /// The supervisor waits until this is dropped: [`Directive::StopStreams`].
+    stopping_streams: Option<Sender<Infallible>>,
+}
+
+impl Mailbox {
+    pub(super) fn new(directives: Receiver<Directive>) -> Mailbox {
+        Mailbox {
+            directives,
+            has_more: false,
+            reloads_owed: 0,
+            owes_closed_doors: false,
+            stopping_streams: None,
+        }
+    }
+
+    pub(super) fn has_more(&self) -> bool {
+        self.has_more
+    }
+}
+
+impl Pump {
+    /// Follows directives. Gives whether there were any.
+    pub(super) fn follow_directives(&mut self) -> bool {
+        let id = self.io.id();
+        if !self.mailbox.has_more && !self.io.bells.has_mail(id) {
+            return false;
+        }
+        self.io.bells.clear_mail(id);
+        self.mailbox.has_more = true;
+        for _ in 0..DIRECTIVES_MAX {
+            let Ok(directive) = self.mailbox.directives.try_recv() else {
+                self.mailbox.has_more = false;
+                break;
+            };
+            self.follow(directive);
+            if self.io.shard.budget().is_spent() {
+                break;
+            }
+        }
+        true
+    }
+
+    fn follow(&mut self, directive: Directive) {
+        let shard = &mut self.io.shard;
+        match directive {
+            Directive::Adopt(arrival) => self.newcomers.push_back(arrival),
+            Directive::Place(accepted) => {
+                if let Some(acceptor) = &mut self.acceptor {
+                    let policy = self.io.handshakes.policy(accepted.listener);
+                    let has_tls = policy.tls.is_some() && accepted.relayed.is_none();
+                    let arrival = acceptor.take(accepted, has_tls, self.io.now, &mut self.io.log);
+                    self.newcomers.extend(arrival);
+                }
+            }
+            Directive::Checked(id, result) => shard.checked(id, result),
+            Directive::Stored(done) => self.take_stored(done),
+            Directive::Reload(reload) => self.reload(*reload),
+            Directive::KeepAtMost(most) => shard.keep_at_most(most),
+            Directive::Accept => {
+                if let Some(acceptor) = &mut self.acceptor {
+                    acceptor.arm(&mut self.io.driver);
+                }
+            }
+            Directive::StopAccepting => {
+                if let Some(acceptor) = &mut self.acceptor {
+                    acceptor.stop(&mut self.io.driver);
+                    self.mailbox.owes_closed_doors = true;
+                }
+            }
+            Directive::Host(socket, account) => uncounted::host(&mut self.io, socket, account),
+            Directive::Link(link) => uncounted::link(&mut self.io, *link, Shard::adopt_link),
+            Directive::ReplicaLink(link) => {
+                uncounted::link(&mut self.io, *link, Shard::adopt_replica_link)
+            }
+            Directive::Order(number, order) => shard.follow_link_order(number, &order),
+            Directive::Run(request) => (request.reply)(shard.run(&request.command)),
+            Directive::Move(request) => self.moving.begin(&mut self.io, request),
+            Directive::TakeOver(connection) => self.moving.take_over(&mut self.io, *connection),
+            Directive::Complete(rest) => shard.complete_move(rest),
+            Directive::Answer(request) => {
+                (request.reply)(shard.answer(&request.survey_query), &self.io.pulse);
+                // A page is the work of a whole turn, and the next one may be asked for already.
+                shard.grant(0);
+            }
+            Directive::SignOfLife => self.report(Report::Alive),
+            Directive::LameDuck => shard.enter_lame_duck(),
+            Directive::PurgeAccount(account, reply) => {
+                // The request may have been given up.
+                let _ = reply.send(shard.purge_some_streams(&account));
+            }
+            Directive::Inherit(streams, _taken) => {
+                for inherited in streams {
+                    shard.inherit_or_warn(inherited);
+                }
+            }
+            Directive::HandOver(sender) => {
+                if shard.hand_over_streams() {
+                    // The supervisor may have heard that from another shard.
+                    let _ = sender.send(());
+                }
+            }
+            Directive::StopStreams(sender) => {
+                shard.shut_down_streams();
+                self.mailbox.stopping_streams = Some(sender);
+            }
+            Directive::ShutDown => {
+                self.io.is_stopping = true;
+                // What other shards have pushed before is for the clients that are closed now, too:
+                // the rest of an unfinished drain, what was owed to it, and what has come since.
+                shard.grant(BUDGET_UNLIMITED);
+                for _ in 0..3 {
+                    self.io.drain_lanes();
+                }
+                self.io.shard.shut_down();
+            }
+        }
+    }
+
+    fn reload(&mut self, reload: Reload) {
+        self.io.handshakes.set_policies(reload.listener_policies);
+        self.io.shard.reload(Arc::clone(&reload.settings));
+        self.moving.take_over_early(&mut self.io);
+        self.mailbox.reloads_owed += 1;
+        if let Some(acceptor) = &mut self.acceptor {
+            let own = acceptor.limit_connections(reload.connections_max, &mut self.io.log);
+            if let Some(most) = own {
+                self.io.shard.keep_at_most(most);
+            }
+        }
+    }
+
+    pub(super) fn report(&self, what: fn(ShardId) -> Report) {
+        self.reports.send(what(self.io.id()));
+    }
+
+    /// Reports directives that are done only now.
+    pub(super) fn send_owed_reports(&mut self) {
+        // A reload is done once the other shards can know everything that follows from it.
+        let shard = &self.io.shard;
+        let is_waiting = || shard.is_reloading() || shard.has_open_parcels();
+        if self.mailbox.stopping_streams.is_some()
+            && !shard.has_open_parcels()
+            && !shard.has_moving_streams()
+        {
+            self.mailbox.stopping_streams = None;
+        }
+        if self.mailbox.reloads_owed > 0 && shard.may_send() && !is_waiting() {
+            for _ in 0..std::mem::take(&mut self.mailbox.reloads_owed) {
+                self.report(Report::Reloaded);
+            }
+        }
+        // The listeners are closed once the kernel has reported the last accepted connection.
+        let acceptor = self.acceptor.as_ref();
+        if self.mailbox.owes_closed_doors && acceptor.is_some_and(Acceptor::has_stopped) {
+            self.mailbox.owes_closed_doors = false;
+            self.report(Report::StoppedAccepting);
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! What a shard does between two turns: nothing, spin, linger or sleep (docs/decisions/0006).
+//!
+//! `runtime::idle` decides; this file does it. *Between turns.*
+
+use super::Pump;
+use super::shard_io::ShardIo;
+use crate::acceptor::Acceptor;
+use crate::idle::LINGER_ARRIVALS;
+use crate::trimming::trim;
+use glommio::timer::Timer;
+use std::io;
+use std::time::Duration;
+use trunkline_base::clock::Now;
+use trunkline_os::clock;
+
+/// How long glommio's own timers and files wait at most on a busy shard. To let them run costs some
+/// 10 µs.
+const MAKE_WAY_EVERY: Duration = Duration::from_millis(10);
+/// More bytes than this between two idle periods are a stream, not an exchange of messages.
+const STREAM_BYTES: usize = 4 * 1024;
+/// After a turn with at most so many messages, a shard in the middle of a stream lingers.
+const SMALL_TURN: u64 = 256;
+/// How often a shard that waits for room on a lane looks again.
+const CONGESTION_POLL: Duration = Duration::from_micros(100);
+
+impl Pump {
+    /// Lets glommio look at its own rings now and then on a busy shard. glommio does so only when a
+    /// task waits for something. A task that yields is run again at once.
+    #[inline]
+    pub(super) async fn make_way(&mut self) {
+        if self.io.now.since(self.made_way_at) >= MAKE_WAY_EVERY {
+            self.made_way_at = self.io.now;
+            if self.io.driver.ring().is_some() {
+                Timer::new(Duration::ZERO).await;
+            }
+        }
+    }
+
+    /// Spins, lingers or sleeps after a turn with so many messages, if it makes sense.
+    pub(super) fn idle_after(&mut self, has_more: bool, messages: u64) -> io::Result<()> {
+        // A turn for so few messages costs more than they do.
+        let is_small = (1..=SMALL_TURN).contains(&messages) && self.io.inbox.is_empty();
+        if has_more && !is_small {
+            return Ok(());
+        }
+        let now = self.io.clock.now();
+        if let Some(balance) = &mut self.io.balance {
+            balance.rests(now);
+        }
+        if let Some(at_most) = self.linger_time() {
+            self.io.pulse.rests(now);
+            self.io.pulse.lingers += 1;
+            return self.io.driver.linger(LINGER_ARRIVALS, at_most);
+        }
+        if has_more {
+            return Ok(());
+        }
+        self.io.pulse.rests(now);
+        if self.spin() { Ok(()) } else { self.sleep() }
+    }
+
+    /// How long to sleep without being woken by single messages. `None`: not at all.
+    fn linger_time(&mut self) -> Option<Duration> {
+        let activity = &mut self.io.activity;
+        activity.messages = self.io.shard.messages();
+        activity.fed = self.io.shard.fed();
+        self.idle
+            .linger(self.io.now, *activity, clock::processor_time)
+    }
+
+    /// Looks for work for a moment before sleeping. Gives whether some came.
+    ///
+    /// Not in the middle of a stream: there, a sleep only makes the next batch larger, and a spin
+    /// takes time on the core from the client at the other end. A spin is for single messages whose
+    /// answer a client waits for.
+    fn spin(&mut self) -> bool {
+        let is_stream = std::mem::take(&mut self.io.moved) > STREAM_BYTES;
+        if is_stream || !self.io.driver.can_look() {
+            return false;
+        }
+        let spun = self.idle.spin(self.io.clock, || {
+            self.io.driver.look();
+            self.io.has_arrivals()
+        });
+        self.io.pulse.spins += u64::from(spun.is_some());
+        self.io.pulse.spins_paid += u64::from(spun == Some(true));
+        spun == Some(true)
+    }
+
+    /// Sleeps until there is something to do.
+    fn sleep(&mut self) -> io::Result<()> {
+        let id = self.io.id();
+        let mut slept_at = self.io.clock.now();
+        let has_grown = self
+            .growth
+            .falls_asleep(slept_at, self.io.shard.table_entries());
+        if self.trimming.falls_asleep(slept_at, self.store.is_some()) || has_grown {
+            trim();
+            slept_at = self.io.clock.now();
+        }
+        self.io.pulse.parks += 1;
+        self.io.bells.fall_asleep(id, self.io.shard.is_unused());
+        if !self.io.has_arrivals() {
+            let at_most = self.wake_at().map(|at| at.since(slept_at));
+            let at_most = at_most.into_iter().chain(self.trimming.sleep_max()).min();
+            self.io.driver.sleep(at_most)?;
+        }
+        self.io.bells.wake_up(id);
+        let asleep = self.io.clock.now().since(slept_at);
+        self.idle.slept(asleep);
+        self.trimming.has_slept(asleep);
+        Ok(())
+    }
+
+    /// When there is something to do although nothing comes.
+    fn wake_at(&self) -> Option<Now> {
+        let io = &self.io;
+        let after = |wait| io.clock.now().after(wait);
+        // A lane rings no bell when it has room again. It may have got room since the turn found it
+        // full.
+        let wants_room = io.shard.is_congested() || io.wants_room();
+        [
+            io.shard.deadline(),
+            io.handshakes.deadline(),
+            io.closing.wait().map(after),
+            self.moving.deadline(),
+            self.growth.deadline(),
+            wants_room.then(|| after(CONGESTION_POLL)),
+            self.acceptor.as_ref().and_then(Acceptor::retry_at),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+}
+
+impl ShardIo {
+    /// Whether a turn that has just ended should be followed by another one at once.
+    #[inline]
+    pub(super) fn has_news(&mut self) -> bool {
+        self.has_arrivals() || self.shard.deadline().is_some_and(|at| at <= self.now)
+    }
+
+    /// Whether something has come for the next turn.
+    #[inline]
+    fn has_arrivals(&mut self) -> bool {
+        self.driver.has_work() || self.shard.has_arrivals() || self.bells.has_mail(self.id())
+    }
+}

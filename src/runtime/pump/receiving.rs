@@ -1,0 +1,430 @@
+//! From the kernel's receive buffers to the sessions. *Hot path.*
+//!
+//! Invariants
+//! - Bytes of a connection reach its session in order, and the end of the connection comes after
+//!   them.
+//! - A receive buffer goes back to the kernel as soon as its bytes are taken. While the lanes are
+//!   full, received bytes stay where they are: the kernel runs out of buffers, and TCP slows the
+//!   publishers.
+//! - While bytes of a connection wait for a budget, no more are received from it.
+//! - Unless the lanes are full, the kernel has a few free buffers at the beginning of each turn,
+//!   even during a flood.
+
+use super::shard_io::{ShardIo, socket_of};
+use crate::driver::Driver;
+use crate::driver::buffers::{BUFFERS, Lent};
+use crate::inbox::{Kept, Part, Received, SocketEnd};
+use crate::socket::Socket;
+use rustix::io::Errno;
+use trunkline_base::ids::ConnectionId;
+use trunkline_base::limits::{HELPING_STEPS, INGEST_STEPS, LONG_HELPING_STEPS, SHARED_TAIL_BYTES};
+use trunkline_base::log::Level;
+use trunkline_protocols::wire::stages::{Intake, Reader, StreamEnd};
+use trunkline_shards::session::close::CloseReason;
+use trunkline_shards::session::endpoint::Endpoint;
+use trunkline_shards::shard::Shard;
+
+/// Receive buffers that are free for the kernel at the beginning of a turn.
+const FREE_BUFFERS: usize = 8;
+/// Bytes that a shard copies out of receive buffers for that, in all.
+const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Connections that it looks at to find such bytes.
+const SEARCHED_MAX: usize = 128;
+
+impl ShardIo {
+    /// Notes bytes that the kernel has received. They wait until the lanes are drained.
+    #[inline]
+    pub(super) fn received(&mut self, id: ConnectionId, bytes: Lent, is_last: bool) {
+        let len = self.driver.bytes(&bytes).len();
+        self.activity.heard(id, len);
+        if let Some(balance) = &mut self.balance {
+            balance.heard(id, len);
+        }
+        let Some(socket) = self.sockets.get(id) else {
+            return self.driver.give_back(bytes);
+        };
+        socket.received_in_turn = self.pulse.turns;
+        self.activity.talks += u64::from(std::mem::take(&mut socket.was_sent_to));
+        if socket.has_reader() {
+            self.pulse.reads += 1;
+            self.moved += len;
+            let part = Part::Received(Received::Lent(bytes));
+            self.inbox.add(id, &mut socket.waiting, part);
+        } else {
+            self.driver.give_back(bytes);
+        }
+        if is_last {
+            self.receive_ended(id, false);
+        }
+    }
+
+    /// Notes that a receive has ended without bytes.
+    pub(super) fn received_nothing(&mut self, id: ConnectionId, error: Option<Errno>) {
+        match error {
+            None => self.socket_ended(id, SocketEnd::Closed),
+            Some(Errno::NOBUFS) => self.receive_ended(id, true),
+            Some(Errno::CANCELED) => self.receive_ended(id, false),
+            Some(error) => self.socket_ended(id, SocketEnd::Broken(error)),
+        }
+    }
+
+    /// Gives received bytes to their sessions, a helping of each connection at a time. Stops when
+    /// the budget is spent or the lanes are full. Gives whether there was anything.
+    pub(super) fn ingest(&mut self) -> bool {
+        if self.shard.is_congested() {
+            // Without `begin_turn`: no connection loses its turn.
+            return false;
+        }
+        let mut busy = false;
+        let mut used = 0;
+        self.inbox.begin_turn();
+        while used < u64::from(INGEST_STEPS) && !self.shard.is_congested() {
+            let Some(id) = self.inbox.next() else {
+                break;
+            };
+            busy = true;
+            if self.inbox.puts_off(id, || is_known(&self.shard, id)) {
+                continue;
+            }
+            self.shard.grant(HELPING_STEPS);
+            self.ingest_from(id);
+            let share = self.shard.budget().used_of(HELPING_STEPS);
+            if share >= u64::from(LONG_HELPING_STEPS) {
+                self.inbox.note_long_share();
+            }
+            used += share;
+        }
+        if self.inbox.lent() > usize::from(BUFFERS) - FREE_BUFFERS && !self.shard.is_congested() {
+            self.free_buffers();
+        }
+        busy
+    }
+
+    /// Gives a session what its connection has received, until the helping is used up.
+    fn ingest_from(&mut self, id: ConnectionId) {
+        loop {
+            let Some(socket) = self.sockets.get(id) else {
+                return;
+            };
+            let Some(part) = socket.waiting.next(&mut self.inbox) else {
+                break;
+            };
+            let has_stages = socket.transport.stages.is_some();
+            match part {
+                Part::Received(received) if has_stages => self.read_staged(id, received),
+                Part::Received(Received::Lent(mut lent)) => {
+                    let may_be_large = self.driver.bytes(&lent).len() >= SHARED_TAIL_BYTES;
+                    if may_be_large {
+                        let buffer = self.driver.share(&lent);
+                        self.shard.set_receive_buffer(Some(buffer));
+                    }
+                    let taken = self.shard.receive(id, self.driver.bytes(&lent));
+                    if may_be_large {
+                        self.shard.set_receive_buffer(None);
+                    }
+                    if lent.skip(taken) {
+                        self.put_back(id, Part::Received(Received::Lent(lent)));
+                    } else {
+                        self.driver.give_back(lent);
+                    }
+                }
+                Part::Received(Received::Copied(mut kept)) | Part::Opened(mut kept) => {
+                    let taken = self.shard.receive(id, kept.rest());
+                    if kept.skip(taken) {
+                        self.put_back(id, Part::Opened(kept));
+                    }
+                }
+                Part::Decrypted(kept) => self.read_decrypted(id, kept),
+                Part::SocketEnded(end) => self.end_input(id, end),
+                Part::StreamEnded(reason) => self.shard.hang_up(id, reason),
+            }
+            self.flush_heavy();
+            if self.shard.budget().is_spent() || self.shard.is_congested() {
+                break;
+            }
+        }
+        let socket = socket_of(&mut self.sockets, id);
+        if !self.inbox.heard(id, &mut socket.waiting) {
+            if !socket.is_receiving {
+                self.receive_again(id);
+            }
+        } else if socket.is_receiving && !std::mem::replace(&mut socket.is_cancelled, true) {
+            self.driver.cancel_receive(id);
+        }
+    }
+
+    /// Passes received bytes through the stages of their connection.
+    fn read_staged(&mut self, id: ConnectionId, mut received: Received) {
+        let bytes = match &mut received {
+            Received::Lent(lent) => self.driver.bytes_mut(lent),
+            Received::Copied(kept) => kept.rest_mut(),
+        };
+        let socket = socket_of(&mut self.sockets, id);
+        if socket.handshake().is_some() {
+            if self.handshakes.receive(socket, bytes) {
+                self.advance(id);
+            }
+            return give_back(received, &mut self.driver);
+        }
+        let Some(stages) = socket.stages() else {
+            return give_back(received, &mut self.driver);
+        };
+        let mut session = Session {
+            shard: &mut self.shard,
+            id,
+        };
+        let intake = stages.open(bytes, &mut self.codec, &mut session);
+        if stages.owe_bytes() {
+            self.stages_to_send.push(id);
+        }
+        if received.skip(intake.taken) {
+            self.put_back(id, Part::Received(received));
+        } else {
+            give_back(received, &mut self.driver);
+        }
+        self.keep_order(id, intake);
+    }
+
+    /// Passes decrypted bytes through the other stages of their connection.
+    fn read_decrypted(&mut self, id: ConnectionId, mut kept: Kept) {
+        let socket = socket_of(&mut self.sockets, id);
+        let Some(stages) = socket.stages() else {
+            return;
+        };
+        let mut session = Session {
+            shard: &mut self.shard,
+            id,
+        };
+        let intake = stages.open_decrypted(kept.rest_mut(), &mut self.codec, &mut session);
+        if stages.owe_bytes() {
+            self.stages_to_send.push(id);
+        }
+        if kept.skip(intake.taken) {
+            self.put_back(id, Part::Decrypted(kept));
+        }
+        self.keep_order(id, intake);
+    }
+
+    /// Has the session read what it has not taken before everything else, and learn of the end
+    /// after that.
+    fn keep_order(&mut self, id: ConnectionId, intake: Intake) {
+        let end = intake.end.map(|end| reason_of(end, id, &mut self.shard));
+        if intake.unread.is_empty() && intake.decrypted.is_empty() {
+            if let Some(reason) = end {
+                self.shard.hang_up(id, reason);
+            }
+            return;
+        }
+        if let Some(reason) = end {
+            self.read_next(id, Part::StreamEnded(reason));
+        }
+        if !intake.decrypted.is_empty() {
+            self.read_next(id, Part::Decrypted(Kept::new(intake.decrypted)));
+        }
+        if !intake.unread.is_empty() {
+            self.read_next(id, Part::Opened(Kept::new(intake.unread)));
+        }
+    }
+
+    /// Has the session read a part before everything else that waits.
+    pub(super) fn read_next(&mut self, id: ConnectionId, part: Part) {
+        let socket = self.sockets.get(id).filter(|socket| socket.has_reader());
+        if let Some(socket) = socket {
+            socket.waiting.put_back(part, &mut self.inbox);
+            self.inbox.list(id, &mut socket.waiting);
+        }
+    }
+
+    /// Puts back what is left of a part.
+    fn put_back(&mut self, id: ConnectionId, part: Part) {
+        let socket = socket_of(&mut self.sockets, id);
+        socket.waiting.put_back(part, &mut self.inbox);
+    }
+
+    /// The session has read everything that came before the end of the socket.
+    fn end_input(&mut self, id: ConnectionId, end: SocketEnd) {
+        if self.socket(id).transport.stages.is_some() {
+            self.cut_off(id, end);
+            let socket = socket_of(&mut self.sockets, id);
+            if !socket.waiting.is_empty() {
+                // The handshake was finished after all, and has left bytes for the session.
+                let end = Part::SocketEnded(end);
+                return socket.waiting.put_last(end, &mut self.inbox);
+            }
+        }
+        self.socket(id).end(end);
+        self.shard.hang_up(id, end.reason());
+    }
+
+    /// Copies the bytes that wait longest out of their receive buffers, so that the kernel has some
+    /// free.
+    #[cold]
+    fn free_buffers(&mut self) {
+        let listed: Vec<ConnectionId> = self.inbox.last_first().take(SEARCHED_MAX).collect();
+        for id in listed {
+            while self.inbox.lent() > usize::from(BUFFERS) - FREE_BUFFERS
+                && self.inbox.kept_bytes() < KEPT_BYTES_MAX
+            {
+                let waiting = self.sockets.get(id).map(|socket| &mut socket.waiting);
+                let Some(waiting) = waiting else { break };
+                let Some((index, lent)) = waiting.take_last_lent(&mut self.inbox) else {
+                    break;
+                };
+                let bytes = self.driver.bytes(&lent).to_vec();
+                waiting.put_copied(index, bytes, &mut self.inbox);
+                self.driver.give_back(lent);
+            }
+        }
+    }
+
+    /// Drops received bytes whose session is over, and gives their buffers back.
+    pub(super) fn forget_waiting(&mut self, id: ConnectionId) {
+        while let Some(socket) = self.sockets.get(id)
+            && let Some(part) = socket.waiting.next(&mut self.inbox)
+        {
+            match part {
+                Part::Received(Received::Lent(lent)) => self.driver.give_back(lent),
+                Part::SocketEnded(end) => socket.end(end),
+                Part::Received(Received::Copied(_))
+                | Part::Opened(_)
+                | Part::Decrypted(_)
+                | Part::StreamEnded(_) => {}
+            }
+        }
+    }
+
+    /// Takes no more bytes from a connection whose publisher is paused.
+    pub(super) fn pause_reading(&mut self, id: ConnectionId) {
+        if let Some(socket) = self.sockets.get(id) {
+            socket.wants_bytes = false;
+            self.stop_receiving(id);
+        }
+    }
+
+    pub(super) fn stop_receiving(&mut self, id: ConnectionId) {
+        if let Some(socket) = self.sockets.get(id)
+            && socket.is_receiving
+            && !std::mem::replace(&mut socket.is_cancelled, true)
+        {
+            self.driver.cancel_receive(id);
+        }
+    }
+
+    pub(super) fn resume_reading(&mut self, id: ConnectionId) {
+        if let Some(socket) = self.sockets.get(id) {
+            socket.wants_bytes = true;
+            self.receive_again(id);
+        }
+    }
+
+    /// Arms as many receives as there are free buffers. More would fail.
+    pub(super) fn rearm_receives(&mut self) {
+        self.driver.take_back_shared();
+        if !self.late.is_empty() {
+            // These events hold buffers, too.
+            return;
+        }
+        let free = usize::from(BUFFERS) - self.inbox.lent();
+        let (sockets, driver, now) = (&mut self.sockets, &mut self.driver, self.now);
+        self.unarmed.arm(free, |id| {
+            let needs_it = |socket: &&mut Socket| {
+                let has_been_read = socket.waiting.is_empty();
+                let is_read = socket.has_reader() || socket.is_draining(now);
+                let is_moving = socket.is_leaving || socket.is_arriving;
+                let wants_bytes = socket.wants_bytes && !is_moving;
+                is_read && has_been_read && wants_bytes && !socket.is_receiving
+            };
+            let Some(socket) = sockets.get(id).filter(needs_it) else {
+                return false;
+            };
+            socket.is_receiving = true;
+            socket.is_cancelled = false;
+            driver.receive(socket.descriptor(), id);
+            true
+        });
+    }
+
+    /// A receive is not armed any more. With `found_none`, bytes have come and there was no buffer
+    /// for them.
+    fn receive_ended(&mut self, id: ConnectionId, found_none: bool) {
+        let turn = self.pulse.turns;
+        let Some(socket) = self.sockets.get(id) else {
+            return;
+        };
+        socket.is_receiving = false;
+        if found_none && socket.waiting.is_empty() && socket.received_in_turn != turn {
+            self.unarmed.add_starved(id);
+        } else {
+            self.receive_again(id);
+        }
+    }
+
+    /// Has a receive armed again, unless bytes of the connection still wait.
+    pub(super) fn receive_again(&mut self, id: ConnectionId) {
+        let turn = self.pulse.turns;
+        match self.sockets.get(id) {
+            Some(socket) if !socket.waiting.is_empty() => {}
+            Some(socket) => self.unarmed.add_served(id, socket.received_in_turn == turn),
+            None => {}
+        }
+    }
+
+    /// No more bytes come from the socket. The session learns it after all bytes that have come.
+    fn socket_ended(&mut self, id: ConnectionId, end: SocketEnd) {
+        let Some(socket) = self.sockets.get(id) else {
+            return;
+        };
+        if socket.closing.is_some() {
+            socket.end(end);
+            return;
+        }
+        let end = Part::SocketEnded(end);
+        self.inbox.add(id, &mut socket.waiting, end);
+    }
+}
+
+/// Gives the kernel the buffer of received bytes back, if they are still in it.
+fn give_back(received: Received, driver: &mut Driver) {
+    if let Received::Lent(lent) = received {
+        driver.give_back(lent);
+    }
+}
+
+/// Whether the peer of a connection has logged in.
+fn is_known(shard: &Shard, id: ConnectionId) -> bool {
+    shard.endpoint(id).is_some_and(Endpoint::is_known)
+}
+
+/// Why a connection is closed whose stream has ended. The log says what was wrong.
+fn reason_of(end: StreamEnd, id: ConnectionId, shard: &mut Shard) -> CloseReason {
+    let (level, text) = match end {
+        StreamEnd::Closed => return CloseReason::ClientClosed,
+        StreamEnd::Tls(text) => (Level::Debug, format!("TLS error: {text}")),
+        StreamEnd::Malformed(text) => (Level::Error, format!("read error: {text}")),
+    };
+    shard.note(id, level, &text);
+    CloseReason::ReadError
+}
+
+/// A session behind the stages of its connection.
+struct Session<'a> {
+    shard: &'a mut Shard,
+    id: ConnectionId,
+}
+
+impl Reader for Session<'_> {
+    #[inline]
+    fn read(&mut self, bytes: &mut [u8]) -> usize {
+        self.shard.receive(self.id, bytes)
+    }
+
+    #[inline]
+    fn pay(&mut self, steps: usize) -> bool {
+        self.shard.charge(steps);
+        !self.shard.budget().is_spent()
+    }
+
+    fn is_known(&self) -> bool {
+        is_known(self.shard, self.id)
+    }
+}

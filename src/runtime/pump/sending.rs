@@ -1,0 +1,289 @@
+//! From the shard's outboxes and lanes to sockets and other shards. *Hot path.*
+//!
+//! Invariants
+//! - Parcels leave before sends: an answer must not arrive before what it is based on.
+//! - At most one load of a connection is in flight, so staged loads leave in the order of sealing.
+//! - A turn deflates short batches only, until the codec's budget is spent. Then the connections
+//!   that have spent it wait for the next turn, and the batches of the others leave uncompressed.
+#![allow(unsafe_code)]
+
+use super::shard_io::{ShardIo, socket_of};
+use crate::send_queue;
+use crate::socket::{InFlight, Load};
+use rustix::io::Errno;
+use trunkline_base::ids::ConnectionId;
+use trunkline_base::log::Level;
+use trunkline_routing::router::Batch;
+use trunkline_shards::session::close::CloseReason;
+
+/// Up to this size, a load is sent through the ring, with one system call for all loads of a turn.
+/// A larger load is sent at once, while it is in the cache.
+const RING_SEND_MAX: usize = 8 * 1024;
+/// So few loads are not sent through the ring either. It would report them, and the shard would run
+/// another turn for the reports before it sleeps.
+const FEW_LOADS: usize = 4;
+/// Emptied buffers for staged loads that a shard keeps, and how large they may be.
+const SPARE: usize = 16;
+const SPARE_BYTES_MAX: usize = 256 * 1024;
+
+/// What a shard keeps for staged loads between two turns.
+#[derive(Debug, Default)]
+pub(super) struct Staging {
+    /// Emptied buffers.
+    spare: Vec<Vec<u8>>,
+    /// Connections that wait for the next turn's budget for deflating.
+    pub(super) next_turn: Vec<ConnectionId>,
+}
+
+impl ShardIo {
+    /// Pushes parcels and sends outboxes in the middle of a turn if they are large: they are still
+    /// in the cache.
+    #[inline]
+    pub(super) fn flush_heavy(&mut self) {
+        if self.shard.has_heavy_parcel() {
+            self.push_parcels();
+        }
+        while let Some(id) = self.shard.next_heavy() {
+            // Before each send: what it says may be based on an announcement in a parcel.
+            self.push_parcels();
+            if !self.shard.may_send() {
+                break;
+            }
+            self.send(id, false);
+        }
+    }
+
+    #[inline]
+    pub(super) fn push_parcels(&mut self) {
+        let clock = self.clock;
+        let woken = self.shard.push_parcels(|| clock.now());
+        self.bells.wake(woken, self.shard.unhurried());
+    }
+
+    /// Pushes all parcels, then sends outboxes. A shard that lingers after the turn enters the
+    /// kernel with what is in the ring, so the ring costs it nothing.
+    pub(super) fn flush(&mut self, lingers: bool) {
+        self.push_parcels();
+        if !self.shard.may_send() {
+            return;
+        }
+        let loads = self.shard.dirty_count() + self.stages_to_send.len();
+        let may_defer = lingers || loads > FEW_LOADS;
+        while let Some(id) = self.shard.next_dirty() {
+            self.send(id, may_defer);
+        }
+        while let Some(id) = self.stages_to_send.pop() {
+            self.send(id, may_defer);
+        }
+    }
+
+    /// Sends the next batch of a connection, unless one is in flight.
+    fn send(&mut self, id: ConnectionId, may_defer: bool) {
+        let Some(socket) = self.sockets.get(id) else {
+            return;
+        };
+        if socket.transport.stages.is_some() {
+            return self.send_staged(id, may_defer);
+        }
+        if self.shard.holds_back(id) {
+            return;
+        }
+        let Some(batch) = self.shard.take_batch(id) else {
+            return;
+        };
+        self.moved += batch.len();
+        self.send_load(id, Load::Plain(batch), may_defer);
+    }
+
+    /// The same for a connection with stages. They may have something to send without a batch.
+    pub(super) fn send_staged(&mut self, id: ConnectionId, may_defer: bool) {
+        let Some(socket) = self.sockets.get(id) else {
+            return;
+        };
+        socket.wants_send = socket.in_flight.is_some();
+        if socket.wants_send {
+            return;
+        }
+        let Some(stages) = &mut socket.transport.stages else {
+            return;
+        };
+        let batch = if self.shard.holds_back(id) {
+            None
+        } else if socket.deflated_in_turn == self.pulse.turns && !self.codec.may_deflate() {
+            self.staging.next_turn.push(id);
+            None
+        } else {
+            if stages.would_deflate(&self.codec) {
+                socket.deflated_in_turn = self.pulse.turns;
+                self.shard.cut_next_batch(id);
+            }
+            self.shard.take_batch(id)
+        };
+        let Some(mut batch) = batch else {
+            if stages.owe_bytes() {
+                let bytes = stages.take_outgoing();
+                self.send_load(id, Load::Staged { bytes, batch: None }, may_defer);
+            }
+            return;
+        };
+        self.moved += batch.len();
+        let mut bytes = self.staging.spare.pop().unwrap_or_default();
+        // A small batch is copied: as one slice it can go through the ring.
+        if batch.len() > RING_SEND_MAX && stages.write_head(batch.len(), &self.codec, &mut bytes) {
+            return self.send_load(id, Load::Framed { head: bytes, batch }, may_defer);
+        }
+        if stages
+            .seal(batch.slices(0), batch.len(), &mut self.codec, &mut bytes)
+            .is_err()
+        {
+            self.shard.batch_finished(id, batch);
+            self.shard.note(id, Level::Error, "TLS keys are worn out");
+            return self.shard.hang_up(id, CloseReason::WriteError);
+        }
+        batch.forget_tails();
+        let batch = Some(batch);
+        let load = Load::Staged { bytes, batch };
+        if load.len() == 0 {
+            // The stream has ended: nothing that the session still writes can be sent.
+            return self.finished(id, load);
+        }
+        self.send_load(id, load, may_defer);
+    }
+
+    /// Sends a load: through a ring if it is small and `may_defer` allows it, otherwise at once.
+    #[inline]
+    fn send_load(&mut self, id: ConnectionId, load: Load, may_defer: bool) {
+        self.pulse.sends += 1;
+        if let Some(balance) = &mut self.balance {
+            balance.sends(id, load.len());
+        }
+        let socket = socket_of(&mut self.sockets, id);
+        assert!(
+            socket.in_flight.is_none(),
+            "at most one load of a connection is in flight"
+        );
+        socket.was_sent_to = true;
+        let deferred = load
+            .as_one_slice()
+            .filter(|bytes| may_defer && bytes.len() <= RING_SEND_MAX);
+        match deferred.zip(self.driver.ring()) {
+            Some((bytes, ring)) => {
+                // SAFETY: `in_flight` owns the load until the send has completed, and the load's
+                // heap memory stays where it is when the load moves.
+                unsafe { ring.send(socket.descriptor(), id, bytes) };
+                socket.in_flight = Some(InFlight {
+                    load,
+                    sent: 0,
+                    in_kernel: true,
+                });
+                self.shard.batch_delayed();
+            }
+            None => self.send_now(id, load, 0),
+        }
+    }
+
+    /// Sends what the socket takes right now, and waits for room for the rest.
+    fn send_now(&mut self, id: ConnectionId, mut load: Load, skip: usize) {
+        let socket = socket_of(&mut self.sockets, id);
+        let Ok(sent) = socket.send_now(&load, skip) else {
+            return self.send_failed(id, load);
+        };
+        let progress = load.progress(skip, sent);
+        if sent > 0 {
+            self.shard.batch_progressed(id, progress.of_batch);
+        }
+        let Some(sent) = progress.rest_from else {
+            return self.finished(id, load);
+        };
+        if let Load::Plain(batch) | Load::Framed { batch, .. } = &mut load {
+            batch.keep();
+        }
+        socket.in_flight = Some(InFlight {
+            load,
+            sent,
+            in_kernel: false,
+        });
+        self.driver.watch_writable(socket.descriptor(), id);
+        self.shard.batch_delayed();
+    }
+
+    /// A socket has room again.
+    pub(super) fn send_rest(&mut self, id: ConnectionId) {
+        let Some(socket) = self.sockets.get(id) else {
+            return;
+        };
+        let Some(in_flight) = socket.in_flight.take_if(|load| !load.in_kernel) else {
+            return;
+        };
+        if self.shard.charge_rest(id) {
+            self.send_now(id, in_flight.load, in_flight.sent);
+        } else {
+            // The driver reports it again in the next turn.
+            socket.in_flight = Some(in_flight);
+            self.driver.watch_writable(socket.descriptor(), id);
+        }
+    }
+
+    /// Tells a link how far its bytes have come.
+    pub(super) fn measure_send_queue(&mut self, id: ConnectionId) {
+        let socket = self.sockets.get(id);
+        if let Some(queue) = socket.and_then(|socket| send_queue::of(socket.descriptor())) {
+            self.shard.note_send_queue(id, queue);
+        }
+    }
+
+    /// A send through the ring has completed.
+    pub(super) fn sent(&mut self, id: ConnectionId, result: Result<usize, Errno>) {
+        let Some(InFlight { load, sent, .. }) = self.socket(id).in_flight.take() else {
+            unreachable!("a load is in flight until its send has completed");
+        };
+        match result {
+            Ok(taken) => {
+                let progress = load.progress(sent, taken);
+                self.shard.batch_progressed(id, progress.of_batch);
+                match progress.rest_from {
+                    None => self.finished(id, load),
+                    Some(sent) => self.send_now(id, load, sent),
+                }
+            }
+            Err(Errno::AGAIN | Errno::INTR | Errno::NOBUFS) => self.send_now(id, load, sent),
+            Err(_) => self.send_failed(id, load),
+        }
+    }
+
+    /// A load has been sent, or never will be.
+    #[inline]
+    fn finished(&mut self, id: ConnectionId, load: Load) {
+        match load {
+            Load::Plain(batch) => self.shard.batch_finished(id, batch),
+            Load::Framed { head, batch } => self.finished_staged(id, head, Some(batch)),
+            Load::Staged { bytes, batch } => self.finished_staged(id, bytes, batch),
+        }
+    }
+
+    fn finished_staged(&mut self, id: ConnectionId, mut bytes: Vec<u8>, batch: Option<Batch>) {
+        if let Some(batch) = batch {
+            self.shard.batch_finished(id, batch);
+        }
+        if self.staging.spare.len() < SPARE && bytes.capacity() <= SPARE_BYTES_MAX {
+            bytes.clear();
+            self.staging.spare.push(bytes);
+        }
+        if let Some(socket) = self.sockets.get(id)
+            && (socket.wants_send || socket.stages_owe_bytes())
+        {
+            self.stages_to_send.push(id);
+        }
+    }
+
+    #[cold]
+    fn send_failed(&mut self, id: ConnectionId, load: Load) {
+        self.socket(id).transport.is_broken = true;
+        self.finished(id, load);
+        if self.shard.is_rate_limited(id) {
+            // What has arrived can still be read. The session ends behind that.
+            return self.socket(id).transport.shut_down();
+        }
+        self.shard.hang_up(id, CloseReason::WriteError);
+    }
+}

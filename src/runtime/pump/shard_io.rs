@@ -1,0 +1,250 @@
+//! A shard with its driver and its sockets: what every step of a turn works on. *Hot path.*
+//!
+//! Connections begin here. The files `handshakes`, `receiving`, `sending` and `closing` go on with
+//! them.
+
+use super::closing::Closing;
+use super::handshakes::Handshakes;
+use super::sending::Staging;
+use super::unarmed::Unarmed;
+use crate::balance::{Balance, Loads};
+use crate::directive::{Accepted, Arrival};
+use crate::doorbell::Doorbells;
+use crate::driver::buffers::BUFFERS;
+use crate::driver::{Driver, Event};
+use crate::idle::Activity;
+use crate::inbox::Inbox;
+use crate::pulse::Pulse;
+use crate::socket::{Socket, Sockets, Transport};
+use std::sync::Arc;
+use trunkline_base::clock::Now;
+use trunkline_base::ids::{ConnectionId, ShardId};
+use trunkline_base::limits::{CHORE_STEPS, SEND_BYTES, SEND_BYTES_BEHIND};
+use trunkline_base::log::Record;
+use trunkline_os::clock::Clock;
+use trunkline_protocols::wire::handshake::{Greeting, Relayed};
+use trunkline_protocols::wire::listener::ListenerPolicies;
+use trunkline_protocols::wire::stages::Stages;
+use trunkline_protocols::wire::websocket::codec::Codec;
+use trunkline_shards::shard::Shard;
+
+/// The input and output of one shard.
+#[derive(Debug)]
+pub(super) struct ShardIo {
+    pub(super) shard: Shard,
+    pub(super) driver: Driver,
+    pub(super) bells: Doorbells,
+    pub(super) clock: Clock,
+    /// The time of this turn.
+    pub(super) now: Now,
+    pub(super) sockets: Sockets,
+    /// Which connections have received bytes that wait for their sessions.
+    pub(super) inbox: Inbox,
+    pub(super) unarmed: Unarmed,
+    /// What peers have sent since the drain of the lanes began. It is handled after the drain.
+    pub(super) late: Vec<Event>,
+    pub(super) handshakes: Handshakes,
+    /// Connections whose stages have something to send by themselves, or had to wait with a batch.
+    pub(super) stages_to_send: Vec<ConnectionId>,
+    pub(super) staging: Staging,
+    /// Of all WebSocket connections.
+    pub(super) codec: Codec,
+    pub(super) closing: Closing,
+    pub(super) pulse: Pulse,
+    pub(super) activity: Activity,
+    /// With `placement: pack`.
+    pub(super) balance: Option<Balance>,
+    /// Bytes received and sent since the shard last had nothing to do.
+    pub(super) moved: usize,
+    pub(super) log: Vec<Record>,
+    pub(super) is_stopping: bool,
+}
+
+impl ShardIo {
+    pub(super) fn new(
+        shard: Shard,
+        driver: Driver,
+        bells: Doorbells,
+        clock: Clock,
+        listener_policies: ListenerPolicies,
+        loads: Option<Loads>,
+    ) -> ShardIo {
+        let id = shard.id();
+        ShardIo {
+            shard,
+            driver,
+            bells,
+            clock,
+            now: Now::ZERO,
+            sockets: Sockets::default(),
+            inbox: Inbox::default(),
+            unarmed: Unarmed::default(),
+            late: Vec::new(),
+            handshakes: Handshakes::new(listener_policies),
+            stages_to_send: Vec::new(),
+            staging: Staging::default(),
+            codec: Codec::default(),
+            closing: Closing::default(),
+            pulse: Pulse::default(),
+            activity: Activity::default(),
+            balance: loads.map(|loads| Balance::new(id, loads)),
+            moved: 0,
+            log: Vec::new(),
+            is_stopping: false,
+        }
+    }
+
+    #[inline]
+    pub(super) fn id(&self) -> ShardId {
+        self.shard.id()
+    }
+
+    pub(super) fn begin_turn(&mut self) {
+        self.now = self.clock.now();
+        self.pulse.turn_begins(self.now);
+        self.shard.set_now(self.now);
+        self.shard.grant(CHORE_STEPS);
+        let send_bytes = match self.shard.is_behind_with_sends() {
+            true => SEND_BYTES_BEHIND,
+            false => SEND_BYTES,
+        };
+        self.shard.grant_sends(send_bytes);
+        self.codec.begin_turn();
+        self.stages_to_send.append(&mut self.staging.next_turn);
+    }
+
+    /// Has the shard's doorbell wake the driver.
+    pub(super) fn listen_to_bell(&mut self) {
+        self.driver.listen(self.bells.eventfd(self.id()));
+    }
+
+    /// Takes in what the other shards have pushed by now. The budget may end it; then the next turn
+    /// goes on.
+    pub(super) fn drain_lanes(&mut self) {
+        // Not the turn's time: what has caused the reaped bytes must be drained before them, and
+        // some of it may have been pushed since the turn began.
+        let clock = self.clock;
+        self.shard.begin_drain(|| clock.now());
+        // The shard's time is no earlier than its input. Otherwise a process that was paused since
+        // the turn began would serve the requests of that pause under a lease that has ended.
+        self.now = clock.now();
+        self.shard.set_now(self.now);
+        while self.shard.drain_next() {
+            self.flush_heavy();
+        }
+    }
+
+    /// Puts off what peers have sent until an unfinished drain is over: it is later than what that
+    /// drain has to bring.
+    pub(super) fn put_off_late(&mut self, events: &mut Vec<Event>) {
+        if self.shard.puts_off_bytes() {
+            self.late.extend(events.extract_if(.., Event::is_of_peer));
+        } else if !self.late.is_empty() {
+            self.late.append(events);
+            std::mem::swap(events, &mut self.late);
+        }
+    }
+
+    /// Does what is due.
+    pub(super) fn run_timers(&mut self) {
+        let deadline = self.shard.deadline();
+        if deadline.is_some_and(|deadline| deadline <= self.now) {
+            self.shard.run_timers();
+            self.shard.run_chores();
+        }
+    }
+
+    /// Whether there is work that the next turn can go on with at once.
+    pub(super) fn has_more_work(&self) -> bool {
+        let can_go_on = self.wants_room() && !self.shard.is_congested();
+        // After the last flush, the end of a connection may have let a paused publisher go on.
+        let has_staged = !self.stages_to_send.is_empty() || !self.staging.next_turn.is_empty();
+        let can_send = self.shard.has_output() || has_staged;
+        let has_output = can_send && self.shard.may_send() || self.shard.has_effects();
+        // A parcel that is owed rings the bell when it comes.
+        let has_late = !self.late.is_empty() && !self.shard.puts_off_bytes();
+        let is_draining = self.shard.is_draining() || has_late;
+        // No new bytes would wake the shard for receives that this turn has put off.
+        let has_buffers = self.late.is_empty() && self.inbox.lent() < usize::from(BUFFERS);
+        let can_rearm = !self.unarmed.is_empty() && has_buffers;
+        can_go_on || has_output || is_draining || can_rearm || self.closing.has_more()
+    }
+
+    /// Whether some work waits for room on the lanes.
+    pub(super) fn wants_room(&self) -> bool {
+        !self.inbox.is_empty() || self.shard.has_chores()
+    }
+
+    /// Begins a connection that has been accepted.
+    pub(super) fn adopt(&mut self, arrival: Arrival) {
+        if self.is_stopping {
+            self.bells.count_departure(self.id());
+            return;
+        }
+        let Arrival {
+            accepted:
+                Accepted {
+                    socket,
+                    listener,
+                    origin,
+                    relayed,
+                },
+            number,
+            is_welcome,
+        } = arrival;
+        let policy = self.handshakes.policy(listener);
+        let has_stages = policy.has_stages() && relayed.is_none();
+        let kind = policy.connection_type();
+        let id = match (is_welcome, has_stages || relayed.is_some()) {
+            (true, false) => self.shard.connect(number, origin),
+            (true, true) => self.shard.admit(number, origin, kind),
+            (false, _) => {
+                let greeting = policy.farewell_greeting();
+                self.shard.turn_away(number, origin, kind, greeting)
+            }
+        };
+        let mut transport = Transport::new(socket);
+        if let Some(Relayed { facts, framing }) = relayed.filter(|_| is_welcome).map(|one| *one) {
+            transport.stages = framing.map(|framing| Box::new(Stages::relayed(framing)));
+            self.shard.greet(
+                id,
+                Greeting {
+                    tls: policy.tls_offer(),
+                    is_leaf: facts.introduction.as_ref().is_some_and(|it| it.is_leaf),
+                    is_mqtt: facts.introduction.as_ref().is_some_and(|it| it.is_mqtt),
+                    keeps_frames: facts
+                        .introduction
+                        .as_ref()
+                        .is_some_and(|it| it.keeps_frames),
+                    ..Greeting::PLAIN
+                },
+            );
+            self.shard.open(id, facts);
+        } else if is_welcome && has_stages {
+            transport.stages = Some(Box::new(Stages::new(Arc::clone(policy))));
+        }
+        let socket = self.sockets.insert(id, transport);
+        if is_welcome {
+            socket.is_receiving = true;
+            self.driver.receive(socket.descriptor(), id);
+            if has_stages {
+                self.handshakes.queue(socket);
+            }
+        }
+    }
+
+    /// The socket of a connection that is known to have one.
+    #[inline]
+    pub(super) fn socket(&mut self, id: ConnectionId) -> &mut Socket {
+        socket_of(&mut self.sockets, id)
+    }
+}
+
+/// The same, while other fields are borrowed.
+#[inline]
+pub(super) fn socket_of(sockets: &mut Sockets, id: ConnectionId) -> &mut Socket {
+    match sockets.get(id) {
+        Some(socket) => socket,
+        None => unreachable!("a socket stays until it has nothing left and is closed"),
+    }
+}

@@ -1,0 +1,68 @@
+//! Connections that are no clients, so that the acceptor does not count them. *Control path.*
+
+use super::shard_io::ShardIo;
+use crate::directive::NewLink;
+use crate::inbox::{Kept, Part};
+use crate::socket::Transport;
+use std::os::fd::OwnedFd;
+use trunkline_base::ids::{AccountId, ConnectionId};
+use trunkline_protocols::wire::handshake::Greeting;
+use trunkline_protocols::wire::s2::S2;
+use trunkline_shards::shard::Shard;
+
+/// Takes in the server's own connection.
+pub(super) fn host(io: &mut ShardIo, socket: OwnedFd, account: AccountId) {
+    if !io.is_stopping {
+        let id = io.shard.host(account);
+        begin(io, id, Transport::new(socket));
+    }
+}
+
+/// Takes in a link to another server.
+pub(super) fn link<Facts>(
+    io: &mut ShardIo,
+    link: NewLink<Facts>,
+    adopt: fn(&mut Shard, Facts) -> ConnectionId,
+) {
+    if io.is_stopping {
+        return;
+    }
+    let id = adopt(&mut io.shard, link.facts);
+    let mut transport = Transport::new(link.socket);
+    transport.stages = link.stages;
+    transport.is_link = true;
+    begin(io, id, transport);
+    if !link.opened.is_empty() {
+        // These bytes may have come after the drain of this turn.
+        io.drain_lanes();
+        io.read_next(id, Part::Opened(Kept::new(link.opened)));
+    }
+}
+
+/// A leaf node has logged in as a client, and is a link now.
+pub(super) fn relink(io: &mut ShardIo, id: ConnectionId) {
+    let Some(socket) = io.sockets.get(id) else {
+        return;
+    };
+    socket.transport.is_link = true;
+    if std::mem::take(&mut socket.transport.is_counted) {
+        io.bells.count_departure(io.id());
+    }
+    io.resume_reading(id);
+}
+
+/// A leaf node has agreed on S2. It sends nothing more until the greeting, which is framed.
+pub(super) fn frame(io: &mut ShardIo, id: ConnectionId, compresses: bool) {
+    if let Some(socket) = io.sockets.get(id) {
+        let stages = socket.transport.stages.get_or_insert_default();
+        stages.compress(S2::new(compresses));
+        io.shard.greet(id, Greeting::PLAIN);
+    }
+}
+
+fn begin(io: &mut ShardIo, id: ConnectionId, mut transport: Transport) {
+    transport.is_counted = false;
+    let socket = io.sockets.insert(id, transport);
+    socket.is_receiving = true;
+    io.driver.receive(socket.descriptor(), id);
+}
