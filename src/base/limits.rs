@@ -1,4 +1,8 @@
-//! Every limit that is not an option, with its reason. The defaults of options are in `config`.
+//! Fixed limits of core messaging, each with its reason: those of shards, routing, outboxes,
+//! imports, surveys and traces.
+//!
+//! This is not every limit. Most others, such as those of JetStream and MQTT, are constants beside
+//! the code that enforces them. The defaults of options are in `config`.
 
 use std::time::Duration;
 
