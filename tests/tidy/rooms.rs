@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// of one string do not know each other. Crates that are mostly a flat list of files are left
 /// out.
 const ORDERS: &[(&str, &[&str])] = &[
-    ("configuration", &["claims", "model", "config"]),
+    ("accounts", &["claims", "model"]),
     ("protocols", &["protocol wire", "events"]),
     (
         "routing",
