@@ -16,7 +16,6 @@ use super::status::ServerStatus;
 use crate::grants::RecentFacts;
 use std::any::Any;
 use std::collections::VecDeque;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -45,7 +44,10 @@ pub type Handled = Result<(), CloseReason>;
 ///
 /// `receive`, `deadline` and `tick` drive it: bytes and time go in, and what it has to say goes
 /// into its outbox. The other methods tell it what else has happened.
-pub trait Role: fmt::Debug {
+///
+/// It does not require `Debug`, because each crate that uses `dyn Role` would then compile the
+/// `Debug` of all types in a shard.
+pub trait Role {
     fn endpoint(&self) -> &Endpoint;
 
     fn endpoint_mut(&mut self) -> &mut Endpoint;
