@@ -57,6 +57,7 @@ pub struct Subject<'a>(&'a [u8]);
 impl<'a> Subject<'a> {
     /// `None` if a token is empty or the subject is too long. nats-server accepts such a publish
     /// and delivers it to no subscription.
+    #[inline]
     pub fn new(bytes: &'a [u8]) -> Option<Subject<'a>> {
         (has_no_empty_token(bytes) && is_short_enough(bytes)).then_some(Subject(bytes))
     }

@@ -339,6 +339,7 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes))
 }
 
+#[inline]
 pub(crate) fn sequence_at(bytes: &[u8], at: usize) -> Option<Sequence> {
     u64_at(bytes, at).filter(|sequence| *sequence <= SEQUENCE_MAX)
 }

@@ -298,6 +298,7 @@ fn write_line(into: &mut Vec<u8>, reply: &[u8], lengths: &[usize]) {
 }
 
 /// A length on the wire has at most nine digits.
+#[inline]
 pub(super) fn narrow(len: usize) -> u32 {
     u32::try_from(len).expect("wire lengths fit 32 bits")
 }

@@ -336,6 +336,7 @@ impl Interest {
     }
 
     /// How many patterns have subscriptions, here or on other shards.
+    #[inline]
     pub fn pattern_count(&self) -> usize {
         let nameless = self.nameless.as_ref().map_or(0, Nameless::len);
         self.patterns.len() + nameless + self.remote.digest.len()

@@ -268,6 +268,7 @@ impl<'a> Carried<'a> {
     }
 }
 
+#[inline]
 fn narrow(len: usize) -> u32 {
     u32::try_from(len).expect("subjects, tails and picks fit 4 GiB")
 }

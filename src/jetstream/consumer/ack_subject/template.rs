@@ -76,6 +76,7 @@ impl Field {
 
 /// Turns the number `old` at the end of `text` into `new`, from the last digit up to the highest
 /// one that differs. Returns whether both have the same length.
+#[inline]
 fn overwrite(mut old: u64, mut new: u64, text: &mut [u8]) -> bool {
     let mut end = text.len();
     while old != new {
