@@ -15,8 +15,8 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     set -eux; \
     program=packaged/trunkline; \
     if [ ! -f "$program" ]; then \
-      cargo build --release --locked --bin trunkline; \
-      program=target/release/trunkline; \
+      cargo build --profile dist --locked --bin trunkline; \
+      program=target/dist/trunkline; \
     fi; \
     install --strip "$program" /trunkline; \
     scripts/packaging/image-tree /trunkline /image; \

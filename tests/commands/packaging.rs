@@ -3,6 +3,7 @@
 //! `scripts/packaging/check` tests what needs systemd or containers.
 
 use crate::support::{Folder, Launch};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -157,6 +158,24 @@ fn the_package_s_changelog_begins_with_this_version() {
     let changelog = fs::read_to_string(packaged("changelog")).expect("a file");
     let begins = format!("trunkline ({}-", env!("CARGO_PKG_VERSION"));
     assert!(changelog.starts_with(&begins), "{changelog}");
+}
+
+/// A profile of cargo inherits the exceptions for single packages.
+#[test]
+fn the_profile_of_packages_takes_back_each_exception_of_the_quick_build() {
+    let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml");
+    let manifest = fs::read_to_string(manifest).expect("a file");
+    let levels = |profile: &str| {
+        let heading = format!("[profile.{profile}.package]\n");
+        let (_, rest) = manifest.split_once(&heading).expect("a table");
+        let table = rest.lines().take_while(|line| !line.starts_with('['));
+        table
+            .filter_map(|line| line.split_once(".opt-level = "))
+            .collect::<BTreeMap<_, _>>()
+    };
+    let wanted: BTreeMap<_, _> = levels("release").into_keys().map(|it| (it, "3")).collect();
+    assert!(!wanted.is_empty());
+    assert_eq!(levels("dist"), wanted);
 }
 
 /// The compiler, the ports, and the path of the configuration file in nats-server's images.
