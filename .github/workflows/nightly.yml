@@ -29,6 +29,18 @@ jobs:
       - name: All tests
         run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/test --all
 
+  # The README names the oldest Rust that builds the broker.
+  oldest-rust:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+      - name: Build with the rust-version of Cargo.toml
+        run: |
+          version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+          rustup toolchain install "$version" --profile minimal
+          cargo "+$version" build --locked --bins
+
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 10
