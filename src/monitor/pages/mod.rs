@@ -1,6 +1,6 @@
 //! The monitoring pages, one file each. *Control path.*
 //!
-//! A new page is a file here and a row of [`PAGES`].
+//! A new page is a file here and a row of `PAGES`.
 //!
 //! | file | what it has |
 //! |---|---|
