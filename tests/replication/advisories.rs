@@ -20,7 +20,8 @@ impl Listener {
     pub(super) fn new(cluster: &Cluster, login: impl Fn(usize) -> Client, index: usize) -> Self {
         let mut client = login(index);
         client.listen("$JS.EVENT.ADVISORY.>");
-        for other in cluster.others(index) {
+        // Its own server too: a request on another connection can overtake the `SUB`.
+        for other in cluster.running() {
             let (mut sender, subject) = (login(other), format!("$JS.EVENT.ADVISORY.TEST.{other}"));
             eventually("the subscription is known", || {
                 sender.send(&subject, "", &[], "{}");
