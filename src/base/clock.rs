@@ -38,8 +38,9 @@ impl Now {
     }
 }
 
-/// Converts a [`Now`] to a date.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// Converts a [`Now`] to a date. A step of the system's clock, or a suspend, makes a new one. The
+/// clock that is ahead is the greater one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WallClock {
     /// Since the Unix epoch, at [`Now::ZERO`].
     origin: Duration,
@@ -56,6 +57,11 @@ impl WallClock {
     /// The time since the Unix epoch.
     pub fn at(self, now: Now) -> Duration {
         self.origin + now.since(Now::ZERO)
+    }
+
+    /// How far the two clocks are apart.
+    pub fn distance(self, other: WallClock) -> Duration {
+        self.origin.abs_diff(other.origin)
     }
 }
 

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::{Now, WallClock};
 use trunkline_base::fnv::fnv_1a_64;
 
 /// Stands for the name of a server. A new machine under an old name is the same peer.
@@ -24,6 +24,8 @@ pub struct Peers {
     pub servers: BTreeMap<Peer, Presence>,
     /// A server that says nothing for so long is down.
     pub peer_timeout: Duration,
+    /// The time of day that most servers agree on. `None` until the clocks have been compared.
+    pub clock: Option<WallClock>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

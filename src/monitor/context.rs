@@ -29,8 +29,8 @@ pub struct MonitorContext {
     pub surveyor: Rc<Surveyor>,
     requests: RequestCounts,
     pub(super) base_path: String,
-    /// The wall clock at the start. A change of the system time does not affect it.
-    wall: WallClock,
+    /// It changes only with a step, so that one moment is always shown as the same date.
+    wall: Rc<Cell<WallClock>>,
     load: Rc<Cell<Load>>,
     watchers: Rc<Cell<usize>>,
     distant_servers: Rc<Cell<usize>>,
@@ -68,7 +68,7 @@ impl MonitorContext {
             surveyor: Rc::new(Surveyor::new(server_state.bells.clone())),
             requests: Rc::clone(&site.requests),
             base_path: site.base_path.clone(),
-            wall: server_state.clock.wall(),
+            wall: Rc::new(Cell::new(server_state.clock.wall())),
             load: Rc::default(),
             watchers: Rc::default(),
             distant_servers: Rc::default(),
@@ -100,13 +100,21 @@ impl MonitorContext {
         }
     }
 
+    fn wall(&self) -> WallClock {
+        let clock = self.server_state.clock;
+        if let Some(new) = clock.stepped(self.wall.get(), clock.now()) {
+            self.wall.set(new);
+        }
+        self.wall.get()
+    }
+
     /// The time of day now.
     pub fn now(&self) -> SystemTime {
         self.time_of_day(self.server_state.clock.now())
     }
 
     pub(super) fn since_epoch(&self) -> Duration {
-        self.wall.at(self.server_state.clock.now())
+        self.wall().at(self.server_state.clock.now())
     }
 
     pub(super) fn unix_seconds(&self) -> u64 {
@@ -173,7 +181,7 @@ impl MonitorContext {
     }
 
     pub fn time_of_day(&self, at: Now) -> SystemTime {
-        SystemTime::UNIX_EPOCH + self.wall.at(at)
+        SystemTime::UNIX_EPOCH + self.wall().at(at)
     }
 
     /// Per cent of one core that the process has used lately. nats-server measures it every second.

@@ -366,7 +366,7 @@ impl SessionStore {
         {
             io.log.meter.count(price::LOOK_UP);
             self.sessions[key].address = None;
-            self.await_renewal(key, io.time.wall);
+            self.await_renewal(key, io.time);
         }
     }
 }

@@ -12,6 +12,7 @@ use super::{Io, Key, SECOND, SessionStore, state_of};
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::BuildHasher;
 use trunkline_base::budget::price;
+use trunkline_jetstream::consumer::Moment;
 use trunkline_jetstream::stream::Rest;
 use trunkline_protocols::protocol::mqtt::Reason;
 
@@ -267,9 +268,9 @@ impl SessionStore {
         }
     }
 
-    pub(super) fn await_renewal(&mut self, key: Key, wall: u64) {
+    pub(super) fn await_renewal(&mut self, key: Key, time: Moment) {
         self.detach(key);
-        self.set_due(key, Some(wall + RENEWAL_WAIT));
+        self.set_due(key, Some(time.now.nanos() + RENEWAL_WAIT));
     }
 
     pub(super) fn leave(
@@ -333,6 +334,10 @@ impl SessionStore {
 
     /// Does what is due for a session that is not held, and plans the rest.
     fn review_left(&mut self, key: Key, io: &mut Io<'_>) {
+        // After a step backwards, its delays begin anew, and do not grow by the step.
+        if let Some(kept) = &mut self.sessions[key].kept {
+            kept.left_at = kept.left_at.min(io.time.wall.max(1));
+        }
         let has_come = |at: Option<u64>| at.is_some_and(|at| at <= io.time.wall);
         let [will_at, ends_at] = self.sessions[key].ends();
         if has_come(ends_at) {
@@ -341,11 +346,12 @@ impl SessionStore {
             self.publish_will_of(key, io);
             self.save(key, &mut io.log);
         }
-        self.plan_end(key);
+        self.plan_end(key, io.time);
     }
 
-    pub(super) fn plan_end(&mut self, key: Key) {
-        self.set_due(key, self.sessions[key].ends().into_iter().flatten().min());
+    pub(super) fn plan_end(&mut self, key: Key, time: Moment) {
+        let date = self.sessions[key].ends().into_iter().flatten().min();
+        self.set_due(key, date.map(|date| time.when(date).nanos().max(1)));
     }
 
     /// Ends a session for good. A will that it still has is published.
@@ -395,7 +401,11 @@ impl SessionStore {
     /// Does one slice of what sessions have planned.
     pub(super) fn run_due(&mut self, io: &mut Io<'_>) -> Rest {
         let slice = io.log.slice();
-        while let Some(&(_, key)) = self.due.first().filter(|(at, _)| *at <= io.time.wall) {
+        while let Some(&(_, key)) = self
+            .due
+            .first()
+            .filter(|(at, _)| *at <= io.time.now.nanos())
+        {
             if io.log.meter.has_reached(slice) {
                 return Rest::More;
             }

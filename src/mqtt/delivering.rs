@@ -13,7 +13,9 @@ use super::session::{Flow, Session, Subscribed};
 use super::storing::Removal;
 use super::{Io, Key, QUEUED, RETAINED, SECOND, SessionStore};
 use trunkline_base::budget::price;
+use trunkline_base::clock::Now;
 use trunkline_base::fnv;
+use trunkline_jetstream::consumer::Moment;
 use trunkline_jetstream::stream::Rest;
 use trunkline_log::{Lookup, Sequence, Stored};
 use trunkline_protocols::protocol::headers;
@@ -312,7 +314,7 @@ impl SessionStore {
     /// Sends the first message of the session `from` to the client of `to`, or drops it if that
     /// does not want it any more.
     fn send_queued(&mut self, from: Key, to: Key, sequence: Sequence, io: &mut Io<'_>) -> Step {
-        let wall = io.time.wall;
+        let Moment { now, wall } = io.time;
         let message = match io.log.get(sequence) {
             Lookup::Reading => return Step::Reading,
             Lookup::Ready(stored) => Loaded::of(&stored, wall).filter(|it| !it.has_expired()),
@@ -364,7 +366,7 @@ impl SessionStore {
                     ..Sent::default()
                 };
                 let group = &group[..];
-                let bytes = self.send(to, sent, Delivery { group, ..delivery }, wall);
+                let bytes = self.send(to, sent, Delivery { group, ..delivery }, now);
                 if delivery.qos == 0 {
                     self.let_go(sequence);
                     self.count_unmarked(to, bytes);
@@ -383,7 +385,7 @@ impl SessionStore {
     }
 
     /// Sends a message for the first time. Returns its bytes.
-    fn send(&mut self, key: Key, sent: Sent, delivery: Delivery<'_>, wall: u64) -> usize {
+    fn send(&mut self, key: Key, sent: Sent, delivery: Delivery<'_>, now: Now) -> usize {
         let (bytes, qos) = (delivery.content.bytes(), delivery.qos);
         let mut id = 0;
         if qos > 0 {
@@ -400,7 +402,7 @@ impl SessionStore {
             let flow = self.sessions[key].flow.get_or_insert_default();
             flow.sizes.insert(id, bytes);
             flow.bytes += bytes;
-            self.plan_reminder(key, wall);
+            self.plan_reminder(key, now);
         }
         self.tell(key, |handle| News::Deliver {
             handle,
@@ -410,7 +412,7 @@ impl SessionStore {
     }
 
     fn resend(&mut self, key: Key, sent: Sent, io: &mut Io<'_>) -> Step {
-        let (wall, id) = (io.time.wall, sent.id);
+        let (Moment { now, wall }, id) = (io.time, sent.id);
         let message = match sent.is_released {
             true => None,
             false => match io.log.get(sent.sequence) {
@@ -422,7 +424,7 @@ impl SessionStore {
         let flow = self.sessions[key].flow.get_or_insert_default();
         flow.unsent -= 1;
         let is_reminder = flow.is_reminding;
-        self.plan_reminder(key, wall);
+        self.plan_reminder(key, now);
         let Some(message) = message else {
             // The client may have it, and await the release.
             match sent.qos {
@@ -461,7 +463,7 @@ impl SessionStore {
 
     /// Sends the next retained message, or looks for more.
     fn walk(&mut self, key: Key, io: &mut Io<'_>) -> Step {
-        let (has_window, wall) = (self.sessions[key].has_window(), io.time.wall);
+        let (has_window, Moment { now, wall }) = (self.sessions[key].has_window(), io.time);
         let flow = self.sessions[key].flow.get_or_insert_default();
         let walk = flow.walks.front_mut().expect("the caller has looked");
         let Some((listed, subject)) = walk.found.last().copied() else {
@@ -512,7 +514,7 @@ impl SessionStore {
             retain: Retain::ForSubscription,
             ..Sent::default()
         };
-        let (bytes, qos) = (self.send(key, sent, delivery, wall), delivery.qos);
+        let (bytes, qos) = (self.send(key, sent, delivery, now), delivery.qos);
         io.log.meter.count(bytes / price::COPIED);
         if qos == 0 {
             self.count_unmarked(key, bytes);
@@ -545,7 +547,7 @@ impl SessionStore {
     pub(super) fn note_received(&mut self, key: Key, id: u16, io: &mut Io<'_>) {
         if let Some(sent) = self.in_flight(key, id, io).filter(|sent| !sent.is_released) {
             self.note(key, Note::Released { id });
-            self.finish(key, &sent, io.time.wall);
+            self.finish(key, &sent, io.time.now);
         }
         self.tell(key, |handle| News::Release { handle, id });
     }
@@ -553,18 +555,18 @@ impl SessionStore {
     pub(super) fn note_done(&mut self, key: Key, id: u16, io: &mut Io<'_>) {
         if let Some(sent) = self.in_flight(key, id, io) {
             self.note(key, Note::Done { id });
-            self.finish(key, &sent, io.time.wall);
+            self.finish(key, &sent, io.time.now);
         }
     }
 
-    fn finish(&mut self, key: Key, sent: &Sent, wall: u64) {
+    fn finish(&mut self, key: Key, sent: &Sent, now: Now) {
         self.let_go_of(sent);
         // A client that answers needs no reminder yet. Half of the time is exact enough.
         let session = &self.sessions[key];
         let half = u64::from(session.terms.resend_millis) * 500_000;
-        if session.due < wall + half || session.in_flight().next().is_none() {
+        if session.due < now.nanos() + half || session.in_flight().next().is_none() {
             self.set_due(key, None);
-            self.plan_reminder(key, wall);
+            self.plan_reminder(key, now);
         }
         self.wake(key);
     }
@@ -577,11 +579,11 @@ impl SessionStore {
         self.wake(key);
     }
 
-    fn plan_reminder(&mut self, key: Key, wall: u64) {
+    fn plan_reminder(&mut self, key: Key, now: Now) {
         let session = &self.sessions[key];
         let wait = u64::from(session.terms.resend_millis) * 1_000_000;
         if session.due == 0 && wait > 0 && session.in_flight().next().is_some() {
-            self.set_due(key, Some(wall + wait));
+            self.set_due(key, Some(now.nanos() + wait));
         }
     }
 

@@ -173,7 +173,7 @@ impl SessionStore {
         }
         if self.waiting(shared).next().is_none() {
             if self.is_deserted(shared) {
-                self.set_due(shared, Some(io.time.wall.max(1)));
+                self.set_due(shared, Some(io.time.now.nanos().max(1)));
             }
         } else if let Some(taker) = self.relief(shared).taker {
             return Some(self.offer(shared, taker, io));
@@ -181,7 +181,7 @@ impl SessionStore {
             let questions = &mut self.relief(shared).questions;
             *questions = QUESTIONS_MAX.min(*questions + 1);
             let pause = SECOND << *questions;
-            self.set_due(shared, Some(io.time.wall + pause));
+            self.set_due(shared, Some(io.time.now.nanos() + pause));
             self.tell_of_queue(ALL, shared, true, io);
         }
         Some(Step::Idle)
@@ -259,7 +259,7 @@ impl SessionStore {
         let relief = self.relief(shared);
         (relief.offered, relief.awaits_receipt) = (offered, true);
         (relief.offered_to, relief.number, relief.silences) = (taker, number, 0);
-        self.set_due(shared, Some(wall + RECEIPT_WAIT));
+        self.set_due(shared, Some(io.time.now.nanos() + RECEIPT_WAIT));
         Step::Idle
     }
 
@@ -327,7 +327,7 @@ impl SessionStore {
             // A session store without room would answer the next question, and refuse again.
             relief.taker = None;
             let pause = SECOND << relief.questions;
-            self.set_due(shared, Some(io.time.wall + pause));
+            self.set_due(shared, Some(io.time.now.nanos() + pause));
         }
         self.wake(shared);
     }

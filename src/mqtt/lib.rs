@@ -160,7 +160,7 @@ pub struct SessionStore {
     speaking: BTreeSet<u64>,
     /// When silent agents are looked for.
     review_at: Now,
-    /// When each session has something to do, since the Unix epoch.
+    /// When each session has something to do, in nanoseconds of the monotonic clock.
     due: BTreeSet<(u64, Key)>,
     /// Sessions that may be able to send, and those that wait for a read.
     ready: VecDeque<Key>,
@@ -391,17 +391,17 @@ impl SessionStore {
         if !self.place.is_serving() {
             return always;
         }
-        let wait = |at: u64| Duration::from_nanos(at.saturating_sub(time.wall));
-        let all = [self.due.first().map(|(at, _)| *at), self.expiries.next()];
-        let due = all.into_iter().flatten().min();
-        let due = due.filter(|_| self.is_loaded()).map(wait);
+        let of_sessions = self.due.first().map(|(at, _)| Duration::from_nanos(*at));
+        let of_messages = self.expiries.next().map(|date| time.when(date));
+        let all = [of_sessions.map(Now::from_duration), of_messages];
+        let due = all.into_iter().flatten().min().filter(|_| self.is_loaded());
         let next = always
             .min(self.takeovers.next_time())
             .min(self.review_lag_at);
         let next = next
             .min(self.leases.next_time())
             .min(self.undecided_wills.next_time());
-        due.map_or(next, |wait| time.now.after(wait).min(next))
+        due.map_or(next, |due| due.max(time.now).min(next))
     }
 
     /// The state of this name as one value, without changes.

@@ -7,6 +7,7 @@ use super::storing::{Needed, Removal};
 use super::{Io, Key, QUEUED, SessionStore, number_in};
 use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;
+use trunkline_jetstream::consumer::Moment;
 use trunkline_jetstream::stream::Rest;
 use trunkline_log::{Filter, Found, Sequence};
 
@@ -39,17 +40,17 @@ impl SessionStore {
             for pattern in replaced_in(&self.sessions[key]) {
                 self.end_queueing(key, b"", &pattern, io);
             }
-            self.plan_without_connection(key, io.time.wall);
+            self.plan_without_connection(key, io.time);
         }
         Rest::More
     }
 
     /// Plans the next step of a session, when the store begins to serve.
-    pub(super) fn plan_without_connection(&mut self, key: Key, wall: u64) {
+    pub(super) fn plan_without_connection(&mut self, key: Key, time: Moment) {
         match &self.sessions[key] {
             session if session.as_group().is_some() => self.wake(key),
-            session if session.is_held() => self.await_renewal(key, wall),
-            _ => self.plan_end(key),
+            session if session.is_held() => self.await_renewal(key, time),
+            _ => self.plan_end(key, time),
         }
     }
 

@@ -329,7 +329,7 @@ impl SessionStore {
                 self.sessions[key].will = None;
                 self.save(key, &mut io.log);
             }
-            self.plan_without_connection(key, io.time.wall);
+            self.plan_without_connection(key, io.time);
         }
     }
 

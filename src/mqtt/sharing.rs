@@ -134,8 +134,8 @@ impl SessionStore {
     pub(super) fn remind_peers(&mut self, io: &Io<'_>) {
         for shared in std::mem::take(&mut self.matched_groups) {
             let remind_at = &mut self.relief(shared).remind_at;
-            if *remind_at <= io.time.wall {
-                *remind_at = io.time.wall + REMINDER_PAUSE;
+            if *remind_at <= io.time.now.nanos() {
+                *remind_at = io.time.now.nanos() + REMINDER_PAUSE;
                 self.tell_of_queue(ALL, shared, false, io);
             }
         }

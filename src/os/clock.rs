@@ -8,6 +8,9 @@ use trunkline_base::clock::{Now, WallClock};
 /// If a spinning thread has not run for so long, another thread had its core.
 const TAKEN_BY_OTHERS: Duration = Duration::from_micros(20);
 
+/// A smaller difference between two readings of the time of day is no step.
+const STEP_MIN: Duration = Duration::from_millis(10);
+
 /// How long this thread has run on a core.
 pub fn processor_time() -> Duration {
     let time = rustix::time::clock_gettime(ClockId::ThreadCPUTime);
@@ -22,9 +25,12 @@ pub struct Clock {
 
 /// The time of day, in seconds since the Unix epoch.
 pub fn unix_seconds() -> i64 {
-    let clock = Clock::start();
-    let now = clock.wall().at(clock.now());
-    i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
+    i64::try_from(since_epoch().as_secs()).unwrap_or(i64::MAX)
+}
+
+#[inline]
+fn since_epoch() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
 impl Clock {
@@ -34,10 +40,21 @@ impl Clock {
         }
     }
 
-    /// The calendar time, which this clock continues.
+    /// The time of day. It is right until [`Clock::stepped`] has another one.
     pub fn wall(self) -> WallClock {
-        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        WallClock::showing(since_epoch.unwrap_or_default(), self.now())
+        // A thread that loses its core between the two readings gets too early a clock.
+        let read = || WallClock::showing(since_epoch(), self.now());
+        read().max(read()).max(read())
+    }
+
+    /// The new time of day, if the system's clock was set or the machine was suspended since
+    /// `known` was read. `now` is a reading of this clock from a moment ago.
+    #[inline]
+    pub fn stepped(self, known: WallClock, now: Now) -> Option<WallClock> {
+        if since_epoch().abs_diff(known.at(now)) < STEP_MIN {
+            return None;
+        }
+        Some(self.wall()).filter(|new| new.distance(known) >= STEP_MIN)
     }
 
     #[inline]

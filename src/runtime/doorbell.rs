@@ -140,6 +140,11 @@ impl Doorbells {
         }
     }
 
+    /// Wakes the shards that sleep, although nothing has come for them.
+    pub(super) fn wake_all(&self) {
+        self.shards.iter().for_each(Bell::ring_if_asleep);
+    }
+
     /// Connections that have ended on a shard so far.
     pub(super) fn departed(&self, shard: ShardId) -> u64 {
         self.shards[shard.index()].departed.load(Ordering::Relaxed)

@@ -35,6 +35,8 @@ pub struct CatalogReport {
     pub left_out: Vec<LeftOutReport>,
     /// How long the disk has had work and finished none, once that is too long for a pause.
     pub disk_stuck_for: Option<std::time::Duration>,
+    /// How its clock differs from those of the others, as the rest of a sentence about the server.
+    pub clock_skew: Option<String>,
 }
 
 /// A stream whose files are on this server, and that the cluster does not run from them.

@@ -4,11 +4,12 @@
 use super::config::{self, ConsumerConfig, DeliverPolicy};
 use super::output::{Event, Output};
 use super::pending::AckWaits;
+use super::progress_log::Origin;
 use super::{Action, Consumer, Moment, Progress, Side, filter_of, say};
 use crate::config::memory_of;
 use crate::errors::{ApiError, CONSUMER_INVALID_RESET};
 use crate::json::Time;
-use std::time::Duration;
+use trunkline_base::clock::Now;
 use trunkline_log::{Leading, Log, Sequence};
 
 /// Why a message is gone.
@@ -199,13 +200,22 @@ impl Consumer {
         self.sampling.0 = config::sampling(&config.sample_frequency).unwrap_or(0);
         let threshold = config.inactive_threshold.duration();
         self.activity.set_threshold(threshold, !config.is_push());
-        self.paused_until = config.pause_until.and_then(|until| {
-            let until = u64::try_from(until.nanos()).unwrap_or(0);
-            let left = until.checked_sub(time.wall).filter(|left| *left > 0)?;
-            Some(time.now.after(Duration::from_nanos(left)))
-        });
         self.config_bytes = memory_of(&config);
         *self.config = config;
+        self.paused_until = self.end_of_pause(time).filter(|end| *end > time.now);
+    }
+
+    fn end_of_pause(&self, time: Moment) -> Option<Now> {
+        let date = u64::try_from(self.config.pause_until?.nanos()).unwrap_or(0);
+        Some(time.when(date))
+    }
+
+    /// The clock has stepped. A pause ends at its date, and all waits keep their lengths. Returns
+    /// whether [`Consumer::next_time`] may have changed.
+    pub fn follow_clock(&mut self, time: Moment) -> bool {
+        self.progress_log.origin = Origin::of(time);
+        self.paused_until = self.paused_until.and_then(|_| self.end_of_pause(time));
+        self.paused_until.is_some()
     }
 
     /// Where a reset begins again: behind the ack floor, or at `from`. `None` while an index is on

@@ -140,7 +140,7 @@ use requests::Requests;
 use restart::EarlyAcks;
 use std::cell::Cell;
 use std::time::Duration;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::{Now, WallClock};
 use trunkline_base::subject::Pattern;
 use trunkline_log::{Filter, Log, Position, Sequence};
 
@@ -150,6 +150,27 @@ pub struct Moment {
     pub now: Now,
     /// Nanoseconds since the Unix epoch.
     pub wall: u64,
+}
+
+impl Moment {
+    #[inline]
+    pub fn on(clock: WallClock, now: Now) -> Moment {
+        let wall = u64::try_from(clock.at(now).as_nanos()).unwrap_or(u64::MAX);
+        Moment { now, wall }
+    }
+
+    /// The wall clock that it was read from.
+    #[inline]
+    pub fn clock(self) -> WallClock {
+        WallClock::showing(Duration::from_nanos(self.wall), self.now)
+    }
+
+    /// When a date comes, unless the clock is stepped before. Now, if it is past.
+    #[inline]
+    pub fn when(self, date: u64) -> Now {
+        self.now
+            .after(Duration::from_nanos(date.saturating_sub(self.wall)))
+    }
 }
 
 /// What a consumer needs to know of its stream.

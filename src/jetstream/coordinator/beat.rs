@@ -2,6 +2,7 @@
 //!
 //! Beats are JSON, and servers of other versions read them: the names of their fields stay.
 
+use super::clocks::Reading;
 use super::rooms::RoomReport;
 use crate::cluster::BEAT_EVERY;
 use crate::cluster::messages::StreamUsage;
@@ -60,6 +61,8 @@ pub(super) struct Beat {
     pub(super) has_metadata_settings: bool,
     /// Earlier versions report none.
     pub(super) room: Option<RoomReport>,
+    /// Releases before 0.5 report none.
+    pub(super) clock: Option<Reading>,
 }
 
 /// A declined stream, as beats tell of it.

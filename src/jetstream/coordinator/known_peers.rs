@@ -6,12 +6,14 @@ use super::context::Context;
 use super::detector::FailureDetector;
 use super::outbox::Outbox;
 use std::collections::BTreeMap;
+use trunkline_base::clock::WallClock;
 use trunkline_base::log::Level;
 use trunkline_consensus::{Peers, Presence, Signs};
 
 /// The peers of the JetStream cluster with the id `cluster`, as they are now.
 pub(super) fn derive(
     cluster: u64,
+    clock: WallClock,
     catalog: Option<&Catalog>,
     detector: &FailureDetector,
     context: &Context,
@@ -76,6 +78,7 @@ pub(super) fn derive(
         me,
         servers,
         peer_timeout: setup.peer_timeout,
+        clock: Some(clock),
     }
 }
 

@@ -17,6 +17,7 @@
 //! | `catalog` | the committed states of the catalog |
 //! | `known_peers` | derives the known peers from the beats and the catalog |
 //! | `removals` | removes directories and members that no host has |
+//! | `clocks` | the time of day that most servers agree on |
 //! | `catalog_replica` | the catalog with this server's member of its Raft group |
 //! | `left_out` | why the cluster does not run a stream whose files are here |
 //! | `found` | the streams that the start has found; offers them for adoption |
@@ -44,6 +45,7 @@ mod balancer;
 mod beat;
 mod catalog;
 mod catalog_replica;
+mod clocks;
 mod context;
 mod decision_queue;
 mod definitions;
@@ -78,11 +80,13 @@ use crate::consumer::Moment;
 use crate::errors;
 use crate::ids::{LogId, StreamId};
 use crate::interest::{InterestChange, InterestId};
+use crate::json::Time;
 use crate::restored::Restored;
 use crate::stream::{self, Publication};
 use assignments::{LocalAssignments, Reconciler};
 use balancer::LeadBalancer;
 use catalog_replica::{CATALOG, CatalogReplica};
+use clocks::Clocks;
 use context::Context;
 use detector::FailureDetector;
 use found::FoundStreams;
@@ -107,6 +111,7 @@ use usage::Usage;
 pub struct Coordinator {
     context: Context,
     detector: FailureDetector,
+    clocks: Clocks,
     founding: Founding,
     membership: Membership,
     removals: Removals,
@@ -166,6 +171,7 @@ impl Coordinator {
         Coordinator {
             context,
             detector: FailureDetector::default(),
+            clocks: Clocks::default(),
             founding,
             membership,
             removals,
@@ -178,6 +184,15 @@ impl Coordinator {
             leader: None,
             is_stopping: false,
         }
+    }
+
+    /// `own` is on the server's own clock, and the coordinator goes by that of the cluster.
+    fn set_time(&mut self, own: Moment) {
+        if self.clocks.set_own(own) {
+            self.context.beat_timer.send_soon();
+        }
+        let agreed = self.context.known_peers.clock;
+        self.context.time = agreed.map_or(own, |clock| Moment::on(clock, own.now));
     }
 
     /// Takes the configuration after a reload, a change of accounts, or in lame duck mode.
@@ -204,7 +219,8 @@ impl Coordinator {
         is_from_client: bool,
         time: Moment,
     ) {
-        (self.context.time, self.context.has_work) = (time, true);
+        self.set_time(time);
+        self.context.has_work = true;
         let bytes = message.payload;
         match id {
             OPERATORS | RESCUE => self.handle_operator_message(message, id == RESCUE),
@@ -273,6 +289,9 @@ impl Coordinator {
         else {
             return;
         };
+        if let Some(reading) = beat.clock {
+            self.clocks.hear(peer, reading, self.context.time.now);
+        }
         if beat.cluster == self.context.known_peers.cluster {
             self.context.handle_room(peer, beat.room.take());
             let (catalog, figures) = (self.membership.catalog(), std::mem::take(&mut beat.figures));
@@ -315,8 +334,9 @@ impl Coordinator {
     }
 
     pub fn handle_host_message(&mut self, message: ToCoordinator, time: Moment) {
+        self.set_time(time);
         let (context, catalog) = (&mut self.context, self.membership.catalog());
-        (context.time, context.has_work) = (time, true);
+        context.has_work = true;
         let host = (message.account, message.shard);
         self.hosts.register(host, context);
         match message.news {
@@ -393,7 +413,8 @@ impl Coordinator {
 
     /// Does one slice of the work that is due.
     pub fn run(&mut self, time: Moment, network: &mut dyn Network) {
-        (self.context.time, self.context.has_work) = (time, false);
+        self.set_time(time);
+        self.context.has_work = false;
         if self.context.beat_timer.is_overdue(time.now) {
             self.detector.handle_pause(time.now);
         }
@@ -442,8 +463,22 @@ impl Coordinator {
     fn update_known_peers(&mut self, network: &mut dyn Network) {
         let (context, membership) = (&mut self.context, &mut self.membership);
         self.detector.review(context, network);
+        let counts = |peer| {
+            let record = membership.catalog().and_then(|it| it.servers.get(&peer));
+            self.detector.is_heard(peer) || record.is_some_and(|it| !it.is_removed)
+        };
+        let is_slow = |clock| {
+            let time = Time::since_epoch(Moment::on(clock, context.time.now).wall);
+            let mut streams = membership
+                .catalog()
+                .into_iter()
+                .flat_map(|it| it.streams.values());
+            streams.any(|it| it.created > time)
+        };
+        let clock = self.clocks.review(counts, is_slow, &mut context.outbox);
         let new = known_peers::derive(
             membership.cluster(),
+            clock,
             membership.catalog(),
             &self.detector,
             context,

@@ -44,6 +44,7 @@ impl Coordinator {
             spreads_sessions: true,
             has_metadata_settings: true,
             room: Some(room),
+            clock: Some(self.clocks.reading(now)),
             ..Beat::default()
         };
         if let Some(own) = self.membership.replica() {
@@ -88,6 +89,7 @@ impl Coordinator {
             is_standing_by: self.founding.awaited().is_some() && found.is_empty(),
             left_out: found.report(catalog, self.membership.is_shut_out()),
             disk_stuck_for: self.context.disk.stuck_for(),
+            clock_skew: self.clocks.skew(),
             ..CatalogReport::default()
         };
         report

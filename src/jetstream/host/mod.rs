@@ -137,7 +137,7 @@ use services::{Founding, OF_FOUNDER};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use stream_host::StreamHost;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::{Now, WallClock};
 use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_base::rng::Rng;
 use trunkline_log::{FileOp, FileResult, Ticket};
@@ -444,9 +444,35 @@ impl JetStreamAccount {
         self.host.take_work(report);
     }
 
+    /// The time to give to its other methods. A cluster overrules the server's `own` clock.
+    #[inline]
+    pub fn time(&self, own: WallClock, now: Now) -> Moment {
+        let context = &self.host.context;
+        let of_cluster = context
+            .cluster
+            .as_ref()
+            .and_then(|_| context.known_peers().clock);
+        Moment::on(of_cluster.unwrap_or(own), now)
+    }
+
+    /// The clock has stepped, so all streams set their timers anew.
+    #[cold]
+    fn follow_clock(&mut self, time: Moment) {
+        for key in self.host.streams.keys_by_name() {
+            if let Some(open) = self.host.streams[key].as_open_mut() {
+                open.stream.follow_clock(time);
+                self.host.context.scheduler.busy.add(key);
+            }
+        }
+    }
+
     /// Does one slice of the work that is left.
     pub fn run(&mut self, time: Moment, clients: &mut dyn Interest) {
         self.host.context.responder.time = time;
+        let before = self.host.context.scheduler.clock.replace(time.clock());
+        if before.is_some_and(|before| before != time.clock()) {
+            self.follow_clock(time);
+        }
         if let Some(front) = self.front.as_mut().filter(|front| front.has_work()) {
             front.responder.time = time;
             front.run();

@@ -104,10 +104,10 @@ impl OpenStream {
 
     /// When the stream has something to do, if no event comes first.
     pub(super) fn next_time(&self, time: Moment) -> Now {
-        let stream = self.stream.next_time().map_or(Now::NEVER, |wall| {
-            let span = Duration::from_nanos(wall.saturating_sub(time.wall));
-            time.now.after(span)
-        });
+        let stream = self
+            .stream
+            .next_time()
+            .map_or(Now::NEVER, |date| time.when(date));
         let consumers = match self.stream.role() {
             Role::Leading => self.stream.consumers().next_time(),
             Role::Leaving | Role::Following => Now::NEVER,

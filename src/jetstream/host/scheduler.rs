@@ -4,7 +4,7 @@ use super::ready_queue::ReadyQueue;
 use crate::file_work::WalRequest;
 use crate::ids::LogId;
 use std::collections::{BTreeSet, VecDeque};
-use trunkline_base::clock::Now;
+use trunkline_base::clock::{Now, WallClock};
 use trunkline_log::FileOp;
 
 #[derive(Debug, Default)]
@@ -13,6 +13,8 @@ pub(super) struct Scheduler {
     pub(super) busy: ReadyQueue,
     /// When the others have some.
     wakes: BTreeSet<(Now, u32)>,
+    /// The clock by which dates became these times.
+    pub(super) clock: Option<WallClock>,
     /// Streams that may have messages to send.
     pub(super) speaking: ReadyQueue,
     /// Streams that may have file orders.

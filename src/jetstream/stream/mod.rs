@@ -340,9 +340,14 @@ impl Stream {
         rest
     }
 
+    /// The clock has stepped. [`Stream::run`] must follow.
+    pub fn follow_clock(&mut self, time: Moment) {
+        self.core.time = time;
+        self.core.consumers.follow_clock(time);
+    }
+
     fn run_slice(&mut self, quota: &Quota) -> Rest {
-        self.admission
-            .forget_old(&self.core.config, self.core.time.wall);
+        self.admission.forget_old(&self.core.config, self.core.time);
         let changes = self.core.run_atomic_jobs();
         if !self.core.is_ready() {
             // Which messages never end, and when others are due, is not known yet.
@@ -381,12 +386,12 @@ impl Stream {
             return None;
         }
         if self.core.role != Role::Leading || self.core.is_restoring {
-            return self.admission.next_time(&self.core.config);
+            return self.admission.next_time(&self.core.config, self.core.time);
         }
         let times = [
             self.ageing.next_end(&self.core),
             self.core.timers.schedules.next_time(),
-            self.admission.next_time(&self.core.config),
+            self.admission.next_time(&self.core.config, self.core.time),
         ];
         times.into_iter().flatten().min()
     }

@@ -196,6 +196,9 @@ fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
         );
         all.push(Trouble::critical("disk", text).about(format!("Server {own}")));
     }
+    if let Some(skew) = &catalog.clock_skew {
+        all.push(Trouble::warning("clock_skew", skew).about(format!("Server {own}")));
+    }
     if let Some(why) = &catalog.trouble {
         let text = format!("has a problem with its JetStream cluster. {why}");
         all.push(Trouble::critical("catalog", text).about(format!("Server {own}")));

@@ -11,6 +11,7 @@ use glommio::timer::Timer;
 use std::io;
 use std::time::Duration;
 use trunkline_base::clock::Now;
+use trunkline_base::ids::ShardId;
 use trunkline_os::clock;
 
 /// How long glommio's own timers and files wait at most on a busy shard. To let them run costs some
@@ -22,6 +23,8 @@ const STREAM_BYTES: usize = 4 * 1024;
 const SMALL_TURN: u64 = 256;
 /// How often a shard that waits for room on a lane looks again.
 const CONGESTION_POLL: Duration = Duration::from_micros(100);
+/// How often the first shard of an idle server looks for a step of the system's clock.
+const CLOCK_POLL: Duration = Duration::from_secs(10);
 
 impl Pump {
     /// Lets glommio look at its own rings now and then on a busy shard. glommio does so only when a
@@ -126,6 +129,7 @@ impl Pump {
             self.moving.deadline(),
             self.growth.deadline(),
             wants_room.then(|| after(CONGESTION_POLL)),
+            (io.id() == ShardId(0)).then(|| io.now.after(CLOCK_POLL)),
             self.acceptor.as_ref().and_then(Acceptor::retry_at),
         ]
         .into_iter()

@@ -17,10 +17,10 @@ use crate::inbox::Inbox;
 use crate::pulse::Pulse;
 use crate::socket::{Socket, Sockets, Transport};
 use std::sync::Arc;
-use trunkline_base::clock::Now;
+use trunkline_base::clock::{Now, WallClock};
 use trunkline_base::ids::{ConnectionId, ShardId};
 use trunkline_base::limits::{CHORE_STEPS, SEND_BYTES, SEND_BYTES_BEHIND};
-use trunkline_base::log::Record;
+use trunkline_base::log::{Level, Record};
 use trunkline_os::clock::Clock;
 use trunkline_protocols::wire::handshake::{Greeting, Relayed};
 use trunkline_protocols::wire::listener::ListenerPolicies;
@@ -129,8 +129,29 @@ impl ShardIo {
         // the turn began would serve the requests of that pause under a lease that has ended.
         self.now = clock.now();
         self.shard.set_now(self.now);
+        if let Some(wall) = clock.stepped(self.shard.wall_clock(), self.now) {
+            self.follow_clock(wall);
+        }
         while self.shard.drain_next() {
             self.flush_heavy();
+        }
+    }
+
+    /// Each shard notices a step by itself, and the first shard logs it.
+    #[cold]
+    fn follow_clock(&mut self, wall: WallClock) {
+        let before = self.shard.wall_clock();
+        self.shard.set_wall_clock(wall);
+        self.bells.wake_all();
+        let seconds = wall.distance(before).as_secs_f64();
+        if self.id() == ShardId(0) && seconds >= 1.0 {
+            let way = if wall > before {
+                "forwards"
+            } else {
+                "backwards"
+            };
+            let text = format!("The system clock has stepped {way} by {seconds:.0}s");
+            self.log.push(Record::new(Level::Warn, text));
         }
     }
 

@@ -214,6 +214,10 @@ impl Role for ClusterCoordinator {
         Ok(())
     }
 
+    fn follow_clock(&mut self, _context: &Context<'_>) {
+        self.intake.fall_behind();
+    }
+
     fn clients_changed(&mut self) {
         self.get_mut().handle_interest_change();
     }

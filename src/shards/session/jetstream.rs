@@ -223,7 +223,7 @@ impl JetStreamSession {
         context: &Context<'_>,
     ) -> Result<Claimed, &'static str> {
         self.intake.fall_behind();
-        self.jetstream.inherit(inherited, moment(context))
+        self.jetstream.inherit(inherited, self.time(context))
     }
 
     /// Takes a host message from another shard. It is read after the NATS messages that have come
@@ -240,7 +240,7 @@ impl JetStreamSession {
             && self.port.has_read(*mark)
             && let Some((_, message)) = self.host_messages.pop_front()
         {
-            let time = moment(context);
+            let time = self.time(context);
             let mut clients = Clients::new(context.router, self.account);
             self.jetstream
                 .handle_host_message(message, time, &mut clients);
@@ -257,7 +257,7 @@ impl JetStreamSession {
     /// Begins to move a stream to another shard. Returns whether it can.
     pub fn move_stream(&mut self, id: StreamId, to: ShardId, context: &Context<'_>) -> bool {
         self.intake.fall_behind();
-        !self.port.is_resting() && self.jetstream.move_stream(id, to, moment(context))
+        !self.port.is_resting() && self.jetstream.move_stream(id, to, self.time(context))
     }
 
     /// Reports the streams that have worked since the last call, each with its steps.
@@ -267,6 +267,11 @@ impl JetStreamSession {
             .take_work(|id, steps| report(account, id, steps));
     }
 
+    /// The present, on the clock that the streams go by.
+    fn time(&self, context: &Context<'_>) -> Moment {
+        self.jetstream.time(context.status.wall, context.now)
+    }
+
     pub(super) fn streams(&self) -> &JetStreamAccount {
         &self.jetstream
     }
@@ -274,7 +279,7 @@ impl JetStreamSession {
     /// The server is about to stop: clients whose pull requests wait are told.
     pub fn shut_down(&mut self, context: &mut Context<'_>) {
         if !self.port.is_resting() {
-            let time = moment(context);
+            let time = self.time(context);
             let mut clients = Clients::new(context.router, self.account);
             self.jetstream.shut_down(time, &mut clients);
             self.speak(context);
@@ -284,7 +289,7 @@ impl JetStreamSession {
 
     /// Does the next step of deleting all streams, also while the session rests.
     pub fn purge_some(&mut self, context: &mut Context<'_>) -> Purging {
-        let time = moment(context);
+        let time = self.time(context);
         let mut clients = Clients::new(context.router, self.account);
         let purging = self.jetstream.purge_some(time, &mut clients);
         self.intake.fall_behind();
@@ -294,9 +299,9 @@ impl JetStreamSession {
     /// Reads messages that have arrived, as far as the budget allows.
     fn read_some(&mut self, context: &mut Context<'_>) {
         let mut streams = Streams {
+            time: self.time(context),
             jetstream: &mut self.jetstream,
             account: self.account,
-            time: moment(context),
         };
         if self.port.read(&mut streams, context) {
             self.intake.fall_behind();
@@ -313,7 +318,7 @@ impl JetStreamSession {
                 .poll_shard_outputs(|output| carry_out(output, port, own, context));
             return self.give_out_files(context);
         }
-        let time = moment(context);
+        let time = self.time(context);
         loop {
             context.router.charge(price::LOOK_UP);
             let mut clients = Clients::new(context.router, self.account);
@@ -449,6 +454,10 @@ impl Role for JetStreamSession {
         self.intake.fall_behind();
     }
 
+    fn follow_clock(&mut self, _context: &Context<'_>) {
+        self.intake.fall_behind();
+    }
+
     fn clients_changed(&mut self) {
         self.jetstream.look_for_receivers();
         self.intake.fall_behind();
@@ -517,11 +526,7 @@ impl Role for JetStreamSession {
     }
 }
 
-/// The present, for streams.
+/// The present, on the server's own clock.
 pub(crate) fn moment(context: &Context<'_>) -> Moment {
-    let wall = context.status.wall.at(context.now);
-    Moment {
-        now: context.now,
-        wall: u64::try_from(wall.as_nanos()).unwrap_or(u64::MAX),
-    }
+    Moment::on(context.status.wall, context.now)
 }

@@ -92,6 +92,9 @@ pub trait Role {
     /// are told.
     fn clients_changed(&mut self) {}
 
+    /// The system's clock has stepped, so what is due at a date is due at another [`Now`].
+    fn follow_clock(&mut self, _context: &Context<'_>) {}
+
     /// The server stops. Only hosts are told: they have to write what clients have said.
     fn stop(&mut self, _context: &mut Context<'_>) {}
 

@@ -12,6 +12,7 @@
 //! | clients beyond a new limit | listing all clients (`surplus`) |
 //! | lame duck mode | telling all clients (`lame_duck`) |
 //! | servers that join or leave the cluster | telling all clients |
+//! | a step of the system's clock | telling all sessions |
 //! | subscriptions that have ended on other shards | telling other servers |
 //! | a shard's first link | announcing all subscriptions again (`link_mail`) |
 //!
@@ -35,6 +36,8 @@ pub(super) struct Chores {
     pub(super) lame_duck: Option<LameDuck>,
     /// The next slot whose client gets a new `INFO`.
     pub(super) informing: Option<u32>,
+    /// The next slot whose session hears of a step of the system's clock.
+    pub(super) following_clock: Option<u32>,
 }
 
 impl Chores {
@@ -48,6 +51,7 @@ impl Chores {
             || sessions.router.links.has_fading()
             || sessions.has_work_for_links()
             || self.informing.is_some()
+            || self.following_clock.is_some()
             || self.are_reloading()
             || self.lame_duck.as_ref().is_some_and(LameDuck::has_to_warn)
     }
@@ -70,6 +74,7 @@ impl Chores {
         sessions.router.take_back_faded();
         sessions.work_for_links();
         self.informing = self.informing.and_then(|from| inform_some(sessions, from));
+        self.following_clock = (self.following_clock).and_then(|from| follow_clock(sessions, from));
         self.surplus.take_if(|surplus| !surplus.go_on(sessions));
         self.reloading
             .take_if(|reloading| !reloading.go_on(sessions));
@@ -87,6 +92,18 @@ pub(super) fn inform_some(sessions: &mut Sessions, from: u32) -> Option<u32> {
             if session.send_info(&context.settings.info, context) {
                 context.router.charge(price::ERROR);
             }
+            Ok(())
+        });
+        true
+    })
+}
+
+/// Tells the sessions in the next slots that the clock has stepped. Gives the slot to go on with.
+fn follow_clock(sessions: &mut Sessions, from: u32) -> Option<u32> {
+    sessions.for_some(from, |sessions, id| {
+        sessions.step(id, |session, context| {
+            session.follow_clock(context);
+            context.requests.changed.push(id);
             Ok(())
         });
         true

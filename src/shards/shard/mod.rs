@@ -231,11 +231,17 @@ impl Shard {
         8 * self.sessions.slots.len() + interest.subscription_count() + interest.pattern_count()
     }
 
-    /// Sets the wall clock.
+    #[inline]
+    pub fn wall_clock(&self) -> WallClock {
+        self.sessions.status.wall
+    }
+
+    /// Sets the time of day, at the start and after each step.
     pub fn set_wall_clock(&mut self, wall: WallClock) {
         self.sessions.services.set_wall_clock(wall);
         self.sessions.traces.set_wall_clock(wall);
         self.sessions.status.wall = wall;
+        self.chores.following_clock = (!self.sessions.slots.is_empty()).then_some(0);
     }
 
     /// Numbers the events of this shard together with those of other threads.

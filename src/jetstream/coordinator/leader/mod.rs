@@ -61,7 +61,7 @@ use decider::Decider;
 use gathering::Gatherings;
 use outcome::Outcome;
 use round::RoundContext;
-use std::time::Duration;
+use trunkline_base::clock::Now;
 use trunkline_consensus::Group;
 use upkeep::Upkeep;
 
@@ -69,6 +69,7 @@ use upkeep::Upkeep;
 pub(super) struct Leader {
     term: u64,
     since: Time,
+    began: Now,
     pub(super) queue: DecisionQueue,
     pub(super) upkeep: Upkeep,
     pub(super) gatherings: Gatherings,
@@ -100,6 +101,7 @@ impl Leader {
         Leader {
             term: own.group().term(),
             since: Time::since_epoch(context.time.wall),
+            began: context.time.now,
             queue: DecisionQueue::default(),
             upkeep: Upkeep::new(),
             gatherings: Gatherings::default(),
@@ -186,12 +188,11 @@ impl Leader {
     ) {
         let (mut draft, mut outcomes, now) = (Draft::default(), Vec::new(), context.time.now);
         let is_established = own.is_established();
-        let since = self.since.nanos().unsigned_abs();
         let mut round = RoundContext {
             catalog: &mut own.catalog,
             group: &own.replica.group,
             view,
-            led_for: Duration::from_nanos(context.time.wall.saturating_sub(since)),
+            led_for: context.time.now.since(self.began),
             context,
         };
         let is_turn_of_upkeep = self.were_requests_last || self.queue.is_empty();

@@ -45,6 +45,7 @@ use super::timers::Schedules;
 use crate::api::Server;
 use crate::capacity::Shortages;
 use crate::config::{self, Retention, StreamConfig};
+use crate::consumer::Moment;
 use crate::errors::{self, ApiError};
 use crate::json::Nanos;
 use acks::PublishAcks;
@@ -185,16 +186,25 @@ impl Admission {
     }
 
     /// Forgets ids that have left the window, and batches without new messages.
-    pub(super) fn forget_old(&mut self, config: &StreamConfig, now: u64) {
-        self.ids.forget_old(config.duplicate_window, now);
-        self.atomic.forget_old(now);
-        self.fast.forget_old(now);
+    pub(super) fn forget_old(&mut self, config: &StreamConfig, time: Moment) {
+        self.ids.forget_old(config.duplicate_window, time.wall);
+        self.atomic.forget_old(time.now.nanos());
+        self.fast.forget_old(time.now.nanos());
     }
 
-    /// When [`Admission::forget_old`] has work.
-    pub(super) fn next_time(&self, config: &StreamConfig) -> Option<u64> {
+    /// The date at which [`Admission::forget_old`] has work. Batches time out on the monotonic
+    /// clock.
+    pub(super) fn next_time(&self, config: &StreamConfig, time: Moment) -> Option<u64> {
+        let date = |end: u64| {
+            time.wall
+                .saturating_add(end.saturating_sub(time.now.nanos()))
+        };
         let id = self.ids.next_time(config.duplicate_window);
-        let times = [id, self.atomic.next_time(), self.fast.next_time()];
+        let times = [
+            id,
+            self.atomic.next_time().map(date),
+            self.fast.next_time().map(date),
+        ];
         times.into_iter().flatten().min()
     }
 

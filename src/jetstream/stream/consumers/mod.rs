@@ -19,7 +19,7 @@ mod turns;
 mod unanswered;
 
 use super::Rest;
-use crate::consumer::{Action, Consumer, Event, Output, ReplySubject, Status};
+use crate::consumer::{Action, Consumer, Event, Moment, Output, ReplySubject, Status};
 use crate::json::Time;
 use filters::Filters;
 use outputs::Outputs;
@@ -225,6 +225,15 @@ impl Consumers {
         if let Some(key) = self.names.get(name).copied() {
             self.entries[key].is_ready = false;
             self.wake(key);
+        }
+    }
+
+    pub(super) fn follow_clock(&mut self, time: Moment) {
+        for key in self.names.values() {
+            let entry = &mut self.entries[*key];
+            if entry.consumer.follow_clock(time) {
+                entry.make_ready(*key, &mut self.ready);
+            }
         }
     }
 

@@ -41,7 +41,7 @@ impl Intake<'_> {
             result
         };
         let batches = &mut self.admission.atomic;
-        batches.put(id, batch, &self.core.server, self.core.time.wall);
+        batches.put(id, batch, &self.core.server, self.core.time.now.nanos());
         result
     }
 
@@ -122,7 +122,12 @@ impl Intake<'_> {
         let (sequence, is_duplicate) = match next {
             Next::Open => {
                 let batches = &mut self.admission.fast;
-                batches.put(tag.batch, batch, &self.core.server, self.core.time.wall);
+                batches.put(
+                    tag.batch,
+                    batch,
+                    &self.core.server,
+                    self.core.time.now.nanos(),
+                );
                 return Ok(Accepted::Told);
             }
             Next::Over => (batch.stored, false),

@@ -100,6 +100,12 @@ impl Role for Client {
         carry::ingest(self, bytes, context)
     }
 
+    fn follow_clock(&mut self, context: &Context<'_>) {
+        if self.login.ends.0 < Now::NEVER {
+            self.login.ends = self.user.end(context);
+        }
+    }
+
     fn deadline(&self) -> Now {
         let (ends_at, _) = self.login.ends;
         let own = self

@@ -1,6 +1,6 @@
 //! The frames of the groups of an account's streams, to and from the replica links. *Hot path.*
 
-use super::{JetStreamSession, moment};
+use super::JetStreamSession;
 use crate::session::replica_link::ReplicaLinks;
 use crate::session::role::Context;
 use trunkline_jetstream::host::frame_subject;
@@ -8,7 +8,7 @@ use trunkline_jetstream::host::frame_subject;
 impl JetStreamSession {
     /// Takes the oldest frames that have arrived, as long as they are for this account.
     pub(crate) fn take_frames(&mut self, context: &mut Context<'_>) {
-        let time = moment(context);
+        let time = self.time(context);
         let arrived = &mut context.requests.replica_links.arrived;
         while arrived.front().is_some_and(|it| it.0 == self.account)
             && let Some((_, to, frame)) = arrived.pop_front()

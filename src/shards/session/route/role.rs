@@ -69,6 +69,12 @@ impl Role for Route {
         carry::ingest(self, bytes, context)
     }
 
+    fn follow_clock(&mut self, context: &Context<'_>) {
+        if let Some(leaf) = &mut self.leaf {
+            leaf.client().follow_clock(context);
+        }
+    }
+
     fn deadline(&self) -> Now {
         let ends_at = self.leaf.as_ref().map_or(Now::NEVER, |leaf| leaf.ends().0);
         if self.stage == Stage::Waiting {

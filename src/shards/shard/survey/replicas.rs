@@ -22,7 +22,7 @@ impl Survey<'_> {
             } else {
                 ""
             };
-            let found = jetstream.replicas_after(after, room, self.moment());
+            let found = jetstream.replicas_after(after, room, self.moment(jetstream));
             let last = found.last().filter(|_| found.len() == room);
             next = last.map(|last| StreamCursor {
                 account,

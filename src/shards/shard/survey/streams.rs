@@ -63,7 +63,7 @@ impl Survey<'_> {
                 return SurveyPage::Streams { accounts, next };
             }
             let mut streams = Vec::new();
-            for info in jetstream.streams_after(after, self.moment()) {
+            for info in jetstream.streams_after(after, self.moment(jetstream)) {
                 room = room.saturating_sub(room_for(&info));
                 streams.push(info);
                 if room == 0 {
@@ -98,7 +98,7 @@ impl Survey<'_> {
     pub(super) fn stream(&self, account: AccountId, name: &str) -> SurveyPage {
         let info = self
             .jetstream_of(account)
-            .and_then(|jetstream| jetstream.stream_info(name, self.moment()));
+            .and_then(|jetstream| jetstream.stream_info(name, self.moment(jetstream)));
         SurveyPage::Stream(info.map(Box::new))
     }
 
@@ -106,7 +106,7 @@ impl Survey<'_> {
         let consumers = self
             .jetstream_of(account)
             .map_or_else(Vec::new, |jetstream| {
-                jetstream.consumers_after(stream, after, SURVEYED_CONSUMERS, self.moment())
+                jetstream.consumers_after(stream, after, SURVEYED_CONSUMERS, self.moment(jetstream))
             });
         SurveyPage::Consumers(consumers)
     }
@@ -133,7 +133,12 @@ impl Survey<'_> {
                     if name == stream { after } else { "" },
                     SURVEYED_CONSUMERS - consumers.len(),
                 );
-                consumers.extend(jetstream.consumers_after(name, after, room, self.moment()));
+                consumers.extend(jetstream.consumers_after(
+                    name,
+                    after,
+                    room,
+                    self.moment(jetstream),
+                ));
             }
             if let Some(last) = consumers.get(SURVEYED_CONSUMERS - 1) {
                 next = Some([name.into(), last.name.as_str().into()]);
@@ -145,7 +150,7 @@ impl Survey<'_> {
 
     pub(super) fn in_flight(&self, account: AccountId, stream: &str, name: &str) -> SurveyPage {
         let jetstream = self.jetstream_of(account);
-        SurveyPage::InFlight(jetstream.and_then(|it| it.in_flight(stream, name, self.moment())))
+        SurveyPage::InFlight(jetstream.and_then(|it| it.in_flight(stream, name, self.moment(it))))
     }
 
     pub(super) fn stored_subjects(&self, account: AccountId, of: &[[String; 2]]) -> SurveyPage {
@@ -175,13 +180,8 @@ impl Survey<'_> {
         jetstream_accounts.of(account, slots)
     }
 
-    pub(super) fn moment(&self) -> Moment {
-        let now = self.sessions.now;
-        let wall = self.sessions.status.wall.at(now);
-        Moment {
-            now,
-            wall: u64::try_from(wall.as_nanos()).unwrap_or(u64::MAX),
-        }
+    pub(super) fn moment(&self, of: &JetStreamAccount) -> Moment {
+        of.time(self.sessions.status.wall, self.sessions.now)
     }
 }
 
